@@ -306,8 +306,9 @@ impl Connection {
                 Ok(self.statements[0].1)
             }
             None => match self.prepare_new(sql).await {
-                // C dqlite 1.11 prepares statements before it has applied its log, so that a new leader may not
-                // know a table yet (canonical/dqlite#210). It applies the log before it executes any statement.
+                // C dqlite 1.11 prepares statements before it has applied its log, so that a new leader may
+                // not know a table yet (canonical/dqlite#210). It applies the log before it executes any
+                // statement.
                 Err(CallError::Refused(_)) if self.is_ready() && !self.has_applied_log => {
                     self.execute_text("SELECT 1 WHERE 0").await?;
                     self.prepare_new(sql).await

@@ -81,6 +81,8 @@ struct BudgetState {
     turn: Option<Turn>,
     /// Place of a long statement among those that may run at the same time.
     place: Option<Place>,
+    /// Place of a prepared statement that SQLite compiles again in its first step.
+    compilation: CompilationPlace,
     /// Whether the statement was interrupted because no place was free.
     refused: bool,
 }
@@ -94,6 +96,7 @@ impl BudgetState {
             next_yield: now,
             turn: None,
             place: None,
+            compilation: None,
             refused: false,
         }
     }
@@ -126,10 +129,10 @@ impl Budget {
         *self.state.lock() = BudgetState::starting(now);
     }
 
-    /// Releases turn and place, when a request has ended or starts to wait.
+    /// Releases turn and places, when a request has ended or starts to wait.
     pub fn suspend(&self) {
         let mut state = self.state.lock();
-        (state.turn, state.place) = (None, None);
+        (state.turn, state.place, state.compilation) = (None, None, None);
     }
 
     /// Whether the budget is used up.
@@ -162,6 +165,11 @@ impl Budget {
         let place = self.turns.begin_compilation(|| self.must_end()).await;
         self.restart();
         place
+    }
+
+    /// Keeps the place of a compilation until the statement executes or the request waits.
+    pub fn keep_while_compiling(&self, place: CompilationPlace) {
+        self.state.lock().compilation = place;
     }
 
     /// Calls SQLite, which may run for long without calling [`Budget::check`]. Fails if the call would need
@@ -214,6 +222,7 @@ impl Budget {
         }
         let now = Instant::now();
         let mut state = self.state.lock();
+        state.compilation = None;
         if now < state.next_hand_over {
             // The threads that take part in a write need microseconds each. Without yielding, the kernel
             // would let this thread finish its time slice of some milliseconds first.

@@ -222,7 +222,7 @@ impl DatabaseConnection {
     /// Executes EXEC.
     pub async fn exec(&mut self, id: u32, mut params: Params) -> Result<ExecResult, Failure> {
         self.begin_prepared(id);
-        let _place = self.place_to_compile_again(id).await?;
+        self.wait_to_compile_again(id).await?;
         let mut statement = self.take_to_run(id)?;
         let outcome = self.exec_statement(&mut statement, &mut params).await;
         self.put_back(id as usize, statement);
@@ -284,10 +284,9 @@ impl DatabaseConnection {
     /// then call [`DatabaseConnection::end_query`].
     pub async fn query(&mut self, id: u32, params: Params) -> Result<Query, Failure> {
         self.begin_prepared(id);
-        let place = self.place_to_compile_again(id).await?;
+        self.wait_to_compile_again(id).await?;
         let statement = self.take_to_run(id)?;
-        let mut query = Query::new(statement, Some(id as usize), self.budget.clone());
-        query.place = place;
+        let query = Query::new(statement, Some(id as usize), self.budget.clone());
         self.begin_query(query, params).await
     }
 

@@ -123,6 +123,57 @@ async fn a_statement_that_takes_long_to_compile_waits_for_its_place_and_delays_n
     }
 }
 
+#[tokio::test]
+async fn a_statement_that_was_compiled_again_frees_its_place_when_it_executes() {
+    let mut world = World::new();
+    let mut session = world.open();
+    let long = "x".repeat(2 * crate::config::LONG_COMPILATION_SIZE);
+    let sql = format!("INSERT INTO t VALUES ('{long}')");
+    world.exec(&mut session, "CREATE TABLE t (n)").await;
+    let prepared = session.prepare(sql.as_bytes(), false).await.unwrap();
+    world.exec(&mut session, "CREATE TABLE more (n)").await;
+    let free_places = || {
+        let take = || match poll(pin!(world.resources.turns.begin_compilation(|| false))) {
+            Poll::Ready(place) => place.unwrap(),
+            Poll::Pending => None,
+        };
+        std::iter::from_fn(take).collect::<Vec<_>>().len()
+    };
+    let before = free_places();
+    let mut insert = pin!(session.exec(prepared.id, Params::none()));
+    assert!(waits(insert.as_mut()).await, "the statement waits for its commit");
+    assert_eq!(free_places(), before);
+}
+
+#[tokio::test]
+async fn a_transaction_after_a_change_of_the_schema_reads_nothing_that_is_not_committed() {
+    let mut world = World::new();
+    let (mut reader, mut writer) = (world.open(), world.open());
+    world.exec(&mut writer, "CREATE TABLE t (n)").await;
+    let count = reader.prepare(COUNT.as_bytes(), false).await.unwrap();
+    let insert = writer.prepare(b"INSERT INTO t VALUES (1)", false).await.unwrap();
+    let committed = rows(&mut reader, COUNT).await;
+    let mut begin = Box::pin(reader.exec_sql("CREATE TABLE more (n); BEGIN".into(), Params::none()));
+    let mut insert = pin!(writer.exec(insert.id, Params::none()));
+    assert!(waits(begin.as_mut()).await && waits(insert.as_mut()).await);
+    world.commit().await;
+    begin.await.unwrap();
+    let (mut query, mut out) = (reader.query(count.id, Params::none()).await.unwrap(), BytesMut::new());
+    assert!(matches!(query.fill(&mut out), Fill::Done));
+    assert_eq!(out, committed);
+}
+
+#[tokio::test]
+async fn a_change_of_the_schema_does_not_fix_the_state_of_a_deferred_transaction() {
+    let mut world = World::new();
+    let (mut one, mut other) = (world.open(), world.open());
+    one.exec_sql("BEGIN".into(), Params::none()).await.unwrap();
+    world.exec(&mut other, "CREATE TABLE t (n)").await;
+    one.prepare(b"SELECT 1", false).await.unwrap();
+    world.exec(&mut other, "INSERT INTO t VALUES (1)").await;
+    one.exec_sql("INSERT INTO t VALUES (2)".into(), Params::none()).await.unwrap();
+}
+
 const COUNT: &str = "SELECT count(*) FROM t";
 const TABLES: &str = "SELECT name FROM sqlite_schema";
 

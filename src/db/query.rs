@@ -2,7 +2,6 @@
 
 use super::Failure;
 use super::budget::Budget;
-use super::turns::CompilationPlace;
 use super::undo_point::UndoPoint;
 use crate::config::{COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
 use crate::sqlite::{self, Run, Statement, Step};
@@ -70,8 +69,6 @@ pub struct Query {
     pub slot: Option<usize>,
     /// Whether the statement may write, so that the response must wait for the commit.
     pub writes: bool,
-    /// Place in which SQLite compiles the statement again during the first step.
-    pub(super) place: CompilationPlace,
     /// Savepoint of a statement that writes and returns rows.
     pub(super) undo_point: Option<UndoPoint>,
     names: Vec<Vec<u8>>,
@@ -86,17 +83,7 @@ impl Query {
     pub fn new(statement: Statement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
         let writes = statement.writes();
         let (names, declared) = (Vec::new(), Vec::new());
-        Query {
-            statement,
-            slot,
-            writes,
-            place: None,
-            undo_point: None,
-            names,
-            declared,
-            stepped: None,
-            budget,
-        }
+        Query { statement, slot, writes, undo_point: None, names, declared, stepped: None, budget }
     }
 
     /// Whether other clients cannot write before this query has ended.
@@ -160,9 +147,7 @@ impl Query {
     }
 
     fn first_step(&mut self) -> Result<Step, Failure> {
-        let step = self.statement.step();
-        self.place = None;
-        let step = step?;
+        let step = self.statement.step()?;
         let columns = 0..self.statement.column_count();
         let mut size = 0;
         for column in columns {

@@ -71,11 +71,13 @@ impl Database {
     pub fn definitions(&self, sqlite: &VfsConnection) -> SchemaDefinitions {
         let version = self.vfs.schema_version();
         let known = self.definitions.lock().clone();
-        if known.0 == version {
+        let has_lock = sqlite.transaction_state() != TransactionState::None;
+        // After a deferred BEGIN, the lock of this read would stay. The first statement of the client must
+        // choose the view and the state of its transaction.
+        if known.0 == version || !(has_lock || sqlite.autocommit()) {
             return known;
         }
-        let is_current =
-            sqlite.view() == View::Committed && sqlite.transaction_state() == TransactionState::None;
+        let is_current = sqlite.view() == View::Committed && !has_lock;
         match Definitions::read(sqlite) {
             Ok(read) if is_current => {
                 let read = (version, Arc::new(read));

@@ -37,6 +37,7 @@ impl DatabaseConnection {
     /// transaction is open.
     pub(super) async fn place_to_compile(&mut self, sql: &[u8]) -> Result<CompilationPlace, Failure> {
         if self.definitions.0 != self.database.vfs.schema_version() {
+            self.show_committed()?;
             self.definitions = self.database.definitions(self.sqlite()?);
         }
         let size = self.definitions.1.size_with(sql);
@@ -54,16 +55,19 @@ impl DatabaseConnection {
     }
 
     /// Waits for a place like [`DatabaseConnection::place_to_compile`] if the schema has changed since a
-    /// statement was prepared. SQLite then compiles it again in its first step.
-    pub(super) async fn place_to_compile_again(&mut self, id: u32) -> Result<CompilationPlace, Failure> {
+    /// statement was prepared. SQLite then compiles it again in its first step. The budget keeps the place
+    /// until the statement executes or waits.
+    pub(super) async fn wait_to_compile_again(&mut self, id: u32) -> Result<(), Failure> {
         let (number, version) = (id as usize, self.database.vfs.schema_version());
-        let Some(text) = self.texts.get_mut(number) else { return Ok(None) };
+        let Some(text) = self.texts.get_mut(number) else { return Ok(()) };
         if std::mem::replace(&mut text.schema_version, version) == version {
-            return Ok(None);
+            return Ok(());
         }
-        let Some(Some(statement)) = self.statements.get(number) else { return Ok(None) };
+        let Some(Some(statement)) = self.statements.get(number) else { return Ok(()) };
         let sql = statement.sql()?;
-        self.place_to_compile(&sql).await
+        let place = self.place_to_compile(&sql).await?;
+        self.budget.keep_while_compiling(place);
+        Ok(())
     }
 
     /// Compiles the first statement of a text. If this fails, confirms that the committed view may be read
@@ -72,7 +76,6 @@ impl DatabaseConnection {
         &mut self,
         sql: &[u8],
     ) -> Result<(Option<Statement>, usize), Failure> {
-        self.show_committed()?;
         let _place = self.place_to_compile(sql).await?;
         self.show_committed()?;
         let compiled = self.compile_first(sql);
