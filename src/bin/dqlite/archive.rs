@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! database                                   name of the database
-//! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages of this position, as servers have them
+//! closed                                     reason why the backup must not be continued, if there is one
+//! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
 //! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed behind AFTER, up to INDEX
 //! *.partial, copy.db                         what is being written; on this machine, of no use after a crash
 //!
@@ -42,6 +43,8 @@ const SYNC_SIZE: u64 = 4 << 20;
 
 /// File with the name of the database.
 const DATABASE: &str = "database";
+/// File with the reason why the backup must not be continued.
+const CLOSED: &str = "closed";
 
 /// Files of a backup.
 pub struct Archive {
@@ -102,6 +105,15 @@ impl Contents {
     pub fn end(&self) -> Option<Point> {
         self.pieces.last().map(|piece| piece.end).or(self.copies.last().copied())
     }
+
+    /// Returns the newest copy if all pieces behind it follow without a gap. After a gap, pieces are written
+    /// before their copy is complete, and the program may have ended in between.
+    pub fn base(&self) -> Option<Point> {
+        let copy = *self.copies.last()?;
+        let follow =
+            |end: u64, piece: &Piece| (piece.after <= end).then(|| end.max(piece.end.position.index));
+        self.pieces.iter().try_fold(copy.position.index, follow).map(|_| copy)
+    }
 }
 
 /// Returns the time in milliseconds since 1970.
@@ -141,16 +153,28 @@ impl Archive {
             Err(_) if !archive.storage.names().map_err(at(location))?.is_empty() => {
                 return Err(format!("{location} has other files: use a new directory"));
             }
-            Err(_) => {
-                let partial = archive.path("database.partial");
-                fs::write(&partial, database).map_err(at(partial.display()))?;
-                archive.add(&partial, DATABASE)?;
-            }
+            Err(_) => archive.add_text(DATABASE, database)?,
+        }
+        match archive.storage.open(CLOSED).and_then(io::read_to_string) {
+            Ok(reason) => return Err(reason),
+            Err(error) if error.kind() != ErrorKind::NotFound => return Err(at(location)(error)),
+            Err(_) => {}
         }
         for name in ["changes.partial", "copy.partial", "copy.db.partial", "copy.db"] {
             remove(&archive.path(name));
         }
         Ok(archive)
+    }
+
+    /// Makes every later [`Archive::write`] fail with this reason. The states can still be restored.
+    pub fn close(&self, reason: &str) -> Result<(), String> {
+        self.add_text(CLOSED, reason)
+    }
+
+    fn add_text(&self, name: &str, text: &str) -> Result<(), String> {
+        let partial = self.path(&format!("{name}.partial"));
+        fs::write(&partial, text).map_err(at(partial.display()))?;
+        self.complete(&partial, name, |_| Ok(()))
     }
 
     /// Returns access for another thread, which adds copies.

@@ -185,3 +185,24 @@ fn times_are_written_as_they_are_read() {
     assert!(parse_utc("now").unwrap() > BEGIN_MS / 2);
     assert!(parse_utc("yesterday").is_err() && parse_utc("1960-01-01").is_err());
 }
+
+#[test]
+fn changes_behind_a_gap_need_a_new_copy() {
+    let (_directory, archive) = example();
+    let base = || archive.contents().unwrap().base();
+    assert_eq!(base(), Some(at_index(16)));
+    add_piece(&archive, 30, &[], 35);
+    assert_eq!(base(), None);
+    add_copy(&archive, 32, &[first_page(1, 1)]);
+    assert_eq!(base(), Some(at_index(32)));
+}
+
+#[test]
+fn a_closed_backup_is_restored_and_never_continued() {
+    let (_directory, archive) = example();
+    let location = archive.location.clone();
+    archive.close("another history").unwrap();
+    drop(archive);
+    assert_eq!(Archive::write(&location, "app").err().unwrap(), "another history");
+    assert_eq!(restore(&Archive::open(&location).unwrap(), Target::Index(18)), Ok((vec![7], 18)));
+}

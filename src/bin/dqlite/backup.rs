@@ -259,9 +259,8 @@ fn finish(path: &Path, mode: JournalMode, is_quick: bool) -> Result<Verdict, Str
         JournalMode::Delete => db.query_row("PRAGMA journal_mode = DELETE", [], |row| {
             row.get(0).map(|mode: String| mode == "delete")
         }),
-        JournalMode::Wal => {
-            db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0).map(|is_busy: bool| !is_busy))
-        }
+        JournalMode::Wal => db
+            .query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get(0).map(|is_busy: bool| !is_busy)),
     };
     if !is_merged.map_err(|error| error.to_string())? {
         return Err("its write-ahead log stays separate".into());

@@ -65,6 +65,9 @@ struct Backup {
     last_piece_at: Instant,
     /// Reports of the copy that is being made.
     copy: Option<Receiver<CopyEvent>>,
+    /// Whether that copy was requested while there was no position to follow. An earlier one may be older
+    /// than the stored changes.
+    is_copy_for_gap: bool,
     next_copy_at: SystemTime,
     is_waiting: bool,
 }
@@ -81,7 +84,7 @@ pub fn run(
     let archive = Archive::write(location, database)?;
     let contents = archive.contents()?;
     let end = contents.end();
-    let next_copy_at = contents.copies.last().map_or(SystemTime::UNIX_EPOCH, |copy| {
+    let next_copy_at = contents.base().map_or(SystemTime::UNIX_EPOCH, |copy| {
         SystemTime::UNIX_EPOCH + Duration::from_millis(copy.time_ms) + settings.copy_every
     });
     if let Some(Point { position, .. }) = end {
@@ -99,6 +102,7 @@ pub fn run(
         quiet: None,
         last_piece_at: Instant::now(),
         copy: None,
+        is_copy_for_gap: false,
         next_copy_at,
         is_waiting: false,
     };
@@ -120,6 +124,7 @@ impl Backup {
         let Some(copy) = &mut self.copy else {
             if SystemTime::now() >= self.next_copy_at {
                 self.copy = Some(begin_copy(&self.db, &self.archive, self.settings.keep)?);
+                self.is_copy_for_gap = self.changes.is_none();
             } else if self.changes.is_none() {
                 std::thread::sleep(PAUSE);
             }
@@ -127,7 +132,9 @@ impl Backup {
         };
         let patience = if self.changes.is_none() { PAUSE } else { Duration::ZERO };
         match copy.recv_timeout(patience) {
-            Ok(CopyEvent::Begun(point)) if self.changes.is_none() => self.begin_at(point),
+            Ok(CopyEvent::Begun(point)) if self.changes.is_none() && self.is_copy_for_gap => {
+                self.begin_at(point)
+            }
             Ok(CopyEvent::Ended(result)) => {
                 self.copy = None;
                 self.end_copy(result)
@@ -142,11 +149,12 @@ impl Backup {
     /// Follows the database from the position of a copy.
     fn begin_at(&mut self, point: Point) -> Result<(), String> {
         if self.end.is_some_and(|end| end.position.index >= point.position.index) {
-            return Err(
-                "the cluster has another history than this backup: it is another one, or was recovered \
-                        from an older state. Use a new directory, and keep this one as long as you need it"
-                    .into(),
-            );
+            let reason = "the cluster has another history than this backup: it is another one, or was \
+                          recovered from an older state. Use a new directory, and keep this one as long as \
+                          you need it";
+            // A server that is alone keeps its term, so its log may have the old position again later.
+            self.archive.close(reason)?;
+            return Err(reason.into());
         }
         println!("following {} from index {}", self.db.name(), point.position.index);
         self.changes = Some(self.db.with_timeout(ANSWER_TIMEOUT).changes(point.position));
