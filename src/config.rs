@@ -283,6 +283,8 @@ pub const READ_BACK_ATTEMPTS_MAX: u32 = 4;
 pub const LOSS_NOTICES_MAX: u32 = 10;
 /// Time for which a segment that was read for a follower is cached for its next message, in milliseconds.
 pub const READ_BACK_KEEP_MS: u64 = 1000;
+/// Largest number of cached segments: one for each follower in a cluster of five.
+pub const READ_BACK_SEGMENTS_MAX: usize = 4;
 /// Number of unacknowledged messages above which no further entries are sent to a follower.
 pub const INFLIGHT_MESSAGES_MAX: usize = 4096;
 /// Time after which an unconfirmed snapshot is sent again, in milliseconds.
@@ -581,6 +583,12 @@ pub const ORDERS_MAX: usize = 16;
 /// Number of sessions that may have entries of the log in memory at the same time, to send them to clients
 /// that follow a database. Further ones wait.
 pub const LOG_READERS_MAX: usize = 4;
+/// Time for which a leader keeps [`LOG_MEMORY_BYTES`] of its log in memory after a client has asked for
+/// changes, in milliseconds.
+pub const LOG_FOLLOWED_MS: u64 = 2 * CHANGES_WAIT_MAX_MS;
+/// Pause after the Raft thread has copied a database for a client, as a multiple of the time for the copy. So
+/// copies take at most a tenth of the time of this thread.
+pub const COPY_PAUSE_FACTOR: u32 = 9;
 /// Longest time for which a request for changes waits for the first one, in milliseconds.
 pub const CHANGES_WAIT_MAX_MS: u64 = 10_000;
 /// Pause before a session looks for changes again, in milliseconds. Without it, every transaction of a busy

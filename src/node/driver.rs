@@ -132,8 +132,9 @@ impl Driver {
                 }
                 Woken::Received(received) => self.on_received(received),
                 Woken::Question(question) => {
+                    let is_following = matches!(question, Question::Entries { .. });
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
-                    Ok(())
+                    if is_following { self.handle(Event::LogFollowed) } else { Ok(()) }
                 }
                 Woken::View => Ok(()),
             };

@@ -560,7 +560,7 @@ impl Session {
         let wal = [&name[..name.len().min(1019)], b"-wal"].concat();
         let files = [
             FileEntry { name: b"position", size: Position::SIZE as u64 },
-            FileEntry { name, size: (image.pages.len() * crate::config::PAGE_SIZE) as u64 },
+            FileEntry { name, size: image.pages.len() as u64 * crate::config::PAGE_SIZE as u64 },
             FileEntry { name: &wal, size: 0 },
         ];
         if response::files_head(&mut self.out, &files[usize::from(position.is_none())..]).is_err() {

@@ -7,16 +7,18 @@
 use super::applier::Applier;
 use super::replica::Replica;
 use crate::config::{
-    APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, COMMIT_TIME_STEP_MS, COMMIT_TIMES_MAX, LOG_READERS_MAX, ORDERS_MAX,
+    APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, COMMIT_TIME_STEP_MS, COMMIT_TIMES_MAX, COPY_PAUSE_FACTOR,
+    LOG_READERS_MAX, ORDERS_MAX,
 };
 use crate::db::Database;
 use crate::raft::{Entry, Index, Term, Time};
-use crate::store::Store;
+use crate::store::{self, Store};
 use crate::vfs::Image;
 use crate::wire::changes::Position;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
+use tokio::time::Instant;
 
 /// Access of sessions to the log.
 #[derive(Clone)]
@@ -25,6 +27,8 @@ pub struct LogReader {
     /// Notification that entries were applied.
     news: Arc<watch::Sender<()>>,
     places: Arc<Semaphore>,
+    /// Time before which the Raft thread copies no further database.
+    next_copy: Arc<Mutex<Instant>>,
 }
 
 /// Part of the Raft thread that answers sessions.
@@ -40,7 +44,7 @@ pub enum Question {
     /// Asks for the entries behind a position.
     Entries { after: Position, answer: oneshot::Sender<Found> },
     /// Asks for the committed state of a database, and its position.
-    Copy { database: Arc<Database>, answer: oneshot::Sender<Copied> },
+    Copy { database: Arc<Database>, next_copy: OwnedMutexGuard<Instant>, answer: oneshot::Sender<Copied> },
 }
 
 /// Answer to the question for entries.
@@ -92,7 +96,8 @@ impl LogReader {
             applied: Index(0),
             times: CommitTimes::default(),
         };
-        (LogReader { questions, news, places }, source)
+        let next_copy = Arc::new(Mutex::new(Instant::now()));
+        (LogReader { questions, news, places, next_copy }, source)
     }
 
     /// Returns a receiver that is notified when entries are applied from now on.
@@ -105,6 +110,11 @@ impl LogReader {
         self.places.clone().acquire_owned().await.ok()
     }
 
+    /// Whether further sessions must wait for a permit.
+    pub fn is_crowded(&self) -> bool {
+        self.places.available_permits() == 0
+    }
+
     /// Returns the entries behind a position; `None` if the node is stopping.
     pub async fn entries(&self, after: Position) -> Option<Found> {
         let (answer, found) = oneshot::channel();
@@ -112,10 +122,13 @@ impl LogReader {
         found.await.ok()
     }
 
-    /// Returns the committed state of a database; `None` if the node is stopping.
+    /// Returns the committed state of a database; `None` if the node is stopping. The Raft thread needs some
+    /// milliseconds for each gigabyte, so sessions take turns, with a pause after each.
     pub async fn copy(&self, database: Arc<Database>) -> Option<Copied> {
+        let next_copy = self.next_copy.clone().lock_owned().await;
+        tokio::time::sleep_until(*next_copy).await;
         let (answer, copied) = oneshot::channel();
-        self.questions.send(Question::Copy { database, answer }).await.ok()?;
+        self.questions.send(Question::Copy { database, next_copy, answer }).await.ok()?;
         copied.await.ok()
     }
 }
@@ -151,16 +164,23 @@ impl LogSource {
         }
     }
 
+    /// Returns the time by which an entry was applied, or a later one for a very old entry. Returns `None` if
+    /// the entry is not applied yet.
+    pub fn applied_at(&self, index: Index) -> Option<Time> {
+        self.times.between(index, index).first().map(|(_, time)| *time)
+    }
+
     /// Answers a question, or lets the store answer it. Does not wait.
     pub fn answer(&self, question: Question, replica: &Replica<Applier>, store: &Store) {
         match question {
             Question::Entries { after, answer } if !answer.is_closed() => {
                 self.answer_entries(after, answer, replica, store);
             }
-            Question::Copy { database, answer } if !answer.is_closed() => {
-                let applied = replica.applied();
+            Question::Copy { database, mut next_copy, answer } if !answer.is_closed() => {
+                let (begin, applied) = (Instant::now(), replica.applied());
                 let term = replica.core().term_at(applied).unwrap_or(Term(0));
                 let (image, written_max) = database.vfs.capture_for_client();
+                *next_copy = Instant::now() + begin.elapsed() * COPY_PAUSE_FACTOR;
                 let _ = answer.send(Copied { position: position(applied, term), image, written_max });
             }
             // The session has ended.
@@ -189,11 +209,16 @@ impl LogSource {
         } else if core.entry(first).is_none() {
             let last = applied.min(status.persisted_index);
             let times = self.times.between(first, last);
-            let reply = move |read: Result<Vec<Entry>, _>| {
+            let is_in_snapshot = first <= status.snapshot_index;
+            let reply = move |read: Result<Vec<Entry>, store::Error>| {
                 let found = read.map(|entries| Found::Entries(CommittedEntries { first, entries, times }));
                 let _ = answer.send(found.unwrap_or_else(|error| {
                     tracing::warn!(%first, %error, "old entries cannot be read for a client");
-                    Found::Unreadable
+                    // A full disk keeps no entries before the snapshot, although the core knows their terms.
+                    match error {
+                        store::Error::Disk(_) if is_in_snapshot => Found::PositionUnknown,
+                        _ => Found::Unreadable,
+                    }
                 }));
             };
             return store.read_entries(first, last, Box::new(reply));
@@ -244,6 +269,22 @@ impl CommitTimes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_raft_thread_gets_one_copy_at_a_time_and_a_pause_after_it() {
+        let vfs = crate::vfs::Vfs::register(crate::config::CHECKPOINT_THRESHOLD_FRAMES).unwrap();
+        let registry = crate::db::Registry::new(Arc::new(vfs));
+        let (reader, mut source) = LogReader::new();
+        for _ in 0..2 {
+            let (reader, database) = (reader.clone(), registry.open(&"test.db".into()).unwrap());
+            tokio::spawn(async move { reader.copy(database).await.is_some() });
+        }
+        let Some(Question::Copy { mut next_copy, .. }) = source.next().await else { panic!("no copy") };
+        let end_of_pause = Instant::now() + std::time::Duration::from_secs(1);
+        *next_copy = end_of_pause;
+        drop(next_copy);
+        assert!(source.next().await.is_some() && Instant::now() >= end_of_pause);
+    }
 
     #[test]
     fn the_time_of_an_entry_is_never_too_early_and_at_most_a_step_too_late() {

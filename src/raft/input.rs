@@ -156,6 +156,8 @@ pub enum Input {
     /// Reports that the next snapshot should not wait: the cause of the last failed one is gone, the last one
     /// is damaged, or the disk is nearly full.
     RetrySnapshot,
+    /// A client has asked for committed entries, and will ask for the next ones.
+    LogFollowed,
     /// Reports that the disk has no space for more log, or has it again. The next snapshot, which allows to
     /// remove log, should then not wait.
     Space {

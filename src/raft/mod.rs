@@ -108,6 +108,8 @@ pub struct Raft {
     /// Servers for which entries are being read back, with the first index. The answers may arrive after the
     /// end of the leadership.
     reading: BTreeMap<ServerId, Index>,
+    /// Time of the last [`Input::LogFollowed`].
+    followed_at: Option<Time>,
     installation: Option<Installation>,
     /// Time at which appends are repeated after the disk was full.
     disk_retry_at: Option<Time>,
@@ -181,6 +183,7 @@ impl Raft {
             applied_index: Index(0),
             snapshots: SnapshotSchedule::default(),
             reading: BTreeMap::new(),
+            followed_at: None,
             installation: None,
             disk_retry_at: None,
             next_installation: None,
@@ -214,7 +217,10 @@ impl Raft {
             Input::Start(start) => self.start(start, out)?,
             _ if !self.started => return Err(StepError::NotStarted),
             Input::Tick => self.tick(out),
-            Input::Receive { from, message } => self.receive(from, message, out),
+            Input::Receive { from, message } => {
+                self.evict_unapplied();
+                self.receive(from, message, out);
+            }
             Input::PeerUnreachable { id } => self.peer_unreachable(id),
             Input::Contact { id } => self.contact(id),
             Input::ConnectionLost { leader } => self.connection_lost(leader),
@@ -239,6 +245,7 @@ impl Raft {
             }
             Input::SnapshotSent { to, ok } => self.snapshot_sent(to, ok),
             Input::EntriesRead { to, entries } => self.entries_read(to, entries, out)?,
+            Input::LogFollowed => self.followed_at = Some(self.now),
             Input::SnapshotInstalled { index, ok } => self.snapshot_installed(index, ok, out)?,
         }
         Ok(())

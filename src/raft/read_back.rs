@@ -4,7 +4,8 @@
 //! An entry is evicted only once it is durable on this server, and usually only once it is applied. But a
 //! server starts with the newest entries in memory, whether or not the others are applied. Its owner then
 //! reads them back to apply them. Until it has reached the entries in memory, further ones are evicted
-//! unapplied, so that they do not fill the memory.
+//! unapplied, so that they do not fill the memory. A follower does this as well while its databases accept no
+//! entries, because its leader does not wait for it.
 //!
 //! The leadership may change while entries are read for a follower. They are sent if this server leads when
 //! they arrive, and the follower still needs exactly them. After a failure the follower waits, longer each
@@ -15,22 +16,33 @@ use super::output::Outputs;
 use super::planted::RaftDefect;
 use super::types::{Entry, Index, ServerId};
 use super::{Raft, StateData};
+use crate::config::LOG_FOLLOWED_MS;
 
 /// Part of the memory for the log that entries may use which all servers have: one sixteenth.
 const UNNEEDED_LOG_PART: usize = 16;
 
 impl Raft {
     /// Evicts entries to keep the log within its memory bound, as far as possible. On a leader, entries that
-    /// all other servers have may use only a small part of it, because nobody will ask for them.
+    /// all other servers have may use only a small part of it, unless a client follows the log.
     pub(super) fn evict(&mut self) {
         let persisted = self.persistence.persisted_index();
         let through = if self.is_catching_up() { persisted } else { persisted.min(self.applied_index) };
         let through = self.wrong_eviction_end().unwrap_or(through);
         self.log.evict(through, self.options.log_memory_bytes);
-        if let StateData::Leader(leader) = &self.state {
+        let is_followed = self.followed_at.is_some_and(|at| self.now.0 < at.0 + LOG_FOLLOWED_MS);
+        if !is_followed && let StateData::Leader(leader) = &self.state {
             let everywhere = leader.progress.values().map(|other| other.match_index).min();
             let through = everywhere.map_or(through, |index| index.min(through));
             self.log.evict(through, self.options.log_memory_bytes / UNNEEDED_LOG_PART);
+        }
+    }
+
+    /// Evicts committed entries that the owner of a follower could not apply. Must be called before a message
+    /// is handled: the owner has had time for the entries that earlier messages have committed.
+    pub(super) fn evict_unapplied(&mut self) {
+        if self.applied_index < self.commit_index && matches!(self.state, StateData::Follower(_)) {
+            let through = self.commit_index.min(self.persistence.persisted_index());
+            self.log.evict(through, self.options.log_memory_bytes);
         }
     }
 

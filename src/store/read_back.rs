@@ -11,8 +11,9 @@
 //! caller must compare them with its log.
 //!
 //! A segment is read as a whole, because checksums cover whole batches. It is cached for the next request,
-//! which will probably continue where this one ends. The returned entries are copies, so that they do not
-//! keep whole segments in memory while a slow network transfers them.
+//! which will probably continue where this one ends. Followers that are far from each other have a segment
+//! each in the cache. The returned entries are copies, so that they do not keep whole segments in memory
+//! while a slow network transfers them.
 
 use super::error::Error;
 use super::fs::Fs;
@@ -20,7 +21,7 @@ use super::list::{ClosedName, Listing};
 use super::queue::{DiskRequest, Queue};
 use super::segment::{FORMAT, Segment, entry_size};
 use crate::codec::Reader as Words;
-use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, READ_BACK_KEEP_MS};
+use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, READ_BACK_KEEP_MS, READ_BACK_SEGMENTS_MAX};
 use crate::raft::{Entry, Index};
 use bytes::Bytes;
 use std::io;
@@ -42,12 +43,12 @@ const ATTEMPTS: usize = 3;
 pub(super) enum ReadBack {
     /// Reads entries. `last` is the last one that may be read; it and all earlier ones are durable.
     Entries { first: Index, last: Index, reply: OnEntries },
-    /// Drops the cached segment, because a truncation was requested. Its entries can be replaced only later,
+    /// Drops the cache, because a truncation was requested. The cached entries can be replaced only later,
     /// and the new ones are requested after that.
     Forget,
 }
 
-/// Durable entries of the segment that was read last.
+/// Durable entries of a segment that was read.
 struct CachedSegment {
     first: Index,
     entries: Vec<Entry>,
@@ -59,7 +60,8 @@ pub(super) struct Reader {
     dir: PathBuf,
     queue: Arc<Queue>,
     cancelled: Arc<AtomicBool>,
-    cached: Option<CachedSegment>,
+    /// Segments in the order of their last use.
+    cached: Vec<CachedSegment>,
 }
 
 impl Reader {
@@ -69,20 +71,20 @@ impl Reader {
         queue: Arc<Queue>,
         cancelled: Arc<AtomicBool>,
     ) -> Reader {
-        Reader { fs, dir, queue, cancelled, cached: None }
+        Reader { fs, dir, queue, cancelled, cached: Vec::new() }
     }
 
     /// Serves requests until all senders are dropped.
     pub(super) fn run(mut self, requests: &Receiver<ReadBack>) {
         let patience = Duration::from_millis(READ_BACK_KEEP_MS);
         loop {
-            let request = match self.cached {
-                None => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                Some(_) => requests.recv_timeout(patience),
+            let request = match self.cached.is_empty() {
+                true => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
+                false => requests.recv_timeout(patience),
             };
             match request {
                 Ok(ReadBack::Entries { first, last, reply }) => reply(self.read_guarded(first, last)),
-                Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => self.cached = None,
+                Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => self.cached.clear(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
@@ -97,9 +99,16 @@ impl Reader {
     /// segment.
     fn read(&mut self, first: Index, last: Index) -> Result<Vec<Entry>, Error> {
         let has_it = |cached: &CachedSegment| cached.first <= first && first < cached.next_index();
-        let cached = match self.cached.take().filter(has_it) {
-            Some(cached) => cached,
-            None => self.load(first, last)?,
+        let cached = match self.cached.iter().position(has_it) {
+            Some(place) => self.cached.remove(place),
+            None => {
+                // The caller has reached the end of such a segment.
+                self.cached.retain(|cached| cached.next_index() != first);
+                if self.cached.len() == READ_BACK_SEGMENTS_MAX {
+                    self.cached.remove(0);
+                }
+                self.load(first, last)?
+            }
         };
         let position = (first.0 - cached.first.0) as usize;
         let wanted =
@@ -112,7 +121,7 @@ impl Reader {
         }
         let copy = |entry: &Entry| Entry { payload: Bytes::copy_from_slice(&entry.payload), ..entry.clone() };
         let entries = wanted.iter().map(copy).collect();
-        self.cached = Some(cached);
+        self.cached.push(cached);
         Ok(entries)
     }
 

@@ -294,3 +294,17 @@ fn a_store_stops_while_entries_are_read() {
     assert_eq!(held.recv_timeout(PATIENCE).unwrap(), Ok(entries(1..=3, 1)));
     assert_eq!(later.recv_timeout(PATIENCE).unwrap(), Err(Error::Closed));
 }
+
+#[test]
+fn followers_that_are_far_from_each_other_make_the_thread_read_each_segment_once() {
+    let (dir, fs) = (directory(), Arc::new(TestFs::new()));
+    let mut running = start(Arc::new(Disk), dir.path(), SEGMENT_SIZE);
+    running.append(entries(1..=13, 1));
+    running.read(13, 13).unwrap();
+    let mut reader = Reader::new(fs.clone(), dir.path().into(), running.store.queue.clone(), Arc::default());
+    for index in (1..=6).flat_map(|index| [index, index + 6]) {
+        assert_eq!(reader.read(Index(index), Index(13)).unwrap()[0], entry(index, 1));
+        assert!(reader.cached.len() <= 2, "a segment leaves the cache when its follower needs the next one");
+    }
+    assert_eq!(fs.operations().iter().filter(|done| done.starts_with("read ")).count(), 4);
+}

@@ -160,6 +160,31 @@ fn changes_that_are_not_in_memory_any_more_are_read_from_the_disk() {
 }
 
 #[test]
+fn a_position_whose_segment_is_gone_is_refused_so_that_the_client_takes_a_copy() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(directory.path(), |node| {
+        node.set_snapshot_params(8, 8192, TrailingStrategy::Static).unwrap()
+    });
+    runtime().block_on(async {
+        let db = Client::new([node.address.to_string()]).database("app");
+        db.execute_batch("CREATE TABLE t (b); INSERT INTO t VALUES (0)").await.unwrap();
+        let position = Copy::take(&db).await.position;
+        let mut writer = node.open("app");
+        while writer.integer("SELECT snapshot_index FROM dqlite_status") == 0 {
+            writer.exec("UPDATE t SET b = randomblob(1000000)").unwrap();
+        }
+        // The store does this when its disk is full.
+        for file in std::fs::read_dir(directory.path()).unwrap().map(Result::unwrap) {
+            if file.file_name().to_string_lossy().starts_with("0000000000000002-") {
+                std::fs::remove_file(file.path()).unwrap();
+            }
+        }
+        let error = db.changes(position).next().await.unwrap_err();
+        assert!(error.is_position_unknown(), "{error}");
+    });
+}
+
+#[test]
 fn a_stream_continues_with_the_next_leader_without_a_gap() {
     let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
     let mut nodes: Vec<TestNode> = (1..)

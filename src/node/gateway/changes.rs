@@ -5,9 +5,12 @@
 //! slowly delays only itself.
 
 use super::{Closed, Failure, Session, sleep_until};
-use crate::config::{APPEND_BYTES_MAX, CHANGES_PAUSE_MS, CHANGES_WAIT_MAX_MS};
+use crate::config::{
+    APPEND_BYTES_MAX, CHANGES_PAUSE_MS, CHANGES_WAIT_MAX_MS, LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN,
+    PAGE_SIZE,
+};
 use crate::db::{Command, Frames, clock_ms, decode_command};
-use crate::node::log_reader::{CommittedEntries, Found};
+use crate::node::log_reader::{CommittedEntries, Found, LogReader};
 use crate::raft::{EntryKind, Time};
 use crate::wire::changes::{Position, change_head, changes_head};
 use crate::wire::failure;
@@ -42,7 +45,11 @@ impl Session {
                     position = found.iter().next_back().map_or(position, |(last, ..)| last);
                     drop(found);
                     if !changes.is_empty() {
-                        return self.send_changes(position, changes).await;
+                        let pages: usize = changes.iter().map(|change| change.frames.pages.len()).sum();
+                        return tokio::select! {
+                            sent = self.send_changes(position, changes) => sent,
+                            () = overdue(&log, pages * PAGE_SIZE) => Err(Closed),
+                        };
                     }
                 }
                 Some(Found::NothingNew) => is_waiting = true,
@@ -91,6 +98,18 @@ impl Session {
     }
 }
 
+/// Waits until a client has taken too long for a response of `size` bytes, and others need its permit. The
+/// limit is that of large requests.
+async fn overdue(log: &LogReader, size: usize) {
+    tokio::time::sleep(Duration::from_millis(size as u64 * 1000 / LARGE_REQUEST_RATE_MIN)).await;
+    loop {
+        tokio::time::sleep(Duration::from_millis(LARGE_REQUEST_GRACE_MS)).await;
+        if log.is_crowded() {
+            return;
+        }
+    }
+}
+
 /// Returns the transactions of a database.
 fn transactions(entries: &CommittedEntries, database: &Bytes) -> Result<Vec<Transaction>, Closed> {
     let (now, now_ms) = (SystemTime::now(), clock_ms());
@@ -111,4 +130,22 @@ fn transactions(entries: &CommittedEntries, database: &Bytes) -> Result<Vec<Tran
         }
     }
     Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::LOG_READERS_MAX;
+    use tokio::time::timeout;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_keeps_its_permit_only_while_others_can_get_one() {
+        let ((log, _source), minute) = (LogReader::new(), Duration::from_secs(60));
+        let mut permits = Vec::new();
+        for _ in 0..LOG_READERS_MAX {
+            assert!(timeout(minute, overdue(&log, 1 << 20)).await.is_err());
+            permits.push(log.permit().await);
+        }
+        assert!(timeout(minute, overdue(&log, 1 << 20)).await.is_ok());
+    }
 }

@@ -186,6 +186,8 @@ pub enum Event<M: StateMachine, S> {
     },
     /// The newest snapshot on the disk cannot be read.
     SnapshotDamaged,
+    /// A client has asked for committed entries, and will ask for the next ones.
+    LogFollowed,
     /// The snapshot for a follower was opened, or cannot be.
     SnapshotOpened(SnapshotOpened),
     /// A snapshot of the leader was read into memory, or cannot be.

@@ -563,3 +563,30 @@ fn a_read_that_fails_or_returns_other_entries_is_repeated_until_the_node_gives_u
     assert_eq!(fault, "committed entry 1 cannot be read from the disk");
     assert_eq!(scene.replica.machine().values, [0; 0]);
 }
+
+#[test]
+fn a_follower_whose_databases_are_blocked_keeps_only_a_part_of_its_log_in_memory() {
+    let mut scene = Scene::new(3);
+    scene.replica.machine_mut().is_busy = true;
+    let commands: Vec<u64> = (100..40_000).collect();
+    scene.receive_entries(&commands, 1 + commands.len() as u64);
+    scene.disk_is_done();
+    assert!(scene.replica.core().entry(Index(2)).is_some());
+    scene.receive_entries(&[], 1);
+    assert!(scene.replica.core().entry(Index(2)).is_none());
+    let read = Asked::Entries(ServerId(1), Index(2), scene.replica.committed());
+    assert!(scene.asked().contains(&read), "the entries come back from the disk");
+}
+
+#[test]
+fn a_leader_keeps_more_of_its_log_in_memory_while_a_client_follows_it() {
+    for is_followed in [false, true] {
+        let mut scene = Scene::new(1);
+        if is_followed {
+            scene.handle(Event::LogFollowed);
+        }
+        (100..3000).for_each(|number| scene.handle(Event::Request(Request::Propose(number))));
+        scene.disk_is_done();
+        assert_eq!(scene.replica.core().entry(Index(5)).is_some(), is_followed);
+    }
+}
