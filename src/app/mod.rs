@@ -15,7 +15,6 @@
 mod builder;
 mod events;
 mod files;
-mod tls;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -28,6 +28,8 @@ pub(crate) mod session;
 pub mod sql;
 mod store;
 mod stream;
+#[cfg(any(feature = "tls", feature = "node"))]
+mod tls;
 mod transaction;
 mod value;
 mod waiting;

@@ -1,31 +1,31 @@
 //! Clients of a cluster whose servers encrypt their connections.
 
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use tokio::net::TcpStream;
 
-use super::NodeError;
-use crate::client::Dialer;
+use super::Dialer;
 use crate::net::tls::Tls;
 
 impl Dialer {
     /// Returns the method for a cluster whose servers encrypt their connections, see
-    /// [`NodeBuilder::tls`](super::NodeBuilder::tls). The files `cluster.crt` and `cluster.key` of the
+    /// `NodeBuilder::tls`. The files `cluster.crt` and `cluster.key` of the
     /// cluster must be in `directory`. Needs the feature `tls`.
     ///
     /// ```no_run
     /// use dqlite::{Client, Dialer};
     ///
-    /// # fn example() -> Result<(), dqlite::NodeError> {
+    /// # fn example() -> std::io::Result<()> {
     /// let client = Client::builder(["10.0.0.1:9001"]).dialer(Dialer::tls("/etc/myapp")?).build();
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// [`NodeError::Directory`] if one of the files cannot be used.
-    pub fn tls(directory: impl AsRef<Path>) -> Result<Dialer, NodeError> {
+    /// Fails if one of the files cannot be used. The text names the file.
+    pub fn tls(directory: impl AsRef<Path>) -> io::Result<Dialer> {
         let directory = directory.as_ref();
         Dialer::tls_files(directory.join("cluster.crt"), directory.join("cluster.key"))
     }
@@ -34,9 +34,9 @@ impl Dialer {
     /// adds that of the cluster to the first file.
     ///
     /// # Errors
-    /// [`NodeError::Directory`] if one of the files cannot be used.
-    pub fn tls_files(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Result<Dialer, NodeError> {
-        let tls = Arc::new(Tls::load(&certificate.into(), &key.into()).map_err(NodeError::Directory)?);
+    /// Fails if one of the files cannot be used. The text names the file.
+    pub fn tls_files(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> io::Result<Dialer> {
+        let tls = Arc::new(Tls::load(&certificate.into(), &key.into()).map_err(io::Error::other)?);
         Ok(Dialer::new(move |address: String| {
             let tls = tls.clone();
             async move {
