@@ -161,7 +161,7 @@ try_architecture() {
     [ "$status" -eq 0 ] || [ "$failed" -gt 0 ] || failed=1
     [ "$failed" -eq 0 ] || say "$1: not all tests passed, see $log"
     PASSED=$((PASSED + $(count passed "$log")))
-    RUN=$((PASSED + failed))
+    RUN=$((RUN + $(count passed "$log") + failed))
     echo "| $1 | $ABOUT | $RUN | $PASSED |" >> "$TABLE"
 }
 

@@ -224,6 +224,12 @@ def truncation(directory, _):
         print("mixed: a C node stopped while it truncates goes on with our library: ok", flush=True)
 
 
+def snapshot_index(member):
+    """Returns the last index of the newest snapshot in the directory of a member."""
+    names = [name.split("-") for name in os.listdir(member.directory)]
+    return max((int(name[2]) for name in names if name[0] == "snapshot" and name[-1].isdigit()), default=0)
+
+
 def processors(directory, _):
     # An emulated processor is slow.
     patience_s = 4 * PATIENCE_S
@@ -233,9 +239,14 @@ def processors(directory, _):
         for leader, away in itertools.permutations(cluster.members, 2):
             cluster.lead(leader)
             away.kill()
-            fill(cluster, 100)
+            # The first snapshot may have begun earlier. The second is behind the log of the killed node, and
+            # after the fourth the trailing entries of the leader are behind it, too.
+            for _ in range(4):
+                before = snapshot_index(leader)
+                wait_for("a snapshot", lambda: fill(cluster, 10) or snapshot_index(leader) > before, patience_s)
             away.start(away.library)
             cluster.converge(patience_s)
+            assert cluster.leader() is leader and snapshot_index(away) > before, "no snapshot was installed"
             print(f"mixed: {away.library} has got a snapshot from {leader.library}: ok", flush=True)
 
 
