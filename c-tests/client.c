@@ -103,6 +103,14 @@ static void values_of_all_types_return_as_they_were_bound(void)
     end();
 }
 
+static void the_tables_about_the_node_can_be_read(void)
+{
+    begin_with("status");
+    CHECK(number(db, "SELECT id FROM dqlite_status WHERE state = 'leader'"), 1);
+    CHECK(number(db, "SELECT size FROM dqlite_databases"), 8192);
+    end();
+}
+
 static void a_statement_serves_again_after_a_reset(void)
 {
     dqlite_client_stmt *insert, *select;
@@ -459,6 +467,7 @@ static void a_forked_process_cannot_use_the_client(void)
 static void *run_all(void *with_tls)
 {
     RUN(values_of_all_types_return_as_they_were_bound);
+    RUN(the_tables_about_the_node_can_be_read);
     RUN(a_statement_serves_again_after_a_reset);
     RUN(a_transaction_counts_as_a_whole_or_not_at_all);
     if (with_tls != NULL)

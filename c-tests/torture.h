@@ -13,7 +13,7 @@
 
 /* Every function of dqlite.h; torture.sh compares this list with symbols.txt. */
 #define FUNCTIONS(X)                                                                                              \
-    X(dqlite_generate_node_id) X(dqlite_version_number)                                                           \
+    X(dqlite_generate_node_id) X(dqlite_version_number) X(dqlite_set_log_func)                                    \
     X(dqlite_node_create) X(dqlite_node_destroy) X(dqlite_node_errmsg) X(dqlite_node_set_bind_address)            \
     X(dqlite_node_get_bind_address) X(dqlite_node_set_connect_func) X(dqlite_node_set_network_latency)            \
     X(dqlite_node_set_network_latency_ms) X(dqlite_node_set_failure_domain) X(dqlite_node_set_snapshot_params)    \

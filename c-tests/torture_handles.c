@@ -813,10 +813,22 @@ static void call_vfs(void)
     CALL_VOID(dqlite_vfs_close, (chance(50) ? NULL : &vfs));
 }
 
+static void check_line(void *arg, int level, const char *target, const char *message, const char *const *fields)
+{
+    if (arg != NULL || level < DQLITE_LOG_DEBUG || strncmp(target, "dqlite", 6) != 0 || message == NULL)
+        complain("a wrong log line");
+    for (; *fields != NULL; fields += 2)
+        if (strchr(fields[1], '\n') != NULL)
+            complain("a field of several lines");
+}
+
 void call_without_handle(void)
 {
-    if (chance(10))
+    if (chance(10)) {
+        CODE(OK, dqlite_set_log_func, (DQLITE_LOG_DEBUG, check_line, NULL));
         call_with_null();
+        CODE(OK, dqlite_set_log_func, (0, NULL, NULL));
+    }
     if (chance(10))
         call_vfs();
     CALL_VOID(dqlite_generate_node_id, (wrong_text()));

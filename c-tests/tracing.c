@@ -1,9 +1,12 @@
 /*
- * What the library offers to debuggers, beside its header: log lines on and off, stacks.
+ * Log lines for a function of the program, and the functions for debuggers: log lines on and off, stacks.
  *
  *     tracing DIRECTORY ADDRESS OTHER_ADDRESS
  */
+#include <dqlite_client.h>
+
 #include <fcntl.h>
+#include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -72,6 +75,61 @@ static void log_lines_can_be_turned_on_and_off(void)
     restore();
 }
 
+/* Numbers of the lines that the log function has got. The function waits for the gate. */
+struct lines {
+    pthread_mutex_t gate;
+    int all, debug, started, connected, with_sql, dropped, nested_result;
+};
+
+static void count_line(void *arg, int level, const char *target, const char *message, const char *const *fields)
+{
+    struct lines *lines = arg;
+    pthread_mutex_lock(&lines->gate);
+    pthread_mutex_unlock(&lines->gate);
+    lines->all += strncmp(target, "dqlite::", 8) == 0;
+    lines->debug += level == DQLITE_LOG_DEBUG;
+    lines->started += level == DQLITE_LOG_INFO && strstr(message, "can connect to") != NULL;
+    lines->connected += strcmp(message, "a client has connected") == 0;
+    lines->dropped += strstr(message, "lines were dropped") != NULL;
+    for (; *fields != NULL; fields += 2)
+        lines->with_sql += strcmp(fields[0], "sql") == 0 && strstr(fields[1], "secret") != NULL;
+    lines->nested_result = dqlite_set_log_func(0, NULL, NULL);
+}
+
+/* Runs a node and a client while the log function is blocked. */
+static void log_requests(struct lines *lines, int level, bool show_sql, int requests)
+{
+    dqlite_node *node;
+    dqlite_client *db;
+    memset(lines, 0, sizeof *lines);
+    pthread_mutex_init(&lines->gate, NULL);
+    pthread_mutex_lock(&lines->gate);
+    CHECK(dqlite_set_log_func(level, count_line, lines), DQLITE_OK);
+    node = start_node(directory("function"), address);
+    CHECK(dqlite_node_set_slow_requests(node, 0, show_sql), DQLITE_OK);
+    CHECK(dqlite_client_open(address, "test", &db), DQLITE_OK);
+    while (requests-- > 0)
+        CHECK(dqlite_client_exec(db, "SELECT 'secret' WHERE 0"), DQLITE_OK);
+    dqlite_client_close(db);
+    CHECK(dqlite_node_stop(node), DQLITE_OK);
+    dqlite_node_destroy(node);
+    pthread_mutex_unlock(&lines->gate);
+    CHECK(dqlite_set_log_func(0, NULL, NULL), DQLITE_OK);
+}
+
+static void a_function_gets_the_log_lines_and_delays_no_node(void)
+{
+    struct lines lines;
+    CHECK(dqlite_set_log_func(5, count_line, &lines), DQLITE_MISUSE);
+    log_requests(&lines, DQLITE_LOG_INFO, true, 1);
+    CHECK(lines.started == 1 && lines.debug == 0 && lines.all > 1, 1);
+    CHECK(lines.nested_result, DQLITE_MISUSE);
+    log_requests(&lines, DQLITE_LOG_DEBUG, false, 1);
+    CHECK(lines.connected > 0 && lines.with_sql == 0 && lines.dropped == 0, 1);
+    log_requests(&lines, DQLITE_LOG_DEBUG, true, 5000);
+    CHECK(lines.with_sql > 0 && lines.with_sql < 5000 && lines.dropped == 1, 1);
+}
+
 static void there_is_no_crash_trace_and_a_stack_can_be_printed(void)
 {
     char text[256] = "";
@@ -94,6 +152,7 @@ static void there_is_no_crash_trace_and_a_stack_can_be_printed(void)
 int main(int argc, char **argv)
 {
     checks_begin(argc, argv);
+    RUN(a_function_gets_the_log_lines_and_delays_no_node);
     RUN(log_lines_can_be_turned_on_and_off);
     RUN(there_is_no_crash_trace_and_a_stack_can_be_printed);
     return checks_end();

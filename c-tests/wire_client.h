@@ -1,5 +1,6 @@
 /*
- * A small client of dqlite's protocol, enough for tests and the demo: connect, open a database, run SQL, read rows.
+ * A small client of dqlite's protocol, for tests that cannot use dqlite_client.h: they also run with the C library, or
+ * must see the answer of one particular node, which that client would hide by going to the leader and repeating.
  * One request at a time; every wait ends after the timeout given to wire_connect. Not a client for production use.
  *
  * A message is a header of eight bytes and a body of whole eight-byte words, all little-endian:

@@ -94,6 +94,7 @@
  * - It changes no signal handler and no signal mask, and causes no SIGPIPE.
  * - It writes log lines to standard error if LIBDQLITE_TRACE is set in the environment when a node
  *   starts: 1 debug, 2 info, 3 warnings, 4 and 5 errors. Every other value shows everything.
+ *   With LIBDQLITE_TRACE_FORMAT=json, each line is a JSON object. See also dqlite_set_log_func.
  * - An internal error stops the node and not the process, unless DQLITE_ABORT_ON_PANIC is 1.
  *
  * This file is generated from src/ffi. To change it: make fix.
@@ -138,6 +139,9 @@ enum {
     DQLITE_MISUSE = 2, /* a mistake of the program: a wrong argument, or a call that this state does not allow */
     DQLITE_NOMEM = 3   /* a negative number of servers, see dqlite_node_recover_ext */
 };
+
+/* Levels of log lines, for dqlite_set_log_func. Not in C. */
+enum { DQLITE_LOG_DEBUG = 1, DQLITE_LOG_INFO = 2, DQLITE_LOG_WARNING = 3, DQLITE_LOG_ERROR = 4 };
 
 /* How many log entries to keep after a snapshot, for dqlite_node_set_snapshot_params_v2. Since 1.18.2. */
 enum {

@@ -619,6 +619,11 @@ pub const SLOW_DISK_REPORT_MS: u64 = 60_000;
 /// Largest part of a log line that is written at once, in bytes. If the kernel reports room in a pipe, a
 /// write of this size does not wait.
 pub const LOG_PIECE_SIZE: usize = 4096;
+/// Largest number of log lines that wait for the log function of the application. Further ones are dropped.
+pub const LOG_LINES_QUEUED_MAX: usize = 4096;
+/// Largest number of entries whose size is added up for the lag of a server. The Raft thread does this ten
+/// times a second. With the default settings the log has fewer entries.
+pub const LAG_ENTRIES_MAX: u64 = 65_536;
 /// Time after which a request is reported as slow unless the application sets another one, in milliseconds.
 pub const SLOW_REQUEST_MS: u32 = 1000;
 /// Shortest time between two such reports, in milliseconds.

@@ -1,63 +1,175 @@
-//! Log lines on standard error for programs that use the C library, switched on by `LIBDQLITE_TRACE`.
+//! Log lines for programs that use the C library: on standard error if `LIBDQLITE_TRACE` is set, and to a
+//! function of the program.
 //!
 //! The C API calls [`install_from_environment`] when a node starts. The Rust API does not, because a Rust
 //! program installs its own subscriber. The subscriber is global and stays until the process ends.
 //!
 //! ```text
 //! LIBDQLITE[030528] 2026-11-22T05:05:08.971195Z dqlite/raft DEBUG src/raft/election.rs:159 campaign term=3
+//! {"time":"2026-11-22T05:05:08.971195Z","level":"DEBUG", ... ,"message":"campaign","fields":{"term":"3"}}
 //! ```
 
 use std::fmt;
 use std::io::{self, Write};
 use std::os::fd::AsFd;
-use std::sync::Once;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Once, OnceLock};
 
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use rustix::event::{self, PollFd, PollFlags, Timespec};
+use tracing::field::Field;
 use tracing::level_filters::LevelFilter;
-use tracing::{Event, Subscriber};
-use tracing_subscriber::filter::dynamic_filter_fn;
+use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
-use tracing_subscriber::layer::{Layer, SubscriberExt};
-use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
 use crate::config::LOG_PIECE_SIZE;
 
 /// Environment variable that switches log lines on.
 pub const VARIABLE: &str = "LIBDQLITE_TRACE";
+/// Environment variable whose value `json` makes each line a JSON object.
+const FORMAT_VARIABLE: &str = "LIBDQLITE_TRACE_FORMAT";
 
-/// Installs the subscriber if `LIBDQLITE_TRACE` is set, once in a process, and sets `switch`. Clearing
-/// `switch` later stops the log lines. Returns whether the variable is set.
+/// Line of the log, before it is formatted.
+#[derive(Debug)]
+pub struct LogLine {
+    /// Severity.
+    pub level: Level,
+    /// Module that has written the line, such as `dqlite::store::writer`.
+    pub target: &'static str,
+    /// Sentence that says what has happened.
+    pub message: String,
+    /// Names and values of the details.
+    pub fields: Vec<(&'static str, String)>,
+}
+
+/// Function that gets log lines, with the least severe level that it wants. It must neither wait nor log.
+pub type LogReceiver = (LevelFilter, Box<dyn Fn(LogLine) + Send + Sync>);
+
+/// Settings of the lines on standard error.
+struct StandardError {
+    level: LevelFilter,
+    is_json: bool,
+    switch: &'static AtomicBool,
+}
+
+static STANDARD_ERROR: OnceLock<StandardError> = OnceLock::new();
+static RECEIVER: RwLock<Option<LogReceiver>> = RwLock::new(None);
+
+/// Writes lines to standard error if `LIBDQLITE_TRACE` is set, and sets `switch`, once in a process. Clearing
+/// `switch` later stops these lines. Returns whether the variable is set.
 pub fn install_from_environment(switch: &'static AtomicBool) -> bool {
-    static INSTALL: Once = Once::new();
     let Some(value) = std::env::var_os(VARIABLE) else { return false };
-    INSTALL.call_once(|| install(level_of(&value.to_string_lossy()), switch));
+    write_to_standard_error(level_of(&value.to_string_lossy()), false, switch);
     true
 }
 
-/// Installs the subscriber for a program that only runs a node. Without `LIBDQLITE_TRACE` it shows warnings.
-pub fn install_for_program() {
+/// Writes lines to standard error in a program that only runs a node: warnings, unless `LIBDQLITE_TRACE` is
+/// set.
+pub fn install_for_program(is_json: bool) {
     static SWITCH: AtomicBool = AtomicBool::new(false);
-    if !install_from_environment(&SWITCH) {
-        install(LevelFilter::WARN, &SWITCH);
+    let level = std::env::var_os(VARIABLE).map(|value| level_of(&value.to_string_lossy()));
+    write_to_standard_error(level.unwrap_or(LevelFilter::WARN), is_json, &SWITCH);
+}
+
+fn write_to_standard_error(level: LevelFilter, is_json: bool, switch: &'static AtomicBool) {
+    let is_json = is_json || std::env::var_os(FORMAT_VARIABLE).is_some_and(|format| format == "json");
+    if STANDARD_ERROR.set(StandardError { level, is_json, switch }).is_ok() {
+        switch.store(true, Ordering::Relaxed);
+        subscribe();
     }
 }
 
-fn install(level: LevelFilter, switch: &'static AtomicBool) {
-    switch.store(true, Ordering::Relaxed);
-    let output = || LogOutput(std::io::stderr());
-    let lines = tracing_subscriber::fmt::layer().event_format(Line).with_writer(output).with_filter(
-        dynamic_filter_fn(move |event, _| {
-            switch.load(Ordering::Relaxed)
-                && *event.level() <= level
-                && (event.target() == "dqlite" || event.target().starts_with("dqlite::"))
-        }),
-    );
-    // A host program written in Rust may have installed a subscriber already, which is kept.
-    let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(lines));
+/// Replaces the receiver of log lines. The previous one is dropped before this function returns.
+pub fn set_receiver(receiver: Option<LogReceiver>) {
+    *RECEIVER.write() = receiver;
+    subscribe();
+}
+
+/// Installs the subscriber, and makes `tracing` ask it again which lines are wanted.
+fn subscribe() {
+    static INSTALL: Once = Once::new();
+    INSTALL.call_once(|| {
+        // A host program written in Rust may have installed a subscriber already, which is kept.
+        let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(Destinations));
+    });
+    tracing::callsite::rebuild_interest_cache();
+}
+
+/// Subscriber that passes the events of this library to standard error and to the receiver.
+struct Destinations;
+
+impl<S: Subscriber> Layer<S> for Destinations {
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        let received = RECEIVER.read().as_ref().map_or(LevelFilter::OFF, |(level, _)| *level);
+        Some(STANDARD_ERROR.get().map_or(received, |output| output.level.max(received)))
+    }
+
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        metadata.target().split("::").next() == Some("dqlite")
+    }
+
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let line = LogLine::of(event);
+        if let Some(StandardError { level, is_json, switch }) = STANDARD_ERROR.get()
+            && line.level <= *level
+            && switch.load(Ordering::Relaxed)
+        {
+            let text = if *is_json { line.json() } else { line.text(event.metadata()) };
+            // This output accepts everything.
+            let _ = LogOutput(io::stderr()).write_all(text.as_bytes());
+        }
+        if let Some((level, receive)) = &*RECEIVER.read()
+            && line.level <= *level
+        {
+            receive(line);
+        }
+    }
+}
+
+impl LogLine {
+    /// Collects the parts of an event. Control characters become blanks: texts of clients and strangers could
+    /// forge lines with them, or change the terminal that shows the log.
+    fn of(event: &Event<'_>) -> LogLine {
+        let (mut message, mut fields) = (String::new(), Vec::new());
+        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
+            let value = format!("{value:?}").replace(char::is_control, " ");
+            match field.name() {
+                "message" => message = value,
+                name => fields.push((name, value)),
+            }
+        });
+        LogLine { level: *event.metadata().level(), target: event.metadata().target(), message, fields }
+    }
+
+    fn text(&self, place: &Metadata<'_>) -> String {
+        let LogLine { level, message, fields, .. } = self;
+        let (process, time, thread) = (std::process::id(), timestamp(), thread_name());
+        let (file, line) = (place.file().unwrap_or_default(), place.line().unwrap_or_default());
+        let fields: String = fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
+        format!("LIBDQLITE[{process:06}] {time} {thread} {level:<5} {file}:{line} {message}{fields}\n")
+    }
+
+    fn json(&self) -> String {
+        let members = |members: &[(&str, String)]| {
+            let escaped = |text: &str| text.replace('\\', r"\\").replace('"', "\\\"");
+            let members = members.iter().map(|(name, value)| format!("\"{name}\":\"{}\"", escaped(value)));
+            members.collect::<Vec<_>>().join(",")
+        };
+        let head = [
+            ("time", timestamp()),
+            ("level", self.level.to_string()),
+            ("thread", thread_name()),
+            ("target", self.target.into()),
+            ("message", self.message.clone()),
+        ];
+        format!("{{{},\"fields\":{{{}}}}}\n", members(&head), members(&self.fields))
+    }
+}
+
+fn thread_name() -> String {
+    std::thread::current().name().unwrap_or("unnamed").into()
 }
 
 /// Output for log lines that never waits for its reader. If a pipe is full because nobody reads it, lines are
@@ -121,38 +233,10 @@ fn level_of(value: &str) -> LevelFilter {
     }
 }
 
-/// Formatter that writes each event as one line.
-struct Line;
-
-impl<S, N> FormatEvent<S, N> for Line
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(
-        &self,
-        context: &FmtContext<'_, S, N>,
-        mut writer: Writer<'_>,
-        event: &Event<'_>,
-    ) -> fmt::Result {
-        let metadata = event.metadata();
-        write!(writer, "LIBDQLITE[{:06}] ", std::process::id())?;
-        SystemTime.format_time(&mut writer)?;
-        let thread = std::thread::current();
-        write!(writer, " {} {:<5} ", thread.name().unwrap_or("unnamed"), metadata.level())?;
-        if let (Some(file), Some(line)) = (metadata.file(), metadata.line()) {
-            write!(writer, "{file}:{line} ")?;
-        }
-        context.format_fields(writer.by_ref(), event)?;
-        writeln!(writer)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::io::Read;
-    use std::sync::{Arc, Mutex};
 
     #[test]
     fn values_one_to_five_name_the_least_severe_level_shown() {
@@ -178,19 +262,6 @@ mod tests {
         }
     }
 
-    #[derive(Clone, Default)]
-    struct Buffer(Arc<Mutex<Vec<u8>>>);
-
-    impl Write for Buffer {
-        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().extend_from_slice(bytes);
-            Ok(bytes.len())
-        }
-        fn flush(&mut self) -> std::io::Result<()> {
-            Ok(())
-        }
-    }
-
     #[test]
     fn lines_that_nobody_reads_are_lost_and_nobody_waits() {
         let (mut reader, writer) = std::io::pipe().unwrap();
@@ -209,18 +280,39 @@ mod tests {
         assert!(lines.len() > 10 && lines.len() < 10_000 && lines[9].starts_with("line 0009"));
     }
 
+    /// Returns the lines on standard error of a process that logs a warning. The subscriber is global, so the
+    /// test with this name runs again in a process of its own.
+    fn logged(test: &str, format: &str) -> Option<String> {
+        const CHILD: &str = "DQLITE_TRACE_TEST_CHILD";
+        if std::env::var_os(CHILD).is_some() {
+            install_for_program(false);
+            tracing::info!("not severe enough");
+            tracing::warn!(term = 3, name = %"\"a\\\nb", "campaign");
+            return None;
+        }
+        let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+        child.arg(test).env(CHILD, "1").env_remove(VARIABLE).env(FORMAT_VARIABLE, format);
+        Some(String::from_utf8(child.output().unwrap().stderr).unwrap())
+    }
+
     #[test]
     fn a_line_has_prefix_time_thread_level_place_and_fields() {
-        let buffer = Buffer::default();
-        let writer = buffer.clone();
-        let layer = tracing_subscriber::fmt::layer().event_format(Line).with_writer(move || writer.clone());
-        let subscriber = tracing_subscriber::registry().with(layer);
-        tracing::subscriber::with_default(subscriber, || tracing::warn!(term = 3, "campaign"));
-        let text = String::from_utf8(buffer.0.lock().unwrap().clone()).unwrap();
+        let Some(text) = logged("a_line_has_prefix_time", "") else { return };
         let words: Vec<&str> = text.split_whitespace().collect();
-        assert_eq!(words[0], format!("LIBDQLITE[{:06}]", std::process::id()));
+        assert!(words[0].starts_with("LIBDQLITE[") && text.lines().count() == 1, "{text}");
         assert!(words[1].ends_with('Z') && words[1].contains('T'), "{text}");
         assert!(text.contains(" WARN  src/trace.rs:"), "{text}");
-        assert!(text.ends_with(" campaign term=3\n"), "{text}");
+        assert!(text.ends_with(" campaign term=3 name=\"a\\ b\n"), "{text}");
+    }
+
+    #[test]
+    fn a_line_can_be_a_json_object() {
+        let Some(text) = logged("a_line_can_be_a_json_object", "json") else { return };
+        assert!(
+            text.starts_with(r#"{"time":"2"#) && text.contains(r#"Z","level":"WARN","thread":""#),
+            "{text}"
+        );
+        let end = r#""message":"campaign","fields":{"term":"3","name":"\"a\\ b"}}"#;
+        assert!(text.ends_with(&format!("\"target\":\"dqlite::trace::tests\",{end}\n")), "{text}");
     }
 }

@@ -91,6 +91,7 @@ steps() {
     # Only this build finds unused code: the tests open the inside of the library.
     step unused 300 builds - "$CARGO" clippy -- -D warnings
     step client-alone 300 builds - "$CARGO" clippy --no-default-features --features client -- -D warnings
+    long_step client-tls 300 builds - "$CARGO" clippy --no-default-features --features tls -- -D warnings
     # Optimised, all of them twice, and every planted defect.
     step sim 1200 works sim-build env $SEEDS build/check/sim --nocapture --skip databases::
     # With real databases under each core.
@@ -116,6 +117,7 @@ steps() {
         long_step "abidiff-$release" 100 waits stage env PEER_RELEASE="$release" sh tests/packaging/abidiff.sh
     done
     step dropin-disk-faults 200 waits stage sh tests/dropin/disk_faults.sh
+    step no-leader 400 waits stage sh tests/dropin/no_leader.sh
     step kill9 500 waits stage,sim-build env $KILLS sh tests/dropin/kill9.sh
     # Always the same random numbers; `make torture` draws others.
     step torture 200 works stage env TORTURE_TOOL=none $TORTURE TORTURE_SEED=1 sh c-tests/torture.sh
@@ -128,6 +130,7 @@ steps() {
     step dropin-shell 120 waits stage sh tests/dropin/shell.sh
     step dropin-operate 300 waits stage sh tests/dropin/operate.sh
     step dropin-serve 250 waits stage sh tests/dropin/serve.sh
+    long_step promtool 200 waits stage sh tests/dropin/promtool.sh
     step dropin-benchmark 150 waits stage env $BENCHMARK sh tests/dropin/benchmark.sh
     # A second each, for the answers only: what is measured here means nothing.
     step bench 200 waits stage env BENCH_LIBRARIES=ours \

@@ -172,6 +172,12 @@ impl Progress {
         self.end_stage(*stage, now);
         let took_ns = now.saturating_sub(self.begun_ns.load(Relaxed));
         self.latency.request.add(Duration::from_nanos(took_ns));
+        tracing::debug!(
+            database = %String::from_utf8_lossy(&self.database),
+            took_us = took_ns / 1000,
+            sql = %String::from_utf8_lossy(&self.sql.lock()),
+            "a request has ended"
+        );
         // A client that pauses while it reads rows does not make its request slow.
         let client_ns = self.spent_ns[Stage::Client as usize].load(Relaxed);
         if self.timeouts.is_slow(Duration::from_nanos(took_ns.saturating_sub(client_ns))) {

@@ -36,8 +36,8 @@ pub(super) fn call(
     }
 }
 
-/// Keeps the signals of the program away from a thread of the client.
-fn block_signals() {
+/// Keeps the signals of the program away from a thread of the library.
+pub(super) fn block_signals() {
     // SAFETY: a signal set is plain data, for which zeros are a valid value.
     let mut all: libc::sigset_t = unsafe { std::mem::zeroed() };
     // SAFETY: the set is writable.

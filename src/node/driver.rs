@@ -143,7 +143,6 @@ impl Driver {
             }
         };
         if let Some(fault) = fault {
-            self.ports.watcher.observe_fault(&fault.0);
             self.fence.raise(fault.0);
         }
         self.disconnect();
@@ -179,8 +178,7 @@ impl Driver {
         if let Some(took_ms) = self.ports.store.take_slow_write_ms() {
             self.ports.watcher.observe_slow_write(took_ms, Time(now_ms));
         }
-        let peers = &self.ports.peers;
-        self.ports.watcher.refresh(self.replica.core(), Time(now_ms), || peers.problems());
+        self.ports.watcher.refresh(self.replica.core(), Time(now_ms), &self.ports.peers, &self.sources.log);
         let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
         let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
         let sources = &mut self.sources;
@@ -220,7 +218,7 @@ impl Driver {
     /// another one.
     fn on_inbound(&mut self, inbound: Inbound) {
         self.ports.peers.note_contact(inbound.peer.id);
-        self.ports.watcher.connected(inbound.peer.id);
+        self.ports.watcher.connected(&inbound.peer);
         self.sources.receivers.add(inbound);
     }
 

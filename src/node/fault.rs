@@ -1,20 +1,34 @@
 //! Fence that stops a node after an internal error or a failure of its disk. The process of the application
 //! continues. See docs/ARCHITECTURE.md, section 7.
 
+use super::report::Records;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// Record of the first fault of a node.
 #[derive(Default)]
 pub struct Fence {
     reason: watch::Sender<Option<String>>,
+    records: Arc<Records>,
 }
 
 impl Fence {
-    /// Logs a fault, and records it if it is the first. Aborts the process instead if the environment
-    /// contains `DQLITE_ABORT_ON_PANIC=1`.
+    /// Creates the fence of a node whose events are in `records`.
+    pub fn new(records: Arc<Records>) -> Fence {
+        Fence { reason: watch::Sender::default(), records }
+    }
+
+    /// Logs a fault. The first one is recorded, and logged behind the events that led to it: the log may have
+    /// errors only. Aborts the process if the environment contains `DQLITE_ABORT_ON_PANIC=1`.
     pub fn raise(&self, reason: String) {
+        if self.reason().is_none() {
+            for event in self.records.journal.events() {
+                tracing::error!(at = %event.time, "before the fault: {}", event.text);
+            }
+            self.records.journal.keep("error", format!("this node has stopped working: {reason}"));
+        }
         tracing::error!(%reason, "node fenced");
         if std::env::var_os("DQLITE_ABORT_ON_PANIC").is_some_and(|v| v == "1") {
             std::process::abort();

@@ -86,7 +86,7 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
     let Ok(word) = client.read_protocol().await else { return };
     let Some(protocol) = Protocol::decode(word) else {
         match handshake::is_tls(word) {
-            true => tracing::info!(client = client.address, "connection with TLS refused: {NO_CERTIFICATE}"),
+            true => tracing::info!(client = %client.address, "connection with TLS refused: {NO_CERTIFICATE}"),
             false => tracing::debug!(?word, "connection closed: unknown protocol version"),
         }
         return;

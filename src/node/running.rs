@@ -80,7 +80,8 @@ impl Running {
         let (requests, requests_in) = mpsc::unbounded_channel();
         let (leadership, timeouts) = (node.leadership.clone(), node.timeouts.clone());
         let resources = Arc::new(Resources::new(node.vfs.clone(), leadership, timeouts, requests));
-        let (records, fence) = (Arc::<Records>::default(), Arc::<Fence>::default());
+        let records = Arc::<Records>::default();
+        let fence = Arc::new(Fence::new(records.clone()));
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
         let own = Peer { id: node.id, address: node.address.clone() };
         let membership = Arc::new(Membership::new(own.clone()));
@@ -90,9 +91,7 @@ impl Running {
         let (inbound, inbound_in) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
         let (peer_reports, peer_events) = mpsc::unbounded_channel();
         // Sending fails only after the Raft thread has ended, when the events have no effect.
-        let report = Arc::new(move |event| {
-            let _ = peer_reports.send(event);
-        });
+        let report = Arc::new(move |event| peer_reports.send(event).unwrap_or(()));
         let peers = Peers::new(&own, connect.clone(), clients.handle().clone(), report);
         let wiring = Wiring {
             applier: Applier::new(&resources),

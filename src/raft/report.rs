@@ -5,6 +5,7 @@ use super::message::RequestVote;
 use super::progress::Mode;
 use super::types::{Index, ServerId, Term};
 use super::{Raft, StateData};
+use crate::config::LAG_ENTRIES_MAX;
 
 /// Way in which a server that is far behind gets what it lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,7 +23,12 @@ pub struct Replication {
     pub id: ServerId,
     /// Highest index up to which the server is known to store the log of the leader; 0 if nothing is known.
     pub match_index: Index,
-    /// CatchUp in progress, if there is one.
+    /// Size of the entries that the server lacks, in bytes; `None` if the log does not have all of them, or
+    /// if they are more than [`LAG_ENTRIES_MAX`].
+    pub lag_size: Option<u64>,
+    /// Whether the server answers as C dqlite does; `None` before it has confirmed an entry.
+    pub is_c: Option<bool>,
+    /// Catch-up in progress, if there is one.
     pub transfer: Option<CatchUp>,
 }
 
@@ -46,7 +52,12 @@ impl Raft {
                 _ if self.reading.contains_key(id) => Some(CatchUp::ReadBack),
                 Mode::Probe { .. } | Mode::Pipeline => None,
             };
-            Replication { id: *id, match_index: progress.match_index, transfer }
+            let (match_index, last) = (progress.match_index, self.log.last_index());
+            let is_counted =
+                match_index.next() >= self.log.first_index() && last.0 <= match_index.0 + LAG_ENTRIES_MAX;
+            let lag_size = is_counted.then(|| self.log.size_between(match_index, last));
+            let is_c = (match_index > Index(0)).then_some(progress.lacks_stamps);
+            Replication { id: *id, match_index, lag_size, is_c, transfer }
         });
         replication.collect()
     }

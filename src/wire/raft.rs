@@ -107,7 +107,7 @@ impl MessageType {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MessageError {
     /// Unknown message type.
-    #[error("message type {0} is unknown")]
+    #[error("message type {0} is unknown: the other server may have a newer release")]
     UnknownType(u64),
     /// Header size that this message type cannot have.
     #[error("header of {kind:?} announces {size} bytes")]

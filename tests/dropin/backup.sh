@@ -46,7 +46,9 @@ rows=$(shell "$ROWS")
 run_page "A database of a running cluster"
 expect "the rows of the dump" "$(sqlite3 "$WORK/backup/demo" "$ROWS")" "$rows"
 
-start continuous dqlite backup -s "$SERVERS" "$DATABASE" --continuous "$WORK/backup/continuous"
+service=$(snippets docs/backup.md ini "A database of any moment" \
+    | sed -n "s|^ExecStart=\(.*\) -s [^ ]* app \(.*\) /var/.*|\1 -s $SERVERS $DATABASE \2 $WORK/backup/continuous|p")
+start continuous sh -c "exec $service"
 continuous=$PID
 eventually "the first copy" 1 eval 'ls "$WORK/backup/continuous" | grep -c "^copy-.*lz4$"'
 run_page "A database of any moment"

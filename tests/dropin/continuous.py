@@ -24,6 +24,8 @@ PAGE_SIZE = 4096
 # The backup stores changes after ten seconds. On a busy machine it may also be behind.
 BACKUP_PATIENCE_S = 5 * PATIENCE_S
 WRITERS = 4
+# The log must outlast every interruption of the backup: with this pause, it has at least 40 seconds.
+WRITE_PAUSE_S, TRAILING = 0.005, 32768
 
 
 class Load:
@@ -48,6 +50,7 @@ class Load:
             try:
                 session.call(lambda client: client.exec(sql))
                 self.count += 1
+                time.sleep(WRITE_PAUSE_S)
             except (OSError, Refused):
                 time.sleep(0.02)
 
@@ -61,7 +64,7 @@ class Directory:
     """A directory for the backup."""
 
     # What happens first, in this order, before random numbers decide.
-    disturbances = ()
+    disturbances = ("backup", "leader")
 
     def __init__(self, directory):
         # For `dqlite`, and for a look at the names of the files.
@@ -124,7 +127,7 @@ class Backup:
     def start(self):
         arguments = ["backup", "-s", self.servers, DATABASE, "--continuous", self.storage.location, "--copy-every", "1"]
         with open(self.log, "ab") as log:
-            self.process = subprocess.Popen([self.program, *arguments], stdout=log, stderr=log)
+            self.process = subprocess.Popen([self.program, *arguments, "--json"], stdout=log, stderr=log)
 
     def kill(self):
         assert self.process.poll() is None, f"the backup has ended by itself, see {self.log}"
@@ -222,7 +225,7 @@ def refuse(program, storage, directory):
 def main(directory, program, seconds, restores, seed, minio=None):
     random_numbers = random.Random(int(seed))
     storage = Bucket(minio, directory) if minio else Directory(directory)
-    with storage, Cluster(directory).form([OURS] * 3) as cluster:
+    with storage, Cluster(directory, threshold=1024, trailing=TRAILING).form([OURS] * 3) as cluster:
         for database in (DATABASE, OTHER):
             cluster.exec("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)", database)
         with Backup(program, cluster, storage, os.path.join(directory, "backup.log")) as backup:
@@ -247,11 +250,12 @@ def main(directory, program, seconds, restores, seed, minio=None):
         else:
             damage(program, backup, periods[0][0], directory)
     with open(backup.log) as log:
-        new_copies = log.read().count("continues with a copy")
+        events = [json.loads(line)["event"] for line in log if line.startswith("{")]
+    assert "continued" in events and "gap" not in events, events
     size = sum(os.path.getsize(file) for file in glob.glob(f"{storage.files}/**", recursive=True))
     disturbances = ", ".join(f"{done.count(what)} x {what}" for what in sorted(set(done)))
     print(f"{len(states)} states are equal; {load.count} writes; disturbed: {disturbances}; "
-          f"{new_copies} gaps; the backup has {size / 1e6:.0f} MB", flush=True)
+          f"no gap; the backup has {size / 1e6:.0f} MB", flush=True)
 
 
 if __name__ == "__main__":

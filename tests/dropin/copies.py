@@ -89,7 +89,7 @@ class Program:
         process = self.start(*arguments)
         output, errors = process.communicate(timeout=3 * PATIENCE_S)
         assert process.returncode == code, f"{arguments}: exit code {process.returncode}, {output}{errors}"
-        return errors if code else json.loads(output)
+        return json.loads(output)["error"] if code else json.loads(output)
 
 
 def count_in(file):
@@ -157,7 +157,7 @@ def restore_everything(program, directory):
             broken.write(damaged)
         for command in ["restore", "load"]:
             error = program.run(command, *["--yes"][: command == "restore"], "restored", copy, code=1)
-            assert error.startswith(f"Error: {copy}: "), f"{name}: {error}"
+            assert error.startswith(f"{copy}: "), f"{name}: {error}"
     program.run("backup", "restored", copy)
     copies_file.compare(expected, copy)
 

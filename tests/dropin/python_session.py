@@ -66,6 +66,8 @@ def main(address):
     expect("many rows", [value for (value,) in cursor.fetchall()], list(range(ROWS_MANY)))
     cursor.execute("SELECT s FROM t WHERE s IS NOT NULL ORDER BY id")
     expect("texts", [value for (value,) in cursor.fetchall()], [row[3], "kept"])
+    cursor.execute("SELECT address, state FROM dqlite_status")
+    expect("status of the node", tuple(cursor.fetchone()), (address, "leader"))
     second.close()
 
 

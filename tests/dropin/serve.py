@@ -202,6 +202,18 @@ def mistakes_are_explained(services):
         assert reason in text, f"{arguments}: {text}"
 
 
+def programs_can_read_the_events_and_the_log(services):
+    service = Service("watched", "--json")
+    services.append(service)
+    service.start()
+    service.expect(f"STATUS=leader {service.address}, this server: voter")
+    assert service.end(signal.SIGTERM) == 0
+    with open(f"{service.directory}.log") as log:
+        lines = [json.loads(line) for line in log]
+    assert {"ready", "status", "stopping"} <= {line.get("event") for line in lines}, lines
+    assert "this server leads in term 1" in [line.get("message") for line in lines], lines
+
+
 def main():
     first = Service("1")
     services = [first, *(Service(name, "--join", first.address) for name in "23")]
@@ -215,6 +227,7 @@ def main():
         a_removed_server_says_so_and_can_join_again(services)
         strangers_are_refused_and_the_log_says_why(services)
         mistakes_are_explained(services)
+        programs_can_read_the_events_and_the_log(services)
     finally:
         for service in services:
             if service.process:

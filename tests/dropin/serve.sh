@@ -27,11 +27,12 @@ say "the commands of docs/operating.md, docs/shell.md, docs/status.md and README
     echo "echo 'CREATE TABLE more (a);' > schema.sql"
     blocks docs/shell.md sh
     blocks docs/status.md sh
+    echo "dqlite -s $FIRST app '$(blocks docs/status.md sql)'"
     # The last one removes a server.
     blocks README.md sh | grep -E "^dqlite (status|drain|remove) "
 } > "$WORK/all.sh"
 # While a server gets its role, the status has problems.
-sed "s/^dqlite status[^#]*/& || true /" "$WORK/all.sh" > "$WORK/commands.sh"
+sed "s/^dqlite status[^#]*/& || [ \$? = 1 ] /" "$WORK/all.sh" > "$WORK/commands.sh"
 (cd "$WORK" && PATH=$STAGE/bin:$PATH timeout -k 5 100 bash -eu commands.sh) > "$WORK/commands.log" 2>&1 \
     || fail "the commands"
 grep -q "^Leader: 127.0.0.1:" "$WORK/commands.log" || fail "no status"

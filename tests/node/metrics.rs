@@ -2,10 +2,15 @@
 
 use crate::support::{Client, PATIENCE, TestNode, free_address};
 use dqlite::internals::node::RawNode;
+use dqlite::internals::raft::message::{AppendEntries, Message};
+use dqlite::internals::raft::{Index, Stamp, Term};
+use dqlite::internals::wire::raft::encode;
+use dqlite::internals::wire::request::{Request, Server};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
+use std::time::Instant;
 use tempfile::TempDir;
 
 fn connect(address: SocketAddr) -> TcpStream {
@@ -140,6 +145,33 @@ fn a_node_is_healthy_while_it_works_and_ready_once_it_knows_a_leader() {
     assert_eq!(ask(leading, "GET /").0, 404);
     assert_eq!(ask(leading, "POST /metrics").0, 405);
     assert_eq!(ask(leading, "nonsense").0, 400);
+}
+
+#[test]
+fn a_node_is_not_ready_while_it_lacks_many_entries() {
+    let directory = TempDir::new().unwrap();
+    let (node, address) = start(directory.path(), 2);
+    // The test is a leader whose entries do not arrive.
+    let mut leader = node.connect();
+    leader.send(Request::Connect(Server { id: 1, address: free_address().to_string().into() })).unwrap();
+    let (term, last, entries) = (Term(1), Index(5000), Vec::new());
+    let heartbeat = AppendEntries {
+        term,
+        prev_index: last,
+        prev_term: term,
+        leader_commit: last,
+        entries,
+        stamp: Stamp(0),
+    };
+    let (heartbeat, deadline) = (encode(Message::AppendEntries(heartbeat)).head, Instant::now() + PATIENCE);
+    loop {
+        leader.stream.write_all(&heartbeat).unwrap();
+        let answer = ask(address, "GET /readyz");
+        assert!(answer.0 == 503 && Instant::now() < deadline, "{answer:?}");
+        if answer.1 == "this server lacks 5000 entries\n" {
+            break;
+        }
+    }
 }
 
 #[test]

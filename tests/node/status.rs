@@ -1,7 +1,7 @@
 //! Tables that a node has about itself: through SQL on the leader, and through CLUSTER on every server.
 
 use crate::cluster::{Cluster, Member, SPARE, STANDBY, VOTER};
-use crate::support::{Cell, Client, PATIENCE, TestNode};
+use crate::support::{Cell, Client, PATIENCE, TestNode, text};
 use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::node::RawNode;
 use dqlite::internals::vfs::PageRef;
@@ -71,6 +71,72 @@ fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
     assert_eq!(client.integer("SELECT in_transaction FROM dqlite_connections"), 1);
     node.open("test.db").exec("INSERT INTO t VALUES (2)").unwrap();
     client.exec("COMMIT").unwrap();
+}
+
+#[test]
+fn the_documents_describe_exactly_the_columns_of_each_table() {
+    let directory = TempDir::new().unwrap();
+    let node = TestNode::start(directory.path());
+    for name in STATUS_TABLES {
+        let section = include_str!("../../docs/status.md").split(&format!("\n## {name}\n")).nth(1).unwrap();
+        let rows = section.split("|---|---|\n").nth(1).unwrap().lines().take_while(|line| !line.is_empty());
+        let described: Vec<_> = rows.map(|row| row.split('|').nth(1).unwrap().trim()).collect();
+        let sql = format!("SELECT group_concat('`' || name || '`', ', ') FROM pragma_table_info('{name}')");
+        assert_eq!(described.join(", "), node.open("test.db").text(&sql));
+    }
+}
+
+#[test]
+fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
+    // The leader steps down only after an election timeout, which is longer than this test.
+    let mut cluster = Cluster::with_latency(2, 20_000);
+    cluster.exec("CREATE TABLE t (n)");
+    let leader = cluster.members[0].node.as_ref().unwrap();
+    let (mut client, mut operator) = (leader.open("test.db"), leader.connect());
+    for condition in [
+        "stored_index = last_index AND commit_index = last_index AND NOT disk_full AND fault IS NULL \
+         AND uptime_ms > 0 AND leader_id = id AND leader_address = address AND role = 'voter' \
+         AND sqlite_version = sqlite_version() AND asked IS NULL FROM dqlite_status",
+        concat!("version = '", env!("CARGO_PKG_VERSION"), "' FROM dqlite_status"),
+        "match_index = last_index AND lag + lag_size + lag_ms = 0 AND transfer IS NULL AND library = 'Rust' \
+         FROM dqlite_servers AS other, dqlite_status WHERE other.id = 2",
+        "id > 0 AND requests > 3 AND connected_ms > request_ms FROM dqlite_connections WHERE busy",
+        "wal_size = 8192 AND pending_transactions + pending_size = 0 FROM dqlite_databases",
+        "total_ms > 0 AND total_ms >= longest_us / 1000 FROM dqlite_latency WHERE stage = 'request'",
+        "number = 1 AND level = 'info' AND julianday('now') - julianday(time) < 1 FROM dqlite_events",
+    ] {
+        wait_for(&mut client, &format!("SELECT {condition}"), "1");
+    }
+    cluster.members[1].stop();
+    client.send(Request::ExecSql(text("INSERT INTO t VALUES (1)", &[]))).unwrap();
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        let pending: Vec<_> = table(&mut operator, "dqlite_databases")[0][3..5].iter().map(shown).collect();
+        let status = table(&mut operator, "dqlite_status").remove(0);
+        let (last, stored, committed) = (&status[7], &status[8], &status[9]);
+        if pending == ["1", "4096"] && stored == last && committed != last {
+            break;
+        }
+        assert!(Instant::now() < deadline, "{pending:?} {status:?}");
+    }
+}
+
+#[test]
+fn the_leader_tells_the_lag_of_a_server_in_entries_bytes_and_time() {
+    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, _| {});
+    let mut client = cluster.members[0].node.as_ref().unwrap().open("test.db");
+    client.exec("CREATE TABLE t (n)").unwrap();
+    let is_level = "SELECT match_index = (SELECT first_index FROM dqlite_digests) FROM dqlite_servers \
+                    WHERE id = 2";
+    wait_for(&mut client, is_level, "1");
+    cluster.members[1].stop();
+    let begin = Instant::now();
+    client.exec("INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)").unwrap();
+    let of_stand_by = |value: &str| format!("SELECT {value} FROM dqlite_servers WHERE id = 2");
+    wait_for(&mut client, &of_stand_by("lag = 2 AND lag_size / 4096 = 2 AND lag_ms > 100"), "1");
+    assert!(client.integer(&of_stand_by("lag_ms")) <= 1 + begin.elapsed().as_millis() as i64);
+    cluster.members[1].start();
+    wait_for(&mut client, &of_stand_by("lag + lag_size + lag_ms"), "0");
 }
 
 #[test]

@@ -11,8 +11,9 @@ use dqlite::internals::wire::response::{ClusterFormat, ExecResult, Response};
 use dqlite::internals::wire::rows::{RowsEnd, RowsStep};
 use dqlite::internals::wire::tuple::{Params, Schema, Value};
 use std::io::{self, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
+use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
 /// A running node with a directory of its own.
@@ -21,9 +22,13 @@ pub struct TestNode {
     pub address: SocketAddr,
 }
 
-/// An address nobody listens on.
+/// Returns an address that nobody uses. Each call has an IP address of its own on the loopback device, so
+/// that no other test or process takes the port while a node is stopped.
 pub fn free_address() -> SocketAddr {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+    static CALLS: AtomicU16 = AtomicU16::new(1);
+    let [high, low] = CALLS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
+    let ip = Ipv4Addr::new(127, 1 + (std::process::id() % 250) as u8, high, low);
+    TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap()
 }
 
 impl TestNode {

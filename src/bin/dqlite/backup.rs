@@ -47,7 +47,7 @@ pub struct Arguments {
     /// Follow the database until the command is stopped, and store copies and all changes in this directory
     /// or bucket. `restore --at` then brings back the database of any moment. The command may be killed at
     /// any time, and continues where it has ended.
-    #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick", "json"])]
+    #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick"])]
     continuous: Option<String>,
     /// Number of days whose states a continuous backup keeps.
     #[arg(long, value_name = "DAYS", default_value_t = 7, requires = "continuous", value_parser = positive())]
@@ -61,7 +61,7 @@ pub struct Arguments {
     /// compare indexes with their tables.
     #[arg(long)]
     quick: bool,
-    /// Print the result as JSON.
+    /// Print the result as JSON. A continuous backup prints a line for each event.
     #[arg(long)]
     json: bool,
 }
@@ -84,6 +84,7 @@ pub fn run(arguments: Arguments) -> Outcome {
             let settings = Settings {
                 keep: Duration::from_secs(keep.saturating_mul(24 * 3600)),
                 copy_every: Duration::from_secs(copy_every.saturating_mul(60)),
+                json,
             };
             let ended = continuous::run(&cluster, &database, &location.unwrap_or_default(), settings);
             ended.map(|never| match never {})
@@ -91,10 +92,7 @@ pub fn run(arguments: Arguments) -> Outcome {
     };
     let (Copied { size, verdict, position }, file) = match copied {
         Ok(copied) => copied,
-        Err(problem) => {
-            eprintln!("Error: {problem}");
-            return Outcome::Bad;
-        }
+        Err(problem) => return crate::failed(json, &problem),
     };
     let unchecked = match verdict {
         Verdict::Sound => None,

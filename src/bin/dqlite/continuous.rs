@@ -17,6 +17,9 @@ use crate::progress::{counted, megabytes};
 const PIECE_TIME: Duration = Duration::from_secs(10);
 /// Size of a piece above which it ends earlier.
 const PIECE_SIZE: usize = 64 << 20;
+/// Number of log entries above which a piece ends earlier: a quarter of those that servers keep. After a
+/// crash, the backup needs these entries again.
+const PIECE_ENTRIES: u64 = 2048;
 /// Time limit for an answer of the cluster, after which the program says that it waits.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two looks at a copy without which nothing can be done.
@@ -30,6 +33,8 @@ pub struct Settings {
     pub keep: Duration,
     /// Time between two copies.
     pub copy_every: Duration,
+    /// Whether events are printed as JSON.
+    pub json: bool,
 }
 
 /// Report of the thread that makes a copy.
@@ -87,9 +92,6 @@ pub fn run(
     let next_copy_at = contents.base().map_or(SystemTime::UNIX_EPOCH, |copy| {
         SystemTime::UNIX_EPOCH + Duration::from_millis(copy.time_ms) + settings.copy_every
     });
-    if let Some(Point { position, .. }) = end {
-        println!("{location} continues behind index {}", position.index);
-    }
     let changes = end.map(|end| db.with_timeout(ANSWER_TIMEOUT).changes(end.position));
     let mut backup = Backup {
         archive,
@@ -106,6 +108,9 @@ pub fn run(
         next_copy_at,
         is_waiting: false,
     };
+    if end.is_some() {
+        backup.tell("continued", &format!("{location} continues behind index {}", backup.stored));
+    }
     let runtime = runtime()?;
     loop {
         backup.attend_copy()?;
@@ -118,6 +123,11 @@ pub fn run(
 }
 
 impl Backup {
+    /// Prints an event. The JSON form has the index up to which changes are stored.
+    fn tell(&self, event: &str, text: &str) {
+        crate::print_event(self.settings.json, event, text, vec![("stored_index", self.stored.into())]);
+    }
+
     /// Begins a copy if it is time, and notices what a running one does. Without a position to follow, waits
     /// for that of the copy.
     fn attend_copy(&mut self) -> Result<(), String> {
@@ -156,9 +166,9 @@ impl Backup {
             self.archive.close(reason)?;
             return Err(reason.into());
         }
-        println!("following {} from index {}", self.db.name(), point.position.index);
         self.changes = Some(self.db.with_timeout(ANSWER_TIMEOUT).changes(point.position));
         (self.end, self.stored) = (Some(point), point.position.index);
+        self.tell("following", &format!("following {} from index {}", self.db.name(), self.stored));
         Ok(())
     }
 
@@ -166,37 +176,43 @@ impl Backup {
         let Copied { point, size, removed } = match result {
             Ok(copied) => copied,
             Err(problem) if self.end.is_some() => {
-                eprintln!("A copy has failed and is tried again in a minute: {problem}");
+                let text = format!("A copy has failed and is tried again in a minute: {problem}");
+                self.tell("copy_failed", &text);
                 self.next_copy_at = SystemTime::now() + COPY_RETRY;
                 return Ok(());
             }
             Err(problem) => return Err(problem),
         };
-        println!("copy of index {}: {} MB", point.position.index, megabytes(size));
+        let text = format!("copy of index {}: {} MB", point.position.index, megabytes(size));
+        self.tell("copied", &text);
         let removed = removed?;
         // Without a position to follow, only another copy has a newer one.
         let pause = if self.changes.is_some() { self.settings.copy_every } else { Duration::ZERO };
         self.next_copy_at = SystemTime::now() + pause;
         if removed > 0 {
-            println!("{} removed that are not needed any more", counted(removed as u64, "file"));
+            let text = format!("{} removed that are not needed any more", counted(removed as u64, "file"));
+            self.tell("pruned", &text);
         }
         Ok(())
     }
 
     fn receive(&mut self, next: Result<Option<Change>, Error>, position: Position) -> Result<(), String> {
-        let Some(end) = &mut self.end else { return Ok(()) };
+        let Some(end) = self.end else { return Ok(()) };
         let next = match next {
             Ok(next) => next,
             Err(error) if error.is_position_unknown() => {
                 let index = end.position.index;
-                eprintln!("The log does not have index {index} any more. The backup continues with a copy");
+                let text =
+                    format!("The log does not have index {index} any more. The backup continues with a copy");
+                self.tell("gap", &text);
                 self.end_piece()?;
                 self.changes = None;
                 return self.continue_with_copy(index);
             }
             Err(error @ Error::NotCommitted(_)) => {
                 if !self.is_waiting {
-                    eprintln!("Waiting for the cluster: {}", explain_read(&error));
+                    let text = format!("Waiting for the cluster: {}", explain_read(&error));
+                    self.tell("waiting", &text);
                 }
                 self.is_waiting = true;
                 return Ok(());
@@ -204,7 +220,7 @@ impl Backup {
             Err(error) => return Err(explain_read(&error)),
         };
         if std::mem::take(&mut self.is_waiting) {
-            eprintln!("The cluster answers again");
+            self.tell("answering", "The cluster answers again");
         }
         let seen_at = next.as_ref().map_or(SystemTime::now(), |change| change.time);
         // The clocks of two leaders may differ, but the times of a backup must have an order.
@@ -217,7 +233,7 @@ impl Backup {
                 piece.add(&change, time_ms)?;
             }
         }
-        *end = Point { position, time_ms };
+        self.end = Some(Point { position, time_ms });
         Ok(())
     }
 
@@ -238,7 +254,8 @@ impl Backup {
             Some((piece, begun)) => begun.elapsed() >= PIECE_TIME || piece.size() >= PIECE_SIZE,
             None => self.last_piece_at.elapsed() >= PIECE_TIME,
         };
-        if is_due { self.end_piece() } else { Ok(()) }
+        let is_long = self.end.is_some_and(|end| end.position.index >= self.stored + PIECE_ENTRIES);
+        if is_due || is_long { self.end_piece() } else { Ok(()) }
     }
 
     /// Completes the current piece. Without one, notes that nothing was committed.

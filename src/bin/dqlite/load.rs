@@ -112,10 +112,7 @@ pub fn run(arguments: Arguments) -> Outcome {
             println!("{} was loaded into {database}: {rows} in {tables}", file.display());
             Outcome::Good
         }
-        Err(problem) => {
-            eprintln!("Error: {problem}");
-            Outcome::Bad
-        }
+        Err(problem) => crate::failed(json, &problem),
     }
 }
 

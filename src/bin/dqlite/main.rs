@@ -189,6 +189,16 @@ pub fn failed(json: bool, problem: &str) -> Outcome {
     Outcome::Bad
 }
 
+/// Prints an event of a command that runs until it is stopped: a sentence, or a JSON object in one line.
+pub fn print_event(json: bool, event: &str, text: &str, details: Vec<(&'static str, Json)>) {
+    if json {
+        let members = [("event", event.into()), ("text", text.into())].into_iter().chain(details);
+        println!("{}", Json::Object(members.collect()));
+    } else {
+        println!("{text}");
+    }
+}
+
 /// Returns the command that somebody may have meant.
 fn similar_command(typed: &str) -> Option<String> {
     // Without the arguments of the shell, every first argument is a command.

@@ -87,10 +87,7 @@ pub fn run(arguments: Arguments) -> Outcome {
             Outcome::Good
         }
         Ok(None) => Outcome::Bad,
-        Err(problem) => {
-            eprintln!("Error: {problem}");
-            Outcome::Bad
-        }
+        Err(problem) => crate::failed(arguments.json, &problem),
     }
 }
 

@@ -14,7 +14,7 @@ use crate::cluster::{ANSWER_TIMEOUT, TlsArguments, address, positive, role_name,
 use crate::notify::notify;
 use crate::status::REMOVED;
 use crate::survey::survey;
-use crate::{Outcome, failed};
+use crate::{Outcome, failed, print_event};
 
 /// Time between two questions to the other servers, while this one knows no leader.
 const MEMBERSHIP_PERIOD: Duration = Duration::from_secs(5);
@@ -69,6 +69,9 @@ pub struct Arguments {
     /// Keep the text of SQL out of the log and of the tables about this node
     #[arg(long)]
     hide_sql: bool,
+    /// Print each event and each line of the log as a JSON object
+    #[arg(long)]
+    json: bool,
 }
 
 /// Returns a number of servers. More than a cluster can have means all of them.
@@ -110,6 +113,11 @@ impl Arguments {
         node
     }
 
+    /// Prints an event without details.
+    fn tell(&self, event: &str, text: &str) {
+        print_event(self.json, event, text, Vec::new());
+    }
+
     /// Returns why the node does not start, and what to do next.
     fn explain(&self, error: &NodeError) -> String {
         let text = error.to_string();
@@ -143,17 +151,17 @@ impl Arguments {
 
 /// Executes the command.
 pub fn run(arguments: &Arguments) -> Outcome {
-    dqlite::log_lines::install_for_program();
+    dqlite::log_lines::install_for_program(arguments.json);
     let prepared = stop_signals().and_then(|stops| Ok((stops, runtime()?)));
     let (mut stops, runtime) = match prepared {
         Ok(prepared) => prepared,
-        Err(problem) => return failed(false, &problem),
+        Err(problem) => return failed(arguments.json, &problem),
     };
     match runtime.block_on(serve(arguments, &mut stops)) {
         Ok(()) => Outcome::Good,
         Err(problem) => {
             notify(&format!("STATUS=Failed: {}", problem.replace('\n', " ")));
-            failed(false, &problem)
+            failed(arguments.json, &problem)
         }
     }
 }
@@ -182,24 +190,21 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     let node = tokio::select! {
         started = arguments.node().start() => started.map_err(|error| arguments.explain(&error))?,
         _ = stops.changed() => {
-            println!("Stopped before the node was ready.");
+            arguments.tell("stopped", "Stopped before the node was ready.");
             return Ok(());
         }
     };
-    println!(
-        "Server {} is ready at {}. Its directory is {}.",
-        node.id(),
-        node.address(),
-        node.directory().display()
-    );
+    let (id, address, directory) = (node.id(), node.address(), node.directory().display());
+    let text = format!("Server {id} is ready at {address}. Its directory is {directory}.");
+    print_event(arguments.json, "ready", &text, vec![("address", address.into())]);
     notify("READY=1");
     let fault = tokio::select! {
-        fault = watch_events(&node) => fault,
-        never = watch_membership(&node, &arguments.tls) => never,
+        fault = watch_events(&node, arguments) => fault,
+        never = watch_membership(&node, arguments) => never,
         _ = stops.changed() => None,
     };
     notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
-    println!("Stopping: leadership and vote go to another server, if there is one.");
+    arguments.tell("stopping", "Stopping: leadership and vote go to another server, if there is one.");
     let stopped = node.stop().await.map_err(|error| error.to_string());
     match fault {
         Some(fault) => Err(format!("{fault}. Start the node again when this is mended")),
@@ -208,22 +213,25 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
 }
 
 /// Prints the events of the node until it stops working. Returns the reason.
-async fn watch_events(node: &Node) -> Option<String> {
+async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
     let mut events = node.events();
-    let (mut leader, mut role, mut told) = ("no leader".to_owned(), "no member yet", String::new());
+    let (mut leader, mut role, mut told) = (None, "no member yet", String::new());
     while let Some(event) = events.next().await {
         match event {
-            Event::LeaderChanged(Some(address)) => leader = format!("leader {address}"),
-            Event::LeaderChanged(None) => leader = "no leader".into(),
+            Event::LeaderChanged(address) => leader = address,
             Event::ServersChanged(servers) => role = own_role(node, &servers),
-            Event::DiskSpaceLow => println!("The disk is full: writes fail until there is space again."),
-            Event::DiskSpaceBack => println!("The disk has space again."),
+            Event::DiskSpaceLow => {
+                arguments.tell("disk_full", "The disk is full: writes fail until there is space again.")
+            }
+            Event::DiskSpaceBack => arguments.tell("disk_space", "The disk has space again."),
             Event::Fault(reason) => return Some(reason),
             _ => continue,
         }
-        let status = format!("{leader}, this server: {role}");
+        let named = leader.as_ref().map_or("no leader".into(), |address| format!("leader {address}"));
+        let status = format!("{named}, this server: {role}");
         if status != told {
-            println!("{status}");
+            let details = vec![("leader", leader.clone().into()), ("role", role.into())];
+            print_event(arguments.json, "status", &status, details);
             notify(&format!("STATUS={status}"));
             told = status;
         }
@@ -232,11 +240,11 @@ async fn watch_events(node: &Node) -> Option<String> {
 }
 
 /// Says so if the cluster has removed this server, which only the others know.
-async fn watch_membership(node: &Node, tls: &TlsArguments) -> ! {
+async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
     loop {
         sleep(MEMBERSHIP_PERIOD).await;
-        if node.leader().is_none() && is_removed(node, tls).await == Some(true) {
-            println!("This server was removed from its cluster. {REMOVED}");
+        if node.leader().is_none() && is_removed(node, &arguments.tls).await == Some(true) {
+            arguments.tell("removed", &format!("This server was removed from its cluster. {REMOVED}"));
             notify("STATUS=Removed from its cluster");
             std::future::pending::<()>().await;
         }

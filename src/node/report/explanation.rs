@@ -119,7 +119,9 @@ impl Facts<'_> {
             return (format!("{name} led in term {term}, but has sent nothing{silence}."), false);
         }
         let since = self.seconds_since(view.leaderless_since);
-        let pause = view.paused.filter(|(until, _)| *until >= view.leaderless_since);
+        // After a pause, a leader waits for answers before it steps down.
+        let is_cause = |until: Time| until.0 + 3 * view.election_timeout_ms >= view.leaderless_since.0;
+        let pause = view.paused.filter(|(until, _)| is_cause(*until));
         let pause = pause.map(|(until, ms)| {
             let ago = self.seconds_since(until);
             format!(
@@ -144,7 +146,7 @@ impl Facts<'_> {
                 return format!("It asked nobody for votes, because it is no voter. Voters: {voters}.");
             }
             Some(CampaignObstacle::Amnesia) => {
-                "its directory is new or was replaced: first a leader must bring it up to date"
+                "its directory is new, damaged or replaced: first a leader must bring it up to date"
             }
             Some(CampaignObstacle::DiskFailed) => "its disk has failed",
             Some(CampaignObstacle::Installing) => "it is installing a snapshot",
@@ -194,12 +196,17 @@ impl Facts<'_> {
                 "{name} refused: its log is newer, it has voted for another server, or it still has a \
                  leader, which may have removed this one. Its own status says which."
             ),
+            (None, _) if let Some(address) = self.view.moved.get(&id) => format!(
+                "{name} did not answer: it runs with the address {address}, which the cluster does not know."
+            ),
             (None, Some(problem)) => format!("{name} did not answer: {problem}."),
             (None, None) if is_heard => format!(
                 "{name} did not answer, although its messages arrive: the network may be cut in one \
                  direction."
             ),
-            (None, None) => format!("{name} did not answer."),
+            (None, None) => {
+                format!("{name} did not answer: its process may be paused, or the network loses messages.")
+            }
         }
     }
 
@@ -257,7 +264,7 @@ fn own_reason(obstacle: VoteObstacle) -> String {
         VoteObstacle::NewerLog => "its own log is newer".into(),
         VoteObstacle::HasVoted(other) => format!("it has voted for server {other} in that term"),
         VoteObstacle::Amnesia => {
-            "it may have forgotten votes, because its directory is new or was replaced".into()
+            "it may have forgotten votes, because its directory is new, damaged or replaced".into()
         }
         VoteObstacle::Installing => "it was installing a snapshot".into(),
     }

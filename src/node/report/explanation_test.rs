@@ -96,7 +96,7 @@ fn a_network_that_is_cut_in_one_direction_is_recognised_by_the_messages_that_arr
     assert_says(
         &view,
         None,
-        &["Server 2 did not answer, although its messages arrive", "Server 3 did not answer."],
+        &["Server 2 did not answer, although its messages arrive", "Server 3 did not answer: its"],
     );
 }
 
@@ -117,7 +117,7 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
         (VoteObstacle::HasVoted(ServerId(1)), "it has voted for server 1 in that term"),
         (VoteObstacle::NewerLog, "its own log is newer"),
         (VoteObstacle::HasLeader, "it still had a leader"),
-        (VoteObstacle::Amnesia, "its directory is new or was replaced"),
+        (VoteObstacle::Amnesia, "its directory is new, damaged or replaced"),
     ] {
         let (at, candidate) = (Time(99_000), ServerId(3));
         view.elections.refused = Some(Refused { at, candidate, why: Some(why) });
@@ -140,7 +140,7 @@ fn a_server_that_may_not_lead_says_why() {
     assert_says(&view, None, &["because it is no voter. Voters: server 2", "It waits for a leader."]);
     let mut view = leaderless(&[Role::Voter; 3]);
     view.campaign_obstacle = Some(CampaignObstacle::Amnesia);
-    assert_says(&view, None, &["its directory is new or was replaced"]);
+    assert_says(&view, None, &["its directory is new, damaged or replaced"]);
     view.own = ServerId(7);
     assert_says(&view, None, &["does not have it", "It was removed", "It waits for a leader that adds it."]);
     assert_says(&leaderless(&[]), None, &["This server is in no cluster"]);

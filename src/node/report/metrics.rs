@@ -77,6 +77,8 @@ const METRICS: [Metrics; 6] = [
             ),
             ("dqlite_server_match_index", Number("match_index"), "Newest entry on its disk. Leader only."),
             ("dqlite_server_lag_entries", Number("lag"), "Entries that a server lacks. Leader only."),
+            ("dqlite_server_lag_bytes", Number("lag_size"), "Size of these entries. Leader only."),
+            ("dqlite_server_lag_seconds", Seconds("lag_ms"), "Age of the oldest of them. Leader only."),
             ("dqlite_server_transfer", Names(&["id", "address", "transfer"]), "Catch-up in progress."),
         ],
     ),

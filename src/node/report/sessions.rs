@@ -69,6 +69,7 @@ impl std::ops::Deref for Entry {
 impl Drop for Entry {
     fn drop(&mut self) {
         self.sessions.open.lock().remove(&self.number);
+        tracing::debug!(connection = self.number, client = %self.address, "a client has left");
     }
 }
 
@@ -88,6 +89,7 @@ impl Sessions {
         });
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         self.open.lock().insert(number, activity.clone());
+        tracing::debug!(connection = number, client = %activity.address, "a client has connected");
         Entry { sessions: self.clone(), number, activity }
     }
 

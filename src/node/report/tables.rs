@@ -73,6 +73,9 @@ const SERVERS: &[(&str, &str)] = &[
     ("match_index", "INTEGER"),
     ("lag", "INTEGER"),
     ("transfer", "TEXT"),
+    ("lag_size", "INTEGER"),
+    ("lag_ms", "INTEGER"),
+    ("library", "TEXT"),
 ];
 
 const CONNECTIONS: &[(&str, &str)] = &[
@@ -199,6 +202,8 @@ fn servers(sources: &Sources) -> Rows {
             CatchUp::Snapshot => "snapshot",
             CatchUp::ReadBack => "read-back",
         });
+        let behind_ms = view.behind_since.get(&id).map_or(0, |Time(ms)| now.saturating_sub(*ms));
+        let is_c = if is_own { Some(false) } else { replication.and_then(|replication| replication.is_c) };
         vec![
             id.0.into(),
             address.into(),
@@ -208,6 +213,9 @@ fn servers(sources: &Sources) -> Rows {
             match_index.map(|index| index.0).into(),
             match_index.map(|index| view.last_index.0.saturating_sub(index.0)).into(),
             transfer.into(),
+            replication.and_then(|replication| replication.lag_size).into(),
+            replication.map(|_| behind_ms).into(),
+            is_c.map(|is_c| if is_c { "C" } else { "Rust" }).into(),
         ]
     };
     sources.membership.servers().into_iter().map(row).collect()

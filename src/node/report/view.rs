@@ -34,6 +34,10 @@ pub struct View {
     pub is_transferring: bool,
     /// Replication to the other servers, if this server is the leader.
     pub replication: Vec<Replication>,
+    /// Time at which this leader has applied the oldest entry that a server lacks.
+    pub behind_since: BTreeMap<ServerId, Time>,
+    /// Addresses that other servers claim to have, if the configuration has different ones.
+    pub moved: BTreeMap<ServerId, String>,
     /// Time of the last message from each server.
     pub heard: BTreeMap<ServerId, Time>,
     /// Time since when no leader is known. Has no meaning while there is one.
@@ -71,6 +75,8 @@ impl Default for View {
             snapshot_index: Index(0),
             is_transferring: false,
             replication: Vec::new(),
+            behind_since: BTreeMap::new(),
+            moved: BTreeMap::new(),
             heard: BTreeMap::new(),
             leaderless_since: Time(0),
             paused: None,

@@ -7,10 +7,13 @@
 use super::explanation::Facts;
 use super::{Records, View, events};
 use crate::config::{
-    LEADERLESS_LOGGED_MS, PAUSE_NOTED_MS, PEERS_MAX, SLOW_DISK_REPORT_MS, VIEW_DELAY_MS, VIEW_INTERVAL_MS,
+    LEADERLESS_LOGGED_MS, PAUSE_NOTED_MS, PEERS_MAX, PROBLEM_SIZE_MAX, SLOW_DISK_REPORT_MS, VIEW_DELAY_MS,
+    VIEW_INTERVAL_MS,
 };
+use crate::net::peer::Peers;
+use crate::node::log_reader::LogSource;
 use crate::raft::message::Message;
-use crate::raft::{Output, Raft, Server, ServerId, Time};
+use crate::raft::{Output, Peer, Raft, Replication, Server, ServerId, Time};
 use crate::store;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -61,9 +64,14 @@ impl Watcher {
     /// Notes a new connection of another server. Strangers are not noted, because they could fill the
     /// journal. The address is that of the configuration, because the other side can claim a new one each
     /// time.
-    pub fn connected(&mut self, id: ServerId) {
-        if let Some(Server { address, .. }) = self.view.configuration.get(id) {
-            self.records.journal.info(format!("server {id} at {address} has connected to this one"));
+    pub fn connected(&mut self, peer: &Peer) {
+        let Some(Server { id, address, .. }) = self.view.configuration.get(peer.id) else { return };
+        self.records.journal.info(format!("server {id} at {address} has connected to this one"));
+        if peer.address == *address {
+            self.view.moved.remove(id);
+        } else {
+            let printable = peer.address.chars().filter(|character| !character.is_control());
+            self.view.moved.insert(*id, printable.take(PROBLEM_SIZE_MAX).collect());
         }
     }
 
@@ -81,8 +89,9 @@ impl Watcher {
         if members.contains(from) || heard.contains_key(&from) || heard.len() < PEERS_MAX {
             heard.insert(from, now);
         }
+        // The first message of a leader arrives before this server follows it.
         if let Message::AppendEntries(append) = message
-            && self.view.leader == Some(from)
+            && self.view.leader.is_none_or(|leader| leader == from)
         {
             self.view.leader_commit = append.leader_commit;
         }
@@ -111,6 +120,7 @@ impl Watcher {
             }
             Output::ConfigurationChanged { configuration } => {
                 self.view.heard.retain(|id, _| configuration.contains(*id));
+                self.view.moved.retain(|id, used| configuration.get(*id).is_some_and(|s| s.address != *used));
                 self.view.elections.retain(|id| configuration.contains(id));
                 self.view.configuration = Arc::new(configuration.clone());
                 self.is_urgent = true;
@@ -139,23 +149,17 @@ impl Watcher {
         }
     }
 
-    /// Notes the fault that ends the thread, which the fence has logged.
-    pub fn observe_fault(&mut self, fault: &str) {
-        self.records.journal.keep("error", format!("this node has stopped working: {fault}"));
-    }
-
     /// Publishes the state if it is time. Must be called before the thread waits for an event, and
-    /// [`Watcher::delayed`] must be awaited together with the event. `problems` returns why servers cannot be
-    /// reached.
-    pub fn refresh(&mut self, core: &Raft, now: Time, problems: impl Fn() -> Vec<(ServerId, String)>) {
+    /// [`Watcher::delayed`] must be awaited together with the event.
+    pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
         self.core_deadline = core.deadline();
         if self.is_urgent || now.0 >= self.published_at.0 + VIEW_INTERVAL_MS {
             if self.view.leaderless_since == Time(0) {
                 self.view.leaderless_since = now;
             }
-            self.update_view(core);
+            self.update_view(core, log);
             if self.view.leader.is_none() {
-                self.view.unreachable = problems().into_iter().collect();
+                self.view.unreachable = peers.problems().into_iter().collect();
                 self.explain_once(now);
             }
             self.records.publish(self.view.clone());
@@ -165,7 +169,7 @@ impl Watcher {
         }
     }
 
-    fn update_view(&mut self, core: &Raft) {
+    fn update_view(&mut self, core: &Raft, log: &LogSource) {
         let (view, status) = (&mut self.view, core.status());
         (view.own, view.election_timeout_ms) = (core.id(), core.election_timeout_ms());
         (view.state, view.term) = (status.state, status.term);
@@ -174,6 +178,8 @@ impl Watcher {
         view.snapshot_index = status.snapshot_index;
         view.is_transferring = core.is_transferring();
         view.replication = core.replication();
+        let since = |other: &Replication| Some((other.id, log.applied_at(other.match_index.next())?));
+        view.behind_since = view.replication.iter().filter_map(since).collect();
         view.campaign_obstacle = core.campaign_obstacle();
         view.next_campaign = view.leader.is_none().then(|| core.deadline()).flatten();
     }

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"fmt"
 	"log"
+	"os"
 	"sync"
 	"time"
 
@@ -142,6 +143,13 @@ func (w *work) verify() error {
 	var sound string
 	if err := w.db.QueryRow("PRAGMA integrity_check").Scan(&sound); err != nil || sound != "ok" {
 		return fmt.Errorf("integrity_check: %q, %v", sound, err)
+	}
+	// GO_PREFIX names another library, which may have no such table.
+	if os.Getenv("GO_PREFIX") == "" {
+		var state string
+		if err := w.db.QueryRow("SELECT state FROM dqlite_status").Scan(&state); err != nil || state != "leader" {
+			return fmt.Errorf("dqlite_status: %q, %v", state, err)
+		}
 	}
 	log.Printf("%d rows, every acknowledged one among them", len(found))
 	return nil
