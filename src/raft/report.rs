@@ -38,6 +38,11 @@ impl Raft {
         self.options.id
     }
 
+    /// Returns the address with which this server was started.
+    pub fn address(&self) -> &str {
+        &self.options.address
+    }
+
     /// Returns the time after which followers doubt a silent leader, in milliseconds.
     pub fn election_timeout_ms(&self) -> u64 {
         self.options.election_timeout_ms

@@ -73,9 +73,13 @@ def write(member):
 def wrong_address(cluster):
     first, second = form(cluster, 2)
     second.kill()
+    # Without this entry, the server that has moved could lead.
+    with contextlib.suppress(OSError, Refused):
+        write(first)
     second.address = cluster.network.address(second.id)
     second.start(OURS)
     expect(first, f"it runs with the address {second.address}")
+    expect(second, f"This server runs with the address {second.address}")
 
 
 def full_disk(cluster):
@@ -138,8 +142,15 @@ def race_for_a_term(cluster):
 
 def damaged_directory(cluster):
     first, second = form(cluster, 2)
+    # The configuration stays in a sound segment, because a start begins a new one.
+    second.kill()
+    second.start(OURS)
+    cluster.exec("INSERT INTO t VALUES (1)")
     first.kill()
-    second.stop()
+    second.kill()
+    # This start closes the last segment.
+    second.start(OURS)
+    second.kill()
     with open(max(glob.glob(f"{second.directory}/0*-0*")), "r+b") as segment:
         segment.seek(-100, os.SEEK_END)
         segment.write(b"damaged")

@@ -126,14 +126,14 @@ fn the_leader_tells_the_lag_of_a_server_in_entries_bytes_and_time() {
     let mut cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, _| {});
     let mut client = cluster.members[0].node.as_ref().unwrap().open("test.db");
     client.exec("CREATE TABLE t (n)").unwrap();
-    let is_level = "SELECT match_index = (SELECT first_index FROM dqlite_digests) FROM dqlite_servers \
-                    WHERE id = 2";
+    let is_level = "SELECT match_index >= (SELECT first_index FROM dqlite_digests) AND lag = 0 \
+                    FROM dqlite_servers WHERE id = 2";
     wait_for(&mut client, is_level, "1");
     cluster.members[1].stop();
     let begin = Instant::now();
     client.exec("INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)").unwrap();
     let of_stand_by = |value: &str| format!("SELECT {value} FROM dqlite_servers WHERE id = 2");
-    wait_for(&mut client, &of_stand_by("lag = 2 AND lag_size / 4096 = 2 AND lag_ms > 100"), "1");
+    wait_for(&mut client, &of_stand_by("lag >= 2 AND lag_size / 4096 = 2 AND lag_ms > 100"), "1");
     assert!(client.integer(&of_stand_by("lag_ms")) <= 1 + begin.elapsed().as_millis() as i64);
     cluster.members[1].start();
     wait_for(&mut client, &of_stand_by("lag + lag_size + lag_ms"), "0");

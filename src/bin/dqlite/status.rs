@@ -49,8 +49,10 @@ pub fn run(arguments: &Arguments) -> Outcome {
 async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, String> {
     let survey = arguments.cluster.survey(client).await?;
     let client = &arguments.cluster.hasty(client);
+    // Without a leader, a server that has moved may know the cause.
+    let unlisted = survey.unlisted.iter().filter(|_| survey.leader.is_none());
     let addresses = |members: &mut dyn Iterator<Item = &Member>| {
-        members.map(|member| member.server.address.clone()).collect()
+        members.map(|member| member.server.address.clone()).chain(unlisted.clone().cloned()).collect()
     };
     if let Some(table) = &arguments.table {
         let tables = reports::collect(client, addresses(&mut survey.members.iter()), table).await;
@@ -284,7 +286,8 @@ mod tests {
             healthy(4, Role::Standby, None),
             member(5, Role::Spare, None, &[]),
         ];
-        let mut survey = Survey { leader: Some(list[0].clone()), members, strangers: Vec::new() };
+        let mut survey =
+            Survey { leader: Some(list[0].clone()), members, strangers: Vec::new(), unlisted: Vec::new() };
         assert_eq!(problems(&survey), Vec::<String>::new());
         survey.members[1] = healthy(2, Role::Voter, Some(2));
         survey.members[2] = member(3, Role::Voter, Some(1), &other);
@@ -306,7 +309,7 @@ mod tests {
     fn a_cluster_without_a_leader_has_a_reason() {
         let list = [server(1, Role::Voter), server(2, Role::Voter)];
         let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
-        let mut survey = Survey { leader: None, members, strangers: Vec::new() };
+        let mut survey = Survey { leader: None, members, strangers: Vec::new(), unlisted: Vec::new() };
         assert!(problems(&survey)[0].contains("although enough voters answer"));
         survey.members[1].answer = Err("refused".into());
         assert!(problems(&survey)[0].contains("1 of 2 voters answer, and 2 are needed"));

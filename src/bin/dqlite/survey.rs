@@ -31,6 +31,9 @@ pub struct Survey {
     pub members: Vec<Member>,
     /// Servers that were named and answer, but are not in the cluster.
     pub strangers: Vec<(String, ServerView)>,
+    /// Addresses that were named and answer, but are not in the cluster: those of strangers, other names of
+    /// members, and the new addresses of members that have moved.
+    pub unlisted: Vec<String>,
 }
 
 impl Member {
@@ -79,6 +82,8 @@ pub async fn survey(client: &Client, addresses: Vec<String>) -> Result<Survey, S
         let answer = answer.unwrap_or_else(|| Err("too many servers were named to ask all of them".into()));
         members.push(Member { server: server.clone(), answer });
     }
+    let unlisted = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(address, _)| address.clone());
+    let unlisted = unlisted.collect();
     for (address, answer) in answers {
         // A server may have several names, and then has the same list.
         if let Ok((view, _)) = answer
@@ -87,7 +92,7 @@ pub async fn survey(client: &Client, addresses: Vec<String>) -> Result<Survey, S
             strangers.push((address, view));
         }
     }
-    Ok(Survey { leader, members, strangers })
+    Ok(Survey { leader, members, strangers, unlisted })
 }
 
 async fn ask_all(client: &Client, addresses: Vec<String>) -> Vec<(String, Answer)> {

@@ -47,8 +47,11 @@ impl Facts<'_> {
         if has_leader {
             return Explanation { belief, ..Explanation::default() };
         }
+        let moved = self.view.moved.get(&self.view.own).map(|address| {
+            format!(" This server runs with the address {address}, which the cluster does not know.")
+        });
         Explanation {
-            belief,
+            belief: belief + &moved.unwrap_or_default(),
             asked: Some(self.asked()),
             answers: self.answers(),
             heard: self.heard(),

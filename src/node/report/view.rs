@@ -36,7 +36,7 @@ pub struct View {
     pub replication: Vec<Replication>,
     /// Time at which this leader has applied the oldest entry that a server lacks.
     pub behind_since: BTreeMap<ServerId, Time>,
-    /// Addresses that other servers claim to have, if the configuration has different ones.
+    /// Addresses that servers claim to have, if the configuration has different ones.
     pub moved: BTreeMap<ServerId, String>,
     /// Time of the last message from each server.
     pub heard: BTreeMap<ServerId, Time>,

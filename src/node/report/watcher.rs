@@ -120,6 +120,7 @@ impl Watcher {
             }
             Output::ConfigurationChanged { configuration } => {
                 self.view.heard.retain(|id, _| configuration.contains(*id));
+                self.view.moved.insert(core.id(), core.address().into());
                 self.view.moved.retain(|id, used| configuration.get(*id).is_some_and(|s| s.address != *used));
                 self.view.elections.retain(|id| configuration.contains(id));
                 self.view.configuration = Arc::new(configuration.clone());
