@@ -208,6 +208,18 @@ def damage(program, backup, index, directory):
     assert not os.path.exists(file)
 
 
+def other_history(program, backup, directory):
+    """The backup takes no copy of a new cluster, and refuses to continue from then on."""
+    copies = lambda: sorted(glob.glob(os.path.join(backup.storage.files, "copy-*")))
+    before = copies()
+    with Cluster(directory).form([OURS]) as cluster:
+        cluster.exec("CREATE TABLE t (n)")
+        arguments = ["backup", "--json", "-s", cluster.members[0].address, DATABASE, "--copy-every", "1"]
+        arguments += ["--continuous", backup.storage.location]
+        assert "another history" in run(program, *arguments, code=1)
+    assert "another history" in run(program, *arguments, code=1) and copies() == before
+
+
 def refuse(program, storage, directory):
     """What an operator can do about an error is in its text."""
     file = os.path.join(directory, "refused.db")
@@ -249,6 +261,7 @@ def main(directory, program, seconds, restores, seed, minio=None):
             refuse(program, storage, directory)
         else:
             damage(program, backup, periods[0][0], directory)
+        other_history(program, backup, directory)
     with open(backup.log) as log:
         events = [json.loads(line)["event"] for line in log if line.startswith("{")]
     assert "continued" in events and "gap" not in events, events

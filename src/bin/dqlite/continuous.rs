@@ -27,6 +27,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// Time after which a failed copy is tried again.
 const COPY_RETRY: Duration = Duration::from_secs(60);
 
+const OTHER_HISTORY: &str = "the cluster has another history than this backup: it is another one, or was \
+    recovered from an older state. Use a new directory, and keep this one as long as you need it";
+
 /// Settings of a continuous backup.
 pub struct Settings {
     /// Time for which all states can be restored.
@@ -41,6 +44,8 @@ pub struct Settings {
 enum CopyEvent {
     /// The copy begins, which may happen several times.
     Begun(Point),
+    /// The copy is older than what the backup had before, and is not stored.
+    OtherHistory,
     /// The copy is complete, or has failed.
     Ended(Result<Copied, String>),
 }
@@ -70,9 +75,6 @@ struct Backup {
     last_piece_at: Instant,
     /// Reports of the copy that is being made.
     copy: Option<Receiver<CopyEvent>>,
-    /// Whether that copy was requested while there was no position to follow. An earlier one may be older
-    /// than the stored changes.
-    is_copy_for_gap: bool,
     next_copy_at: SystemTime,
     is_waiting: bool,
 }
@@ -104,7 +106,6 @@ pub fn run(
         quiet: None,
         last_piece_at: Instant::now(),
         copy: None,
-        is_copy_for_gap: false,
         next_copy_at,
         is_waiting: false,
     };
@@ -133,8 +134,7 @@ impl Backup {
     fn attend_copy(&mut self) -> Result<(), String> {
         let Some(copy) = &mut self.copy else {
             if SystemTime::now() >= self.next_copy_at {
-                self.copy = Some(begin_copy(&self.db, &self.archive, self.settings.keep)?);
-                self.is_copy_for_gap = self.changes.is_none();
+                self.copy = Some(begin_copy(&self.db, &self.archive, self.settings.keep, self.end)?);
             } else if self.changes.is_none() {
                 std::thread::sleep(PAUSE);
             }
@@ -142,8 +142,14 @@ impl Backup {
         };
         let patience = if self.changes.is_none() { PAUSE } else { Duration::ZERO };
         match copy.recv_timeout(patience) {
-            Ok(CopyEvent::Begun(point)) if self.changes.is_none() && self.is_copy_for_gap => {
-                self.begin_at(point)
+            Ok(CopyEvent::Begun(point)) if self.changes.is_none() && self.stored < point.position.index => {
+                self.begin_at(point);
+                Ok(())
+            }
+            Ok(CopyEvent::OtherHistory) => {
+                // A server that is alone keeps its term, so its log may have the old position again later.
+                self.archive.close(OTHER_HISTORY)?;
+                Err(OTHER_HISTORY.into())
             }
             Ok(CopyEvent::Ended(result)) => {
                 self.copy = None;
@@ -157,19 +163,10 @@ impl Backup {
     }
 
     /// Follows the database from the position of a copy.
-    fn begin_at(&mut self, point: Point) -> Result<(), String> {
-        if self.end.is_some_and(|end| end.position.index >= point.position.index) {
-            let reason = "the cluster has another history than this backup: it is another one, or was \
-                          recovered from an older state. Use a new directory, and keep this one as long as \
-                          you need it";
-            // A server that is alone keeps its term, so its log may have the old position again later.
-            self.archive.close(reason)?;
-            return Err(reason.into());
-        }
+    fn begin_at(&mut self, point: Point) {
         self.changes = Some(self.db.with_timeout(ANSWER_TIMEOUT).changes(point.position));
         (self.end, self.stored) = (Some(point), point.position.index);
         self.tell("following", &format!("following {} from index {}", self.db.name(), self.stored));
-        Ok(())
     }
 
     fn end_copy(&mut self, result: Result<Copied, String>) -> Result<(), String> {
@@ -242,11 +239,9 @@ impl Backup {
         let newest = self.archive.contents()?.copies.last().copied();
         match newest.filter(|copy| copy.position.index > index) {
             Some(copy) => self.begin_at(copy),
-            None => {
-                self.next_copy_at = SystemTime::now();
-                Ok(())
-            }
+            None => self.next_copy_at = SystemTime::now(),
         }
+        Ok(())
     }
 
     fn end_piece_if_due(&mut self) -> Result<(), String> {
@@ -275,11 +270,16 @@ impl Backup {
 }
 
 /// Copies the database in another thread, because the log would not wait for the end of a large copy. Then
-/// removes what is older than `keep` and not needed any more.
-fn begin_copy(db: &Database, archive: &Archive, keep: Duration) -> Result<Receiver<CopyEvent>, String> {
+/// removes what is older than `keep` and not needed any more. `end` is the newest point of the backup.
+fn begin_copy(
+    db: &Database,
+    archive: &Archive,
+    keep: Duration,
+    end: Option<Point>,
+) -> Result<Receiver<CopyEvent>, String> {
     let (sender, events) = channel();
     let (db, archive) = (db.clone(), archive.for_copies());
-    let copy = move || drop(sender.send(CopyEvent::Ended(copy(&db, &archive, keep, &sender))));
+    let copy = move || drop(sender.send(CopyEvent::Ended(copy(&db, &archive, keep, end, &sender))));
     std::thread::Builder::new().spawn(copy).map_err(|error| format!("cannot start a thread: {error}"))?;
     Ok(events)
 }
@@ -288,16 +288,24 @@ fn copy(
     db: &Database,
     archive: &Archive,
     keep: Duration,
+    end: Option<Point>,
     events: &Sender<CopyEvent>,
 ) -> Result<Copied, String> {
     let (file, latest) = (archive.path("copy.db"), Cell::new(None));
+    let follows = |Point { position, .. }: Point| {
+        end.is_none_or(|end| end.position == position || end.position.index < position.index)
+    };
+    let event = |point| if follows(point) { CopyEvent::Begun(point) } else { CopyEvent::OtherHistory };
     let begun = |position: Option<Position>| {
         let time_ms = milliseconds(SystemTime::now());
         latest.set(position.map(|position| Point { position, time_ms }));
-        latest.get().into_iter().for_each(|point| drop(events.send(CopyEvent::Begun(point))));
+        latest.get().into_iter().for_each(|point| drop(events.send(event(point))));
     };
     let copied = backup::copy(db, &file, JournalMode::Wal, false, false, begun)?;
     let point = latest.get().ok_or("this needs servers of this library, and the leader runs C dqlite")?;
+    if !follows(point) {
+        return Err(OTHER_HISTORY.into());
+    }
     archive.add_copy(&file, point)?;
     let since_ms = SystemTime::now().checked_sub(keep).map_or(0, milliseconds);
     Ok(Copied { point, size: copied.size, removed: archive.prune(since_ms) })
