@@ -19,7 +19,7 @@ blocks() {
             -e "s/127.0.0.1:9302\|10.0.0.2:9001/$SECOND/g" -e "s/127.0.0.1:9303\|10.0.0.3:9001/$THIRD/g"
 }
 
-say "the commands of docs/operating.md, docs/shell.md, docs/status.md and README.md"
+say "the commands of docs/operating.md, docs/shell.md, docs/status.md, docs/protocol.md and README.md"
 {
     echo "trap 'kill \$(jobs -p); wait' EXIT"
     blocks docs/operating.md sh
@@ -28,6 +28,8 @@ say "the commands of docs/operating.md, docs/shell.md, docs/status.md and README
     blocks docs/shell.md sh
     blocks docs/status.md sh
     echo "dqlite -s $FIRST app '$(blocks docs/status.md sql)'"
+    blocks docs/protocol.md python > "$WORK/query.py"
+    echo "until python3 query.py $FIRST; do sleep 1; done | grep -x 42"
     # The last one removes a server.
     blocks README.md sh | grep -E "^dqlite (status|drain|remove) "
 } > "$WORK/all.sh"
