@@ -1,4 +1,4 @@
-# Read by swap.sh and lxd.sh at the project's root, which set NAME and WORK: makes a temporary Debian system in a directory,
+# Read by other scripts at the project's root, which set NAME and WORK: makes a temporary Debian system in a directory,
 # and runs a scenario with it. Processes, network and mounts are its own and end with the script. Archives of the systems are
 # made once, by mmdebstrap from the usual mirror, and kept in $WORK.
 MIRROR=${MIRROR:-http://deb.debian.org/debian}
