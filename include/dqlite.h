@@ -256,6 +256,20 @@ typedef struct dqlite_node_info_ext {
 } dqlite_node_info_ext;
 
 /**
+ * A function of the host program that gets a log line.
+ *
+ * `arg` is the pointer that was given together with the function. `level` is one of DQLITE_LOG_DEBUG to
+ * DQLITE_LOG_ERROR. `target` names the part of the library, as in "dqlite::store::writer". `message` says
+ * what has happened. `fields` has the details: a name, its value, the next name, and so on, and then NULL.
+ * All texts are UTF-8 without control characters, and are valid during the call.
+ */
+typedef void (*dqlite_log_func)(void *arg,
+                                int level,
+                                const char *target,
+                                const char *message,
+                                const char *const *fields);
+
+/**
  * A page of a transaction, for the withdrawn functions dqlite_vfs_poll and dqlite_vfs_apply.
  */
 typedef struct dqlite_vfs_frame {
@@ -626,6 +640,22 @@ int dqlite_node_set_transaction_timeout(struct dqlite_node *n,
                                         unsigned int msecs);
 
 /**
+ * Limits the memory that the work of all clients may take, in bytes. The default is 0: there is no budget. A
+ * request that would exceed the budget fails with SQLITE_NOMEM.
+ *
+ * One half is for large requests, rows and transactions. The other half is for statements, sorting and
+ * temporary tables. The start makes that half the limit of sqlite3_hard_heap_limit64, which applies to the
+ * whole process, also after the stop. The databases themselves are no part of the budget.
+ *
+ * Returns DQLITE_OK, or DQLITE_MISUSE for less than 32 MiB or while the node runs.
+ *
+ * Not in C.
+ */
+DQLITE_API
+int dqlite_node_set_memory_budget(struct dqlite_node *n,
+                                  uint64_t bytes);
+
+/**
  * Sets after how many milliseconds a request of a client is reported as slow; 0 disables these reports. The
  * default is 1000.
  *
@@ -987,6 +1017,25 @@ int dqlite_server_handover(struct dqlite_server *server);
  */
 DQLITE_API DQLITE_EXPERIMENTAL
 int dqlite_server_stop(struct dqlite_server *server);
+
+/**
+ * Passes the log lines of all nodes of this process to `f`, if their level is `level` or higher. NULL for
+ * `f` ends this. The lines on standard error (LIBDQLITE_TRACE) do not depend on this setting.
+ *
+ * A thread of the library calls `f` for one line after the other. `f` may block: nodes never wait for it.
+ * While 4096 lines wait, further ones are dropped, and a warning then says how many.
+ *
+ * Allowed at any time and from every thread, except in `f` itself. Waits until the previous function has got
+ * all its lines; that function is not called afterwards. So pass NULL before the program ends. Returns
+ * DQLITE_OK, DQLITE_MISUSE for an unknown level or a call in `f`, or DQLITE_ERROR if no thread can be
+ * started.
+ *
+ * Not in C.
+ */
+DQLITE_API
+int dqlite_set_log_func(int level,
+                        dqlite_log_func f,
+                        void *arg);
 
 /**
  * Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be

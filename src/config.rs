@@ -671,6 +671,8 @@ pub const MEMORY_LOOK_PAGES: u32 = 256;
 /// that cannot fail, in all threads that handle the command. `malloc` returns a block of this size to the
 /// system at once, so the check itself uses no memory.
 pub const MEMORY_SPARE: usize = 64 << 20;
+/// Smallest memory budget that can be set, in bytes. SQLite's half is enough for the caches of 8 connections.
+pub const MEMORY_BUDGET_MIN: u64 = 32 << 20;
 
 /// Default time limit of a call of the client, in milliseconds. It includes the search for the leader and all
 /// repetitions. Two elections of C servers fit into it, which take up to 6 seconds each.
@@ -681,6 +683,9 @@ pub const CLOSE_TIMEOUT_MS: u64 = 10_000;
 /// Time for which a C client waits for an answer without looking at time limits and interruptions, in
 /// milliseconds. Longer than nearly all requests take.
 pub const DIRECT_WAIT_MS: u64 = 10;
+/// Time for which a C client polls for an answer if the last one took less, in microseconds. Writes and
+/// answers over a network take longer, so the client sleeps for them.
+pub const ANSWER_POLLING_US: u64 = 60;
 /// Idle time of a connection after which a client lets its runtime look whether the server has closed it, in
 /// milliseconds. This is a system call, which a program that sends one request after the other saves.
 pub const CONNECTION_CHECK_MS: u64 = 1;

@@ -47,6 +47,8 @@ mod ffi;
 mod histogram;
 #[cfg(feature = "node")]
 mod lock_order;
+#[cfg(feature = "node")]
+mod memory_budget;
 mod net;
 #[cfg(feature = "node")]
 mod node;

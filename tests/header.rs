@@ -15,7 +15,7 @@ const HEADERS: [Header; 2] = [
     Header {
         path: "include/dqlite.h",
         description: "cbindgen.toml",
-        sources: &["node_info.rs", "version.rs", "node.rs", "tls.rs", "server.rs", "vfs_compat.rs"],
+        sources: &["node_info.rs", "version.rs", "node.rs", "tls.rs", "server.rs", "log.rs", "vfs_compat.rs"],
     },
     Header {
         path: "include/dqlite_client.h",

@@ -41,6 +41,7 @@ pub struct NodeBuilder {
     kept_entries: u32,
     compression: bool,
     disk_mode: bool,
+    memory_budget: u64,
     auto_recovery: bool,
     client_threads: Option<u32>,
     busy_timeout: Duration,
@@ -76,6 +77,7 @@ impl NodeBuilder {
             kept_entries: SNAPSHOT_TRAILING as u32,
             compression: true,
             disk_mode: false,
+            memory_budget: 0,
             auto_recovery: true,
             client_threads: None,
             busy_timeout: Duration::from_millis(NODE_BUSY_TIMEOUT_MS),
@@ -235,6 +237,14 @@ impl NodeBuilder {
         self
     }
 
+    /// Limits the memory that the work of all clients may take, in bytes: at least 32 MiB, or 0, the default,
+    /// for no budget. A request that would exceed it fails with `SQLITE_NOMEM`. One half becomes the limit of
+    /// SQLite's heap, which applies to the whole process. `docs/operating.md` says what counts.
+    pub fn memory_budget(mut self, bytes: u64) -> NodeBuilder {
+        self.memory_budget = bytes;
+        self
+    }
+
     /// Sets after which time a request is reported as slow, in the log and in the table `dqlite_events`. The
     /// default is 1 s. Zero disables the reports.
     pub fn slow_requests(mut self, threshold: Duration) -> NodeBuilder {
@@ -354,6 +364,7 @@ impl NodeBuilder {
         }
         node.set_snapshot_params(self.snapshot_entries, self.kept_entries, TrailingStrategy::Static)?;
         node.set_snapshot_compression(self.compression)?;
+        node.set_memory_budget(self.memory_budget)?;
         if self.disk_mode {
             node.enable_disk_mode()?;
         }

@@ -49,7 +49,7 @@ impl World {
 async fn rows(connection: &mut DatabaseConnection, sql: &str) -> BytesMut {
     let mut query = connection.query_sql(sql.as_bytes(), Params::none()).await.unwrap();
     let mut out = BytesMut::new();
-    assert!(matches!(query.fill(&mut out), Fill::Done));
+    assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
     connection.end_query(query).await.unwrap();
     out
 }
@@ -111,7 +111,7 @@ async fn a_statement_that_takes_long_to_compile_waits_for_its_place_and_delays_n
                 _ => other.query(prepared.id, Params::none()).await,
             };
             let mut query = query.unwrap();
-            assert!(matches!(query.fill(&mut BytesMut::new()), Fill::Done));
+            assert!(matches!(query.fill(&mut BytesMut::new(), &mut |_| true), Fill::Done));
             other.end_query(query).await.unwrap();
         };
         tokio::pin!(compiles);
@@ -159,7 +159,7 @@ async fn a_transaction_after_a_change_of_the_schema_reads_nothing_that_is_not_co
     world.commit().await;
     begin.await.unwrap();
     let (mut query, mut out) = (reader.query(count.id, Params::none()).await.unwrap(), BytesMut::new());
-    assert!(matches!(query.fill(&mut out), Fill::Done));
+    assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
     assert_eq!(out, committed);
 }
 
@@ -378,7 +378,9 @@ fn a_write_whose_rows_cannot_be_sent_changes_nothing() {
         let (mut session, insert) = with_long_names(&mut leader);
         assert!(poll(pin!(exec(&mut session, begin))).is_ready());
         let mut query = begin_query(&mut session, &insert);
-        let Fill::Failed(failure) = query.fill(&mut BytesMut::new()) else { panic!("it was sent") };
+        let Fill::Failed(failure) = query.fill(&mut BytesMut::new(), &mut |_| true) else {
+            panic!("it was sent")
+        };
         assert_eq!(failure, failure::ROW_TOO_LARGE.into());
         assert_eq!(poll(pin!(session.undo_query(query))), Poll::Ready(Ok(())));
         // If the row were there, the same one would violate the constraint.
@@ -393,7 +395,7 @@ fn a_write_that_fails_by_itself_keeps_what_its_conflict_clause_says() {
     for (clause, commits) in [("ABORT", 0), ("ROLLBACK", 0), ("FAIL", 1)] {
         let insert = format!("INSERT OR {clause} INTO t VALUES (1), (1) RETURNING a");
         let mut query = begin_query(&mut session, &insert);
-        assert!(matches!(query.fill(&mut BytesMut::new()), Fill::Failed(_)));
+        assert!(matches!(query.fill(&mut BytesMut::new(), &mut |_| true), Fill::Failed(_)));
         let mut undone = Box::pin(session.undo_query(query));
         let is_pending = poll(undone.as_mut()).is_pending();
         assert_eq!((is_pending, leader.commit()), (commits > 0, commits), "{clause}");

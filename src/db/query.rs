@@ -3,7 +3,7 @@
 use super::Failure;
 use super::budget::Budget;
 use super::undo_point::UndoPoint;
-use crate::config::{COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
+use crate::config::{ANSWER_MEMORY_MAX, COLUMN_NAMES_SIZE_MAX, ROWS_CHUNK_SIZE};
 use crate::sqlite::{self, Run, Statement, Step};
 use crate::wire::failure;
 use crate::wire::rows::{RowsEnd, RowsFrame};
@@ -49,6 +49,9 @@ impl Declared {
     }
 }
 
+/// Function that decides whether there is memory for a row of this size in bytes.
+type Fits<'a> = dyn FnMut(usize) -> bool + 'a;
+
 /// Result of [`Query::fill`].
 #[derive(Debug)]
 pub enum Fill {
@@ -92,16 +95,16 @@ impl Query {
     }
 
     /// Steps the statement and appends complete ROWS frames to `out`, until they are worth a write to the
-    /// socket.
-    pub fn fill(&mut self, out: &mut BytesMut) -> Fill {
+    /// socket. Before a row grows beyond [`ANSWER_MEMORY_MAX`], `fits` must accept its size in bytes.
+    pub fn fill(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Fill {
         let budget = self.budget.clone();
-        budget.call(|| self.fill_chunk(out)).unwrap_or_else(|refused| Fill::Failed(refused.into()))
+        budget.call(|| self.fill_chunk(out, fits)).unwrap_or_else(|refused| Fill::Failed(refused.into()))
     }
 
-    fn fill_chunk(&mut self, out: &mut BytesMut) -> Fill {
+    fn fill_chunk(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Fill {
         let begin = out.len();
         loop {
-            match self.fill_frame(out) {
+            match self.fill_frame(out, fits) {
                 Ok(RowsEnd::Done) => return Fill::Done,
                 // If there are no more rows, the last frame follows at once, so that the query can end before
                 // the client has read its rows.
@@ -116,7 +119,7 @@ impl Query {
         }
     }
 
-    fn fill_frame(&mut self, out: &mut BytesMut) -> Result<RowsEnd, Failure> {
+    fn fill_frame(&mut self, out: &mut BytesMut, fits: &mut Fits<'_>) -> Result<RowsEnd, Failure> {
         // The columns are known only after the first step, because the schema may have changed since the
         // statement was compiled.
         let mut step = match self.stepped.take() {
@@ -129,7 +132,7 @@ impl Query {
             match step {
                 Step::Done => break Ok(RowsEnd::Done),
                 Step::Row => {
-                    if let Err(error) = encode_row(&run, &self.declared, &mut frame) {
+                    if let Err(error) = encode_row(&run, &self.declared, &mut frame, fits) {
                         break Err(error);
                     }
                 }
@@ -193,11 +196,26 @@ impl Query {
     }
 }
 
-fn encode_row(run: &Run<'_>, declared: &[Declared], frame: &mut RowsFrame) -> Result<(), sqlite::Error> {
-    let mut outcome = Ok(());
+fn encode_row(
+    run: &Run<'_>,
+    declared: &[Declared],
+    frame: &mut RowsFrame,
+    fits: &mut Fits<'_>,
+) -> Result<(), sqlite::Error> {
+    let (mut outcome, mut size) = (Ok(()), 0_usize);
+    // Many columns may share one value in SQLite, so the limit of its heap is none for the row.
+    let mut admit = |value| {
+        if let sqlite::Value::Text(bytes) | sqlite::Value::Blob(bytes) = value {
+            size = size.saturating_add(bytes.len());
+        }
+        if size > ANSWER_MEMORY_MAX && !fits(size) {
+            return Err(sqlite::Error::new(failure::OVER_BUDGET.code as i32, failure::OVER_BUDGET.text));
+        }
+        Ok(value)
+    };
     frame.row(|row| {
         for (i, declared) in declared.iter().enumerate() {
-            let value = run.value(i).unwrap_or_else(|error| {
+            let value = run.value(i).and_then(&mut admit).unwrap_or_else(|error| {
                 outcome = Err(error);
                 sqlite::Value::Null
             });

@@ -537,6 +537,22 @@ pub unsafe extern "C" fn dqlite_node_set_transaction_timeout(n: *mut NodeHandle,
     unsafe { set(n, |node| node.set_transaction_timeout(msecs)) }
 }
 
+/// Limits the memory that the work of all clients may take, in bytes. The default is 0: there is no budget. A
+/// request that would exceed the budget fails with SQLITE_NOMEM.
+///
+/// One half is for large requests, rows and transactions. The other half is for statements, sorting and
+/// temporary tables. The start makes that half the limit of sqlite3_hard_heap_limit64, which applies to the
+/// whole process, also after the stop. The databases themselves are no part of the budget.
+///
+/// Returns DQLITE_OK, or DQLITE_MISUSE for less than 32 MiB or while the node runs.
+///
+/// Not in C.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_node_set_memory_budget(n: *mut NodeHandle, bytes: u64) -> c_int {
+    // SAFETY: the module's contract for handles.
+    unsafe { set(n, |node| node.set_memory_budget(bytes)) }
+}
+
 /// Sets after how many milliseconds a request of a client is reported as slow; 0 disables these reports. The
 /// default is 1000.
 ///

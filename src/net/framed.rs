@@ -18,7 +18,7 @@ use crate::wire::handshake;
 pub struct Frame {
     /// Header of the frame.
     pub header: Header,
-    /// Body of the frame, with the length that the header contains.
+    /// Body of the frame, with the length that the header contains. Empty after [`ReadBuffer::discard_body`].
     pub body: Bytes,
 }
 
@@ -55,7 +55,8 @@ pub struct ReadBuffer {
 #[derive(Debug)]
 struct LargeFrame {
     header: Header,
-    body: MmapMut,
+    /// Memory for the body; `None` if the body is discarded.
+    body: Option<MmapMut>,
     /// Number of bytes of the body that have arrived.
     received: usize,
 }
@@ -93,7 +94,7 @@ impl ReadBuffer {
             return Ok(None);
         }
         if let Some(LargeFrame { header, body, .. }) = self.large.take() {
-            return Ok(Some(Frame { header, body: Bytes::from_owner(body) }));
+            return Ok(Some(Frame { header, body: body.map(Bytes::from_owner).unwrap_or_default() }));
         }
         self.bytes.advance(HEADER_SIZE);
         let body = self.bytes.split_to(size).freeze();
@@ -116,13 +117,25 @@ impl ReadBuffer {
             self.large = self.begin_large_frame()?;
         }
         match &mut self.large {
-            Some(LargeFrame { body, received, .. }) => {
-                let read = read_once(stream, &mut &mut body[*received..])?;
+            Some(LargeFrame { header, body, received }) => {
+                let missing = header.body_size() as usize - *received;
+                let read = match body {
+                    Some(body) => read_once(stream, &mut &mut body[*received..])?,
+                    None => read_once(stream, &mut Vec::with_capacity(READ_AHEAD_MAX).limit(missing))?,
+                };
                 *received += read;
                 Ok(if read == 0 { ReadOutcome::EofInFrame } else { ReadOutcome::Bytes })
             }
             None => self.try_read(stream, self.missing() + READ_SIZE),
         }
+    }
+
+    /// Makes the buffer read the body of the next frame without keeping it. The frame must be large.
+    pub fn discard_body(&mut self) {
+        let Some(header) = self.peek_header() else { return };
+        let received = self.size() - HEADER_SIZE;
+        self.bytes = BytesMut::new();
+        self.large = Some(LargeFrame { header, body: None, received });
     }
 
     /// Maps memory for the body of the next frame if it is large, and moves the part there that has arrived.
@@ -137,7 +150,7 @@ impl ReadBuffer {
         let received = self.bytes.split_off(HEADER_SIZE);
         body[..received.len()].copy_from_slice(&received);
         self.bytes = BytesMut::new();
-        Ok(Some(LargeFrame { header, body, received: received.len() }))
+        Ok(Some(LargeFrame { header, body: Some(body), received: received.len() }))
     }
 
     /// Reads bytes in advance while a request runs, without waiting. After [`ReadOutcome::Full`], further

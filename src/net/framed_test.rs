@@ -158,7 +158,7 @@ fn a_huge_announced_body_takes_no_memory_until_it_arrives() {
                 assert_eq!(fill(&mut buffer, &stream).await.unwrap(), ReadOutcome::Bytes);
             }
         }
-        let body = buffer.large.as_ref().unwrap().body.as_ptr();
+        let body = buffer.large.as_ref().unwrap().body.as_ref().unwrap().as_ptr();
         assert!(resident_kib(body) < 32 << 10, "{} KiB are in memory", resident_kib(body));
     });
 }

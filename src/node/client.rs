@@ -13,6 +13,7 @@ use crate::config::{
     PATIENT_ANSWER_SIZE_MAX, SLOW_PIECE_SIZE,
 };
 use crate::db::{Verdict, WatchedClient};
+use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
 use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
 use crate::net::stream::{Detached, Stream};
@@ -39,18 +40,13 @@ pub struct RequestMemory {
     free: Arc<Semaphore>,
     /// Number of clients that wait for memory.
     waiting: Arc<AtomicUsize>,
-}
-
-impl Default for RequestMemory {
-    fn default() -> RequestMemory {
-        let free = Semaphore::new(LARGE_REQUESTS_SIZE_MAX as usize / LARGE_ALLOCATION);
-        RequestMemory { free: Arc::new(free), waiting: Arc::default() }
-    }
+    budget: Arc<MemoryBudget>,
 }
 
 /// Memory for one large request.
 struct Reserved {
     _units: OwnedSemaphorePermit,
+    charge: Option<Charge>,
     waiting: Arc<AtomicUsize>,
     /// Time by which the request must be complete if others wait.
     due: Instant,
@@ -80,6 +76,12 @@ impl Drop for Waiting<'_> {
 }
 
 impl RequestMemory {
+    /// Creates the memory of a node with this budget.
+    pub fn new(budget: Arc<MemoryBudget>) -> RequestMemory {
+        let free = Semaphore::new(LARGE_REQUESTS_SIZE_MAX as usize / LARGE_ALLOCATION);
+        RequestMemory { free: Arc::new(free), waiting: Arc::default(), budget }
+    }
+
     /// Waits until there is memory for a request of `size` bytes, at most for [`LARGE_REQUEST_WAIT_MS`].
     async fn reserve(&self, size: usize) -> Result<Reserved, Closed> {
         let units = size.div_ceil(LARGE_ALLOCATION) as u32;
@@ -93,7 +95,7 @@ impl RequestMemory {
         };
         let arrival_ms = LARGE_REQUEST_GRACE_MS + size as u64 * 1000 / LARGE_REQUEST_RATE_MIN;
         let due = Instant::now() + Duration::from_millis(arrival_ms);
-        Ok(Reserved { _units: units, waiting: self.waiting.clone(), due })
+        Ok(Reserved { _units: units, charge: None, waiting: self.waiting.clone(), due })
     }
 }
 
@@ -237,7 +239,7 @@ impl Client {
     /// Reads the next request. May be cancelled. A client may be silent before a request for ever, but not
     /// within one: the first part would stay in memory, and a transaction open. A large request is not read
     /// before there is memory for it. While others wait for memory, it must arrive at
-    /// [`LARGE_REQUEST_RATE_MIN`].
+    /// [`LARGE_REQUEST_RATE_MIN`]. A request that exceeds the memory budget is returned without its body.
     pub async fn next_frame(&self) -> Result<(Header, Bytes), Closed> {
         loop {
             if let Some(frame) = self.take_frame()? {
@@ -246,8 +248,12 @@ impl Client {
             let missing = self.input.lock().missing();
             match missing {
                 Missing::Memory { size } => {
-                    let reserved = self.memory.reserve(size).await?;
-                    self.input.lock().reserved = Some(reserved);
+                    let mut reserved = self.memory.reserve(size).await?;
+                    let mut input = self.input.lock();
+                    if !self.memory.budget.charge(&mut reserved.charge, size) {
+                        input.buffer.discard_body();
+                    }
+                    input.reserved = Some(reserved);
                 }
                 Missing::Rest { end } => self.receive_rest(end).await?,
                 Missing::Header => self.receive().await?,
@@ -453,7 +459,7 @@ mod tests {
     fn pair() -> (Client, Other) {
         let (own, other) = Other::pair().unwrap();
         own.set_nonblocking(true).unwrap();
-        (Client::new(Detached::Unix(own).attach().unwrap(), RequestMemory::default()), other)
+        (Client::new(Detached::Unix(own).attach().unwrap(), RequestMemory::new(Arc::default())), other)
     }
 
     #[tokio::test(start_paused = true)]
@@ -486,7 +492,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_request_waits_until_there_is_memory_beside_those_of_other_clients() {
-        let memory = RequestMemory::default();
+        let memory = RequestMemory::new(Arc::default());
         let connect = || {
             let (own, other) = Other::pair().unwrap();
             own.set_nonblocking(true).unwrap();
@@ -524,7 +530,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_request_keeps_its_memory_only_while_nobody_waits_for_it() {
-        let memory = RequestMemory::default();
+        let memory = RequestMemory::new(Arc::default());
         let begin = Instant::now();
         let mut slow = Vec::new();
         for _ in 0..2 {
@@ -578,7 +584,7 @@ mod tests {
         let mut other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let (own, _) = listener.accept().unwrap();
         own.set_nonblocking(true).unwrap();
-        let client = Client::new(Detached::Tcp(own).attach().unwrap(), RequestMemory::default());
+        let client = Client::new(Detached::Tcp(own).attach().unwrap(), RequestMemory::new(Arc::default()));
         let mut out = BytesMut::zeroed(2 * PATIENT_ANSWER_SIZE_MAX);
         let size = out.len();
         let sending = tokio::spawn(async move { client.send(&mut out).await });

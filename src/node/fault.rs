@@ -20,8 +20,9 @@ impl Fence {
         Fence { reason: watch::Sender::default(), records }
     }
 
-    /// Logs a fault. The first one is recorded, and logged behind the events that led to it: the log may have
-    /// errors only. Aborts the process if the environment contains `DQLITE_ABORT_ON_PANIC=1`.
+    /// Logs a fault, and records it if it is the first. The earlier events are repeated as errors before it,
+    /// because the log may hide lower levels. Aborts the process if the environment contains
+    /// `DQLITE_ABORT_ON_PANIC=1`.
     pub fn raise(&self, reason: String) {
         if self.reason().is_none() {
             for event in self.records.journal.events() {

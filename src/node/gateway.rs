@@ -16,11 +16,12 @@ use super::replica::OrderKind;
 use super::report::{self, Records};
 use super::roles::Metadata;
 use crate::config::{
-    BRIEF_SESSION_MS, CHANGE_RETRY_MS, CHANGE_WAIT_MS, CLIENT_HEARTBEAT_TIMEOUT_MS, DISMISSAL_MS,
-    DUMP_CHUNK_PAGES, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX, LONE_REQUESTS_IN_A_ROW_MAX,
+    ANSWER_MEMORY_MAX, BRIEF_SESSION_MS, CHANGE_RETRY_MS, CHANGE_WAIT_MS, CLIENT_HEARTBEAT_TIMEOUT_MS,
+    DISMISSAL_MS, DUMP_CHUNK_PAGES, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX, LONE_REQUESTS_IN_A_ROW_MAX,
     REQUESTS_IN_A_ROW_MAX, SERVER_ADDRESS_MAX,
 };
 use crate::db::{self, DatabaseConnection, Failure, Fill, Query, Resources, Verdict, WatchedClient};
+use crate::memory_budget::Charge;
 use crate::net::listen::Room;
 use crate::net::receive::Spools;
 use crate::raft::{MembershipChange, Peer, Refusal, Role, ServerId};
@@ -107,6 +108,7 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         activity,
         has_timed_out: false,
         out,
+        rows_charge: None,
     };
     loop {
         for _ in 0..session.requests_in_a_row() {
@@ -134,6 +136,8 @@ struct Session {
     /// Whether the transaction was rolled back because the client did not read, which it does not know yet.
     has_timed_out: bool,
     out: BytesMut,
+    /// Charge for the largest piece of rows that the current request has had in `out`.
+    rows_charge: Option<Charge>,
 }
 
 impl Session {
@@ -144,7 +148,9 @@ impl Session {
 
     async fn serve_next(&mut self) -> Result<(), Closed> {
         let (header, body) = self.next_frame().await?;
+        let is_discarded = (body.len() as u64) < header.body_size();
         let request = match Request::decode(header, body) {
+            _ if is_discarded => Err(failure::OVER_BUDGET.into()),
             Ok(request) if !self.client.access.permits(&request) => Err(failure::NOT_PERMITTED.into()),
             Ok(Request::Connect(server)) => return self.receive_from(server).await,
             Ok(request) => Ok(request),
@@ -186,6 +192,7 @@ impl Session {
             }
             response::failure(&mut self.out, code, text.as_bytes());
         }
+        let _charge = self.rows_charge.take();
         self.send().await
     }
 
@@ -492,7 +499,13 @@ impl Session {
     async fn stream(&mut self, mut query: Query) -> Result<Result<(), Failure>, Closed> {
         let mut patience = Duration::from_millis(HELD_ROWS_PATIENCE_MS);
         let failed = loop {
-            let fill = query.fill(&mut self.out);
+            let budget = self.gateway.resources.registry.vfs().memory_budget();
+            let mut fits = |size| budget.charge(&mut self.rows_charge, size);
+            let fill = query.fill(&mut self.out, &mut fits);
+            if self.out.len() > ANSWER_MEMORY_MAX && !fits(self.out.len()) {
+                self.out = BytesMut::new();
+                break Some(Some(failure::OVER_BUDGET.into()));
+            }
             match fill {
                 Fill::Done => break None,
                 Fill::Failed(_) if self.client.is_interrupted() => break Some(None),

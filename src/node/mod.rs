@@ -421,6 +421,12 @@ impl RawNode {
         })
     }
 
+    /// Limits the memory that the work of all clients may take, in bytes; 0 means no limit. Must be called
+    /// before the start.
+    pub fn set_memory_budget(&self, size: u64) -> Result<(), Error> {
+        self.before_start(|settings| settings.set_memory_budget(size))
+    }
+
     /// Enables role management: whenever this node is the leader, it assigns roles to all servers. Can be
     /// called at any time. [`RawNode::handover`] disables it.
     pub fn enable_role_management(&self) -> Result<(), Error> {

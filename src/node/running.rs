@@ -255,7 +255,7 @@ fn loss_warning(directory: &LockedDirectory, notes: &[String]) -> Warning {
     Warning { text, is_urgent: true }
 }
 
-/// Starts the tasks that keep the memory of the process small.
+/// Divides the memory budget, and starts the tasks that keep the memory of the process small.
 fn manage_memory(
     node: &RawNode,
     settings: &Settings,
@@ -263,6 +263,11 @@ fn manage_memory(
     resources: &Resources,
     fence: &Arc<Fence>,
 ) {
+    let half = settings.memory_budget.map(|budget| budget / 2);
+    node.vfs.memory_budget().set_limit(half.unwrap_or(u64::MAX));
+    if let Some(half) = half {
+        crate::sqlite::limit_heap(half);
+    }
     clients.spawn(memory::return_freed_memory(resources.turns.reserve.clone()));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
@@ -495,7 +500,7 @@ async fn accept_clients(
     mut stopped: oneshot::Receiver<()>,
 ) {
     let (mut sessions, mut handshakes) = (JoinSet::new(), Handshakes::default());
-    let request_memory = RequestMemory::default();
+    let request_memory = RequestMemory::new(gateway.resources.registry.vfs().memory_budget().clone());
     let (mut is_crowded, mut peak) = (false, memory::SessionPeak::default());
     loop {
         if peak.has_fallen(sessions.len()) {

@@ -30,6 +30,8 @@ pub struct Settings {
     pub auto_recovery: AutoRecovery,
     /// Whether pages that no transaction in flight needs are in a file instead of in memory.
     pub disk_mode: bool,
+    /// Memory that the work of all clients may take, in bytes.
+    pub memory_budget: Option<u64>,
     /// Certificate of the node; `None` if it does not encrypt.
     pub tls: Option<Arc<Tls>>,
 }
@@ -47,6 +49,7 @@ impl Default for Settings {
             stop_timeout: Duration::from_millis(config::STOP_TIMEOUT_MS),
             auto_recovery: AutoRecovery::On,
             disk_mode: false,
+            memory_budget: None,
             tls: None,
         }
     }
@@ -91,6 +94,18 @@ impl Settings {
         self.snapshot_threshold = threshold.into();
         self.snapshot_trailing = trailing.into();
         self.trailing_strategy = strategy;
+        Ok(())
+    }
+
+    /// Sets the memory budget in bytes, at least [`config::MEMORY_BUDGET_MIN`]. 0 means none.
+    pub fn set_memory_budget(&mut self, size: u64) -> Result<(), Error> {
+        let min = config::MEMORY_BUDGET_MIN;
+        if (1..min).contains(&size) {
+            return Err(Error::misuse(format!(
+                "a memory budget of {size} bytes is too small: use {min} or more"
+            )));
+        }
+        self.memory_budget = (size > 0).then_some(size);
         Ok(())
     }
 

@@ -17,10 +17,16 @@ pub(super) fn limit() {
     if current == 0
         && let Some(memory) = available_memory()
     {
-        let limit = i64::try_from(memory / 2).unwrap_or(i64::MAX);
         // SAFETY: SQLite is initialised.
-        unsafe { ffi::sqlite3_hard_heap_limit64(limit) };
+        unsafe { ffi::sqlite3_hard_heap_limit64(i64::try_from(memory / 2).unwrap_or(i64::MAX)) };
     }
+}
+
+/// Replaces the limit of the heap by `size` bytes.
+pub fn limit_heap(size: u64) {
+    let _guard = super::process_guard();
+    // SAFETY: the call above has initialised SQLite, and keeps other threads out in single-thread mode.
+    unsafe { ffi::sqlite3_hard_heap_limit64(i64::try_from(size).unwrap_or(i64::MAX)) };
 }
 
 /// Returns the memory of the machine in bytes, or the smallest limit of the control groups of this process.

@@ -19,7 +19,7 @@ mod table;
 
 pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
 pub use expansion::Definitions;
-pub use heap::available_memory;
+pub use heap::{available_memory, limit_heap};
 pub use nesting::has_statement;
 pub use stack::thread_begins;
 pub use stmt::{Prepared, Run, Statement, Step, Value};

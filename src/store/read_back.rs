@@ -102,7 +102,7 @@ impl Reader {
         let cached = match self.cached.iter().position(has_it) {
             Some(place) => self.cached.remove(place),
             None => {
-                // The caller has reached the end of such a segment.
+                // A segment that ends just before `first` was read to its end.
                 self.cached.retain(|cached| cached.next_index() != first);
                 if self.cached.len() == READ_BACK_SEGMENTS_MAX {
                     self.cached.remove(0);

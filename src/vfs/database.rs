@@ -11,6 +11,7 @@ use parking_lot::RwLock;
 
 use crate::config::PAGE_SIZE;
 use crate::lock_order::{Ordered, PAGES};
+use crate::memory_budget::{Charge, MemoryBudget};
 use crate::sqlite;
 
 use super::arena::{Arena, Slot};
@@ -46,6 +47,7 @@ pub struct Database {
     /// Index of the log entry or snapshot whose content the Raft thread applies.
     pub(super) index: Arc<AtomicU64>,
     pub(super) damage: Arc<Damage>,
+    pub(super) budget: Arc<MemoryBudget>,
     /// Schema cookie of the committed state. Changed under the lock of `state`.
     schema_cookie: AtomicU32,
     pub(super) state: Ordered<RwLock<DatabaseState>, PAGES>,
@@ -88,6 +90,8 @@ pub(super) struct DatabaseState {
     pub(super) writer: Option<OpenWrite>,
     /// Buffer for the command that will contain the open write transaction, if that is large.
     pub(super) room: Vec<u8>,
+    /// Charge for that buffer and for the pages of the transaction.
+    pub(super) charge: Option<Charge>,
     pub(super) next_transaction: u64,
     headers_written: u64,
     pub(super) checkpoints: u64,
@@ -137,6 +141,7 @@ impl Database {
             speculative_holders: 0,
             writer: None,
             room: Vec::new(),
+            charge: None,
             next_transaction: 1,
             headers_written: 0,
             checkpoints: 0,
@@ -162,6 +167,7 @@ impl Database {
             history,
             index,
             damage: Arc::default(),
+            budget: Arc::clone(&registration.budget),
             schema_cookie: AtomicU32::new(0),
             state,
             planted,

@@ -361,7 +361,7 @@ unsafe extern "C" fn wal_write(
         if state.wal.frame_count() - writer.base >= TRANSACTION_PAGES_MAX && state.wal.extends(offset) {
             return ffi::SQLITE_FULL;
         }
-        if state.wal.extends(offset) && !state.has_memory() {
+        if state.wal.extends(offset) && !state.has_memory(&database.budget) {
             return ffi::SQLITE_IOERR_NOMEM;
         }
         match state.wal.write(bytes, offset, writer.base) {

@@ -53,6 +53,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use parking_lot::Mutex;
 
 use crate::config::{DATABASE_NAME_MAX, PINNED_PAGES_MAX};
+use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 
 use arena::Arena;
@@ -188,6 +189,11 @@ impl Vfs {
     #[cfg(feature = "internals")]
     pub fn name(&self) -> &str {
         self.registration.name().to_str().unwrap_or_default()
+    }
+
+    /// Returns the budget to which large transactions are charged.
+    pub fn memory_budget(&self) -> &Arc<MemoryBudget> {
+        &self.registration.budget
     }
 
     /// Creates an empty database.

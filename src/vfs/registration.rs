@@ -14,6 +14,7 @@ use libsqlite3_sys as ffi;
 use parking_lot::RwLock;
 
 use crate::config::DATABASE_NAME_MAX;
+use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 
 use super::arena::Arena;
@@ -39,6 +40,7 @@ pub(super) struct Registration {
     pub(super) fault: Arc<Fault>,
     /// Index of the log entry or snapshot whose content the Raft thread applies.
     pub(super) index: Arc<AtomicU64>,
+    pub(super) budget: Arc<MemoryBudget>,
 }
 
 #[derive(Default)]
@@ -73,7 +75,8 @@ impl Registration {
         let unix_file_size = unsafe { (*unix).szOsFile };
         let vfs = Box::into_raw(Box::new(methods(name.as_ptr(), unix_file_size)));
         let (databases, fault, index) = (RwLock::default(), Arc::default(), Arc::default());
-        let registration = Arc::new(Registration { vfs, name, unix, databases, fault, index });
+        let registration =
+            Arc::new(Registration { vfs, name, unix, databases, fault, index, budget: Arc::default() });
         // SAFETY: no other code uses `vfs` before it is registered.
         unsafe { (*vfs).pAppData = Arc::as_ptr(&registration).cast_mut().cast() };
         // SAFETY: the object is freed only after it was unregistered. It does not become the default VFS.

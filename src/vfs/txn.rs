@@ -7,9 +7,11 @@
 //! S.mxFrame    ------------------------------------------------------^
 //! ```
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use crate::config::{COMMAND_HEAD_MAX, MEMORY_LOOK_PAGES, MEMORY_SPARE, PAGE_SIZE};
+use crate::memory_budget::{Charge, MemoryBudget};
 
 use super::database::{Database, DatabaseState};
 use super::locks::WRITE;
@@ -48,6 +50,7 @@ pub(super) struct Speculative {
     taken: bool,
     deletes: bool,
     room: Vec<u8>,
+    _charge: Option<Charge>,
 }
 
 /// Number of a speculative transaction. Later transactions of the same database have greater numbers.
@@ -170,7 +173,7 @@ impl DatabaseState {
     /// Whether there is enough memory for another frame of the open write transaction, and for the steps
     /// after its commit, which cannot fail. Checks this every [`MEMORY_LOOK_PAGES`] frames, while SQLite can
     /// still roll the transaction back.
-    pub(super) fn has_memory(&mut self) -> bool {
+    pub(super) fn has_memory(&mut self, budget: &Arc<MemoryBudget>) -> bool {
         let frames = self.wal.frame_count();
         if !frames.is_multiple_of(MEMORY_LOOK_PAGES) {
             return true;
@@ -178,6 +181,10 @@ impl DatabaseState {
         let written = frames - self.writer.map_or(frames, |writer| writer.base);
         if written > 0 {
             let size = COMMAND_HEAD_MAX + (written + MEMORY_LOOK_PAGES) as usize * (PAGE_SIZE + 8);
+            // Small transactions are not charged, so that they succeed whatever other clients do.
+            if written >= MEMORY_LOOK_PAGES && !budget.charge(&mut self.charge, 2 * size) {
+                return false;
+            }
             // A new buffer, because growing the old one could copy its unused memory.
             self.room = Vec::new();
             if self.room.try_reserve_exact(size).is_err() {
@@ -199,13 +206,14 @@ impl DatabaseState {
         let frames = self.wal.frame_count();
         assert!(writer.base <= last && last <= frames, "base {}, last {last}, {frames} frames", writer.base);
         let unused = self.wal.truncate(last);
-        let room = std::mem::take(&mut self.room);
+        let (room, _charge) = (std::mem::take(&mut self.room), self.charge.take());
         if last > writer.base {
             let id = TransactionId(self.next_transaction);
             self.next_transaction += 1;
             let first = writer.base + 1;
             let deletes = writer.deletion == Deletion::Written;
-            self.pipeline.push_back(Speculative { id, first, last, header, taken: false, deletes, room });
+            let closed = Speculative { id, first, last, header, taken: false, deletes, room, _charge };
+            self.pipeline.push_back(closed);
         }
         self.locks.release_exclusive(WRITE);
         unused

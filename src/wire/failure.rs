@@ -85,6 +85,8 @@ failures! {
     STATEMENT_NOT_ADDED = NOMEM, "stmt registry add failed";
     /// Request or response for which there is not enough memory.
     NO_MEMORY = NOMEM, "out of memory";
+    /// Request or rows for which the memory budget of the node has no room.
+    OVER_BUDGET = NOMEM, "the memory budget of the node is used up: use smaller values, or try again later";
     /// Row, or list of column names, that is too large for a response.
     ROW_TOO_LARGE = TOOBIG, "row too large: select fewer columns, or parts of values with substr()";
     /// Request that was cancelled before it ran, because the connection was closed or the node stopped.

@@ -10,7 +10,7 @@
 //! Texts, SQL and blobs are byte strings and need not be valid UTF-8, because neither SQLite nor C dqlite
 //! checks this. Decoded values are slices of the received frame.
 
-#[cfg(feature = "node")]
+#[cfg(any(feature = "tls", feature = "node"))]
 pub mod access;
 pub mod changes;
 pub mod failure;

@@ -239,8 +239,8 @@ def processors(directory, _):
         for leader, away in itertools.permutations(cluster.members, 2):
             cluster.lead(leader)
             away.kill()
-            # The first snapshot may have begun earlier. The second is behind the log of the killed node, and
-            # after the fourth the trailing entries of the leader are behind it, too.
+            # The first snapshot may have begun earlier. The second is newer than the log of the killed node, and
+            # after the fourth the trailing entries of the leader are newer, too.
             for _ in range(4):
                 before = snapshot_index(leader)
                 wait_for("a snapshot", lambda: fill(cluster, 10) or snapshot_index(leader) > before, patience_s)

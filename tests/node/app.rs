@@ -146,7 +146,8 @@ async fn the_last_server_of_a_cluster_stops_without_waiting_for_the_others() {
 #[tokio::test]
 async fn hosts_may_have_names() {
     let places = [Place::new(), Place::new()];
-    let [first, second] = [0, 1].map(|n| format!("localhost:{}", places[n].address.port()));
+    let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
+    let [first, second] = listeners.map(|free| format!("localhost:{}", free.local_addr().unwrap().port()));
     let founder = Node::builder(places[0].directory.path(), &first).start().await.unwrap();
     let joiner = Node::builder(places[1].directory.path(), &second).join([&first]).start().await.unwrap();
     joiner.database("app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
@@ -156,14 +157,14 @@ async fn hosts_may_have_names() {
     drop((founder, joiner));
 }
 
-/// Whether the kernel checks that the other hosts of all connections to this port are there.
-fn is_watched(port: u16) -> bool {
+/// Whether the kernel checks that the other hosts of all connections to this address are there.
+fn is_watched(address: SocketAddr) -> bool {
+    let SocketAddr::V4(address) = address else { panic!("{address}") };
     let sockets = fs::read_to_string("/proc/net/tcp").unwrap();
-    let local = format!(":{port:04X}");
+    let local = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
     let mut timers = sockets.lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
     // State 01 is an open connection. Timer 01 waits for an acknowledgement, and 02 for the next check.
-    let mut open =
-        timers.by_ref().filter(|fields| fields[1].ends_with(&local) && fields[3] == "01").peekable();
+    let mut open = timers.by_ref().filter(|fields| fields[1] == local && fields[3] == "01").peekable();
     open.peek().is_some() && open.all(|fields| !fields[5].starts_with("00"))
 }
 
@@ -177,7 +178,7 @@ async fn encrypted_nodes_form_a_cluster_that_refuses_everybody_else() {
     let plain = Client::builder([places[0].address.to_string()]).timeout(Duration::from_secs(1)).build();
     let error = plain.leader().await.unwrap_err().to_string();
     assert!(error.contains("the server encrypts its connections"), "{error}");
-    assert!(is_watched(places[0].address.port()), "a host that vanishes would keep its locks");
+    assert!(is_watched(places[0].address), "a host that vanishes would keep its locks");
     let dialer = Dialer::tls(places[1].directory.path()).unwrap();
     let encrypted = Client::builder([places[0].address.to_string()]).dialer(dialer).build();
     let count = encrypted.database("app").query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap();

@@ -15,22 +15,36 @@ const FUNCTION_LINES_MAX: usize = 70;
 const SAFETY_DISTANCE_MAX: usize = 5;
 
 /// Which modules a module may name, beside itself. `a::b` allows only that part of `a`.
-const LAYERS: [(&str, &[&str]); 17] = [
+const LAYERS: [(&str, &[&str]); 18] = [
     ("codec", &[]),
     ("config", &[]),
     ("histogram", &[]),
     ("trace", &["config"]),
     ("raft", &["codec", "config"]),
     ("lock_order", &[]),
+    ("memory_budget", &[]),
     ("sqlite", &["config", "lock_order"]),
     ("wire", &["codec", "config", "raft"]),
     ("store", &["codec", "config", "histogram", "raft"]),
-    ("vfs", &["codec", "config", "lock_order", "sqlite"]),
+    ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite"]),
     ("net", &["codec", "config", "raft", "wire"]),
     ("db", &["codec", "config", "histogram", "lock_order", "vfs", "sqlite", "wire"]),
     (
         "node",
-        &["codec", "config", "histogram", "trace", "raft", "sqlite", "wire", "store", "vfs", "net", "db"],
+        &[
+            "codec",
+            "config",
+            "histogram",
+            "memory_budget",
+            "trace",
+            "raft",
+            "sqlite",
+            "wire",
+            "store",
+            "vfs",
+            "net",
+            "db",
+        ],
     ),
     ("client", &["codec", "config", "wire", "net"]),
     ("server", &["codec", "config", "wire", "net", "node", "client"]),

@@ -60,6 +60,12 @@ pub struct Arguments {
     /// Weight. Servers with a lower weight become voters first
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     weight: u64,
+    /// Memory in MiB that requests, statements, rows and transactions of all clients may take. 0: no limit
+    #[arg(long, value_name = "MIB", default_value_t = 0)]
+    memory_budget: u32,
+    /// Keep the databases in a file and not in memory
+    #[arg(long)]
+    disk_mode: bool,
     /// Numeric address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<String>,
@@ -94,6 +100,8 @@ impl Arguments {
             .roles(number(self.voters), number(self.standbys))
             .failure_domain(self.failure_domain)
             .weight(self.weight)
+            .memory_budget(u64::from(self.memory_budget) << 20)
+            .disk_mode(self.disk_mode)
             .slow_requests(Duration::from_millis(self.slow_requests));
         if let Some(address) = &self.metrics {
             node = node.metrics_on(address);

@@ -65,6 +65,10 @@ impl DatabaseConnection {
         }
         let Some(Some(statement)) = self.statements.get(number) else { return Ok(()) };
         let sql = statement.sql()?;
+        if !statement.writes() && self.lane.is_none() {
+            // A later wait for the confirmation would free the place before the compilation.
+            self.confirm_read().await?;
+        }
         let place = self.place_to_compile(&sql).await?;
         self.budget.keep_while_compiling(place);
         Ok(())
