@@ -56,7 +56,7 @@
  * The calling thread does all the work. The client starts a thread only for a moment: to look up a host name,
  * and to call a function of dqlite_node_set_connect_func. Such a thread receives no signals. The client
  * changes no signal handler and causes no SIGPIPE. A process made by fork cannot use the clients of its
- * parent.
+ * parent. While answers come within 60 microseconds, the calling thread polls for them and does not sleep.
  *
  * A handle that is NULL, closed or no handle at all is refused with DQLITE_MISUSE. Strings are UTF-8 and end
  * with a NUL. Strings that a function returns belong to the library.

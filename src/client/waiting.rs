@@ -3,19 +3,22 @@
 //! After a request, the thread first waits in the system call that reads. An async runtime would try to read,
 //! wait for an event, and read again, which are two system calls more. Only if the answer takes longer does
 //! the runtime wait for it, together with time limits and interruptions. With TLS, the runtime always waits.
+//!
+//! A node on the same machine answers a point read sooner than a sleeping processor wakes up. So after such
+//! an answer, the thread polls for the next one for a moment before it sleeps.
 
 use std::io;
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::config::DIRECT_WAIT_MS;
+use crate::config::{ANSWER_POLLING_US, DIRECT_WAIT_MS};
 use crate::net::stream::{NO_SIGNAL, Stream};
 
 /// Size of most answers in bytes. The rest of a larger one is read next.
@@ -26,6 +29,8 @@ pub(crate) struct WaitingStream {
     stream: Stream,
     /// Whether a request was sent after the last read.
     awaits_answer: bool,
+    /// Whether the last answer has come within [`ANSWER_POLLING_US`].
+    was_quick: bool,
     /// Received bytes before they are copied. A buffer of the caller would have to be cleared for each read.
     answer: Box<[u8; ANSWER_SIZE]>,
 }
@@ -37,7 +42,28 @@ impl WaitingStream {
             rustix::io::ioctl_fionbio(stream.as_fd(), false)?;
             set_socket_timeout(&stream, Timeout::Recv, Some(Duration::from_millis(DIRECT_WAIT_MS)))?;
         }
-        Ok(WaitingStream { stream, awaits_answer: false, answer: Box::new([0; ANSWER_SIZE]) })
+        Ok(WaitingStream {
+            stream,
+            awaits_answer: false,
+            was_quick: false,
+            answer: Box::new([0; ANSWER_SIZE]),
+        })
+    }
+}
+
+/// Reads the beginning of an answer, and returns its size. Waits for at most [`DIRECT_WAIT_MS`].
+fn await_answer(stream: &Stream, answer: &mut [u8], was_quick: &mut bool) -> Result<usize, Errno> {
+    let end = Instant::now() + Duration::from_micros(ANSWER_POLLING_US);
+    loop {
+        let polls = *was_quick;
+        let flags = if polls { RecvFlags::DONTWAIT } else { RecvFlags::empty() };
+        let read = rustix::net::recv(stream, &mut *answer, flags).map(|(_, size)| size);
+        *was_quick = Instant::now() < end;
+        if !polls || read != Err(Errno::AGAIN) {
+            return read;
+        }
+        // The node may need this processor.
+        std::thread::yield_now();
     }
 }
 
@@ -47,13 +73,13 @@ impl AsyncRead for WaitingStream {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let WaitingStream { stream, awaits_answer, answer } = self.get_mut();
+        let WaitingStream { stream, awaits_answer, was_quick, answer } = self.get_mut();
         let answer = &mut answer[..buffer.remaining().min(ANSWER_SIZE)];
         let direct = std::mem::take(awaits_answer)
-            .then(|| rustix::net::recv(&*stream, &mut *answer, RecvFlags::empty()))
+            .then(|| await_answer(stream, answer, was_quick))
             .filter(|read| !matches!(read, Err(Errno::AGAIN | Errno::INTR)));
         let size = match direct {
-            Some(read) => read?.1,
+            Some(read) => read?,
             None => ready!(stream.poll_receive(context, answer))?,
         };
         buffer.put_slice(&answer[..size]);
