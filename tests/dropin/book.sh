@@ -22,7 +22,8 @@ blocks() {
 run() {
     blocks "$1" sh | sed -e '/^go mod init/d' -e '/^python3 -m venv/d' > "$WORK/$2.sh"
     [ -s "$WORK/$2.sh" ] || fail "docs/clients.md has no commands under \"$1\""
-    (cd "$WORK/$2" && timeout -k 5 120 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/clients.md: $1"
+    # The first build in Go on a machine also compiles the standard library.
+    (cd "$WORK/$2" && timeout -k 5 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/clients.md: $1"
 }
 
 # expect_people NAME OUTPUT: a program must print the rows of those before it, and its own at the end.

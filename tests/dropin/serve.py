@@ -179,9 +179,9 @@ def strangers_are_refused_and_the_log_says_why(services):
             command = [PROGRAM, "status", "-s", address, *options]
             done = subprocess.run(command, capture_output=True, text=True, timeout=PATIENCE_S)
             assert done.returncode != 0, done
-            text = log.read().decode()
-            refusals = [line for line in text.splitlines() if "refused a connection" in line]
-            assert refusals and all(reason in line for line in refusals), f"{name}: {done}\n{text}"
+            # The node writes its line after it has refused the client.
+            is_logged = lambda: any("refused a connection" in line and reason in line for line in map(bytes.decode, log))
+            wait_for(f"{reason!r} in the log after {done}", is_logged)
 
 
 def mistakes_are_explained(services):

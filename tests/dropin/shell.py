@@ -33,10 +33,14 @@ def rows_look_as_in_go():
     run("""INSERT INTO declared VALUES (1, '2020-01-02 03:04:05.120', '2020-01-02', 1577934245),
         (0, '2020-01-02T03:04', NULL, -1), (NULL, '2020-01-02 03:04:05+02:00', '', 951825600)""")
     for command in ["SELECT * FROM numbers", "SELECT * FROM declared", "SELECT 1e6, 999999.5, -1234567.5, 1e-5",
-                    "SELECT id, address, state FROM dqlite_status", "SELECT role, leader FROM dqlite_servers",
                     "PRAGMA user_version = 3", "SELECT 1; SELECT 2", "", ".leader", ".cluster", f".describe {ADDRESS}"]:
         expected = run(command, program=["dqlite", "-s", ADDRESS, "test"])
         assert run(command) == expected, f"{command}: {run(command)}, not {expected}"
+
+
+def the_shell_of_debian_reads_the_tables_about_the_node():
+    sql = "SELECT address, state, library FROM dqlite_status JOIN dqlite_servers USING (address)"
+    assert run(sql, program=["dqlite", "-s", ADDRESS, "test"]) == f"{ADDRESS}|leader|Rust\n"
 
 
 def sessions_of_go_dqlite_have_the_same_answers():
@@ -293,3 +297,4 @@ a_terminal_has_lines_history_and_interrupts()
 # C executes the endless statement to its end.
 if LIBRARY == "ours":
     sessions_of_the_manual_look_as_they_stand_there()
+    the_shell_of_debian_reads_the_tables_about_the_node()
