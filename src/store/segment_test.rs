@@ -111,7 +111,8 @@ fn each_kind_of_damage_is_named() {
         let head_crc = crc(&b[second + 8..second + 48]);
         b[second..second + 4].copy_from_slice(&head_crc.to_le_bytes());
     });
-    let need = usize::try_from(48 + 2 * u64::from(u32::MAX)).unwrap_or(usize::MAX);
+    // With addresses of 32 bits, the end of the batch is the highest position.
+    let need = usize::try_from(48 + 2 * u64::from(u32::MAX)).unwrap_or(usize::MAX - second);
     assert!(matches!(huge, BatchFault::Short { need: found, .. } if found == need), "{huge:?}");
 }
 
