@@ -121,7 +121,9 @@ void run_test(const char *name, void (*test)(void))
     if (after.descriptors > before.descriptors && after.descriptors <= before.descriptors + spare_descriptors)
         after.descriptors = before.descriptors;
     CHECK(after.descriptors, before.descriptors);
-    CHECK(after.threads, before.threads);
+    /* So the first count may include a thread of the test before. */
+    if (after.threads > before.threads)
+        CHECK(after.threads, before.threads);
     CHECK(after.vfses, before.vfses);
     read_signals(&signals_after);
     CHECK(signals_differ(&signals_before, &signals_after), 0);

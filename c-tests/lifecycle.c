@@ -338,8 +338,8 @@ static void stop_closes_clients_in_the_middle_of_a_transaction(void)
     dqlite_node_destroy(node);
 }
 
-/* How many threads of this process serve clients, by their names. Two of them do so only in need: a worker in reserve, and a thread for
- * when the system refuses others. A further one may exist for ten seconds after the reserve has begun to wait. */
+/* Returns the number of threads that serve clients, by their names. Two of them do so only in need: a worker
+ * in reserve, and a thread for the case that the system refuses others. */
 static int count_client_threads(void)
 {
     DIR *tasks = opendir("/proc/self/task");
@@ -361,12 +361,14 @@ static int count_client_threads(void)
     return count;
 }
 
-/* Their number, once there are so many or ten seconds have passed: a thread has its name only when it has run. */
-static int await_client_threads(int least)
+/* Returns that number as soon as it is within the limits, or after a minute. It may be lower at first, because
+ * a thread has its name only when it has run. It may also be higher: each attempt of the reserve to occupy a
+ * worker can start a thread, which ends after ten idle seconds. */
+static int await_client_threads(int least, int most)
 {
     const struct timespec pause = {0, 10 * 1000 * 1000};
     int tries, count = count_client_threads();
-    for (tries = 0; count < least && tries < 1000; tries++) {
+    for (tries = 0; (count < least || count > most) && tries < 6000; tries++) {
         nanosleep(&pause, NULL);
         count = count_client_threads();
     }
@@ -380,7 +382,7 @@ static void as_many_threads_serve_clients_as_were_asked_for(void)
         int threads;
     } cases[] = {{0, 3}, {2, 4}, {7, 9}};
     dqlite_node *node = start_node(directory("workers"), address);
-    int by_default = await_client_threads(3), count;
+    int by_default = await_client_threads(3, 6), count;
     size_t i;
     CHECK(by_default >= 3 && by_default <= 6, 1); /* as many as there are processors for this process */
     dqlite_node_destroy(node);
@@ -389,7 +391,7 @@ static void as_many_threads_serve_clients_as_were_asked_for(void)
         CHECK(dqlite_node_set_bind_address(node, address), DQLITE_OK);
         CHECK(dqlite_node_set_pool_thread_count(node, cases[i].asked), DQLITE_OK);
         CHECK(dqlite_node_start(node), DQLITE_OK);
-        count = await_client_threads(cases[i].threads);
+        count = await_client_threads(cases[i].threads, cases[i].threads + 1);
         CHECK(count == cases[i].threads || count == cases[i].threads + 1, 1);
         dqlite_node_destroy(node);
     }

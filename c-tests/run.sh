@@ -118,7 +118,8 @@ run_with_valgrind() {
     with_library 600 valgrind --leak-check=full --errors-for-leak-kinds=definite,indirect,possible \
         --error-exitcode=99 \
         --fair-sched=yes --num-callers=30 --log-file="$WORK/$run-valgrind.log" \
-        "$WORK/$program" "$WORK/$run-valgrind.data" "$FIRST" "$SECOND" "$@" || fail "$run under valgrind"
+        "$WORK/$program" "$WORK/$run-valgrind.data" "$FIRST" "$SECOND" "$@" \
+        || fail "$run under valgrind: exit code $?"
     # Forked children have written their sums before the program itself.
     blocks=$(sed -n 's/.*still reachable: .* in \([0-9,]*\) blocks/\1/p' "$WORK/$run-valgrind.log" \
         | tail -n 1 | tr -d ,)

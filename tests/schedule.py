@@ -35,7 +35,10 @@ SKIPPED = 77
 TAIL_LINES = 60
 # The summary repeats the reasons for each failure, since some services keep only the end of the output: lines that
 # name failed tests, those after a panic, and the last ones.
-REASON = re.compile(r"\S.* \.\.\. FAILED$|thread '.*' .*panicked at |error(\[E[0-9]+\])?: |Traceback|\S*Error: ")
+REASON = re.compile(
+    r"\S.* \.\.\. FAILED$|thread '.*' .*panicked at |error(\[E[0-9]+\])?: |Traceback|\S*Error: "
+    r"|\S+\.c:[0-9]+: |==[0-9]+== Process terminating"
+)
 REPEATED_REASONS = 20
 REPEATED_LINES = 10
 # Lines that a reader wants to see even when all is well.
