@@ -143,6 +143,10 @@ fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_behind_it() {
     running.append_to(13);
     let found = listing(dir.path());
     assert_eq!((found.closed[0].first, found.snapshots.len()), (Index(1), 2));
+    // Entry 16 needs the sixth segment.
+    while fs.count("sync open-6") == 0 {
+        std::thread::sleep(Duration::from_millis(1));
+    }
     fs.no_space(&["allocate"], usize::MAX);
     (14..17).for_each(|index| running.store.append(Index(index), vec![entry(index)], Seq(index)));
     while !matches!(running.wait(), Event::SpaceLow { .. }) {}

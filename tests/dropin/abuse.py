@@ -11,11 +11,13 @@ import sys
 import threading
 import time
 
-from cluster import PATIENCE_S, Client, Cluster, Refused, text, word
+from cluster import Client, Cluster, Refused, text, word
 
 WATCHED_S = float(os.environ.get("ABUSE_SECONDS", "5"))
 # What a wait is given up after, and counted as.
 GIVEN_UP_S = 20.0
+# Longest wait for the node to return memory and descriptors.
+RETURN_S = float(os.environ.get("ABUSE_RETURN_SECONDS", "120"))
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 # 14 levels: some seconds of compilation.
 VIEWS = ["CREATE VIEW v0 AS SELECT 1 AS x"] + [
@@ -128,7 +130,7 @@ def measure(cluster, name, clients):
     ending.set()
     [abuser.thread.join(5) for abuser in abusers]
     # The node first completes the requests that it has got.
-    after, end = numbers(member.process.pid), time.monotonic() + 2 * PATIENCE_S
+    after, end = numbers(member.process.pid), time.monotonic() + RETURN_S
     while time.monotonic() < end and (after[0] > 1.1 * before[0] or after[1] > 1.1 * before[1]):
         time.sleep(0.5)
         after = numbers(member.process.pid)

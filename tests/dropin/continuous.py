@@ -239,7 +239,7 @@ def main(directory, program, seconds, restores, seed, minio=None):
     storage = Bucket(minio, directory) if minio else Directory(directory)
     with storage, Cluster(directory, threshold=1024, trailing=TRAILING).form([OURS] * 3) as cluster:
         for database in (DATABASE, OTHER):
-            cluster.exec("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)", database)
+            cluster.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER PRIMARY KEY, b BLOB)", database)
         with Backup(program, cluster, storage, os.path.join(directory, "backup.log")) as backup:
             begin = wait_for("the first copy", backup.begin)
             load, periods, done = Load(cluster), set(), []

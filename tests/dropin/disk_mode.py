@@ -122,7 +122,7 @@ def check(cluster, rows, versions):
 
 def larger_than_memory(directory, megabytes, seconds):
     limit_mb = max(megabytes / 5, 260)
-    with Cluster(directory) as cluster:
+    with Cluster(directory, latency_ms=300) as cluster:
         cluster.form([OURS])
         member = cluster.members[0]
         cluster.exec("CREATE TABLE rows (id INTEGER PRIMARY KEY, version INTEGER, text TEXT)")

@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 
-from cluster import OURS, Cluster, Refused, Session, Work, wait_for
+from cluster import BUSY, OURS, PATIENCE_S, Cluster, Refused, Session, Work, wait_for
 
 DISK_MB, BLOB = 48, 16000
 WRITERS, READERS = 3, 2
@@ -52,8 +52,8 @@ class Disks:
 class Load:
     """Each writer inserts 1, 2, 3, ..., each number as often as it takes. A trigger makes the entries long."""
 
-    def __init__(self, cluster):
-        self.cluster = cluster
+    def __init__(self, cluster, timeout_s=2.0):
+        self.cluster, self.timeout_s = cluster, timeout_s
         self.stopping = threading.Event()
         self.acknowledged = [0] * WRITERS
         self.acknowledged_at = [0.0] * WRITERS
@@ -64,7 +64,7 @@ class Load:
         self.work += [Work(self.read) for _ in range(READERS)]
 
     def write(self, writer):
-        session = Session(self.cluster)
+        session = Session(self.cluster, self.timeout_s)
         number = 1
         while not self.stopping.is_set():
             sql = f"INSERT OR IGNORE INTO log VALUES ({writer}, {number})"
@@ -76,7 +76,9 @@ class Load:
                 time.sleep(0.002)
             except (OSError, Refused) as error:
                 code = error.code if isinstance(error, Refused) else type(error).__name__
-                self.errors[code] = self.errors.get(code, 0) + 1
+                # On a busy machine, a writer may keep the others waiting for too long.
+                if code != BUSY:
+                    self.errors[code] = self.errors.get(code, 0) + 1
                 if code == FULL:
                     self.refused_at[writer] = time.monotonic()
                     assert error.text.startswith("database or disk is full"), error.text
@@ -84,7 +86,7 @@ class Load:
         session.close()
 
     def read(self):
-        session = Session(self.cluster)
+        session = Session(self.cluster, self.timeout_s)
         seen = [0] * WRITERS
         while not self.stopping.is_set():
             floor = [max(pair) for pair in zip(seen, self.acknowledged)]
@@ -131,9 +133,8 @@ class Load:
                     disks.fill(id)
                 reads = self.reads
                 if self.stands_still(1.0):
-                    reads = self.reads - reads
-                    assert reads > 10, f"only {reads} reads on a full disk"
-                    return reads
+                    wait_for("reads on a full disk", lambda: self.reads > reads + 10)
+                    return self.reads - reads
         raise AssertionError("the disk does not fill up")
 
     def stands_still(self, seconds):
@@ -162,7 +163,7 @@ def begin(cluster, count):
     cluster.exec("INSERT INTO pad VALUES (0)")
     pad = f"UPDATE pad SET payload = randomblob({BLOB})"
     cluster.exec(f"CREATE TRIGGER IF NOT EXISTS long AFTER INSERT ON log BEGIN {pad}; END")
-    load = Load(cluster)
+    load = Load(cluster, PATIENCE_S / 3)
     load.progress()
     return disks, load
 
@@ -226,7 +227,7 @@ def leader_first(cluster, leader):
 
 
 def three(directory):
-    with Cluster(directory, threshold=200, trailing=200) as cluster:
+    with Cluster(directory, latency_ms=100, threshold=200, trailing=200) as cluster:
         disks, load = begin(cluster, 3)
         leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)

@@ -107,7 +107,8 @@ def compare(cluster, copy, file, acknowledged):
 def main(directory, program, megabytes):
     file, copy = os.path.join(directory, "large.db"), os.path.join(directory, "copy.db")
     make_file(file, int(megabytes))
-    with Cluster(directory).form([OURS] * 3) as cluster:
+    # No node is lost here, so a busy machine must not cause an election.
+    with Cluster(directory, latency_ms=500).form([OURS] * 3) as cluster:
         servers = ",".join(member.address for member in cluster.members)
         run = lambda command, file: subprocess.run([program, command, "-s", servers, "loaded", file], check=True)
         measurement = Measurement(cluster)

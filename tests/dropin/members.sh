@@ -10,7 +10,7 @@ cc -std=gnu99 -Wall -Wextra -Wno-address -Iinclude -o "$MEMBER" c-tests/member.c
 # scenario SECONDS PROGRAM ARGUMENTS...: its nodes do not outlive it, whatever ends it. With ENTER, a command that runs
 # others in surroundings of their own, it runs there.
 scenario() {
-    seconds=$1
+    seconds=$(($1 * ${CHECK_PATIENCE:-1}))
     program=$2
     shift 2
     status=0

@@ -5,7 +5,7 @@ import os
 import subprocess
 import sys
 
-from cluster import C, PATIENCE_S, SPARE, STANDBY, VOTER, Cluster, Member, wait_for
+from cluster import C, PATIENCE_S, SPARE, STANDBY, VOTER, Client, Cluster, Member, wait_for
 
 DIRECTORY, *LIBRARIES = sys.argv[1:]
 PROGRAM = os.environ["PROGRAM"]
@@ -36,11 +36,21 @@ class Operator:
     def servers(self):
         return self.cluster.on_leader(lambda client: client.servers())
 
+    def wait_for_agreement(self):
+        """A change is complete when a majority has it. The other servers get it a moment later."""
+
+        def agrees(member):
+            with Client(member.address) as client:
+                return client.servers() == self.servers()
+
+        wait_for("all to have one list of servers", lambda: all(map(agrees, self.cluster.members)))
+
     def role(self, member):
         return self.servers().get(member.id)
 
 
 def status_shows_what_each_server_believes(operator, members):
+    operator.wait_for_agreement()
     shown = json.loads(operator.run("status", "--json"))
     leader = operator.cluster.leader().address
     assert (shown["result"], shown["leader"], shown["problems"]) == ("sound", leader, []), shown
@@ -77,6 +87,7 @@ def ghosts_can_be_removed(operator, _):
     operator.run("remove", 77)
     assert 77 not in operator.servers()
     operator.refused("no server has the id or address 77", "remove", 77)
+    operator.wait_for_agreement()
     operator.run("status")
 
 
@@ -159,7 +170,7 @@ def without_leader(operator):
 
 
 def main():
-    with Cluster(DIRECTORY) as cluster:
+    with Cluster(DIRECTORY, latency_ms=100) as cluster:
         members = list(cluster.form(LIBRARIES).members)
         cluster.exec("CREATE TABLE t (a)")
         operator = Operator(cluster)

@@ -91,7 +91,7 @@ trap 'exit 143' TERM
 
 # Runs a program with the library under test, for at most the given number of seconds.
 with_library() {
-    seconds=$1
+    seconds=$(($1 * ${CHECK_PATIENCE:-1}))
     shift
     timeout -k 5 "$seconds" sh "$WITH_LIBRARY" "$LIBRARY_PATH" "$@"
 }

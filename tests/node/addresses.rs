@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, Member};
 use crate::support::{Client, PATIENCE, free_address};
 use dqlite::internals::node::RawNode;
+use dqlite::internals::raft::{self, Configuration, Role, ServerId};
 use dqlite::internals::wire::request::{Request, Server};
 use dqlite::internals::wire::response::Response;
 use std::time::Instant;
@@ -121,5 +122,28 @@ fn of_three_servers_all_name_a_leader_that_moved_where_it_runs() {
         assert_eq!(told(member), addresses(&cluster));
     }
     cluster.exec("INSERT INTO t VALUES (1)");
+    cluster.converge();
+}
+
+#[test]
+fn servers_that_all_moved_name_both_addresses_and_go_on_after_a_recovery() {
+    let mut cluster = Cluster::of(3);
+    cluster.exec("CREATE TABLE IF NOT EXISTS t AS SELECT 7 AS n");
+    cluster.converge();
+    let old = addresses(&cluster);
+    cluster.members.iter_mut().for_each(Member::stop);
+    let _old: Vec<_> = cluster.members.iter_mut().map(move_away).collect();
+    let servers = (1..).map(ServerId).zip(addresses(&cluster));
+    let servers = servers.map(|(id, address)| raft::Server { id, address, role: Role::Voter }).collect();
+    let configuration = Configuration { servers };
+    for (member, old) in cluster.members.iter_mut().zip(old) {
+        let new = member.address.to_string();
+        let warnings = format!("{:?}", member.node.as_ref().unwrap().node.warnings());
+        assert!(warnings.contains(&old) && warnings.contains(&new), "{warnings}");
+        member.stop();
+        RawNode::create(member.id, &new, member.directory.path()).unwrap().recover(&configuration).unwrap();
+    }
+    cluster.members.iter_mut().for_each(Member::start);
+    assert_eq!(cluster.integer("SELECT n FROM t"), 7);
     cluster.converge();
 }

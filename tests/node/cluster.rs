@@ -19,7 +19,7 @@ const BUSY_TIMEOUT_MS: u32 = 60_000;
 pub struct Member {
     pub id: u64,
     pub address: SocketAddr,
-    directory: TempDir,
+    pub directory: TempDir,
     latency_ms: u64,
     set: fn(u64, &RawNode),
     pub node: Option<TestNode>,
@@ -87,8 +87,15 @@ impl Cluster {
         if id > 1 {
             self.on_leader(|leader| {
                 let server = Server { id, address: address.to_string().into() };
-                leader.call(Request::Add(server))?;
-                if role == SPARE {
+                // An earlier attempt may have done a part before its leader was replaced.
+                let Response::Servers(servers) = leader.call(Request::Cluster { format: 1 })? else {
+                    panic!()
+                };
+                let present = servers.iter().find(|server| server.id == id).map(|server| server.role);
+                if present.is_none() {
+                    leader.call(Request::Add(server))?;
+                }
+                if role == present.unwrap_or(SPARE) {
                     return Ok(());
                 }
                 leader.call(Request::Assign { id, role: Some(role) }).map(drop)

@@ -286,7 +286,7 @@ fn wait_for_status(address: SocketAddr, expected: &str) -> String {
 
 #[test]
 fn a_server_with_other_data_than_the_others_is_named_with_the_database_and_the_entry() {
-    let cluster = Cluster::of(3);
+    let cluster = Cluster::with_latency(3, 300);
     cluster.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)");
     cluster.converge();
     let text = wait_for_status(cluster.members[0].address, "same");
@@ -348,7 +348,7 @@ fn memory_that_was_changed_is_found_by_the_next_snapshot_and_a_restart_repairs_t
         assert!(Instant::now() < deadline, "the damage is not found");
         client.exec("INSERT INTO t VALUES (randomblob(10000))").unwrap();
     }
-    let event = "SELECT count(*) FROM dqlite_events WHERE text LIKE 'snapshot of entry % failed: \
+    let event = "SELECT count(*) > 0 FROM dqlite_events WHERE text LIKE 'snapshot of entry % failed: \
                  %\"test.db\", page 2 has changed in memory without a transaction. Restart this node%'";
     wait_for(&mut client, event, "1");
     wait_for_status(node.address, "is damaged: page 2 of test.db has changed without a transaction");
