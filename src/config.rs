@@ -65,6 +65,13 @@ pub const RETURNED_SESSIONS_MIN: usize = 256;
 pub const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
 /// Interval at which freed memory is checked, in milliseconds.
 pub const RETURN_MEMORY_PERIOD_MS: u64 = 1000;
+/// Free memory that glibc may keep at the end of each of its heaps, in bytes (`M_TRIM_THRESHOLD`).
+#[cfg(target_env = "gnu")]
+pub const HEAP_END_BYTES_MAX: i32 = 256 << 10;
+/// Size from which glibc gives an allocation a mapping of its own, in bytes (`M_MMAP_THRESHOLD`). On 32-bit
+/// processors it accepts no more than 512 KiB.
+#[cfg(target_env = "gnu")]
+pub const OWN_MAPPING_BYTES_MIN: i32 = if SHORT_ADDRESSES { 512 << 10 } else { 4 << 20 };
 /// Interval at which the size of all databases is compared with the memory, in milliseconds.
 pub const DATABASES_CHECK_MS: u64 = 10_000;
 
@@ -433,9 +440,8 @@ pub const SNAPSHOT_THRESHOLD: u64 = 1024;
 /// Default number of log entries that are kept before a snapshot.
 pub const SNAPSHOT_TRAILING: u64 = 8192;
 /// Smallest and largest size of the log between two snapshots, in bytes. Within these limits, the log is as
-/// large as the last snapshot, so that all snapshots together write no more than the log. Less than a segment
-/// saves nothing, because a snapshot closes the current one. More would take memory at the next start, which
-/// loads the log.
+/// large as the last snapshot, so that snapshots write about as much as the log. Less than a segment saves
+/// nothing, because a snapshot closes the current one. More would delay the next start, which applies the log.
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = SEGMENT_SIZE as u64..=256 << 20;
 /// Largest number of log entries between two snapshots, as a multiple of the number that is kept before one.
 /// With the defaults the log has at most 40,960 entries. A C server needs about a millisecond for each at its
@@ -460,16 +466,16 @@ pub const BATCH_ENTRIES_MAX: u64 = 262_144;
 pub const CONFIGURATION_SIZE_MAX: u64 = 1 << 20;
 /// Number of spare open segments that are kept ready, as in C.
 pub const SPARE_SEGMENTS: usize = 2;
-/// Number of bytes of a spare segment that are filled with zeros in one write. Between the writes, urgent
-/// work is checked for.
+/// Average size of the writes to the log from which segments are not filled with zeros first, in bytes. A disk
+/// with 250 MB/s writes that many zeros in the time that they save an append.
+pub const LARGE_BATCH_BYTES: usize = 32 << 10;
+/// Size of a write of zeros between large batches, in bytes. Only file systems that cannot reserve space need
+/// these zeros.
 pub const SPARE_FILL_BYTES: usize = 1 << 20;
-/// Smaller value of [`SPARE_FILL_BYTES`] while only one client writes at a time. One in a hundred of its
-/// writes waits for such a write.
-pub const SPARE_FILL_ALONE_BYTES: usize = 128 << 10;
-/// Number of bytes that are filled with zeros ahead of an append, in a spare segment that was needed before
-/// it was filled.
+/// Size of a write of zeros between small batches, in bytes. One in a hundred writes of a single client waits
+/// for such a write.
 pub const FILL_AHEAD_BYTES: usize = 128 << 10;
-/// Largest part of them that is in memory at a time, in bytes. Each part takes a sync.
+/// Largest write of zeros ahead of an entry that is larger than a segment, in bytes. Each takes a sync.
 pub const FILL_PIECE_BYTES: usize = 16 << 20;
 /// Number of bytes of a snapshot that are written before each sync. A single sync at the end would delay
 /// those of the log. Measured while writing 500 MB to a fast disk: the slowest sync of the log takes 270 ms
@@ -566,6 +572,9 @@ pub const RESERVE_LOOKS_AWAKE: u32 = 40;
 /// Time for which the worker in reserve serves clients before it checks whether the others are available
 /// again, in milliseconds. If they are not, the check has cost [`RESERVE_ANSWER_IN_USE_MS`].
 pub const RESERVE_USE_MS: u64 = 500;
+/// Time in a single instruction of SQLite after which a thread leaves one processor to others, in
+/// milliseconds. It is also the interval of the check, which runs only while the reserve is in use.
+pub const CONFINED_AFTER_MS: u64 = 25;
 
 /// Delay between two attempts to apply an entry to a database that a session has locked for writing, in
 /// milliseconds.

@@ -81,6 +81,11 @@ impl Blocks {
         self.bytes.truncate(self.start + range.len());
     }
 
+    /// Frees the memory that the content does not need.
+    pub(super) fn shrink(&mut self) {
+        self.move_to(Vec::with_capacity(self.len() + BLOCK_SIZE));
+    }
+
     fn move_to(&mut self, mut bytes: Vec<u8>) {
         let start = bytes.as_ptr().align_offset(BLOCK_SIZE);
         bytes.resize(start, 0);

@@ -23,8 +23,8 @@
 //!   sizes and names. Only changes of the same name keep their order.
 //! * *Atomicity.* Renaming is atomic. Writing is not: a sector may be torn at any byte, with old bytes or
 //!   zeros in place of the new ones. Bytes that are overwritten with the same value do not change.
-//! * *Zeros.* Bytes of a file that were never written are zero. But nothing is acknowledged that was written
-//!   to space that is only reserved: see `segment_pool`.
+//! * *Zeros.* Bytes of a file that were never written are zero. The first sync of space that is only
+//!   reserved counts only after a further operation has succeeded: see `segment_pool`.
 //! * *Failed syncs.* The content of the disk is then unknown, and a later sync that succeeds proves nothing.
 //!   So the node is fenced, and the next start writes again what the failed sync may have concerned: see
 //!   `load`.

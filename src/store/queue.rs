@@ -166,6 +166,14 @@ impl Queue {
         Taken::Requests
     }
 
+    /// Waits until [`Queue::take`] has something to return, at most for `timeout`. Returns whether it has not.
+    pub(super) fn stays_empty(&self, timeout: Duration) -> bool {
+        let is_empty = |state: &mut QueueState| {
+            state.access == Access::Open && !state.is_woken && state.requests.is_empty()
+        };
+        self.filled.wait_while_for(&mut self.state.lock(), is_empty, timeout).timed_out()
+    }
+
     /// Waits before a failed operation is repeated. Returns false if the node stops, so that it should not be
     /// repeated.
     pub(super) fn wait_to_retry(&self, delay: Duration) -> bool {

@@ -1,18 +1,24 @@
 //! Pool of spare segments that are prepared in advance, and closing of full segments. The thread
 //! `dqlite/segments` does both, so that the disk thread does not wait for them.
 //!
-//! Before a spare segment is used, its space is reserved, it is filled with zeros, and it is made durable
-//! under its final name `open-N`. An append then changes neither the file's size nor the state of its blocks,
-//! and its sync writes only data. On ext4 on a virtual disk, a synced append of 4256 bytes through the page
-//! cache takes 170 to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only reserved. If an
-//! append already waits for the segment, as at the start of a node, only the beginning of the segment is
-//! filled, and [`SpareSegment::fill_ahead`] fills the rest before it is used.
+//! Before a spare segment is used, its space is reserved, and it is made durable under its final name
+//! `open-N`.
 //!
-//! **Nothing is acknowledged from blocks that are only reserved.** Syncing them needs the journal of the file
+//! **Small batches are written into zeros.** An append then changes neither the file's size nor the state of
+//! its blocks, and its sync writes only data. On ext4 on a virtual disk, a synced append of 4256 bytes takes
+//! 170 to 220 us into zeroed blocks, and 280 to 320 us into blocks that are only reserved. So spare segments
+//! are filled with zeros in advance. If that was not done, the disk thread writes them ahead of its appends.
+//!
+//! **Large batches are written into blocks that are only reserved.** Zeros double the bytes that reach the
+//! disk. From [`LARGE_BATCH_BYTES`] on they cost more time than they save, so nothing is filled while the
+//! batches are that large on average.
+//!
+//! **The first sync of reserved blocks is not trusted by itself**, because it needs the journal of the file
 //! system. When ext4 aborts its journal after an error, it may report success for one such sync although the
 //! blocks read as zeros afterwards. This was seen on Linux 6.18 with `trigger_fs_error` in every fourth
-//! attempt, but never with zeroed blocks. So the zeros are written first, with a separate sync. If that sync
-//! falsely reports success, the next one fails, before anything is acknowledged.
+//! attempt, but never with zeroed blocks. So a further operation must succeed before anything is
+//! acknowledged. After zeros, this is the append. After a large batch, it is a reservation of a block that
+//! the file has already: ext4 opens its journal for it, which fails after an abort, and waits for no disk.
 //!
 //! The format number at the beginning is made durable as well. If it were written with the first batch, a
 //! crash could leave a part of the batch without it, and such a segment could not be distinguished from a
@@ -28,7 +34,7 @@ use super::queue::Queue;
 use super::segment::{FORMAT, HEADER_SIZE};
 use super::{Event, OnEvent};
 use crate::config::{
-    DISK_FULL_RETRY_MS, FILL_AHEAD_BYTES, FILL_PIECE_BYTES, SNAPSHOT_SPACE_LEFT, SPARE_FILL_ALONE_BYTES,
+    DISK_FULL_RETRY_MS, FILL_AHEAD_BYTES, FILL_PIECE_BYTES, LARGE_BATCH_BYTES, SNAPSHOT_SPACE_LEFT,
     SPARE_FILL_BYTES, SPARE_SEGMENTS,
 };
 use parking_lot::{Condvar, Mutex};
@@ -37,7 +43,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -46,14 +52,27 @@ use std::time::{Duration, Instant};
 pub(super) struct SpareSegment {
     pub(super) name: OpenName,
     pub(super) file: Box<dyn File>,
-    /// Number of bytes at the beginning that are filled with zeros, not only reserved.
-    pub(super) filled: u64,
+    /// Number of bytes at the beginning that were written, not only reserved.
+    filled: u64,
 }
 
 impl SpareSegment {
-    /// Ensures that the segment is filled with zeros at least up to `end`. Must be called before blocks up to
-    /// `end` are written.
-    pub(super) fn fill_ahead(&mut self, end: u64, segment_size: usize) -> io::Result<()> {
+    /// Writes blocks at `start` that may be only reserved, and checks that their sync was real.
+    fn write_reserved(&mut self, blocks: &[u8], start: u64) -> io::Result<()> {
+        self.file.write_durably(blocks, start)?;
+        match self.file.allocate(BLOCK_SIZE as u64) {
+            // Some file systems refuse every reservation while they are full. A second write is a check, too.
+            Err(e) if is_shortage(&e) || e.kind() == io::ErrorKind::Unsupported => {
+                self.file.write_durably(blocks, start)?;
+            }
+            checked => checked?,
+        }
+        self.filled = start + blocks.len() as u64;
+        Ok(())
+    }
+
+    /// Ensures that the segment is filled with zeros at least up to `end`.
+    fn fill_ahead(&mut self, end: u64, segment_size: usize) -> io::Result<()> {
         if end <= self.filled {
             return Ok(());
         }
@@ -111,8 +130,14 @@ struct SharedPool {
     done: Condvar,
     /// Whether the disk thread waits for a segment.
     wanted: AtomicBool,
-    /// Whether the last sync was for a single append, so that a client waits for each sync.
-    appends_alone: AtomicBool,
+    /// Moving average of the sizes of recent batches, in bytes.
+    batch_bytes: AtomicUsize,
+}
+
+impl SharedPool {
+    fn batches_are_large(&self) -> bool {
+        self.batch_bytes.load(Ordering::Relaxed) >= LARGE_BATCH_BYTES
+    }
 }
 
 /// Environment of the thread.
@@ -130,6 +155,7 @@ pub(super) struct PoolContext {
 /// Handle of the pool for the disk thread.
 pub(super) struct SegmentPool {
     shared: Arc<SharedPool>,
+    segment_size: usize,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -141,20 +167,28 @@ impl SegmentPool {
             work: Condvar::new(),
             done: Condvar::new(),
             wanted: AtomicBool::new(false),
-            appends_alone: AtomicBool::new(false),
+            batch_bytes: AtomicUsize::new(0),
         });
-        let shared_too = Arc::clone(&shared);
+        let (shared_too, segment_size) = (Arc::clone(&shared), context.segment_size);
         let mut worker = Worker { context, next_counter: 1, shared: shared_too };
         let thread = std::thread::Builder::new()
             .name("dqlite/segments".into())
             .spawn(move || worker.run_guarded())
             .map_err(|e| Error::Disk(format!("start the segment thread: {e}")))?;
-        Ok(SegmentPool { shared, thread: Some(thread) })
+        Ok(SegmentPool { shared, segment_size, thread: Some(thread) })
     }
 
-    /// Notes how many appends shared the last sync of the log.
-    pub(super) fn note_appends(&self, count: usize) {
-        self.shared.appends_alone.store(count == 1, Ordering::Relaxed);
+    /// Writes the blocks of a batch at byte `start` of a segment, durably.
+    pub(super) fn write(&self, segment: &mut SpareSegment, blocks: &[u8], start: u64) -> io::Result<()> {
+        let average = self.shared.batch_bytes.load(Ordering::Relaxed);
+        self.shared.batch_bytes.store(average - average / 16 + blocks.len() / 16, Ordering::Relaxed);
+        let end = start + blocks.len() as u64;
+        let is_reserved = segment.filled < end && end <= self.segment_size as u64;
+        if is_reserved && (self.shared.batches_are_large() || blocks.len() >= FILL_AHEAD_BYTES) {
+            return segment.write_reserved(blocks, start);
+        }
+        segment.fill_ahead(end, self.segment_size)?;
+        segment.file.write_durably(blocks, start)
     }
 
     /// Returns the next open segment. Waits until one is ready.
@@ -403,9 +437,8 @@ impl Worker {
         let mut blocks = Blocks::zeros(SPARE_FILL_BYTES.min(self.context.segment_size));
         blocks.as_mut_slice()[..HEADER_SIZE].copy_from_slice(&FORMAT.to_le_bytes());
         let mut filled = 0;
-        while filled < self.context.segment_size && !(reserved && filled > 0 && self.is_urgent()) {
-            let in_a_sync = if filled == 0 { FILL_AHEAD_BYTES } else { self.bytes_in_a_sync() };
-            let size = in_a_sync.min(self.context.segment_size - filled);
+        while filled < self.context.segment_size && (!reserved || filled == 0 || self.zeros_pay()) {
+            let size = self.piece_size(reserved).min(self.context.segment_size - filled);
             // The zeros are written in pieces, so that the sync of an append waits for at most one of them.
             file.write_durably(&blocks.as_slice()[..size], filled as u64)?;
             blocks.as_mut_slice()[..HEADER_SIZE].fill(0);
@@ -416,18 +449,22 @@ impl Worker {
         Ok(filled)
     }
 
-    /// Returns the size of a piece. With one client, each sync of an append may wait for a piece, so the
-    /// pieces are small. With many clients there are fewer syncs, and large pieces leave more time for them.
-    fn bytes_in_a_sync(&self) -> usize {
-        match self.shared.appends_alone.load(Ordering::Relaxed) {
-            true => SPARE_FILL_ALONE_BYTES,
-            false => SPARE_FILL_BYTES,
+    /// Returns the number of bytes that the next write of zeros has.
+    fn piece_size(&self, is_reserved: bool) -> usize {
+        match (self.shared.batches_are_large(), is_reserved) {
+            // A single client may wait for a piece with each of its writes.
+            (false, _) => FILL_AHEAD_BYTES,
+            // Only the format number is needed.
+            (true, true) => BLOCK_SIZE,
+            (true, false) => SPARE_FILL_BYTES,
         }
     }
 
-    /// Whether an append waits for this segment, or the node stops.
-    fn is_urgent(&self) -> bool {
-        self.shared.wanted.load(Ordering::Relaxed) || self.shared.state.lock().stopping
+    /// Whether a reserved segment is filled further: not if batches are large, if an append waits for the
+    /// segment, or if the node stops.
+    fn zeros_pay(&self) -> bool {
+        let is_wanted = self.shared.wanted.load(Ordering::Relaxed);
+        !(self.shared.batches_are_large() || is_wanted || self.shared.state.lock().stopping)
     }
 
     fn close(&self, close: ClosingSegment) -> Result<(), Error> {
@@ -455,6 +492,94 @@ impl Worker {
                 return result;
             }
             self.shared.work.wait_for(&mut state, Duration::from_millis(DISK_FULL_RETRY_MS));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::testing::test_fs::TestFs;
+
+    const SEGMENT_SIZE: usize = 32 * FILL_AHEAD_BYTES;
+    /// End of the zeros in the first segment, for which an append has waited.
+    const FILLED: usize = FILL_AHEAD_BYTES;
+
+    struct FirstSegment {
+        pool: SegmentPool,
+        segment: SpareSegment,
+        fs: TestFs,
+        _dir: tempfile::TempDir,
+    }
+
+    impl FirstSegment {
+        fn new() -> FirstSegment {
+            let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+            let context = PoolContext {
+                fs: Arc::new(fs.clone()),
+                dir: dir.path().into(),
+                segment_size: SEGMENT_SIZE,
+                queue: Arc::default(),
+                on_event: Arc::new(Box::new(drop)),
+                cancelled: Arc::default(),
+            };
+            let pool = SegmentPool::start(context).unwrap();
+            FirstSegment { segment: pool.take().unwrap(), pool, fs, _dir: dir }
+        }
+
+        /// Writes a batch, and returns the operations on the file that this has needed.
+        fn write(&mut self, start: usize, size: usize) -> io::Result<String> {
+            let before = self.fs.operations().len();
+            self.pool.write(&mut self.segment, Blocks::zeros(size).as_slice(), start as u64)?;
+            let operations = self.fs.operations().split_off(before);
+            let own: Vec<_> = operations.iter().filter_map(|it| it.strip_suffix(" open-1")).collect();
+            Ok(own.join(" "))
+        }
+
+        /// Returns the filled bytes of a segment that is prepared from now on, without hurry.
+        fn filled_in_new_spare(&self) -> u64 {
+            let take_when_all_are_ready = |_| {
+                let mut state = self.pool.shared.state.lock();
+                self.pool.shared.done.wait_while(&mut state, |state| state.ready.len() < SPARE_SEGMENTS);
+                drop(state);
+                self.pool.take().unwrap().filled
+            };
+            let filled: Vec<_> = (0..=SPARE_SEGMENTS).map(take_when_all_are_ready).collect();
+            filled[SPARE_SEGMENTS]
+        }
+    }
+
+    #[test]
+    fn a_small_batch_never_goes_to_blocks_that_are_only_reserved() {
+        let mut first = FirstSegment::new();
+        assert_eq!(first.write(FILLED, BLOCK_SIZE).unwrap(), "write sync_data write sync_data");
+        assert_eq!(first.write(FILLED + BLOCK_SIZE, BLOCK_SIZE).unwrap(), "write sync_data");
+    }
+
+    #[test]
+    fn a_large_batch_is_written_once_and_fails_if_the_journal_was_aborted() {
+        let mut first = FirstSegment::new();
+        assert_eq!(first.write(FILLED, FILLED).unwrap(), "write sync_data allocate");
+        assert_eq!(first.segment.filled, 2 * FILLED as u64, "later zeros must not overwrite the batch");
+        first.fs.fail("allocate open-1");
+        assert!(first.write(2 * FILLED, FILLED).is_err());
+    }
+
+    #[test]
+    fn a_full_disk_that_refuses_the_check_gets_the_batch_twice() {
+        let mut first = FirstSegment::new();
+        first.fs.no_space(&["allocate"], usize::MAX);
+        assert_eq!(first.write(FILLED, FILLED).unwrap().matches("write sync_data").count(), 2);
+    }
+
+    #[test]
+    fn spare_segments_get_zeros_only_while_batches_are_small() {
+        let mut first = FirstSegment::new();
+        for (size, filled) in [(2 * LARGE_BATCH_BYTES, BLOCK_SIZE), (BLOCK_SIZE, SEGMENT_SIZE)] {
+            for _ in 0..20 {
+                first.write(0, size).unwrap();
+            }
+            assert_eq!(first.filled_in_new_spare(), filled as u64);
         }
     }
 }

@@ -35,7 +35,7 @@ use super::segment::{BATCH_HEADER_SIZE, FORMAT, HEADER_SIZE, batch_size, encode_
 use super::segment_pool::{ClosingSegment, PoolContext, SegmentPool, SpareSegment};
 use super::truncate::truncate;
 use super::{Event, OnEvent};
-use crate::config::{BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS};
+use crate::config::{BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS, LARGE_ALLOCATION, RETURN_MEMORY_PERIOD_MS};
 use crate::raft::{Entry, Index, Seq};
 use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -161,6 +161,10 @@ impl Writer {
     fn serve_all(&mut self) -> Result<(), Error> {
         let mut requests = Vec::new();
         loop {
+            let idle = Duration::from_millis(RETURN_MEMORY_PERIOD_MS);
+            if self.blocks.capacity() > LARGE_ALLOCATION && self.queue.stays_empty(idle) {
+                self.blocks.shrink();
+            }
             match self.queue.take(&mut requests) {
                 Taken::Requests => {}
                 Taken::End => return self.finish(),
@@ -277,9 +281,6 @@ impl Writer {
     /// Writes the group durably, and reports each request as soon as it is durable.
     fn flush(&mut self) -> Result<(), Error> {
         let group = std::mem::take(&mut self.group);
-        if !group.requests.is_empty() {
-            self.segments.note_appends(group.requests.len());
-        }
         let mut written = 0;
         let mut reported = 0;
         while reported < group.requests.len() {
@@ -339,9 +340,7 @@ impl Writer {
         let size = self.blocks.len();
         self.blocks.pad();
         let start = first_block(current.used);
-        let filled = current.spare.fill_ahead(start + self.blocks.len() as u64, self.segment_size);
-        let written = filled.and_then(|()| current.spare.file.write_durably(self.blocks.as_slice(), start));
-        if let Err(e) = written {
+        if let Err(e) = self.segments.write(&mut current.spare, self.blocks.as_slice(), start) {
             let error = Error::disk("write", &self.path_of(&current.spare), &e);
             if error.is_shortage() {
                 self.undo_write(current)?;
@@ -354,9 +353,7 @@ impl Writer {
         self.next_index = Index(self.next_index.0 + count as u64);
         self.current = Some(current);
         if self.blocks.capacity() > 2 * self.segment_size {
-            let mut smaller = Blocks::default();
-            smaller.reserve(self.blocks.len()).extend_from_slice(self.blocks.as_slice());
-            self.blocks = smaller;
+            self.blocks.shrink();
         }
         Ok(count)
     }

@@ -1,5 +1,4 @@
 use super::*;
-use crate::config::FILL_AHEAD_BYTES;
 use crate::raft::{Configuration, EntryKind, ServerId, SnapshotPoint, Term};
 use crate::store::fs::Disk;
 use crate::store::testing::test_fs::TestFs;
@@ -165,27 +164,6 @@ fn what_queues_during_a_sync_is_made_durable_by_one_more() {
     assert_eq!((fs.count("write open-1"), fs.count("sync_data open-1")), (3, 3));
     running.store.stop().unwrap();
     assert_eq!(load(dir.path()).entries, all);
-}
-
-#[test]
-fn an_append_never_goes_to_blocks_that_are_only_reserved() {
-    let size = 2 * FILL_AHEAD_BYTES;
-    let (dir, fs) = (directory(), TestFs::new());
-    let running = start_sized(Arc::new(fs.clone()), dir.path(), size);
-    // An append waits for the segment, so only its beginning is filled. The second append ends behind that.
-    let large = [entry(1, 8), entry(2, FILL_AHEAD_BYTES), entry(3, 8)];
-    running.append_each(1, &large[..1]);
-    running.wait_for(1);
-    let before = (fs.count("write open-1"), fs.count("sync_data open-1"));
-    running.append_each(2, &large[1..2]);
-    running.wait_for(2);
-    let after = (fs.count("write open-1"), fs.count("sync_data open-1"));
-    assert_eq!((after.0 - before.0, after.1 - before.1), (2, 2), "zeros and the append, each with its sync");
-    running.append_each(3, &large[2..]);
-    running.wait_for(3);
-    assert_eq!(fs.count("write open-1"), after.0 + 1, "there are zeros already");
-    running.store.stop().unwrap();
-    assert_eq!(load(dir.path()).entries, large);
 }
 
 #[test]
