@@ -7,6 +7,7 @@
 
 mod budget;
 mod command;
+mod confinement;
 mod connection;
 mod fsm;
 mod lane;

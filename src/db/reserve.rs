@@ -13,10 +13,13 @@
 //!
 //! The threads in such calls keep their priority. With a lower one, they would hold the locks of the memory
 //! allocator for longer, and on a busy machine short statements of others would wait for them for seconds.
+//! They leave one processor to the others instead: see [`Confinement`].
 
+use super::confinement::Confinement;
 use super::turns::blocking_runtime;
 use crate::config::{
-    RESERVE_ANSWER_IN_USE_MS, RESERVE_ANSWER_MS, RESERVE_LOOK_MS, RESERVE_LOOKS_AWAKE, RESERVE_USE_MS,
+    CONFINED_AFTER_MS, RESERVE_ANSWER_IN_USE_MS, RESERVE_ANSWER_MS, RESERVE_LOOK_MS, RESERVE_LOOKS_AWAKE,
+    RESERVE_USE_MS,
 };
 use parking_lot::Mutex;
 use std::pin::pin;
@@ -25,7 +28,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::task::{Context, Wake, Waker};
 use std::thread::{self, Thread};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Counter that all threads increase at each call of SQLite. Each thread has one of its parts, in a cache
 /// line of its own. With a single number, the processors would wait for its cache line at each call.
@@ -69,6 +72,7 @@ pub struct Reserve {
     is_over: AtomicBool,
     /// Thread that the watching task occupies.
     watcher: Mutex<Option<Thread>>,
+    confinement: Confinement,
 }
 
 /// Values of the progress counters, which are the first two fields of [`Reserve`].
@@ -92,7 +96,11 @@ impl Reserve {
         self.begun.increase();
         self.wake();
         if (takes_long || self.is_in_use()) && blocking_runtime().is_some() {
-            tokio::task::block_in_place(call)
+            tokio::task::block_in_place(|| {
+                // A long compilation often holds the lock of SQLite's allocator, so it must not be slowed.
+                let _watched = (!takes_long).then(|| self.confinement.watch_call());
+                call()
+            })
         } else {
             call()
         }
@@ -100,6 +108,7 @@ impl Reserve {
 
     /// Must be called periodically by a long statement that has handed over its sessions.
     pub fn note_running(&self) {
+        self.confinement.release();
         self.running.fetch_add(1, Ordering::SeqCst);
         self.wake();
     }
@@ -134,7 +143,10 @@ impl Reserve {
             if !self.in_use.swap(true, Ordering::SeqCst) {
                 tracing::debug!("all client threads are in statements that cannot be interrupted");
             }
-            tokio::time::sleep(Duration::from_millis(RESERVE_USE_MS)).await;
+            for _ in 0..RESERVE_USE_MS / CONFINED_AFTER_MS {
+                tokio::time::sleep(Duration::from_millis(CONFINED_AFTER_MS)).await;
+                self.confinement.confine_stuck(Instant::now());
+            }
         }
     }
 
