@@ -178,7 +178,8 @@ fn answer_http(clients: &Runtime, socket: Option<&BoundSocket>, monitor: Monitor
     Ok(())
 }
 
-/// Gives the connections of clients the tables about the node. Returns the monitor, which has them as well.
+/// Makes the status tables of the node available to client connections. Returns the monitor, which answers
+/// HTTP requests from the same tables.
 fn add_tables(
     node: &RawNode,
     resources: &Resources,
@@ -230,7 +231,7 @@ fn load(
     Ok((loaded, loss))
 }
 
-/// Describes the content of a directory in the log.
+/// Describes the content of a data directory, for a log line.
 fn content(loaded: &Loaded<Snapshot>) -> String {
     let snapshot = loaded.snapshot.as_ref().map(|s| {
         let databases = s.content.databases.len();
@@ -244,8 +245,8 @@ fn content(loaded: &Loaded<Snapshot>) -> String {
     format!("{snapshot}, {entries}, term {}", loaded.term)
 }
 
-/// Returns the warning that a start has renamed damaged files. If this server is the only voter, their
-/// entries are lost.
+/// Returns the warning that a start has renamed damaged files. If this server is the only voter, the entries
+/// in these files are lost.
 fn loss_warning(directory: &LockedDirectory, notes: &[String]) -> Warning {
     let (path, notes) = (directory.path().display(), notes.join("; "));
     let text = format!(
@@ -268,6 +269,7 @@ fn manage_memory(
     if let Some(half) = half {
         crate::sqlite::limit_heap(half);
     }
+    vfs::limit_free_memory();
     clients.spawn(memory::return_freed_memory(resources.turns.reserve.clone()));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
@@ -318,7 +320,8 @@ struct Wiring {
 }
 
 /// Starts the disk threads and the Raft thread, and waits until the Raft core has started with the loaded
-/// state. Returns the Raft thread, the signal that stops it, and the spools for incoming snapshots.
+/// state. Returns the Raft thread, the signal that stops it, and the spools, which store incoming snapshots
+/// in files.
 fn start_raft(
     node: &RawNode,
     settings: &Settings,
@@ -327,8 +330,8 @@ fn start_raft(
     wiring: Wiring,
 ) -> Result<(JoinHandle<()>, oneshot::Sender<()>, store::Spools), Error> {
     let (events, store_events) = mpsc::unbounded_channel();
-    // Sending fails only if the Raft thread has ended because of a fault. Otherwise it outlives the disk
-    // threads.
+    // Sending fails only if the Raft thread has ended because of a fault. Without a fault, the Raft thread
+    // outlives the disk threads.
     let held = Arc::new(HeldMessages::default());
     let reports = held.clone();
     let report = Box::new(move |event: store::Event| {
@@ -339,7 +342,7 @@ fn start_raft(
     let options = store::Options { segment_size: settings.segment_size };
     let store = Store::start(directory, &loaded, options, report)?;
     let spools = store.spools();
-    // Another start of the same node has resources of its own.
+    // The cell is still empty, because each start of a node creates new `Resources`.
     wiring.latency.disk.get_or_init(|| store.write_times());
     let core = Raft::new(core_options(node, settings), seed());
     let (fence, guard, leadership) = (wiring.fence.clone(), wiring.fence.clone(), node.leadership.clone());
@@ -420,8 +423,8 @@ fn raft_thread(parts: Parts, loaded: Loaded<Snapshot>, ready: oneshot::Sender<Re
     }
 }
 
-/// Creates the runtime of the Raft thread, and the thread that installs snapshots, which the runtime never
-/// ends: see [`config::RESTORE_THREAD_KEPT_S`].
+/// Creates the runtime of the Raft thread, and the thread that installs snapshots. The runtime keeps this
+/// second thread even when it is idle: see [`config::RESTORE_THREAD_KEPT_S`].
 fn raft_runtime() -> std::io::Result<Runtime> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
@@ -535,7 +538,7 @@ async fn accept_clients(
     sessions.shutdown().await;
 }
 
-/// Serves a client that shows a certificate in time.
+/// Serves a client if it completes the TLS handshake with an accepted certificate before the timeout.
 async fn serve_encrypted(handshake: Handshake, memory: RequestMemory, room: Room, gateway: Gateway) {
     if let Some((stream, access)) = handshake.complete().await {
         gateway::serve(Client::new(stream, memory).with_access(access), room, gateway).await;

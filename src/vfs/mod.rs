@@ -36,7 +36,9 @@ mod wal;
 pub use capture::{DamagedPage, Image, Replacement, replace_all};
 pub use database::Database;
 pub use digest::digest_part;
-pub use pages::{PageRef, is_wal_page1, note_much_freed, page_from, return_memory, take_many_freed};
+pub use pages::{
+    PageRef, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory, take_many_freed,
+};
 #[doc(hidden)]
 pub use planted::DatabaseDefect;
 pub use scratch::{Page, PageStore};

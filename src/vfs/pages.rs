@@ -69,6 +69,29 @@ pub fn return_memory() {
     }
 }
 
+/// Limits the free memory that glibc keeps, for the whole process, unless the environment has settings for it.
+///
+/// glibc has up to eight heaps for each processor. After one large allocation it keeps up to 64 MiB at the end
+/// of each, and [`return_memory`] reaches the end of only the first heap.
+pub fn limit_free_memory() {
+    #[cfg(target_env = "gnu")]
+    {
+        static ONCE: std::sync::Once = std::sync::Once::new();
+        let is_tuned = std::env::var("GLIBC_TUNABLES").is_ok_and(|all| all.contains("glibc.malloc."))
+            || std::env::var_os("MALLOC_TRIM_THRESHOLD_").is_some()
+            || std::env::var_os("MALLOC_MMAP_THRESHOLD_").is_some();
+        if is_tuned {
+            return;
+        }
+        // SAFETY: the function takes numbers, and locks the allocator. It does not change allocated memory.
+        ONCE.call_once(|| unsafe {
+            libc::mallopt(libc::M_TRIM_THRESHOLD, crate::config::HEAP_END_BYTES_MAX);
+            // The first call also stops the growth of this threshold, which begins at 128 KiB.
+            libc::mallopt(libc::M_MMAP_THRESHOLD, crate::config::OWN_MAPPING_BYTES_MIN);
+        });
+    }
+}
+
 /// Copies bytes into a new page. Returns `None` unless they are exactly one page.
 pub fn page_from(bytes: &[u8]) -> Option<PageRef> {
     Arc::<[u8]>::from(bytes).try_into().ok()
