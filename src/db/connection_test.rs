@@ -170,6 +170,7 @@ async fn a_change_of_the_schema_does_not_fix_the_state_of_a_deferred_transaction
     one.exec_sql("BEGIN".into(), Params::none()).await.unwrap();
     world.exec(&mut other, "CREATE TABLE t (n)").await;
     one.prepare(b"SELECT 1", false).await.unwrap();
+    assert_eq!(one.definitions.0, one.database.vfs.schema_version(), "long compilations must be recognised");
     world.exec(&mut other, "INSERT INTO t VALUES (1)").await;
     one.exec_sql("INSERT INTO t VALUES (2)".into(), Params::none()).await.unwrap();
 }

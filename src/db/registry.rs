@@ -68,14 +68,17 @@ impl Database {
     }
 
     /// Returns the definitions in the schema. If it has changed, `sqlite` reads them, in its current view.
-    pub fn definitions(&self, sqlite: &VfsConnection) -> SchemaDefinitions {
+    pub fn definitions(&self, sqlite: &VfsConnection, vfs: &Vfs) -> SchemaDefinitions {
         let version = self.vfs.schema_version();
         let known = self.definitions.lock().clone();
-        let has_lock = sqlite.transaction_state() != TransactionState::None;
-        // After a deferred BEGIN, the lock of this read would stay. The first statement of the client must
-        // choose the view and the state of its transaction.
-        if known.0 == version || !(has_lock || sqlite.autocommit()) {
+        if known.0 == version {
             return known;
+        }
+        let has_lock = sqlite.transaction_state() != TransactionState::None;
+        if !has_lock && !sqlite.autocommit() {
+            // After a deferred BEGIN, the lock of this read would stay. But the first statement of the client
+            // must choose the view and the state of its transaction. So another connection reads.
+            return vfs.connect(&self.name).map_or(known, |other| self.definitions(&other, vfs));
         }
         let is_current = sqlite.view() == View::Committed && !has_lock;
         match Definitions::read(sqlite) {

@@ -38,7 +38,7 @@ impl DatabaseConnection {
     pub(super) async fn place_to_compile(&mut self, sql: &[u8]) -> Result<CompilationPlace, Failure> {
         if self.definitions.0 != self.database.vfs.schema_version() {
             self.show_committed()?;
-            self.definitions = self.database.definitions(self.sqlite()?);
+            self.definitions = self.database.definitions(self.sqlite()?, self.resources.registry.vfs());
         }
         let size = self.definitions.1.size_with(sql);
         self.budget.set_takes_long(size > VERY_LONG_COMPILATION_SIZE);
