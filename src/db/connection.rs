@@ -315,7 +315,7 @@ impl DatabaseConnection {
         match entered {
             Ok(()) => Ok(query),
             Err(failure) => {
-                self.end_query(query).await?;
+                Box::pin(self.end_query(query)).await?;
                 Err(failure)
             }
         }

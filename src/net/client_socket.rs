@@ -6,7 +6,7 @@
 //! reads. So a session removes the registration before it polls ([`ClientSocket::unregister`]).
 
 use super::framed::TryRead;
-use super::stream::{Detached, Stream, has_input};
+use super::stream::{Detached, Stream, has_input, send};
 use bytes::BufMut;
 use parking_lot::Mutex;
 use rustix::net::sockopt;
@@ -56,6 +56,18 @@ impl ClientSocket {
             },
             other => other,
         };
+    }
+
+    /// Writes as many of the bytes as the socket takes without waiting, and returns their number. Writes none
+    /// with TLS or after an error: [`ClientSocket::write_all`] handles both.
+    pub fn write_now(&self, bytes: &[u8]) -> usize {
+        let written = match &*self.0.lock() {
+            State::Registered(stream) if !stream.is_encrypted() => send(stream, bytes),
+            State::Unregistered(Detached::Tcp(stream)) => send(stream, bytes),
+            State::Unregistered(Detached::Unix(stream)) => send(stream, bytes),
+            _ => return 0,
+        };
+        written.unwrap_or(0)
     }
 
     /// Writes everything. If this is cancelled, some of it may have been written.

@@ -20,7 +20,7 @@ use crate::net::stream::{Detached, Stream};
 use crate::wire::access::Access;
 use crate::wire::frame::{Header, TooLarge};
 use crate::wire::handshake;
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -261,6 +261,11 @@ impl Client {
         }
     }
 
+    /// Returns the next request if it has arrived, without waiting.
+    pub fn try_next_frame(&self) -> Result<Option<(Header, Bytes)>, Closed> {
+        if self.has_arrived() { self.take_frame() } else { Ok(None) }
+    }
+
     /// Reads a further part of an incomplete request. Fails at `end`, or if others wait for its memory.
     async fn receive_rest(&self, end: Instant) -> Result<(), Closed> {
         let next_check = Instant::now() + Duration::from_millis(LARGE_REQUEST_GRACE_MS);
@@ -400,6 +405,21 @@ impl Client {
     pub fn patience(&self) -> Duration {
         let pieces = 1 + self.socket.send_buffer_size() / 3 / SLOW_PIECE_SIZE;
         Duration::from_millis(CLIENT_DEAD_AFTER_MS) * pieces as u32
+    }
+
+    /// Sends as much of a small buffer as possible without waiting, and removes that part. Returns whether the
+    /// buffer is empty then.
+    pub fn try_send(&self, out: &mut BytesMut) -> bool {
+        if out.capacity() > ANSWER_MEMORY_MAX {
+            return false;
+        }
+        let size = self.socket.write_now(out);
+        if size == out.len() {
+            out.clear();
+        } else {
+            out.advance(size);
+        }
+        out.is_empty()
     }
 
     /// Sends the content of the buffer and clears it. Frees its memory if it is larger than

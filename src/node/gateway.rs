@@ -147,7 +147,13 @@ impl Session {
     }
 
     async fn serve_next(&mut self) -> Result<(), Closed> {
-        let (header, body) = self.next_frame().await?;
+        let (header, body) = match self.try_next_frame()? {
+            Some(frame) => frame,
+            None => self.next_frame().await?,
+        };
+        let now = Instant::now();
+        self.polling.note_request(now);
+        self.activity.begin_request(now);
         let is_discarded = (body.len() as u64) < header.body_size();
         let request = match Request::decode(header, body) {
             _ if is_discarded => Err(failure::OVER_BUDGET.into()),
@@ -193,7 +199,17 @@ impl Session {
             response::failure(&mut self.out, code, text.as_bytes());
         }
         let _charge = self.rows_charge.take();
-        self.send().await
+        self.suspend();
+        // Nearly every response fits in the socket. Preparing to wait would cost a short read some percent.
+        if self.client.try_send(&mut self.out) { Ok(()) } else { self.send().await }
+    }
+
+    /// Notes that the session executes nothing until its client has acted.
+    fn suspend(&self) {
+        if let Some(connection) = &self.connection {
+            connection.suspend();
+            self.client.set_urgent(connection.holds_lane());
+        }
     }
 
     /// Sends the content of the buffer, and waits until the client has accepted it.
@@ -221,12 +237,8 @@ impl Session {
         query: Option<Query>,
         patience: &mut Duration,
     ) -> Result<Result<Option<Query>, Failure>, Closed> {
-        let mut blocks_writers = false;
-        if let Some(connection) = &self.connection {
-            connection.suspend();
-            self.client.set_urgent(connection.holds_lane());
-            blocks_writers = query.as_ref().is_some_and(Query::blocks_writers);
-        }
+        self.suspend();
+        let blocks_writers = self.connection.is_some() && query.as_ref().is_some_and(Query::blocks_writers);
         let (begin, limit) = (blocks_writers.then(Instant::now), *patience);
         let transaction_timeout = if blocks_writers { None } else { self.transaction_timeout() };
         let sending = self.client.send(&mut self.out);
@@ -253,22 +265,27 @@ impl Session {
                 let Some((connection, query)) = self.connection.as_mut().zip(query) else {
                     return Err(Closed);
                 };
-                let undone = connection.undo_query(query).await;
+                let undone = Box::pin(connection.undo_query(query)).await;
                 undone.err().unwrap_or(failure::ROWS_NOT_TAKEN.into())
             }
         };
         sending.await.map(|()| Err(failure))
     }
 
-    /// Waits for the next request. Meanwhile, rolls back an open transaction if leadership ends or the client
-    /// exceeds the transaction timeout. After a timeout, the next request gets an error and the connection is
-    /// closed, because the client still assumes that its transaction is open.
-    async fn next_frame(&mut self) -> Result<(Header, Bytes), Closed> {
+    /// Returns the next request if it can be served without sleeping.
+    fn try_next_frame(&mut self) -> Result<Option<(Header, Bytes)>, Closed> {
         let is_in_transaction = self.connection.as_ref().is_some_and(DatabaseConnection::is_in_transaction);
         self.activity.wait_for_request(self.connection.is_some(), is_in_transaction);
         if self.polling.is_active() {
             self.client.poll_for_request();
         }
+        if self.has_timed_out { Ok(None) } else { self.client.try_next_frame() }
+    }
+
+    /// Waits for the next request. Meanwhile, rolls back an open transaction if leadership ends or the client
+    /// exceeds the transaction timeout. After a timeout, the next request gets an error and the connection is
+    /// closed, because the client still assumes that its transaction is open.
+    async fn next_frame(&mut self) -> Result<(Header, Bytes), Closed> {
         let mut deadline = self.transaction_deadline();
         let mut timed_out = std::mem::take(&mut self.has_timed_out);
         let frame = loop {
@@ -287,12 +304,9 @@ impl Session {
             }
         };
         if timed_out && frame.is_ok() {
-            self.refuse_further_requests(failure::TRANSACTION_ENDED).await?;
+            Box::pin(self.refuse_further_requests(failure::TRANSACTION_ENDED)).await?;
             return Err(Closed);
         }
-        let now = Instant::now();
-        self.polling.note_request(now);
-        self.activity.begin_request(now);
         frame
     }
 
@@ -327,9 +341,14 @@ impl Session {
         }
         match request {
             Request::Query(_) | Request::QuerySql(_) => return self.answer_query(request).await,
-            Request::Dump { name } => return self.dump(&name, false).await,
-            Request::Changes { after: Position::NONE, name, .. } => return self.dump(&name, true).await,
-            Request::Changes { after, wait_ms, name } => return self.changes(after, wait_ms, &name).await,
+            // The futures of these rare requests are large. Without a box, every request would copy them.
+            Request::Dump { name } => return Box::pin(self.dump(&name, false)).await,
+            Request::Changes { after: Position::NONE, name, .. } => {
+                return Box::pin(self.dump(&name, true)).await;
+            }
+            Request::Changes { after, wait_ms, name } => {
+                return Box::pin(self.changes(after, wait_ms, &name)).await;
+            }
             _ => {}
         }
         Ok(self.answer_at_once(request).await)
