@@ -244,10 +244,11 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
         };
         let hold = |size| large.add(incomplete(size), &membership);
         let deliver = |message| async {
-            large.remove(number);
             snapshots.remove(number);
-            let message = Received::Message(peer.clone(), message);
-            received_by.send(message).await.map_err(|_| NotTaken)
+            let sent = received_by.send(Received::Message(peer.clone(), message)).await;
+            // A message that waits for the channel still takes its memory.
+            large.remove(number);
+            sent.map_err(|_| NotTaken)
         };
         // If the channel is full, this report is dropped. The next part of the message causes another one.
         let arriving = || drop(received_by.try_send(Received::Part(peer.id)));

@@ -337,6 +337,11 @@ impl Head {
         self.payload_size
     }
 
+    /// Returns the memory that the decoded header and the payload take together, in bytes.
+    pub fn size_in_memory(&self) -> u64 {
+        self.payload_size + (self.entry_sizes.len() * (size_of::<Entry>() + size_of::<u32>())) as u64
+    }
+
     /// Returns the message, in which the payload is still empty.
     pub fn message(&self) -> &Message {
         &self.message

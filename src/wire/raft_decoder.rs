@@ -129,13 +129,13 @@ impl MessageDecoder {
         buffer.limit(room)
     }
 
-    /// Returns the size of the header or payload that is arriving, in bytes; 0 if it is not known yet.
+    /// Returns the memory that the arriving message needs as far as known, in bytes.
     pub fn size_announced(&self) -> u64 {
         let header_size = |preamble: &[u8; PREAMBLE_SIZE]| {
             Preamble::decode(*preamble).map_or(0, |preamble| preamble.header_size as u64)
         };
         match &self.partial {
-            Some(partial) => partial.head.payload_size(),
+            Some(partial) => partial.head.size_in_memory(),
             None => self.bytes.first_chunk().map_or(0, header_size),
         }
     }

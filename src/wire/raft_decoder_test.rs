@@ -153,3 +153,11 @@ fn the_memory_of_a_large_header_goes_with_it() {
     assert_eq!(feed(&mut decoder, &bytes, usize::MAX).unwrap().len(), 1);
     assert!(decoder.bytes.capacity() <= PEER_READ_SIZE);
 }
+
+#[test]
+fn the_decoded_headers_of_many_entries_count_as_memory() {
+    let bytes = bytes_of(&append(1, &[8; 1000]));
+    let mut decoder = MessageDecoder::default();
+    assert_eq!(feed(&mut decoder, &bytes[..bytes.len() - 1], usize::MAX), Ok(vec![]));
+    assert!(decoder.size_announced() > 1000 * size_of::<Entry>() as u64);
+}
