@@ -17,7 +17,7 @@ use std::sync::{Once, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 use rustix::event::{self, PollFd, PollFlags, Timespec};
-use tracing::field::Field;
+use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::fmt::format::Writer;
@@ -128,19 +128,29 @@ impl<S: Subscriber> Layer<S> for Destinations {
     }
 }
 
+impl Visit for LogLine {
+    /// Adds a field. Control characters become blanks: texts of clients and strangers could forge lines with
+    /// them, or change the terminal that shows the log.
+    fn record_str(&mut self, field: &Field, value: &str) {
+        let value = value.replace(char::is_control, " ");
+        match field.name() {
+            "message" => self.message = value,
+            name => self.fields.push((name, value)),
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
+
 impl LogLine {
-    /// Collects the parts of an event. Control characters become blanks: texts of clients and strangers could
-    /// forge lines with them, or change the terminal that shows the log.
+    /// Collects the parts of an event.
     fn of(event: &Event<'_>) -> LogLine {
-        let (mut message, mut fields) = (String::new(), Vec::new());
-        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            let value = format!("{value:?}").replace(char::is_control, " ");
-            match field.name() {
-                "message" => message = value,
-                name => fields.push((name, value)),
-            }
-        });
-        LogLine { level: *event.metadata().level(), target: event.metadata().target(), message, fields }
+        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let mut line = LogLine { level, target, message: String::new(), fields: Vec::new() };
+        event.record(&mut line);
+        line
     }
 
     fn text(&self, place: &Metadata<'_>) -> String {
@@ -287,7 +297,7 @@ mod tests {
         if std::env::var_os(CHILD).is_some() {
             install_for_program(false);
             tracing::info!("not severe enough");
-            tracing::warn!(term = 3, name = %"\"a\\\nb", "campaign");
+            tracing::warn!(term = 3, name = "\"a\\\nb", "campaign");
             return None;
         }
         let mut child = std::process::Command::new(std::env::current_exe().unwrap());
