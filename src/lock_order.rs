@@ -2,7 +2,8 @@
 //! never wait for each other. Debug builds check this at each lock, and panic before the thread could wait.
 //! Release builds contain only the lock itself.
 //!
-//! Other locks need no level, because a thread that holds one takes no further lock.
+//! The locks of the life cycles of `server::Server` and `node::RawNode` come before all levels, in this order.
+//! Only calls of the application take them. A thread that holds any other lock takes no further one.
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -23,8 +24,13 @@ pub const OPEN_FILE: usize = 3;
 pub const PAGES: usize = 4;
 /// Level of `vfs::Arena`: the memory of all WAL-indexes.
 pub const ARENA: usize = 5;
+/// Level of the messages that wait for the disk: `node/replica/held.rs`.
+pub const HELD_MESSAGES: usize = 6;
+/// Level of the messages that wait for the socket of another server: `net/outbox.rs`.
+pub const OUTBOX: usize = 7;
 
-const NAMES: [&str; 6] = ["registry", "database", "connection", "open file", "pages", "arena"];
+const NAMES: [&str; 8] =
+    ["registry", "database", "connection", "open file", "pages", "arena", "held messages", "outbox"];
 
 thread_local! {
     /// Number of locks of each level that this thread holds. Used by debug builds only.

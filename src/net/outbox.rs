@@ -19,6 +19,7 @@ use tokio::sync::Notify;
 
 use super::stream::Stream;
 use crate::config::{PEER_QUEUE_BYTES_MAX, PEER_QUEUE_MESSAGES_MAX, PEER_WRITE_PIECES, SNAPSHOT_PIECE_SIZE};
+use crate::lock_order::{OUTBOX, Ordered};
 use crate::raft::message::SnapshotData;
 use crate::wire::raft::Encoded;
 
@@ -85,7 +86,7 @@ impl Queue {
 /// Queue of messages to one server.
 #[derive(Default)]
 pub struct Outbox {
-    state: Mutex<Queue>,
+    state: Ordered<Mutex<Queue>, OUTBOX>,
     pushed: Notify,
     /// Whether the socket had no room for the rest of what the task wrote last.
     pub is_stalled: AtomicBool,

@@ -27,7 +27,7 @@ const LAYERS: [(&str, &[&str]); 18] = [
     ("wire", &["codec", "config", "raft"]),
     ("store", &["codec", "config", "histogram", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite"]),
-    ("net", &["codec", "config", "raft", "wire"]),
+    ("net", &["codec", "config", "lock_order", "raft", "wire"]),
     ("db", &["codec", "config", "histogram", "lock_order", "vfs", "sqlite", "wire"]),
     (
         "node",

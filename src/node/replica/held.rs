@@ -3,9 +3,11 @@
 //! request only to send an acknowledgement, which is the main work of a follower. It learns of the request
 //! before it handles its next event.
 //!
-//! Methods that may send messages take a function `send`, which sends one message. Both threads call it, so
-//! it must not block. If the connection of the message was removed, `send` returns the message.
+//! Methods that may send messages take a function `send`, which sends one message. Both threads call it under
+//! the lock, which keeps the messages in order, so it must not block. If the connection of the message was
+//! removed, `send` returns the message.
 
+use crate::lock_order::{HELD_MESSAGES, Ordered};
 use crate::raft::Seq;
 use crate::store::Event;
 use parking_lot::Mutex;
@@ -21,7 +23,7 @@ pub struct DiskReports<M> {
 }
 
 /// Messages that wait for disk requests, in the order of those requests.
-pub struct HeldMessages<M>(Mutex<State<M>>);
+pub struct HeldMessages<M>(Ordered<Mutex<State<M>>, HELD_MESSAGES>);
 
 #[derive(Clone)]
 struct State<M> {
@@ -40,21 +42,21 @@ struct State<M> {
 
 impl<M> Default for HeldMessages<M> {
     fn default() -> HeldMessages<M> {
-        HeldMessages(Mutex::new(State {
+        HeldMessages(Ordered::new(Mutex::new(State {
             messages: VecDeque::new(),
             durable: Seq(0),
             reported: Seq(0),
             is_quiet: false,
             in_doubt: false,
             undelivered: Vec::new(),
-        }))
+        })))
     }
 }
 
 /// Copy for a simulator that continues one state in two ways.
 impl<M: Clone> Clone for HeldMessages<M> {
     fn clone(&self) -> HeldMessages<M> {
-        HeldMessages(Mutex::new(self.0.lock().clone()))
+        HeldMessages(Ordered::new(Mutex::new(self.0.lock().clone())))
     }
 }
 
