@@ -1,7 +1,7 @@
-//! Actions that a server requests. The core appends them to [`Outputs`]; the driver carries out all of them,
-//! in this order, before it calls `step` again.
+//! Actions that the Raft core requests. The core appends them to [`Outputs`]; the replica carries out all of
+//! them, in order, before it calls `step` again.
 //!
-//! **Durability.** Disk requests carry a [`Seq`] and become durable in that order. The driver only queues
+//! **Durability.** Disk requests carry a [`Seq`] and become durable in that order. The replica only queues
 //! them; it reports their completion with `Input::Persisted`. An output that must not leave before a request
 //! is durable, such as the answer to an AppendEntries message, names that request in `after`. All other
 //! outputs may be carried out at once. In particular, `Commit` and `Complete` are produced only when a quorum
@@ -28,7 +28,7 @@ pub enum Refusal {
     /// The disk was full. No server has stored the entry.
     #[error("database or disk is full")]
     DiskFull,
-    /// The server cannot be removed or become leader: no member, or no other voter, has this id.
+    /// The server to remove is not a member, or the target of a transfer is not one of the other voters.
     #[error("server ID is not valid")]
     BadId,
     /// A member has this id already.
@@ -43,8 +43,9 @@ pub enum Refusal {
     /// No member has this id.
     #[error("no server has ID {0}")]
     UnknownServer(ServerId),
-    /// The previous change, or the first entry of this leader's term, is not committed yet. The client may
-    /// retry.
+    /// The previous change, or the first entry of this leader's term, is not committed yet; or a promotion is
+    /// in progress; or the change would reduce the number of voters while a remaining voter has
+    /// [`amnesia`](super::amnesia). The client may retry.
     #[error("a configuration change is already in progress")]
     CantChange,
     /// The new configuration is too large for the metadata of a snapshot.
@@ -72,7 +73,7 @@ pub enum ServerState {
     Leader,
 }
 
-/// Action requested from the driver.
+/// Action requested from the replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
     /// Writes the term and the vote durably; reported with `Persisted { seq }`.
@@ -100,7 +101,7 @@ pub enum Output {
         /// Number of the request.
         seq: Seq,
     },
-    /// Removes all entries from `from` on from the log on disk; reported with `Persisted { seq }`.
+    /// Removes the entry `from` and all later entries on disk; reported with `Persisted { seq }`.
     Truncate {
         /// First index to remove.
         from: Index,
@@ -143,7 +144,7 @@ pub enum Output {
         last: Index,
     },
     /// Replaces snapshot, log and databases by a snapshot of the leader, durably and atomically, after all
-    /// earlier disk requests; reported with `SnapshotInstalled`. The log is then empty and continues behind
+    /// earlier disk requests; reported with `SnapshotInstalled`. The log is then empty and continues after
     /// the snapshot. Until the report the core requests no `Append`, `Truncate` or `TakeSnapshot`.
     InstallSnapshot {
         /// Position and configuration of the snapshot.
@@ -160,7 +161,7 @@ pub enum Output {
         /// Term of its entries.
         term: Term,
     },
-    /// Tells that all entries up to an index are committed. The driver applies them in order and reports
+    /// Tells that all entries up to an index are committed. The replica applies them in order and reports
     /// `Applied`.
     Commit {
         /// Highest committed index.
@@ -202,11 +203,11 @@ pub enum Output {
         id: ServerId,
         /// Last entry that it had acknowledged.
         acknowledged: Index,
-        /// Last entry that it reports now. It may differ from the leader's.
+        /// Last entry that it reports now. The leader may have a different entry at this index.
         stored: Index,
     },
     /// Warns that this server has bootstrapped a cluster of its own, and that a leader with a different
-    /// history now sends to it. The two histories must not be merged.
+    /// history now sends messages to it. The two histories must not be merged.
     HistoriesDiffer {
         /// Id of that leader.
         leader: ServerId,

@@ -1,9 +1,9 @@
 //! `dqlite load`: adds the tables and rows of a plain SQLite file to a database of a running cluster, in many
 //! short transactions.
 //!
-//! Each of them also notes in the table `dqlite_load` how many rows it has completed. So a load that was
-//! interrupted continues behind the last committed row, and a transaction whose outcome is unknown is neither
-//! lost nor done twice:
+//! Each transaction also records in the table `dqlite_load` how many rows are loaded so far. So a load that
+//! was interrupted continues after the last committed row, and a transaction whose outcome is unknown is
+//! neither lost nor done twice:
 //!
 //! ```text
 //! file     checksum of the file, in hexadecimal digits
@@ -30,10 +30,10 @@ use crate::rows::{Batch, Inserter};
 use crate::shell::Failure;
 use crate::source::{Source, Table};
 
-/// Number of times that a transaction is tried. Each may wait for another leader.
+/// Largest number of attempts for a transaction. Each attempt may have to wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
-/// Time for which a transaction should hold the write lock because of its rows. Other writers wait for it.
-/// The rest of the time, which the shortest transaction needs too, depends on the network and the disks.
+/// Target for the time that a transaction spends on its rows while other writers wait for the write lock.
+/// This excludes the fixed cost of network and disks, estimated as the duration of the shortest transaction.
 const HOLD: Duration = Duration::from_millis(50);
 /// Smallest and largest size of the rows in a transaction, in bytes. A single row may be larger.
 const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
@@ -42,8 +42,8 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 ///
 /// This is not atomic: the rows are committed in many short transactions. Other clients see them appear, and
 /// other writers never wait for long. Tables that do not exist are created. Existing tables keep their rows
-/// and get those of the file in addition; they must have all columns of the file. If rows then refer to
-/// missing ones, the command says so, and the exit code is 1.
+/// and get those of the file in addition; they must have all columns of the file. If loaded rows violate a
+/// foreign key, the command says so, and the exit code is 1.
 ///
 /// If the command is interrupted, run it again: it continues where it ended. To give up instead, drop the
 /// table dqlite_load, in which it notes the progress.
@@ -91,7 +91,8 @@ pub fn run(arguments: Arguments) -> Outcome {
     let Arguments { cluster, database, file, conflicts, json } = arguments;
     let loaded = Source::open(&file, !json).and_then(|source| {
         let db = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build().database(&database);
-        // Closing the file would end the locks of SQLite in this process, with which `source` protects it.
+        // The file must stay open: closing it would release all locks of this process on the file, including
+        // the SQLite locks that `source` holds.
         let (checksum, _opened) = checksum(&file)?;
         let load = Load { db, source, file: checksum, verb: conflicts.verb(), shows_progress: !json };
         runtime()?.block_on(load.run()).map_err(|failure| failure.to_string())
@@ -116,7 +117,7 @@ pub fn run(arguments: Arguments) -> Outcome {
     }
 }
 
-/// Returns a number by which a later run recognises the file, and the open file.
+/// Returns the checksum of the file and its open handle. A later run recognises the file by the checksum.
 fn checksum(path: &Path) -> Result<(String, File), String> {
     let unreadable = |error| format!("{}: {error}", path.display());
     let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
@@ -139,7 +140,7 @@ struct Loaded {
     rows: u64,
 }
 
-/// Notes of the table `dqlite_load` about a table.
+/// Progress of one table, as recorded in a row of `dqlite_load`.
 #[derive(Clone, Copy)]
 struct Note {
     is_new: bool,
@@ -178,13 +179,13 @@ impl Load {
             loaded.tables += 1;
             loaded.rows += done as u64;
         }
-        // Before the end, so that a load that is interrupted meanwhile can still continue.
+        // The check runs before `finish` drops the notes, so a load that is interrupted here can continue.
         let checked = self.check_references(&notes).await;
         repeat(async |may_be_done| self.finish(&notes, may_be_done).await).await?;
         checked.map(|()| loaded)
     }
 
-    /// Creates the missing tables and the notes, or reads those of an earlier run.
+    /// Creates the missing tables and the notes, or reads the notes of an earlier run.
     async fn prepare(&self) -> Result<Notes, Failure> {
         let mut transaction = begin(&self.db).await?;
         let existing = tables(&mut transaction).await?;
@@ -207,14 +208,14 @@ impl Load {
             if is_new {
                 create(&mut transaction, table).await?;
             } else if table.has_foreign_rows() {
-                // The triggers of the existing table add the rows.
+                // This is a full-text index of another table, whose triggers add the rows to it.
                 continue;
             } else {
                 compare(&mut transaction, table).await?;
             }
             notes.insert(table.name.clone(), Note { is_new, rows: 0 });
         }
-        // With them from the beginning, no single statement has to read all rows.
+        // Indexes are created while the tables are empty, so that no single statement has to read all rows.
         for index in self.source.others.iter().filter(|object| object.kind == "index") {
             if notes.get(&index.table).is_some_and(|note| note.is_new) {
                 transaction.execute(&index.sql, params![]).await?;
@@ -228,8 +229,8 @@ impl Load {
         Ok(notes)
     }
 
-    /// Inserts the rows that follow the first `done` ones. Returns for how long other writers had to wait, if
-    /// this attempt has done it.
+    /// Inserts the rows that follow the first `done` ones. Returns for how long other writers had to wait, or
+    /// `None` if an earlier attempt has already committed these rows.
     async fn insert(
         &self,
         table: &Table,
@@ -271,8 +272,9 @@ impl Load {
         Ok(Some(begun.elapsed()))
     }
 
-    /// Checks the foreign keys of all loaded rows, which could refer to later ones until now. A database that
-    /// was new has the content of the file, whatever that is.
+    /// Checks the foreign keys of all loaded rows. This is done last, because a row may refer to a row that
+    /// is loaded later. A database that was empty is not checked: it is a copy of the file, with any
+    /// violations that the file has.
     async fn check_references(&self, notes: &Notes) -> Result<(), Failure> {
         if notes.get("").is_some_and(|database| database.is_new) {
             return Ok(());
@@ -319,7 +321,8 @@ impl Load {
     }
 }
 
-/// Does something until its outcome is known, and passes whether an earlier attempt may have done it.
+/// Repeats `work` while it ends with `Unknown` or `NotCommitted`, for at most [`ATTEMPTS_MAX`] attempts. The
+/// argument of `work` says whether an earlier attempt may have been committed.
 async fn repeat<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, Failure> {
     let mut may_be_done = false;
     for _ in 1..ATTEMPTS_MAX {
@@ -332,7 +335,7 @@ async fn repeat<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, 
     work(may_be_done).await
 }
 
-/// Returns the names of all tables and views in small letters.
+/// Returns the names of all tables and views in lower case.
 async fn tables(transaction: &mut Transaction) -> Result<HashSet<String>, Error> {
     let sql = "SELECT lower(name) FROM sqlite_master WHERE type IN ('table', 'view')";
     Ok(transaction.query_as(sql, params![]).await?.into_iter().collect())
@@ -349,7 +352,7 @@ async fn compare(transaction: &mut Transaction, table: &Table) -> Result<(), Fai
     }
 }
 
-/// Returns the size of the next transaction after the rows of one of this size have taken this time.
+/// Returns the size of the next batch in bytes, given the `size` of the last one and the time that it took.
 fn next_size(size: usize, taken: Duration) -> usize {
     let factor = HOLD.as_secs_f64() / taken.as_secs_f64().max(0.001);
     ((size as f64 * factor.clamp(0.25, 2.0)) as usize).clamp(BATCH_SIZES.0, BATCH_SIZES.1)
