@@ -441,7 +441,8 @@ pub const SNAPSHOT_THRESHOLD: u64 = 1024;
 pub const SNAPSHOT_TRAILING: u64 = 8192;
 /// Smallest and largest size of the log between two snapshots, in bytes. Within these limits, the log is as
 /// large as the last snapshot, so that snapshots write about as much as the log. Less than a segment saves
-/// nothing, because a snapshot closes the current one. More would delay the next start, which applies the log.
+/// nothing, because a snapshot closes the current one. More would delay the next start, which applies the
+/// log.
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = SEGMENT_SIZE as u64..=256 << 20;
 /// Largest number of log entries between two snapshots, as a multiple of the number that is kept before one.
 /// With the defaults the log has at most 40,960 entries. A C server needs about a millisecond for each at its
@@ -466,8 +467,8 @@ pub const BATCH_ENTRIES_MAX: u64 = 262_144;
 pub const CONFIGURATION_SIZE_MAX: u64 = 1 << 20;
 /// Number of spare open segments that are kept ready, as in C.
 pub const SPARE_SEGMENTS: usize = 2;
-/// Average size of the writes to the log from which segments are not filled with zeros first, in bytes. A disk
-/// with 250 MB/s writes that many zeros in the time that they save an append.
+/// Average size of the writes to the log from which segments are not filled with zeros first, in bytes. A
+/// disk with 250 MB/s writes that many zeros in the time that they save an append.
 pub const LARGE_BATCH_BYTES: usize = 32 << 10;
 /// Size of a write of zeros between large batches, in bytes. Only file systems that cannot reserve space need
 /// these zeros.

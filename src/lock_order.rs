@@ -2,8 +2,8 @@
 //! never wait for each other. Debug builds check this at each lock, and panic before the thread could wait.
 //! Release builds contain only the lock itself.
 //!
-//! The locks of the life cycles of `server::Server` and `node::RawNode` come before all levels, in this order.
-//! Only calls of the application take them. A thread that holds any other lock takes no further one.
+//! The locks of the life cycles of `server::Server` and `node::RawNode` come before all levels, in this
+//! order. Only calls of the application take them. A thread that holds any other lock takes no further one.
 
 use std::cell::Cell;
 use std::ops::{Deref, DerefMut};
@@ -14,13 +14,13 @@ use parking_lot::{
 
 /// Level of `db::Registry`: the databases of a node by name.
 pub const REGISTRY: usize = 0;
-/// Level of `db::Database`: the validity of speculative transactions.
+/// Level of `db::ReplicatedDatabase`: the validity of speculative transactions.
 pub const DATABASE: usize = 1;
 /// Level of SQLite connections. A thread may lock the same connection several times.
 pub const CONNECTION: usize = 2;
 /// Level of the files that SQLite has open: `vfs/handle.rs`.
 pub const OPEN_FILE: usize = 3;
-/// Level of `vfs::Database`: pages, WAL and WAL-index.
+/// Level of `vfs::VfsDatabase`: pages, WAL and WAL-index.
 pub const PAGES: usize = 4;
 /// Level of `vfs::Arena`: the memory of all WAL-indexes.
 pub const ARENA: usize = 5;

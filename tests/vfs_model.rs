@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
 use dqlite::internals::sqlite::{Step, Value};
-use dqlite::internals::vfs::{Database, TransactionId, Vfs, VfsConnection, View};
+use dqlite::internals::vfs::{TransactionId, Vfs, VfsConnection, VfsDatabase, View};
 
 use vfs_support::sql::{Sql, dump, run_on_plain, run_on_vfs};
 use vfs_support::{Bench, Random, assert_intact, assert_same_content, int};
@@ -310,7 +310,7 @@ fn random_sql_gives_what_plain_sqlite_gives() {
 
 /// A pipeline under full speed: one writer, one publisher, readers that check an invariant with every read.
 struct Storm {
-    database: Arc<Database>,
+    database: Arc<VfsDatabase>,
     /// Held by whoever ends speculation: the publisher for one publish, the writer for an abort.
     turn: Mutex<()>,
     /// Greatest row that is published; rows are numbered without gaps.

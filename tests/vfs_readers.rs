@@ -10,7 +10,7 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use dqlite::internals::sqlite::{Error, Step, Value};
-use dqlite::internals::vfs::{Database, Vfs, VfsConnection};
+use dqlite::internals::vfs::{Vfs, VfsConnection, VfsDatabase};
 
 use vfs_support::{Bench, Random, assert_intact, int, try_int};
 
@@ -75,7 +75,7 @@ fn a_silent_read_transaction_loses_its_view_and_what_it_pinned_is_let_go() {
 thread_local! {
     /// Database of the test on this thread that checks its log. The subscriber is global, because other
     /// threads could disable the events of a subscriber for one thread.
-    static LOGGED: OnceCell<Arc<Database>> = const { OnceCell::new() };
+    static LOGGED: OnceCell<Arc<VfsDatabase>> = const { OnceCell::new() };
 }
 
 #[test]

@@ -11,11 +11,11 @@ use super::budget::{Budget, ClientWatch};
 use super::lane::{Claim, LaneGuard};
 use super::progress::{Progress, Stage, shortened};
 use super::query::Query;
-use super::registry::{Database, SchemaDefinitions};
+use super::registry::{ReplicatedDatabase, SchemaDefinitions};
 use super::resources::Resources;
 use super::turns::{Stopped, blocking_runtime};
 use super::undo_point::{Ending, UndoPoint};
-use super::{CANTOPEN, Failure, INTERRUPT, Proposal, Refused, Request, command};
+use super::{CANTOPEN, Failure, INTERRUPT, Proposal, Refused, SessionRequest, command};
 use crate::config::{LANE_SHARE_MS, PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
 use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
@@ -74,13 +74,13 @@ pub struct DatabaseConnection {
     lane: Option<LaneGuard>,
     /// Time at which this request got the lane.
     lane_since: Instant,
-    database: Arc<Database>,
+    database: Arc<ReplicatedDatabase>,
     /// Definitions by which long compilations are recognised.
     definitions: SchemaDefinitions,
     resources: Arc<Resources>,
     budget: Arc<Budget>,
     progress: Arc<Progress>,
-    /// Value of [`Database::void_count`] when the connection got the lane.
+    /// Value of [`ReplicatedDatabase::void_count`] when the connection got the lane.
     void_count: u64,
     conditions: AnswerConditions,
     /// Whether it was confirmed during this request that the committed view may be read.
@@ -554,7 +554,7 @@ impl DatabaseConnection {
         let place = self.resources.read_place().await;
         let (done, confirmed) = oneshot::channel();
         // The send fails only after the node has stopped. The result then reports it.
-        let _ = self.resources.requests.send(Request::Read { done, place });
+        let _ = self.resources.requests.send(SessionRequest::Read { done, place });
         // No part of this request is in any log, whatever the reason.
         confirmed.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)?;
         self.confirmed = true;
@@ -584,7 +584,7 @@ impl DatabaseConnection {
             self.conditions.own = Some(outcome);
             self.conditions.proposals += 1;
             // The send fails only after the node has stopped. The result then reports it.
-            let _ = self.resources.requests.send(Request::Propose(proposal));
+            let _ = self.resources.requests.send(SessionRequest::Propose(proposal));
         }
         self.conditions.is_void |= self.database.void_count() != self.void_count;
     }

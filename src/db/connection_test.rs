@@ -13,7 +13,7 @@ use tokio::sync::mpsc;
 /// Database, with a test in the place of the Raft thread that decides when transactions are committed.
 struct World {
     resources: Arc<Resources>,
-    proposed: mpsc::UnboundedReceiver<Request>,
+    proposed: mpsc::UnboundedReceiver<SessionRequest>,
 }
 
 impl World {
@@ -33,7 +33,7 @@ impl World {
 
     /// Commits the oldest transaction.
     async fn commit(&mut self) {
-        let Some(Request::Propose(proposal)) = self.proposed.recv().await else { panic!() };
+        let Some(SessionRequest::Propose(proposal)) = self.proposed.recv().await else { panic!() };
         proposal.database.publish(proposal.transaction).unwrap();
         // If a request has several transactions, its response depends on the last one.
         let _ = proposal.done.send(Ok(()));
@@ -186,7 +186,7 @@ async fn waits<F: Future + Unpin>(future: F) -> bool {
 /// Leader without a Raft thread: the test receives the requests of the sessions.
 struct Leader {
     resources: Arc<Resources>,
-    queue: mpsc::UnboundedReceiver<Request>,
+    queue: mpsc::UnboundedReceiver<SessionRequest>,
 }
 
 impl Leader {
@@ -216,14 +216,14 @@ impl Leader {
         DatabaseConnection::open(&self.resources, &name, watch).unwrap()
     }
 
-    fn database(&self) -> Arc<Database> {
+    fn database(&self) -> Arc<ReplicatedDatabase> {
         self.resources.registry.get(b"test.db").unwrap()
     }
 
     /// Commits all proposed transactions and returns their number.
     fn commit(&mut self) -> usize {
         let mut count = 0;
-        while let Ok(Request::Propose(proposal)) = self.queue.try_recv() {
+        while let Ok(SessionRequest::Propose(proposal)) = self.queue.try_recv() {
             proposal.database.publish(proposal.transaction).unwrap();
             let _ = proposal.done.send(Ok(()));
             count += 1;
@@ -308,7 +308,7 @@ fn an_error_on_a_base_that_is_dropped_is_not_what_the_client_is_told() {
     assert!(poll(inserted.as_mut()).is_pending());
     let mut again = pin!(exec(&mut second, "INSERT INTO t VALUES (1)"));
     assert!(poll(again.as_mut()).is_pending(), "the error depends on what is not committed");
-    let Ok(Request::Propose(lost)) = leader.queue.try_recv() else { panic!("nothing was proposed") };
+    let Ok(SessionRequest::Propose(lost)) = leader.queue.try_recv() else { panic!("nothing was proposed") };
     leader.database().void_speculation();
     lost.done.send(Err(Refused::LeadershipLost)).unwrap();
     let answer = |polled: Poll<Result<ExecResult, Failure>>| match polled {

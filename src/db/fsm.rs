@@ -79,7 +79,7 @@ impl Fsm {
     fn on_database(
         &self,
         name: &Bytes,
-        change: impl FnOnce(&vfs::Database) -> Result<(), vfs::Error>,
+        change: impl FnOnce(&vfs::VfsDatabase) -> Result<(), vfs::Error>,
     ) -> Result<(), Error> {
         self.registry
             .with_database(name, |database| change(&database.vfs))

@@ -1,5 +1,5 @@
 use super::*;
-use crate::db::Database;
+use crate::db::ReplicatedDatabase;
 use crate::sqlite::{self, Step, Value};
 use crate::vfs::{Vfs, VfsConnection, View};
 
@@ -16,7 +16,7 @@ fn restore(fsm: &Fsm, content: Bytes) -> Result<(), Error> {
 /// Connection of a session.
 struct Session {
     sqlite: Option<VfsConnection>,
-    database: Arc<Database>,
+    database: Arc<ReplicatedDatabase>,
     registry: Arc<Registry>,
 }
 

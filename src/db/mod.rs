@@ -29,7 +29,7 @@ pub use fsm::{Error as FsmError, Fsm};
 pub use leadership::{Leadership, clock_ms};
 pub use progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
 pub use query::{Fill, Query};
-pub use registry::{Database, Registry};
+pub use registry::{Registry, ReplicatedDatabase};
 pub use reserve::Reserve;
 pub use resources::{DiskSpace, Resources};
 pub use snapshot::Snapshot;
@@ -47,11 +47,11 @@ use tokio::sync::oneshot;
 /// Transaction that was executed in the speculative view and is to be appended to the log.
 pub struct Proposal {
     /// Database of the transaction.
-    pub database: Arc<Database>,
+    pub database: Arc<ReplicatedDatabase>,
     /// Id of the transaction in that database.
     pub transaction: TransactionId,
-    /// Value of [`Database::void_count`] during the execution. If it has changed since, the transaction is
-    /// invalid.
+    /// Value of [`ReplicatedDatabase::void_count`] during the execution. If it has changed since, the
+    /// transaction is invalid.
     pub void_count: u64,
     /// FRAMES command with the changed pages.
     pub command: Bytes,
@@ -72,7 +72,7 @@ impl Proposal {
 /// Request of a session to the Raft thread. The queue is unbounded, because a session may end while it waits,
 /// and a transaction in the pipeline must reach the log in any case. Other limits apply instead: transactions
 /// are limited by their pipeline, reads by [`ReadPlace`].
-pub enum Request {
+pub enum SessionRequest {
     /// Commits a transaction.
     Propose(Proposal),
     /// Confirms a linearizable read: this node was the leader at some time after the request was sent, and

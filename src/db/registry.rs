@@ -1,14 +1,14 @@
 //! Databases of a node by name, and the state that sessions and the Raft thread share about each.
 //!
-//! **Identity.** A name belongs to the same [`Database`] object as long as a session has it open. Deletion
-//! and restore change the content of this object. If a new object replaced it, a session of an earlier
-//! leadership could write to the old one, which nobody replicates, after this node has become the leader
-//! again.
+//! **Identity.** A name belongs to the same [`ReplicatedDatabase`] object as long as a session has it open.
+//! Deletion and restore change the content of this object. If a new object replaced it, a session of an
+//! earlier leadership could write to the old one, which nobody replicates, after this node has become the
+//! leader again.
 //!
 //! SQLite notices a change of the content: its page cache by the header of the WAL-index, which is different
 //! after every restore, and its schema cache by [`SchemaEpoch`](crate::sqlite::SchemaEpoch). A restore waits
 //! for open transactions, because they hold locks. Transactions that still wait for their commit become
-//! invalid, which [`Database::void_count`] shows.
+//! invalid, which [`ReplicatedDatabase::void_count`] shows.
 
 use super::lane::Lane;
 use super::{Failure, Refused};
@@ -26,11 +26,11 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Database of a node.
-pub struct Database {
+pub struct ReplicatedDatabase {
     /// Name of the database. Any bytes are valid.
     pub name: Bytes,
     /// Pages, WAL and WAL-index.
-    pub vfs: Arc<vfs::Database>,
+    pub vfs: Arc<vfs::VfsDatabase>,
     /// Write lane.
     pub lane: Arc<Lane>,
     /// Number of the newest transaction that was sent to the Raft thread. Written by the session that holds
@@ -52,9 +52,9 @@ pub struct Database {
 /// Definitions in a schema, after the version of the schema.
 pub type SchemaDefinitions = (u64, Arc<Definitions>);
 
-impl Database {
-    fn new(name: Bytes, vfs: Arc<vfs::Database>) -> Database {
-        Database {
+impl ReplicatedDatabase {
+    fn new(name: Bytes, vfs: Arc<vfs::VfsDatabase>) -> ReplicatedDatabase {
+        ReplicatedDatabase {
             name,
             vfs,
             lane: Arc::default(),
@@ -129,8 +129,9 @@ impl Database {
         self.progress.notify_waiters();
     }
 
-    /// Must be called by a session that has got the lane, before it writes. Returns [`Database::void_count`]:
-    /// if it changes before the Raft thread receives the transactions of this session, they are invalid.
+    /// Must be called by a session that has got the lane, before it writes. Returns
+    /// [`ReplicatedDatabase::void_count`]: if it changes before the Raft thread receives the transactions of
+    /// this session, they are invalid.
     pub fn begin_writing(&self) -> Result<u64, Refused> {
         let mut has_void = self.has_void.lock();
         if *has_void {
@@ -223,7 +224,7 @@ pub struct Registry {
 }
 
 struct Entry {
-    database: Arc<Database>,
+    database: Arc<ReplicatedDatabase>,
     /// Number of sessions that have the database open.
     sessions: usize,
 }
@@ -243,13 +244,13 @@ impl Registry {
     }
 
     /// Returns a database if it exists.
-    pub fn get(&self, name: &[u8]) -> Option<Arc<Database>> {
+    pub fn get(&self, name: &[u8]) -> Option<Arc<ReplicatedDatabase>> {
         self.databases.lock().get(name).map(|e| e.database.clone())
     }
 
     /// Opens a database for a session. Creates it if it does not exist. It cannot be removed before
     /// [`Registry::close`].
-    pub fn open(&self, name: &Bytes) -> Result<Arc<Database>, vfs::Error> {
+    pub fn open(&self, name: &Bytes) -> Result<Arc<ReplicatedDatabase>, vfs::Error> {
         let mut databases = self.databases.lock();
         let entry = Registry::entry(&self.vfs, &mut databases, name)?;
         entry.sessions += 1;
@@ -258,7 +259,7 @@ impl Registry {
 
     /// Closes a database for a session. If this was the last one, removes the database if it was deleted or
     /// nothing was ever committed to it.
-    pub fn close(&self, database: &Database) {
+    pub fn close(&self, database: &ReplicatedDatabase) {
         let mut databases = self.databases.lock();
         let Some(entry) = databases.get_mut(&database.name) else { return };
         entry.sessions -= 1;
@@ -274,7 +275,7 @@ impl Registry {
     pub fn with_database<T>(
         &self,
         name: &Bytes,
-        apply: impl FnOnce(&Database) -> T,
+        apply: impl FnOnce(&ReplicatedDatabase) -> T,
     ) -> Result<T, vfs::Error> {
         let mut databases = self.databases.lock();
         Registry::entry(&self.vfs, &mut databases, name).map(|entry| apply(&entry.database))
@@ -313,7 +314,8 @@ impl Registry {
             Some(image) => Replacement::Image((*image).clone()),
             None => Replacement::Deleted,
         };
-        let all: Vec<Arc<Database>> = databases.values().map(|entry| entry.database.clone()).collect();
+        let all: Vec<Arc<ReplicatedDatabase>> =
+            databases.values().map(|entry| entry.database.clone()).collect();
         let changes: Vec<_> = all.iter().map(|d| (&*d.vfs, replacement(&d.name))).collect();
         vfs::replace_all(&changes).map_err(|(position, error)| (all[position].name.clone(), error))?;
         for database in all {
@@ -328,7 +330,7 @@ impl Registry {
     }
 
     /// Returns all databases in the order of their creation.
-    pub fn all(&self) -> Vec<Arc<Database>> {
+    pub fn all(&self) -> Vec<Arc<ReplicatedDatabase>> {
         let databases = self.databases.lock();
         let in_order = self.vfs.databases().into_iter();
         in_order.filter_map(|d| databases.get(d.name()).map(|e| e.database.clone())).collect()
@@ -343,7 +345,7 @@ impl Registry {
             // The name is copied, because a slice would keep a whole request, log entry or snapshot in
             // memory.
             let name = Bytes::copy_from_slice(name);
-            let database = Arc::new(Database::new(name.clone(), vfs.create_database(&name)?));
+            let database = Arc::new(ReplicatedDatabase::new(name.clone(), vfs.create_database(&name)?));
             databases.insert(name, Entry { database, sessions: 0 });
         }
         Ok(databases.get_mut(name).expect("it was inserted above if it was absent"))

@@ -1,6 +1,6 @@
 //! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
 
-use super::{Latency, Leadership, ReadPlace, Registry, Request, Timeouts, turns::Turns};
+use super::{Latency, Leadership, ReadPlace, Registry, SessionRequest, Timeouts, turns::Turns};
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
 use crate::vfs::Vfs;
@@ -22,7 +22,7 @@ pub struct Resources {
     /// Durations of requests and their stages.
     pub latency: Arc<Latency>,
     /// Queue of transactions and reads to the Raft thread.
-    pub requests: mpsc::UnboundedSender<Request>,
+    pub requests: mpsc::UnboundedSender<SessionRequest>,
     /// Tables about the node, which every connection has.
     tables: OnceLock<Vec<Arc<Table>>>,
     reads: Arc<Semaphore>,
@@ -34,7 +34,7 @@ impl Resources {
         vfs: Arc<Vfs>,
         leadership: Arc<Leadership>,
         timeouts: Arc<Timeouts>,
-        requests: mpsc::UnboundedSender<Request>,
+        requests: mpsc::UnboundedSender<SessionRequest>,
     ) -> Resources {
         Resources {
             registry: Arc::new(Registry::new(vfs)),

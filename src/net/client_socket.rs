@@ -15,10 +15,10 @@ use std::sync::Arc;
 
 /// Socket of a client.
 #[derive(Debug)]
-pub struct ClientSocket(Mutex<State>);
+pub struct ClientSocket(Mutex<SocketState>);
 
 #[derive(Debug)]
-enum State {
+enum SocketState {
     Registered(Arc<Stream>),
     Unregistered(Detached),
     /// The runtime has refused the registration, and the socket is closed.
@@ -28,31 +28,31 @@ enum State {
 impl ClientSocket {
     /// Creates the socket of an accepted connection.
     pub fn new(stream: Stream) -> ClientSocket {
-        ClientSocket(Mutex::new(State::Registered(Arc::new(stream))))
+        ClientSocket(Mutex::new(SocketState::Registered(Arc::new(stream))))
     }
 
     /// Returns the stream, for everything that may wait. Registers it with the runtime of the caller if
     /// necessary.
     pub fn registered(&self) -> io::Result<Arc<Stream>> {
         let mut state = self.0.lock();
-        if let State::Registered(stream) = &*state {
+        if let SocketState::Registered(stream) = &*state {
             return Ok(stream.clone());
         }
-        let State::Unregistered(detached) = std::mem::replace(&mut *state, State::Closed) else {
+        let SocketState::Unregistered(detached) = std::mem::replace(&mut *state, SocketState::Closed) else {
             return Err(io::ErrorKind::NotConnected.into());
         };
         let stream = Arc::new(detached.attach()?);
-        *state = State::Registered(stream.clone());
+        *state = SocketState::Registered(stream.clone());
         Ok(stream)
     }
 
     /// Removes the registration, unless a task is waiting for the socket.
     pub fn unregister(&self) {
         let mut state = self.0.lock();
-        *state = match std::mem::replace(&mut *state, State::Closed) {
-            State::Registered(stream) => match Arc::try_unwrap(stream) {
-                Ok(stream) => stream.into_detached().map_or(State::Closed, State::Unregistered),
-                Err(in_use) => State::Registered(in_use),
+        *state = match std::mem::replace(&mut *state, SocketState::Closed) {
+            SocketState::Registered(stream) => match Arc::try_unwrap(stream) {
+                Ok(stream) => stream.into_detached().map_or(SocketState::Closed, SocketState::Unregistered),
+                Err(in_use) => SocketState::Registered(in_use),
             },
             other => other,
         };
@@ -62,9 +62,9 @@ impl ClientSocket {
     /// with TLS or after an error: [`ClientSocket::write_all`] handles both.
     pub fn write_now(&self, bytes: &[u8]) -> usize {
         let written = match &*self.0.lock() {
-            State::Registered(stream) if !stream.is_encrypted() => send(stream, bytes),
-            State::Unregistered(Detached::Tcp(stream)) => send(stream, bytes),
-            State::Unregistered(Detached::Unix(stream)) => send(stream, bytes),
+            SocketState::Registered(stream) if !stream.is_encrypted() => send(stream, bytes),
+            SocketState::Unregistered(Detached::Tcp(stream)) => send(stream, bytes),
+            SocketState::Unregistered(Detached::Unix(stream)) => send(stream, bytes),
             _ => return 0,
         };
         written.unwrap_or(0)
@@ -72,7 +72,7 @@ impl ClientSocket {
 
     /// Writes everything. If this is cancelled, some of it may have been written.
     pub async fn write_all(&self, mut bytes: &[u8]) -> io::Result<()> {
-        if let State::Unregistered(detached) = &*self.0.lock() {
+        if let SocketState::Unregistered(detached) = &*self.0.lock() {
             match detached.write_now(bytes) {
                 Ok(size) => bytes = bytes.get(size..).unwrap_or_default(),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -88,18 +88,18 @@ impl ClientSocket {
     /// Returns the size of the kernel's buffer for data that the client has not received yet, in bytes.
     pub fn send_buffer_size(&self) -> usize {
         match &*self.0.lock() {
-            State::Registered(stream) => sockopt::socket_send_buffer_size(stream).unwrap_or(0),
-            State::Unregistered(detached) => sockopt::socket_send_buffer_size(detached).unwrap_or(0),
-            State::Closed => 0,
+            SocketState::Registered(stream) => sockopt::socket_send_buffer_size(stream).unwrap_or(0),
+            SocketState::Unregistered(detached) => sockopt::socket_send_buffer_size(detached).unwrap_or(0),
+            SocketState::Closed => 0,
         }
     }
 
     /// Whether something has arrived that was not read, such as the end of the stream.
     pub fn has_input(&self) -> bool {
         match &*self.0.lock() {
-            State::Registered(stream) => has_input(stream),
-            State::Unregistered(detached) => has_input(detached),
-            State::Closed => true,
+            SocketState::Registered(stream) => has_input(stream),
+            SocketState::Unregistered(detached) => has_input(detached),
+            SocketState::Closed => true,
         }
     }
 
@@ -107,9 +107,9 @@ impl ClientSocket {
     /// knows the latter only after the other host has refused data.
     pub fn is_closed(&self) -> bool {
         match &*self.0.lock() {
-            State::Registered(stream) => stream.is_closed(),
-            State::Unregistered(detached) => detached.is_closed(),
-            State::Closed => true,
+            SocketState::Registered(stream) => stream.is_closed(),
+            SocketState::Unregistered(detached) => detached.is_closed(),
+            SocketState::Closed => true,
         }
     }
 }
@@ -117,9 +117,9 @@ impl ClientSocket {
 impl TryRead for ClientSocket {
     fn try_read<B: BufMut>(&self, buffer: &mut B) -> io::Result<usize> {
         match &*self.0.lock() {
-            State::Registered(stream) => stream.try_read(buffer),
-            State::Unregistered(detached) => detached.try_read(buffer),
-            State::Closed => Err(io::ErrorKind::NotConnected.into()),
+            SocketState::Registered(stream) => stream.try_read(buffer),
+            SocketState::Unregistered(detached) => detached.try_read(buffer),
+            SocketState::Closed => Err(io::ErrorKind::NotConnected.into()),
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::config::{PEER_QUEUE_BYTES_MAX, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connector;
 use crate::net::framed::ReadBuffer;
 use crate::net::listen::{BoundSocket, Listener};
-use crate::net::receive::{Ended, Spool, Spools, receive};
+use crate::net::receive::{Ended, Spool, SpoolSource, receive};
 use crate::raft::message::{AppendEntries, SnapshotData, TimeoutNow};
 use crate::raft::types::{Entry, EntryKind, Index, Stamp, Term};
 
@@ -54,7 +54,7 @@ fn snapshot(size: usize) -> InstallSnapshot {
 /// Keeps snapshots in memory.
 struct Memory;
 
-impl Spools for Memory {
+impl SpoolSource for Memory {
     fn begin(&self, _: u64) -> io::Result<Box<dyn Spool>> {
         Ok(Box::new(Received(Vec::new())))
     }
@@ -133,7 +133,7 @@ impl Accepted {
     /// Receives `count` messages and closes the stream. Returns fewer if the stream ends before.
     async fn receive(self, count: usize) -> (Vec<Message>, Ended) {
         let mut messages = Vec::new();
-        let spools: Arc<dyn Spools> = Arc::new(Memory);
+        let spools: Arc<dyn SpoolSource> = Arc::new(Memory);
         let ended = soon(receive(
             &self.stream,
             self.received,

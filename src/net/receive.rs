@@ -62,7 +62,7 @@ pub enum Ended {
 pub struct NotTaken;
 
 /// Storage for snapshots during their transfer.
-pub trait Spools: Send + Sync {
+pub trait SpoolSource: Send + Sync {
     /// Begins to store a snapshot of `size` bytes. Returns [`io::ErrorKind::WouldBlock`] while another one is
     /// stored. This and the methods of [`Spool`] block.
     fn begin(&self, size: u64) -> io::Result<Box<dyn Spool>>;
@@ -88,7 +88,7 @@ pub trait Spool: Send {
 pub async fn receive<F, D>(
     stream: &Stream,
     received: BytesMut,
-    spools: &Arc<dyn Spools>,
+    spools: &Arc<dyn SpoolSource>,
     check: impl Fn(&Message) -> Result<(), String>,
     hold: impl Fn(u64) -> Result<(), String>,
     arriving: impl Fn() + Sync,
@@ -134,7 +134,7 @@ impl Contact<'_> {
 async fn next_message(
     stream: &Stream,
     decoder: &mut MessageDecoder,
-    spools: &Arc<dyn Spools>,
+    spools: &Arc<dyn SpoolSource>,
     check: impl Fn(&Message) -> Result<(), String>,
     hold: impl Fn(u64) -> Result<(), String>,
     contact: &mut Contact<'_>,
@@ -168,7 +168,7 @@ async fn next_message(
 async fn receive_snapshot(
     stream: &Stream,
     decoder: &mut MessageDecoder,
-    spools: &Arc<dyn Spools>,
+    spools: &Arc<dyn SpoolSource>,
     head: Head,
     contact: &mut Contact<'_>,
 ) -> Result<Message, Ended> {
@@ -204,7 +204,7 @@ async fn receive_snapshot(
 }
 
 /// Waits until no other snapshot is being received, then begins to store this one.
-async fn begin(spools: &Arc<dyn Spools>, size: u64) -> io::Result<Box<dyn Spool>> {
+async fn begin(spools: &Arc<dyn SpoolSource>, size: u64) -> io::Result<Box<dyn Spool>> {
     for _ in 0..SNAPSHOT_WAIT_MS / SNAPSHOT_WAIT_STEP_MS {
         let spools = spools.clone();
         match spawn_blocking(move || spools.begin(size)).await.map_err(io::Error::other)? {

@@ -57,7 +57,7 @@ struct Received {
     taken: Arc<AtomicBool>,
 }
 
-impl Spools for Memory {
+impl SpoolSource for Memory {
     fn begin(&self, _: u64) -> io::Result<Box<dyn Spool>> {
         if self.taken.swap(true, Ordering::SeqCst) {
             return Err(io::ErrorKind::WouldBlock.into());
@@ -98,7 +98,7 @@ impl Drop for Received {
     }
 }
 
-fn spools() -> Arc<dyn Spools> {
+fn spools() -> Arc<dyn SpoolSource> {
     Arc::new(Memory::default())
 }
 
@@ -212,7 +212,11 @@ async fn receive_all(stream: &Stream, received: &[u8]) -> (Vec<Message>, Ended) 
     receive_into(stream, received, spools()).await
 }
 
-async fn receive_into(stream: &Stream, received: &[u8], spools: Arc<dyn Spools>) -> (Vec<Message>, Ended) {
+async fn receive_into(
+    stream: &Stream,
+    received: &[u8],
+    spools: Arc<dyn SpoolSource>,
+) -> (Vec<Message>, Ended) {
     let mut messages = Vec::new();
     let ended = receive(
         stream,

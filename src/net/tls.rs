@@ -77,10 +77,10 @@ type Rights = Arc<Mutex<BTreeMap<String, Access>>>;
 pub struct Tls {
     files: Files,
     rights: Rights,
-    state: Mutex<State>,
+    state: Mutex<TlsState>,
 }
 
-struct State {
+struct TlsState {
     loaded: Loaded,
     /// Files from which `loaded` was read.
     stamp: Stamp,
@@ -103,7 +103,7 @@ impl Tls {
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let (rights, stamp) = (Rights::default(), files.stamp());
         let loaded = Loaded::read(&files, &rights)?;
-        let state = State { loaded, stamp, refused: None, checked: Instant::now() };
+        let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
         Ok(Tls { files, rights, state: Mutex::new(state) })
     }
 

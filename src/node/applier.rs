@@ -179,7 +179,7 @@ mod tests {
     use tokio::sync::mpsc;
 
     /// State machine of a leader, and a session whose transactions the test takes from `proposed`.
-    fn leader() -> (Applier, DatabaseConnection, mpsc::UnboundedReceiver<db::Request>) {
+    fn leader() -> (Applier, DatabaseConnection, mpsc::UnboundedReceiver<db::SessionRequest>) {
         let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
         let (requests, proposed) = mpsc::unbounded_channel();
         let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
@@ -191,8 +191,10 @@ mod tests {
         (applier, session, proposed)
     }
 
-    async fn next(proposed: &mut mpsc::UnboundedReceiver<db::Request>) -> Proposal {
-        let Some(db::Request::Propose(proposal)) = proposed.recv().await else { panic!("no transaction") };
+    async fn next(proposed: &mut mpsc::UnboundedReceiver<db::SessionRequest>) -> Proposal {
+        let Some(db::SessionRequest::Propose(proposal)) = proposed.recv().await else {
+            panic!("no transaction")
+        };
         proposal
     }
 

@@ -407,8 +407,8 @@ impl Client {
         Duration::from_millis(CLIENT_DEAD_AFTER_MS) * pieces as u32
     }
 
-    /// Sends as much of a small buffer as possible without waiting, and removes that part. Returns whether the
-    /// buffer is empty then.
+    /// Sends as much of a small buffer as possible without waiting, and removes that part. Returns whether
+    /// the buffer is empty then.
     pub fn try_send(&self, out: &mut BytesMut) -> bool {
         if out.capacity() > ANSWER_MEMORY_MAX {
             return false;

@@ -23,7 +23,7 @@ use crate::config::{
 use crate::db::{self, DatabaseConnection, Failure, Fill, Query, Resources, Verdict, WatchedClient};
 use crate::memory_budget::Charge;
 use crate::net::listen::Room;
-use crate::net::receive::Spools;
+use crate::net::receive::SpoolSource;
 use crate::raft::{MembershipChange, Peer, Refusal, Role, ServerId};
 use crate::wire::access::Access;
 use crate::wire::changes::Position;
@@ -57,7 +57,7 @@ pub struct Gateway {
     /// Channel for connections of other servers to the Raft thread.
     pub inbound: mpsc::Sender<Inbound>,
     /// Storage for the snapshots that other servers send.
-    pub spools: Arc<dyn Spools>,
+    pub spools: Arc<dyn SpoolSource>,
     /// Number of requests that all sessions have served.
     pub served: RequestCounter,
     /// Failure domain and weight of this server.

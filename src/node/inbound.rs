@@ -17,7 +17,7 @@ use crate::config::{
     UNUSABLE_MESSAGE_REPORT_MS,
 };
 use crate::db::check_command;
-use crate::net::receive::{Ended, NotTaken, Spools, receive};
+use crate::net::receive::{Ended, NotTaken, SpoolSource, receive};
 use crate::net::stream::Detached;
 use crate::raft::message::Message;
 use crate::raft::{Configuration, Entry, EntryKind, Peer, ServerId};
@@ -38,7 +38,7 @@ pub struct Inbound {
     /// Bytes that were read from the socket but not processed.
     pub received: BytesMut,
     /// Storage for the snapshots that the server sends.
-    pub spools: Arc<dyn Spools>,
+    pub spools: Arc<dyn SpoolSource>,
 }
 
 /// Event of a connection.
@@ -320,7 +320,7 @@ mod tests {
         receivers: &mut Receivers,
         id: u64,
         received: &[u8],
-        spools: Arc<dyn Spools>,
+        spools: Arc<dyn SpoolSource>,
     ) -> UnixStream {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
@@ -381,7 +381,7 @@ mod tests {
     /// Storage whose place is always taken.
     struct Taken;
 
-    impl Spools for Taken {
+    impl SpoolSource for Taken {
         fn begin(&self, _: u64) -> std::io::Result<Box<dyn crate::net::receive::Spool>> {
             Err(std::io::ErrorKind::WouldBlock.into())
         }

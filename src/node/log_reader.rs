@@ -10,7 +10,7 @@ use crate::config::{
     APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, COMMIT_TIME_STEP_MS, COMMIT_TIMES_MAX, COPY_PAUSE_FACTOR,
     LOG_READERS_MAX, ORDERS_MAX,
 };
-use crate::db::Database;
+use crate::db::ReplicatedDatabase;
 use crate::raft::{Entry, Index, Term, Time};
 use crate::store::{self, Store};
 use crate::vfs::Image;
@@ -44,7 +44,11 @@ pub enum Question {
     /// Asks for the entries behind a position.
     Entries { after: Position, answer: oneshot::Sender<Found> },
     /// Asks for the committed state of a database, and its position.
-    Copy { database: Arc<Database>, next_copy: OwnedMutexGuard<Instant>, answer: oneshot::Sender<Copied> },
+    Copy {
+        database: Arc<ReplicatedDatabase>,
+        next_copy: OwnedMutexGuard<Instant>,
+        answer: oneshot::Sender<Copied>,
+    },
 }
 
 /// Answer to the question for entries.
@@ -74,7 +78,7 @@ pub struct Copied {
     pub position: Position,
     /// Pages of the database.
     pub image: Image,
-    /// See [`capture_for_client`](crate::vfs::Database::capture_for_client).
+    /// See [`capture_for_client`](crate::vfs::VfsDatabase::capture_for_client).
     pub written_max: u64,
 }
 
@@ -124,7 +128,7 @@ impl LogReader {
 
     /// Returns the committed state of a database; `None` if the node is stopping. The Raft thread needs some
     /// milliseconds for each gigabyte, so sessions take turns, with a pause after each.
-    pub async fn copy(&self, database: Arc<Database>) -> Option<Copied> {
+    pub async fn copy(&self, database: Arc<ReplicatedDatabase>) -> Option<Copied> {
         let next_copy = self.next_copy.clone().lock_owned().await;
         tokio::time::sleep_until(*next_copy).await;
         let (answer, copied) = oneshot::channel();

@@ -3,7 +3,9 @@
 
 use super::applier::{Applier, ReplyTo};
 use super::membership::Membership;
-use super::replica::{Event, Fault, HeldMessages, Ports, Replica, Request, SnapshotOpened, SnapshotRead};
+use super::replica::{
+    Event, Fault, HeldMessages, Ports, Replica, ReplicaRequest, SnapshotOpened, SnapshotRead,
+};
 use super::report::Watcher;
 use crate::config::DISK_QUEUE_BYTES_MAX;
 use crate::db::{self, Snapshot};
@@ -54,7 +56,7 @@ pub struct NodePorts {
     /// Published state of the cluster, for sessions.
     pub membership: Arc<Membership>,
     /// Requests of sessions.
-    pub requests: mpsc::UnboundedReceiver<db::Request>,
+    pub requests: mpsc::UnboundedReceiver<db::SessionRequest>,
     /// Sends the results of reading snapshots and log entries. The queue is unbounded but short: a server
     /// reads at most once at a time for itself and for each follower, and installs one snapshot at a time.
     pub reads: mpsc::UnboundedSender<NodeEvent>,
@@ -71,12 +73,12 @@ pub struct NodePorts {
 }
 
 /// Converts a request of a session, and releases the place of a read in the queue.
-pub fn request(request: db::Request) -> Request<Applier> {
+pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
     match request {
-        db::Request::Propose(proposal) => Request::Propose(proposal),
-        db::Request::Read { done, place } => {
+        db::SessionRequest::Propose(proposal) => ReplicaRequest::Propose(proposal),
+        db::SessionRequest::Read { done, place } => {
             drop(place);
-            Request::Read(ReplyTo::Read(done))
+            ReplicaRequest::Read(ReplyTo::Read(done))
         }
     }
 }
@@ -195,7 +197,7 @@ impl Ports<Applier> for NodePorts {
         self.store.install_snapshot(store::InstallRequest { point, content });
     }
 
-    fn next_request(&mut self) -> Option<Request<Applier>> {
+    fn next_request(&mut self) -> Option<ReplicaRequest<Applier>> {
         self.requests.try_recv().ok().map(request)
     }
 

@@ -25,7 +25,7 @@ use super::replica::HeldMessages;
 use super::report::{self, Journal, Monitor, Records, Watcher};
 use super::role_management::RoleManagement;
 use super::settings::Settings;
-use super::spools::Spools;
+use super::spools::NodeSpools;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown};
 use super::threads;
@@ -116,7 +116,7 @@ impl Running {
             orders,
             log,
             inbound,
-            spools: Arc::new(Spools::new(spools, node.compression.clone())),
+            spools: Arc::new(NodeSpools::new(spools, node.compression.clone())),
             served: RequestCounter::default(),
             metadata: node.metadata.clone(),
             records: records.clone(),
@@ -311,7 +311,7 @@ struct Wiring {
     fence: Arc<Fence>,
     peers: Peers,
     peer_events: mpsc::UnboundedReceiver<PeerEvent>,
-    requests: mpsc::UnboundedReceiver<db::Request>,
+    requests: mpsc::UnboundedReceiver<db::SessionRequest>,
     orders: mpsc::Receiver<Order>,
     log: LogSource,
     inbound: mpsc::Receiver<Inbound>,

@@ -8,18 +8,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Spools of the store, with the compression setting of the node.
-pub(super) struct Spools {
+pub(super) struct NodeSpools {
     store: store::Spools,
     compression: Arc<AtomicBool>,
 }
 
-impl Spools {
-    pub(super) fn new(store: store::Spools, compression: Arc<AtomicBool>) -> Spools {
-        Spools { store, compression }
+impl NodeSpools {
+    pub(super) fn new(store: store::Spools, compression: Arc<AtomicBool>) -> NodeSpools {
+        NodeSpools { store, compression }
     }
 }
 
-impl receive::Spools for Spools {
+impl receive::SpoolSource for NodeSpools {
     fn begin(&self, size: u64) -> io::Result<Box<dyn receive::Spool>> {
         Ok(Box::new(self.store.begin(size, Compression::when(self.compression.load(Ordering::Relaxed)))?))
     }

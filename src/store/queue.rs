@@ -166,7 +166,8 @@ impl Queue {
         Taken::Requests
     }
 
-    /// Waits until [`Queue::take`] has something to return, at most for `timeout`. Returns whether it has not.
+    /// Waits until [`Queue::take`] has something to return, at most for `timeout`. Returns whether it has
+    /// not.
     pub(super) fn stays_empty(&self, timeout: Duration) -> bool {
         let is_empty = |state: &mut QueueState| {
             state.access == Access::Open && !state.is_woken && state.requests.is_empty()

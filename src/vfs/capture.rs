@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::config::{DUMP_PINNED_FACTOR, PAGE_SIZE};
 
-use super::database::{Database, DatabaseState, random_word};
+use super::database::{DatabaseState, VfsDatabase, random_word};
 use super::locks::ALL;
 use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages, zeros};
 use super::scratch::Page;
@@ -37,7 +37,7 @@ impl Image {
     }
 
     /// Writes all pages. Fails with [`DamagedPage`] if one has changed in memory without a transaction.
-    /// [`Database::damaged_page`] then returns it until an image is written without this error.
+    /// [`VfsDatabase::damaged_page`] then returns it until an image is written without this error.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut room = [0; PAGE_SIZE];
         for (number, page) in (1..).zip(&self.pages) {
@@ -62,7 +62,7 @@ impl Image {
     }
 }
 
-impl Database {
+impl VfsDatabase {
     /// Returns the current committed state. Copies references, no pages. Later writes do not change the
     /// image.
     pub fn capture(&self) -> Image {
@@ -90,8 +90,8 @@ impl Database {
     }
 
     /// Captures the committed state for a client that may take it slowly. Everything that is written
-    /// meanwhile stays in memory twice. So the image must be dropped when [`Database::written_pages`] exceeds
-    /// the second value.
+    /// meanwhile stays in memory twice. So the image must be dropped when [`VfsDatabase::written_pages`]
+    /// exceeds the second value.
     pub fn capture_for_client(&self) -> (Image, u64) {
         let written = self.written_pages();
         let image = self.capture();
@@ -123,7 +123,7 @@ pub enum Replacement {
 ///
 /// Fails without a change if an image is invalid or a connection holds a WAL lock of one of the databases.
 /// The error contains the position of that database in `changes`.
-pub fn replace_all(changes: &[(&Database, Replacement)]) -> Result<(), (usize, Error)> {
+pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize, Error)> {
     for (position, (_, replacement)) in changes.iter().enumerate() {
         check(replacement).map_err(|error| (position, error))?;
     }

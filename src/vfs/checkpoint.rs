@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::{CHECKPOINT_GATE_MS, CHECKPOINT_GATE_PERIOD_MS, CHECKPOINT_OVERDUE_FACTOR};
 
-use super::database::{Database, DatabaseState, random_word};
+use super::database::{DatabaseState, VfsDatabase, random_word};
 use super::locks::{ALL, WRITE};
 use super::pages::{note_freed_pages, zeros};
 use super::scratch::Page;
@@ -52,7 +52,7 @@ pub(super) struct Reclaimed {
 impl Reclaimed {
     /// Frees the pages and logs that readers lost their view. Must be called after all locks were released:
     /// both may take long, the log if nobody reads standard error, and the Raft thread needs the lock.
-    pub(super) fn finish(self, database: &Database) {
+    pub(super) fn finish(self, database: &VfsDatabase) {
         drop(self.unused);
         if let Some(pages) = self.evicted_at {
             let database = String::from_utf8_lossy(database.name());
@@ -61,7 +61,7 @@ impl Reclaimed {
     }
 }
 
-impl Database {
+impl VfsDatabase {
     /// Checkpoints all committed frames, however few they are. Returns `false` if a connection holds a lock.
     #[cfg(feature = "internals")]
     pub fn checkpoint(&self) -> bool {
@@ -86,7 +86,7 @@ impl DatabaseState {
 
     /// Checkpoints if enough frames are committed, and takes the view from readers that prevent it for too
     /// long. Must be called after frames were committed or a lock was released.
-    pub(super) fn reclaim_frames(&mut self, database: &Database) -> Reclaimed {
+    pub(super) fn reclaim_frames(&mut self, database: &VfsDatabase) -> Reclaimed {
         let committed = self.committed;
         let has_evicted = committed >= database.pinned_pages_max / 2 && self.evict_readers(database);
         let unused = self.checkpoint_if_due(database.checkpoint_threshold);
@@ -98,7 +98,7 @@ impl DatabaseState {
     /// written. If there was no checkpoint even at twice the limit, because new readers kept following old
     /// ones, releases the locks of all readers. The limit grows with the database, because reading a large
     /// one takes longer and needs the memory anyway. Returns whether any reader lost its view.
-    fn evict_readers(&mut self, database: &Database) -> bool {
+    fn evict_readers(&mut self, database: &VfsDatabase) -> bool {
         let limit = database.pinned_pages_max.max(u32::try_from(self.pages.len()).unwrap_or(u32::MAX));
         let written = self.committed - self.generation_began;
         let is_hopeless = self.committed / 2 >= limit && written > 0;

@@ -30,7 +30,7 @@ use super::{Error, Fault, View};
 
 /// Database of a [`Vfs`](super::Vfs).
 #[derive(Debug)]
-pub struct Database {
+pub struct VfsDatabase {
     name: Vec<u8>,
     /// Number of databases that were created before this one.
     pub(super) serial: u64,
@@ -108,7 +108,7 @@ pub struct Pipeline {
     pub bytes: usize,
 }
 
-impl Database {
+impl VfsDatabase {
     /// Creates an empty database, with the content that SQLite would give it.
     pub(super) fn create(
         name: &[u8],
@@ -118,7 +118,7 @@ impl Database {
         arena: Arc<Arena>,
         file: Option<Arc<ScratchFile>>,
         planted: Planted,
-    ) -> Database {
+    ) -> VfsDatabase {
         let header = Header {
             change_counter: 0,
             last_frame: 0,
@@ -156,7 +156,7 @@ impl Database {
         let (fault, index) = (Arc::clone(&registration.fault), Arc::clone(&registration.index));
         let name = name.to_vec();
         let Limits { checkpoint_threshold, pinned_pages_max } = limits;
-        Database {
+        VfsDatabase {
             name,
             serial,
             checkpoint_threshold,
@@ -253,7 +253,7 @@ impl Database {
     }
 
     /// Returns the memory of the WAL-index for one more open file. Each call must be followed by
-    /// [`Database::detach`].
+    /// [`VfsDatabase::detach`].
     pub(super) fn attach(&self) -> Result<Arc<Slot>, Error> {
         let state = &mut *self.state.write();
         let frames = state.wal.range(1, state.wal.frame_count()).map(|(page, _)| page);

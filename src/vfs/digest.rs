@@ -16,7 +16,7 @@ use twox_hash::XxHash3_64;
 
 use crate::config::{DIGEST_PERIOD_ENTRIES, DIGESTS_KEPT, PAGE_SIZE};
 
-use super::database::{Database, DatabaseState};
+use super::database::{DatabaseState, VfsDatabase};
 use super::pages::{PageNumber, zeros};
 use super::scratch::Page;
 #[cfg(feature = "internals")]
@@ -142,7 +142,7 @@ impl Image {
     }
 }
 
-impl Database {
+impl VfsDatabase {
     /// Returns the digest of the committed content.
     #[cfg(feature = "internals")]
     pub fn digest(&self) -> u64 {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::database::{Database, DatabaseState};
+use super::database::{DatabaseState, VfsDatabase};
 use super::locks::{CHECKPOINT, FOR_GOOD, LockMask, READ, WRITE, mask_of};
 use super::scratch::Page;
 use super::shm::ViewMapping;
@@ -25,7 +25,7 @@ const DELETE_MUST_BE_ALONE: &str =
 /// State of an open main file.
 #[derive(Debug)]
 pub(super) struct MainHandle {
-    pub(super) database: Arc<Database>,
+    pub(super) database: Arc<VfsDatabase>,
     /// Registration of the VFS that opened this file, which must not be freed earlier.
     _registration: Arc<Registration>,
     /// State of the database that the schema in the connection's cache belongs to.
@@ -58,7 +58,7 @@ struct HandleState {
 }
 
 impl MainHandle {
-    pub(super) fn new(database: Arc<Database>, registration: Arc<Registration>) -> MainHandle {
+    pub(super) fn new(database: Arc<VfsDatabase>, registration: Arc<Registration>) -> MainHandle {
         let state = HandleState {
             view: View::Committed,
             permit: false,
@@ -403,13 +403,13 @@ impl HandleState {
     }
 
     /// Switches to another view. Keeps the current one if it fails.
-    fn switch(&mut self, database: &Database, view: View) -> Result<(), Error> {
+    fn switch(&mut self, database: &VfsDatabase, view: View) -> Result<(), Error> {
         let before = std::mem::replace(&mut self.view, view);
         self.map_view(database).inspect_err(|_| self.view = before)
     }
 
     /// Maps the current view of this handle.
-    fn map_view(&mut self, database: &Database) -> Result<(), Error> {
+    fn map_view(&mut self, database: &VfsDatabase) -> Result<(), Error> {
         let stays = database.has(DatabaseDefect::ReaderIsSpeculative)
             || self.view == View::Committed && database.has(DatabaseDefect::ReaderStaysSpeculative);
         match &mut self.mapping {
@@ -420,7 +420,7 @@ impl HandleState {
 
     /// Returns to the committed view, and withdraws the permission to write, after a write transaction that
     /// had switched the view. If the kernel has no memory for this, the next transaction repeats it.
-    fn revert_if_idle(&mut self, database: &Database) {
+    fn revert_if_idle(&mut self, database: &VfsDatabase) {
         if self.reverts && !self.holds_locks() {
             self.reverts = false;
             self.permit = false;

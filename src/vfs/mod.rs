@@ -3,10 +3,10 @@
 //!
 //! A write has these steps. The owner of the write lane calls [`VfsConnection::set_view`] with
 //! [`View::Speculative`], steps the statement, and takes the closed transaction with
-//! [`Database::take_transaction`]. The transaction is now in the pipeline: the next writer sees it, readers
-//! do not. When its log entry is committed, [`Database::publish_next`] makes it visible to readers. When the
-//! leadership is lost, [`Database::abort`] drops it. Followers call [`Database::append`] instead. All these
-//! methods hold only locks that are held briefly.
+//! [`VfsDatabase::take_transaction`]. The transaction is now in the pipeline: the next writer sees it,
+//! readers do not. When its log entry is committed, [`VfsDatabase::publish_next`] makes it visible to
+//! readers. When the leadership is lost, [`VfsDatabase::abort`] drops it. Followers call
+//! [`VfsDatabase::append`] instead. All these methods hold only locks that are held briefly.
 //!
 //! | file | content |
 //! |---|---|
@@ -34,7 +34,7 @@ mod txn;
 mod wal;
 
 pub use capture::{DamagedPage, Image, Replacement, replace_all};
-pub use database::Database;
+pub use database::VfsDatabase;
 pub use digest::digest_part;
 pub use pages::{
     PageRef, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory, take_many_freed,
@@ -199,7 +199,7 @@ impl Vfs {
     }
 
     /// Creates an empty database.
-    pub fn create_database(&self, name: impl AsRef<[u8]>) -> Result<Arc<Database>, Error> {
+    pub fn create_database(&self, name: impl AsRef<[u8]>) -> Result<Arc<VfsDatabase>, Error> {
         let limits = Limits {
             checkpoint_threshold: self.checkpoint_threshold,
             pinned_pages_max: self.pinned_pages_max.load(Ordering::Relaxed),
@@ -210,17 +210,17 @@ impl Vfs {
 
     /// Returns the database with this name.
     #[cfg(feature = "internals")]
-    pub fn database(&self, name: impl AsRef<[u8]>) -> Option<Arc<Database>> {
+    pub fn database(&self, name: impl AsRef<[u8]>) -> Option<Arc<VfsDatabase>> {
         self.registration.database(name.as_ref())
     }
 
     /// Removes a database. Connections that have it open can use it until they are closed.
-    pub fn remove_database(&self, name: impl AsRef<[u8]>) -> Option<Arc<Database>> {
+    pub fn remove_database(&self, name: impl AsRef<[u8]>) -> Option<Arc<VfsDatabase>> {
         self.registration.remove_database(name.as_ref())
     }
 
     /// Returns all databases in the order of their creation.
-    pub fn databases(&self) -> Vec<Arc<Database>> {
+    pub fn databases(&self) -> Vec<Arc<VfsDatabase>> {
         self.registration.databases()
     }
 
@@ -312,7 +312,7 @@ impl VfsConnection {
 
     /// Returns the database of this connection.
     #[cfg(feature = "internals")]
-    pub fn database(&self) -> &Arc<Database> {
+    pub fn database(&self) -> &Arc<VfsDatabase> {
         &self.handle.database
     }
 }

@@ -69,10 +69,11 @@ pub fn return_memory() {
     }
 }
 
-/// Limits the free memory that glibc keeps, for the whole process, unless the environment has settings for it.
+/// Limits the free memory that glibc keeps, for the whole process, unless the environment has settings for
+/// it.
 ///
-/// glibc has up to eight heaps for each processor. After one large allocation it keeps up to 64 MiB at the end
-/// of each, and [`return_memory`] reaches the end of only the first heap.
+/// glibc has up to eight heaps for each processor. After one large allocation it keeps up to 64 MiB at the
+/// end of each, and [`return_memory`] reaches the end of only the first heap.
 pub fn limit_free_memory() {
     #[cfg(target_env = "gnu")]
     {

@@ -2,7 +2,7 @@
 //! simulator switches them on, for all databases of a VFS, to prove that it finds them. Without the feature
 //! `planted-bugs`, every switch is the constant `false`.
 
-use super::{Database, Vfs};
+use super::{Vfs, VfsDatabase};
 
 macro_rules! defects {
     ($($(#[$doc:meta])* $name:ident,)*) => {
@@ -92,7 +92,7 @@ impl Vfs {
     }
 }
 
-impl Database {
+impl VfsDatabase {
     /// Whether this defect is switched on.
     #[inline(always)]
     pub fn has(&self, defect: DatabaseDefect) -> bool {

@@ -18,7 +18,7 @@ use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 
 use super::arena::Arena;
-use super::database::{Database, Limits};
+use super::database::{Limits, VfsDatabase};
 use super::file::{self, File, guarded};
 use super::handle::MainHandle;
 use super::planted::Planted;
@@ -45,7 +45,7 @@ pub(super) struct Registration {
 
 #[derive(Default)]
 struct Databases {
-    by_name: HashMap<Vec<u8>, Arc<Database>>,
+    by_name: HashMap<Vec<u8>, Arc<VfsDatabase>>,
     created: u64,
 }
 
@@ -105,7 +105,7 @@ impl Registration {
         arena: &Arc<Arena>,
         file: Option<Arc<ScratchFile>>,
         planted: Planted,
-    ) -> Result<Arc<Database>, Error> {
+    ) -> Result<Arc<VfsDatabase>, Error> {
         if name.len() > DATABASE_NAME_MAX || name.contains(&0) {
             return Err(Error::BadName);
         }
@@ -114,22 +114,22 @@ impl Registration {
             return Err(Error::Exists);
         }
         let (serial, arena) = (databases.created, Arc::clone(arena));
-        let database = Database::create(name, serial, limits, self, arena, file, planted);
+        let database = VfsDatabase::create(name, serial, limits, self, arena, file, planted);
         let database = Arc::new(database);
         databases.created += 1;
         databases.by_name.insert(name.to_vec(), Arc::clone(&database));
         Ok(database)
     }
 
-    pub(super) fn remove_database(&self, name: &[u8]) -> Option<Arc<Database>> {
+    pub(super) fn remove_database(&self, name: &[u8]) -> Option<Arc<VfsDatabase>> {
         self.databases.write().by_name.remove(name)
     }
 
-    pub(super) fn database(&self, name: &[u8]) -> Option<Arc<Database>> {
+    pub(super) fn database(&self, name: &[u8]) -> Option<Arc<VfsDatabase>> {
         self.databases.read().by_name.get(name).cloned()
     }
 
-    pub(super) fn databases(&self) -> Vec<Arc<Database>> {
+    pub(super) fn databases(&self) -> Vec<Arc<VfsDatabase>> {
         let mut all: Vec<_> = self.databases.read().by_name.values().cloned().collect();
         all.sort_by_key(|database| database.serial);
         all

@@ -15,7 +15,7 @@
 //!
 //! The Raft thread never accesses the file. A checkpoint leaves pages in memory, and the node calls
 //! [`Vfs::move_pages`] on a thread that may wait for the disk. If too many pages wait for this, transactions
-//! must wait as well: see [`Database::has_room`].
+//! must wait as well: see [`VfsDatabase::has_room`].
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -33,7 +33,7 @@ use crate::config::{
     SCRATCH_PAGES_WAITING_MAX, SNAPSHOT_SPACE_LEFT,
 };
 
-use super::database::{Database, DatabaseState};
+use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
 use super::pages::{PageNumber, PageRef};
 use super::{Fault, Vfs};
@@ -330,7 +330,7 @@ impl DatabaseState {
     }
 }
 
-impl Database {
+impl VfsDatabase {
     /// Whether another transaction may begin. In disk mode it must wait while too many pages are in memory.
     pub fn has_room(&self) -> bool {
         self.file.is_none() || self.state.read().has_room()

@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering;
 use crate::config::{COMMAND_HEAD_MAX, MEMORY_LOOK_PAGES, MEMORY_SPARE, PAGE_SIZE};
 use crate::memory_budget::{Charge, MemoryBudget};
 
-use super::database::{Database, DatabaseState};
+use super::database::{DatabaseState, VfsDatabase};
 use super::locks::WRITE;
 use super::pages::{PageNumber, PageRef, declared_size, deleted_database};
 use super::scratch::Page;
@@ -68,7 +68,7 @@ impl TransactionId {
 /// twice, the later image is valid.
 #[derive(Debug, Clone)]
 pub struct Transaction {
-    /// Id for [`Database::publish_next`].
+    /// Id for [`VfsDatabase::publish_next`].
     pub id: TransactionId,
     /// Numbers and images of the pages.
     pub pages: Vec<(PageNumber, PageRef)>,
@@ -77,7 +77,7 @@ pub struct Transaction {
     pub room: Vec<u8>,
 }
 
-impl Database {
+impl VfsDatabase {
     /// Returns the oldest transaction that was closed and not taken yet. Must be called after each step that
     /// may close a transaction, until it returns `None`, and before another connection may write. Otherwise
     /// the order of the log differs from the order of execution.

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 /// Disk request.
 #[derive(Debug, Clone)]
-pub enum Request<S> {
+pub enum DiskRequest<S> {
     Vote { term: Term, voted_for: Option<ServerId>, seq: Seq },
     Amnesia { has_amnesia: bool, seq: Seq },
     Append { first: Index, entries: Vec<Entry>, seq: Seq },
@@ -18,15 +18,15 @@ pub enum Request<S> {
     Install { point: SnapshotPoint, content: S },
 }
 
-impl<S> Request<S> {
+impl<S> DiskRequest<S> {
     /// Returns the number of the request. An installation has none, because the core waits for another event.
     pub fn seq(&self) -> Option<Seq> {
         match self {
-            Request::Vote { seq, .. }
-            | Request::Amnesia { seq, .. }
-            | Request::Append { seq, .. }
-            | Request::Truncate { seq, .. } => Some(*seq),
-            Request::Install { .. } => None,
+            DiskRequest::Vote { seq, .. }
+            | DiskRequest::Amnesia { seq, .. }
+            | DiskRequest::Append { seq, .. }
+            | DiskRequest::Truncate { seq, .. } => Some(*seq),
+            DiskRequest::Install { .. } => None,
         }
     }
 }
@@ -42,7 +42,7 @@ pub struct Disk<S = Vec<u64>> {
     /// Index of `entries[0]`.
     pub first: u64,
     pub entries: Vec<Entry>,
-    pub queue: VecDeque<Request<S>>,
+    pub queue: VecDeque<DiskRequest<S>>,
     /// Number of queued requests in the current sync; 0 if there is none.
     pub syncing: usize,
     /// Whether the disk was full, so that appends are dropped until the server has handled this.
@@ -84,8 +84,8 @@ impl<S: Clone + Default> Disk<S> {
     }
 
     /// Adds a request to the queue.
-    pub fn push(&mut self, request: Request<S>) {
-        if !self.drops_appends || !matches!(request, Request::Append { .. }) {
+    pub fn push(&mut self, request: DiskRequest<S>) {
+        if !self.drops_appends || !matches!(request, DiskRequest::Append { .. }) {
             self.queue.push_back(request);
         }
     }
@@ -98,13 +98,13 @@ impl<S: Clone + Default> Disk<S> {
         let mut events = Vec::new();
         for _ in 0..std::mem::take(&mut self.syncing) {
             let event = match self.queue.pop_front().expect("the sync covers what is in the queue") {
-                Request::Append { first, entries, seq }
+                DiskRequest::Append { first, entries, seq }
                     if full || has_commands(&entries) && fits_through.is_some_and(|last| seq > last) =>
                 {
                     events.push(self.drop_appends(first, entries, seq, random));
                     break;
                 }
-                Request::Install { point, .. } if full => {
+                DiskRequest::Install { point, .. } if full => {
                     Event::SnapshotInstallFailed { index: point.index, error: no_space() }
                 }
                 request => self.write(request),
@@ -128,15 +128,15 @@ impl<S: Clone + Default> Disk<S> {
         random: &mut Random,
     ) -> Event {
         entries.truncate(random.between(0, entries.len() as u64 - 1) as usize);
-        self.write(Request::Append { first, entries, seq });
-        self.queue.retain(|request| !matches!(request, Request::Append { .. }));
+        self.write(DiskRequest::Append { first, entries, seq });
+        self.queue.retain(|request| !matches!(request, DiskRequest::Append { .. }));
         self.drops_appends = true;
         Event::Full { seq, stored: Index(self.last()), error: no_space() }
     }
 
-    fn write(&mut self, request: Request<S>) -> Event {
+    fn write(&mut self, request: DiskRequest<S>) -> Event {
         match request {
-            Request::Vote { term, voted_for, seq } => {
+            DiskRequest::Vote { term, voted_for, seq } => {
                 assert!(
                     term > self.term
                         || (term == self.term && (self.voted_for.is_none() || self.voted_for == voted_for)),
@@ -145,21 +145,21 @@ impl<S: Clone + Default> Disk<S> {
                 (self.term, self.voted_for) = (term, voted_for);
                 Event::Persisted { seq }
             }
-            Request::Amnesia { has_amnesia, seq } => {
+            DiskRequest::Amnesia { has_amnesia, seq } => {
                 self.has_amnesia = has_amnesia;
                 Event::Persisted { seq }
             }
-            Request::Append { first, entries, seq } => {
+            DiskRequest::Append { first, entries, seq } => {
                 assert_eq!(first.0, self.last() + 1, "append leaves a gap or overlaps");
                 self.entries.extend(entries);
                 Event::Persisted { seq }
             }
-            Request::Truncate { from, seq } => {
+            DiskRequest::Truncate { from, seq } => {
                 let keep = from.0.checked_sub(self.first).expect("truncation below the first entry");
                 self.entries.truncate(keep as usize);
                 Event::Persisted { seq }
             }
-            Request::Install { point, content } => {
+            DiskRequest::Install { point, content } => {
                 let index = point.index;
                 self.first = index.0 + 1;
                 self.entries.clear();
@@ -203,10 +203,10 @@ impl<S: Clone + Default> Disk<S> {
             self.write(request);
         }
         let mut torn = false;
-        if let Some(Request::Append { first, mut entries, seq }) = self.queue.pop_front() {
+        if let Some(DiskRequest::Append { first, mut entries, seq }) = self.queue.pop_front() {
             entries.truncate(random.between(0, entries.len() as u64 - 1) as usize);
             torn = !entries.is_empty();
-            self.write(Request::Append { first, entries, seq });
+            self.write(DiskRequest::Append { first, entries, seq });
         }
         self.queue.clear();
         self.syncing = 0;

@@ -132,7 +132,7 @@ struct Node {
     /// Messages that wait for the Raft thread, with their senders.
     inbox: VecDeque<(usize, Message)>,
     /// Requests of clients that wait for the Raft thread.
-    requests: VecDeque<replica::Request<List>>,
+    requests: VecDeque<replica::ReplicaRequest<List>>,
     /// Whether the disk has failed, so that a fault of the replica is expected.
     is_failing: bool,
     state: ServerState,

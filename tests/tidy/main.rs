@@ -35,6 +35,7 @@ const LAYERS: [(&str, &[&str]); 18] = [
             "codec",
             "config",
             "histogram",
+            "lock_order",
             "memory_budget",
             "trace",
             "raft",

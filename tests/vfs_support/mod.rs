@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use dqlite::internals::sqlite::{Error, Step, Value};
-use dqlite::internals::vfs::{Database, Transaction, Vfs, VfsConnection, View};
+use dqlite::internals::vfs::{Transaction, Vfs, VfsConnection, VfsDatabase, View};
 
 /// Transaction that deletes the database.
 pub const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
@@ -20,7 +20,7 @@ pub const NEVER: u32 = u32::MAX;
 /// One database, its VFS, and what is executed but not published.
 pub struct Bench {
     pub vfs: Vfs,
-    pub database: Arc<Database>,
+    pub database: Arc<VfsDatabase>,
     pub taken: RefCell<VecDeque<Transaction>>,
 }
 
@@ -109,7 +109,7 @@ impl Drop for Bench {
 }
 
 /// Two databases hold the same bytes, and have the digest of these.
-pub fn assert_same_content(one: &Database, other: &Database) {
+pub fn assert_same_content(one: &VfsDatabase, other: &VfsDatabase) {
     let digests = (one.digest(), other.digest());
     let (one, other) = (one.capture(), other.capture());
     assert_eq!(digests, (one.digest(), other.digest()));

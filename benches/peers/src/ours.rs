@@ -14,7 +14,9 @@ use crate::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
 use bytes::Bytes;
 use dqlite::internals::config;
 use dqlite::internals::db::Refused;
-use dqlite::internals::node::replica::{self, Fault, HeldMessages, Ports, Replica, Request, StateMachine};
+use dqlite::internals::node::replica::{
+    self, Fault, HeldMessages, Ports, Replica, ReplicaRequest, StateMachine,
+};
 use dqlite::internals::raft::message::InstallSnapshot;
 use dqlite::internals::raft::{
     Configuration, Entry, EntryKind, Index, Message, Options, Output, Peer, Raft, Refusal, Role, Seq, Server,
@@ -291,7 +293,7 @@ impl Node {
                 () = sleep => Event::Deadline,
                 Some(event) = events.recv(), if awaited.messages => event,
                 Some(proposal) = self.ports.wiring.requests.recv(), if awaited.requests => {
-                    Event::Request(Request::Propose(proposal))
+                    Event::Request(ReplicaRequest::Propose(proposal))
                 }
             };
             let now = self.now();
@@ -427,8 +429,8 @@ impl Ports<Callers> for NodePorts {
         unreachable!("{NOT_MEASURED}");
     }
 
-    fn next_request(&mut self) -> Option<Request<Callers>> {
-        self.wiring.requests.try_recv().ok().map(Request::Propose)
+    fn next_request(&mut self) -> Option<ReplicaRequest<Callers>> {
+        self.wiring.requests.try_recv().ok().map(ReplicaRequest::Propose)
     }
 
     fn observe(&mut self, _: &Replica<Callers>, output: &Output) {

@@ -59,7 +59,7 @@ enum Failure {
 
 /// Request without its content.
 #[derive(Clone, Copy)]
-struct Request<'a> {
+struct S3Request<'a> {
     method: &'a str,
     path: &'a str,
     /// Parameters in the order of their names, encoded.
@@ -104,7 +104,7 @@ impl Bucket {
     }
 
     /// Sends a request, with the content of a file or none, and returns that of the answer from this byte on.
-    fn send(&self, request: Request, content: Option<&Path>, begin: u64) -> Result<Body, Failure> {
+    fn send(&self, request: S3Request, content: Option<&Path>, begin: u64) -> Result<Body, Failure> {
         let mut content = content.map(File::open).transpose().map_err(Failure::Permanent)?;
         let hash = hash(content.as_mut()).map_err(Failure::Permanent)?;
         let time = basic_time(SystemTime::now());
@@ -188,7 +188,7 @@ impl Storage for Bucket {
         let (mut names, mut token) = (Vec::new(), String::new());
         for _ in 0..LIST_PAGES_MAX {
             let query = format!("{token}delimiter=%2F&list-type=2&prefix={}", encode(&self.prefix, ""));
-            let request = Request { method: "GET", path: &self.path, query: &query };
+            let request = S3Request { method: "GET", path: &self.path, query: &query };
             let page = self.persist(|| {
                 let mut answer = self.send(request, None, 0)?;
                 answer.read_to_string().map_err(|error| Failure::Temporary(error.to_string()))
@@ -209,7 +209,7 @@ impl Storage for Bucket {
         remove(&path);
         let mut file = OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
         remove(&path);
-        let request = Request { method: "GET", path: &self.object(name), query: "" };
+        let request = S3Request { method: "GET", path: &self.object(name), query: "" };
         self.persist(|| {
             let begin = file.stream_position().map_err(Failure::Permanent)?;
             let answer = self.send(request, None, begin)?;
@@ -221,22 +221,22 @@ impl Storage for Bucket {
     }
 
     fn add(&self, file: &Path, name: &str) -> io::Result<()> {
-        let request = Request { method: "PUT", path: &self.object(name), query: "" };
+        let request = S3Request { method: "PUT", path: &self.object(name), query: "" };
         self.persist(|| self.send(request, Some(file), 0))?;
         remove(file);
         Ok(())
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let request = Request { method: "DELETE", path: &self.object(name), query: "" };
+        let request = S3Request { method: "DELETE", path: &self.object(name), query: "" };
         self.persist(|| self.send(request, None, 0)).map(drop)
     }
 }
 
 impl Credentials {
     /// Returns the header that signs a request. Its other headers are those of [`Bucket::send`].
-    fn authorization(&self, host: &str, request: Request, time: &str, hash: &str) -> String {
-        let Request { method, path, query } = request;
+    fn authorization(&self, host: &str, request: S3Request, time: &str, hash: &str) -> String {
+        let S3Request { method, path, query } = request;
         let mut headers = format!("host:{host}\nx-amz-content-sha256:{hash}\nx-amz-date:{time}\n");
         let mut names = "host;x-amz-content-sha256;x-amz-date".to_owned();
         if let Some(token) = &self.session_token {
@@ -338,7 +338,7 @@ mod tests {
             session_token: None,
             region: "us-east-1".into(),
         };
-        let request = Request { method: "GET", path: "/", query: "max-keys=2&prefix=J" };
+        let request = S3Request { method: "GET", path: "/", query: "max-keys=2&prefix=J" };
         let header = credentials.authorization(
             "examplebucket.s3.amazonaws.com",
             request,

@@ -122,14 +122,14 @@ pub trait Ports<M: StateMachine> {
     fn install_snapshot(&mut self, point: SnapshotPoint, content: Self::Spooled);
 
     /// Takes the next request from the queue, if there is one, to handle it together with the current one.
-    fn next_request(&mut self) -> Option<Request<M>>;
+    fn next_request(&mut self) -> Option<ReplicaRequest<M>>;
     /// Called with each output of the core immediately before the replica carries it out.
     fn observe(&mut self, replica: &Replica<M>, output: &Output);
 }
 
 /// Request of a session.
 #[derive(Clone)]
-pub enum Request<M: StateMachine> {
+pub enum ReplicaRequest<M: StateMachine> {
     /// Commits a command that was executed on this server.
     Propose(M::Proposal),
     /// Confirms a linearizable read: all entries that were committed when this was requested are applied, and
@@ -200,7 +200,7 @@ pub enum Event<M: StateMachine, S> {
         entries: Vec<Entry>,
     },
     /// Request of a session.
-    Request(Request<M>),
+    Request(ReplicaRequest<M>),
     /// Request to change the cluster, and the recipient of its result.
     Order(OrderKind, M::ReplyTo),
 }

@@ -23,10 +23,10 @@ pub struct DiskReports<M> {
 }
 
 /// Messages that wait for disk requests, in the order of those requests.
-pub struct HeldMessages<M>(Ordered<Mutex<State<M>>, HELD_MESSAGES>);
+pub struct HeldMessages<M>(Ordered<Mutex<HeldState<M>>, HELD_MESSAGES>);
 
 #[derive(Clone)]
-struct State<M> {
+struct HeldState<M> {
     messages: VecDeque<(Seq, M)>,
     /// Highest durable request.
     durable: Seq,
@@ -42,7 +42,7 @@ struct State<M> {
 
 impl<M> Default for HeldMessages<M> {
     fn default() -> HeldMessages<M> {
-        HeldMessages(Ordered::new(Mutex::new(State {
+        HeldMessages(Ordered::new(Mutex::new(HeldState {
             messages: VecDeque::new(),
             durable: Seq(0),
             reported: Seq(0),
@@ -124,7 +124,7 @@ impl<M> HeldMessages<M> {
     }
 }
 
-impl<M> State<M> {
+impl<M> HeldState<M> {
     fn release(&mut self, durable: Seq, mut send: impl FnMut(M) -> Option<M>) {
         self.durable = self.durable.max(durable);
         while self.messages.front().is_some_and(|(after, _)| *after <= self.durable)

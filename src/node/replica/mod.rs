@@ -24,7 +24,7 @@ mod proposals;
 mod read_back;
 
 pub use contract::{
-    Awaited, Event, Fault, OrderKind, Ports, Request, SnapshotOpened, SnapshotRead, StateMachine,
+    Awaited, Event, Fault, OrderKind, Ports, ReplicaRequest, SnapshotOpened, SnapshotRead, StateMachine,
 };
 pub use held::{DiskReports, HeldMessages};
 #[doc(hidden)]
@@ -221,8 +221,8 @@ impl<M: StateMachine> Replica<M> {
                 return self.on_own_entries_read(ports, now, entries);
             }
             Event::EntriesRead { to, entries } => Input::EntriesRead { to, entries },
-            Event::Request(Request::Propose(proposal)) => return self.propose(ports, now, proposal),
-            Event::Request(Request::Read(reply_to)) => Input::Read { token: self.register(reply_to) },
+            Event::Request(ReplicaRequest::Propose(proposal)) => return self.propose(ports, now, proposal),
+            Event::Request(ReplicaRequest::Read(reply_to)) => Input::Read { token: self.register(reply_to) },
             Event::Order(OrderKind::Change(change), reply_to) => {
                 Input::Change { token: self.register(reply_to), change }
             }
@@ -311,11 +311,11 @@ impl<M: StateMachine> Replica<M> {
         self.proposals.gather(first, &mut self.machine);
         while size < APPEND_BYTES_MAX && read.is_none() {
             match ports.next_request() {
-                Some(Request::Propose(proposal)) => {
+                Some(ReplicaRequest::Propose(proposal)) => {
                     size += M::command(&proposal).len();
                     self.proposals.gather(proposal, &mut self.machine);
                 }
-                Some(Request::Read(reply_to)) => read = Some(reply_to),
+                Some(ReplicaRequest::Read(reply_to)) => read = Some(reply_to),
                 None => break,
             }
         }

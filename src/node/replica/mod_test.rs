@@ -114,7 +114,7 @@ enum Asked {
 #[derive(Default)]
 struct Recorder {
     asked: Vec<Asked>,
-    requests: VecDeque<Request<List>>,
+    requests: VecDeque<ReplicaRequest<List>>,
     held: HeldMessages<(ServerId, Message)>,
     left: RefCell<Vec<Message>>,
     /// Whether the connections of waiting messages were removed.
@@ -200,7 +200,7 @@ impl Ports<List> for Recorder {
         self.asked.push(Asked::Install(point));
     }
 
-    fn next_request(&mut self) -> Option<Request<List>> {
+    fn next_request(&mut self) -> Option<ReplicaRequest<List>> {
         self.requests.pop_front()
     }
 
@@ -327,9 +327,13 @@ fn no_space() -> store::Error {
 fn commands_that_wait_together_share_one_disk_request_and_are_answered_in_order() {
     let mut scene = Scene::new(1);
     assert!(scene.replica.machine().leads && scene.replica.machine().is_ready);
-    scene.ports.requests.extend([Request::Propose(8), Request::Propose(13), Request::Read(50)]);
-    scene.ports.requests.push_back(Request::Propose(9));
-    scene.handle(Event::Request(Request::Propose(7)));
+    scene.ports.requests.extend([
+        ReplicaRequest::Propose(8),
+        ReplicaRequest::Propose(13),
+        ReplicaRequest::Read(50),
+    ]);
+    scene.ports.requests.push_back(ReplicaRequest::Propose(9));
+    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
     let [Asked::Append(commands, _)] = &scene.ports.asked[..] else { panic!("{:?}", scene.ports.asked) };
     assert_eq!(*commands, [7, 8]);
     assert_eq!(scene.ports.requests.len(), 1, "the proposal after a read is not handled with the others");
@@ -379,7 +383,7 @@ fn entries_that_a_full_disk_dropped_are_never_acknowledged() {
 #[test]
 fn sessions_are_told_that_a_full_disk_took_nothing() {
     let mut scene = Scene::new(1);
-    scene.handle(Event::Request(Request::Propose(7)));
+    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
     scene.disk_reports(store::Event::Full { seq, stored: Index(1), error: no_space() });
     assert_eq!(scene.answers(), [(7, Err(Refused::DiskFull))]);
@@ -465,10 +469,10 @@ fn a_snapshot_is_in_memory_then_on_disk_then_in_the_state_machine() {
 fn a_snapshot_on_demand_contains_what_the_disk_has_just_committed() {
     let mut scene = Scene::new(1);
     for value in [5, 6] {
-        scene.handle(Event::Request(Request::Propose(value)));
+        scene.handle(Event::Request(ReplicaRequest::Propose(value)));
         scene.disk_is_done();
     }
-    scene.handle(Event::Request(Request::Propose(7)));
+    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
     // The disk thread has recorded that the entries are durable, but its report is behind the next event.
     assert!(scene.ports.held.report(&store::Event::Persisted { seq }, Some));
@@ -479,7 +483,7 @@ fn a_snapshot_on_demand_contains_what_the_disk_has_just_committed() {
 #[test]
 fn sessions_that_wait_when_leadership_ends_are_told_that_the_outcome_is_unknown() {
     let mut scene = Scene::new(1);
-    scene.handle(Event::Request(Request::Propose(7)));
+    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
     scene.replica.end();
     assert_eq!(scene.answers(), [(7, Err(Refused::LeadershipLost))]);
 }
@@ -487,9 +491,9 @@ fn sessions_that_wait_when_leadership_ends_are_told_that_the_outcome_is_unknown(
 #[test]
 fn a_server_that_does_not_lead_refuses_proposals_and_keeps_none() {
     let mut scene = Scene::new(2);
-    scene.handle(Event::Request(Request::Propose(7)));
+    scene.handle(Event::Request(ReplicaRequest::Propose(7)));
     assert_eq!(scene.answers(), [(7, Err(Refused::NotLeader))]);
-    scene.handle(Event::Request(Request::Propose(8)));
+    scene.handle(Event::Request(ReplicaRequest::Propose(8)));
     assert_eq!(scene.answers(), [(8, Err(Refused::NotLeader))]);
 }
 
@@ -500,7 +504,7 @@ fn nothing_happens_after_a_fault() {
     let fault = Err(Fault("broken".into()));
     let mut handle = |event| scene.replica.handle(&mut scene.ports, Time(0), event);
     assert_eq!(handle(Event::Deadline), fault);
-    assert_eq!(handle(Event::Request(Request::Propose(7))), fault);
+    assert_eq!(handle(Event::Request(ReplicaRequest::Propose(7))), fault);
     assert_eq!(scene.asked(), []);
 }
 
@@ -585,7 +589,7 @@ fn a_leader_keeps_more_of_its_log_in_memory_while_a_client_follows_it() {
         if is_followed {
             scene.handle(Event::LogFollowed);
         }
-        (100..3000).for_each(|number| scene.handle(Event::Request(Request::Propose(number))));
+        (100..3000).for_each(|number| scene.handle(Event::Request(ReplicaRequest::Propose(number))));
         scene.disk_is_done();
         assert_eq!(scene.replica.core().entry(Index(5)).is_some(), is_followed);
     }

@@ -36,7 +36,7 @@ pub struct Activity {
 
 /// State of a session at one moment.
 #[derive(Debug, PartialEq, Eq)]
-pub struct State {
+pub struct SessionState {
     /// Open database.
     pub database: Option<Bytes>,
     /// Time since the client has connected.
@@ -129,11 +129,11 @@ impl Activity {
     }
 
     /// Returns the state of the session.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> SessionState {
         let connected = self.since.elapsed();
         let requests = self.requests.load(Ordering::Relaxed);
         let last_request = Duration::from_millis(self.last_request_ms.load(Ordering::Relaxed));
-        State {
+        SessionState {
             database: self.has_database.load(Ordering::Relaxed).then(|| self.database.lock().clone()),
             connected,
             requests,
@@ -154,7 +154,7 @@ mod tests {
         let (first, second) = (sessions.begin("a".into()), sessions.begin("b".into()));
         assert_eq!(first.state().last_request, None);
         first.begin_request(Instant::now());
-        let State { requests, is_busy, last_request, .. } = first.state();
+        let SessionState { requests, is_busy, last_request, .. } = first.state();
         assert!(requests == 1 && is_busy && last_request < Some(Duration::from_secs(60)));
         first.wait_for_request(false, true);
         assert!(!first.state().is_busy && first.state().is_in_transaction);

@@ -17,7 +17,7 @@ use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
 use crate::db::{self, Failure, Resources};
 use crate::net::framed::{ReadBuffer, ReadOutcome};
 use crate::net::listen::Room;
-use crate::net::receive::{Spool, Spools};
+use crate::net::receive::{Spool, SpoolSource};
 use crate::net::stream::{Detached, Stream};
 use crate::raft::{Configuration, Peer, Role, Server, ServerId};
 use crate::vfs::Vfs;
@@ -123,15 +123,15 @@ pub fn set_leader(gateway: &Gateway, id: u64) {
 }
 
 /// Publishes every transaction and confirms every read.
-async fn commit_all(mut requests: mpsc::UnboundedReceiver<db::Request>) {
+async fn commit_all(mut requests: mpsc::UnboundedReceiver<db::SessionRequest>) {
     while let Some(request) = requests.recv().await {
         // A session that has ended needs no answer.
         let _ = match request {
-            db::Request::Propose(proposal) => {
+            db::SessionRequest::Propose(proposal) => {
                 proposal.database.publish(proposal.transaction).unwrap();
                 proposal.done.send(Ok(()))
             }
-            db::Request::Read { done, .. } => done.send(Ok(())),
+            db::SessionRequest::Read { done, .. } => done.send(Ok(())),
         };
     }
 }
@@ -226,7 +226,7 @@ pub fn stream_pair() -> (Stream, Stream) {
 /// Storage that accepts no snapshots.
 pub struct NoSpools;
 
-impl Spools for NoSpools {
+impl SpoolSource for NoSpools {
     fn begin(&self, _: u64) -> io::Result<Box<dyn Spool>> {
         Err(io::ErrorKind::Unsupported.into())
     }

@@ -4,7 +4,7 @@
 use super::reference::{NAMES, Observation, column};
 use super::{Event, World, trace};
 use bytes::Bytes;
-use dqlite::internals::db::{Database, Registry};
+use dqlite::internals::db::{Registry, ReplicatedDatabase};
 use dqlite::internals::sqlite::{Statement, Step, Value};
 use dqlite::internals::vfs::VfsConnection;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ struct Connection {
     /// First state that an open transaction has read, and the time of its end.
     open: Option<(Observation, u64)>,
     sqlite: Option<VfsConnection>,
-    database: Arc<Database>,
+    database: Arc<ReplicatedDatabase>,
     number: usize,
     registry: Arc<Registry>,
 }

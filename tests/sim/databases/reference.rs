@@ -3,7 +3,9 @@
 
 use crate::Defect;
 use bytes::Bytes;
-use dqlite::internals::db::{Database, DatabaseConnection, Fsm, Registry, Request, Resources, Verdict};
+use dqlite::internals::db::{
+    DatabaseConnection, Fsm, Registry, ReplicatedDatabase, Resources, SessionRequest, Verdict,
+};
 use dqlite::internals::raft::{Entry, EntryKind, Index};
 use dqlite::internals::sqlite::{self, Step, Value};
 use dqlite::internals::vfs::{self, Vfs, VfsConnection};
@@ -198,7 +200,7 @@ pub fn column(connection: &VfsConnection, sql: &str) -> Vec<i64> {
 }
 
 /// Returns a hash of all pages in their order and of the digest.
-fn hash_of(database: &vfs::Database) -> u64 {
+fn hash_of(database: &vfs::VfsDatabase) -> u64 {
     let image = database.capture();
     let mut hash = image.pages.len() as u64 ^ database.digest();
     for page in &image.pages {
@@ -212,7 +214,7 @@ fn hash_of(database: &vfs::Database) -> u64 {
 }
 
 /// Returns the hash of a database on a server, for a comparison with [`Reference::at`].
-pub fn hash_of_database(database: Option<Arc<Database>>) -> u64 {
+pub fn hash_of_database(database: Option<Arc<ReplicatedDatabase>>) -> u64 {
     database.map_or(0, |database| hash_of(&database.vfs))
 }
 
@@ -229,7 +231,7 @@ pub fn setup_command(name: &str) -> Bytes {
     let pending = executed.poll(&mut Context::from_waker(Waker::noop())).is_pending();
     assert!(pending, "nothing was committed");
     match proposed.try_recv().expect("a transaction was closed") {
-        Request::Propose(proposal) => proposal.command,
-        Request::Read { .. } => panic!("it may execute without asking"),
+        SessionRequest::Propose(proposal) => proposal.command,
+        SessionRequest::Read { .. } => panic!("it may execute without asking"),
     }
 }

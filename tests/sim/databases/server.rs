@@ -5,11 +5,11 @@ use super::{Event, World, trace};
 #[cfg(feature = "planted-bugs")]
 use crate::Defect;
 use crate::describe::{describe, describe_message};
-use crate::disk::{Disk, Request as DiskRequest, no_space};
+use crate::disk::{Disk, DiskRequest, no_space};
 use crate::settings::{address_of, id_of, node_of};
 use bytes::Bytes;
 use dqlite::internals::config::APPLY_RETRY_MS;
-use dqlite::internals::db::{Request, Resources, Snapshot};
+use dqlite::internals::db::{Resources, SessionRequest, Snapshot};
 use dqlite::internals::node::applier::{Applier, ReplyTo};
 use dqlite::internals::node::replica::{
     self, Fault, HeldMessages, Ports, Replica, SnapshotOpened, SnapshotRead,
@@ -51,7 +51,7 @@ pub struct Running {
     pub resources: Arc<Resources>,
     pub state: ServerState,
     /// Requests of sessions.
-    queue: mpsc::UnboundedReceiver<Request>,
+    queue: mpsc::UnboundedReceiver<SessionRequest>,
     /// Clients of these requests, in the same order.
     owners: VecDeque<Owner>,
     /// Whether a request will be taken from the queue.
@@ -135,16 +135,16 @@ impl Running {
     }
 
     /// Removes the oldest request from the queue, like the driver.
-    fn take(&mut self) -> Option<replica::Request<Applier>> {
+    fn take(&mut self) -> Option<replica::ReplicaRequest<Applier>> {
         let request = self.queue.try_recv().ok()?;
         let owner = self.owners.pop_front().expect("each request has an owner");
         Some(match request {
-            Request::Read { done, .. } => replica::Request::Read(ReplyTo::Read(done)),
-            Request::Propose(proposal) => {
+            SessionRequest::Read { done, .. } => replica::ReplicaRequest::Read(ReplyTo::Read(done)),
+            SessionRequest::Propose(proposal) => {
                 if !proposal.is_void() {
                     self.proposing.push(owner);
                 }
-                replica::Request::Propose(proposal)
+                replica::ReplicaRequest::Propose(proposal)
             }
         })
     }
@@ -706,7 +706,7 @@ impl Ports<Applier> for Hands<'_> {
         self.disk().push(DiskRequest::Install { point, content });
     }
 
-    fn next_request(&mut self) -> Option<replica::Request<Applier>> {
+    fn next_request(&mut self) -> Option<replica::ReplicaRequest<Applier>> {
         self.world.running(self.node).take()
     }
 

@@ -58,7 +58,7 @@ impl World {
                     let more = self.random.between(1, 4) as usize;
                     proposals.resize(1 + more, Proposal { command, number: None, void_count });
                 }
-                self.nodes[node].requests.extend(proposals.into_iter().map(replica::Request::Propose));
+                self.nodes[node].requests.extend(proposals.into_iter().map(replica::ReplicaRequest::Propose));
             }
             Operation::Read => {
                 trace!(self, "client {client} asks server {} to read ({number})", node + 1);
@@ -67,7 +67,7 @@ impl World {
                     self.count("read by lease at once");
                     return self.end(number, Outcome::Saw(length));
                 }
-                self.nodes[node].requests.push_back(replica::Request::Read(Some(number)));
+                self.nodes[node].requests.push_back(replica::ReplicaRequest::Read(Some(number)));
             }
         }
     }

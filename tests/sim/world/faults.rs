@@ -1,7 +1,7 @@
 //! Faults: crashes, pauses, a network that loses or delays messages, and full or failing disks.
 
 use super::{Event, World, trace};
-use crate::disk::{Request, no_space};
+use crate::disk::{DiskRequest, no_space};
 use crate::history::Operation;
 use crate::settings::id_of;
 use dqlite::internals::node::replica::{self, OrderKind};
@@ -246,7 +246,7 @@ impl World {
     /// fenced, and restarted later.
     pub(super) fn fail_disk(&mut self, node: usize) {
         let disk = &mut self.nodes[node].disk;
-        let Some(seq) = disk.queue.iter().find_map(Request::seq) else { return };
+        let Some(seq) = disk.queue.iter().find_map(DiskRequest::seq) else { return };
         trace!(self, "the disk of server {} fails", node + 1);
         self.count("disk failed");
         let server = &mut self.nodes[node];

@@ -3,7 +3,7 @@
 use super::{Event, World, trace};
 use crate::check::value_of_command;
 use crate::describe::describe;
-use crate::disk::{Disk, Request};
+use crate::disk::{Disk, DiskRequest};
 use crate::history::Outcome;
 use crate::settings::node_of;
 use bytes::Bytes;
@@ -164,22 +164,22 @@ impl Ports<List> for Hands<'_> {
     }
 
     fn persist_vote(&mut self, term: Term, voted_for: Option<ServerId>, seq: Seq) {
-        self.disk().push(Request::Vote { term, voted_for, seq });
+        self.disk().push(DiskRequest::Vote { term, voted_for, seq });
     }
 
     fn persist_amnesia(&mut self, has_amnesia: bool, seq: Seq) {
         if !has_amnesia {
             self.world.regained_past(self.node);
         }
-        self.disk().push(Request::Amnesia { has_amnesia, seq });
+        self.disk().push(DiskRequest::Amnesia { has_amnesia, seq });
     }
 
     fn append(&mut self, first: Index, entries: Vec<Entry>, seq: Seq) {
-        self.disk().push(Request::Append { first, entries, seq });
+        self.disk().push(DiskRequest::Append { first, entries, seq });
     }
 
     fn truncate(&mut self, from: Index, seq: Seq) {
-        self.disk().push(Request::Truncate { from, seq });
+        self.disk().push(DiskRequest::Truncate { from, seq });
     }
 
     fn resume_appends(&mut self) {
@@ -255,10 +255,10 @@ impl Ports<List> for Hands<'_> {
     }
 
     fn install_snapshot(&mut self, point: SnapshotPoint, content: Vec<u64>) {
-        self.disk().push(Request::Install { point, content });
+        self.disk().push(DiskRequest::Install { point, content });
     }
 
-    fn next_request(&mut self) -> Option<replica::Request<List>> {
+    fn next_request(&mut self) -> Option<replica::ReplicaRequest<List>> {
         self.world.nodes[self.node].requests.pop_front()
     }
 

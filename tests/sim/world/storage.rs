@@ -1,7 +1,7 @@
 //! Disks of the servers and the threads that use them: syncs, reports to the Raft thread, and snapshots.
 
 use super::{Event, World, trace};
-use crate::disk::{Request, no_space};
+use crate::disk::{DiskRequest, no_space};
 use crate::settings::{address_of, node_of};
 use dqlite::internals::node::replica::{self, SnapshotOpened, SnapshotRead};
 use dqlite::internals::raft::{Index, Raft, Seq, ServerId, ServerState, SnapshotData, SnapshotPoint, Term};
@@ -126,7 +126,7 @@ impl World {
             let disk = &mut self.nodes[node].disk;
             match event {
                 store::Event::SpaceLow { .. } => {
-                    disk.fits_through = disk.queue.iter().rev().find_map(Request::seq).or(Some(Seq(0)));
+                    disk.fits_through = disk.queue.iter().rev().find_map(DiskRequest::seq).or(Some(Seq(0)));
                 }
                 store::Event::SpaceBack => disk.fits_through = None,
                 _ => {}
