@@ -101,6 +101,10 @@ steps() {
     step checkers 60 works - python3 tests/dropin/checkers_test.py
     # Others run beside it, so the clusters may take longer than by themselves.
     step chaos 600 waits stage env $CHAOS CHAOS_WHOLE_S=30 sh tests/dropin/chaos.sh
+    long_step wipes 300 waits stage env CHAOS_MINUTES=1 CHAOS_WHOLE_S=30 CHAOS_ONLY='^(wipe|roll back) ' \
+        sh tests/dropin/chaos.sh
+    step abuse 200 waits stage env ABUSE_ONLY="update returning, unread" ABUSE_CLIENTS=8 ABUSE_SECONDS=2 \
+        sh tests/dropin/abuse.sh
     step dropin-mixed 500 waits stage env MIXED_SCENARIOS="$MIXED" sh tests/dropin/mixed.sh
     step rust-client 400 waits stage,sim-build env $CLIENT sh tests/dropin/rust_client.sh
     step c-client 300 waits stage env $CLIENT sh tests/dropin/c_client.sh

@@ -1,8 +1,9 @@
 """How long others wait for a quick read and a write while clients abuse a node, and what it keeps afterwards.
 
-    abuse.py DIRECTORY LIBRARY LONGEST_MS
+    abuse.py DIRECTORY LIBRARY
 
-Prints a table in Markdown. LONGEST_MS, if not 0, is the longest wait that is no failure. See abuse.sh.
+Prints a table in Markdown. Fails if this library keeps a tenth more memory or descriptors than before. Pages
+by which the database has grown do not count. abuse.sh has the settings.
 """
 
 import contextlib
@@ -11,7 +12,7 @@ import sys
 import threading
 import time
 
-from cluster import Client, Cluster, Refused, text, word
+from cluster import OURS, Client, Cluster, Refused, text, word
 
 WATCHED_S = float(os.environ.get("ABUSE_SECONDS", "5"))
 # What a wait is given up after, and counted as.
@@ -53,11 +54,21 @@ ABUSES = {
 }
 
 
-def numbers(pid):
-    """Resident KiB and descriptors of a process."""
-    with open(f"/proc/{pid}/status") as status:
+def numbers(member):
+    """Returns the resident KiB and the descriptors of a node."""
+    with open(f"/proc/{member.process.pid}/status") as status:
         resident = next(int(line.split()[1]) for line in status if line.startswith("VmRSS:"))
-    return resident, len(os.listdir(f"/proc/{pid}/fd"))
+    return resident, len(os.listdir(f"/proc/{member.process.pid}/fd"))
+
+
+def database_kib(member):
+    with Client(member.address) as client:
+        client.open("test.db")
+        return client.query("PRAGMA page_count")[0][0] * 4
+
+
+def is_back(before, after):
+    return all(now <= 1.1 * then for then, now in zip(before, after))
 
 
 class Abuser:
@@ -109,7 +120,7 @@ def longest_wait(address, ask, ending):
 
 def measure(cluster, name, clients):
     member = cluster.members[0]
-    before = numbers(member.process.pid)
+    before, database_before = numbers(member), database_kib(member)
     ending, over = threading.Event(), threading.Event()
     abusers = [Abuser(member.address, name, ending) for _ in range(clients)]
     time.sleep(0.5)
@@ -130,10 +141,12 @@ def measure(cluster, name, clients):
     ending.set()
     [abuser.thread.join(5) for abuser in abusers]
     # The node first completes the requests that it has got.
-    after, end = numbers(member.process.pid), time.monotonic() + RETURN_S
-    while time.monotonic() < end and (after[0] > 1.1 * before[0] or after[1] > 1.1 * before[1]):
-        time.sleep(0.5)
-        after = numbers(member.process.pid)
+    after, end = numbers(member), time.monotonic() + RETURN_S
+    while member.library == OURS and time.monotonic() < end and not is_back(before, after):
+        # A node returns memory only when it is idle for a second.
+        time.sleep(3)
+        resident, descriptors = numbers(member)
+        after = (resident - (database_kib(member) - database_before), descriptors)
     return waits.get("read", 2e3 * GIVEN_UP_S), waits.get("write", 2e3 * GIVEN_UP_S), before, after
 
 
@@ -148,23 +161,23 @@ def prepare(cluster):
         [client.exec(view) for view in VIEWS]
 
 
-def main(directory, library, longest_ms):
+def main(directory, library):
     only = [name.strip() for name in os.environ.get("ABUSE_ONLY", "").split(";") if name.strip()]
     counts = [int(count) for count in os.environ.get("ABUSE_CLIENTS", "1 8 64").split()]
     print("| abuse | clients | read, ms | write, ms | MiB before and after | descriptors |")
     print("|---|--:|--:|--:|--:|--:|", flush=True)
-    late = []
+    kept = []
     for name in only or ABUSES:
         for count in counts:
             # Of its own, so that none inherits what another one did.
             with Cluster(directory, latency_ms=0).form([library]) as cluster:
                 prepare(cluster)
                 read, write, before, after = measure(cluster, name, count)
-            memory = f"{before[0] // 1024} / {after[0] // 1024}"
+            memory = f"{before[0] / 1024:.1f} / {after[0] / 1024:.1f}"
             print(f"| {name} | {count} | {read:.0f} | {write:.0f} | {memory} | {before[1]} / {after[1]} |", flush=True)
-            if longest_ms and max(read, write) > longest_ms:
-                late.append(f"{name}, {count} clients")
-    assert not late, f"others waited for more than {longest_ms} ms: {late}"
+            if library == OURS and not is_back(before, after):
+                kept.append(f"{name}, {count} clients")
+    assert not kept, f"the node has kept memory or descriptors: {kept}"
 
 
-main(sys.argv[1], sys.argv[2], int(sys.argv[3]))
+main(sys.argv[1], sys.argv[2])

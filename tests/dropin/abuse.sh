@@ -1,14 +1,13 @@
 #!/bin/sh
 # How long others wait while clients abuse a node, and what it keeps afterwards (abuse.py): a table in Markdown.
 #
-#     ABUSE_ONLY       which, separated by semicolons; all
-#     ABUSE_CLIENTS    1 8 64
-#     ABUSE_SECONDS    5, for each
+#     ABUSE_ONLY            which, separated by semicolons; all
+#     ABUSE_CLIENTS         1 8 64
+#     ABUSE_SECONDS         5, for each
 #     ABUSE_RETURN_SECONDS  120, the longest wait until memory and descriptors are back
-#     ABUSE_LIBRARY    ours, or C: Debian's
-#     ABUSE_LONGEST    0: only measures; else the longest wait in milliseconds that is no failure
+#     ABUSE_LIBRARY         ours, or C: Debian's
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/dropin/setup.sh
 . tests/dropin/members.sh
-scenario 7200 abuse "$WORK" "${ABUSE_LIBRARY:-ours}" "${ABUSE_LONGEST:-0}"
+scenario 7200 abuse "$WORK" "${ABUSE_LIBRARY:-ours}"
