@@ -63,9 +63,10 @@ impl Fsm {
     }
 
     /// Captures the committed state of all databases by reference. Omits deleted databases, because C
-    /// releases up to 1.18.2 abort when they read page 1 of one.
+    /// releases up to 1.18.2 abort when they read page 1 of one. Also omits databases that were only opened,
+    /// because they are not in the log, and other servers do not have them.
     pub fn capture(&self) -> Snapshot {
-        let live = self.registry.all().into_iter().filter(|d| !d.vfs.is_deleted());
+        let live = self.registry.all().into_iter().filter(|d| !d.vfs.is_deleted() && !d.vfs.is_new());
         Snapshot { databases: live.map(|d| (d.name.clone(), d.vfs.capture())).collect() }
     }
 

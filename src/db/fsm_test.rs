@@ -283,3 +283,12 @@ fn a_database_that_was_never_written_is_forgotten_by_the_last_session() {
     drop(writer);
     assert!(node.registry.get(b"new").is_some());
 }
+
+/// Seeds 429 and 465 of the simulator with databases showed this.
+#[test]
+fn a_database_without_a_committed_transaction_is_in_no_snapshot() {
+    let node = Node::new();
+    let session = node.open("new");
+    session.execute_speculatively("CREATE TABLE t (a INTEGER)");
+    assert!(node.fsm.capture().databases.is_empty());
+}
