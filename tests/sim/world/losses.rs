@@ -58,6 +58,9 @@ impl super::Node {
                 // Entries that were on an emptied disk when it was lost again were never acknowledged.
                 loss.before.iter().max_by_key(|disk| (disk.term, disk.last())).unwrap_or(&NOTHING)
             }
+            // A delayed notice of the leader gives a repaired server amnesia again. Acknowledgements that it
+            // has sent before are valid: seed 8870 with 3 seconds.
+            None if self.had_loss => &self.disk,
             _ if raft.is_some_and(Raft::has_amnesia) => &NOTHING,
             _ => &self.disk,
         }
