@@ -17,6 +17,9 @@ pub const PAGE_SIZE: usize = 4096;
 
 /// Number of committed WAL frames at which a database is checkpointed.
 pub const CHECKPOINT_THRESHOLD_FRAMES: u32 = 1000;
+/// Number of committed WAL frames at which an idle node checkpoints a database, to free old versions of
+/// pages.
+pub const IDLE_CHECKPOINT_FRAMES: u32 = 64;
 
 /// Multiple of [`CHECKPOINT_THRESHOLD_FRAMES`] at which new readers are delayed so that a checkpoint can run.
 /// Without it, overlapping readers could let the WAL grow without bound.
@@ -63,6 +66,9 @@ pub const RETURNED_SESSIONS_MIN: usize = 256;
 /// Longest pause between attempts of an idle process to return memory, if they do not help, in intervals of
 /// [`RETURN_MEMORY_PERIOD_MS`].
 pub const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
+/// Number of such intervals without a statement after which memory is returned in any case. Extra threads end
+/// after ten idle seconds, and free their memory only then.
+pub const LAST_RETURN_PERIODS: u32 = 15;
 /// Interval at which freed memory is checked, in milliseconds.
 pub const RETURN_MEMORY_PERIOD_MS: u64 = 1000;
 /// Free memory that glibc may keep at the end of each of its heaps, in bytes (`M_TRIM_THRESHOLD`).
@@ -83,6 +89,8 @@ pub const DATABASE_NAME_MAX: usize = 511;
 pub const PIPELINE_TRANSACTIONS_MAX: usize = 4096;
 /// Largest total size of these transactions in bytes.
 pub const PIPELINE_BYTES_MAX: usize = 64 << 20;
+/// Number of proposals for which the queues of a leader keep room while they are empty.
+pub const IDLE_PROPOSALS_CAPACITY: usize = 256;
 
 /// Time without a request after which an open transaction counts as idle, in milliseconds. A client on
 /// another host with a busy processor needs less for its next request.

@@ -4,8 +4,8 @@
 
 use super::fault::Fence;
 use crate::config::{
-    DATABASES_CHECK_MS, DISK_FULL_RETRY_MS, PAGE_SIZE, RETURN_MEMORY_PERIOD_MS, RETURN_PAUSE_PERIODS_MAX,
-    RETURNED_BYTES_MIN, RETURNED_SESSIONS_MIN,
+    DATABASES_CHECK_MS, DISK_FULL_RETRY_MS, IDLE_CHECKPOINT_FRAMES, LAST_RETURN_PERIODS, PAGE_SIZE,
+    RETURN_MEMORY_PERIOD_MS, RETURN_PAUSE_PERIODS_MAX, RETURNED_BYTES_MIN, RETURNED_SESSIONS_MIN,
 };
 use crate::db::Reserve;
 use crate::vfs::Vfs;
@@ -14,11 +14,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Returns memory to the system whenever much of it was freed. Runs until the node stops.
-pub async fn return_freed_memory(reserve: Arc<Reserve>) {
+pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>) {
     let (mut peak_used, mut idle) = (0, IdleReturn::default());
     loop {
         pause().await;
         if idle.is_due(reserve.calls(), resident_bytes()) {
+            for database in vfs.databases() {
+                database.shrink(IDLE_CHECKPOINT_FRAMES);
+            }
             vfs::return_memory();
             idle.returned(resident_bytes());
         }
@@ -110,11 +113,13 @@ impl SessionPeak {
 
 /// Decides when an idle process returns memory. Most of what clients used was freed in small pieces, which
 /// nothing counts. So it returns memory when it occupies more than after the last time, and pauses for longer
-/// each time that this does not help.
+/// each time that this does not help. It does so once more when its extra threads have ended.
 #[derive(Debug, Default)]
 struct IdleReturn {
     /// Number of calls of SQLite at the last check.
     calls: u64,
+    /// Number of checks since the last call of SQLite.
+    idle_checks: u32,
     /// Memory that the process occupied after the last successful return, in bytes.
     resident: usize,
     /// Memory that it occupied before the current return.
@@ -130,7 +135,9 @@ impl IdleReturn {
         let is_idle = std::mem::replace(&mut self.calls, calls) == calls;
         self.wait = self.wait.saturating_sub(1);
         self.before = resident;
-        is_idle && self.wait == 0 && resident >= self.resident + RETURNED_BYTES_MIN / 4
+        self.idle_checks = if is_idle { self.idle_checks.saturating_add(1) } else { 0 };
+        let has_grown = resident >= self.resident + RETURNED_BYTES_MIN / 4;
+        self.idle_checks == LAST_RETURN_PERIODS || (is_idle && self.wait == 0 && has_grown)
     }
 
     fn returned(&mut self, resident: usize) {
@@ -165,7 +172,7 @@ mod tests {
         assert!(!idle.is_due(7, 100 * MIB), "it was busy");
         assert!(idle.is_due(7, 100 * MIB));
         idle.returned(20 * MIB);
-        assert!((0..100).all(|_| !idle.is_due(7, 23 * MIB)), "there is nothing to return");
+        assert_eq!((0..100).filter(|_| idle.is_due(7, 23 * MIB)).count(), 1, "only after threads have ended");
         assert!((8..100).all(|calls| !idle.is_due(calls, 200 * MIB)), "it is busy");
         // A client holds the memory, and then no more.
         let attempts = (0..1000).filter(|_| {

@@ -65,11 +65,20 @@ impl VfsDatabase {
     /// Checkpoints all committed frames, however few they are. Returns `false` if a connection holds a lock.
     #[cfg(feature = "internals")]
     pub fn checkpoint(&self) -> bool {
+        self.shrink(1)
+    }
+
+    /// Frees what past writes have left: old versions of pages if at least `frames_min` frames are committed,
+    /// and unused room in queues. Does nothing and returns `false` if a connection holds a lock.
+    pub fn shrink(&self, frames_min: u32) -> bool {
         let mut state = self.state.write();
         if !state.locks.are_free(ALL) {
             return false;
         }
-        let unused = state.checkpoint_if_due(1);
+        let unused = state.checkpoint_if_due(frames_min);
+        state.request_move(self.checkpoint_threshold);
+        state.pipeline.shrink_to_fit();
+        state.wal.shrink_to_fit();
         drop(state);
         drop(unused);
         true

@@ -117,6 +117,11 @@ impl Wal {
         self.frames.drain(..count as usize).map(|f| (page_number(&f.header), f.page))
     }
 
+    /// Frees the room for further frames.
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.frames.shrink_to_fit();
+    }
+
     /// Reads a part of the file header or of one frame.
     pub(super) fn read(&self, out: &mut [u8], offset: u64) -> Result<(), ReadError> {
         let bad = || ReadError::Bad(self.bad_access(out.len(), offset));

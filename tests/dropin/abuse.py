@@ -3,7 +3,7 @@
     abuse.py DIRECTORY LIBRARY
 
 Prints a table in Markdown. Fails if this library keeps a tenth more memory or descriptors than before. Pages
-by which the database has grown do not count. abuse.sh has the settings.
+by which the database has grown are added to the memory before. abuse.sh has the settings.
 """
 
 import contextlib
@@ -141,12 +141,15 @@ def measure(cluster, name, clients):
     ending.set()
     [abuser.thread.join(5) for abuser in abusers]
     # The node first completes the requests that it has got.
-    after, end = numbers(member), time.monotonic() + RETURN_S
+    after, end, growth = numbers(member), time.monotonic() + RETURN_S, None
     while member.library == OURS and time.monotonic() < end and not is_back(before, after):
-        # A node returns memory only when it is idle for a second.
-        time.sleep(3)
-        resident, descriptors = numbers(member)
-        after = (resident - (database_kib(member) - database_before), descriptors)
+        time.sleep(0.5)
+        after = numbers(member)
+        # The size is asked only once, when the clients are gone, because a node returns memory while it is idle.
+        if growth is None and after[1] <= before[1]:
+            time.sleep(3)
+            growth = database_kib(member) - database_before
+            before = (before[0] + growth, before[1])
     return waits.get("read", 2e3 * GIVEN_UP_S), waits.get("write", 2e3 * GIVEN_UP_S), before, after
 
 

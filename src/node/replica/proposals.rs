@@ -2,6 +2,7 @@
 //! passed to the core together, and published or refused in the order of their execution.
 
 use super::StateMachine;
+use crate::config::IDLE_PROPOSALS_CAPACITY;
 use crate::db::Refused;
 use crate::raft::{Entry, Index, Refusal, Term, Token};
 use bytes::Bytes;
@@ -65,7 +66,12 @@ impl<P> Proposals<P> {
     /// Removes and returns the oldest pending proposal if `entry` is its entry.
     pub(super) fn take_own(&mut self, index: Index, entry: &Entry) -> Option<P> {
         let is_own = self.pending.front().is_some_and(|own| own.index == index && own.term == entry.term);
-        if is_own { self.pending.pop_front().map(|own| own.proposal) } else { None }
+        let own = if is_own { self.pending.pop_front()? } else { return None };
+        if self.pending.is_empty() {
+            self.pending.shrink_to(IDLE_PROPOSALS_CAPACITY);
+            self.gathered.shrink_to(IDLE_PROPOSALS_CAPACITY);
+        }
+        Some(own.proposal)
     }
 
     /// Handles the result of proposals that were passed to the core together. After a failure, refuses those
