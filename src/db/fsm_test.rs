@@ -284,7 +284,7 @@ fn a_database_that_was_never_written_is_forgotten_by_the_last_session() {
     assert!(node.registry.get(b"new").is_some());
 }
 
-/// Seeds 429 and 465 of the simulator with databases showed this.
+/// Seed 429 of the simulator with databases showed this.
 #[test]
 fn a_database_without_a_committed_transaction_is_in_no_snapshot() {
     let node = Node::new();

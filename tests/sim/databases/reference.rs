@@ -213,9 +213,10 @@ fn hash_of(database: &vfs::VfsDatabase) -> u64 {
     hash
 }
 
-/// Returns the hash of a database on a server, for a comparison with [`Reference::at`].
+/// Returns the hash of a database on a server, for a comparison with [`Reference::at`]. A database that a
+/// session has only opened counts as absent.
 pub fn hash_of_database(database: Option<Arc<ReplicatedDatabase>>) -> u64 {
-    database.map_or(0, |database| hash_of(&database.vfs))
+    database.filter(|database| !database.vfs.is_new()).map_or(0, |database| hash_of(&database.vfs))
 }
 
 /// Returns the command that creates the tables of a database, as a leader proposes it.
