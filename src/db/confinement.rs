@@ -3,7 +3,12 @@
 //! Such threads cannot take [turns](super::turns). If dozens of them run on every processor, each step of a
 //! short request waits for the scheduler of the kernel. So a thread whose call shows no progress for
 //! [`CONFINED_AFTER_MS`] loses the first of its processors, until the call progresses or ends. Unlike a lower
-//! priority, this can be undone without privileges. If the system refuses it, the thread runs as before.
+//! priority, this can be undone without privileges. Only calls that begin while the
+//! [reserve](super::reserve) is in use are watched, and only until they take a turn. Other calls are no more
+//! than the workers and turns together.
+//!
+//! Nothing is confined under a seccomp filter, because the filter may end the process for this system call,
+//! as systemd's `SystemCallFilter=~@resources` does.
 
 use crate::config::CONFINED_AFTER_MS;
 use parking_lot::Mutex;
@@ -52,6 +57,9 @@ impl Confinement {
 
     /// Confines the threads whose calls have lasted too long at `now`.
     pub fn confine_stuck(&self, now: Instant) {
+        if self.0.lock().is_empty() || may_have_filter() {
+            return;
+        }
         // The lock keeps each thread in its call, so that its id stays valid.
         for (thread, state) in self.0.lock().iter_mut() {
             if let CallState::Free { since } = *state
@@ -62,6 +70,12 @@ impl Confinement {
             }
         }
     }
+}
+
+/// Whether a seccomp filter may apply to the threads of the node.
+fn may_have_filter() -> bool {
+    let status = std::fs::read_to_string("/proc/thread-self/status");
+    status.map_or(true, |status| status.contains("\nSeccomp:\t2"))
 }
 
 /// Takes the first processor from a thread that has several. Returns the processors that it had.
@@ -86,7 +100,7 @@ mod tests {
         let later = Instant::now() + Duration::from_millis(CONFINED_AFTER_MS);
         for _ in 0..2 {
             confinement.confine_stuck(later);
-            assert_eq!(processors(), (all - 1).max(1));
+            assert_eq!(processors(), if may_have_filter() { all } else { (all - 1).max(1) });
         }
         drop(call);
         confinement.confine_stuck(later);
