@@ -14,14 +14,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Returns memory to the system whenever much of it was freed. Runs until the node stops.
-pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>) {
+pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Arc<Fence>) {
     let (mut peak_used, mut idle) = (0, IdleReturn::default());
     loop {
         pause().await;
         if idle.is_due(reserve.calls(), resident_bytes()) {
-            for database in vfs.databases() {
-                database.shrink(IDLE_CHECKPOINT_FRAMES);
-            }
+            fence.guard("for freed memory", || {
+                for database in vfs.databases() {
+                    database.shrink(IDLE_CHECKPOINT_FRAMES);
+                }
+            });
             vfs::return_memory();
             idle.returned(resident_bytes());
         }

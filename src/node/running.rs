@@ -270,7 +270,11 @@ fn manage_memory(
         crate::sqlite::limit_heap(half);
     }
     vfs::limit_free_memory();
-    clients.spawn(memory::return_freed_memory(resources.turns.reserve.clone(), node.vfs.clone()));
+    clients.spawn(memory::return_freed_memory(
+        resources.turns.reserve.clone(),
+        node.vfs.clone(),
+        fence.clone(),
+    ));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
     } else {
