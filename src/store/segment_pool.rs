@@ -53,7 +53,7 @@ pub(super) struct SpareSegment {
     pub(super) name: OpenName,
     pub(super) file: Box<dyn File>,
     /// Number of bytes at the beginning that were written, not only reserved.
-    filled: u64,
+    pub(super) filled: u64,
 }
 
 impl SpareSegment {

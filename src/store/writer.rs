@@ -362,7 +362,8 @@ impl Writer {
     /// entries. Overwriting with zeros needs no space, because the blocks exist. But if the file system
     /// copies overwritten blocks, it may fail. Then the segment is closed before another one is written,
     /// because only the last segment may have a torn end.
-    fn undo_write(&mut self, current: CurrentSegment) -> Result<(), Error> {
+    fn undo_write(&mut self, mut current: CurrentSegment) -> Result<(), Error> {
+        current.spare.filled = current.spare.filled.min(self.segment_size as u64);
         let CurrentSegment { spare, used, .. } = &current;
         let (size, start) = (self.segment_size as u64, first_block(*used));
         let durable = (used - start) as usize;
