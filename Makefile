@@ -75,7 +75,7 @@ test: ## Run unit tests, format check and clippy: after each change, about a min
 	$(CARGO) clippy --quiet --all-targets -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
-check: deps ## Run a short form of every test. ALL=1: every test, 40 minutes
+check: deps ## Run a short form of most tests. ALL=1: every test, 40 minutes
 	@CARGO='$(CARGO)' ALL='$(ALL)' sh tests/check.sh
 
 torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)

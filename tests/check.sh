@@ -1,5 +1,5 @@
 #!/bin/sh
-# The steps of `make check`, a short form of every test, and of `make check ALL=1`, the complete form.
+# The steps of `make check`, a short form of most tests, and of `make check ALL=1`, the complete form.
 # tests/schedule.py runs several of them at a time. Logs are in build/check.
 set -eu
 cd "$(dirname "$0")/.."
