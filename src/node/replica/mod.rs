@@ -502,6 +502,7 @@ impl<M: StateMachine> Replica<M> {
         if restored.map_err(|Fault(fault)| Fault(format!("restore snapshot {index}: {fault}")))? {
             (self.applied, self.committed) = (index, index.max(self.committed));
             self.read_back.forget_through(index);
+            self.read_back.forget_failures();
             return Ok(true);
         }
         self.is_blocked = true;

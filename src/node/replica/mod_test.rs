@@ -568,6 +568,16 @@ fn a_read_that_fails_or_returns_other_entries_is_repeated_until_the_node_gives_u
     assert_eq!(scene.replica.machine().values, [0; 0]);
 }
 
+/// Seed 1087 of the simulator with databases showed this.
+#[test]
+fn a_failed_read_is_not_repeated_after_a_snapshot_has_replaced_its_entries() {
+    let (mut scene, _) = start_with_long_log();
+    scene.handle(own_entries(&[]));
+    assert!(scene.replica.awaits(true).retry);
+    assert_eq!(scene.replica.restore(Index(6), &vec![2, 3, 4, 5, 6]), Ok(true));
+    assert!(!scene.replica.awaits(true).retry);
+}
+
 #[test]
 fn a_follower_whose_databases_are_blocked_keeps_only_a_part_of_its_log_in_memory() {
     let mut scene = Scene::new(3);

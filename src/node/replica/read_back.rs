@@ -33,6 +33,11 @@ impl ReadBack {
         }
     }
 
+    /// Forgets failed reads, because a snapshot has replaced their entries.
+    pub(super) fn forget_failures(&mut self) {
+        (self.failures, self.next_attempt) = (0, Time(0));
+    }
+
     /// Whether a read has failed and must be repeated.
     pub(super) fn must_retry(&self) -> bool {
         self.failures > 0 && self.requested.is_none()
