@@ -20,20 +20,17 @@ static void take_many_compressed(dqlite_node *node)
     CHECK(dqlite_node_set_snapshot_compression(node, true), DQLITE_OK);
 }
 
-/* The path of a complete snapshot in the member's directory, which has a description beside it; "" if there is none. */
+/* Returns the path of a complete snapshot in the member's directory; "" if there is none. Its .meta file proves
+ * nothing: it is written first, and a stop removes it if the content is not complete. */
 static const char *find_snapshot(const struct member *member)
 {
     static char found[8192];
-    static const char suffix[] = ".meta";
     DIR *entries = opendir(member->directory);
     struct dirent *entry;
     found[0] = '\0';
     while (entries != NULL && (entry = readdir(entries)) != NULL) {
-        size_t length = strlen(entry->d_name);
-        if (strncmp(entry->d_name, "snapshot-", 9) == 0 && length > sizeof suffix
-            && strcmp(entry->d_name + length - (sizeof suffix - 1), suffix) == 0)
-            snprintf(found, sizeof found, "%s/%.*s", member->directory, (int)(length - (sizeof suffix - 1)),
-                     entry->d_name);
+        if (strncmp(entry->d_name, "snapshot-", 9) == 0 && strstr(entry->d_name, ".meta") == NULL)
+            snprintf(found, sizeof found, "%s/%s", member->directory, entry->d_name);
     }
     if (entries != NULL)
         closedir(entries);
