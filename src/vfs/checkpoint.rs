@@ -30,13 +30,17 @@ pub(super) struct ReaderDelay {
 impl ReaderDelay {
     /// Whether a reader that starts now must wait. New readers are delayed for [`CHECKPOINT_GATE_MS`] at the
     /// start of each [`CHECKPOINT_GATE_PERIOD_MS`].
-    fn is_active(&mut self, now: Instant) -> bool {
-        let since = self.began_at.map(|at| now.saturating_duration_since(at));
-        if since.is_none_or(|since| since >= Duration::from_millis(CHECKPOINT_GATE_PERIOD_MS)) {
-            self.began_at = Some(now);
-            return true;
+    ///
+    /// The limit also counts from the `first_attempt` of a reader. On a busy machine, each of its attempts
+    /// could otherwise begin a new period, until SQLite gives up with the error "locking protocol".
+    fn is_active(&mut self, now: Instant, first_attempt: Option<Instant>) -> bool {
+        let is_within = |at, limit_ms| now.saturating_duration_since(at) < Duration::from_millis(limit_ms);
+        if first_attempt.is_some_and(|at| !is_within(at, CHECKPOINT_GATE_MS)) {
+            return false;
         }
-        since.is_some_and(|since| since < Duration::from_millis(CHECKPOINT_GATE_MS))
+        let began_at = self.began_at.filter(|at| is_within(*at, CHECKPOINT_GATE_PERIOD_MS)).unwrap_or(now);
+        self.began_at = Some(began_at);
+        is_within(began_at, CHECKPOINT_GATE_MS)
     }
 }
 
@@ -87,10 +91,11 @@ impl VfsDatabase {
 
 impl DatabaseState {
     /// Whether a new reader of the committed view must try again later, to make a checkpoint possible.
-    pub(super) fn must_delay_reader(&mut self, threshold: u32) -> bool {
+    /// `first_attempt` is the time at which this reader was first delayed.
+    pub(super) fn must_delay_reader(&mut self, threshold: u32, first_attempt: Option<Instant>) -> bool {
         self.committed >= threshold.saturating_mul(CHECKPOINT_OVERDUE_FACTOR)
             && !self.locks.are_free(ALL)
-            && self.reader_delay.is_active(Instant::now())
+            && self.reader_delay.is_active(Instant::now(), first_attempt)
     }
 
     /// Checkpoints if enough frames are committed, and takes the view from readers that prevent it for too
@@ -210,7 +215,20 @@ mod tests {
     fn readers_are_held_back_for_a_small_part_of_the_time() {
         let mut gate = ReaderDelay::default();
         let start = Instant::now();
-        let closed = (0..400).filter(|ms| gate.is_active(start + Duration::from_millis(*ms))).count() as u64;
+        let closed =
+            (0..400).filter(|ms| gate.is_active(start + Duration::from_millis(*ms), None)).count() as u64;
         assert_eq!(closed, 4 * CHECKPOINT_GATE_MS * 100 / CHECKPOINT_GATE_PERIOD_MS);
+    }
+
+    #[test]
+    fn a_reader_that_sleeps_through_a_whole_period_is_delayed_only_once() {
+        let mut gate = ReaderDelay::default();
+        let start = Instant::now();
+        assert!(gate.is_active(start, None));
+        assert!(gate.is_active(start + Duration::from_millis(1), Some(start)));
+        let next_period = start + Duration::from_millis(CHECKPOINT_GATE_PERIOD_MS);
+        assert!(!gate.is_active(next_period, Some(start)));
+        assert!(gate.is_active(next_period, None));
+        assert!(!gate.is_active(next_period, Some(start)), "another reader has begun this delay");
     }
 }

@@ -2,6 +2,7 @@
 //! in the thread that executes a statement; the owner of the connection calls it between statements.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use libsqlite3_sys as ffi;
 use parking_lot::Mutex;
@@ -53,6 +54,8 @@ struct HandleState {
     undecided: bool,
     /// Whether the database counts this handle among those that hold locks in the speculative view.
     counted: bool,
+    /// Time at which the read transaction that SQLite tries to begin was first delayed for a checkpoint.
+    delayed_at: Option<Instant>,
     /// Mapping of region 0, after SQLite has asked for it.
     mapping: Option<ViewMapping>,
 }
@@ -67,6 +70,7 @@ impl MainHandle {
             exclusive: 0,
             undecided: false,
             counted: false,
+            delayed_at: None,
             mapping: None,
         };
         let schema_epoch = Arc::new(SchemaEpoch::new(Arc::clone(&database.history)));
@@ -234,9 +238,11 @@ impl MainHandle {
             return Err(Error::HistoryAbandoned);
         }
         let starts_to_read = handle.shared == 0 && mask & READ != 0 && handle.view == View::Committed;
-        if starts_to_read && state.must_delay_reader(self.database.checkpoint_threshold) {
+        if starts_to_read && state.must_delay_reader(self.database.checkpoint_threshold, handle.delayed_at) {
+            handle.delayed_at.get_or_insert_with(Instant::now);
             return Err(Error::Busy);
         }
+        handle.delayed_at = None;
         if !self.has_view(&state) {
             return Err(Error::LostView);
         }
