@@ -46,7 +46,8 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// foreign key, the command says so, and the exit code is 1.
 ///
 /// If the command is interrupted, run it again: it continues where it ended. To give up instead, drop the
-/// table dqlite_load, in which it notes the progress.
+/// table dqlite_load, in which it notes the progress. The last transaction drops that table, and a run after
+/// that adds all rows again.
 ///
 /// To replace the whole content of a database in a single transaction, use `restore`.
 #[derive(clap::Args)]
