@@ -14,7 +14,7 @@ import time
 
 from network import Loopback
 
-PATIENCE_S = 30
+PATIENCE_S = 30 * int(os.environ.get("CHECK_PATIENCE") or 1)
 # FOREIGN is ours, compiled for another processor (tests/architectures/run.sh).
 OURS, C, FOREIGN = "ours", "C", "foreign"
 LIBRARIES = {
@@ -295,6 +295,9 @@ class Member:
 class Cluster:
     """Nodes 1, 2, ... all voters once `form` returns."""
 
+    # Name of the database for calls that name none.
+    database = "test.db"
+
     def __init__(self, directory, latency_ms=20, threshold=0, trailing=0, network=None):
         self.directory = tempfile.mkdtemp(dir=directory)
         self.settings = (latency_ms, threshold, trailing)
@@ -358,9 +361,10 @@ class Cluster:
     def leader(self):
         return wait_for("a leader", self.find_leader)
 
-    def on_leader(self, request, timeout_s=PATIENCE_S, database="test.db"):
+    def on_leader(self, request, timeout_s=PATIENCE_S, database=None):
         """Tries until the leader has done it. Only for what may be done twice."""
         last = [None]
+        database = database or self.database
         self.databases.add(database)
 
         def attempt():
@@ -377,10 +381,10 @@ class Cluster:
 
         return wait_for(lambda: f"a leader that does it; last: {last[0]!r}", attempt, timeout_s)[0]
 
-    def exec(self, sql, database="test.db"):
+    def exec(self, sql, database=None):
         return self.on_leader(lambda client: client.exec(sql), database=database)
 
-    def query(self, sql, database="test.db"):
+    def query(self, sql, database=None):
         return self.on_leader(lambda client: client.query(sql), database=database)
 
     def lead(self, member):
@@ -393,7 +397,7 @@ class Cluster:
         wait_for(f"node {member.id} to lead", lambda: self.on_leader(once) or self.find_leader() is member)
 
     def converge(self, seconds=PATIENCE_S):
-        """Waits until all running members hold the same databases, and returns the content of test.db."""
+        """Waits until all running members hold the same databases, and returns the content of the default one."""
 
         seen = {}
 
@@ -419,7 +423,7 @@ class Cluster:
         equal_contents = wait_for(difference, equal, seconds)
         for name, (check, *_) in equal_contents.items():
             assert check == [("ok",)], f"{name}: {check}"
-        return equal_contents["test.db"]
+        return equal_contents[self.database]
 
 
 def wait_for(what, condition, seconds=PATIENCE_S):
@@ -437,9 +441,9 @@ def wait_for(what, condition, seconds=PATIENCE_S):
 class Session:
     """A client that stays with the leader and looks for the new one when it has to. Not shared by threads."""
 
-    def __init__(self, cluster, timeout_s=2.0, database="test.db"):
-        self.cluster, self.timeout_s, self.database = cluster, timeout_s, database
-        cluster.databases.add(database)
+    def __init__(self, cluster, timeout_s=2.0, database=None):
+        self.cluster, self.timeout_s, self.database = cluster, timeout_s, database or cluster.database
+        cluster.databases.add(self.database)
         self.client = self.leader = None
 
     def call(self, request):

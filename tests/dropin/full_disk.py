@@ -13,7 +13,7 @@ import sys
 import threading
 import time
 
-from cluster import BUSY, OURS, PATIENCE_S, Cluster, Refused, Session, Work, wait_for
+from cluster import BUSY, OURS, Cluster, Refused, Session, Work, wait_for
 
 DISK_MB, BLOB = 48, 16000
 WRITERS, READERS = 3, 2
@@ -163,7 +163,7 @@ def begin(cluster, count):
     cluster.exec("INSERT INTO pad VALUES (0)")
     pad = f"UPDATE pad SET payload = randomblob({BLOB})"
     cluster.exec(f"CREATE TRIGGER IF NOT EXISTS long AFTER INSERT ON log BEGIN {pad}; END")
-    load = Load(cluster, PATIENCE_S / 3)
+    load = Load(cluster, 10)
     load.progress()
     return disks, load
 

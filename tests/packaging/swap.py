@@ -21,7 +21,6 @@ import urllib.request
 from cluster import C, OURS, VOTER, Client, Cluster, Member, Refused, Session, Work, wait_for
 
 ROOT = sys.argv[1]
-DATABASE = "test.db"
 # The daemon of go-dqlite gives a node that comes back its role within half a minute.
 ROLES_PATIENCE_S = 90
 [LIBRARY] = (os.path.join(path, "libdqlite.so.0") for path in glob.glob(f"{ROOT}/usr/lib/*-linux-gnu"))
@@ -98,6 +97,9 @@ class Demo(Member):
 class Demos(Cluster):
     """The ids of the servers are made by go-dqlite, so members are known by their addresses."""
 
+    # All writers use the database of dqlite-demo. C 1.18.1 would damage a second one: see docs/upgrading.md.
+    database = "demo"
+
     def __init__(self):
         self.members = [Demo(id) for id in (1, 2, 3)]
         self.databases = set()
@@ -131,11 +133,11 @@ class Load:
         self.cluster = cluster
         self.stopping = threading.Event()
         self.acknowledged = [0, 0, 0]
-        cluster.exec("CREATE TABLE IF NOT EXISTS t (writer INTEGER, n INTEGER, PRIMARY KEY (writer, n))", DATABASE)
+        cluster.exec("CREATE TABLE IF NOT EXISTS t (writer INTEGER, n INTEGER, PRIMARY KEY (writer, n))")
         self.work = [Work(lambda i=i: self.insert(i)) for i in (0, 1)] + [Work(self.put)]
 
     def insert(self, writer):
-        session = Session(self.cluster, 5.0, DATABASE)
+        session = Session(self.cluster, 5.0)
         while not self.stopping.is_set():
             number = self.acknowledged[writer] + 1
             try:
@@ -172,10 +174,10 @@ class Load:
         """Every acknowledged row is there."""
         *inserted, put = list(self.acknowledged)
         for writer, count in enumerate(inserted):
-            [(found,)] = self.cluster.query(f"SELECT count(*) FROM t WHERE writer = {writer} AND n <= {count}", DATABASE)
+            [(found,)] = self.cluster.query(f"SELECT count(*) FROM t WHERE writer = {writer} AND n <= {count}")
             assert found == count, f"writer {writer}: {found} rows of {count} acknowledged ones"
         wanted = f"key = 'key-' || value AND CAST(value AS INTEGER) BETWEEN 1 AND {put}"
-        [(found,)] = self.cluster.query(f"SELECT count(*) FROM model WHERE {wanted}", "demo")
+        [(found,)] = self.cluster.query(f"SELECT count(*) FROM model WHERE {wanted}")
         assert found == put, f"dqlite-demo: {found} rows of {put} acknowledged ones"
 
 
@@ -282,7 +284,6 @@ def main():
     for each in load.work:
         each.finish()
     load.check()
-    cluster.databases.add("demo")
     cluster.converge(ROLES_PATIENCE_S)
     rows = sum(load.acknowledged)
     for member in cluster.members:
