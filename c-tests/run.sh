@@ -145,7 +145,7 @@ unset SQLITE_SINGLE_THREAD
 
 say "server, linked statically, with log lines"
 mkdir "$WORK/static"
-LIBDQLITE_TRACE=4 timeout 120 "$WORK/server-static" "$WORK/static" "$FIRST" "$SECOND" 2> "$WORK/trace.log" \
+LIBDQLITE_TRACE=4 within 120 "$WORK/server-static" "$WORK/static" "$FIRST" "$SECOND" 2> "$WORK/trace.log" \
     || fail "server-static"
 grep -q "^LIBDQLITE\[.* ERROR .*dqlite_server: .*/server-info:1: " "$WORK/trace.log" \
     || fail "LIBDQLITE_TRACE=4"

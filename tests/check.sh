@@ -85,7 +85,7 @@ steps() {
     # These steps test the packaging. The others test the optimised library, so it is not optimised again.
     long_step deb 900 works - env DPKG_DEB_COMPRESSOR_LEVEL=1 CARGO_PROFILE_RELEASE_OPT_LEVEL=0 \
         CARGO_PROFILE_RELEASE_LTO=off sh debian/build.sh
-    long_step deb-contents 300 works deb sh tests/packaging/contents.sh
+    long_step deb-contents 600 works deb sh tests/packaging/contents.sh
     long_step deb-swap 900 waits deb sh tests/packaging/swap.sh
     step test 1200 works test-build,sim-build env $CRASHES "$CARGO" test --no-fail-fast
     step rust-doc 600 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use std::os::unix::fs::FileExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 
@@ -159,21 +160,21 @@ fn a_huge_announced_body_takes_no_memory_until_it_arrives() {
             }
         }
         let body = buffer.large.as_ref().unwrap().body.as_ref().unwrap().as_ptr();
-        assert!(resident_kib(body) < 32 << 10, "{} KiB are in memory", resident_kib(body));
+        let resident = resident_bytes(body, 256 << 20);
+        assert!(resident < 32 << 20, "{resident} bytes are in memory");
     });
 }
 
-/// Returns how much of the mapping at this address is in memory. The system may have joined it with others.
-fn resident_kib(address: *const u8) -> u64 {
+/// Returns how many of the `size` bytes at `address` are in memory. The file `pagemap` has a word for each
+/// page, whose highest bit says so.
+fn resident_bytes(address: *const u8, size: usize) -> usize {
     let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
-    let is_there = |line: &&str| {
-        let mut range = line.split(['-', ' ']).map(|bound| usize::from_str_radix(bound, 16));
-        let (Some(Ok(begin)), Some(Ok(end))) = (range.next(), range.next()) else { return false };
-        (begin..end).contains(&(address as usize))
-    };
-    let mut lines = maps.lines().skip_while(|line| !is_there(line));
-    let resident = lines.find_map(|line| line.strip_prefix("Rss:")).unwrap();
-    resident.trim().trim_end_matches(" kB").parse().unwrap()
+    let page_kib = maps.split_whitespace().skip_while(|word| *word != "KernelPageSize:").nth(1).unwrap();
+    let page_size = page_kib.parse::<usize>().unwrap() << 10;
+    let mut words = vec![[0; 8]; size / page_size];
+    let file = std::fs::File::open("/proc/self/pagemap").unwrap();
+    file.read_exact_at(words.as_flattened_mut(), (address.addr() / page_size * 8) as u64).unwrap();
+    words.into_iter().filter(|word| u64::from_ne_bytes(*word) >> 63 == 1).count() * page_size
 }
 
 #[test]

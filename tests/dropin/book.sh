@@ -23,7 +23,7 @@ run() {
     blocks "$1" sh | sed -e '/^go mod init/d' -e '/^python3 -m venv/d' > "$WORK/$2.sh"
     [ -s "$WORK/$2.sh" ] || fail "docs/clients.md has no commands under \"$1\""
     # The first build in Go on a machine also compiles the standard library.
-    (cd "$WORK/$2" && timeout -k 5 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/clients.md: $1"
+    (cd "$WORK/$2" && within 600 sh -eu "$WORK/$2.sh") > "$WORK/$2.log" 2>&1 || fail "docs/clients.md: $1"
 }
 
 # expect_people NAME OUTPUT: a program must print the rows of those before it, and its own at the end.
@@ -59,7 +59,7 @@ RUST=${CARGO_TARGET_DIR:-target}/debug/examples/people
 addresses=$(blocks "In Rust" sh | sed -n 's/^cargo run -- //p')
 # The addresses are separate words.
 # shellcheck disable=SC2086
-expect_people "Ada 36" "$(timeout -k 5 60 "$RUST" $addresses)"
+expect_people "Ada 36" "$(within 60 "$RUST" $addresses)"
 
 say "C"
 blocks "In C" c > "$WORK/c/people.c"

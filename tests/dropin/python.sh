@@ -13,7 +13,7 @@ start host sh -c 'exec "$1" "$2" "$3" < "$4"' - "$WORK/host" "$ADDRESS" "$WORK/d
 exec 3> "$WORK/input"
 wait_for_line "$WORK/host.log" ready
 expect_library "$PID"
-timeout -k 5 60 build/venv/bin/python tests/dropin/python_session.py "$ADDRESS"
+within 60 build/venv/bin/python tests/dropin/python_session.py "$ADDRESS"
 exec 3>&-
 wait_for_end "$PID" 20 0
 say "ok"

@@ -20,7 +20,7 @@ say "the rehearsal"
     echo "ip link set lo up"
     snippets docs/upgrading.md sh Rehearsal | grep -v "^make stage$"
 } > "$WORK/rehearsal.sh"
-TMPDIR=$WORK timeout -k 5 280 sh tests/dropin/namespaces.sh sh -eu "$WORK/rehearsal.sh" > "$WORK/rehearsal.log" 2>&1 \
+TMPDIR=$WORK within 280 sh tests/dropin/namespaces.sh sh -eu "$WORK/rehearsal.sh" > "$WORK/rehearsal.log" 2>&1 \
     || fail "the rehearsal"
 expect "the value at the end" "$(tail -n 3 "$WORK/rehearsal.log" | xargs)" "kept kept kept"
 expect "nodes that moved to this library" "$(grep -c "^$STAGE/lib/libdqlite.so.0" "$WORK/rehearsal.log")" 3

@@ -6,7 +6,7 @@ cd "$(dirname "$0")/../.."
 
 for certificate in "" tests/node/tls/cluster; do
     say "${certificate:-without encryption}"
-    PYTHONDONTWRITEBYTECODE=1 timeout -k 5 120 \
+    PYTHONDONTWRITEBYTECODE=1 within 120 \
         python3 tests/dropin/serve.py "$STAGE/bin/dqlite" "$(mktemp -d "$WORK/XXXXXX")" "$certificate"
 done
 FIRST=127.0.0.1:$(free_port)
@@ -35,7 +35,7 @@ say "the commands of docs/operating.md, docs/shell.md, docs/status.md, docs/prot
 } > "$WORK/all.sh"
 # While a server gets its role, the status has problems.
 sed "s/^dqlite status[^#]*/& || [ \$? = 1 ] /" "$WORK/all.sh" > "$WORK/commands.sh"
-(cd "$WORK" && PATH=$STAGE/bin:$PATH timeout -k 5 100 bash -eu commands.sh) > "$WORK/commands.log" 2>&1 \
+(cd "$WORK" && PATH=$STAGE/bin:$PATH within 100 bash -eu commands.sh) > "$WORK/commands.log" 2>&1 \
     || fail "the commands"
 grep -q "^Leader: 127.0.0.1:" "$WORK/commands.log" || fail "no status"
 

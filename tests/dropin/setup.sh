@@ -89,11 +89,18 @@ trap finish EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
 
+# within SECONDS COMMAND...: runs a program for at most that long, or CHECK_PATIENCE times as long.
+within() {
+    limit_s=$(($1 * ${CHECK_PATIENCE:-1}))
+    shift
+    timeout --verbose -k 5 "$limit_s" "$@"
+}
+
 # Runs a program with the library under test, for at most the given number of seconds.
 with_library() {
-    seconds=$(($1 * ${CHECK_PATIENCE:-1}))
+    seconds=$1
     shift
-    timeout -k 5 "$seconds" sh "$WITH_LIBRARY" "$LIBRARY_PATH" "$@"
+    within "$seconds" sh "$WITH_LIBRARY" "$LIBRARY_PATH" "$@"
 }
 
 # Starts a program with the library under test in the background: its log is $WORK/<name>.log, its id is in $PID.

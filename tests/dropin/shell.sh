@@ -14,7 +14,7 @@ for library in ours C; do
     expect_library "$PID"
     say "the shell with a node of $library"
     mkdir "$WORK/home-$library"
-    HOME=$WORK/home-$library timeout -k 5 60 \
+    HOME=$WORK/home-$library within 60 \
         python3 tests/dropin/shell.py "$STAGE/bin/dqlite" "$address" "$library"
     stop "$PID" TERM 0
 done

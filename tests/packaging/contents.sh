@@ -116,13 +116,13 @@ cc -o "$WORK/shared" c-tests/link.c "-I$ROOT/usr/include" "-L$LIBDIR" -ldqlite
 # Several words.
 # shellcheck disable=SC2086
 cc -o "$WORK/static" c-tests/link.c "-I$ROOT/usr/include" "$LIBDIR/libdqlite.a" -lsqlite3 $LIBS_PRIVATE
-LD_LIBRARY_PATH=$LIBDIR timeout 20 "$WORK/shared" || fail "a program with the shared library"
-timeout 20 "$WORK/static" || fail "a program with the static library"
+LD_LIBRARY_PATH=$LIBDIR within 20 "$WORK/shared" || fail "a program with the shared library"
+within 20 "$WORK/static" || fail "a program with the static library"
 
 say "the program"
 mkdir "$WORK/directory"
 tar --zstd -x -C "$WORK/directory" -f tests/conformance/datadir/v1_11_1-segments/data.tar.zst
-timeout 20 "$ROOT/usr/bin/dqlite" check "$WORK/directory" | grep -q "^Sound" \
+within 20 "$ROOT/usr/bin/dqlite" check "$WORK/directory" | grep -q "^Sound" \
     || fail "check of a sound directory"
 "$ROOT/usr/bin/dqlite-dir" --help | grep -q "dqlite-dir check" \
     || fail "the program does not know its old name"
@@ -151,7 +151,5 @@ touch "$WORK/source/vendor/crate/Cargo.toml.orig"
 [ -e "$WORK/source/vendor/crate/Cargo.toml.orig" ] || fail "debian/rules clean removes files that cargo checks"
 
 say "lintian"
-timeout 500 lintian --no-cfg --allow-root --fail-on error,warning "$DEBS"/*.changes > "$WORK/lintian.txt" \
-    2>&1 \
-    || { cat "$WORK/lintian.txt" >&2; fail "lintian"; }
+lintian --no-cfg --allow-root --fail-on error,warning "$DEBS"/*.changes > "$WORK/lintian.log" 2>&1 || fail "lintian"
 say "ok"
