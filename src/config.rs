@@ -486,10 +486,8 @@ pub const SPARE_FILL_BYTES: usize = 1 << 20;
 pub const FILL_AHEAD_BYTES: usize = 128 << 10;
 /// Largest write of zeros ahead of an entry that is larger than a segment, in bytes. Each takes a sync.
 pub const FILL_PIECE_BYTES: usize = 16 << 20;
-/// Number of bytes of a snapshot that are written before each sync. A single sync at the end would delay
-/// those of the log. Measured while writing 500 MB to a fast disk: the slowest sync of the log takes 270 ms
-/// without this limit and 30 to 60 ms with it. The 99th percentile is 20 to 40 ms with 8 MiB, 12 to 20 ms
-/// with 4 MiB, and no better with 1 MiB.
+/// Number of bytes of a snapshot that are written, or freed, before each sync. A single sync for a snapshot
+/// of 500 MB would delay those of the log by 200 ms or more, even on a fast disk.
 pub const SNAPSHOT_SYNC_BYTES: usize = 4 << 20;
 /// Number of snapshots that are kept, as in C. The older one is a spare in case the newest cannot be read.
 pub const SNAPSHOTS_KEPT: usize = 2;

@@ -5,13 +5,14 @@ use super::blocks::BLOCK_SIZE;
 use super::error::synced;
 use super::list::TEMPORARY_PREFIX;
 use crate::raft::Index;
-use rustix::fs::{OFlags, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
 use rustix::io::{Errno, ReadWriteFlags, pwritev2};
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs;
 use std::io::{self, IoSlice, Read};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::num::NonZero;
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -87,6 +88,12 @@ pub trait File: Send {
         self.write_at(bytes, offset)?;
         synced(self.sync_data())
     }
+    /// Asks the kernel to begin writing these bytes to the disk. This is only a hint, and does not wait.
+    fn start_writeback(&self, _offset: u64, _size: u64) {}
+    /// Returns the size in bytes if the file has no name any more and no reader from [`Fs::open_read`].
+    fn size_if_unused(&self) -> Option<u64> {
+        None
+    }
     /// Stores the index of the first log entry in an attribute of the file. This is only a hint: some file
     /// systems do not support it, copies of the file may lack it, and a power failure may remove it.
     fn note_first_index(&self, _index: Index) {}
@@ -157,7 +164,10 @@ impl Fs for Disk {
     }
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
-        Ok(Arc::new(open_existing(fs::OpenOptions::new().read(true), path)?))
+        let file = open_existing(fs::OpenOptions::new().read(true), path)?;
+        // The lock is for `size_if_unused`. On a file system without locks, that takes no file for unused.
+        let _ = file.try_lock_shared();
+        Ok(Arc::new(file))
     }
 
     fn free_space(&self, dir: &Path) -> Option<u64> {
@@ -350,6 +360,16 @@ impl File for DiskFile {
     fn set_direct(&self) {
         // Some file systems do not support direct I/O.
         let _ = self.set_flag(true);
+    }
+
+    fn start_writeback(&self, offset: u64, size: u64) {
+        // Linux begins to write the dirty pages of the range, and keeps them in its cache.
+        let _ = fadvise(&self.file, offset, NonZero::new(size), Advice::DontNeed);
+    }
+
+    fn size_if_unused(&self) -> Option<u64> {
+        let metadata = self.file.metadata().ok()?;
+        (metadata.nlink() == 0 && self.file.try_lock().is_ok()).then_some(metadata.len())
     }
 
     fn note_first_index(&self, index: Index) {

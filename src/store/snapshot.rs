@@ -41,8 +41,8 @@ const LZ4_RATIO_MAX: u64 = 255;
 const LZ4_HEAD_SIZE: u64 = 14;
 /// Size of a read from a snapshot file in bytes.
 const READ_SIZE: usize = 64 << 10;
-/// Size of a write to a snapshot file in bytes.
-const WRITE_SIZE: usize = 1 << 20;
+/// Size of a write to a snapshot file in bytes. A write of the log may have to wait for one of them.
+const WRITE_SIZE: usize = 128 << 10;
 
 /// Source of a snapshot's content, which is generated while it is written.
 pub trait SnapshotContent: Send {
@@ -437,6 +437,7 @@ impl Write for Sink {
             return Err(io::Error::other("the node stops"));
         }
         self.file.write_at(&self.buffer, self.offset)?;
+        self.file.start_writeback(self.offset, self.buffer.len() as u64);
         self.offset += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();
         self.buffer.clear();

@@ -7,18 +7,23 @@
 //! remove old snapshots; remove old segments. Each step is durable before the next, so nothing is removed
 //! before the snapshot that replaces it is complete.
 //!
+//! **Space is freed in small steps.** A file system frees and discards the blocks of a removed file all at
+//! once, and writes of the log wait meanwhile.
+//!
 //! **On a full disk only the newest snapshot and the log behind it stay.** Usually more is kept, for servers
 //! that are behind. If that filled a disk, no entries could be written, there would be no next snapshot, and
 //! nothing would ever be removed. A disk that is only nearly full also keeps the log that a follower needs.
 
 use super::error::{Error, Shortages, is_shortage};
-use super::fs::Fs;
+use super::fs::{File, Fs};
 use super::install::Install;
 use super::list::{Listing, SnapshotName};
 use super::snapshot::{self, Compression, SnapshotContent, StoredSnapshot};
 use super::spool::FileToRemove;
 use super::{Event, OnEvent};
-use crate::config::{DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_CHECK_MS, SNAPSHOT_SPACE_LEFT, SNAPSHOTS_KEPT};
+use crate::config::{
+    DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_CHECK_MS, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES, SNAPSHOTS_KEPT,
+};
 use crate::raft::{Index, SnapshotPoint};
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -173,8 +178,12 @@ impl SnapshotWriter {
     /// snapshots stays, and `trailing` entries before the end of the newest one.
     fn remove_old_files(&self, index: Index, snapshots: usize, trailing: u64) {
         let names = self.names.lock();
-        let removed = [self.remove_old_snapshots(snapshots), self.remove_segments(index, trailing)];
+        let old_snapshots = self.remove_old_snapshots(snapshots);
         drop(names);
+        let removed = [
+            old_snapshots.and_then(|files| files.iter().try_for_each(|file| self.free_in_steps(&**file))),
+            self.remove_segments(index, trailing),
+        ];
         for error in removed.into_iter().filter_map(Result::err) {
             tracing::warn!(%error, dir = %self.dir.display(), "cannot remove old snapshots or segments");
         }
@@ -225,14 +234,33 @@ impl SnapshotWriter {
         }
     }
 
-    pub(super) fn remove_old_snapshots(&self, kept: usize) -> io::Result<()> {
+    /// Removes all snapshots but the newest `kept` ones, durably. Returns their files, which keep their space
+    /// until they are dropped.
+    pub(super) fn remove_old_snapshots(&self, kept: usize) -> io::Result<Vec<Box<dyn File>>> {
         let listing = Listing::scan(&*self.fs, &self.dir)?;
         let old = listing.snapshots.len().saturating_sub(kept);
+        let mut files = Vec::new();
         for name in &listing.snapshots[..old] {
+            let path = self.dir.join(name.to_string());
+            files.extend(self.fs.open(&path).ok());
             self.fs.remove(&self.dir.join(name.meta()))?;
-            self.fs.remove(&self.dir.join(name.to_string()))?;
+            self.fs.remove(&path)?;
         }
-        self.fs.sync_dir(&self.dir)
+        self.fs.sync_dir(&self.dir)?;
+        Ok(files)
+    }
+
+    /// Shortens a removed file step by step. The file stays whole if it is being sent to another server, or
+    /// has a hard link, as in a backup. A full disk and a node that stops cannot wait for the steps.
+    fn free_in_steps(&self, file: &dyn File) -> io::Result<()> {
+        let (mut size, step) = (file.size_if_unused().unwrap_or(0), SNAPSHOT_SYNC_BYTES as u64);
+        while size > step && !self.is_full.load(Ordering::Relaxed) && !self.cancelled.load(Ordering::Relaxed)
+        {
+            size -= step;
+            file.set_len(size)?;
+            file.sync()?;
+        }
+        Ok(())
     }
 
     /// Removes the segments with only entries that need not be kept before the snapshot.
@@ -242,11 +270,15 @@ impl SnapshotWriter {
             true => index.next(),
             false => Index((index.0 + 1).saturating_sub(trailing).min(needed)),
         };
+        let names = self.names.lock();
         let listing = Listing::scan(&*self.fs, &self.dir)?;
+        drop(names);
         for name in listing.closed.iter().take_while(|name| name.last < first_kept) {
+            let _names = self.names.lock();
             self.fs.remove(&self.dir.join(name.to_string()))?;
+            self.fs.sync_dir(&self.dir)?;
         }
-        self.fs.sync_dir(&self.dir)
+        Ok(())
     }
 
     fn open_guarded(&self, index: Index) -> Result<StoredSnapshot, Error> {

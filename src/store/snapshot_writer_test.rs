@@ -374,3 +374,27 @@ impl SnapshotContent for Slow {
         out.write_all(&vec![0; 4 << 20])
     }
 }
+
+#[test]
+fn an_old_snapshot_is_freed_in_steps_unless_it_has_a_reader_or_a_hard_link() {
+    let (dir, backup) = (directory(), directory());
+    let mut running = start(Arc::new(Disk), dir.path());
+    running.append_to(5);
+    let size = 2 * SNAPSHOT_SYNC_BYTES as u64 + 1;
+    let large_snapshot = |index| {
+        running.snapshot(index, 0);
+        let name = Listing::scan(&Disk, dir.path()).unwrap().snapshots.pop().unwrap();
+        let path = dir.path().join(name.to_string());
+        Disk.open(&path).unwrap().set_len(size).unwrap();
+        (std::fs::File::open(&path).unwrap(), path)
+    };
+    let (unused, _) = large_snapshot(1);
+    let (read, path) = large_snapshot(2);
+    let _reader = Disk.open_read(&path).unwrap();
+    let (linked, path) = large_snapshot(3);
+    std::fs::hard_link(&path, backup.path().join("link")).unwrap();
+    running.snapshot(4, 0);
+    running.snapshot(5, 0);
+    assert!(!path.exists());
+    assert_eq!([unused, read, linked].map(|file| file.metadata().unwrap().len()), [1, size, size]);
+}
