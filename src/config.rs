@@ -87,8 +87,9 @@ pub const DATABASE_NAME_MAX: usize = 511;
 
 /// Largest number of executed transactions of one database that wait for their commit.
 pub const PIPELINE_TRANSACTIONS_MAX: usize = 4096;
-/// Largest total size of these transactions in bytes.
-pub const PIPELINE_BYTES_MAX: usize = 64 << 20;
+/// Total size of these transactions in bytes from which the next one must wait. A small write waits for the
+/// commit of all of them, which takes about 60 ms on a disk with 250 MB/s.
+pub const PIPELINE_BYTES_MAX: usize = 16 << 20;
 /// Number of proposals for which the queues of a leader keep room while they are empty.
 pub const IDLE_PROPOSALS_CAPACITY: usize = 256;
 

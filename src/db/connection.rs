@@ -16,7 +16,7 @@ use super::resources::Resources;
 use super::turns::{Stopped, blocking_runtime};
 use super::undo_point::{Ending, UndoPoint};
 use super::{CANTOPEN, Failure, INTERRUPT, Proposal, Refused, SessionRequest, command};
-use crate::config::{LANE_SHARE_MS, PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
+use crate::config::LANE_SHARE_MS;
 use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
 use crate::wire::failure;
@@ -262,11 +262,9 @@ impl DatabaseConnection {
             return Ok(());
         }
         self.budget.pause().await.map_err(|Stopped| interrupted())?;
-        let pipeline = self.database.vfs.pipeline();
-        let is_full = pipeline.count >= PIPELINE_TRANSACTIONS_MAX || pipeline.bytes >= PIPELINE_BYTES_MAX;
         let had_its_share = self.lane_since.elapsed() >= Duration::from_millis(LANE_SHARE_MS);
         let shares = self.lane.is_some() && had_its_share && self.database.lane.waiting() > 0;
-        if shares || is_full { self.release_lane().await } else { Ok(()) }
+        if shares || self.database.has_backlog() { self.release_lane().await } else { Ok(()) }
     }
 
     /// Releases the lane between two statements of a request, unless a write transaction is open.
@@ -493,14 +491,14 @@ impl DatabaseConnection {
         self.void_count = database.begin_writing()?;
         let base = database.proposed();
         let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
-        let admitted = |published: u64| {
-            // A transaction that has read the committed view may write only if the speculative view is the
-            // same.
-            let pipeline = database.vfs.pipeline();
-            let room = pipeline.count < PIPELINE_TRANSACTIONS_MAX && pipeline.bytes < PIPELINE_BYTES_MAX;
-            if upgrade { published == base } else { room }
-        };
-        database.wait_published(self.void_count, admitted).await?;
+        if database.has_backlog() {
+            let end = database.wait_published(self.void_count, |_| !database.has_backlog());
+            // The box keeps the timer out of the future of every statement.
+            let ended = Box::pin(lane.wait_for_backlog(self.resources.timeouts.busy(), end)).await;
+            ended.map_err(|_| failure::DATABASE_LOCKED)??;
+        }
+        // A transaction that has read the committed view may write only if the speculative view is the same.
+        database.wait_published(self.void_count, |published| !upgrade || published == base).await?;
         (self.lane, self.lane_since) = (Some(lane), Instant::now());
         self.progress.enter(Stage::Execution);
         self.budget.restart();

@@ -1,5 +1,5 @@
 use super::*;
-use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
+use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, LANE_STATEMENT_PATIENCE_MS, PIPELINE_BYTES_MAX};
 use crate::db::Verdict;
 use crate::db::leadership::Leadership;
 use crate::db::query::Fill;
@@ -490,4 +490,25 @@ fn a_transaction_that_saw_what_was_never_committed_cannot_go_on() {
         }
         assert!(leader.database().vfs.drained(), "leaves: {leaves}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_waits_for_the_commit_of_a_large_transaction_as_long_as_for_a_statement() {
+    let mut world = World::new();
+    let (mut one, mut other) = (world.open(), world.open());
+    world.exec(&mut one, "CREATE TABLE t (n)").await;
+    let sql = format!("INSERT INTO t VALUES (zeroblob({PIPELINE_BYTES_MAX}))");
+    let mut large = pin!(other.exec_sql(sql.into(), Params::none()));
+    assert!(poll(large.as_mut()).is_pending());
+
+    let (small, begin) = ("INSERT INTO t VALUES (1)", tokio::time::Instant::now());
+    let refused = tokio::time::timeout(Duration::from_secs(60), one.exec_sql(small.into(), Params::none()));
+    assert_eq!(refused.await.unwrap().unwrap_err(), failure::DATABASE_LOCKED.into());
+    assert_eq!(begin.elapsed().as_millis(), LANE_STATEMENT_PATIENCE_MS.into());
+
+    let mut again = pin!(one.exec_sql(small.into(), Params::none()));
+    assert!(poll(again.as_mut()).is_pending());
+    world.commit().await;
+    large.await.unwrap();
+    tokio::join!(again, world.commit()).0.unwrap();
 }

@@ -5,6 +5,9 @@
 //! gets the lane meanwhile. So a session waits for any number of ordinary statements. If one statement does
 //! not end, or many take long, the session fails with "database is locked".
 //!
+//! Large transactions cause a *backlog*: the holder of the lane must wait for their commit. This counts as
+//! waiting for statements of others, and sessions that wait during a backlog get no additional time.
+//!
 //! An *open transaction* ends when its client ends it. A session that waits for this fails when both
 //! conditions hold:
 //!
@@ -79,6 +82,8 @@ struct LaneState {
     arrivals: u64,
     /// Number of times that a session got the lane.
     passes: u64,
+    /// Value of `passes` at the last backlog.
+    backlog_pass: u64,
 }
 
 /// Start and limits of a wait.
@@ -100,6 +105,7 @@ pub struct Lane {
 pub struct LaneGuard {
     lane: Arc<Lane>,
     number: u64,
+    requested_at: Instant,
 }
 
 /// Decision about a waiting session.
@@ -117,7 +123,7 @@ impl Lane {
             let mut state = self.state.lock();
             state.arrivals += 1;
             let number = state.arrivals;
-            let guard = LaneGuard { lane: self.clone(), number };
+            let guard = LaneGuard { lane: self.clone(), number, requested_at: Instant::now() };
             if state.holder.is_none() {
                 state.give_to(number);
                 return Ok(guard);
@@ -131,7 +137,7 @@ impl Lane {
                     state.let_one_continue();
                 }
             }
-            let arrival = Arrival { at: Instant::now(), passes: state.passes, busy_timeout };
+            let arrival = Arrival { at: guard.requested_at, passes: state.passes, busy_timeout };
             (guard, signal, arrival)
         };
         loop {
@@ -206,7 +212,9 @@ impl LaneState {
                 after(LANE_PATIENCE_MS).min(since + Duration::from_millis(TRANSACTION_PAUSE_MS))
             }
             Some(Holder::Statement) | None => {
-                after(LANE_STATEMENT_PATIENCE_MS + (self.passes - arrival.passes) * LANE_PASS_MS)
+                let passes =
+                    if self.backlog_pass < arrival.passes { self.passes - arrival.passes } else { 0 };
+                after(LANE_STATEMENT_PATIENCE_MS + passes * LANE_PASS_MS)
             }
         };
         let until = until.max(arrival.at + arrival.busy_timeout);
@@ -222,6 +230,21 @@ impl LaneState {
 }
 
 impl LaneGuard {
+    /// Waits for `end`, the end of a backlog. The time for which the session has waited for the lane counts
+    /// against the limit.
+    pub async fn wait_for_backlog<T>(
+        &self,
+        busy_timeout: Duration,
+        end: impl Future<Output = T>,
+    ) -> Result<T, Busy> {
+        {
+            let mut state = self.lane.state.lock();
+            state.backlog_pass = state.passes;
+        }
+        let limit = busy_timeout.max(Duration::from_millis(LANE_STATEMENT_PATIENCE_MS));
+        tokio::time::timeout_at(self.requested_at + limit, end).await.map_err(|_| Busy)
+    }
+
     /// Must be called when the next request of an open transaction begins.
     pub fn resume_transaction(&self) {
         let mut state = self.lane.state.lock();
@@ -379,6 +402,18 @@ mod tests {
         assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
         let waited = begin.elapsed().as_millis();
         assert!(waited <= u128::from(LANE_STATEMENT_PATIENCE_MS + 2 * LANE_PASS_MS), "{waited} ms");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_that_wait_during_a_backlog_get_no_additional_time() {
+        let lane = Arc::new(Lane::default());
+        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+        let _crowd = crowd(&lane, 1000, LANE_PASS_MS - 1).await;
+        let (begin, last) = (Instant::now(), waiter(&lane, Duration::ZERO));
+        holder.wait_for_backlog(Duration::ZERO, tokio::time::sleep(Duration::from_millis(1))).await.unwrap();
+        drop(holder);
+        drop(last.await.unwrap());
+        assert_eq!(begin.elapsed().as_millis(), LANE_STATEMENT_PATIENCE_MS.into());
     }
 
     /// Client whose next request has arrived, but is not read.

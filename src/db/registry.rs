@@ -12,7 +12,7 @@
 
 use super::lane::Lane;
 use super::{Failure, Refused};
-use crate::config::{SCRATCH_CHECK_MS, SCRATCH_PATIENCE_MS};
+use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX, SCRATCH_CHECK_MS, SCRATCH_PATIENCE_MS};
 use crate::lock_order::{DATABASE, Ordered, REGISTRY};
 use crate::sqlite::{Definitions, TransactionState};
 use crate::vfs::{self, DatabaseDefect, Replacement, TransactionId, Vfs, VfsConnection, View};
@@ -192,6 +192,12 @@ impl ReplicatedDatabase {
             tokio::time::sleep(Duration::from_millis(SCRATCH_CHECK_MS)).await;
         }
         Err(failure::DATABASE_LOCKED.into())
+    }
+
+    /// Whether so much waits for its commit that no further transaction may begin.
+    pub fn has_backlog(&self) -> bool {
+        let pipeline = self.vfs.pipeline();
+        pipeline.count >= PIPELINE_TRANSACTIONS_MAX || pipeline.bytes >= PIPELINE_BYTES_MAX
     }
 
     /// Waits until `done` returns true for the number of the newest published transaction. Fails if the
