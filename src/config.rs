@@ -289,8 +289,8 @@ pub const APPEND_BYTES_MAX: usize = 1 << 20;
 /// Number of unacknowledged bytes above which no further entries are sent to a follower.
 pub const INFLIGHT_BYTES_MAX: usize = 8 << 20;
 /// Memory for applied and durable log entries in bytes. It is twice [`INFLIGHT_BYTES_MAX`], so that all
-/// entries of a full window can be sent again from memory. Entries that all servers have take a sixteenth of
-/// it on the leader.
+/// entries of a full window can be sent again from memory. Entries that all servers have take 1/64 of it
+/// on the leader.
 pub const LOG_MEMORY_BYTES: usize = 16 << 20;
 /// Number of consecutive failures to read entries from the disk after which a follower gets the snapshot
 /// instead. The delay between attempts doubles, up to 16 heartbeat intervals.

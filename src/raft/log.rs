@@ -17,6 +17,7 @@
 
 use super::stored_log::StoredLog;
 use super::types::{Entry, EntryKind, Index, Term};
+use crate::config::IDLE_PROPOSALS_CAPACITY;
 use std::collections::VecDeque;
 
 /// Highest index of a log. It is far above that of real logs and keeps arithmetic on indexes from
@@ -175,6 +176,11 @@ impl Log {
         {
             self.entries_size -= entry.size_in_memory();
             self.headers.push_back(EntryHeader::of(&entry));
+        }
+        // A burst of writes leaves much unused room.
+        let needed = self.entries.len().max(IDLE_PROPOSALS_CAPACITY);
+        if self.entries.capacity() > 8 * needed {
+            self.entries.shrink_to(needed);
         }
     }
 

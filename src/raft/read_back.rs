@@ -18,8 +18,8 @@ use super::types::{Entry, Index, ServerId};
 use super::{Raft, StateData};
 use crate::config::LOG_FOLLOWED_MS;
 
-/// Part of the memory for the log that entries may use which all servers have: one sixteenth.
-const UNNEEDED_LOG_PART: usize = 16;
+/// Part of the memory for the log that entries may use which all servers have: 1/64.
+const UNNEEDED_LOG_PART: usize = 64;
 
 impl Raft {
     /// Evicts entries to keep the log within its memory bound, as far as possible. On a leader, entries that
