@@ -15,8 +15,9 @@ mkdir -p build/check
 if [ -n "$ALL" ]; then
     PROFILE=""
     CRASHES="CRASH_IMAGES=10000 FAULT_LIVES=2 REPAIR_SEEDS=4"
-    SEEDS="SIM_RUNS=1000 SIM_SECONDS=60"
-    DATABASE_SEEDS="SIM_DB_RUNS=60"
+    SIM_BUILD=sim-build
+    # The optimised simulators have these seeds, too.
+    SKIPPED="--skip no_seed_breaks_a_promise"
     C_TESTS="C_TESTS_LONG=1"
     TORTURE="TORTURE_SECONDS=20"
     BENCHMARK="BENCHMARK_SECONDS=30"
@@ -35,9 +36,10 @@ if [ -n "$ALL" ]; then
 else
     # Compiles in half the time, and on all processors.
     PROFILE="CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16"
+    PROFILE="$PROFILE CARGO_PROFILE_RELEASE_OPT_LEVEL=1"
     CRASHES=""
-    SEEDS="SIM_RUNS=200 SIM_SECONDS=60"
-    DATABASE_SEEDS="SIM_DB_RUNS=4"
+    SIM_BUILD=-
+    SKIPPED=""
     C_TESTS="C_TESTS_LONG=0"
     TORTURE="TORTURE_SECONDS=5"
     BENCHMARK="BENCHMARK_SECONDS=5"
@@ -79,25 +81,26 @@ steps() {
     step stage 900 works - env $PROFILE make --no-print-directory stage
     # Before the tests are compiled: it would put its own build of `dqlite` in the place of theirs, which would then be
     # compiled again.
-    step sim-build 900 builds - sh tests/sim/build.sh build/check/sim
-    step test-build 900 builds sim-build "$CARGO" test --no-run
+    long_step sim-build 900 builds - sh tests/sim/build.sh build/check/sim
+    step test-build 900 builds $SIM_BUILD "$CARGO" test --no-run
     # Early, because two steps wait for it. At the end, they would leave a processor idle.
     # These steps test the packaging. The others test the optimised library, so it is not optimised again.
     long_step deb 900 works - env DPKG_DEB_COMPRESSOR_LEVEL=1 CARGO_PROFILE_RELEASE_OPT_LEVEL=0 \
         CARGO_PROFILE_RELEASE_LTO=off sh debian/build.sh
     long_step deb-contents 600 works deb sh tests/packaging/contents.sh
     long_step deb-swap 900 waits deb sh tests/packaging/swap.sh
-    step test 1200 works test-build,sim-build env $CRASHES "$CARGO" test --no-fail-fast
-    step rust-doc 600 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps
+    step test 1200 works test-build env $CRASHES "$CARGO" test --no-fail-fast -- $SKIPPED
+    long_step rust-doc 600 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps
     step clippy 600 builds - "$CARGO" clippy --all-targets -- -D warnings
     # Only this build finds unused code: the tests open the inside of the library.
     step unused 300 builds - "$CARGO" clippy -- -D warnings
     step client-alone 300 builds - "$CARGO" clippy --no-default-features --features client -- -D warnings
     long_step client-tls 300 builds - "$CARGO" clippy --no-default-features --features tls -- -D warnings
     # Optimised, all of them twice, and every planted defect.
-    step sim 1200 works sim-build env $SEEDS build/check/sim --nocapture --skip databases::
+    long_step sim 1200 works sim-build env SIM_RUNS=1000 SIM_SECONDS=60 build/check/sim --nocapture \
+        --skip databases::
     # With real databases under each core.
-    step sim-databases 1200 works sim-build env $DATABASE_SEEDS build/check/sim --nocapture databases::
+    long_step sim-databases 1200 works sim-build env SIM_DB_RUNS=60 build/check/sim --nocapture databases::
 
     step c-tests 800 waits stage env $C_TESTS sh c-tests/run.sh
     step checkers 60 works - python3 tests/dropin/checkers_test.py
@@ -108,7 +111,7 @@ steps() {
     step abuse 200 waits stage env ABUSE_ONLY="update returning, unread" ABUSE_CLIENTS=8 ABUSE_SECONDS=2 \
         sh tests/dropin/abuse.sh
     step dropin-mixed 500 waits stage env MIXED_SCENARIOS="$MIXED" sh tests/dropin/mixed.sh
-    step rust-client 400 waits stage,sim-build env $CLIENT sh tests/dropin/rust_client.sh
+    step rust-client 400 waits stage,test-build env $CLIENT sh tests/dropin/rust_client.sh
     step c-client 300 waits stage env $CLIENT sh tests/dropin/c_client.sh
     step dropin-recover 400 waits stage env RECOVER_TOOLS="$RECOVER" sh tests/dropin/recover.sh
     step dropin-cluster 300 waits stage sh tests/dropin/cluster.sh
@@ -124,7 +127,7 @@ steps() {
     done
     step dropin-disk-faults 200 waits stage sh tests/dropin/disk_faults.sh
     step no-leader 400 waits stage sh tests/dropin/no_leader.sh
-    step kill9 500 waits stage,sim-build env $KILLS sh tests/dropin/kill9.sh
+    step kill9 500 waits stage,test-build env $KILLS sh tests/dropin/kill9.sh
     # Always the same random numbers; `make torture` draws others.
     step torture 200 works stage env TORTURE_TOOL=none $TORTURE TORTURE_SEED=1 sh c-tests/torture.sh
     # Not among those that give way: a node that gets no processor time takes its disk for dead.
