@@ -6,7 +6,7 @@
 //! * `SIM_SECONDS=60` sets how long faults occur in each run, in simulated time.
 //! * `SIM_ONCE=1` runs each seed only once.
 //!
-//! `make check` and `make sim-long` build an optimised simulator, with the settings in `optimised.toml`. A
+//! `make check ALL=1` and `make sim-long` build an optimised simulator, with the settings in `optimised.toml`. A
 //! seed gives the same run there if both builds have the feature `planted-bugs`, or neither has it: with this
 //! feature, some servers vote like C servers.
 
@@ -14,6 +14,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod check;
+mod coverage;
 mod databases;
 mod describe;
 mod disk;
@@ -133,6 +134,10 @@ fn no_seed_breaks_a_promise() {
         let others: Vec<u64> = progress.failures.iter().map(|(seed, _)| *seed).collect();
         panic!("seeds {others:?} failed; SIM_SEED={seed}: {why}\n{}", write_trace(*seed, seconds, None));
     }
+    // Only builds with this feature have C servers.
+    if cfg!(feature = "planted-bugs") {
+        coverage::assert_reached(coverage::CORE, runs, seconds * 1000, &progress.total.counts);
+    }
 }
 
 /// Number of failures after which no further seeds are started.
@@ -210,6 +215,7 @@ impl Progress {
         let Summary {
             hash,
             events,
+            checks,
             appends,
             reads,
             leaders,
@@ -223,14 +229,15 @@ impl Progress {
         format!(
             "seeds {} to {}: {} done, each {times}, {} failed; {:.1} simulated hours, {events} events, \
              {leaders} elections, {appends} appends, {reads} reads, {installations} snapshots installed, \
-             {changes} changes, {transfers} transfers, {:.0} s, fingerprint {hash:016x}\n\
-             sim: {counts:?}",
+             {changes} changes, {transfers} transfers, {:.0} s, {:.0} times real time, \
+             {checks} checks, fingerprint {hash:016x}\nsim: {counts:?}",
             self.first,
             self.first + self.runs - 1,
             self.done,
             self.failures.len(),
             simulated_us as f64 / 3.6e9,
             self.begin.elapsed().as_secs_f64(),
+            simulated_us as f64 / self.begin.elapsed().as_micros() as f64,
         )
     }
 }

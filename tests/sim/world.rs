@@ -144,6 +144,8 @@ pub struct Summary {
     /// Hash of all steps of the servers.
     pub hash: u64,
     pub events: u64,
+    /// Number of times that an invariant was checked.
+    pub checks: u64,
     pub appends: u64,
     pub reads: u64,
     pub leaders: u64,
@@ -160,6 +162,7 @@ impl Summary {
     pub fn add(&mut self, other: &Summary) {
         self.hash ^= other.hash;
         self.events += other.events;
+        self.checks += other.checks;
         self.appends += other.appends;
         self.reads += other.reads;
         self.leaders += other.leaders;
@@ -335,6 +338,7 @@ impl World {
 
     /// Records a violation if the checker has found one.
     fn judge(&mut self, verdict: Result<(), String>) {
+        self.summary.checks += 1;
         if let Err(why) = verdict {
             self.fail(why);
         }

@@ -1,7 +1,7 @@
 //! Runs of many seeds, and the planted defects that they must find.
 
 use super::{Summary, World};
-use crate::{Defect, in_parallel, number};
+use crate::{Defect, coverage, in_parallel, number};
 #[cfg(feature = "planted-bugs")]
 use dqlite::internals::{node::replica, vfs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -82,12 +82,14 @@ fn no_seed_breaks_a_promise_of_the_databases() {
     let times = if number("SIM_ONCE", 0) == 1 { "once" } else { "twice" };
     println!(
         "sim: databases: seeds {first} to {}: {done} done, each {times}, {} failed; {:.1} simulated minutes, \
-         {} events, {:.0} s, fingerprint {:016x}\nsim: databases: {:?}",
+         {} events, {} checks, {:.0} s, {:.1} times real time, fingerprint {:016x}\nsim: databases: {:?}",
         first + runs - 1,
         failures.len(),
         total.simulated_us as f64 / 6e7,
         total.events,
+        total.checks,
         begin.elapsed().as_secs_f64(),
+        total.simulated_us as f64 / begin.elapsed().as_micros() as f64,
         total.hash,
         total.counts
     );
@@ -97,6 +99,7 @@ fn no_seed_breaks_a_promise_of_the_databases() {
         let trace = write_trace(*seed, tenths, None);
         panic!("seeds {others:?} failed; SIM_DB_SEED={seed} SIM_DB_TENTHS={tenths}: {why}\n{trace}");
     }
+    coverage::assert_reached(coverage::DATABASES, runs, tenths * 100, &total.counts);
 }
 
 /// `SIM_DB_BUG=AnswerAtAppend` selects a defect. Together with `SIM_DB_SEED=7`, it traces that seed.

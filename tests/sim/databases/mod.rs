@@ -85,6 +85,8 @@ pub struct Summary {
     /// Hash of all steps of the servers.
     pub hash: u64,
     pub events: u64,
+    /// Number of times that an invariant was checked.
+    pub checks: u64,
     pub simulated_us: u64,
     /// Number of events of each kind.
     pub counts: BTreeMap<&'static str, u64>,
@@ -94,6 +96,7 @@ impl Summary {
     pub fn add(&mut self, other: &Summary) {
         self.hash ^= other.hash;
         self.events += other.events;
+        self.checks += other.checks;
         self.simulated_us += other.simulated_us;
         for (what, count) in &other.counts {
             *self.counts.entry(what).or_default() += count;
@@ -233,6 +236,7 @@ impl World {
     }
 
     fn judge(&mut self, verdict: Result<(), String>) {
+        self.summary.checks += 1;
         if let Err(why) = verdict {
             self.fail(why);
         }
