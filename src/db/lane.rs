@@ -5,8 +5,9 @@
 //! gets the lane meanwhile. So a session waits for any number of ordinary statements. If one statement does
 //! not end, or many take long, the session fails with "database is locked".
 //!
-//! Large transactions cause a *backlog*: the holder of the lane must wait for their commit. This counts as
-//! waiting for statements of others, and sessions that wait during a backlog get no additional time.
+//! The exception is a *backlog*: so much waits for its commit that the holder of the lane must wait, too. If
+//! that lasts for more than [`LANE_PASS_MS`], the holder and the waiting sessions get no additional time.
+//! Requests that continue (see below) are exempt, because a part of their statements is committed already.
 //!
 //! An *open transaction* ends when its client ends it. A session that waits for this fails when both
 //! conditions hold:
@@ -92,6 +93,7 @@ struct Arrival {
     /// Value of [`LaneState::passes`] when the wait began.
     passes: u64,
     busy_timeout: Duration,
+    claim: Claim,
 }
 
 /// Write lane of a database. Each client connection waits at most once, so their number limits the queue.
@@ -106,6 +108,7 @@ pub struct LaneGuard {
     lane: Arc<Lane>,
     number: u64,
     requested_at: Instant,
+    claim: Claim,
 }
 
 /// Decision about a waiting session.
@@ -123,7 +126,7 @@ impl Lane {
             let mut state = self.state.lock();
             state.arrivals += 1;
             let number = state.arrivals;
-            let guard = LaneGuard { lane: self.clone(), number, requested_at: Instant::now() };
+            let guard = LaneGuard { lane: self.clone(), number, requested_at: Instant::now(), claim };
             if state.holder.is_none() {
                 state.give_to(number);
                 return Ok(guard);
@@ -137,7 +140,7 @@ impl Lane {
                     state.let_one_continue();
                 }
             }
-            let arrival = Arrival { at: guard.requested_at, passes: state.passes, busy_timeout };
+            let arrival = Arrival { at: guard.requested_at, passes: state.passes, busy_timeout, claim };
             (guard, signal, arrival)
         };
         loop {
@@ -177,6 +180,10 @@ impl LaneState {
         self.passes += 1;
     }
 
+    fn note_backlog(&mut self) {
+        self.backlog_pass = self.passes;
+    }
+
     fn release(&mut self) {
         (self.holder, self.client) = (None, None);
         if let Some(waiter) = self.queue.pop_front() {
@@ -212,8 +219,8 @@ impl LaneState {
                 after(LANE_PATIENCE_MS).min(since + Duration::from_millis(TRANSACTION_PAUSE_MS))
             }
             Some(Holder::Statement) | None => {
-                let passes =
-                    if self.backlog_pass < arrival.passes { self.passes - arrival.passes } else { 0 };
+                let met_backlog = arrival.claim == Claim::First && self.backlog_pass >= arrival.passes;
+                let passes = if met_backlog { 0 } else { self.passes - arrival.passes };
                 after(LANE_STATEMENT_PATIENCE_MS + passes * LANE_PASS_MS)
             }
         };
@@ -237,9 +244,13 @@ impl LaneGuard {
         busy_timeout: Duration,
         end: impl Future<Output = T>,
     ) -> Result<T, Busy> {
-        {
-            let mut state = self.lane.state.lock();
-            state.backlog_pass = state.passes;
+        tokio::pin!(end);
+        if let Ok(ended) = tokio::time::timeout(Duration::from_millis(LANE_PASS_MS), &mut end).await {
+            return Ok(ended);
+        }
+        self.lane.state.lock().note_backlog();
+        if self.claim == Claim::Continued {
+            return Ok(end.await);
         }
         let limit = busy_timeout.max(Duration::from_millis(LANE_STATEMENT_PATIENCE_MS));
         tokio::time::timeout_at(self.requested_at + limit, end).await.map_err(|_| Busy)
@@ -405,15 +416,27 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn sessions_that_wait_during_a_backlog_get_no_additional_time() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        let _crowd = crowd(&lane, 1000, LANE_PASS_MS - 1).await;
-        let (begin, last) = (Instant::now(), waiter(&lane, Duration::ZERO));
-        holder.wait_for_backlog(Duration::ZERO, tokio::time::sleep(Duration::from_millis(1))).await.unwrap();
-        drop(holder);
-        drop(last.await.unwrap());
-        assert_eq!(begin.elapsed().as_millis(), LANE_STATEMENT_PATIENCE_MS.into());
+    async fn sessions_that_wait_during_a_long_backlog_get_no_additional_time() {
+        for (backlog_ms, is_served) in [(LANE_PASS_MS - 1, true), (LANE_PASS_MS + 1, false)] {
+            let lane = Arc::new(Lane::default());
+            let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+            let _crowd = crowd(&lane, 100, LANE_PASS_MS - 1).await;
+            let (begin, last) = (Instant::now(), waiter(&lane, Duration::ZERO));
+            let backlog = tokio::time::sleep(Duration::from_millis(backlog_ms));
+            holder.wait_for_backlog(Duration::ZERO, backlog).await.unwrap();
+            drop(holder);
+            assert_eq!(last.await.unwrap().is_ok(), is_served);
+            assert_eq!(begin.elapsed().as_millis() > LANE_STATEMENT_PATIENCE_MS.into(), is_served);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_a_request_that_continues_waits_for_every_backlog() {
+        for (claim, outcome) in [(Claim::First, Err(Busy)), (Claim::Continued, Ok(()))] {
+            let holder = Arc::new(Lane::default()).acquire(Duration::ZERO, claim).await.unwrap();
+            let backlog = tokio::time::sleep(Duration::from_secs(60));
+            assert_eq!(holder.wait_for_backlog(Duration::ZERO, backlog).await, outcome);
+        }
     }
 
     /// Client whose next request has arrived, but is not read.

@@ -509,7 +509,7 @@ pub unsafe extern "C" fn dqlite_node_set_snapshot_compression(n: *mut NodeHandle
 ///   a pause of 5 ms, a statement with a timeout of 0 gets SQLITE_BUSY.
 /// - A single statement is waited for up to 400 ms, and 20 ms longer for each writer that has had its turn
 ///   meanwhile.
-/// - The commit of transactions with 16 MiB or more is waited for up to 400 ms.
+/// - While 16 MiB or 4096 transactions of the database wait for their commit, the limit is 400 ms in total.
 ///
 /// Allowed in every state and from every thread; takes effect at the next statement. Returns DQLITE_OK.
 ///
