@@ -35,6 +35,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
+/// Largest number of steps in which a snapshot is freed. Each takes a sync, and other jobs wait meanwhile.
+const FREE_STEPS_MAX: u64 = 128;
+
 /// Request to store a snapshot.
 pub struct SnapshotRequest {
     /// Position and configuration of the snapshot.
@@ -180,11 +183,13 @@ impl SnapshotWriter {
         let names = self.names.lock();
         let old_snapshots = self.remove_old_snapshots(snapshots);
         drop(names);
-        let removed = [
-            old_snapshots.and_then(|files| files.iter().try_for_each(|file| self.free_in_steps(&**file))),
-            self.remove_segments(index, trailing),
-        ];
-        for error in removed.into_iter().filter_map(Result::err) {
+        let segments = self.remove_segments(index, trailing);
+        let freed = old_snapshots.and_then(|files| match snapshots {
+            SNAPSHOTS_KEPT => files.iter().try_for_each(|file| self.free_in_steps(&**file)),
+            // Space is short, so it is needed at once.
+            _ => Ok(()),
+        });
+        for error in [freed, segments].into_iter().filter_map(Result::err) {
             tracing::warn!(%error, dir = %self.dir.display(), "cannot remove old snapshots or segments");
         }
     }
@@ -251,11 +256,11 @@ impl SnapshotWriter {
     }
 
     /// Shortens a removed file step by step. The file stays whole if it is being sent to another server, or
-    /// has a hard link, as in a backup. A full disk and a node that stops cannot wait for the steps.
+    /// has a hard link, as in a backup.
     fn free_in_steps(&self, file: &dyn File) -> io::Result<()> {
-        let (mut size, step) = (file.size_if_unused().unwrap_or(0), SNAPSHOT_SYNC_BYTES as u64);
-        while size > step && !self.is_full.load(Ordering::Relaxed) && !self.cancelled.load(Ordering::Relaxed)
-        {
+        let mut size = file.size_if_unused().unwrap_or(0);
+        let step = (size / FREE_STEPS_MAX).max(SNAPSHOT_SYNC_BYTES as u64);
+        while size > step && !self.cancelled.load(Ordering::Relaxed) {
             size -= step;
             file.set_len(size)?;
             file.sync()?;
