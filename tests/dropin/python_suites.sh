@@ -32,7 +32,8 @@ for suite in build/venv/suites/*/; do
 done
 END
 export WORK STAGE LEFT_OUT PYTHON="$PWD/build/venv/bin/python"
-sh tests/dropin/namespaces.sh timeout -k 5 "${SUITES_SECONDS:-500}" sh -eu "$WORK/run.sh" > "$WORK/suites.log" 2>&1 \
+sh tests/dropin/namespaces.sh timeout -k 5 $((${SUITES_SECONDS:-500} * ${CHECK_PATIENCE:-1})) \
+    sh -eu "$WORK/run.sh" > "$WORK/suites.log" 2>&1 \
     || fail "the tests of the packages"
 grep " passed" "$WORK/suites.log"
 say "ok"

@@ -15,7 +15,7 @@ import time
 
 PROGRAM, ADDRESS, LIBRARY = sys.argv[1:]
 SHELL = [PROGRAM, "-s", ADDRESS, "test"]
-PATIENCE_S = 20
+PATIENCE_S = 20 * int(os.environ.get("CHECK_PATIENCE") or 1)
 
 
 def run(*arguments, typed="", code=0, program=SHELL, folder=None):

@@ -18,11 +18,11 @@ import time
 import urllib.error
 import urllib.request
 
-from cluster import C, OURS, VOTER, Client, Cluster, Member, Refused, Session, Work, wait_for
+from cluster import C, OURS, PATIENCE_S, VOTER, Client, Cluster, Member, Refused, Session, Work, wait_for
 
 ROOT = sys.argv[1]
 # The daemon of go-dqlite gives a node that comes back its role within half a minute.
-ROLES_PATIENCE_S = 90
+ROLES_PATIENCE_S = 3 * PATIENCE_S
 [LIBRARY] = (os.path.join(path, "libdqlite.so.0") for path in glob.glob(f"{ROOT}/usr/lib/*-linux-gnu"))
 
 

@@ -6,9 +6,9 @@
 //! * `SIM_SECONDS=60` sets how long faults occur in each run, in simulated time.
 //! * `SIM_ONCE=1` runs each seed only once.
 //!
-//! `make check ALL=1` and `make sim-long` build an optimised simulator, with the settings in `optimised.toml`. A
-//! seed gives the same run there if both builds have the feature `planted-bugs`, or neither has it: with this
-//! feature, some servers vote like C servers.
+//! `make check ALL=1` and `make sim-long` build an optimised simulator, with the settings in
+//! `optimised.toml`. A seed gives the same run there if both builds have the feature `planted-bugs`, or
+//! neither has it: with this feature, some servers vote like C servers.
 
 // An unexpected state must end the test.
 #![allow(clippy::unwrap_used)]
