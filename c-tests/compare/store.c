@@ -7,7 +7,7 @@
  *     store write ADDRESS COUNT SECONDS     small rows, one after the other, until one of the two or a SIGTERM ends it
  *     store pages ADDRESS                   prints the size of the database in pages
  *
- * write prints its count, then median, 99th percentile and worst latency in milliseconds.
+ * write prints its count, then median, 99th and 99.9th percentile and worst latency in milliseconds.
  */
 #include <signal.h>
 #include <stdio.h>
@@ -103,14 +103,14 @@ static int64_t pages(struct wire_client *client)
     return count;
 }
 
-/* A row a page, 4 MB a transaction. */
+/* A row a page, 1 MB a transaction. */
 static int grow(const char *address, double mb)
 {
     struct wire_client client;
     open_store(&client, address);
     run(&client, "INSERT OR REPLACE INTO small VALUES (1, 1)");
     while ((double)pages(&client) * PAGE_SIZE < mb * 1e6)
-        run(&client, "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000)"
+        run(&client, "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 250)"
                      " INSERT INTO filler (dense, sparse) SELECT randomblob(2000), zeroblob(2000) FROM n");
     wire_close(&client);
     return 0;
@@ -164,8 +164,8 @@ static int write_small(const char *address, int most, double seconds)
     if (count == 0)
         return 1;
     qsort(latencies, (size_t)count, sizeof *latencies, compare);
-    printf("%d %.2f %.2f %.2f\n", count, latencies[count / 2], latencies[(size_t)count * 99 / 100],
-           latencies[count - 1]);
+    printf("%d %.2f %.2f %.2f %.2f\n", count, latencies[count / 2], latencies[(size_t)count * 99 / 100],
+           latencies[(size_t)count * 999 / 1000], latencies[count - 1]);
     return 0;
 }
 

@@ -2,10 +2,11 @@
 # The data directory beside Debian's C library, with the same programs and copies of the same directories: start-up,
 # writes while a snapshot is taken or sent, memory. Prints a table; everything it writes is below build.
 #
-#     STORE_PARTS     start-log start-data snapshot install memory: which of the five to run
+#     STORE_PARTS     start-log start-data snapshot install memory sizes log-bytes: the parts to run
 #     STORE_ENTRIES   100000, entries in the log for start-log; C takes minutes to read so many
 #     STORE_MB        500, size of the database in megabytes; above 520, C cannot install its snapshot
-#     STORE_SECONDS   300, how long memory writes 25 rows of 40 kB a second; the snapshot part writes a tenth as long
+#     STORE_SIZES     1 10 300 1000, sizes of the databases in megabytes into which the part sizes inserts rows
+#     STORE_SECONDS   300, how long memory writes 25 rows of 40 kB a second; snapshot and sizes write a tenth as long
 #     STORE_WRITES    4000, small writes for the growth of memory, after as many before; both libraries keep 8192
 set -eu
 cd "$(dirname "$0")/../.."
@@ -16,9 +17,10 @@ C_LIBRARY_PATH=$(debian_library_path)
 [ -n "$C_LIBRARY_PATH" ] || skip "Debian's libdqlite0 is not installed (make deps)"
 OUR_LIBRARY_PATH=$LIBRARY_PATH
 C_VERSION=$(dpkg-query -W -f '${Version}' libdqlite0)
-PARTS=${STORE_PARTS:-start-log start-data snapshot install memory}
+PARTS=${STORE_PARTS:-start-log start-data snapshot install memory sizes log-bytes}
 ENTRIES=${STORE_ENTRIES:-100000}
 MB=${STORE_MB:-500}
+SIZES=${STORE_SIZES:-1 10 300 1000}
 LENGTH=${STORE_SECONDS:-300}
 WRITES=${STORE_WRITES:-4000}
 # Addresses are part of the directories that are copied.
@@ -29,6 +31,7 @@ NEVER=100000000
 MANY=10000000
 cc -std=gnu99 -O2 -Wall -Wextra -Iinclude -o "$WORK/member" c-tests/member.c "$OUR_LIBRARY_PATH/libdqlite.so.0"
 cc -std=gnu99 -O2 -Wall -Wextra -o "$WORK/store" c-tests/compare/store.c c-tests/wire_client.c
+cc -std=gnu11 -O2 -pthread -o "$WORK/load" benches/load/load.c benches/load/workloads.c c-tests/wire_client.c
 
 use() {
     case $1 in
@@ -70,6 +73,8 @@ end() {
 copy() {
     rm -rf "${WORK:?}/$2"
     cp -r "$WORK/$1" "$WORK/$2"
+    # The copy must not reach the disk during a measurement.
+    sync -f "$WORK"
 }
 
 # kilobytes PROCESS FIELD: VmRSS is what it has in memory, VmHWM the most that it ever had.
@@ -92,14 +97,15 @@ note_peak() {
     note "$1" "$2.peak" $(($(kilobytes "$PID" VmHWM) / 1024))
 }
 
-# note_latencies LIBRARY NAME "COUNT MEDIAN P99 WORST"
+# note_latencies LIBRARY NAME "COUNT MEDIAN P99 P99.9 WORST"
 note_latencies() {
-    say "$1, $2: $3 (writes; median, p99, worst in ms)"
+    say "$1, $2: $3 (writes; median, p99, p99.9, worst in ms)"
     # The numbers are separate words.
     # shellcheck disable=SC2086
     set -- "$1" "$2" $3
     note "$1" "$2.p99" "$5"
-    note "$1" "$2.worst" "$6"
+    note "$1" "$2.p999" "$6"
+    note "$1" "$2.worst" "$7"
 }
 
 snapshots_of() {
@@ -125,20 +131,20 @@ make_log() {
     end "$PID"
 }
 
-# The log is compacted behind the snapshot, so that a new server needs the snapshot. Some entries are behind it.
+# make_data DIRECTORY MB: the log is compacted, so that a new server needs the snapshot. Some entries are behind it.
 make_data() {
-    say "filling a database of $MB MB"
+    say "filling a database of $2 MB"
     use this
-    new_node 1 "$NODE_1" "$WORK/data" 64 64
-    store grow "$NODE_1" "$MB"
+    new_node 1 "$NODE_1" "$WORK/$1" 64 64
+    store grow "$NODE_1" "$2"
     for _ in 1 2; do
-        wait_for_quiet "$WORK/data"
+        wait_for_quiet "$WORK/$1"
         store write "$NODE_1" 200 "$NEVER" > /dev/null
     done
-    wait_for_quiet "$WORK/data"
+    wait_for_quiet "$WORK/$1"
     end "$PID"
-    [ ! -e "$WORK/data/0000000000000001-0000000000000001" ] || fail "the log was not compacted"
-    snapshot=$(snapshots_of "$WORK/data" | tail -n 1)
+    [ ! -e "$WORK/$1/0000000000000001-0000000000000001" ] || fail "the log was not compacted"
+    snapshot=$(snapshots_of "$WORK/$1" | tail -n 1)
     say "its snapshot has $(($(stat -c %s "$snapshot") / 1000000)) MB"
 }
 
@@ -226,6 +232,42 @@ measure_small_writes() {
     end "$PID"
 }
 
+# Bytes that all processes have written to the disk, also those that waited in the page cache. The result is 0
+# for a file system without a single disk.
+disk_bytes() {
+    sync -f "$WORK"
+    sectors=$(awk '{ print $7 }' "/sys/dev/block/$(stat -c %Hd:%Ld "$WORK")/stat") || sectors=0
+    echo $((sectors * 512))
+}
+
+# insert_rows CLIENTS SECONDS: sets $rows, and $written to the bytes that have reached the disk meanwhile.
+insert_rows() {
+    written=$(disk_bytes)
+    rows=$("$WORK/load" insert "$1" 0 $(($2 * 1000)) store "$NODE_1" | sed -n 's/.*"done": \([0-9]*\).*/\1/p')
+    written=$(($(disk_bytes) - written))
+}
+
+# measure_size LIBRARY MB CLIENTS: with the default settings.
+measure_size() {
+    copy sized copy
+    use "$1"
+    first_answer 1 "$NODE_1" "$WORK/copy"
+    insert_rows "$3" $((LENGTH / 10))
+    note "$1" "size-$2-$3.rate" $((rows / (LENGTH / 10)))
+    note "$1" "size-$2-$3.bytes" $((written / rows))
+    stop "$PID" KILL 137
+}
+
+# measure_log_bytes LIBRARY CLIENTS: without snapshots. A node that stops leaves only the used part of its segments.
+measure_log_bytes() {
+    rm -rf "$WORK/copy"
+    use "$1"
+    new_node 1 "$NODE_1" "$WORK/copy" "$NEVER" "$NEVER"
+    insert_rows "$2" 10
+    end "$PID"
+    note_per_byte "$1" "log-bytes-$2" $((written / 1024)) "$(du -s -b "$WORK/copy" | cut -f 1)"
+}
+
 # note_per_byte LIBRARY NAME KILOBYTES BYTES
 note_per_byte() {
     note "$1" "$2" "$(awk -v kilobytes="$3" -v bytes="$4" 'BEGIN { printf "%.2f", kilobytes * 1024 / bytes }')"
@@ -264,7 +306,7 @@ for part in $PARTS; do
         rm -rf "$WORK/log"
         ;;
     start-data | snapshot | install)
-        [ -d "$WORK/data" ] || make_data
+        [ -d "$WORK/data" ] || make_data data "$MB"
         for library in this C; do
             case $part in
             start-data) measure_start "$library" data ;;
@@ -276,6 +318,22 @@ for part in $PARTS; do
         measure_memory
         measure_small_writes this
         measure_small_writes C
+        ;;
+    sizes)
+        for size in $SIZES; do
+            make_data sized "$size"
+            for clients in 1 64; do
+                measure_size this "$size" "$clients"
+                measure_size C "$size" "$clients"
+            done
+            rm -rf "$WORK/sized"
+        done
+        ;;
+    log-bytes)
+        for clients in 16 64; do
+            measure_log_bytes this "$clients"
+            measure_log_bytes C "$clients"
+        done
         ;;
     *) fail "STORE_PARTS: no part $part" ;;
     esac
@@ -298,15 +356,26 @@ row "  of that on a processor, ms" data.processor
 row "  memory then, MB" data.resident
 row "  most memory until then, MB" data.peak
 row "write, no snapshot under way, 99th percentile, ms" quiet.p99
+row "  99.9th percentile, ms" quiet.p999
 row "  worst, ms" quiet.worst
 row "write while snapshots of $MB MB are taken, 99th p., ms" snapshot.p99
+row "  99.9th percentile, ms" snapshot.p999
 row "  worst, ms" snapshot.worst
 row "  most memory, MB" snapshot.peak
 row "installing $MB MB on a new server, ms" install.time
 row "  write on the leader meanwhile, 99th percentile, ms" install.p99
+row "  99.9th percentile, ms" install.p999
 row "  worst, ms" install.worst
 row "  most memory of the leader, MB" install.peak
 row "  most memory of the new server, MB" installed.peak
 row "memory for each byte of data after $LENGTH s of 40 kB rows" resident
 row "  most" resident.peak
 row "growth of memory with each of $WRITES small writes, bytes" small
+for clients in 1 64; do
+    for size in $SIZES; do
+        row "inserts a second into $size MB, clients: $clients" "size-$size-$clients.rate"
+        row "  bytes to the disk for each" "size-$size-$clients.bytes"
+    done
+done
+row "bytes to the disk for each byte of log, 16 clients" log-bytes-16
+row "  64 clients" log-bytes-64

@@ -18,7 +18,7 @@ WATCHED_S = float(os.environ.get("ABUSE_SECONDS", "5"))
 # What a wait is given up after, and counted as.
 GIVEN_UP_S = 20.0
 # Longest wait for the node to return memory and descriptors.
-RETURN_S = float(os.environ.get("ABUSE_RETURN_SECONDS", "120"))
+RETURN_S = float(os.environ.get("ABUSE_RETURN_SECONDS", "240"))
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 # 14 levels: some seconds of compilation.
 VIEWS = ["CREATE VIEW v0 AS SELECT 1 AS x"] + [

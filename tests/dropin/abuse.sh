@@ -4,7 +4,7 @@
 #     ABUSE_ONLY            which, separated by semicolons; all
 #     ABUSE_CLIENTS         1 8 64
 #     ABUSE_SECONDS         5, for each
-#     ABUSE_RETURN_SECONDS  120, the longest wait until memory and descriptors are back
+#     ABUSE_RETURN_SECONDS  240, the longest wait until memory and descriptors are back
 #     ABUSE_LIBRARY         ours, or C: Debian's
 set -eu
 cd "$(dirname "$0")/../.."

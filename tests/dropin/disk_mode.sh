@@ -1,6 +1,6 @@
 #!/bin/sh
-# Databases much larger than the memory of their nodes, and a full disk, in disk mode (disk_mode.py). The results of
-# docs/performance.md are those of DISK_MODE_MB=1500 DISK_MODE_SECONDS=90.
+# Databases much larger than the memory of their nodes, and a full disk, in disk mode (disk_mode.py). The settings
+# for a long run are in docs/performance.md.
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/dropin/setup.sh

@@ -16,11 +16,18 @@ import subprocess
 import sys
 import time
 
-from cluster import C, OURS, wait_for
+from cluster import C, OURS, Work, wait_for
 
 # LXD gives a member that comes back its role of the database within some seconds.
 PATIENCE_S = 60
 OBJECTS = 30
+MEASURES = (
+    f"{OBJECTS} profiles created",
+    f"{OBJECTS} projects created",
+    f"{OBJECTS} lists of all profiles",
+    "no leader after it was killed",
+    "all daemons stopped at once",
+)
 # Here the names of LXD's sockets are short enough, wherever the project is.
 ROOT = "/run/debian"
 PATH = "PATH=/usr/sbin:/usr/bin:/sbin:/bin"
@@ -156,13 +163,17 @@ class Cluster:
             assert found == self.created, f"{daemon.name} has {found} objects of {self.created}"
 
     def measure(self):
-        """Seconds for profiles, seconds for projects, and seconds without a leader after it was killed."""
+        """Returns the seconds for each of MEASURES."""
         times = []
         for kind in ("profiles", "projects"):
             begin = time.monotonic()
             for number in range(OBJECTS):
                 self.create(self.daemons[number % 3], kind)
             times.append(time.monotonic() - begin)
+        begin = time.monotonic()
+        for number in range(OBJECTS):
+            self.daemons[number % 3].call("GET", "profiles?recursion=1")
+        times.append(time.monotonic() - begin)
         leader = self.leader()
         other = next(daemon for daemon in self.daemons if daemon is not leader)
         begin = time.monotonic()
@@ -179,7 +190,18 @@ class Cluster:
         times.append(time.monotonic() - begin)
         leader.start(leader.library)
         self.wait_for_databases()
-        return times
+        return [*times, self.restart_all()]
+
+    def restart_all(self):
+        """Stops all daemons at once and starts them again. Returns the seconds until the last one has ended."""
+        begin = time.monotonic()
+        for work in [Work(daemon.stop) for daemon in self.daemons]:
+            work.finish()
+        took = time.monotonic() - begin
+        for work in [Work(lambda daemon=daemon: daemon.start(daemon.library)) for daemon in self.daemons]:
+            work.finish()
+        self.wait_for_databases()
+        return took
 
     def change(self, library):
         """Each daemon in turn restarts with the other library, while the others go on."""
@@ -217,8 +239,7 @@ def main(root):
         say(f"each daemon in turn from {library} to {other}: ok")
         cluster.end()
     print("| | C | ours |\n|---|--:|--:|")
-    names = (f"{OBJECTS} profiles created", f"{OBJECTS} projects created", "no leader after it was killed")
-    for name, *seconds in zip(names, measured[C], measured[OURS]):
+    for name, *seconds in zip(MEASURES, measured[C], measured[OURS]):
         print(f"| {name} | " + " | ".join(f"{each:.2f} s" for each in seconds) + " |")
 
 

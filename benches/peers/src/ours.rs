@@ -1,7 +1,7 @@
 //! Cluster of our replica and store, as in a node, but without databases and sockets.
 //!
-//! Durability of `ours`: the store of dqlite syncs segments that are filled with zeros (group commit with
-//! fdatasync). Its threads also prepare and close segments during the measurement. The leader sends entries
+//! Durability of `ours`: the store of dqlite syncs each batch of its segments (group
+//! commit). Its threads also prepare and close segments during the measurement. The leader sends entries
 //! before they are durable on its own disk, and counts itself only when they are.
 //!
 //! `our-core` uses the file of the other libraries instead, which shows how much of the cost belongs to the
