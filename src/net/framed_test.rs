@@ -1,6 +1,6 @@
+use std::os::unix::fs::FileExt;
 use std::time::Duration;
 
-use std::os::unix::fs::FileExt;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 

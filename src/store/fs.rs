@@ -165,7 +165,7 @@ impl Fs for Disk {
 
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         let file = open_existing(fs::OpenOptions::new().read(true), path)?;
-        // The lock is for `size_if_unused`. On a file system without locks, that takes no file for unused.
+        // The lock shows `size_if_unused` that the file has a reader. Where locks fail, its own fails too.
         let _ = file.try_lock_shared();
         Ok(Arc::new(file))
     }
