@@ -243,7 +243,8 @@ disk_bytes() {
 # insert_rows CLIENTS SECONDS: sets $rows, and $written to the bytes that have reached the disk meanwhile.
 insert_rows() {
     written=$(disk_bytes)
-    rows=$("$WORK/load" insert "$1" 0 $(($2 * 1000)) store "$NODE_1" | sed -n 's/.*"done": \([0-9]*\).*/\1/p')
+    result=$("$WORK/load" insert "$1" 0 $(($2 * 1000)) store "$NODE_1") || fail "inserts of $1 clients"
+    rows=$(echo "$result" | sed -n 's/.*"done": \([0-9]*\).*/\1/p')
     written=$(($(disk_bytes) - written))
 }
 
