@@ -15,6 +15,10 @@ pub const SHORT_ADDRESSES: bool = usize::BITS == 32;
 /// function sets one.
 pub const PAGE_SIZE: usize = 4096;
 
+/// Number of pages in one part of a page table. A copy of the table of 1 GB takes 8192 references, and the
+/// first checkpoint after it at most 32,000.
+pub const PAGE_TABLE_PART_PAGES: usize = 32;
+
 /// Number of committed WAL frames at which a database is checkpointed.
 pub const CHECKPOINT_THRESHOLD_FRAMES: u32 = 1000;
 /// Number of committed WAL frames at which an idle node checkpoints a database, to free old versions of

@@ -490,11 +490,12 @@ fn pages_around_the_pending_byte_keep_their_content() {
     // Pretend the database is large: SQLite allocates pages behind the declared size and never reads the
     // others.
     for size in [PENDING - 2, 5 * (PENDING - 1) - 2] {
-        let mut image = leader.database.capture();
-        let mut page1 = *image.pages[0].load();
+        let mut pages: Vec<Page> = leader.database.capture().pages.into_pages().collect();
+        let mut page1 = *pages[0].load();
         page1[28..32].copy_from_slice(&size.to_be_bytes());
-        image.pages[0] = Page::new(PageRef::new(page1));
-        image.pages.resize(size as usize, Page::new(PageRef::new([0; PAGE_SIZE])));
+        pages[0] = Page::new(PageRef::new(page1));
+        pages.resize(size as usize, Page::new(PageRef::new([0; PAGE_SIZE])));
+        let image = vfs::Image::new(pages);
         follower.database.restore(image.clone()).unwrap();
         leader.database.restore(image).unwrap();
         let base = i64::from(size);
@@ -513,7 +514,11 @@ fn pages_around_the_pending_byte_keep_their_content() {
         let (one, other) = (leader.database.capture(), follower.database.capture());
         assert_eq!(one.pages.len(), other.pages.len());
         assert!(
-            one.pages.iter().zip(&other.pages).skip(size as usize - 2).all(|(a, b)| a.load() == b.load())
+            one.pages
+                .iter()
+                .zip(other.pages.iter())
+                .skip(size as usize - 2)
+                .all(|(a, b)| a.load() == b.load())
         );
     }
     // Not by way of SQL: the size is pretended, so `integrity_check` would find the missing pages.
@@ -851,13 +856,11 @@ fn restoring_replaces_everything_under_open_connections() {
 #[test]
 fn an_image_that_is_no_wal_database_is_refused() {
     let bench = Bench::new();
-    let mut image = bench.database.capture();
-    let mut page = *image.pages[0].load();
+    let mut page = *bench.database.capture().pages[0].load();
     page[18] = 1;
-    image.pages[0] = Page::new(PageRef::new(page));
-    assert_eq!(bench.database.restore(image.clone()), Err(vfs::Error::BadImage));
-    image.pages.clear();
-    assert_eq!(bench.database.restore(image), Err(vfs::Error::BadImage));
+    for pages in [vec![Page::new(PageRef::new(page))], Vec::new()] {
+        assert_eq!(bench.database.restore(vfs::Image::new(pages)), Err(vfs::Error::BadImage));
+    }
 }
 
 // ---- names and lifetimes ----

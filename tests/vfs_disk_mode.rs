@@ -102,7 +102,7 @@ fn the_space_of_many_free_pages_returns_to_the_file_system() {
     let vfs = Vfs::register(1).unwrap();
     let file = tempfile::tempfile().unwrap();
     vfs.use_file(file.try_clone().unwrap());
-    let page = vfs.create_database("test.db").unwrap().capture().pages.remove(0);
+    let page = vfs.create_database("test.db").unwrap().capture().pages[0].clone();
     let allocated = || file.metadata().unwrap().blocks() * 512 / PAGE_SIZE as u64;
     let mut pages: Vec<Page> = vec![page; SCRATCH_PAGES_FREE + 100];
     vfs.page_store().take(&mut pages).unwrap();

@@ -603,8 +603,8 @@ impl Session {
             position.encode(&mut self.out);
         }
         response::file_head(&mut self.out, files[1]);
-        let mut pages = image.pages.into_iter();
-        while pages.len() > 0 {
+        let mut pages = image.pages.into_pages().peekable();
+        while pages.peek().is_some() {
             let part = pages.by_ref().take(DUMP_CHUNK_PAGES);
             let mut room = [0; crate::config::PAGE_SIZE];
             for page in part {

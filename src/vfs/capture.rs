@@ -8,15 +8,16 @@ use crate::config::{DUMP_PINNED_FACTOR, PAGE_SIZE};
 
 use super::database::{DatabaseState, VfsDatabase, random_word};
 use super::locks::ALL;
-use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages, zeros};
+use super::page_table::PageTable;
+use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages};
 use super::scratch::Page;
 use super::{DatabaseDefect, Error, View, shm::Header};
 
 /// Committed state of a database: all its pages, page 1 first.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// One reference per page. The first page is in memory.
-    pub pages: Vec<Page>,
+    /// Pages of the database. The first one is in memory.
+    pub pages: PageTable,
     /// Record of the database from which the image was captured.
     damage: Arc<Damage>,
 }
@@ -33,14 +34,14 @@ pub(super) struct Damage(AtomicU32);
 impl Image {
     /// Creates an image that was not captured here.
     pub fn new(pages: Vec<Page>) -> Image {
-        Image { pages, damage: Arc::default() }
+        Image { pages: pages.into_iter().collect(), damage: Arc::default() }
     }
 
     /// Writes all pages. Fails with [`DamagedPage`] if one has changed in memory without a transaction.
     /// [`VfsDatabase::damaged_page`] then returns it until an image is written without this error.
     pub fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
         let mut room = [0; PAGE_SIZE];
-        for (number, page) in (1..).zip(&self.pages) {
+        for (number, page) in (1..).zip(self.pages.iter()) {
             let content = page.read(&mut room).map_err(|error| {
                 if error.kind() != io::ErrorKind::InvalidData {
                     return error;
@@ -57,7 +58,7 @@ impl Image {
     /// Whether this image can be restored: its first page must be that of a database in WAL mode with pages
     /// of [`PAGE_SIZE`].
     pub fn is_database(&self) -> bool {
-        self.pages.first().and_then(Page::in_memory).is_some_and(|page| is_wal_page1(page))
+        self.pages.get(0).and_then(Page::in_memory).is_some_and(|page| is_wal_page1(page))
             && u32::try_from(self.pages.len()).is_ok()
     }
 }
@@ -70,9 +71,8 @@ impl VfsDatabase {
         let speculative = self.has(DatabaseDefect::CaptureIsSpeculative) && state.writer.is_none();
         let view = if speculative { View::Speculative } else { View::Committed };
         let header = state.index.header(view);
-        let size = header.size as usize;
-        let mut pages: Vec<Page> = state.pages.iter().take(size).cloned().collect();
-        pages.resize_with(size, zeros);
+        let mut pages = state.pages.clone();
+        pages.resize(header.size as usize);
         if header.last_frame > 0 {
             for (number, page) in state.wal.range(1, header.last_frame) {
                 if let Some(place) = pages.get_mut(number as usize - 1) {
@@ -141,7 +141,7 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
         let pages = match replacement {
             Replacement::Image(image) => image.pages.clone(),
             Replacement::Deleted => {
-                vec![Page::new(deleted_database(state.newest_page1(state.committed)))]
+                PageTable::from_iter([Page::new(deleted_database(state.newest_page1(state.committed)))])
             }
         };
         unused.push(state.replace(pages, random_word()));
@@ -162,7 +162,7 @@ fn check(replacement: &Replacement) -> Result<(), Error> {
 }
 
 impl DatabaseState {
-    fn replace(&mut self, pages: Vec<Page>, salt: u32) -> [Vec<Page>; 2] {
+    fn replace(&mut self, pages: PageTable, salt: u32) -> (Vec<Page>, PageTable) {
         let size = u32::try_from(pages.len()).expect("the number of pages was checked before");
         let frames = self.wal.truncate(0);
         let pages = std::mem::replace(&mut self.pages, pages);
@@ -178,6 +178,6 @@ impl DatabaseState {
         self.stamp(&mut header, newest.change_counter);
         self.index.reset(&header, &header);
         note_freed_pages(frames.len() + pages.len());
-        [frames, pages]
+        (frames, pages)
     }
 }

@@ -16,7 +16,7 @@ use crate::config::{CHECKPOINT_GATE_MS, CHECKPOINT_GATE_PERIOD_MS, CHECKPOINT_OV
 
 use super::database::{DatabaseState, VfsDatabase, random_word};
 use super::locks::{ALL, WRITE};
-use super::pages::{note_freed_pages, zeros};
+use super::pages::note_freed_pages;
 use super::scratch::Page;
 use super::shm::Header;
 use super::{DatabaseDefect, View};
@@ -137,9 +137,8 @@ impl DatabaseState {
         }
         let committed = self.committed_header();
         let newest = self.speculative_header().change_counter;
-        let missing = (committed.size as usize).saturating_sub(self.pages.len());
         // Without enough memory, the WAL grows until the next attempt.
-        if self.pages.try_reserve(missing).is_err() {
+        if self.pages.try_reserve(committed.size as usize).is_err() {
             return Vec::new();
         }
         let moved = self.committed;
@@ -159,8 +158,7 @@ impl DatabaseState {
     /// pages. Pages that no transaction has written, such as the lock-byte page, are zeros.
     fn move_committed_pages(&mut self, size: usize) -> Vec<Page> {
         let old_size = self.pages.len();
-        let mut unused = if size < old_size { self.pages.split_off(size) } else { Vec::new() };
-        self.pages.resize_with(size, zeros);
+        let mut unused = self.pages.resize(size);
         for (number, page) in self.wal.take_first(self.committed) {
             match self.pages.get_mut(number as usize - 1) {
                 Some(place) => {

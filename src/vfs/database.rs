@@ -19,6 +19,7 @@ use super::capture::Damage;
 use super::checkpoint::ReaderDelay;
 use super::digest::Digest;
 use super::locks::{Locks, WRITE};
+use super::page_table::PageTable;
 use super::pages::{PageRef, declared_size, empty_database, schema_cookie};
 use super::planted::Planted;
 use super::registration::Registration;
@@ -68,7 +69,7 @@ pub(super) struct Limits {
 pub(super) struct DatabaseState {
     pub(super) locks: Locks,
     /// Pages of the main file, which has the committed state as of the last checkpoint.
-    pub(super) pages: Vec<Page>,
+    pub(super) pages: PageTable,
     /// Record of the pages that can leave memory. Exists in disk mode only.
     pub(super) movable: Option<Movable>,
     /// Whether no transaction was ever committed.
@@ -128,7 +129,7 @@ impl VfsDatabase {
         };
         let mut state = DatabaseState {
             locks: Locks::default(),
-            pages: vec![Page::new(empty_database(sqlite::version_number()))],
+            pages: PageTable::from_iter([Page::new(empty_database(sqlite::version_number()))]),
             movable: file.clone().map(Movable::new),
             is_new: true,
             digest: Digest::default(),

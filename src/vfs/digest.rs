@@ -17,8 +17,8 @@ use twox_hash::XxHash3_64;
 use crate::config::{DIGEST_PERIOD_ENTRIES, DIGESTS_KEPT, PAGE_SIZE};
 
 use super::database::{DatabaseState, VfsDatabase};
+use super::page_table::PageTable;
 use super::pages::{PageNumber, zeros};
-use super::scratch::Page;
 #[cfg(feature = "internals")]
 use super::{capture::Image, pages::PageRef, scratch::Content};
 
@@ -65,7 +65,7 @@ fn part(position: usize, hash: u64) -> u64 {
 
 impl Digest {
     /// Sets the digest to that of these pages.
-    pub(super) fn replace(&mut self, pages: &[Page]) {
+    pub(super) fn replace(&mut self, pages: &PageTable) {
         self.hashes = pages.iter().map(|page| page.hash).collect();
         let parts = self.hashes.iter().enumerate().map(|(position, hash)| part(position, *hash));
         self.sum = parts.fold(0, u64::wrapping_add);
@@ -182,20 +182,21 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::vfs::Page;
 
     #[test]
     fn the_digest_is_the_same_number_on_all_processors_and_in_all_releases() {
         let page =
             |first: u8| Page::new(Arc::new(std::array::from_fn(|i| first.wrapping_add((i / 7) as u8))));
         let mut digest = Digest::default();
-        digest.replace(&[page(1), page(2)]);
+        digest.replace(&PageTable::from_iter([page(1), page(2)]));
         assert_eq!((hash(&[0; PAGE_SIZE]), digest.sum), (10653106456947493306, 17615789686398380276));
     }
 
     #[test]
     fn the_same_pages_in_another_order_or_number_have_another_digest() {
         let sum = |fills: &[u8]| {
-            let pages: Vec<Page> = fills.iter().map(|fill| Page::new(Arc::new([*fill; PAGE_SIZE]))).collect();
+            let pages: PageTable = fills.iter().map(|fill| Page::new(Arc::new([*fill; PAGE_SIZE]))).collect();
             let mut digest = Digest::default();
             digest.replace(&pages);
             digest.sum

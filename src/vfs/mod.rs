@@ -25,6 +25,7 @@ mod digest;
 mod file;
 mod handle;
 mod locks;
+mod page_table;
 mod pages;
 mod planted;
 mod registration;

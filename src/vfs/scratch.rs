@@ -298,7 +298,7 @@ impl DatabaseState {
         let Some(movable) = &mut self.movable else { return };
         movable.frames = 0;
         movable.take_pages(usize::MAX);
-        for (number, page) in (1..).zip(&self.pages) {
+        for (number, page) in (1..).zip(self.pages.iter()) {
             if page.in_memory().is_some() {
                 movable.add(number);
             }

@@ -115,7 +115,7 @@ pub fn assert_same_content(one: &VfsDatabase, other: &VfsDatabase) {
     assert_eq!(digests, (one.digest(), other.digest()));
     let (one, other) = (one.pages, other.pages);
     assert_eq!(one.len(), other.len());
-    for (i, (a, b)) in one.iter().zip(&other).enumerate() {
+    for (i, (a, b)) in one.iter().zip(other.iter()).enumerate() {
         assert_eq!(a.load(), b.load(), "page {} differs", i + 1);
     }
 }

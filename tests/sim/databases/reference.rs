@@ -203,7 +203,7 @@ pub fn column(connection: &VfsConnection, sql: &str) -> Vec<i64> {
 fn hash_of(database: &vfs::VfsDatabase) -> u64 {
     let image = database.capture();
     let mut hash = image.pages.len() as u64 ^ database.digest();
-    for page in &image.pages {
+    for page in image.pages.iter() {
         let page = page.load();
         let (words, _) = page.as_chunks::<8>();
         for word in words {
