@@ -478,6 +478,15 @@ pub const SEGMENT_SIZE_MIN: usize = 8 << 10;
 pub const BATCH_ENTRIES_MAX: u64 = 262_144;
 /// Largest encoded configuration in the metadata of a snapshot, in bytes.
 pub const CONFIGURATION_SIZE_MAX: u64 = 1 << 20;
+/// Longest wait of the disk thread for the clients of its last write, in microseconds.
+pub const RETURN_WAIT_US_MAX: u64 = 2000;
+/// Largest number of writes between two such waits if they fail. Fewer than one write in a hundred is then
+/// delayed in vain.
+pub const RETURN_PAUSE_WRITES_MAX: u32 = 256;
+/// Size of a huge page of memory on most processors, in bytes.
+pub const HUGE_PAGE_SIZE: usize = 2 << 20;
+/// Size from which a buffer for the log asks for huge pages, in bytes. Smaller writes gain nothing.
+pub const HUGE_BUFFER_BYTES_MIN: usize = 64 << 10;
 /// Number of spare open segments that are kept ready, as in C.
 pub const SPARE_SEGMENTS: usize = 2;
 /// Average size of the writes to the log from which segments are not filled with zeros first, in bytes. A

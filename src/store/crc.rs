@@ -5,33 +5,11 @@
 //! `crc-fast` computes with carry-less multiplication. Compared with a slicing-by-8 table on x86-64, 4 KiB
 //! are processed at 8.4 instead of 1.4 GB/s, and 24 bytes take 32 instead of 13 ns.
 
-use crc_fast::{CrcAlgorithm, Digest};
-
-/// Running checksum. Splitting the input into pieces does not change the result.
-pub(super) struct Crc(Digest);
-
-impl Crc {
-    /// Creates the checksum of an empty input.
-    pub(super) fn new() -> Crc {
-        Crc(Digest::new(CrcAlgorithm::Crc32Cksum))
-    }
-
-    /// Adds `bytes` to the input.
-    pub(super) fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
-    }
-
-    /// Returns the checksum of the input so far.
-    pub(super) fn value(&self) -> u32 {
-        !(self.0.finalize() as u32)
-    }
-}
+use crc_fast::{CrcAlgorithm, checksum};
 
 /// Returns the checksum of `bytes`.
 pub(super) fn crc(bytes: &[u8]) -> u32 {
-    let mut crc = Crc::new();
-    crc.update(bytes);
-    crc.value()
+    !(checksum(CrcAlgorithm::Crc32Cksum, bytes) as u32)
 }
 
 #[cfg(test)]
@@ -61,14 +39,11 @@ mod tests {
     }
 
     #[test]
-    fn every_length_agrees_with_the_definition_and_pieces_chain() {
+    fn every_length_agrees_with_the_definition() {
         let bytes: Vec<u8> = (0..1500u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
         for len in (0..300).chain([511, 512, 513, 1024, 1499, 1500]) {
             let expected = by_definition(&bytes[..len]);
             assert_eq!(crc(&bytes[..len]), expected, "{len} bytes");
-            let mut chained = Crc::new();
-            bytes[..len].chunks(7).for_each(|piece| chained.update(piece));
-            assert_eq!(chained.value(), expected, "{len} bytes in pieces");
         }
     }
 }

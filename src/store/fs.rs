@@ -88,8 +88,9 @@ pub trait File: Send {
         self.write_at(bytes, offset)?;
         synced(self.sync_data())
     }
-    /// Asks the kernel to begin writing these bytes to the disk. This is only a hint, and does not wait.
-    fn start_writeback(&self, _offset: u64, _size: u64) {}
+    /// Asks the kernel to drop these bytes from its cache. It begins to write those that are not on the disk
+    /// yet, and keeps them until the next call. This is only a hint, and does not wait.
+    fn evict(&self, _offset: u64, _size: u64) {}
     /// Returns the size in bytes if the file has no name any more and no reader from [`Fs::open_read`].
     fn size_if_unused(&self) -> Option<u64> {
         None
@@ -362,8 +363,7 @@ impl File for DiskFile {
         let _ = self.set_flag(true);
     }
 
-    fn start_writeback(&self, offset: u64, size: u64) {
-        // Linux begins to write the dirty pages of the range, and keeps them in its cache.
+    fn evict(&self, offset: u64, size: u64) {
         let _ = fadvise(&self.file, offset, NonZero::new(size), Advice::DontNeed);
     }
 
@@ -453,7 +453,7 @@ mod tests {
                 file.set_direct();
             }
             let mut blocks = Blocks::default();
-            blocks.reserve(5000).extend_from_slice(&[7; 5000]);
+            blocks.extend(5000).unwrap().fill(7);
             blocks.pad();
             file.write_durably(blocks.as_slice(), 4096).unwrap();
             file.write_at(&blocks.as_slice()[..4096], 0).unwrap();

@@ -38,6 +38,7 @@ mod crc;
 mod directory;
 mod error;
 pub mod fs;
+mod group_commit;
 mod inspect;
 mod install;
 mod list;

@@ -19,7 +19,7 @@
 //! The unused bytes may contain garbage from other writers. The checksum covers them, and they are ignored.
 //! We write zeros.
 
-use super::crc::{Crc, crc};
+use super::crc::crc;
 use crate::codec::{Reader, Truncated};
 use crate::config::BATCH_ENTRIES_MAX;
 use crate::raft::{Entry, EntryKind, Term};
@@ -50,27 +50,29 @@ pub(super) fn batch_size(entries: &[Entry]) -> usize {
 /// # Panics
 /// Panics if there are no entries or more than [`BATCH_ENTRIES_MAX`], or if a payload is larger than 4 GiB.
 pub(super) fn encode_batch(out: &mut Vec<u8>, entries: &[Entry]) {
+    let start = out.len();
+    out.resize(start + batch_size(entries), 0);
+    fill_batch(&mut out[start..], entries);
+}
+
+/// Does the same as [`encode_batch`] in a buffer of [`batch_size`] bytes.
+pub(super) fn fill_batch(batch: &mut [u8], entries: &[Entry]) {
     let count = entries.len() as u64;
     assert!((1..=BATCH_ENTRIES_MAX).contains(&count), "a batch of {count} entries");
-    out.reserve(batch_size(entries));
-    let start = out.len();
-    out.put_u64_le(0);
+    let (head, data) = batch.split_at_mut(BATCH_HEADER_SIZE + entries.len() * ENTRY_HEADER_SIZE);
+    let (mut checksums, head) = head.split_at_mut(8);
+    let (mut out, mut payloads) = (&mut *head, &mut *data);
     out.put_u64_le(count);
-    let mut data_crc = Crc::new();
     for entry in entries {
         let size = u32::try_from(entry.payload.len()).expect("callers bound payloads far below 4 GiB");
         out.put_u64_le(entry.term.0);
         out.put_u8(entry.kind as u8);
         out.put_bytes(0, 3);
         out.put_u32_le(size);
-        data_crc.update(&entry.payload);
+        payloads.put_slice(&entry.payload);
     }
-    let head_crc = crc(&out[start + 8..]);
-    out[start..start + 4].copy_from_slice(&head_crc.to_le_bytes());
-    out[start + 4..start + 8].copy_from_slice(&data_crc.value().to_le_bytes());
-    for entry in entries {
-        out.put_slice(&entry.payload);
-    }
+    checksums.put_u32_le(crc(head));
+    checksums.put_u32_le(crc(data));
 }
 
 /// Encodes a closed segment with these entries, in as few batches as possible.

@@ -79,7 +79,7 @@ impl SpareSegment {
         let to = end.next_multiple_of(FILL_AHEAD_BYTES as u64).min(segment_size as u64).max(end);
         // The zeros are written in pieces, because there may be no memory for a large entry and equally many
         // zeros.
-        let zeros = Blocks::zeros(((to - self.filled) as usize).min(FILL_PIECE_BYTES));
+        let zeros = Blocks::zeros(((to - self.filled) as usize).min(FILL_PIECE_BYTES))?;
         while self.filled < to {
             let size = ((to - self.filled) as usize).next_multiple_of(BLOCK_SIZE).min(zeros.len());
             self.file.write_durably(&zeros.as_slice()[..size], self.filled)?;
@@ -434,7 +434,7 @@ impl Worker {
             Err(e) => return Err(e),
         };
         file.set_direct();
-        let mut blocks = Blocks::zeros(SPARE_FILL_BYTES.min(self.context.segment_size));
+        let mut blocks = Blocks::zeros(SPARE_FILL_BYTES.min(self.context.segment_size))?;
         blocks.as_mut_slice()[..HEADER_SIZE].copy_from_slice(&FORMAT.to_le_bytes());
         let mut filled = 0;
         while filled < self.context.segment_size && (!reserved || filled == 0 || self.zeros_pay()) {
@@ -530,7 +530,7 @@ mod tests {
         /// Writes a batch, and returns the operations on the file that this has needed.
         fn write(&mut self, start: usize, size: usize) -> io::Result<String> {
             let before = self.fs.operations().len();
-            self.pool.write(&mut self.segment, Blocks::zeros(size).as_slice(), start as u64)?;
+            self.pool.write(&mut self.segment, Blocks::zeros(size)?.as_slice(), start as u64)?;
             let operations = self.fs.operations().split_off(before);
             let own: Vec<_> = operations.iter().filter_map(|it| it.strip_suffix(" open-1")).collect();
             Ok(own.join(" "))

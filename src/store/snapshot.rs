@@ -332,7 +332,8 @@ impl Target<'_> {
     }
 
     fn sink(&self, name: &str) -> io::Result<Sink> {
-        Sink::create(self.fs, &temporary_path(self.dir, name), self.cancelled)
+        let sink = Sink::create(self.fs, &temporary_path(self.dir, name), self.cancelled)?;
+        Ok(Sink { stays_cached: false, ..sink })
     }
 
     /// Gives a durable file its final name.
@@ -406,6 +407,8 @@ pub(super) struct Sink {
     buffer: Vec<u8>,
     offset: u64,
     unsynced: usize,
+    /// Whether the file is read soon. Otherwise it would only displace other files from the page cache.
+    stays_cached: bool,
     cancelled: Arc<AtomicBool>,
 }
 
@@ -414,12 +417,18 @@ impl Sink {
         let file = fs.create(path, Existing::Replace)?;
         let (fs, cancelled) = (Arc::clone(fs), Arc::clone(cancelled));
         let dir = path.parent().unwrap_or(path).to_owned();
-        Ok(Sink { fs, dir, file, buffer: Vec::new(), offset: 0, unsynced: 0, cancelled })
+        Ok(Sink { fs, dir, file, buffer: Vec::new(), offset: 0, unsynced: 0, stays_cached: true, cancelled })
     }
 
     fn finish(mut self) -> io::Result<()> {
         self.flush()?;
-        self.file.sync()
+        self.file.sync().inspect(|()| self.evict_synced())
+    }
+
+    fn evict_synced(&self) {
+        if !self.stays_cached {
+            self.file.evict(0, self.offset);
+        }
     }
 }
 
@@ -437,12 +446,13 @@ impl Write for Sink {
             return Err(io::Error::other("the node stops"));
         }
         self.file.write_at(&self.buffer, self.offset)?;
-        self.file.start_writeback(self.offset, self.buffer.len() as u64);
+        self.file.evict(self.offset, self.buffer.len() as u64);
         self.offset += self.buffer.len() as u64;
         self.unsynced += self.buffer.len();
         self.buffer.clear();
         if self.unsynced >= SNAPSHOT_SYNC_BYTES {
             self.file.sync_data()?;
+            self.evict_synced();
             self.unsynced = 0;
             // The space is checked after the first piece, so that small snapshots are always tried. They
             // allow old segments to be removed, which frees space.

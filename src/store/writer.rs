@@ -1,7 +1,7 @@
 //! The disk thread `dqlite/disk`, which carries out appends, votes and truncations in order.
 //!
-//! **Group commit.** All appends that were queued during the last sync are written and synced together. There
-//! is no artificial delay.
+//! **Group commit.** All appends that were queued during the last sync are written and synced together.
+//! [`super::group_commit`] says when the thread waits for further ones.
 //!
 //! **One batch at a time.** A group is written as one batch of the segment format, or as several if it does
 //! not fit in the current segment. The next batch is written only when the previous one is durable. So a
@@ -28,14 +28,17 @@ use super::blocks::{BLOCK_SIZE, Blocks};
 use super::directory::set_amnesia_mark;
 use super::error::{Error, Shortages, describe, is_shortage, synced};
 use super::fs::Fs;
+use super::group_commit::GroupCommit;
 use super::list::ClosedName;
 use super::metadata::Metadata;
 use super::queue::{DiskRequest, Queue, Returned, Taken, queued_size};
-use super::segment::{BATCH_HEADER_SIZE, FORMAT, HEADER_SIZE, batch_size, encode_batch, entry_size};
+use super::segment::{BATCH_HEADER_SIZE, FORMAT, HEADER_SIZE, batch_size, entry_size, fill_batch};
 use super::segment_pool::{ClosingSegment, PoolContext, SegmentPool, SpareSegment};
 use super::truncate::truncate;
 use super::{Event, OnEvent};
-use crate::config::{BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS, LARGE_ALLOCATION, RETURN_MEMORY_PERIOD_MS};
+use crate::config::{
+    BATCH_ENTRIES_MAX, DISK_FULL_RETRY_MS, HUGE_PAGE_SIZE, LARGE_ALLOCATION, RETURN_MEMORY_PERIOD_MS,
+};
 use crate::raft::{Entry, Index, Seq};
 use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -81,6 +84,9 @@ pub(super) struct Writer {
     /// Index of the next entry to write.
     next_index: Index,
     group: Group,
+    group_commit: GroupCommit,
+    /// Number of entries in the queue at the end of the last write, before its clients could return.
+    queued_at_sync: usize,
     /// Blocks to be written. Between two writes, this is the content of the last block if it is not full.
     blocks: Blocks,
     queue: Arc<Queue>,
@@ -133,6 +139,8 @@ impl Writer {
             current: None,
             next_index,
             group: Group::default(),
+            group_commit: GroupCommit::default(),
+            queued_at_sync: 0,
             blocks: Blocks::default(),
             queue,
             on_event,
@@ -183,8 +191,15 @@ impl Writer {
                     return Ok(());
                 }
             }
+            let (written, begin) = (self.group.entries.len(), Instant::now());
             self.flush()?;
             self.segments.failure().map_or(Ok(()), Err)?;
+            if written > 0
+                && let Some(wait) =
+                    self.group_commit.wait_after(written, self.queued_at_sync, begin.elapsed())
+            {
+                self.group_commit.note_result(self.queue.wait_for_entries(wait.entries, wait.limit));
+            }
         }
     }
 
@@ -288,6 +303,7 @@ impl Writer {
                 let begin = Instant::now();
                 let batch = self.write_batch(&group.entries[written..]);
                 self.queue.note_write(begin.elapsed());
+                self.queued_at_sync = self.queue.entries();
                 match batch {
                     Ok(count) => written += count,
                     Err(error) if error.is_shortage() => {
@@ -331,12 +347,14 @@ impl Writer {
     fn write_batch(&mut self, entries: &[Entry]) -> Result<usize, Error> {
         let (mut current, count) = self.make_room(entries)?;
         let entries = &entries[..count];
-        if let Err(e) = self.blocks.try_reserve(batch_size(entries)) {
-            let error = Error::disk("write", &self.path_of(&current.spare), &e);
-            self.current = Some(current);
-            return Err(error);
+        match self.blocks.extend(batch_size(entries)) {
+            Ok(batch) => fill_batch(batch, entries),
+            Err(e) => {
+                let error = Error::disk("write", &self.path_of(&current.spare), &e);
+                self.current = Some(current);
+                return Err(error);
+            }
         }
-        encode_batch(self.blocks.reserve(batch_size(entries)), entries);
         let size = self.blocks.len();
         self.blocks.pad();
         let start = first_block(current.used);
@@ -352,7 +370,7 @@ impl Writer {
         self.blocks.keep((first_block(current.used) - start) as usize..size);
         self.next_index = Index(self.next_index.0 + count as u64);
         self.current = Some(current);
-        if self.blocks.capacity() > 2 * self.segment_size {
+        if self.blocks.capacity() > (2 * self.segment_size).max(HUGE_PAGE_SIZE) {
             self.blocks.shrink();
         }
         Ok(count)
@@ -407,11 +425,12 @@ impl Writer {
                 return Ok((current, count.max(1)));
             }
         }
+        self.blocks.keep(0..0);
+        let header = self.blocks.extend(HEADER_SIZE).map_err(|e| Error::disk("write", &self.dir, &e))?;
+        header.copy_from_slice(&FORMAT.to_le_bytes());
         let (spare, used) = (self.segments.take()?, HEADER_SIZE as u64);
         // The name does not tell the index, by which start-up notices that a file before this one is missing.
         spare.file.note_first_index(self.next_index);
-        self.blocks.clear();
-        self.blocks.reserve(HEADER_SIZE).extend_from_slice(&FORMAT.to_le_bytes());
         let current = CurrentSegment { spare, used, first_index: self.next_index };
         let count = self.count_that_fits(used, entries);
         Ok((current, count.max(1)))
