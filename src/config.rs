@@ -96,6 +96,16 @@ pub const PIPELINE_TRANSACTIONS_MAX: usize = 4096;
 pub const PIPELINE_BYTES_MAX: usize = 16 << 20;
 /// Number of proposals for which the queues of a leader keep room while they are empty.
 pub const IDLE_PROPOSALS_CAPACITY: usize = 256;
+/// Number of writers in the queue of a lane from which a transaction waits for them before it is proposed.
+/// Fewer could not keep SQLite busy during the commit.
+pub const GROUP_WRITERS_MIN: usize = 3;
+/// Largest number of transactions in such a group for each writer that is still in the queue.
+pub const GROUP_PER_WRITER: usize = 2;
+/// Size at which such a group ends, in bytes. The overhead of its write is then about 3 percent.
+pub const GROUP_BYTES_MAX: usize = 256 << 10;
+/// Longest wait of a transaction for the end of its group, in milliseconds. The timer may add a
+/// millisecond.
+pub const GROUP_WAIT_MS: u64 = 1;
 
 /// Time without a request after which an open transaction counts as idle, in milliseconds. A client on
 /// another host with a busy processor needs less for its next request.

@@ -491,7 +491,11 @@ impl DatabaseConnection {
         self.void_count = database.begin_writing()?;
         let base = database.proposed();
         let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
-        if database.has_backlog() {
+        let has_backlog = database.has_backlog();
+        if upgrade || has_backlog {
+            self.resources.group.end();
+        }
+        if has_backlog {
             let end = database.wait_published(self.void_count, |_| !database.has_backlog());
             // The box keeps the timer out of the future of every statement.
             let ended = Box::pin(lane.wait_for_backlog(self.resources.timeouts.busy(), end)).await;
@@ -551,8 +555,7 @@ impl DatabaseConnection {
         let stage = self.progress.enter(Stage::Leadership);
         let place = self.resources.read_place().await;
         let (done, confirmed) = oneshot::channel();
-        // The send fails only after the node has stopped. The result then reports it.
-        let _ = self.resources.requests.send(SessionRequest::Read { done, place });
+        self.resources.send(SessionRequest::Read { done, place });
         // No part of this request is in any log, whatever the reason.
         confirmed.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)?;
         self.confirmed = true;
@@ -570,19 +573,20 @@ impl DatabaseConnection {
         // One step may close several transactions: `PRAGMA optimize` commits after each table.
         while let Some(transaction) = self.database.vfs.take_transaction() {
             let (done, outcome) = oneshot::channel();
+            let command = command::encode_frames(&self.database.name, &transaction.pages, transaction.room);
             let proposal = Proposal {
                 database: self.database.clone(),
                 transaction: transaction.id,
                 void_count: self.void_count,
                 executed_at: Instant::now(),
-                command: command::encode_frames(&self.database.name, &transaction.pages, transaction.room),
+                may_wait: self.resources.group.add(command.len(), self.database.lane.waiting()),
+                command,
                 done,
             };
             self.database.note_proposed(transaction.id);
             self.conditions.own = Some(outcome);
             self.conditions.proposals += 1;
-            // The send fails only after the node has stopped. The result then reports it.
-            let _ = self.resources.requests.send(SessionRequest::Propose(proposal));
+            self.resources.send(SessionRequest::Propose(proposal));
         }
         self.conditions.is_void |= self.database.void_count() != self.void_count;
     }
@@ -685,6 +689,7 @@ impl DatabaseConnection {
         }
         if let Some(base) = self.conditions.base.take() {
             self.progress.enter(Stage::Commit);
+            self.resources.group.end();
             self.database.wait_published(self.void_count, |published| published >= base).await?;
             self.progress.enter(Stage::Execution);
         }

@@ -13,6 +13,7 @@ mod fsm;
 mod lane;
 mod leadership;
 mod progress;
+mod proposal_group;
 mod query;
 mod registry;
 mod reserve;
@@ -28,6 +29,7 @@ pub use connection::DatabaseConnection;
 pub use fsm::{Error as FsmError, Fsm};
 pub use leadership::{Leadership, clock_ms};
 pub use progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
+pub use proposal_group::GroupedRequests;
 pub use query::{Fill, Query};
 pub use registry::{Registry, ReplicatedDatabase};
 pub use reserve::Reserve;
@@ -57,6 +59,8 @@ pub struct Proposal {
     pub command: Bytes,
     /// Time at which the transaction had been executed.
     pub executed_at: Instant,
+    /// Whether the transaction may wait for later ones: see [`GroupedRequests`].
+    pub may_wait: bool,
     /// Receives the result: the transaction was published, or the reason why it was not.
     pub done: oneshot::Sender<Result<(), Refused>>,
 }
@@ -83,6 +87,16 @@ pub enum SessionRequest {
         /// Place in the queue. Released when the Raft thread takes the request.
         place: ReadPlace,
     },
+}
+
+impl SessionRequest {
+    /// Returns since when this request waits for later ones; `None` if it must not wait.
+    fn waits_since(&self) -> Option<Instant> {
+        match self {
+            SessionRequest::Propose(proposal) => proposal.may_wait.then_some(proposal.executed_at),
+            SessionRequest::Read { .. } => None,
+        }
+    }
 }
 
 /// One of [`READS_WAITING_MAX`](crate::config::READS_WAITING_MAX) places for reads in the queue to the Raft

@@ -1,5 +1,6 @@
 //! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
 
+use super::proposal_group::ProposalGroup;
 use super::{Latency, Leadership, ReadPlace, Registry, SessionRequest, Timeouts, turns::Turns};
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
@@ -22,7 +23,9 @@ pub struct Resources {
     /// Durations of requests and their stages.
     pub latency: Arc<Latency>,
     /// Queue of transactions and reads to the Raft thread.
-    pub requests: mpsc::UnboundedSender<SessionRequest>,
+    requests: mpsc::UnboundedSender<SessionRequest>,
+    /// Transactions in that queue that are proposed together.
+    pub group: Arc<ProposalGroup>,
     /// Tables about the node, which every connection has.
     tables: OnceLock<Vec<Arc<Table>>>,
     reads: Arc<Semaphore>,
@@ -44,6 +47,7 @@ impl Resources {
             turns: Turns::default(),
             latency: Arc::default(),
             requests,
+            group: Arc::default(),
             tables: OnceLock::new(),
             reads: Arc::new(Semaphore::new(READS_WAITING_MAX)),
         }
@@ -62,6 +66,15 @@ impl Resources {
     /// Adds the tables about the node to a connection.
     pub(super) fn add_tables(&self, connection: &Connection) -> Result<(), sqlite::Error> {
         self.tables().iter().try_for_each(|table| connection.add_table(table))
+    }
+
+    /// Sends a request to the Raft thread. If the node has stopped, the result of the request reports it.
+    pub(super) fn send(&self, request: SessionRequest) {
+        let ends_group = request.waits_since().is_none();
+        let _ = self.requests.send(request);
+        if ends_group {
+            self.group.note_last_request();
+        }
     }
 
     /// Waits for a place in the queue of reads to the Raft thread.

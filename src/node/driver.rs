@@ -202,7 +202,7 @@ impl Driver {
             Some(Order { kind, done }) = sources.orders.recv() => Event::Order(kind, ReplyTo::Order(done)),
             // Before the requests, which never end while clients write all the time.
             Some(question) = sources.log.next() => return Woken::Question(question),
-            Some(asked) = self.ports.requests.recv(), if requests => Event::Request(request(asked)),
+            Some(asked) = self.ports.requests.next(), if requests => Event::Request(request(asked)),
             () = sleep(retry) => Event::Retry,
             () = self.ports.watcher.delayed() => return Woken::View,
         })

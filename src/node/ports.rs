@@ -56,7 +56,7 @@ pub struct NodePorts {
     /// Published state of the cluster, for sessions.
     pub membership: Arc<Membership>,
     /// Requests of sessions.
-    pub requests: mpsc::UnboundedReceiver<db::SessionRequest>,
+    pub requests: db::GroupedRequests,
     /// Sends the results of reading snapshots and log entries. The queue is unbounded but short: a server
     /// reads at most once at a time for itself and for each follower, and installs one snapshot at a time.
     pub reads: mpsc::UnboundedSender<NodeEvent>,
@@ -198,7 +198,7 @@ impl Ports<Applier> for NodePorts {
     }
 
     fn next_request(&mut self) -> Option<ReplicaRequest<Applier>> {
-        self.requests.try_recv().ok().map(request)
+        self.requests.try_next().map(request)
     }
 
     #[inline]

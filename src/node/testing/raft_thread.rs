@@ -76,7 +76,7 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         held,
         peers: Peers::new(&peer(1), Connect::Tcp, Handle::current(), Arc::new(|_| {})),
         membership: Arc::new(Membership::new(peer(1))),
-        requests: requests_in,
+        requests: crate::db::GroupedRequests::new(requests_in, resources.group.clone()),
         reads,
         pages: Default::default(),
         stopped: Arc::default(),
