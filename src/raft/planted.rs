@@ -99,6 +99,14 @@ defects! {
     AppendDuringInstallation,
     /// Snapshots are taken at the threshold, even if the log since the last one is small.
     SnapshotUnpaid,
+    /// A large log causes a snapshot before the threshold of entries is reached.
+    SnapshotBeforeThreshold,
+    /// Small snapshots are taken before the log has its smallest size.
+    SnapshotBelowFloor,
+    /// The log before a snapshot counts for the next one, too.
+    LogPaysTwice,
+    /// The size of a new snapshot is not noted, so the schedule does not follow a growing database.
+    SnapshotSizeIgnored,
     /// On a full disk, too, a snapshot waits until enough entries have arrived since the last one.
     UrgentSnapshotWaits,
     /// An entry is evicted before it is durable.

@@ -80,10 +80,12 @@ impl Raft {
             return entries > 0;
         }
         let (least, most) = (*snapshot_log_bytes.start(), *snapshot_log_bytes.end());
+        let least = if self.has(RaftDefect::SnapshotBelowFloor) { 0 } else { least };
         let is_paid = log_bytes >= log_bytes_due.max(least).min(most) || self.has(RaftDefect::SnapshotUnpaid);
         let is_long = entries >= self.options.snapshot_distance_max();
+        let threshold = if self.has(RaftDefect::SnapshotBeforeThreshold) { 0 } else { *snapshot_threshold };
         // With a threshold of 0, the same snapshot would be repeated without end.
-        entries >= (*snapshot_threshold).max(1) && (is_paid || is_long)
+        entries >= threshold.max(1) && (is_paid || is_long)
     }
 
     /// Requests a snapshot at the applied index if one is due.
@@ -114,7 +116,9 @@ impl Raft {
         let configuration = configuration.clone();
         self.snapshots.in_progress = Some((index, term));
         self.snapshots.last_attempt = index;
-        self.snapshots.log_bytes = 0;
+        if !self.has(RaftDefect::LogPaysTwice) {
+            self.snapshots.log_bytes = 0;
+        }
         self.snapshots.is_urgent = false;
         out.push(Output::TakeSnapshot { index, term, configuration, configuration_index });
     }
@@ -128,7 +132,9 @@ impl Raft {
     ) -> Result<(), StepError> {
         let term = self.finish_snapshot(index)?;
         self.log.set_snapshot(index, term);
-        self.snapshots.log_bytes_due = log_bytes_due;
+        if !self.has(RaftDefect::SnapshotSizeIgnored) {
+            self.snapshots.log_bytes_due = log_bytes_due;
+        }
         let end = Index(index.0.saturating_sub(self.trailing(size_bytes)));
         self.log.drop_through(self.log_needed_behind().map_or(end, |needed| end.min(needed)));
         self.receive_next_installation(out);

@@ -48,7 +48,8 @@ impl World {
         }
     }
 
-    /// Checks that the log since the last snapshot is as large as that one was, or has many entries.
+    /// Checks that the log since the last snapshot has reached the threshold, and is as large as that
+    /// snapshot was or has many entries.
     pub(super) fn check_cost_of_snapshot(&mut self, node: usize, index: Index) {
         let server = &mut self.nodes[node];
         let begin = std::mem::replace(&mut server.captured, index);
@@ -60,6 +61,9 @@ impl World {
         let (least, most) = self.settings.log_bytes;
         let cost = server.disk.snapshot_bytes.max(least).min(most);
         let (log, entries) = (self.checker.size_between(begin, index), index.0 - begin.0);
+        if entries < self.settings.threshold {
+            return self.fail(format!("server {} takes a snapshot after only {entries} entries", node + 1));
+        }
         if log < cost && entries < self.settings.options(node).snapshot_distance_max() {
             return self.fail(format!("server {} pays {cost} bytes for a log of {log} bytes", node + 1));
         }
