@@ -20,8 +20,9 @@ import time
 from report import number
 
 OURS = "ours"
-# Raft libraries. our-core is our core with the log file of the others.
-CORES = ["our-core", "raft-rs", "openraft", "async-raft"]
+# Raft libraries. our-core is our core with the log file of the others. raft-rs-new writes into new blocks
+# like our store, and not into a ring.
+CORES = ["our-core", "raft-rs", "raft-rs-new", "openraft", "async-raft"]
 # Complete products. Only the first one waits for the disk before it acknowledges, like this library.
 PRODUCTS = ["hiqlite", "hiqlite-async", "hiqlite-interval"]
 TARGET = "hiqlite"

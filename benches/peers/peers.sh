@@ -2,8 +2,8 @@
 # Compares our core and store with raft-rs, openraft and async-raft, and the whole library with hiqlite. All
 # get the same load on the same disk, in turns. Prints the tables, and writes all numbers to a file.
 #
-# PEERS_ONLY       our-core raft-rs openraft async-raft hiqlite hiqlite-async hiqlite-interval: libraries to
-# compare with
+#     PEERS_ONLY       our-core raft-rs raft-rs-new openraft async-raft hiqlite hiqlite-async hiqlite-interval:
+#                      libraries to compare with
 #     PEERS_PROPOSERS  1 16 64, for hiqlite and the whole library: clients
 #     PEERS_NODES      1 3
 #     PEERS_PAYLOADS   128 4096 bytes; not for hiqlite, which inserts rows

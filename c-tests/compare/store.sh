@@ -2,11 +2,12 @@
 # The data directory beside Debian's C library, with the same programs and copies of the same directories: start-up,
 # writes while a snapshot is taken or sent, memory. Prints a table; everything it writes is below build.
 #
-#     STORE_PARTS     start-log start-data snapshot install memory sizes log-bytes: the parts to run
+#     STORE_PARTS     start-log start-data snapshot install catch-up memory sizes log-bytes: the parts to run
 #     STORE_ENTRIES   100000, entries in the log for start-log; C takes minutes to read so many
 #     STORE_MB        500, size of the database in megabytes; above 520, C cannot install its snapshot
 #     STORE_SIZES     1 10 300 1000, sizes of the databases in megabytes into which the part sizes inserts rows
 #     STORE_SECONDS   300, how long memory writes 25 rows of 40 kB a second; snapshot and sizes write a tenth as long
+#     STORE_AWAY      600, seconds for which a server misses the writes of others before catch-up measures its return
 #     STORE_WRITES    4000, small writes for the growth of memory, after as many before; both libraries keep 8192
 set -eu
 cd "$(dirname "$0")/../.."
@@ -17,11 +18,12 @@ C_LIBRARY_PATH=$(debian_library_path)
 [ -n "$C_LIBRARY_PATH" ] || skip "Debian's libdqlite0 is not installed (make deps)"
 OUR_LIBRARY_PATH=$LIBRARY_PATH
 C_VERSION=$(dpkg-query -W -f '${Version}' libdqlite0)
-PARTS=${STORE_PARTS:-start-log start-data snapshot install memory sizes log-bytes}
+PARTS=${STORE_PARTS:-start-log start-data snapshot install catch-up memory sizes log-bytes}
 ENTRIES=${STORE_ENTRIES:-100000}
 MB=${STORE_MB:-500}
 SIZES=${STORE_SIZES:-1 10 300 1000}
 LENGTH=${STORE_SECONDS:-300}
+AWAY=${STORE_AWAY:-600}
 WRITES=${STORE_WRITES:-4000}
 # Addresses are part of the directories that are copied.
 NODE_1=127.0.0.1:$(free_port)
@@ -221,6 +223,34 @@ measure_install() {
     done
 }
 
+# A server returns as a voter while 16 clients write as fast as they can. It was a spare meanwhile, so it got no entries.
+# Only this library is measured: C has neither the snapshots of this size nor a comparable load.
+measure_catch_up() {
+    for directory in copy second third; do
+        copy data "$directory"
+    done
+    use this
+    new_node 2 "$NODE_2" "$WORK/second"
+    second=$PID
+    new_node 3 "$NODE_3" "$WORK/third"
+    third=$PID
+    first_answer 1 "$NODE_1" "$WORK/copy"
+    first=$PID
+    cluster "add(2, '$NODE_2')"
+    cluster "assign(2, VOTER)"
+    cluster "add(3, '$NODE_3')"
+    start writers "$WORK/load" insert 16 0 "$MANY" store "$NODE_1" "$NODE_2" "$NODE_3"
+    writers=$PID
+    sleep "$AWAY"
+    since=$(date +%s%N)
+    cluster "assign(3, VOTER)"
+    say "this, after $AWAY s: a server has caught up in $((($(date +%s%N) - since) / 1000000)) ms"
+    say "most memory: leader $(($(kilobytes "$first" VmHWM) / 1024)) MB, that server $(($(kilobytes "$third" VmHWM) / 1024)) MB"
+    for pid in $writers $third $second $first; do
+        stop "$pid" KILL 137
+    done
+}
+
 measure_small_writes() {
     rm -rf "$WORK/copy"
     use "$1"
@@ -314,6 +344,10 @@ for part in $PARTS; do
             *) "measure_$part" "$library" ;;
             esac
         done
+        ;;
+    catch-up)
+        [ -d "$WORK/data" ] || make_data data "$MB"
+        measure_catch_up
         ;;
     memory)
         measure_memory

@@ -5,9 +5,13 @@
 //! with zeros and synced before the measurement. At its end, the thread continues at the beginning, like a
 //! log that reuses the segments that a snapshot has replaced. So a sync never writes file sizes or block
 //! maps, and no other thread prepares anything: no log store for these libraries can be cheaper on this disk.
+//!
+//! The segments of dqlite cannot be reused, because its C library would read their old entries. For a
+//! comparison on equal terms, [`Blocks::New`] gives the file new blocks, too.
 
 use crate::gauge::Gauge;
 use bytes::Bytes;
+use rustix::fs::{FallocateFlags, fallocate};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -29,6 +33,15 @@ pub struct Record {
     pub is_command: bool,
 }
 
+/// Blocks into which the records are written.
+#[derive(Clone, Copy)]
+pub enum Blocks {
+    /// Blocks that were written before.
+    Reused,
+    /// Blocks that are only reserved. The file grows.
+    New,
+}
+
 struct Write {
     records: Vec<Record>,
     done: Box<dyn FnOnce() + Send>,
@@ -39,7 +52,12 @@ struct Write {
 pub struct AppendFile(Sender<Write>);
 
 impl AppendFile {
-    pub fn create(directory: &Path, node: usize, gauge: Arc<Gauge>) -> io::Result<AppendFile> {
+    pub fn create(
+        directory: &Path,
+        node: usize,
+        gauge: Arc<Gauge>,
+        blocks: Blocks,
+    ) -> io::Result<AppendFile> {
         let file = File::create_new(directory.join(format!("log-{node}")))?;
         let zeros = vec![0; 1 << 20];
         for offset in (0..FILE_SIZE).step_by(zeros.len()) {
@@ -49,7 +67,7 @@ impl AppendFile {
         File::open(directory)?.sync_all()?;
         let (sender, writes) = channel();
         std::thread::Builder::new().name(format!("log-{node}")).spawn(move || {
-            if let Err(error) = run(&file, &writes, &gauge) {
+            if let Err(error) = run(&file, &writes, &gauge, blocks) {
                 // After a failed sync, no node may continue, and the measurement is over.
                 eprintln!("peers: the log of node {node} cannot be written: {error}");
                 std::process::exit(1);
@@ -80,8 +98,12 @@ impl AppendFile {
     }
 }
 
-fn run(file: &File, writes: &Receiver<Write>, gauge: &Gauge) -> io::Result<()> {
-    let (mut bytes, mut offset) = (Vec::new(), 0);
+fn run(file: &File, writes: &Receiver<Write>, gauge: &Gauge, blocks: Blocks) -> io::Result<()> {
+    let (mut bytes, mut size) = (Vec::new(), FILE_SIZE);
+    let mut offset = match blocks {
+        Blocks::Reused => 0,
+        Blocks::New => size,
+    };
     while let Ok(first) = writes.recv() {
         bytes.clear();
         let mut commands = 0;
@@ -93,8 +115,14 @@ fn run(file: &File, writes: &Receiver<Write>, gauge: &Gauge) -> io::Result<()> {
             waiting.push(done);
             next = if bytes.len() < BATCH_SIZE_MAX { writes.try_recv().ok() } else { None };
         }
-        if offset + bytes.len() as u64 > FILE_SIZE {
-            offset = 0;
+        if offset + bytes.len() as u64 > size {
+            match blocks {
+                Blocks::Reused => offset = 0,
+                Blocks::New => {
+                    fallocate(file, FallocateFlags::empty(), size, FILE_SIZE)?;
+                    size += FILE_SIZE;
+                }
+            }
         }
         file.write_all_at(&bytes, offset)?;
         file.sync_data()?;

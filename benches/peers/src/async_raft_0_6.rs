@@ -5,7 +5,7 @@
 //! They get up to 300 entries in one request. The library has known safety errors (docs/ARCHITECTURE.md, D1),
 //! which have no effect as long as nothing fails.
 
-use crate::append_file::{AppendFile, Record};
+use crate::append_file::{AppendFile, Blocks, Record};
 use crate::gauge::{Gauge, leader_first};
 use crate::load::Cluster;
 use crate::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
@@ -66,8 +66,8 @@ pub async fn start(directory: &Path, nodes: usize) -> Result<AsyncRaft, String> 
     let links = Arc::new(Links(OnceLock::new()));
     let mut rafts = Vec::new();
     for (position, gauge) in gauges.iter().enumerate() {
-        let file =
-            AppendFile::create(directory, position, gauge.clone()).map_err(|error| error.to_string())?;
+        let file = AppendFile::create(directory, position, gauge.clone(), Blocks::Reused)
+            .map_err(|error| error.to_string())?;
         let id = position as NodeId + 1;
         let store = Arc::new(LogStore { id, file, log: Mutex::default() });
         rafts.push(Raft::new(id, config.clone(), links.clone(), store));

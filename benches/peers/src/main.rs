@@ -21,6 +21,7 @@ mod openraft_0_9;
 mod ours;
 mod raft_rs;
 
+use append_file::Blocks;
 use bytes::Bytes;
 use load::{Cluster, Load, measure};
 use ours::LogKind;
@@ -37,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 const USAGE: &str = "peers LIBRARY NODES PAYLOAD_BYTES PROPOSERS WARM_UP_MS MEASURED_MS DIRECTORY";
 const LIBRARIES: &str =
-    "ours, our-core, raft-rs, openraft, async-raft, hiqlite, hiqlite-async, hiqlite-interval";
+    "ours, our-core, raft-rs, raft-rs-new, openraft, async-raft, hiqlite, hiqlite-async, hiqlite-interval";
 
 struct Arguments {
     library: String,
@@ -72,7 +73,8 @@ async fn run(arguments: Arguments) -> Result<(), String> {
     match &*arguments.library {
         "ours" => series(&arguments, ours::start(directory, nodes, LogKind::Store)).await,
         "our-core" => series(&arguments, ours::start(directory, nodes, LogKind::AppendFile)).await,
-        "raft-rs" => series(&arguments, raft_rs::start(directory, nodes)).await,
+        "raft-rs" => series(&arguments, raft_rs::start(directory, nodes, Blocks::Reused)).await,
+        "raft-rs-new" => series(&arguments, raft_rs::start(directory, nodes, Blocks::New)).await,
         "openraft" => series(&arguments, openraft_0_9::start(directory, nodes)).await,
         "async-raft" => series(&arguments, async_raft_0_6::start(directory, nodes)).await,
         #[cfg(feature = "hiqlite")]

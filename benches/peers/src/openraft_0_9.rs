@@ -5,7 +5,7 @@
 //! the callback before the next one (`RaftCore::append_to_log`). Only then does it send the entry to the
 //! followers.
 
-use crate::append_file::{AppendFile, Record};
+use crate::append_file::{AppendFile, Blocks, Record};
 use crate::gauge::{Gauge, leader_first};
 use crate::load::Cluster;
 use crate::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
@@ -75,8 +75,8 @@ pub async fn start(directory: &Path, nodes: usize) -> Result<Openraft, String> {
     let shared = Nodes::default();
     let mut rafts = Vec::new();
     for (position, gauge) in gauges.iter().enumerate() {
-        let file =
-            AppendFile::create(directory, position, gauge.clone()).map_err(|error| error.to_string())?;
+        let file = AppendFile::create(directory, position, gauge.clone(), Blocks::Reused)
+            .map_err(|error| error.to_string())?;
         let log = LogStore { file, log: Arc::default() };
         let id = position as u64 + 1;
         let raft = Raft::new(id, config.clone(), Links(shared.clone()), log, Machine::default()).await;

@@ -7,7 +7,7 @@
 //! `our-core` uses the file of the other libraries instead, which shows how much of the cost belongs to the
 //! core and how much to the store.
 
-use crate::append_file::{AppendFile, Record};
+use crate::append_file::{AppendFile, Blocks, Record};
 use crate::gauge::{Gauge, leader_first};
 use crate::load::Cluster;
 use crate::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
@@ -251,7 +251,7 @@ impl Node {
                 )
             }
             LogKind::AppendFile => {
-                let file = AppendFile::create(directory, position, gauge);
+                let file = AppendFile::create(directory, position, gauge, Blocks::Reused);
                 Log::AppendFile(file.map_err(|error| error.to_string())?)
             }
         };

@@ -6,7 +6,7 @@
 //! and only then are its messages sent. raft-rs returns committed entries only when they are persisted
 //! locally, too. So a leader with the slowest disk acknowledges an entry later than the two others have it.
 
-use crate::append_file::{AppendFile, Record};
+use crate::append_file::{AppendFile, Blocks, Record};
 use crate::gauge::{Gauge, leader_first};
 use crate::load::Cluster;
 use crate::{ELECTION_TIMEOUT_MS, HEARTBEAT_MS};
@@ -54,12 +54,12 @@ impl Cluster for RaftRs {
     }
 }
 
-pub async fn start(directory: &Path, nodes: usize) -> Result<RaftRs, String> {
+pub async fn start(directory: &Path, nodes: usize, blocks: Blocks) -> Result<RaftRs, String> {
     let gauges = Gauge::several(nodes);
     let (senders, receivers): (Vec<_>, Vec<_>) = (0..nodes).map(|_| unbounded_channel()).unzip();
     let (leads, mut leader) = watch::channel(None);
     for (position, events) in receivers.into_iter().enumerate() {
-        let log = AppendFile::create(directory, position, gauges[position].clone());
+        let log = AppendFile::create(directory, position, gauges[position].clone(), blocks);
         let log = log.map_err(|error| error.to_string())?;
         let mut node =
             Node::new(position, log, &senders, leads.clone()).map_err(|error| error.to_string())?;
