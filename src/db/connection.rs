@@ -574,12 +574,15 @@ impl DatabaseConnection {
         while let Some(transaction) = self.database.vfs.take_transaction() {
             let (done, outcome) = oneshot::channel();
             let command = command::encode_frames(&self.database.name, &transaction.pages, transaction.room);
+            // Behind a transaction of several requests there are probably others, which need its commit.
+            let began_earlier = self.conditions.base.is_none();
+            let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
             let proposal = Proposal {
                 database: self.database.clone(),
                 transaction: transaction.id,
                 void_count: self.void_count,
                 executed_at: Instant::now(),
-                may_wait: self.resources.group.add(command.len(), self.database.lane.waiting()),
+                may_wait: self.resources.group.add(command.len(), writers),
                 command,
                 done,
             };

@@ -5,8 +5,8 @@
 //! and an early commit only lets the client join that queue earlier. So a transaction then waits for those
 //! behind it. The group ends while the queue still has writers, which keep SQLite busy during the commit.
 //!
-//! A transaction without such a queue behind it never waits, and neither does a read. The group also ends
-//! when a session needs its commit before it can go on, as every explicit transaction does at its beginning.
+//! A transaction without such a queue behind it never waits. Neither does a read, nor a transaction of
+//! several requests. The group also ends when a session needs its commit to go on, as after a BEGIN.
 
 use super::SessionRequest;
 use crate::config::{
@@ -140,9 +140,11 @@ impl GroupedRequests {
 mod tests {
     use super::*;
     use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
+    use crate::db::lane::Claim;
     use crate::db::{DatabaseConnection, Resources, Verdict};
     use crate::vfs::Vfs;
     use crate::wire::tuple::Params;
+    use std::pin::{Pin, pin};
     use tokio::sync::oneshot;
     use tokio::task::JoinHandle;
 
@@ -166,21 +168,32 @@ mod tests {
             DatabaseConnection::open(&self.resources, &"db".into(), Arc::new(|| Verdict::Waiting)).unwrap()
         }
 
-        /// Executes a transaction behind which sessions with these statements wait for the lane. They do not
-        /// run before the test waits.
-        async fn write_before(&self, statements: &[&'static str]) -> Vec<JoinHandle<()>> {
+        /// Executes a statement behind which sessions with these requests wait for the lane. They do not run
+        /// before the test waits.
+        async fn write_before(&self, requests: &[&'static str]) -> Vec<JoinHandle<()>> {
             let mut first = self.open();
-            first.exec_sql("BEGIN IMMEDIATE; CREATE TABLE t (n)".into(), Params::none()).await.unwrap();
+            let lane = self.resources.registry.get(b"db").unwrap().lane.clone();
+            let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+            let mut write = pin!(first.exec_sql("CREATE TABLE t (n)".into(), Params::none()));
+            assert!(waits(write.as_mut()).await);
+            let writers = self.queue_up(requests).await;
+            drop(holder);
+            assert!(waits(write).await);
+            writers
+        }
+
+        /// Lets sessions with these requests wait for the lane, which must be taken.
+        async fn queue_up(&self, requests: &[&'static str]) -> Vec<JoinHandle<()>> {
+            let lane = self.resources.registry.get(b"db").unwrap().lane.clone();
+            let before = lane.waiting();
             let begin = |&sql: &&'static str| {
                 let mut writer = self.open();
                 tokio::spawn(async move { drop(writer.exec_sql(sql.into(), Params::none()).await) })
             };
-            let writers = statements.iter().map(begin).collect();
-            while self.resources.registry.get(b"db").unwrap().lane.waiting() < statements.len() {
+            let writers = requests.iter().map(begin).collect();
+            while lane.waiting() < before + requests.len() {
                 tokio::task::yield_now().await;
             }
-            let mut commit = std::pin::pin!(first.exec_sql("COMMIT".into(), Params::none()));
-            assert!(std::future::poll_fn(|cx| commit.as_mut().poll(cx).is_pending().into()).await);
             writers
         }
 
@@ -188,6 +201,11 @@ mod tests {
         fn take_ready(&mut self) -> usize {
             std::iter::from_fn(|| self.requests.try_next()).count()
         }
+    }
+
+    /// Polls a request once, and returns whether it has not ended.
+    async fn waits(mut request: Pin<&mut impl Future>) -> bool {
+        std::future::poll_fn(|context| request.as_mut().poll(context).is_pending().into()).await
     }
 
     const WRITE: &str = "PRAGMA user_version = 1";
@@ -210,6 +228,16 @@ mod tests {
     async fn a_transaction_with_few_writers_behind_it_is_proposed_at_once() {
         let mut leader = Leader::new();
         leader.write_before(&[WRITE; GROUP_WRITERS_MIN - 1]).await;
+        assert_eq!(leader.take_ready(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_explicit_transaction_is_proposed_at_once() {
+        let mut leader = Leader::new();
+        let mut first = leader.open();
+        first.exec_sql("BEGIN IMMEDIATE; CREATE TABLE t (n)".into(), Params::none()).await.unwrap();
+        leader.queue_up(&[WRITE; GROUP_WRITERS_MIN]).await;
+        assert!(waits(pin!(first.exec_sql("COMMIT".into(), Params::none()))).await);
         assert_eq!(leader.take_ready(), 1);
     }
 
