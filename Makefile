@@ -116,7 +116,7 @@ peers: deps stage ## Measure other Raft libraries and hiqlite beside this one: 2
 compare: deps stage ## Measure size, memory and latency beside Debian's C library
 	@sh c-tests/compare/compare.sh
 
-compare-store: deps stage ## Measure start, snapshots and memory beside Debian's C library: 40 minutes (STORE_PARTS=, STORE_MB=)
+compare-store: deps stage ## Measure start, snapshots and memory beside Debian's C library: 50 minutes (STORE_PARTS=, STORE_MB=)
 	@sh c-tests/compare/store.sh
 
 chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=)

@@ -224,7 +224,7 @@ measure_install() {
 }
 
 # A server returns as a voter while 16 clients write as fast as they can. It was a spare meanwhile, so it got no entries.
-# Only this library is measured: C has neither the snapshots of this size nor a comparable load.
+# Only this library is measured, because the load would be thirty times smaller with C.
 measure_catch_up() {
     for directory in copy second third; do
         copy data "$directory"
