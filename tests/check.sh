@@ -130,8 +130,8 @@ steps() {
     step kill9 500 waits stage,test-build env $KILLS sh tests/dropin/kill9.sh
     # Always the same random numbers; `make torture` draws others.
     step torture 200 works stage env TORTURE_TOOL=none $TORTURE TORTURE_SEED=1 sh c-tests/torture.sh
-    # Not among those that give way: a node that gets no processor time takes its disk for dead.
-    long_step torture-valgrind 400 waits stage env TORTURE_TOOL=valgrind TORTURE_SECONDS=40 TORTURE_SEED=1 \
+    # A stop has 10 s, also under valgrind. Beside other steps, a node can need longer and takes its disk for dead.
+    long_step torture-valgrind 400 alone stage env TORTURE_TOOL=valgrind TORTURE_SECONDS=40 TORTURE_SEED=1 \
         sh c-tests/torture.sh
     step demo 200 waits test-build "${CARGO_TARGET_DIR:-target}/debug/examples/demo" 1
     step demo-c 120 waits stage sh c-tests/demo/demo.sh

@@ -1,8 +1,8 @@
 //! Buffers for direct I/O, which requires that the size, the position in the file and the address in memory
 //! are multiples of [`BLOCK_SIZE`].
 //!
-//! A buffer that grows large asks for huge pages. The disk then gets one piece of memory instead of one for each block.
-//! On a virtual disk, a durable write of 132 KiB took 310 instead of 500 us.
+//! A buffer that grows large asks for huge pages. The disk then gets one piece of memory instead of one for
+//! each block. On a virtual disk, a durable write of 132 KiB took 310 instead of 500 us.
 
 use crate::config::{HUGE_BUFFER_BYTES_MIN, HUGE_PAGE_SIZE};
 use memmap2::{Advice, MmapMut};
