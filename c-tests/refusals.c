@@ -76,7 +76,9 @@ static void nodes_that_never_start_leave_nothing_behind(void)
 /* In a child process: the limit counts all processes of the user, and does not bind root. */
 static void become_nobody(void)
 {
-    alarm(WAIT_MS / 1000);
+    /* Under valgrind, the statements without threads take up to 40 s on an idle machine. */
+    const char *patience = getenv("CHECK_PATIENCE");
+    alarm(WAIT_MS / 1000 * (patience != NULL && atoi(patience) > 1 ? (unsigned)atoi(patience) : 1));
     if (geteuid() == 0) {
         CHECK(setresuid(NOBODY, NOBODY, 0), 0);
         setfsuid(0);
