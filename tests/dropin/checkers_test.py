@@ -70,15 +70,19 @@ def cas(expected, value, begin, end, done):
     return Operation("cas", begin, end, expected, value, done=done)
 
 
+LOST_ANSWERS = [write(value, 0, NEVER) for value in range(100, 140)]
 RIGHT_REGISTERS = {
     "an overlapping write is seen": [write(1, 0, 3), read(0, 0, 1), read(1, 1, 2)],
     "a lost answer is seen late": [write(1, 0, NEVER), write(2, 1, 2), read(2, 3, 4), read(1, 5, 6)],
     "a lost answer is never seen": [write(1, 0, NEVER), write(2, 1, 2), read(2, 3, 4)],
+    "a lost answer lets a compare-and-set fail": [write(1, 0, NEVER), cas(0, 2, 1, 2, False)],
+    "one of many lost answers is seen late": [*LOST_ANSWERS, write(2, 1, 2), read(2, 3, 4), read(100, 5, 6)],
 }
 WRONG_REGISTERS = {
     "stale read": [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)],
     "read that goes back": [write(1, 0, NEVER), read(1, 1, 2), read(0, 3, 4)],
     "lost write": [write(1, 0, 1), read(0, 2, 3)],
+    "lost write among many lost answers": [*LOST_ANSWERS, write(1, 0, 1), read(0, 2, 3)],
     "write that happens twice": [write(1, 0, NEVER), read(1, 1, 2), write(2, 3, 4), read(2, 5, 6), read(1, 7, 8)],
     "two compare-and-sets of one value": [cas(0, 1, 0, 2, True), cas(0, 2, 1, 3, True)],
     "compare-and-set without its value": [write(1, 0, 1), cas(2, 3, 2, 3, True)],
@@ -134,6 +138,27 @@ def correct_registers(source):
     return history
 
 
+def any_registers(source):
+    """A short history of few values, right or wrong."""
+    history = []
+    for _ in range(source.randint(2, 6)):
+        begin, kind, values = source.uniform(0, 3), source.choice(["read", "write", "cas"]), source.choices(range(3), k=3)
+        is_lost = kind != "read" and source.random() < 0.5
+        end, done = (NEVER, None) if is_lost else (begin + source.random(), source.random() < 0.5)
+        history.append(Operation(kind, begin, end, *values, done))
+    return history
+
+
+def has_an_order(operations, state=0):
+    """Tries all orders, without the short cuts of the checker."""
+    first_end = min((each.end for each in operations), default=NEVER)
+    steps = ((each, after(state, each)) for each in operations if each.begin <= first_end)
+    return first_end == NEVER or any(
+        following is not None and has_an_order([other for other in operations if other is not each], following)
+        for each, following in steps
+    )
+
+
 def correct_transactions(source):
     lists, history = {key: [] for key in "xyz"}, []
     for begin, end, number in moments(source):
@@ -177,6 +202,9 @@ def main():
         transactions[-2] = txn(999, 999.5, ("x", []), ("y", []), ("z", []))
         assert not is_right(transactions), f"a stale transaction in history {seed}"
         planted += 2
+    for seed in range(20_000):
+        operations = any_registers(random.Random(seed))
+        assert registers_are_right(operations) == has_an_order(operations), operations
     print(f"checkers: {planted} planted violations found")
 
 

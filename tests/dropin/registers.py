@@ -5,7 +5,9 @@ Lowe's memory of the configurations that were tried: it takes the operations one
 respects real time, and goes back when the next answer does not fit.
 
 An operation without an answer may have happened at any time after its begin, or never: its end is never, and
-the search may leave it out.
+the search may leave it out. The search takes such an operation only immediately before one that does not fit
+without it; anywhere else it could as well happen later or never. Otherwise each lost answer would double the
+number of configurations.
 """
 
 import math
@@ -108,15 +110,17 @@ def contradiction(operations, initial=0):
             fewest, best = remaining, taken
         if entry is not None and entry.operation is not None:
             following = after(state, entry.operation)
-            configuration = (taken | 1 << entry.number, following)
-            if following is None or configuration in tried:
+            # Behind an operation without an answer, the next step also depends on the state before it.
+            configuration = (taken | 1 << entry.number, following, None if answered[entry.number] else state)
+            is_detour = way and not answered[way[-1][0].number] and after(way[-1][1], entry.operation) is not None
+            if following is None or is_detour or configuration in tried:
                 entry = entry.next
                 continue
             if len(tried) >= CONFIGURATIONS_MAX:
                 raise Undecided(f"{len(operations)} operations, {remaining} of them in no order yet")
             tried.add(configuration)
             way.append((entry, state))
-            taken, state = configuration
+            taken, state, _ = configuration
             remaining -= answered[entry.number]
             entry.take()
             entry = head.next
