@@ -16,6 +16,7 @@ generator was never taken.
 
 import contextlib
 import os
+import pprint
 import random
 import re
 import statistics
@@ -27,6 +28,7 @@ from cluster import C, OURS, Cluster, wait_for
 from disk_faults import LoopDisk
 from faults import FOLLOWER, KINDS, LEADER, choose, status, votes
 from network import Switch
+from registers import Undecided
 from transactions import Wrong
 from workloads import BRANCHES, WHOLE_S, WORKLOADS, Bank, Clients, Reached
 
@@ -144,9 +146,9 @@ class Run:
     def check(self, workload, cluster):
         try:
             return workload.check(cluster)
-        except Wrong:
+        except (Wrong, Undecided):
             with open(os.path.join(self.directory, "history.txt"), "w") as file:
-                file.writelines(f"{each}\n" for each in workload.history)
+                pprint.pprint(workload.history, file, width=200)
             raise
 
     def strike(self, cluster, bank, together, seconds):
@@ -191,7 +193,7 @@ class Run:
 def main(directory, minutes, seed, *libraries):
     random.seed(seed)
     # For the nodes.
-    os.environ["LD_PRELOAD"] = os.path.join(directory, "clock.so")
+    os.environ["LD_PRELOAD"] = os.path.join(directory, "host_faults.so")
     run = Run(directory, float(minutes), seed)
     rounds = 0
     while run.round(libraries or [OURS] * (3, 5)[rounds % 2]):

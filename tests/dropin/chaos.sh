@@ -13,10 +13,10 @@ ENTER="sh tests/dropin/namespaces.sh"
 need_disks
 
 . tests/dropin/members.sh
-cc -std=gnu99 -Wall -Wextra -shared -fPIC -o "$WORK/clock.so" c-tests/clock.c
-CLOCKS=$WORK/clocks
-mkdir "$CLOCKS"
-export CLOCKS
+cc -std=gnu99 -Wall -Wextra -shared -fPIC -o "$WORK/host_faults.so" c-tests/host_faults.c -ldl
+HOST_FAULTS=$WORK/host_faults
+mkdir "$HOST_FAULTS"
+export HOST_FAULTS
 minutes=${CHAOS_MINUTES:-3}
 seed=${CHAOS_SEED:-$(date +%s)}
 say "seed $seed"

@@ -10,7 +10,7 @@ import struct
 import time
 from typing import NamedTuple
 
-from cluster import OURS, PATIENCE_S, Client, Member, Refused
+from cluster import OURS, PATIENCE_S, Client, Member, Refused, Work
 from disk_faults import LoopDisk
 from full_disk import fill
 from network import CLIENTS, LOST, Treatment, both_ways, one_way
@@ -219,19 +219,42 @@ def take_memory(_, victims):
         victim.start(OURS)
 
 
-def set_clock(member, ahead_s):
-    """See c-tests/clock.c."""
-    with open(os.path.join(os.environ["CLOCKS"], str(member.process.pid)), "r+b") as file:
-        file.write(struct.pack("=q", ahead_s))
+def swap_host_fault(member, field, value):
+    """Sets a field of `struct faults` in c-tests/host_faults.c. Returns its previous value."""
+    offset = 8 * ("clock_ahead_s", "refuses_threads", "threads_refused").index(field)
+    with open(os.path.join(os.environ["HOST_FAULTS"], str(member.process.pid)), "r+b") as file:
+        (before,) = struct.unpack("=q", os.pread(file.fileno(), 8, offset))
+        os.pwrite(file.fileno(), struct.pack("=q", value), offset)
+    return before
+
+
+def compute(member):
+    with contextlib.suppress(OSError, Refused), Client(member.address, 5.0) as client:
+        client.open("test.db")
+        client.query("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 200000) SELECT max(i) FROM n")
+
+
+@contextlib.contextmanager
+def take_threads(_, victims):
+    """A running node needs new threads only for long statements, so it gets several at once."""
+    for victim in victims:
+        swap_host_fault(victim, "refuses_threads", 1)
+    statements = [Work(lambda victim=victim: compute(victim)) for victim in victims for _ in range(8)]
+    yield
+    for victim in victims:
+        swap_host_fault(victim, "refuses_threads", 0)
+    for statement in statements:
+        statement.finish()
+    print(f"{sum(swap_host_fault(victim, 'threads_refused', 0) for victim in victims)} threads refused, ", end="")
 
 
 @contextlib.contextmanager
 def jump_clock(_, victims):
     for victim in victims:
-        set_clock(victim, random.choice((-1, 1)) * random.choice((1, 3600, 10**8)))
+        swap_host_fault(victim, "clock_ahead_s", random.choice((-1, 1)) * random.choice((1, 3600, 10**8)))
     yield
     for victim in victims:
-        set_clock(victim, 0)
+        swap_host_fault(victim, "clock_ahead_s", 0)
 
 
 def status(member, field):
@@ -277,6 +300,7 @@ KINDS = {
     "turn read-only the disk of": Kind(fail_disk(LoopDisk.turn_read_only), (LEADER, FOLLOWER), restarts=True, ours_only=True),
     "break the disk of": Kind(fail_disk(LoopDisk.break_down), (LEADER, FOLLOWER), restarts=True, ours_only=True),
     "few descriptors for": Kind(take_descriptors, (LEADER, FOLLOWER), writable=False, ours_only=True),
+    "no new threads for": Kind(take_threads, (LEADER, ALL), writable=False, ours_only=True),
     "little memory for": Kind(take_memory, (LEADER, FOLLOWER), writable=False, restarts=True, ours_only=True),
 }
 
