@@ -454,11 +454,13 @@ impl Source<'_> {
     /// synced, or a vote that the C library wrote in place. Otherwise loaded state could disappear in a
     /// crash, or files could be removed before those that replace them are durable.
     fn make_durable(&self, metadata: Metadata) -> io::Result<()> {
-        for name in ["metadata1", "metadata2"] {
-            match self.fs.open(&self.file(name)) {
+        let current = metadata.encode();
+        for path in ["metadata1", "metadata2"].map(|name| self.file(name)) {
+            match self.fs.open(&path) {
                 Ok(file) => {
-                    if !metadata.is_absent() && metadata.file_name() == name {
-                        write_again(&*file, &metadata.encode(), &self.file(name))?;
+                    // The content tells which file is the current one. A damaged version may name the other.
+                    if self.fs.read(&path)? == current {
+                        write_again(&*file, &current, &path)?;
                     }
                     file.sync()?;
                 }

@@ -190,6 +190,17 @@ fn what_only_the_page_cache_had_is_durable_once_it_is_loaded() {
 }
 
 #[test]
+fn metadata_whose_version_belongs_into_the_other_file_outlasts_a_start() {
+    let built = Built::new().closed(1, 2);
+    for (name, version, term) in [("metadata1", 4u64, 9), ("metadata2", 2, 8)] {
+        fs::write(built.path().join(name), [1, version, term, 0].map(u64::to_le_bytes).concat()).unwrap();
+    }
+    for _ in 0..2 {
+        assert_eq!(built.load().unwrap().term, Term(9));
+    }
+}
+
+#[test]
 fn a_start_needs_no_space_for_what_it_writes_again() {
     let dir = Built::new().closed(1, 3).open(1, 4..=5, ZEROS);
     let fs = TestFs::new();

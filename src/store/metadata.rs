@@ -59,7 +59,7 @@ impl Metadata {
     }
 
     /// Returns the name of the file with this version.
-    pub(super) fn file_name(&self) -> &'static str {
+    fn file_name(&self) -> &'static str {
         if self.version % 2 == 1 { "metadata1" } else { "metadata2" }
     }
 
@@ -138,6 +138,8 @@ impl Metadata {
     ) -> Result<(), Error> {
         let next = Metadata { version: self.version + 1, term, voted_for };
         let (name, bytes) = (next.file_name(), next.encode());
+        // A file that the next start would refuse must not replace a valid one.
+        Metadata::decode(name, bytes.clone())?;
         let written = write_file(fs, dir, name, &bytes).or_else(|e| match is_no_space(&e) {
             // On a full disk, the older file can be overwritten.
             true => overwrite_file(fs, dir, name, &bytes)

@@ -65,6 +65,15 @@ fn a_version_that_no_server_reaches_is_refused() {
 }
 
 #[test]
+fn no_version_is_written_that_would_be_refused() {
+    let dir = dir_with(&[]);
+    let mut metadata = Metadata { version: VERSION_MAX - 1, ..Metadata::default() };
+    metadata.write(&Disk, dir.path(), Term(1), None).unwrap();
+    assert!(metadata.write(&Disk, dir.path(), Term(2), None).is_err());
+    assert_eq!(read(dir.path()), Ok(metadata));
+}
+
+#[test]
 fn damaged_files_are_refused_in_the_words_of_the_c_library() {
     for (files, text) in [
         (vec![("metadata1", patched(0, 2))], "decode content of metadata1: bad format version 2"),
