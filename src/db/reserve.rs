@@ -131,21 +131,22 @@ impl Reserve {
     }
 
     /// Occupies one thread of the client runtime until [`Reserve::end`] is called.
-    pub async fn watch(self: Arc<Reserve>) {
-        loop {
-            while !release_waiting_tasks() {
-                tokio::task::yield_now().await;
-            }
+    pub fn watch(self: Arc<Reserve>) -> impl Future<Output = ()> {
+        // No thread is in reserve until the task has one. Statements could otherwise block all threads first.
+        self.in_use.store(true, Ordering::SeqCst);
+        async move {
+            take_worker().await;
+            self.in_use.store(false, Ordering::SeqCst);
             // This blocks intentionally: see the module documentation.
-            if self.occupy_worker() == Finding::Over {
-                return;
-            }
-            if !self.in_use.swap(true, Ordering::SeqCst) {
-                tracing::debug!("all client threads are in statements that cannot be interrupted");
-            }
-            for _ in 0..RESERVE_USE_MS / CONFINED_AFTER_MS {
-                tokio::time::sleep(Duration::from_millis(CONFINED_AFTER_MS)).await;
-                self.confinement.confine_stuck(Instant::now());
+            while self.occupy_worker() == Finding::Stuck {
+                if !self.in_use.swap(true, Ordering::SeqCst) {
+                    tracing::debug!("all client threads are in statements that cannot be interrupted");
+                }
+                for _ in 0..RESERVE_USE_MS / CONFINED_AFTER_MS {
+                    tokio::time::sleep(Duration::from_millis(CONFINED_AFTER_MS)).await;
+                    self.confinement.confine_stuck(Instant::now());
+                }
+                take_worker().await;
             }
         }
     }
@@ -224,6 +225,13 @@ impl Reserve {
     }
 }
 
+/// Waits until this task runs on a thread of the runtime for which no other task waits.
+async fn take_worker() {
+    while !release_waiting_tasks() {
+        tokio::task::yield_now().await;
+    }
+}
+
 /// Makes the tasks that have yielded on this thread available to the other threads. The runtime keeps them in
 /// a list of the thread until it has nothing else to do, so they would wait as long as the thread is
 /// occupied. Returns whether this thread still runs tasks for the runtime.
@@ -264,6 +272,7 @@ mod tests {
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let reserve = Arc::<Reserve>::default();
         runtime.spawn(reserve.clone().watch());
+        wait_until(|| reserve.watcher.lock().is_some());
         let (go, gone) = mpsc::channel::<()>();
         let gone = Arc::new(Mutex::new(gone));
         let stuck: Vec<_> = (0..8)
@@ -282,6 +291,22 @@ mod tests {
         stuck.into_iter().for_each(|task| assert!(runtime.block_on(task).unwrap()));
         wait_until(|| !reserve.is_in_use());
         reserve.end();
+    }
+
+    #[test]
+    fn calls_that_begin_before_the_watch_has_a_thread_block_no_others() {
+        let runtime =
+            tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        let reserve = Arc::<Reserve>::default();
+        let _not_started = reserve.clone().watch();
+        let (began, has_begun) = mpsc::channel();
+        let _ends: Vec<_> = (0..3)
+            .map(|_| {
+                let (reserve, began, (end, ended)) = (reserve.clone(), began.clone(), mpsc::channel::<()>());
+                runtime.spawn(async move { reserve.call(false, || (began.send(()), ended.recv())) });
+                has_begun.recv_timeout(Duration::from_secs(60)).map(|()| end).expect("a thread is free")
+            })
+            .collect();
     }
 
     #[test]
