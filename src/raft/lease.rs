@@ -334,3 +334,65 @@ impl Raft {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::{
+        Entry, EntryKind, Input, Options, Role, Server, Start, StoredLog, Term, TrailingStrategy,
+    };
+
+    /// Starts the only server of a cluster. It leads, and has not applied its first entry.
+    fn founder() -> Raft {
+        let server = Server { id: ServerId(1), address: "one".into(), role: Role::Voter };
+        let options = Options {
+            id: server.id,
+            address: server.address.clone(),
+            election_timeout_ms: 3000,
+            heartbeat_timeout_ms: 500,
+            snapshot_threshold: 1024,
+            snapshot_log_bytes: 0..=0,
+            snapshot_trailing: 8192,
+            trailing_strategy: TrailingStrategy::Static,
+            log_memory_bytes: usize::MAX,
+        };
+        let payload = Configuration { servers: vec![server] }.encode();
+        let start = Start {
+            term: Term(1),
+            voted_for: None,
+            snapshot: None,
+            snapshot_bytes: 0,
+            log: StoredLog::new(Index(1), vec![Entry { term: Term(1), kind: EntryKind::Change, payload }]),
+            has_amnesia: false,
+            has_losses: false,
+        };
+        let mut raft = Raft::new(options, 1);
+        raft.step(Time(0), Input::Start(start), &mut Outputs::new()).unwrap();
+        raft
+    }
+
+    #[test]
+    fn a_leader_awaits_its_disk_while_a_read_waits() {
+        let (mut raft, mut out) = (founder(), Outputs::new());
+        raft.step(Time(1), Input::Read { token: Token(7) }, &mut out).unwrap();
+        assert!(raft.awaits_disk());
+        raft.step(Time(2), Input::Applied { index: Index(1) }, &mut out).unwrap();
+        assert_eq!(out, [Output::Complete { token: Token(7), result: Ok(Index(1)) }]);
+        assert!(!raft.awaits_disk());
+    }
+
+    #[test]
+    fn a_leader_remembers_one_time_for_each_millisecond_of_a_lease_and_no_more() {
+        let mut leases = Leases::new(150);
+        let first = leases.stamp(Time(1000));
+        for now in (1000..1150).map(Time) {
+            leases.next_stamp(now);
+            leases.next_stamp(now);
+        }
+        assert_eq!(leases.given_at(first), Some(Time(1000)));
+        assert_eq!(leases.given.len(), 150);
+
+        let last = leases.stamp(Time(2000));
+        assert_eq!(leases.given, [(last, Time(2000))]);
+    }
+}

@@ -275,4 +275,15 @@ mod tests {
     fn garbage_from_a_c_leader_is_sent_back_without_pretending_anything() {
         assert_eq!(Features::lease(Stamp(u64::MAX)).0, (1 << 63) | ((1 << 48) - 1));
     }
+
+    #[test]
+    fn snapshots_are_compared_and_printed_without_their_content() {
+        let data = |content: &'static str| SnapshotData::new(Bytes::from(content));
+        let snapshot = data("secret");
+        assert_eq!(snapshot, snapshot.clone());
+        assert_ne!(snapshot, data("secret"));
+        assert_ne!(snapshot, data(""));
+        assert_eq!(data(""), SnapshotData::new(Bytes::new()));
+        assert_eq!(format!("{snapshot:?}"), "6 bytes");
+    }
 }
