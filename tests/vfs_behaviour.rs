@@ -4,13 +4,14 @@
 
 mod vfs_support;
 
-use dqlite::internals::config::PAGE_SIZE;
+use dqlite::internals::config::{PAGE_SIZE, RETURNED_BYTES_MIN};
 use dqlite::internals::sqlite::Step;
 use dqlite::internals::vfs::{self, Page, PageRef, Vfs, View};
 
 use vfs_support::{Bench, DELETE, assert_intact, assert_same_content, create_big, int, text, try_int};
 
 const SQLITE_BUSY: i32 = 5;
+const SQLITE_NOMEM: i32 = 7;
 const SQLITE_CANTOPEN: i32 = 14;
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 const SQLITE_CONSTRAINT_UNIQUE: i32 = 2067;
@@ -597,6 +598,17 @@ fn a_reader_is_never_given_the_write_lock() {
 }
 
 #[test]
+fn a_reader_whose_permit_was_revoked_cannot_write() {
+    let bench = Bench::new();
+    let reader = bench.connect();
+    bench.commit(&reader, "CREATE TABLE t(a)");
+    reader.execute(b"BEGIN; SELECT count(*) FROM t").unwrap();
+    reader.grant_permit();
+    reader.revoke_permit();
+    assert_eq!(reader.execute(b"INSERT INTO t VALUES(1)").unwrap_err().code, SQLITE_BUSY);
+}
+
+#[test]
 fn only_one_connection_writes_at_a_time() {
     let bench = Bench::new();
     let (one, two) = (bench.connect(), bench.connect());
@@ -749,7 +761,68 @@ fn delete_database_refuses_the_wrong_moment_in_the_words_of_the_c_library() {
     assert!(!bench.database.is_deleted());
 }
 
+#[test]
+fn delete_database_does_not_use_the_write_transaction_of_another_connection() {
+    let bench = Bench::new();
+    let (writer, other) = (bench.connect(), bench.connect());
+    bench.write(&writer, "BEGIN IMMEDIATE").unwrap();
+    let error = other.execute(b"PRAGMA delete_database").unwrap_err();
+    assert!(error.message.contains("must be run in a write transaction"), "{error}");
+    bench.commit(&writer, "COMMIT");
+    assert!(!bench.database.is_deleted());
+}
+
 // ---- followers, capture, restore ----
+
+#[test]
+fn the_schema_version_changes_with_the_committed_schema_and_with_nothing_that_rows_do() {
+    let (leader, follower) = (Bench::new(), Bench::new());
+    let writer = leader.connect();
+    let versions = || [&leader, &follower].map(|bench| bench.database.schema_version());
+    // A view changes only page 1, and the large row changes it too.
+    for (sql, changes) in [
+        ("CREATE TABLE t(a)", true),
+        ("INSERT INTO t VALUES(zeroblob(10000))", false),
+        ("CREATE VIEW v AS SELECT 1", true),
+    ] {
+        let before = versions();
+        leader.write(&writer, sql).unwrap();
+        assert_eq!(versions(), before, "{sql}");
+        follower.database.append(&leader.last_taken().pages).unwrap();
+        leader.publish_all();
+        assert_eq!([0, 1].map(|i| versions()[i] != before[i]), [changes; 2], "{sql}");
+    }
+}
+
+#[test]
+fn no_schema_version_comes_back_for_another_schema_after_a_restore() {
+    let bench = Bench::new();
+    let (writer, empty) = (bench.connect(), bench.database.capture());
+    let mut seen = std::collections::HashSet::new();
+    for sql in ["CREATE TABLE t(a)", "CREATE TABLE u(b)"] {
+        bench.commit(&writer, sql);
+        assert!(seen.insert(bench.database.schema_version()), "{sql}");
+        bench.database.restore(empty.clone()).unwrap();
+        assert!(seen.insert(bench.database.schema_version()), "the restore after {sql}");
+    }
+}
+
+#[test]
+fn written_pages_are_those_of_committed_transactions_and_those_that_a_restore_replaces() {
+    let bench = Bench::new();
+    let writer = bench.connect();
+    let mut written = 0;
+    for sql in ["CREATE TABLE t(a)", "INSERT INTO t VALUES(zeroblob(10000))"] {
+        bench.write(&writer, sql).unwrap();
+        assert_eq!(bench.database.written_pages(), written);
+        written += bench.last_taken().pages.len() as u64;
+        bench.publish_all();
+        assert_eq!(bench.database.written_pages(), written);
+    }
+    assert!(bench.database.checkpoint());
+    bench.database.restore(bench.database.capture()).unwrap();
+    assert_eq!(bench.database.written_pages(), written + u64::from(bench.database.committed_size()));
+}
 
 #[test]
 fn a_follower_has_the_leaders_bytes_and_can_take_over() {
@@ -919,6 +992,119 @@ fn a_connection_outlives_its_vfs_and_its_database() {
     assert_eq!(int(&connection, "SELECT sum(a) FROM t"), 1);
     drop(connection);
     assert_eq!(statement.value(0).unwrap(), dqlite::internals::sqlite::Value::Integer(1));
+}
+
+// ---- memory ----
+
+#[test]
+fn the_last_connection_that_closes_frees_the_wal_index() {
+    let bench = Bench::new();
+    let connection = bench.connect();
+    bench.commit(&connection, "CREATE TABLE t(a)");
+    assert_eq!(bench.database.index_regions(), 1);
+    drop(connection);
+    assert_eq!(bench.database.index_regions(), 0);
+}
+
+#[test]
+fn a_transaction_beyond_the_memory_budget_fails_and_a_small_one_does_not() {
+    let bench = Bench::new();
+    let writer = bench.connect();
+    bench.vfs.memory_budget().set_limit(1 << 20);
+    bench.commit(&writer, "CREATE TABLE t(a)");
+    let error = bench.write(&writer, "INSERT INTO t VALUES(zeroblob(3000000))").unwrap_err();
+    assert_eq!((error.code, bench.depth()), (SQLITE_NOMEM, 0));
+    bench.commit(&writer, "INSERT INTO t VALUES(1)");
+    assert_eq!(int(&writer, "SELECT count(*) FROM t"), 1);
+}
+
+/// Whether this process runs only one test. Otherwise runs `test` in such a process, with `settings` for the
+/// allocator in its environment.
+fn is_alone(test: &str, settings: &[(&str, &str)]) -> bool {
+    if std::env::var_os("VFS_TEST_IS_ALONE").is_some() {
+        return true;
+    }
+    let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+    for name in ["GLIBC_TUNABLES", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"] {
+        command.env_remove(name);
+    }
+    command.args(["--exact", test]).env("VFS_TEST_IS_ALONE", "1").envs(settings.iter().copied());
+    let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
+    assert!(output.contains(" 1 passed"), "{output}");
+    false
+}
+
+#[test]
+fn the_node_is_told_once_when_much_was_freed_at_once() {
+    if !is_alone("the_node_is_told_once_when_much_was_freed_at_once", &[]) {
+        return;
+    }
+    let bench = Bench::new();
+    let frames = vec![bench.database_page().remove(0); RETURNED_BYTES_MIN / PAGE_SIZE];
+    let told = || [vfs::take_many_freed(), vfs::take_many_freed()];
+    for (freed, is_much) in [(&frames[1..], false), (&frames[..], true)] {
+        bench.database.append(freed).unwrap();
+        assert!(bench.database.checkpoint());
+        assert_eq!(told(), [is_much, false], "{} pages", freed.len());
+    }
+    // A restore frees the frames and the one page of the main file.
+    bench.database.append(&frames[1..]).unwrap();
+    bench.database.restore(bench.database.capture()).unwrap();
+    assert_eq!(told(), [true, false]);
+    vfs::note_much_freed();
+    assert_eq!(told(), [true, false]);
+}
+
+#[cfg(target_env = "gnu")]
+mod glibc {
+    use std::hint::black_box;
+
+    use super::{is_alone, vfs};
+
+    fn resident_bytes() -> usize {
+        let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
+        pages.split(' ').nth(1).unwrap().parse::<usize>().unwrap() * rustix::param::page_size()
+    }
+
+    /// Allocates 16 MiB in small blocks. Returns whether the process occupies half of that after `free`.
+    fn keeps_memory(free: impl FnOnce(&mut Vec<Vec<u8>>)) -> bool {
+        let before = resident_bytes();
+        let mut blocks = black_box(vec![vec![1_u8; 64 << 10]; 256]);
+        free(&mut blocks);
+        resident_bytes() > before + (8 << 20)
+    }
+
+    #[test]
+    fn the_end_of_a_heap_returns_by_itself_even_after_a_large_allocation() {
+        if is_alone("glibc::the_end_of_a_heap_returns_by_itself_even_after_a_large_allocation", &[]) {
+            vfs::limit_free_memory();
+            drop(black_box(Vec::<u8>::with_capacity(24 << 20)));
+            assert!(!keeps_memory(Vec::clear));
+        }
+    }
+
+    #[test]
+    fn a_setting_in_the_environment_stays_valid() {
+        let tunables = ("GLIBC_TUNABLES", "glibc.malloc.trim_threshold=100000000");
+        for setting in [tunables, ("MALLOC_TRIM_THRESHOLD_", "100000000")] {
+            if is_alone("glibc::a_setting_in_the_environment_stays_valid", &[setting]) {
+                vfs::limit_free_memory();
+                assert!(keeps_memory(Vec::clear));
+                return;
+            }
+        }
+    }
+
+    #[test]
+    fn free_memory_between_used_blocks_returns_on_request() {
+        if is_alone("glibc::free_memory_between_used_blocks_returns_on_request", &[]) {
+            assert!(!keeps_memory(|blocks| {
+                blocks.sort_by_key(|block| block.as_ptr());
+                blocks.drain(1..255);
+                vfs::return_memory();
+            }));
+        }
+    }
 }
 
 impl Bench {

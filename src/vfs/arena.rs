@@ -465,4 +465,38 @@ mod tests {
             assert_eq!(first(), 1);
         }
     }
+
+    #[test]
+    fn mappings_of_different_slots_show_different_parts_of_the_memory_file() {
+        let [_, arena] = arenas();
+        let slots: Vec<_> = (0..INDEX_SLOTS_IN_CHUNK + 5).map(|_| arena.take().unwrap()).collect();
+        for slot in &slots {
+            let parts = [slot.speculative_page(), slot.committed_region()];
+            let mappings = parts.map(|part| Mapping::duplicate(part).unwrap());
+            // SAFETY: the address is inside the mapping, and no thread writes to it.
+            let first = |mapping: &Mapping| unsafe { mapping.address().read_volatile() };
+            assert_eq!(mappings.each_ref().map(first), [0, 0]);
+            fill(slot);
+            assert_eq!(mappings.each_ref().map(first), [7, 7]);
+        }
+    }
+
+    #[test]
+    fn a_dropped_arena_leaves_no_mapping_in_the_process() {
+        let is_mapped = || std::fs::read_to_string("/proc/self/maps").unwrap().contains("dqlite-dropped");
+        let file = rustix::fs::memfd_create("dqlite-dropped", MemfdFlags::CLOEXEC).unwrap();
+        let arena = arena(Source::File(file), Advice::LinuxRemove);
+        arena.check_system().unwrap();
+        assert!(is_mapped());
+        drop(arena);
+        assert!(!is_mapped());
+    }
+
+    #[test]
+    fn a_system_that_replaces_no_mapping_at_all_gets_no_vfs() {
+        REFUSAL.set(Some(io::Errno::PERM));
+        let error = crate::vfs::Vfs::register(1000).err();
+        REFUSAL.set(None);
+        assert_eq!(error, Some(crate::vfs::Error::NoSecondMapping(io::Errno::PERM)));
+    }
 }

@@ -208,6 +208,8 @@ impl DatabaseState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vfs::Vfs;
+    use crate::vfs::locks::READ;
 
     #[test]
     fn readers_are_held_back_for_a_small_part_of_the_time() {
@@ -228,5 +230,17 @@ mod tests {
         assert!(!gate.is_active(next_period, Some(start)));
         assert!(gate.is_active(next_period, None));
         assert!(!gate.is_active(next_period, Some(start)), "another reader has begun this delay");
+    }
+
+    #[test]
+    fn at_twice_the_limit_even_the_youngest_reader_loses_its_view_and_this_is_reported() {
+        let vfs = Vfs::register(u32::MAX).unwrap();
+        vfs.set_pinned_pages_max(20);
+        let database = vfs.create_database("test.db").unwrap();
+        let mut state = database.state.write();
+        state.locks.acquire_shared(0, READ).unwrap();
+        state.committed = 40;
+        assert_eq!(state.reclaim_frames(&database).evicted_at, Some(40));
+        assert!(state.locks.are_free(ALL));
     }
 }

@@ -355,4 +355,30 @@ mod tests {
             assert_unseen("abort");
         }
     }
+
+    #[test]
+    fn headers_differ_even_when_the_change_counter_has_wrapped_around() {
+        let vfs = Vfs::register(u32::MAX).unwrap();
+        let database = vfs.create_database("test.db").unwrap();
+        let mut state = database.state.write();
+        let [first, next, after_wrap] = [0, 0, u64::from(u32::MAX)].map(|skipped| {
+            let mut header = state.committed_header();
+            state.headers_written += skipped;
+            state.stamp(&mut header, 7);
+            header
+        });
+        assert!(first != next && next != after_wrap, "{first:?} {next:?} {after_wrap:?}");
+    }
+
+    #[test]
+    fn the_first_salt_counts_how_often_the_wal_has_begun_again() {
+        let vfs = Vfs::register(1).unwrap();
+        let database = vfs.create_database("test.db").unwrap();
+        let salt = || database.state.read().committed_header().salts[0];
+        let first = salt();
+        database.append(&[(1, database.capture().pages[0].load())]).unwrap();
+        assert_eq!(salt(), first.wrapping_add(1), "after a checkpoint");
+        database.restore(database.capture()).unwrap();
+        assert_eq!(salt(), first.wrapping_add(2));
+    }
 }

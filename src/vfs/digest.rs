@@ -182,7 +182,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::vfs::Page;
+    use crate::vfs::{Page, Vfs};
 
     #[test]
     fn the_digest_is_the_same_number_on_all_processors_and_in_all_releases() {
@@ -203,5 +203,24 @@ mod tests {
         };
         let digests = [sum(&[]), sum(&[0]), sum(&[0, 0]), sum(&[1, 0]), sum(&[0, 1])];
         assert!(digests.iter().enumerate().all(|(i, digest)| !digests[..i].contains(digest)), "{digests:?}");
+    }
+
+    #[test]
+    fn the_digest_of_a_restored_and_changed_database_is_the_sum_of_the_parts_of_its_pages() {
+        let vfs = Vfs::register(u32::MAX).unwrap();
+        let database = vfs.create_database("test.db").unwrap();
+        let mut pages =
+            [database.capture().pages[0].load(), Arc::new([2; PAGE_SIZE]), Arc::new([3; PAGE_SIZE])];
+        let period = |pages: &[PageRef], first_index| {
+            let parts = (1..).zip(pages).map(|(number, page)| digest_part(number, page));
+            DigestPeriod { first_index, last_index: 9, digest: parts.fold(0, u64::wrapping_add) }
+        };
+        vfs.set_index(5);
+        database.restore(Image::new(pages.iter().cloned().map(Page::new).collect())).unwrap();
+        assert_eq!(database.digests(9), [period(&pages, 5)]);
+        vfs.set_index(6);
+        pages[1] = Arc::new([4; PAGE_SIZE]);
+        database.append(&[(2, Arc::clone(&pages[1]))]).unwrap();
+        assert_eq!(database.digests(9), [period(&pages, 6)]);
     }
 }

@@ -145,4 +145,27 @@ mod tests {
         *table.get_mut(50 * PART).unwrap() = page(2);
         assert_eq!(references(), before + PART - 1);
     }
+
+    #[test]
+    fn every_page_is_at_its_position_in_whichever_part() {
+        let count = 3 * PART + 2;
+        let table: PageTable = (0..count).map(|position| page(position as u8)).collect();
+        assert_eq!(table.len(), count);
+        assert!((0..count).all(|position| bytes([&table[position]]) == [position as u8]));
+    }
+
+    #[test]
+    fn a_copy_that_is_resized_to_its_own_size_still_shares_its_last_part() {
+        let table = PageTable::from_iter([page(1), page(2)]);
+        let mut copy = table.clone();
+        assert!(copy.resize(2).is_empty());
+        assert!(Arc::ptr_eq(&table.parts[0], &copy.parts[0]));
+    }
+
+    #[test]
+    fn a_reservation_allocates_the_whole_list_of_parts() {
+        let mut table = PageTable::from_iter([page(1)]);
+        table.try_reserve(100 * PART + 1).unwrap();
+        assert!(table.parts.capacity() > 100);
+    }
 }

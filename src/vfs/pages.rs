@@ -202,4 +202,12 @@ mod tests {
         assert!(page_from(&[7; PAGE_SIZE - 1]).is_none());
         assert!(page_from(&[7; PAGE_SIZE + 1]).is_none());
     }
+
+    #[test]
+    fn size_and_schema_cookie_are_four_bytes_with_the_highest_first() {
+        let mut page = [0; PAGE_SIZE];
+        page[28..32].copy_from_slice(&[1, 2, 3, 4]);
+        page[40..44].copy_from_slice(&[5, 6, 7, 8]);
+        assert_eq!((declared_size(&page), schema_cookie(&page)), (0x0102_0304, 0x0506_0708));
+    }
 }

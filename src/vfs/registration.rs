@@ -344,6 +344,7 @@ unsafe extern "C" fn last_error(_: *mut ffi::sqlite3_vfs, _: c_int, _: *mut c_ch
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::vfs::Vfs;
 
     #[test]
     fn every_name_comes_back_and_none_has_a_meaning_to_sqlite() {
@@ -357,5 +358,30 @@ mod tests {
         }
         assert_eq!(file_name(b"test.db").unwrap().to_bytes(), b"test.db");
         assert!(file_name(b"a\0b").is_none());
+    }
+
+    #[test]
+    fn sqlite_forgets_a_dropped_vfs_although_a_connection_is_still_open() {
+        let vfs = Vfs::register(1000).unwrap();
+        vfs.create_database("test.db").unwrap();
+        let _connection = vfs.connect("test.db").unwrap();
+        let name = vfs.registration.name().to_owned();
+        // SAFETY: SQLite is initialised, and the name ends with a NUL.
+        let is_registered = || !unsafe { ffi::sqlite3_vfs_find(name.as_ptr()) }.is_null();
+        assert!(is_registered());
+        drop(vfs);
+        assert!(!is_registered());
+    }
+
+    #[test]
+    fn the_wal_of_a_database_exists_and_its_rollback_journal_does_not() {
+        let vfs = Vfs::register(1000).unwrap();
+        vfs.create_database("test.db").unwrap();
+        for (name, expected) in [(c"test.db-wal", 1), (c"test.db-journal", 0), (c"other.db-wal", 0)] {
+            let (object, mut exists) = (vfs.registration.vfs, -1);
+            // SAFETY: the VFS is registered, the name ends with a NUL, and the result has a variable.
+            let code = unsafe { access(object, name.as_ptr(), ffi::SQLITE_ACCESS_EXISTS, &raw mut exists) };
+            assert_eq!((code, exists), (ffi::SQLITE_OK, expected), "{name:?}");
+        }
     }
 }

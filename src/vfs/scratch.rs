@@ -456,3 +456,7 @@ impl Vfs {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "scratch_test.rs"]
+mod tests;

@@ -290,3 +290,46 @@ impl DatabaseState {
 fn newest_page1_of(pages: &[(PageNumber, PageRef)]) -> Option<&[u8; PAGE_SIZE]> {
     pages.iter().rev().find_map(|(number, page)| (*number == 1).then_some(&**page))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vfs::Vfs;
+
+    const LOOK: u32 = MEMORY_LOOK_PAGES;
+
+    /// Returns the largest size of a command with this number of pages, each with its page number.
+    fn command_size(pages: u32) -> usize {
+        COMMAND_HEAD_MAX + pages as usize * (PAGE_SIZE + 8)
+    }
+
+    /// Writes a transaction of `pages` frames after `base` others. Returns the capacity of the buffer for its
+    /// command, or nothing if a budget of `limit` bytes refuses it.
+    fn room_after(base: u32, pages: u32, limit: usize) -> Option<usize> {
+        let vfs = Vfs::register(u32::MAX).unwrap();
+        vfs.memory_budget().set_limit(limit as u64);
+        let database = vfs.create_database("test.db").unwrap();
+        let page = database.capture().pages[0].load();
+        database.append(&vec![(1, PageRef::clone(&page)); base as usize]).unwrap();
+        let mut state = database.state.write();
+        state.begin_write();
+        for _ in 0..pages {
+            state.has_memory(&database.budget).then_some(())?;
+            state.wal.push(1, PageRef::clone(&page));
+        }
+        Some(state.room.capacity())
+    }
+
+    #[test]
+    fn a_small_transaction_needs_no_budget_wherever_it_begins_in_the_wal() {
+        assert_eq!(room_after(0, LOOK, 0), Some(0));
+        assert!(room_after(LOOK - 1, LOOK + 1, 0).unwrap() >= command_size(LOOK + 1));
+    }
+
+    #[test]
+    fn a_large_transaction_is_charged_twice_its_command_and_gets_the_buffer_for_it_before_the_commit() {
+        let size = command_size(3 * LOOK);
+        assert!(room_after(LOOK, 3 * LOOK, 2 * size).unwrap() >= size);
+        assert_eq!(room_after(LOOK, 3 * LOOK, 2 * size - 1), None);
+    }
+}

@@ -289,4 +289,40 @@ mod tests {
         assert_eq!(wal.truncate(1).len(), 1);
         assert_eq!(wal.frame_count(), 1);
     }
+
+    #[test]
+    fn a_refused_frame_header_changes_nothing() {
+        let mut wal = Wal::default();
+        append(&mut wal, 1, 7, 1, 0).unwrap();
+        assert!(wal.write(&[9; 24], frame_offset(1), 1).is_err(), "another transaction");
+        assert!(wal.write(&[9; 23], frame_offset(2), 1).is_err(), "too short");
+        assert!(wal.write(&[9; 24], frame_offset(3), 1).is_err(), "a hole");
+        assert_eq!((wal.frame_count(), wal.frame(1).0), (1, 7));
+    }
+
+    #[test]
+    fn a_part_of_a_page_can_be_read() {
+        let mut wal = Wal::default();
+        wal.push(7, Arc::new(std::array::from_fn(|i| i as u8)));
+        let mut part = [0; 3];
+        wal.read(&mut part, frame_offset(1) + 24 + 100).unwrap();
+        assert_eq!(part, [100, 101, 102]);
+    }
+
+    #[test]
+    fn only_a_write_behind_the_last_frame_extends_the_wal() {
+        let mut wal = Wal::default();
+        append(&mut wal, 1, 7, 1, 0).unwrap();
+        let offsets = [0, frame_offset(1), frame_offset(1) + 24, frame_offset(2)];
+        assert_eq!(offsets.map(|offset| wal.extends(offset)), [false, false, false, true]);
+    }
+
+    #[test]
+    fn an_empty_wal_that_was_shrunk_keeps_no_room_for_frames() {
+        let mut wal = Wal::default();
+        append(&mut wal, 1, 7, 1, 0).unwrap();
+        drop(wal.truncate(0));
+        wal.shrink_to_fit();
+        assert_eq!(wal.frames.capacity(), 0);
+    }
 }

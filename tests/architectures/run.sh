@@ -71,6 +71,9 @@ MODULES="codec:: raft:: store:: vfs:: wire::"
 SKIPPED="--skip memory_of_slots_that_nobody_has_goes_back_to_the_system
     --skip a_mapping_shows_the_memory_of_its_slot_in_either_view
     --skip whatever_operation_fails_is_told_and_nothing_reported_is_lost"
+# These tests start their own program again, which needs the emulator, or look at the memory of the process.
+SKIPPED="$SKIPPED --skip a_write_that_ends_inside_a_block --skip the_node_is_told_once_when_much_was_freed
+    --skip glibc:: --skip a_dropped_arena_leaves_no_mapping"
 RECORDINGS="--test raft_scenarios --test store_fixtures --test datadir_conformance --test raft_rpc_conformance
     --test wire_conformance --test vfs_behaviour"
 
@@ -155,7 +158,7 @@ try_architecture() {
     # shellcheck disable=SC2086
     cross test --lib -- $MODULES $SKIPPED > "$log" 2>&1 || status=1
     # shellcheck disable=SC2086
-    cross test --no-fail-fast $RECORDINGS >> "$log" 2>&1 || status=1
+    cross test --no-fail-fast $RECORDINGS -- $SKIPPED >> "$log" 2>&1 || status=1
     failed=$(count failed "$log")
     # A program that crashes has no result.
     [ "$status" -eq 0 ] || [ "$failed" -gt 0 ] || failed=1
