@@ -215,4 +215,34 @@ mod tests {
         assert!(!added_again.proves_loss(Index(5), Index(2), Index(7)));
         assert!(!added_again.proves_loss(Index(MARKERS_BEGIN.0 + 8), Index(2), Index(7)));
     }
+
+    #[test]
+    fn answers_to_the_messages_of_a_lost_connection_are_not_awaited() {
+        let mut answers = AnswerCounter::new();
+        answers.message_sent();
+        answers.connection_lost();
+        answers.probe_started();
+        answers.message_sent();
+        answers.answer_received();
+        assert!(answers.is_probe_answered());
+    }
+
+    #[test]
+    fn answers_behind_one_snapshot_say_nothing_about_the_next() {
+        let mut answers = AnswerCounter::new();
+        answers.snapshot_sent();
+        answers.answer_received();
+        assert!(answers.is_snapshot_sent() && answers.has_reached_snapshot());
+        answers.snapshot_started();
+        assert!(!answers.is_snapshot_sent() && !answers.has_reached_snapshot());
+    }
+
+    #[test]
+    fn no_loss_is_suspected_of_a_server_that_may_have_all_that_it_acknowledged() {
+        for (rejected, last_index) in [(7, 7), (5, 9), (8, 7)] {
+            let mut answers = AnswerCounter::new();
+            assert!(!answers.proves_loss(Index(rejected), Index(last_index), Index(7)));
+            assert!(!answers.suspects_loss(), "refused at {rejected} with a log up to {last_index}");
+        }
+    }
 }

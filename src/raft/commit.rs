@@ -141,3 +141,22 @@ impl Raft {
         Ok(())
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::Input;
+    use crate::raft::tests::{answer, change, force_leader, propose, start_of, started, step, voters};
+
+    #[test]
+    fn a_leader_awaits_its_disk_only_while_that_would_complete_a_quorum() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2, 3]))]));
+        force_leader(&mut raft);
+        step(&mut raft, propose(7, &[1]));
+        assert!(!raft.awaits_disk(), "no follower has the entry");
+        step(&mut raft, answer(2, 0, 2));
+        assert!(raft.awaits_disk());
+        step(&mut raft, Input::Persisted { seq: Seq(1) });
+        assert!(!raft.awaits_disk(), "the entry is committed");
+    }
+}

@@ -100,6 +100,14 @@ fn servers_are_found_by_id_and_by_address() {
     assert!(configuration.contains(ServerId(3)) && !configuration.contains(ServerId(4)));
 }
 
+#[test]
+fn a_configuration_may_be_as_large_as_a_snapshot_allows_and_no_larger() {
+    let with_address = |len| Configuration { servers: vec![server(1, &"a".repeat(len), Role::Voter)] };
+    let len_max = CONFIGURATION_SIZE_MAX as usize - HEADER_SIZE - (8 + 2);
+    assert_eq!(with_address(len_max).check(), Ok(()));
+    assert!(with_address(len_max + 1).check().is_err());
+}
+
 fn any_configuration() -> impl Strategy<Value = Configuration> {
     let role = prop_oneof![Just(Role::Standby), Just(Role::Voter), Just(Role::Spare)];
     proptest::collection::btree_map(any::<u64>(), ("[^\0]{0,20}", role), 0..8).prop_map(|members| {

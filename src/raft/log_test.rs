@@ -177,3 +177,13 @@ fn entries_that_have_left_memory_can_be_truncated() {
     assert_eq!(log.append([entry(3)]), Index(3));
     assert_eq!((log.term_at(Index(2)), log.get(Index(3))), (Some(Term(1)), Some(&entry(3))));
 }
+
+#[test]
+fn the_room_for_a_burst_of_entries_is_given_back_once_most_of_it_is_unused() {
+    let count = 16 * IDLE_PROPOSALS_CAPACITY;
+    let mut log = log(&vec![1; count]);
+    log.evict(log.last_index(), memory_of(count / 2));
+    assert!(log.entries.capacity() >= count, "the entries are not moved for a small gain");
+    log.evict(log.last_index(), 0);
+    assert!(log.entries.capacity() <= 2 * IDLE_PROPOSALS_CAPACITY);
+}

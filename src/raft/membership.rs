@@ -324,3 +324,56 @@ impl Raft {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::tests::{
+        answer, change, force_leader, options, propose, start_of, started, step, voters,
+    };
+    use crate::raft::{Input, Seq};
+
+    fn add(address: String) -> Input {
+        Input::Change { token: Token(1), change: MembershipChange::Add { id: ServerId(2), address } }
+    }
+
+    #[test]
+    fn a_server_is_added_only_if_the_configuration_still_fits_in_a_snapshot() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
+        // The header has 9 bytes, and each server 10 and its address.
+        let len_max = CONFIGURATION_SIZE_MAX as usize - 9 - (10 + "s1".len()) - 10;
+        let refusal = Output::Complete { token: Token(1), result: Err(Refusal::TooBig) };
+        assert!(step(&mut raft, add("a".repeat(len_max + 1))).contains(&refusal));
+        step(&mut raft, add("a".repeat(len_max)));
+        assert_eq!(raft.status().configuration.encoded_len() as u64, CONFIGURATION_SIZE_MAX);
+    }
+
+    #[test]
+    fn the_promotion_of_a_server_that_stays_behind_fails_in_the_last_round() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
+        step(&mut raft, add("s2".into()));
+        step(&mut raft, Input::Persisted { seq: Seq(1) });
+        let assign = MembershipChange::Assign { id: ServerId(2), role: Role::Voter };
+        step(&mut raft, Input::Change { token: Token(2), change: assign });
+        let failure = Output::Complete { token: Token(2), result: Err(Refusal::NoConnection) };
+        for round in 1..=CATCH_UP_ROUNDS_MAX {
+            let end = raft.log.last_index();
+            step(&mut raft, propose(3, &[1]));
+            raft.now.0 += options().election_timeout_ms;
+            let has_failed = step(&mut raft, Input::Tick).contains(&failure);
+            assert_eq!(has_failed, round == CATCH_UP_ROUNDS_MAX, "round {round}");
+            step(&mut raft, answer(2, 0, end.0));
+        }
+    }
+
+    #[test]
+    fn a_transfer_is_reported_until_it_ends() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2]))]));
+        force_leader(&mut raft);
+        step(&mut raft, Input::Transfer { token: Token(1), to: None });
+        assert!(raft.is_transferring());
+        raft.now.0 += options().election_timeout_ms;
+        step(&mut raft, Input::Tick);
+        assert!(!raft.is_transferring());
+    }
+}

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
-fn options() -> Options {
+pub(super) fn options() -> Options {
     Options {
         id: ServerId(1),
         address: "one".into(),
@@ -22,21 +22,21 @@ fn options() -> Options {
 }
 
 /// Creates a configuration of voters with these ids.
-fn voters(ids: &[u64]) -> Configuration {
+pub(super) fn voters(ids: &[u64]) -> Configuration {
     let server = |id: &u64| Server { id: ServerId(*id), address: format!("s{id}"), role: Role::Voter };
     Configuration { servers: ids.iter().map(server).collect() }
 }
 
-fn change(term: u64, configuration: &Configuration) -> Entry {
+pub(super) fn change(term: u64, configuration: &Configuration) -> Entry {
     Entry { term: Term(term), kind: EntryKind::Change, payload: configuration.encode() }
 }
 
-fn command(term: u64, content: u64) -> Entry {
+pub(super) fn command(term: u64, content: u64) -> Entry {
     let payload = Bytes::copy_from_slice(&content.to_le_bytes());
     Entry { term: Term(term), kind: EntryKind::Command, payload }
 }
 
-fn start_of(term: u64, entries: Vec<Entry>) -> Start {
+pub(super) fn start_of(term: u64, entries: Vec<Entry>) -> Start {
     Start {
         term: Term(term),
         voted_for: None,
@@ -48,26 +48,38 @@ fn start_of(term: u64, entries: Vec<Entry>) -> Start {
     }
 }
 
-fn started(start: Start) -> Raft {
+pub(super) fn started(start: Start) -> Raft {
     let mut raft = Raft::new(options(), 1);
     step(&mut raft, Input::Start(start));
     raft
 }
 
 /// Passes an input at the time of the previous one. The core must accept it.
-fn step(raft: &mut Raft, input: Input) -> Outputs {
+pub(super) fn step(raft: &mut Raft, input: Input) -> Outputs {
     let mut out = Outputs::new();
     raft.step(raft.now, input, &mut out).unwrap();
     out
 }
 
-fn propose(token: u64, contents: &[u64]) -> Input {
+pub(super) fn propose(token: u64, contents: &[u64]) -> Input {
     let commands = contents.iter().map(|content| command(0, *content).payload).collect();
     Input::Propose { token: Token(token), commands }
 }
 
+pub(super) fn receive(id: u64, message: Message) -> Input {
+    Input::Receive { from: Peer { id: ServerId(id), address: format!("s{id}") }, message }
+}
+
+/// Creates an answer to AppendEntries in term 1. If `rejected` is 0, it is a success.
+pub(super) fn answer(id: u64, rejected: u64, last_index: u64) -> Input {
+    let (rejected, last_index) = (Index(rejected), Index(last_index));
+    let features = message::Features::lease(Stamp(0));
+    let result = message::AppendEntriesResult { term: Term(1), rejected, last_index, features };
+    receive(id, Message::AppendEntriesResult(result))
+}
+
 /// Makes a server the leader without an election.
-fn force_leader(raft: &mut Raft) {
+pub(super) fn force_leader(raft: &mut Raft) {
     let mut leader = Leader::new(raft.now, raft.options.lease_ms(), raft.log.last_index());
     leader.follow_configuration(raft.configurations.current(), raft.options.id, raft.log.last_index());
     raft.state = StateData::Leader(Box::new(leader));

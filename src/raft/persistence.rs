@@ -278,4 +278,11 @@ mod tests {
     fn an_append_that_does_not_continue_the_disk_is_a_bug() {
         two_in_flight().append(Index(8), Index(8));
     }
+
+    #[test]
+    fn the_failure_of_an_append_that_was_truncated_completely_loses_no_entry() {
+        let mut disk = two_in_flight();
+        disk.truncate(Index(6));
+        assert_eq!(disk.fail(Seq(2)), Ok(None));
+    }
 }

@@ -250,3 +250,57 @@ fn success_at_the_beginning_of_the_log_proves_no_agreement() {
     assert!(!progress.succeeded(Index(0)));
     assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: true }, Index(11)));
 }
+
+#[test]
+fn an_acknowledgement_frees_only_the_room_of_its_own_message_in_the_window() {
+    let mut progress = pipeline();
+    progress.append_sent(Time(3), Index(6), 8);
+    progress.append_sent(Time(3), Index(7), INFLIGHT_BYTES_MAX);
+    progress.succeeded(Index(6));
+    assert!(!progress.may_send());
+    progress.succeeded(Index(7));
+    assert!(progress.may_send());
+}
+
+#[test]
+fn the_failure_of_a_snapshot_that_the_server_has_confirmed_delays_nothing() {
+    let mut progress = snapshot();
+    progress.succeeded(Index(9));
+    progress.snapshot_failed(Time(6), HEARTBEAT_MS);
+    assert!(progress.may_send_snapshot(Time(6)));
+}
+
+#[test]
+fn no_answer_is_awaited_for_a_snapshot_that_a_c_server_has_ignored() {
+    let mut progress = snapshot();
+    progress.append_sent(Time(6), Index(10), 0);
+    // Both messages around the snapshot are refused.
+    (0..2).for_each(|_| reject(&mut progress, 7, 10, 5));
+    progress.append_sent(Time(8), Index(10), 8);
+    progress.answer_received();
+    assert!(progress.succeeded_with_tail(Index(10), Index(10)));
+}
+
+#[test]
+fn after_a_loss_only_answers_to_later_messages_count() {
+    let mut progress = pipeline();
+    progress.log_lost(Stamp(4), Index(0));
+    assert!(progress.may_precede_loss(Stamp(4), Index(5), Stamp(6)));
+    assert!(!progress.may_precede_loss(Stamp(5), Index(5), Stamp(6)));
+}
+
+#[test]
+fn after_a_loss_the_confirmation_of_a_snapshot_is_checked_by_a_probe_behind_it() {
+    let mut progress = pipeline();
+    progress.log_lost(Stamp(4), Index(0));
+    progress.snapshot_started(Time(5), Index(9));
+    let mode = progress.mode;
+    assert!(progress.may_precede_loss(Stamp(0), Index(9), Stamp(6)));
+    assert_eq!(progress.mode, mode, "the snapshot has not been sent completely");
+    progress.snapshot_sent();
+    assert!(progress.may_precede_loss(Stamp(0), Index(8), Stamp(6)));
+    assert_eq!(progress.mode, mode, "the answer ends before the snapshot does");
+    assert!(progress.may_precede_loss(Stamp(0), Index(9), Stamp(6)));
+    assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(10)));
+    assert_eq!(progress.match_index, Index(0));
+}

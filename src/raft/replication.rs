@@ -449,3 +449,26 @@ fn batch<'a>(from: impl Iterator<Item = &'a Entry>) -> (Vec<Entry>, usize) {
     }
     (entries, size)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::EntryKind;
+
+    /// Returns the number and the size of the entries in the first message. The sizes include the headers.
+    fn first_batch(sizes: &[usize]) -> (usize, usize) {
+        let payload = |size: &usize| vec![0; size - ENTRY_HEADER_SIZE].into();
+        let entry = |size| Entry { term: Term(1), kind: EntryKind::Command, payload: payload(size) };
+        let entries: Vec<Entry> = sizes.iter().map(entry).collect();
+        let (entries, size) = batch(entries.iter());
+        (entries.len(), size)
+    }
+
+    #[test]
+    fn a_message_is_filled_up_to_its_limit_and_a_larger_entry_is_sent_alone() {
+        let (half, large) = (APPEND_BYTES_MAX / 2, APPEND_BYTES_MAX + 8);
+        assert_eq!(first_batch(&[half, half, 24]), (2, APPEND_BYTES_MAX));
+        assert_eq!(first_batch(&[half, half + 8, 24]), (1, half));
+        assert_eq!(first_batch(&[large, 24]), (1, large));
+    }
+}

@@ -142,3 +142,7 @@ impl Raft {
         }
     }
 }
+
+#[cfg(test)]
+#[path = "report_test.rs"]
+mod tests;
