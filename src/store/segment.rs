@@ -276,6 +276,10 @@ impl Segment {
     /// only when the previous one is durable. So such a batch proves that the damaged one was durable, and
     /// that this is no torn write.
     pub(super) fn batch_behind_fault(&self) -> Option<usize> {
+        self.search_behind_fault(SEARCH_BYTES_MAX)
+    }
+
+    fn search_behind_fault(&self, mut budget_bytes: usize) -> Option<usize> {
         let Tail::Fault { fault, .. } = &self.tail else { return None };
         let mut records = Vec::new();
         if let BatchFault::DataChecksum { end } = fault {
@@ -283,11 +287,13 @@ impl Segment {
             // anything, even the bytes of a batch.
             return read_batch(&self.bytes, *end, &mut records).ok().map(|_| *end);
         }
-        let mut budget = SEARCH_BYTES_MAX;
         let mut offset = self.used + 8;
-        while offset < self.bytes.len() && budget > 0 {
-            budget = budget.saturating_sub(self.search_cost(offset));
-            if read_batch(&self.bytes, offset, &mut records).is_ok() {
+        while offset < self.bytes.len() && budget_bytes > 0 {
+            // A page number in a command looks like a number of entries, and the checksum over that many
+            // headers would soon use up the budget. Their types show much faster that this is no batch.
+            let (announced, known) = self.known_types(offset);
+            budget_bytes = budget_bytes.saturating_sub(known * ENTRY_HEADER_SIZE);
+            if known as u64 == announced && read_batch(&self.bytes, offset, &mut records).is_ok() {
                 return Some(offset);
             }
             offset += 8;
@@ -295,11 +301,13 @@ impl Segment {
         None
     }
 
-    /// Returns the number of bytes over which a checksum is computed when a batch at `offset` is read.
-    fn search_cost(&self, offset: usize) -> usize {
+    /// Returns the number of entries that a batch at `offset` announces, and the number of their headers
+    /// before the first one of an unknown type.
+    fn known_types(&self, offset: usize) -> (u64, usize) {
         let mut reader = Reader::new(self.bytes.slice(offset..));
         let count = reader.u64().and_then(|_| reader.u64()).unwrap_or(0);
-        if count > BATCH_ENTRIES_MAX { 0 } else { count as usize * ENTRY_HEADER_SIZE }
+        let is_known = |_: &u64| matches!(read_entry_header(&mut reader), Ok((_, Ok(_), _)));
+        (count, if count > BATCH_ENTRIES_MAX { 0 } else { (0..count).take_while(is_known).count() })
     }
 }
 
@@ -336,7 +344,7 @@ pub(super) fn latest_change(bytes: &Bytes, count: Option<u64>) -> LatestChange {
     if count.is_some_and(|count| count != found) { LatestChange::Unknown } else { latest }
 }
 
-/// Limit for the checksums in the search for a valid batch behind a damaged one, in bytes. Only a payload
+/// Limit for the entry headers in the search for a valid batch behind a damaged one, in bytes. Only a payload
 /// that was designed to slow down the search can reach it. The end of the segment then counts as a torn
 /// write.
 const SEARCH_BYTES_MAX: usize = 1 << 30;

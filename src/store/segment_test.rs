@@ -153,6 +153,49 @@ fn entries_do_not_keep_a_long_tail_in_memory() {
     }
 }
 
+#[test]
+fn entries_of_a_segment_with_a_short_tail_are_not_copied() {
+    let (mut bytes, _, _) = three_batches();
+    bytes.extend([0; 8]);
+    let bytes = Bytes::from(bytes);
+    let first = Segment::parse(bytes.clone()).into_entries().next().unwrap();
+    assert!(bytes.as_ptr_range().contains(&first.payload.as_ptr()));
+}
+
+#[test]
+fn a_batch_may_announce_the_largest_number_of_entries_and_no_more() {
+    let tail = |count| Segment::parse([FORMAT, 0, count].map(u64::to_le_bytes).concat().into()).tail;
+    let need = BATCH_HEADER_SIZE + BATCH_ENTRIES_MAX as usize * ENTRY_HEADER_SIZE;
+    assert_eq!(
+        tail(BATCH_ENTRIES_MAX),
+        Tail::Fault { batch: 1, fault: BatchFault::Short { have: 16, need } }
+    );
+    let fault = BatchFault::TooManyEntries(BATCH_ENTRIES_MAX + 1);
+    assert_eq!(tail(BATCH_ENTRIES_MAX + 1), Tail::Fault { batch: 1, fault });
+}
+
+/// Returns a segment whose first batch has this payload and a damaged header, and the offset of the second.
+fn with_damaged_header(payload: &[u8]) -> (Segment, usize) {
+    let (mut bytes, offsets) = segment(&[vec![entry(1, payload)], vec![entry(1, &[])]]);
+    bytes[offsets[0]] ^= 1;
+    (Segment::parse(bytes.into()), offsets[1])
+}
+
+#[test]
+fn page_numbers_do_not_hide_the_batch_behind_a_damaged_one() {
+    let page_numbers = (100_000..101_000u64).flat_map(u64::to_le_bytes);
+    let (segment, second) = with_damaged_header(&page_numbers.chain(vec![7; 2 << 20]).collect::<Vec<u8>>());
+    assert_eq!(segment.batch_behind_fault(), Some(second));
+}
+
+#[test]
+fn the_search_behind_a_damaged_batch_has_a_limit() {
+    // Each word looks like the beginning of a batch with one command.
+    let (segment, second) = with_damaged_header(&1u64.to_le_bytes().repeat(1000));
+    assert_eq!(segment.search_behind_fault(1010 * ENTRY_HEADER_SIZE), Some(second));
+    assert_eq!(segment.search_behind_fault(990 * ENTRY_HEADER_SIZE), None);
+}
+
 proptest! {
     #[test]
     fn what_is_written_is_read_back(
