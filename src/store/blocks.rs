@@ -143,4 +143,12 @@ mod tests {
         assert!(crate::store::error::is_shortage(&error), "{error}");
         assert_eq!(blocks.as_slice(), [7]);
     }
+
+    #[test]
+    fn a_large_buffer_stays_in_its_huge_page_until_that_is_full() {
+        let mut blocks = Blocks::default();
+        let address = blocks.extend(HUGE_BUFFER_BYTES_MIN).unwrap().as_ptr();
+        blocks.extend(HUGE_PAGE_SIZE - HUGE_BUFFER_BYTES_MIN).unwrap();
+        assert_eq!((blocks.as_slice().as_ptr(), blocks.capacity()), (address, HUGE_PAGE_SIZE));
+    }
 }

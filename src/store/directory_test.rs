@@ -61,6 +61,22 @@ fn unusable_directories_are_refused_in_the_words_of_the_c_library() {
 }
 
 #[test]
+fn a_directory_below_one_without_search_permission_is_not_accessible() {
+    let dir = tempfile::tempdir().unwrap();
+    let below = dir.path().join("below");
+    fs::set_permissions(dir.path(), Permissions::from_mode(0o600)).unwrap();
+    let open = || {
+        // Permissions do not bind root, so this one thread becomes another user.
+        if rustix::process::geteuid().is_root() {
+            rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65534)).unwrap();
+        }
+        Directory::open(&below).err()
+    };
+    let refusal = std::thread::scope(|scope| scope.spawn(open).join().unwrap());
+    assert_eq!(refusal, Some(Error::DirectoryNotAccessible(below)));
+}
+
+#[test]
 fn a_path_of_894_bytes_is_the_longest() {
     let longest = format!("/{}", "x/".repeat(500))[..DATA_DIR_PATH_MAX].to_owned();
     assert!(error(Path::new(&longest)).ends_with("does not exist"));
@@ -163,6 +179,20 @@ fn a_directory_with_a_term_and_no_log_is_not_bootstrapped() {
     let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
     locked.bootstrap(&configuration()).unwrap();
     assert_eq!(names(dir.path()), ["dqlite-lock", "metadata1"]);
+}
+
+#[test]
+fn a_directory_with_any_part_of_a_log_and_no_term_is_not_bootstrapped() {
+    for files in
+        [&["0000000000000004-0000000000000006"][..], &["open-1"], &["snapshot-1-5-3", "snapshot-1-5-3.meta"]]
+    {
+        let dir = tempfile::tempdir().unwrap();
+        files.iter().for_each(|name| fs::write(dir.path().join(name), "x").unwrap());
+        let mut locked = Directory::open(dir.path()).unwrap().lock().unwrap();
+        let before = names(dir.path());
+        locked.bootstrap(&configuration()).unwrap();
+        assert_eq!(names(dir.path()), before);
+    }
 }
 
 #[test]
@@ -304,4 +334,12 @@ fn the_mark_of_an_unknown_past_is_set_and_removed_and_outlives_a_start() {
     assert!(load(dir.path()).unwrap().has_amnesia);
     mark(false);
     assert!(!load(dir.path()).unwrap().has_amnesia);
+}
+
+#[test]
+fn a_mark_of_an_unknown_past_that_cannot_be_examined_is_not_taken_for_absent() {
+    let dir = bootstrapped();
+    symlink(AMNESIA_MARK, dir.path().join(AMNESIA_MARK)).unwrap();
+    let error = load(dir.path()).unwrap_err().to_string();
+    assert!(error.contains("look at") && error.contains(AMNESIA_MARK), "{error}");
 }

@@ -412,6 +412,8 @@ impl File for DiskFile {
 mod tests {
     use super::super::blocks::Blocks;
     use super::*;
+    use crate::store::testing::crash_fs::CrashFs;
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     #[test]
     fn what_is_no_regular_file_is_refused_at_once() {
@@ -462,5 +464,72 @@ mod tests {
             let expected = [&vec![7; 4096 + 5000][..], &[0; 8192 - 5000], b"end"].concat();
             assert!(Disk.read(&path).unwrap() == expected, "direct: {is_direct}");
         }
+    }
+
+    #[test]
+    fn whole_blocks_bypass_the_page_cache_where_the_file_system_allows_it() {
+        let blocks = Blocks::zeros(2 * BLOCK_SIZE).unwrap();
+        let probe = tempfile::tempfile().unwrap();
+        let is_allowed =
+            fcntl_setfl(&probe, OFlags::DIRECT).is_ok() && probe.write_all_at(blocks.as_slice(), 0).is_ok();
+        let file = DiskFile::new(tempfile::tempfile().unwrap());
+        file.set_direct();
+        file.write_durably(blocks.as_slice(), 0).unwrap();
+        assert_eq!(fcntl_getfl(&file.file).unwrap().contains(OFlags::DIRECT), is_allowed);
+    }
+
+    #[test]
+    fn a_write_that_ends_inside_a_block_succeeds_only_if_it_is_complete() {
+        const IS_CHILD: &str = "DQLITE_TEST_LIMITS_FILE_SIZE";
+        // A limit on the size of files cuts writes short. It binds all threads, so it needs its own process.
+        if std::env::var_os(IS_CHILD).is_none() {
+            let mut child = std::process::Command::new(std::env::current_exe().unwrap());
+            let name = "store::fs::tests::a_write_that_ends_inside_a_block_succeeds_only_if_it_is_complete";
+            let output = child.args(["--exact", name]).env(IS_CHILD, "1").output().unwrap();
+            assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{output:?}");
+            return;
+        }
+        let file = DiskFile::new(tempfile::tempfile().unwrap());
+        let write = |size| file.write_direct(&vec![7; size], 8 * BLOCK_SIZE as u64, ReadWriteFlags::empty());
+        let usual = getrlimit(Resource::Fsize);
+        setrlimit(Resource::Fsize, Rlimit { current: Some(9 * BLOCK_SIZE as u64 + 100), ..usual }).unwrap();
+        let written = [100, BLOCK_SIZE + 100, 2 * BLOCK_SIZE].map(|size| write(size).is_ok());
+        setrlimit(Resource::Fsize, usual).unwrap();
+        assert_eq!(written, [true, true, false]);
+    }
+
+    #[test]
+    fn a_reservation_extends_the_file_unless_it_is_refused() {
+        let file = DiskFile::new(tempfile::tempfile().unwrap());
+        match file.allocate(5000) {
+            Ok(()) => assert_eq!(file.file.metadata().unwrap().len(), 5000),
+            Err(e) => assert_eq!(e.kind(), io::ErrorKind::Unsupported),
+        }
+    }
+
+    #[test]
+    fn syncs_reach_the_kernel_and_their_failures_the_caller() {
+        // The kernel refuses to sync this device and this directory.
+        let (file, dir) = (DiskFile::new(fs::File::open("/dev/null").unwrap()), Path::new("/proc"));
+        let held = Disk.with_open_dir(dir).unwrap().unwrap();
+        for result in [file.sync(), file.sync_data(), Disk.sync_dir(dir), held.sync_dir(dir)] {
+            assert_eq!(result.unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        }
+    }
+
+    #[test]
+    fn a_directory_that_is_held_open_gets_folders_and_tells_its_free_space() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = Disk.with_open_dir(dir.path()).unwrap().unwrap();
+        held.create_dir(&dir.path().join("folder")).unwrap();
+        assert!(dir.path().join("folder").is_dir());
+        assert!(held.free_space(dir.path()).is_some());
+    }
+
+    #[test]
+    fn a_file_system_that_cannot_tell_is_not_full_and_has_no_unused_files() {
+        let (plain, path) = (CrashFs::default(), Path::new("/data/file"));
+        assert_eq!(plain.free_space(Path::new("/data")), None);
+        assert_eq!(plain.create(path, Existing::Refuse).unwrap().size_if_unused(), None);
     }
 }

@@ -93,4 +93,12 @@ mod tests {
         assert!((90..=110).contains(&waits(&mut group_commit, writes, false)));
         assert!(waits(&mut group_commit, writes, true) >= writes - RETURN_PAUSE_WRITES_MAX);
     }
+
+    #[test]
+    fn two_clients_are_enough_for_a_wait() {
+        for (written, queued) in [(1, 1), (2, 0)] {
+            let wait = GroupCommit::default().wait_after(written, queued, WRITE);
+            assert_eq!(wait.map(|wait| wait.entries), Some(2));
+        }
+    }
 }

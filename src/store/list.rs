@@ -20,7 +20,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// Length in bytes from which on names are foreign. No writer creates them, and the C library cannot store
+/// Length in bytes above which names are foreign. No writer creates them, and the C library cannot store
 /// them.
 const NAME_LEN_MAX: usize = 127;
 
@@ -206,6 +206,7 @@ mod tests {
             ("snapshot-1-448-2902600.meta.meta", Name::Foreign),
             ("tmp-anything", Name::Temporary),
             (".probe", Name::Temporary),
+            (&long[..127], Name::Temporary),
             (long.as_str(), Name::Foreign),
             ("metadata1", Name::Foreign),
             ("dqlite-lock", Name::Foreign),

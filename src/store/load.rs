@@ -784,4 +784,4 @@ fn check_log(attempt: &Attempt) -> Result<(), Damage> {
 
 #[cfg(test)]
 #[path = "load_test.rs"]
-mod tests;
+pub(super) mod tests;

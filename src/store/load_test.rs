@@ -12,7 +12,7 @@ use std::io::Write;
 use std::sync::Arc;
 
 /// Data directory that is built file by file.
-struct Built(tempfile::TempDir);
+pub(in crate::store) struct Built(tempfile::TempDir);
 
 struct Content(&'static [u8]);
 
@@ -38,34 +38,63 @@ fn entry_of(term: u64, index: u64) -> Entry {
     }
 }
 
+/// Returns a change to this number of voters.
+fn change(voters: u64) -> Entry {
+    let server = |id| Server { id: ServerId(id), address: format!("s{id}"), role: Role::Voter };
+    let payload = Configuration { servers: (1..=voters).map(server).collect() }.encode();
+    Entry { term: Term(1), kind: EntryKind::Change, payload }
+}
+
 impl Built {
-    fn new() -> Built {
+    pub(in crate::store) fn new() -> Built {
         let dir = tempfile::tempdir().unwrap();
         Metadata::default().write(&Disk, dir.path(), Term(9), None).unwrap();
         Built(dir)
     }
 
-    fn path(&self) -> &Path {
+    pub(in crate::store) fn path(&self) -> &Path {
         self.0.path()
     }
 
-    fn closed(self, first: u64, last: u64) -> Built {
+    pub(in crate::store) fn closed(self, first: u64, last: u64) -> Built {
         self.closed_of(1, first, last)
     }
 
-    fn closed_of(self, term: u64, first: u64, last: u64) -> Built {
+    pub(in crate::store) fn closed_of(self, term: u64, first: u64, last: u64) -> Built {
         let entries: Vec<_> = (first..=last).map(|index| entry_of(term, index)).collect();
         write_closed(&Disk, self.path(), Index(first), &entries).unwrap();
         self
     }
 
     /// Adds an open segment with one batch for each entry, followed by `tail`.
-    fn open(self, counter: u64, range: std::ops::RangeInclusive<u64>, tail: &[u8]) -> Built {
+    pub(in crate::store) fn open(
+        self,
+        counter: u64,
+        range: std::ops::RangeInclusive<u64>,
+        tail: &[u8],
+    ) -> Built {
         let mut bytes = FORMAT.to_le_bytes().to_vec();
         range.for_each(|index| encode_batch(&mut bytes, &[entry(index)]));
         bytes.extend(tail);
         fs::write(self.path().join(OpenName(counter).to_string()), bytes).unwrap();
         self
+    }
+
+    /// Creates a closed segment 1-3 that begins with a valid configuration of two voters.
+    pub(in crate::store) fn founded() -> Built {
+        let dir = Built::new();
+        write_closed(&Disk, dir.path(), Index(1), &[change(2), entry(2), entry(3)]).unwrap();
+        dir
+    }
+
+    pub(in crate::store) fn file(self, name: &str, content: &[u8]) -> Built {
+        fs::write(self.path().join(name), content).unwrap();
+        self
+    }
+
+    /// Adds an open segment whose first batch is torn.
+    pub(in crate::store) fn torn(self, counter: u64) -> Built {
+        self.file(&OpenName(counter).to_string(), &[&FORMAT.to_le_bytes()[..], TORN].concat())
     }
 
     /// Adds an open segment that contains only the format number.
@@ -75,7 +104,7 @@ impl Built {
         self
     }
 
-    fn snapshot(self, term: u64, index: u64, timestamp_ms: u64) -> Built {
+    pub(in crate::store) fn snapshot(self, term: u64, index: u64, timestamp_ms: u64) -> Built {
         let server = Server { id: ServerId(1), address: "1".into(), role: Role::Voter };
         let name = SnapshotName { term: Term(term), index: Index(index), timestamp_ms };
         let point = SnapshotPoint {
@@ -91,7 +120,7 @@ impl Built {
         self
     }
 
-    fn load(&self) -> Result<Loaded, Error> {
+    pub(in crate::store) fn load(&self) -> Result<Loaded, Error> {
         Directory::open(self.path()).unwrap().lock().unwrap().load(AutoRecovery::On)
     }
 
@@ -143,7 +172,7 @@ impl Built {
         names
     }
 
-    fn damage(self, name: &str, offset: usize) -> Built {
+    pub(in crate::store) fn damage(self, name: &str, offset: usize) -> Built {
         let path = self.path().join(name);
         let mut bytes = fs::read(&path).unwrap();
         bytes[offset] ^= 0x55;
@@ -152,7 +181,9 @@ impl Built {
     }
 }
 
-const ZEROS: &[u8] = &[0; 64];
+pub(in crate::store) const ZEROS: &[u8] = &[0; 64];
+/// Bytes that a torn write may leave.
+pub(in crate::store) const TORN: &[u8] = &[1; 40];
 
 #[test]
 fn an_empty_directory_is_an_empty_log() {
@@ -404,14 +435,7 @@ fn a_closed_segment_set_aside_takes_the_open_ones_with_it() {
 /// Creates a log that begins with server 1 as the only voter, and continues with a closed segment with these
 /// entries: changes to as many voters, or commands.
 fn founder(entries: &[Option<u64>]) -> Built {
-    let server = |id| Server { id: ServerId(id), address: format!("s{id}"), role: Role::Voter };
-    let batch = |voters: &Option<u64>| match voters {
-        None => entry(2),
-        Some(voters) => {
-            let payload = Configuration { servers: (1..=*voters).map(server).collect() }.encode();
-            Entry { term: Term(1), kind: EntryKind::Change, payload }
-        }
-    };
+    let batch = |voters: &Option<u64>| voters.map_or_else(|| entry(2), change);
     let dir = Built::new();
     write_closed(&Disk, dir.path(), Index(1), &[batch(&Some(1))]).unwrap();
     let mut bytes = FORMAT.to_le_bytes().to_vec();
@@ -440,6 +464,65 @@ fn a_founder_that_has_lost_the_other_voters_does_not_lead_alone() {
     let dir = founder(&[None, None, None]).damage(name, 8);
     crate::store::RepairPlan::plan(dir.path()).unwrap().run().unwrap();
     assert!(!dir.load().unwrap().has_amnesia, "the operator has decided");
+}
+
+#[test]
+fn a_founder_finds_the_other_voters_in_an_open_segment_that_is_set_aside() {
+    for (voters, has_amnesia) in [(1, false), (3, true)] {
+        let mut bytes = FORMAT.to_le_bytes().to_vec();
+        encode_batch(&mut bytes, &[change(voters)]);
+        bytes.extend(ZEROS);
+        let loaded = founder(&[None]).file("open-1", &bytes).damage("open-1", 0).load().unwrap();
+        assert_eq!((loaded.is_lossy, loaded.has_amnesia), (true, has_amnesia), "{voters} voters");
+    }
+}
+
+#[test]
+fn a_founder_does_not_lead_alone_if_the_end_of_a_closed_segment_is_missing() {
+    let name = "0000000000000002-0000000000000003";
+    let dir = founder(&[None, Some(3)]);
+    let bytes = fs::read(dir.path().join(name)).unwrap();
+    // The first batch has 48 bytes.
+    let refusal = dir.file(name, &bytes[..8 + 48]).refusal();
+    assert!(refusal.contains("must not lead alone"), "{refusal}");
+}
+
+#[test]
+fn an_open_segment_of_zeros_is_removed_and_is_no_loss() {
+    let dir = Built::founded().file("open-1", ZEROS);
+    let loaded = dir.load().unwrap();
+    assert!(!loaded.is_lossy && !loaded.has_amnesia && loaded.notes.is_empty(), "{loaded:?}");
+    assert_eq!(dir.files(), ["0000000000000001-0000000000000003"]);
+}
+
+#[test]
+fn a_closed_segment_that_ends_inside_a_batch_is_refused() {
+    let name = "0000000000000004-0000000000000006";
+    let dir = Built::founded().closed(4, 6);
+    let bytes = fs::read(dir.path().join(name)).unwrap();
+    let refusal = dir.file(name, &bytes[..bytes.len() - 8]).refusal();
+    assert!(refusal.ends_with("short read: 104 bytes instead of 112"), "{refusal}");
+}
+
+#[test]
+fn an_entry_of_an_unknown_type_is_not_taken_for_a_torn_write() {
+    let mut bytes = crate::store::segment::encode_closed(&[entry(4)]);
+    bytes[32] = 9;
+    let head_crc = crate::store::crc::crc(&bytes[16..40]);
+    bytes[8..12].copy_from_slice(&head_crc.to_le_bytes());
+    let refusal = Built::founded().file("open-1", &bytes).refusal();
+    assert!(refusal.ends_with("entry 1 has the unknown type 9"), "{refusal}");
+}
+
+#[test]
+fn a_start_fails_if_it_cannot_make_durable_what_it_has_read() {
+    for operation in ["open", "write metadata1", "write open-1"] {
+        let (dir, fs) = (Built::founded(), TestFs::new());
+        let dir = if operation == "open" { dir } else { dir.open(1, 4..=5, ZEROS) };
+        fs.short(rustix::io::Errno::IO, &[operation]);
+        let error = load_on(Arc::new(fs), dir.path()).unwrap_err().to_string();
+        assert!(error.ends_with("(os error 5)"), "{operation}: {error}");
+    }
 }
 
 #[test]

@@ -1,5 +1,6 @@
 use super::*;
 use crate::store::fs::Disk;
+use crate::store::testing::test_fs::TestFs;
 use std::fs;
 
 const GOLDEN: [u8; 32] = [
@@ -131,4 +132,14 @@ fn writes_alternate_and_leave_the_file_in_force_alone() {
         );
         previous = Some((name.into(), written));
     }
+}
+
+#[test]
+fn a_failure_while_the_older_file_is_overwritten_is_not_taken_for_a_full_disk() {
+    let dir = dir_with(&[("metadata1", &patched(8, 1)), ("metadata2", &GOLDEN)]);
+    let test_fs = TestFs::new();
+    test_fs.no_space(&["create"], 1);
+    test_fs.fail("sync");
+    let written = read(dir.path()).unwrap().write(&test_fs, dir.path(), Term(8), None);
+    assert!(matches!(written, Err(Error::Disk(_))), "{written:?}");
 }

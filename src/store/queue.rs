@@ -270,4 +270,43 @@ mod tests {
         queue.take(&mut Vec::new());
         assert_eq!(queue.entries(), 0);
     }
+
+    #[test]
+    fn the_entries_of_all_queued_appends_are_counted() {
+        let queue = Queue::default();
+        append(&queue, 2);
+        append(&queue, 3);
+        assert_eq!(queue.entries(), 5);
+    }
+
+    #[test]
+    fn a_queue_stays_empty_only_without_a_request_a_wake_up_and_an_end() {
+        let changes: [fn(&Queue); 4] = [|queue| append(queue, 1), Queue::wake, Queue::close, Queue::abandon];
+        for change in changes {
+            let queue = Queue::default();
+            assert!(queue.stays_empty(Duration::ZERO));
+            change(&queue);
+            assert!(!queue.stays_empty(Duration::ZERO));
+        }
+    }
+
+    #[test]
+    fn an_operation_is_repeated_only_after_its_delay_and_never_after_the_end() {
+        let (queue, delay, begin) = (Queue::default(), Duration::from_millis(20), Instant::now());
+        assert!(queue.wait_to_retry(delay));
+        assert!(begin.elapsed() >= delay);
+        queue.close();
+        assert!(!queue.wait_to_retry(Duration::from_secs(3600)));
+    }
+
+    #[test]
+    fn a_closed_queue_keeps_its_requests_and_an_abandoned_one_does_not() {
+        let ends: [fn(&Queue); 2] = [Queue::close, Queue::abandon];
+        for (end, expected) in ends.into_iter().zip([(false, Taken::Requests), (true, Taken::Abandoned)]) {
+            let queue = Queue::default();
+            append(&queue, 1);
+            end(&queue);
+            assert_eq!((queue.is_abandoned(), queue.take(&mut Vec::new())), expected);
+        }
+    }
 }

@@ -308,3 +308,42 @@ fn followers_that_are_far_from_each_other_make_the_thread_read_each_segment_once
     }
     assert_eq!(fs.operations().iter().filter(|done| done.starts_with("read ")).count(), 4);
 }
+
+/// Returns a reader of the closed segments 1-3 and 4-6. It has no disk thread that could close another one.
+fn reader_of_two_segments(dir: &Path) -> Reader {
+    let mut running = start(Arc::new(TestFs::new()), dir, SEGMENT_SIZE);
+    running.append(entries(1..=6, 1));
+    let queue = Arc::clone(&running.store.queue);
+    running.store.stop().unwrap();
+    Reader::new(Arc::new(Disk), dir.into(), queue, Arc::default())
+}
+
+#[test]
+fn entries_behind_the_last_durable_one_are_neither_cached_nor_returned() {
+    let dir = directory();
+    let mut reader = reader_of_two_segments(dir.path());
+    assert_eq!(reader.read(Index(4), Index(5)), Ok(entries(4..=5, 1)));
+    assert_eq!(reader.cached[0].next_index(), Index(6));
+    assert_eq!(reader.read(Index(4), Index(4)), Ok(entries(4..=4, 1)));
+}
+
+#[test]
+fn an_answer_does_not_keep_its_segment_in_memory() {
+    let dir = directory();
+    let mut reader = reader_of_two_segments(dir.path());
+    let answer = reader.read(Index(1), Index(6)).unwrap();
+    assert_ne!(answer[0].payload.as_ptr(), reader.cached[0].entries[0].payload.as_ptr());
+}
+
+#[test]
+fn a_stop_returns_only_after_the_last_answer() {
+    let dir = directory();
+    let running = start(Arc::new(TestFs::new()), dir.path(), SEGMENT_SIZE);
+    let ((stopped, has_stopped), (answered, has_answered)) = (channel(), channel());
+    // The callback gives the stop a chance to overtake it.
+    let reply = move |_| answered.send(has_stopped.recv_timeout(Duration::from_millis(100)).is_ok()).unwrap();
+    running.store.read_entries(Index(1), Index(1), Box::new(reply));
+    running.store.stop().unwrap();
+    let _ = stopped.send(());
+    assert_eq!(has_answered.try_recv(), Ok(false));
+}

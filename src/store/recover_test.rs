@@ -72,6 +72,13 @@ fn metadata_of_a_higher_term_keep_term_and_vote() {
 }
 
 #[test]
+fn a_vote_in_the_forced_term_itself_is_kept() {
+    let dir = written(&[1], 1 + FORCED_TERM_STEP);
+    assert_eq!(recover(dir.path()).term, Term(1 + FORCED_TERM_STEP));
+    assert_eq!(locked(dir.path()).metadata().voted_for, Some(ServerId(3)));
+}
+
+#[test]
 fn logs_keep_their_order_whatever_the_metadata_are() {
     // The server with the shorter log has the higher term, because it campaigned without success.
     let (ahead, behind) = (written(&[1, 3, 3], 3), written(&[1, 3], 9));

@@ -3,9 +3,11 @@
 //! deleted. Runs on the caller's thread, under the lock.
 //!
 //! 1. The newest readable snapshot is kept, and newer ones are moved away.
-//! 2. Of the closed segments, the contiguous run is kept that begins at index 1 or reaches the snapshot. It
-//!    ends at the first damaged segment, which keeps its intact batches. Segments behind it are moved away.
-//! 3. Open segments are kept if no closed one was damaged, again up to the first damage.
+//! 2. Of the closed segments, the contiguous run is kept that begins at index 1 or reaches the snapshot,
+//!    alone or with the open segments. It ends at the first damaged segment, which keeps its intact batches.
+//!    Segments behind it are moved away.
+//! 3. Open segments are kept if no closed one was damaged, again up to the first damage, or to a segment
+//!    whose attribute shows that a file before it is missing. A log that ends before the snapshot is useless.
 //! 4. Metadata that is damaged, missing or older than the log is replaced. The new term is so high that the
 //!    server cannot have voted in it ([`FORCED_TERM_STEP`](crate::config::FORCED_TERM_STEP)), so forgotten
 //!    votes do not matter.
@@ -77,7 +79,7 @@ pub struct RepairPlan {
 
 impl RepairPlan {
     /// Plans the repair of a directory without changing it. The plan has no steps if a start would lose
-    /// nothing.
+    /// nothing. Fails if a start would be refused and no step can change that.
     pub fn plan(path: &Path) -> Result<RepairPlan, Error> {
         RepairPlan::plan_on(Arc::new(Disk), path)
     }
@@ -104,7 +106,10 @@ impl RepairPlan {
         // Changes begin at the end of the log.
         plan.steps.extend(log.steps.into_iter().rev());
         plan.metadata(&found.metadata, highest)?;
-        Ok(plan)
+        match found.contents {
+            Err(refusal) if plan.steps.is_empty() => Err(refusal),
+            _ => Ok(plan),
+        }
     }
 
     fn snapshot(&mut self, listing: &Listing) -> Option<SnapshotName> {
@@ -219,7 +224,7 @@ impl RepairStep {
 /// Changes the owner of files that root created to that of the directory. Otherwise the node could not read
 /// them.
 pub fn give_to_owner(path: &Path) -> io::Result<()> {
-    use std::os::unix::fs::{MetadataExt, chown};
+    use std::os::unix::fs::{MetadataExt, lchown};
     if !rustix::process::geteuid().is_root() {
         return Ok(());
     }
@@ -228,7 +233,8 @@ pub fn give_to_owner(path: &Path) -> io::Result<()> {
         let entry = entry?;
         let found = entry.metadata()?;
         if found.uid() == 0 && owner.uid() != 0 {
-            chown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
+            // The owner could replace the file by a link to any other.
+            lchown(entry.path(), Some(owner.uid()), Some(owner.gid()))?;
             if found.is_dir() {
                 give_to_owner(&entry.path())?;
             }
@@ -260,6 +266,7 @@ struct LogSelection<'a> {
 
 /// Closed segments without a gap between them.
 struct Run {
+    segments: Vec<ClosedName>,
     first: Index,
     next: Index,
     /// Term of the entry at the index of the snapshot, if the run contains it.
@@ -279,7 +286,9 @@ impl LogSelection<'_> {
 
     fn closed(&mut self, listing: &Listing) {
         let runs = self.runs(&listing.closed);
-        let chosen = runs.iter().rposition(|run| self.is_usable(run));
+        // The last run may reach the snapshot only together with the open segments.
+        let continued = runs.last().filter(|run| self.is_usable(run, !run.is_cut)).map(|_| runs.len() - 1);
+        let chosen = runs.iter().rposition(|run| self.is_usable(run, false)).or(continued);
         let next = self.next;
         for (position, run) in runs.into_iter().enumerate() {
             let is_chosen = Some(position) == chosen;
@@ -293,23 +302,20 @@ impl LogSelection<'_> {
                 // before the snapshot may stay, because they are ignored.
                 self.is_cut |= chosen.is_none_or(|chosen| position > chosen);
                 let reason = "not connected with what is kept of the log";
-                let files = run.steps.iter().map(|step| step.file().to_owned());
-                let whole = listing.closed.iter().filter(|name| run.holds(name)).map(ClosedName::to_string);
-                let mut names: Vec<String> = files.chain(whole).collect();
-                names.sort();
-                names.dedup();
-                let moves = names.into_iter().map(|file| RepairStep::Move { file, reason: reason.into() });
+                let files = run.segments.iter().map(ClosedName::to_string);
+                let moves = files.map(|file| RepairStep::Move { file, reason: reason.into() });
                 self.steps.extend(moves);
             }
         }
     }
 
-    fn is_usable(&self, run: &Run) -> bool {
+    /// Whether a run may be kept. `is_continued` tells that the open segments follow it, if there are any.
+    fn is_usable(&self, run: &Run, is_continued: bool) -> bool {
         match self.snapshot {
             None => run.first == Index(1) && run.starts_with_change,
             Some(name) => {
                 run.first <= name.index.next()
-                    && run.next > name.index
+                    && (run.next > name.index || is_continued)
                     && run.term_at_snapshot.is_none_or(|term| term == name.term)
             }
         }
@@ -381,9 +387,12 @@ impl LogSelection<'_> {
     }
 
     fn open(&mut self, listing: &Listing) -> Result<(), Error> {
+        let closed_steps = self.steps.len();
         for name in &listing.open {
             let file = name.to_string();
             let intact = self.intact_part(&file);
+            let first = self.fs.first_index(&self.path.join(&file)).filter(|_| !intact.entries.is_empty());
+            self.is_cut |= first.is_some_and(|first| first != self.next);
             if self.is_cut {
                 if intact.used > 0 || intact.fault.is_some() {
                     let reason = "it continues a part of the log that is not kept".into();
@@ -397,6 +406,12 @@ impl LogSelection<'_> {
                 break;
             }
             self.take_open(*name, intact);
+        }
+        if let Some(snapshot) = self.snapshot.filter(|snapshot| self.next <= snapshot.index) {
+            // A start drops closed segments that end before the snapshot, but only without open ones.
+            self.steps.truncate(closed_steps);
+            (self.next, self.is_cut) = (snapshot.index.next(), true);
+            return self.open(listing);
         }
         if self.next > Index(1) {
             return Ok(());
@@ -424,6 +439,7 @@ impl LogSelection<'_> {
 impl Run {
     fn new(first: Index) -> Run {
         Run {
+            segments: Vec::new(),
             first,
             next: first,
             term_at_snapshot: None,
@@ -434,11 +450,8 @@ impl Run {
         }
     }
 
-    fn holds(&self, name: &ClosedName) -> bool {
-        name.first >= self.first && name.first < self.next
-    }
-
     fn extend(&mut self, name: ClosedName, intact: IntactPart, snapshot: Option<SnapshotName>) {
+        self.segments.push(name);
         let position = snapshot.and_then(|snapshot| snapshot.index.0.checked_sub(self.next.0));
         if let Some(entry) = position.and_then(|position| intact.entries.get(position as usize)) {
             self.term_at_snapshot = Some(entry.term);
@@ -459,3 +472,7 @@ impl Run {
         });
     }
 }
+
+#[cfg(test)]
+#[path = "repair_test.rs"]
+mod tests;

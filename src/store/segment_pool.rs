@@ -500,6 +500,7 @@ impl Worker {
 mod tests {
     use super::*;
     use crate::store::testing::test_fs::TestFs;
+    use std::sync::mpsc::{Receiver, channel};
 
     const SEGMENT_SIZE: usize = 32 * FILL_AHEAD_BYTES;
     /// End of the zeros in the first segment, for which an append has waited.
@@ -509,7 +510,7 @@ mod tests {
         pool: SegmentPool,
         segment: SpareSegment,
         fs: TestFs,
-        _dir: tempfile::TempDir,
+        dir: tempfile::TempDir,
     }
 
     impl FirstSegment {
@@ -524,7 +525,7 @@ mod tests {
                 cancelled: Arc::default(),
             };
             let pool = SegmentPool::start(context).unwrap();
-            FirstSegment { segment: pool.take().unwrap(), pool, fs, _dir: dir }
+            FirstSegment { segment: pool.take().unwrap(), pool, fs, dir }
         }
 
         /// Writes a batch, and returns the operations on the file that this has needed.
@@ -580,6 +581,89 @@ mod tests {
                 first.write(0, size).unwrap();
             }
             assert_eq!(first.filled_in_new_spare(), filled as u64);
+        }
+    }
+
+    #[test]
+    fn a_large_batch_into_zeros_needs_no_check() {
+        assert_eq!(FirstSegment::new().write(0, FILLED).unwrap(), "write sync_data");
+    }
+
+    #[test]
+    fn zeros_in_several_pieces_reach_the_end_of_a_huge_entry_and_no_further() {
+        let mut first = FirstSegment::new();
+        let end = (FILLED + FILL_PIECE_BYTES + BLOCK_SIZE) as u64;
+        first.segment.fill_ahead(end, SEGMENT_SIZE).unwrap();
+        assert_eq!(first.fs.size(&first.dir.path().join("open-1")).unwrap(), end);
+    }
+
+    #[test]
+    fn a_dropped_pool_leaves_no_thread() {
+        let first = FirstSegment::new();
+        let shared = Arc::downgrade(&first.pool.shared);
+        drop(first);
+        assert_eq!(shared.strong_count(), 0);
+    }
+
+    /// Size of a segment whose last piece of zeros is shorter than the others.
+    const ODD_SIZE: usize = FILL_AHEAD_BYTES + BLOCK_SIZE;
+
+    /// Returns the state of the segment thread without the thread, and its events.
+    fn worker(fs: &TestFs, dir: &tempfile::TempDir) -> (Worker, Receiver<Event>) {
+        let (sender, events) = channel();
+        let context = || {
+            let sender = sender.clone();
+            let on_event: Arc<OnEvent> = Arc::new(Box::new(move |event| drop(sender.send(event))));
+            let (fs, dir, queue) = (Arc::new(fs.clone()), dir.path().into(), Arc::default());
+            PoolContext { fs, dir, segment_size: ODD_SIZE, queue, on_event, cancelled: Arc::default() }
+        };
+        let shared = Arc::clone(&SegmentPool::start(context()).unwrap().shared);
+        (Worker { context: context(), next_counter: 1, shared }, events)
+    }
+
+    #[test]
+    fn a_full_disk_is_tried_again_after_a_delay_and_has_space_when_all_spares_are_ready() {
+        let (dir, fs, begin) = (tempfile::tempdir().unwrap(), TestFs::new(), Instant::now());
+        let (mut worker, events) = worker(&fs, &dir);
+        let prepare = |worker: &mut Worker| {
+            let prepared = worker.prepare();
+            worker.note_prepared(prepared);
+            events.try_recv().ok()
+        };
+        fs.no_space(&["allocate"], 1);
+        assert!(matches!(prepare(&mut worker), Some(Event::SpaceLow { .. })));
+        assert!(
+            worker.shared.state.lock().retry_at >= Some(begin + Duration::from_millis(DISK_FULL_RETRY_MS))
+        );
+        (1..SPARE_SEGMENTS).for_each(|_| assert_eq!(prepare(&mut worker), None));
+        assert_eq!(prepare(&mut worker), Some(Event::SpaceBack));
+        assert_eq!(worker.shared.state.lock().ready[0].name, OpenName(1), "a failure uses up no name");
+    }
+
+    #[test]
+    fn a_file_system_without_reservations_gets_zeros_up_to_the_end_of_a_spare() {
+        let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+        fs.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
+        assert_eq!(worker(&fs, &dir).0.prepare().unwrap().filled, ODD_SIZE as u64);
+        assert_eq!(fs.size(&dir.path().join("open-1")).unwrap(), ODD_SIZE as u64);
+    }
+
+    #[test]
+    fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_behind_it_and_two_segments() {
+        let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+        let create = |name: &str, size| std::fs::write(dir.path().join(name), vec![1; size]).unwrap();
+        for (first, size) in [(1, 100), (4, 200), (7, 400)] {
+            create(&format!("{first:016}-{:016}", first + 2), size);
+        }
+        create("snapshot-1-6-1", 1000);
+        create("snapshot-1-6-1.meta", 8);
+        let (worker, events) = worker(&fs, &dir);
+        let least = 1000 + SNAPSHOT_SPACE_LEFT;
+        let ample = least + 400 + 2 * ODD_SIZE as u64;
+        for (free, is_urgent) in [(least - 1, false), (least, true), (ample - 1, true), (ample, false)] {
+            fs.set_space(free);
+            worker.check_space_for_snapshot();
+            assert_eq!(events.try_recv().ok(), is_urgent.then_some(Event::SnapshotUrgent), "{free}");
         }
     }
 }

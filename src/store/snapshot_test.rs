@@ -171,3 +171,72 @@ fn content_of_another_size_than_announced_fails_and_leaves_nothing() {
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }
+
+#[test]
+fn a_configuration_may_have_any_size_from_one_byte_to_the_limit() {
+    let error = |size: u64| {
+        let header = [META_FORMAT, 0, 1, size].map(u64::to_le_bytes).concat();
+        decode_meta(NAME, header.into()).unwrap_err()
+    };
+    for size in [0, CONFIGURATION_SIZE_MAX + 1, u64::MAX] {
+        assert_eq!(error(size), format!("configuration of {size} bytes"));
+    }
+    for size in [1, CONFIGURATION_SIZE_MAX] {
+        assert_eq!(error(size), format!("short read: 32 bytes instead of {}", 32 + size));
+    }
+}
+
+#[test]
+fn a_file_that_has_changed_its_size_since_it_was_opened_is_an_error() {
+    for size in [9, 11] {
+        let content = StoredContent::of("file".into(), Arc::new(vec![7_u8; 10]), size).unwrap();
+        let error = content.open().unwrap().read_to_end(&mut Vec::new()).unwrap_err();
+        assert_eq!(error.to_string(), format!("read file: 10 bytes of content instead of {size}"));
+    }
+}
+
+#[test]
+fn a_read_into_an_empty_buffer_is_not_the_end_of_the_file() {
+    let content = StoredContent::of("file".into(), Arc::new(vec![7_u8; 10]), 10).unwrap();
+    assert_eq!(content.open().unwrap().read(&mut []).unwrap(), 0);
+    assert_eq!(Complete(content.stored()).read(&mut []).unwrap(), 0);
+}
+
+/// File that records which bytes were evicted since its last sync.
+struct Evictions(Arc<Mutex<Vec<(u64, u64)>>>);
+
+impl File for Evictions {
+    fn write_at(&self, _: &[u8], _: u64) -> io::Result<()> {
+        Ok(())
+    }
+    fn evict(&self, offset: u64, size: u64) {
+        self.0.lock().push((offset, size));
+    }
+    fn allocate(&self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+    fn set_len(&self, _: u64) -> io::Result<()> {
+        Ok(())
+    }
+    fn sync_data(&self) -> io::Result<()> {
+        self.sync()
+    }
+    fn sync(&self) -> io::Result<()> {
+        self.0.lock().clear();
+        Ok(())
+    }
+}
+
+#[test]
+fn a_durable_file_leaves_the_page_cache_unless_it_is_read_soon() {
+    let dir = tempfile::tempdir().unwrap();
+    let fs: Arc<dyn Fs> = Arc::new(Disk);
+    for (stays_cached, expected) in [(false, vec![(0, 10)]), (true, Vec::new())] {
+        let evicted = Arc::new(Mutex::new(Vec::new()));
+        let created = Sink::create(&fs, &dir.path().join("file"), &Arc::default()).unwrap();
+        let mut sink = Sink { file: Box::new(Evictions(Arc::clone(&evicted))), stays_cached, ..created };
+        sink.write_all(&[7; 10]).unwrap();
+        sink.finish().unwrap();
+        assert_eq!(*evicted.lock(), expected);
+    }
+}

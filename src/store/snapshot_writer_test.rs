@@ -1,6 +1,6 @@
 use super::*;
 use crate::raft::{Configuration, Entry, EntryKind, Role, Seq, Server, ServerId, Term};
-use crate::store::fs::Disk;
+use crate::store::fs::{Disk, Existing};
 use crate::store::metadata::Metadata;
 use crate::store::testing::test_fs::TestFs;
 use crate::store::{AutoRecovery, Directory, Loaded, Options, Store};
@@ -157,6 +157,11 @@ fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_behind_it() {
     assert_eq!(found.snapshots.len(), 1);
     fs.free();
     while running.wait() != Event::SpaceBack {}
+    let mut event = running.snapshot_of(16, 100, Content(vec![1; 8]));
+    while !matches!(event, Event::SnapshotStored { .. }) {
+        event = running.wait();
+    }
+    assert_eq!(listing(dir.path()).snapshots.len(), 2, "with space, the older snapshot stays again");
     running.store.stop().unwrap();
     assert_eq!(load(dir.path()).next_index(), Index(17));
 }
@@ -397,4 +402,80 @@ fn an_old_snapshot_is_freed_in_steps_unless_it_has_a_reader_or_a_hard_link() {
     running.snapshot(5, 0);
     assert!(!path.exists());
     assert_eq!([unused, read, linked].map(|file| file.metadata().unwrap().len()), [1, size, size]);
+}
+
+/// Returns the state of the snapshot thread without the thread.
+fn snapshot_writer(fs: &TestFs, dir: &Path) -> SnapshotWriter {
+    SnapshotWriter {
+        fs: Arc::new(fs.clone()),
+        dir: dir.into(),
+        names: Arc::default(),
+        on_event: Arc::new(Box::new(drop)),
+        cancelled: Arc::default(),
+        space_at_failure: Cell::new(None),
+        needed_behind: Arc::new(AtomicU64::new(u64::MAX)),
+        is_full: Arc::default(),
+    }
+}
+
+#[test]
+fn a_huge_snapshot_is_freed_in_a_limited_number_of_steps() {
+    let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+    let path = dir.path().join("old");
+    let file = fs.create(&path, Existing::Refuse).unwrap();
+    file.set_len(2 * FREE_STEPS_MAX * SNAPSHOT_SYNC_BYTES as u64).unwrap();
+    fs.remove(&path).unwrap();
+    snapshot_writer(&fs, dir.path()).free_in_steps(&*file).unwrap();
+    assert_eq!(fs.count("sync old") as u64, FREE_STEPS_MAX - 1, "closing the file is the last step");
+}
+
+#[test]
+fn a_disk_with_room_for_the_next_snapshot_and_its_log_is_not_nearly_full() {
+    let fs = TestFs::new();
+    let writer = snapshot_writer(&fs, Path::new("unused"));
+    fs.set_space(1000 + 2 * SNAPSHOT_SPACE_LEFT);
+    assert_eq!([1000, 1001].map(|size| writer.is_nearly_full(size)), [false, true]);
+}
+
+#[test]
+fn the_name_of_a_snapshot_has_the_milliseconds_of_the_monotonic_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let now_ms = || {
+        let now = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
+        Duration::new(now.tv_sec as u64, now.tv_nsec as u32).as_millis() as u64
+    };
+    let before_ms = now_ms();
+    let name = snapshot_writer(&TestFs::new(), dir.path()).name(&point(1)).unwrap();
+    assert!((before_ms..=now_ms()).contains(&name.timestamp_ms), "{name}");
+}
+
+#[test]
+fn a_listing_is_not_repeated_after_a_real_failure_or_when_the_node_stops() {
+    for (errno, is_cancelled) in [(Errno::IO, false), (Errno::MFILE, true)] {
+        let fs = TestFs::new();
+        let writer = snapshot_writer(&fs, Path::new("unused"));
+        writer.cancelled.store(is_cancelled, Ordering::Relaxed);
+        fs.short(errno, &["list"]);
+        assert_eq!(Errno::from_io_error(&writer.scan_with_retry().unwrap_err()), Some(errno));
+    }
+}
+
+#[test]
+fn the_first_segment_is_truncated_as_an_open_one_only_if_a_start_could_tell_where_it_begins() {
+    // The log begins at 1 without a snapshot, right behind the snapshot of entry 1, or before its end.
+    for (snapshot_after, first, is_opened) in [(None, 1, true), (Some(1), 2, true), (Some(3), 1, false)] {
+        let (dir, fs) = (directory(), TestFs::new());
+        let mut running = start(Arc::new(fs.clone()), dir.path());
+        if let Some(last) = snapshot_after {
+            running.append_to(last);
+            running.snapshot(1, 0);
+        }
+        running.append_to(3);
+        running.store.truncate(Index(3), Seq(4));
+        assert_eq!(running.wait(), Event::Persisted { seq: Seq(4) });
+        let closed: Vec<_> = listing(dir.path()).closed.iter().map(|it| (it.first.0, it.last.0)).collect();
+        assert_eq!(closed, [(first, 2)]);
+        let operations = fs.operations();
+        assert_eq!(operations.iter().any(|done| done.starts_with("rename 0")), is_opened, "{operations:?}");
+    }
 }

@@ -2,7 +2,7 @@ use super::*;
 use crate::raft::Term;
 use crate::store::fs::Disk;
 use crate::store::metadata::Metadata;
-use crate::store::testing::test_fs::{TestFs, begin};
+use crate::store::testing::test_fs::{TestFs, begin, receive};
 use crate::store::{AutoRecovery, Directory, Options, Store};
 
 fn start(fs: Arc<dyn Fs>) -> (tempfile::TempDir, Store) {
@@ -113,4 +113,17 @@ fn space_is_left_for_the_log() {
     let mut large = begin(&store.spools(), 16 << 20, Compression::Off).unwrap();
     (0..16).for_each(|_| large.write(&vec![1; 1 << 20]).unwrap());
     large.finish().unwrap();
+}
+
+#[test]
+fn content_that_was_installed_makes_way_at_once_and_is_not_removed() {
+    let fs = TestFs::new();
+    let (_dir, store) = start(Arc::new(fs.clone()));
+    let installed = receive(&store, b"databases", Compression::Off).unwrap();
+    let removal = format!("remove {}", installed.path().file_name().unwrap().display());
+    installed.note_moved();
+    drop(installed);
+    drop(store.spools().begin(8, Compression::Off).unwrap());
+    store.stop().unwrap();
+    assert_eq!(fs.count(&removal), 0);
 }

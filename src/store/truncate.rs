@@ -96,3 +96,21 @@ fn read(fs: &dyn Fs, path: &Path, count: usize) -> Result<Vec<Entry>, Error> {
     }
     Ok(segment.into_entries().take(count).collect())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::{EntryKind, Term};
+    use crate::store::fs::Disk;
+
+    #[test]
+    fn a_segment_is_not_truncated_if_it_is_damaged_or_lacks_entries_that_stay() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("segment");
+        let entries = vec![Entry { term: Term(1), kind: EntryKind::Command, payload: vec![7; 8].into() }; 2];
+        for (tail, count, is_sound) in [("", 2, true), ("", 3, false), ("garbage!", 1, false)] {
+            std::fs::write(&path, [&encode_closed(&entries)[..], tail.as_bytes()].concat()).unwrap();
+            assert_eq!(read(&Disk, &path, count).ok(), is_sound.then(|| entries.clone()), "{tail:?} {count}");
+        }
+    }
+}

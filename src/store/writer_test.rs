@@ -1,4 +1,5 @@
 use super::*;
+use crate::config::SLOW_DISK_MS;
 use crate::raft::{Configuration, EntryKind, ServerId, SnapshotPoint, Term};
 use crate::store::fs::Disk;
 use crate::store::testing::test_fs::TestFs;
@@ -765,4 +766,106 @@ fn a_segment_in_which_nothing_is_durable_is_removed_in_the_end() {
     running.store.stop().unwrap();
     let expected = ["0000000000000001-0000000000000003", "dqlite-lock", "metadata1", "metadata2"];
     assert_eq!(names(dir.path()), expected.map(String::from).into());
+}
+
+#[test]
+fn the_longest_slow_write_is_reported_once() {
+    let dir = directory();
+    let store = start_on(Arc::new(TestFs::new()), dir.path()).store;
+    let slowest = |writes_ms: &[u64]| {
+        writes_ms.iter().for_each(|took_ms| store.queue.note_write(Duration::from_millis(*took_ms)));
+        store.take_slow_write_ms()
+    };
+    assert_eq!(slowest(&[SLOW_DISK_MS - 1]), None);
+    assert_eq!(slowest(&[SLOW_DISK_MS + 5, SLOW_DISK_MS + 2]), Some(SLOW_DISK_MS + 5));
+    assert_eq!(slowest(&[]), None);
+    assert_eq!(slowest(&[SLOW_DISK_MS]), Some(SLOW_DISK_MS));
+}
+
+// ---- single steps ----
+
+/// Returns the state of the disk thread without the thread, for an empty log.
+fn stepwise(fs: &TestFs, dir: &Path, segment_size: usize) -> Result<Writer, Error> {
+    let context = WriterContext {
+        fs: Arc::new(fs.clone()),
+        dir: dir.into(),
+        names: Arc::default(),
+        metadata: Metadata::read(&Disk, dir).unwrap(),
+        next_index: Index(1),
+        segment_size,
+        cancelled: Arc::default(),
+    };
+    Writer::new(context, Arc::default(), Arc::new(Box::new(drop)))
+}
+
+#[test]
+fn a_store_starts_without_space_for_the_second_metadata_file_but_not_on_a_broken_disk() {
+    for (errno, starts) in [(Errno::NOSPC, true), (Errno::IO, false)] {
+        let (dir, fs) = (directory(), TestFs::new());
+        fs.short(errno, &["create tmp-metadata2"]);
+        assert_eq!(stepwise(&fs, dir.path(), SEGMENT_SIZE).is_ok(), starts, "{errno}");
+    }
+}
+
+#[test]
+fn the_disk_thread_waits_for_clients_only_after_it_has_written_entries() {
+    let append = DiskRequest::Append { first_index: Index(1), entries: entries(1..=2), seq: Seq(1) };
+    for (request, waits) in [(append, true), (DiskRequest::Resume, false)] {
+        let dir = directory();
+        let mut writer = stepwise(&TestFs::new(), dir.path(), SEGMENT_SIZE).unwrap();
+        writer.queued_at_sync = 2;
+        writer.queue.push(request).unwrap();
+        writer.queue.close();
+        writer.serve_all().unwrap();
+        // No client returns, and a wait in vain is followed by a pause.
+        assert_eq!(writer.group_commit.wait_after(2, 2, Duration::ZERO).is_none(), waits);
+    }
+}
+
+#[test]
+fn a_busy_disk_thread_keeps_a_buffer_of_up_to_two_segments_or_a_huge_page() {
+    const HUGE: usize = HUGE_PAGE_SIZE;
+    for (segment_size, size, kept) in
+        [(SEGMENT_SIZE, HUGE, HUGE), (SEGMENT_SIZE, 2 * HUGE, BLOCK_SIZE), (HUGE, 2 * HUGE, 2 * HUGE)]
+    {
+        let dir = directory();
+        let mut writer = stepwise(&TestFs::new(), dir.path(), segment_size).unwrap();
+        writer.blocks.extend(size).unwrap();
+        let append = DiskRequest::Append { first_index: Index(1), entries: entries(1..=1), seq: Seq(1) };
+        writer.queue.push(append).unwrap();
+        writer.queue.close();
+        writer.serve_all().unwrap();
+        assert_eq!(writer.blocks.capacity(), kept, "{size} bytes, segments of {segment_size}");
+    }
+}
+
+#[test]
+fn a_write_behind_the_first_block_repeats_only_the_last_one_and_can_be_undone() {
+    let (dir, fs) = (directory(), TestFs::new());
+    let mut writer = stepwise(&fs, dir.path(), 4 * BLOCK_SIZE).unwrap();
+    let all = [entry(1, BLOCK_SIZE), entry(2, 8)];
+    writer.write_batch(&all[..1]).unwrap();
+    assert!(writer.blocks.len() < BLOCK_SIZE);
+    fs.no_space(&["write open-1"], 1);
+    assert!(writer.write_batch(&[entry(2, 800)]).unwrap_err().is_shortage());
+    writer.write_batch(&all[1..]).unwrap();
+    drop(writer);
+    let loaded = load(dir.path());
+    assert_eq!((&loaded.entries[..], loaded.notes.len()), (&all[..], 0));
+}
+
+#[test]
+fn a_write_without_space_is_a_failure_if_its_traces_may_stay() {
+    // Cleaning fails. Or it finds no space either, and the removal of the segment does not become durable.
+    for (times, done, failing, action) in
+        [(1, "set_len open-1", "sync open-1", "clean "), (2, "remove open-1", "sync_dir", "remove ")]
+    {
+        let (dir, fs) = (directory(), TestFs::new());
+        let mut writer = stepwise(&fs, dir.path(), SEGMENT_SIZE).unwrap();
+        writer.current = Some(writer.make_room(&[]).unwrap().0);
+        fs.no_space(&["write open-1"], times);
+        fs.fail_after(done, failing);
+        let error = writer.write_batch(&entries(1..=1)).unwrap_err();
+        assert!(matches!(&error, Error::Disk(text) if text.starts_with(action)), "{error}");
+    }
 }

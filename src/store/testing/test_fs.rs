@@ -225,6 +225,9 @@ impl File for TestFile {
     fn set_direct(&self) {
         self.file.set_direct();
     }
+    fn size_if_unused(&self) -> Option<u64> {
+        self.file.size_if_unused()
+    }
     fn note_first_index(&self, index: Index) {
         self.file.note_first_index(index);
     }
