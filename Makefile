@@ -17,7 +17,7 @@ LIBRARY_FILE := libdqlite.so.0.0.1
 STAGE        := $(CURDIR)/build/stage
 BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 
-.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz sqllogictest sim-long sim-databases kill9 client-faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library and the program, optimised
 	$(CARGO) build --release --lib --bin dqlite --features cli
@@ -89,8 +89,18 @@ sim-databases: ## Simulate 20,000 seeds with real databases in each server (SIM_
 	@SIM_DB_RUNS=$${SIM_DB_RUNS:-20000} $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test sim -- --nocapture no_seed_breaks_a_promise_of_the_databases
 
-fuzz: ## Feed decoders, files, databases and a node with inputs that reach new code (SECONDS= for each, 60; FUZZ_TARGETS=)
+fuzz: ## Feed decoders, files, databases and a node with inputs that reach new code (SECONDS= for each, 60; FUZZ_TOTAL_S=, FUZZ_TARGETS=)
 	@FUZZ_SECONDS='$(or $(SECONDS),60)' CARGO='$(CARGO)' sh tests/fuzz/run.sh
+
+mutants: deps-build ## Plant thousands of defects in Raft, the store and the VFS, and list those that no test notices (MUTANTS_ONLY=, MUTANTS_CONTINUE=1)
+	@CARGO='$(CARGO)' sh tests/mutants/run.sh
+
+# The seeds depend on the day, so that each night tries new ones.
+nightly: ## Look for new faults: 10,000 and 2,000 seeds of the simulators, ten minutes for each fuzz target, and an hour of chaos
+	@SIM_RUNS=10000 SIM_FIRST=$$(date -u +%y%j)0000 $(MAKE) --no-print-directory sim-long
+	@SIM_DB_RUNS=2000 SIM_DB_FIRST=$$(date -u +%y%j)0000 $(MAKE) --no-print-directory sim-databases
+	@$(MAKE) --no-print-directory fuzz SECONDS=600
+	@$(MAKE) --no-print-directory chaos MINUTES=60
 
 sqllogictest: ## Play the *.test files below DIR= on a node and on plain SQLite, and compare (DIR=, NODES=)
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' SQLLOGICTEST_NODES='$(NODES)' $(CARGO) test -q \
