@@ -36,8 +36,8 @@
 //! after that either, unless X's last entry is of a term between T and T'. The leader of that term was
 //! elected with the vote of a member of Q that had stored E, hence after w's start, so X cannot have its
 //! entries. So X is not elected, whatever w does. Forgotten votes of term T are harmless, because w now has
-//! an entry of T and does not vote for other candidates of T, who have none. One case remains: a full disk
-//! drops that entry, and w restarts while another candidate of T still waits for votes.
+//! an entry of T and does not vote for other candidates of T, who have none. If no such entry is durable yet,
+//! w also stores a vote for L, because a full disk and a restart could take the entry away again.
 //!
 //! *Forgotten acknowledgements* are harmless, because the entries are in w's log again if they were
 //! committed. A leader of a term above T that committed them would have been elected by a member of Q, hence
@@ -105,7 +105,7 @@ use super::progress::LossNotice;
 use super::types::{Entry, Index, ServerId, Stamp, Term, Time};
 use super::{Configuration, Raft, StateData};
 
-/// Highest index that is taken for the end of a log. A message behind it is a marker, see
+/// Lowest index that is not taken for the end of a log. A message from there on is a marker, see
 /// [`answer_counter`](super::answer_counter).
 const LOG_END_MAX: Index = Index(super::log::INDEX_MAX.0 / 4);
 
@@ -347,7 +347,8 @@ impl Raft {
     pub(super) fn end_amnesia_if_safe(&mut self, matched: Index, out: &mut Outputs) {
         let commit_index = self.commit_index;
         let wrongly_ends = self.wrongly_ends_amnesia();
-        let leader = self.role().1;
+        // The leader may be unknown when the installation of its snapshot ends.
+        let leader = self.role().1.unwrap_or(self.options.id);
         let Some(amnesia) = &mut self.amnesia else { return };
         amnesia.matched = amnesia.matched.max(matched);
         if amnesia.proven.is_some() || self.persistence.has_failed() {
@@ -355,10 +356,15 @@ impl Raft {
         }
         let (matched, end) = (amnesia.matched, amnesia.end);
         let reaches = |end: LogEnd| {
-            commit_index > end.index
-                || matched >= end.index && self.is_harmless_at(end, leader.unwrap_or(self.options.id))
+            commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };
         if end.is_some_and(reaches) || wrongly_ends {
+            // Entries of this term prevent a second vote in it, but a full disk may still drop them.
+            let stored_term = self.log.term_at(self.persistence.persisted_index());
+            let may_vote = self.voted_for.is_none() && stored_term != Some(self.term);
+            if may_vote && !self.has(RaftDefect::AmnesiaEndsWithoutVote) {
+                self.set_term_and_vote(self.term, Some(leader), out);
+            }
             self.amnesia = None;
             let seq = self.persistence.write_metadata();
             out.push(Output::PersistAmnesia { has_amnesia: false, seq });

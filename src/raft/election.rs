@@ -342,7 +342,7 @@ impl Raft {
 
     /// Changes the term and the vote, and requests that they are made durable. A term never decreases, and a
     /// vote within a term is never changed (dissertation figure 3.1).
-    fn set_term_and_vote(&mut self, term: Term, vote: Option<ServerId>, out: &mut Outputs) -> Seq {
+    pub(super) fn set_term_and_vote(&mut self, term: Term, vote: Option<ServerId>, out: &mut Outputs) -> Seq {
         assert!(
             term > self.term || (term == self.term && (self.voted_for.is_none() || self.voted_for == vote)),
             "term {} with vote {:?} followed by term {term} with vote {vote:?}",

@@ -144,6 +144,8 @@ defects! {
     AmnesiaEndedByAnyEntry,
     /// Any committed configuration in which the server is no voter ends amnesia, however old.
     AmnesiaEndedByAnyConfiguration,
+    /// Amnesia ends although the disk has neither a vote nor an entry of the current term.
+    AmnesiaEndsWithoutVote,
 
     /// The lease is counted from the arrival of an answer instead of the sending of the message.
     LeaseFromArrival,

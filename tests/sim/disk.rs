@@ -64,6 +64,12 @@ impl<S: Clone + Default> Disk<S> {
         self.first - 1 + self.entries.len() as u64
     }
 
+    /// Returns the term of the last entry, in the log or in the snapshot.
+    pub fn last_term(&self) -> Term {
+        let of_snapshot = self.snapshot.as_ref().map_or(Term(0), |(point, _)| point.term);
+        self.entries.last().map_or(of_snapshot, |entry| entry.term)
+    }
+
     /// Whether the entry is durable, in the log or as part of the snapshot.
     pub fn holds(&self, index: u64, term: Term) -> bool {
         if self.snapshot.as_ref().is_some_and(|(point, _)| index <= point.index.0) {
@@ -146,6 +152,10 @@ impl<S: Clone + Default> Disk<S> {
                 Event::Persisted { seq }
             }
             DiskRequest::Amnesia { has_amnesia, seq } => {
+                assert!(
+                    has_amnesia || self.voted_for.is_some() || self.last_term() == self.term,
+                    "amnesia ended on a disk with which the server could vote again in its term"
+                );
                 self.has_amnesia = has_amnesia;
                 Event::Persisted { seq }
             }

@@ -9,7 +9,7 @@ use crate::{Defect, in_parallel, number, run, write_trace};
 use dqlite::internals::{node::replica, raft};
 use std::sync::Mutex;
 
-/// Largest number of seeds until a defect is found. Most need fewer than 50, and the slowest one 1152.
+/// Largest number of seeds until a defect is found. Most need fewer than 50, and the slowest one 471.
 const SEEDS: u64 = 2000;
 
 /// Returns the first seed up to `seeds` that fails with the defect, and the failure.

@@ -18,6 +18,7 @@ impl World {
         if self.settings.coups && self.random.permille(800) {
             return self.coup();
         }
+        self.cut_off_founder();
         let any = self.random.between(0, self.nodes.len() as u64 - 1) as usize;
         let node = if self.random.permille(400) { self.leader_hint } else { any };
         let election_us = self.settings.election_ms * 1000;
@@ -61,7 +62,7 @@ impl World {
                 self.nodes[node].stuck_until = self.now + length;
             }
             15 | 18 => self.wipe(node),
-            19 => self.cut_off_log(node),
+            19 => self.cut_off_log(node, usize::MAX),
             16 => self.roll_back(any),
             17 => {
                 self.count("session in the way");

@@ -8,7 +8,12 @@
 
 use super::{Disk, Event, World, trace};
 use crate::settings::{id_of, node_of};
-use dqlite::internals::raft::{Configuration, Entry, EntryKind, Index, Message, Raft, ServerId, Term};
+use dqlite::internals::raft::{
+    Configuration, Entry, EntryKind, Index, Message, Raft, ServerId, SnapshotPoint, Term,
+};
+
+/// Server that is the only voter at the beginning, unless all begin together.
+const FOUNDER: usize = 0;
 
 /// Number of election timeouts after the start of a server, during which its leader may still notice the
 /// loss.
@@ -136,9 +141,29 @@ impl World {
         self.lose(node, Disk::new(Vec::new()), false);
     }
 
-    /// Crashes a server and removes the last entries from its disk. The store notices this at the start, as
-    /// after damage, and marks the server with amnesia.
-    pub(super) fn cut_off_log(&mut self, node: usize) {
+    /// Sometimes cuts off the log of the founder before the configuration that added a second voter. This is
+    /// possible only until a snapshot contains that configuration, so other faults would rarely do it.
+    pub(super) fn cut_off_founder(&mut self) {
+        let disk = &self.nodes[FOUNDER].disk;
+        let has_several_voters = |entry: &Entry| {
+            entry.kind == EntryKind::Change
+                && Configuration::decode(entry.payload.clone()).unwrap().voters().count() > 1
+        };
+        let was_alone = |point: &SnapshotPoint| point.configuration.is_sole_voter(id_of(FOUNDER));
+        if !self.settings.together
+            && disk.snapshot.as_ref().is_none_or(|(point, _)| was_alone(point))
+            && let Some(position) = disk.entries.iter().position(has_several_voters)
+            && self.can_spare(FOUNDER)
+            && self.random.permille(300)
+        {
+            self.cut_off_log(FOUNDER, position);
+        }
+    }
+
+    /// Crashes a server and removes the last entries from its disk, which keeps at most `kept_max` entries
+    /// unless its snapshot needs more. The store notices this at the start, as after damage, and marks the
+    /// server with amnesia.
+    pub(super) fn cut_off_log(&mut self, node: usize, kept_max: usize) {
         if !self.can_spare(node) {
             return;
         }
@@ -146,8 +171,8 @@ impl World {
         let mut disk = self.nodes[node].disk.clone();
         let snapshot = disk.snapshot.as_ref().map(|(point, _)| point);
         let least = snapshot.map_or(1, |point| (point.index.0 + 1).saturating_sub(disk.first));
-        let all = disk.entries.len() as u64;
-        disk.entries.truncate(self.random.between(least.min(all), all) as usize);
+        let most = (kept_max as u64).max(least).min(disk.entries.len() as u64);
+        disk.entries.truncate(self.random.between(least.min(most), most) as usize);
         // The store can often read the last configuration in a damaged segment; otherwise it does not start.
         let (left, lost) = (newest_configuration(&disk), newest_configuration(&self.nodes[node].disk));
         let voters = |known: &Option<Configuration>| known.iter().flat_map(Configuration::voters).count();
@@ -225,12 +250,7 @@ impl World {
             return;
         };
         let lost = before.last().expect("a loss is of a disk");
-        let last_term = match (lost.entries.last(), &lost.snapshot) {
-            (Some(entry), _) => entry.term,
-            (None, Some((point, _))) => point.term,
-            (None, None) => Term(0),
-        };
-        let same = server.disk.holds(lost.last(), last_term);
+        let same = server.disk.holds(lost.last(), lost.last_term());
         let newer = server.disk.term > lost.term && raft.status().commit_index >= Index(committed);
         if !raft.has_amnesia() && (same || newer) {
             self.count("older disk that caught up before it was noticed");
