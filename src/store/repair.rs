@@ -128,7 +128,10 @@ impl RepairPlan {
 
     fn metadata(&mut self, found: &Result<Metadata, Error>, highest: Term) -> Result<(), Error> {
         let reason = match found {
-            Ok(metadata) if metadata.term >= highest => return Ok(()),
+            Ok(metadata) if metadata.term >= highest => match metadata.missing_file(&*self.fs, &self.path) {
+                Some(name) => format!("{name} is missing"),
+                None => return Ok(()),
+            },
             Ok(metadata) if metadata.is_absent() => "metadata1 and metadata2 are missing".into(),
             Ok(metadata) => format!("the log is at term {highest}, the metadata at {}", metadata.term),
             Err(error) => error.to_string(),

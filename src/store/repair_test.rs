@@ -158,6 +158,18 @@ fn metadata_that_is_missing_or_older_than_the_log_is_replaced() {
 }
 
 #[test]
+fn metadata_is_replaced_if_one_of_its_files_was_lost() {
+    for (lost, left, term) in [("metadata1", "metadata2", 10), ("metadata2", "metadata1", 11)] {
+        let dir = Built::founded();
+        let mut metadata = Metadata::read(&Disk, dir.path()).unwrap();
+        (10..=11).for_each(|term| metadata.write(&Disk, dir.path(), Term(term), None).unwrap());
+        fs::remove_file(dir.path().join(lost)).unwrap();
+        let term = term + FORCED_TERM_STEP;
+        assert_repair(dir, &format!("move {left}, term {term} as {lost} is missing, keep 3"));
+    }
+}
+
+#[test]
 fn each_repair_moves_files_into_a_new_folder_or_says_why_it_cannot() {
     let (dir, test_fs) = (Built::founded().torn(1), TestFs::new());
     let run = || RepairPlan::plan_on(Arc::new(test_fs.clone()), dir.path()).unwrap().run();

@@ -76,9 +76,9 @@ for path in glob.glob(f"{CONFORMANCE}/raft-rpc/*.json"):
         write("messages", bytes.fromhex(message.get("hex") or ""))
 for path in glob.glob(f"{CONFORMANCE}/datadir/*/data.tar.zst"):
     files = data_directory(path)
-    # The first byte says whether checksums are corrected.
-    write("data-directory", b"\0" + files)
-    write("data-directory", b"\1" + files)
+    # The first byte says whether checksums are corrected, and whether the directory is repaired.
+    for options in range(4):
+        write("data-directory", bytes([options]) + files)
 for text in SERVERS:
     write("server-lists", text.encode())
 numbers = random.Random(1)

@@ -3,7 +3,7 @@
 use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::internals::db::Snapshot;
 use dqlite::internals::server::files::Files;
-use dqlite::internals::store::{AutoRecovery, Directory, Inspection, Loaded};
+use dqlite::internals::store::{AutoRecovery, Directory, Inspection, Loaded, RepairPlan};
 use dqlite::{ServerStore, YamlStore};
 use std::path::Path;
 use tempfile::TempDir;
@@ -66,18 +66,38 @@ fn load(directory: &Path) -> Option<Loaded> {
     Directory::open(directory).ok()?.lock().ok()?.load(AutoRecovery::On).ok()
 }
 
-/// Data directory. Every second input gets correct checksums.
+/// Repairs a directory. Afterwards a start loses nothing and keeps what the plan has announced, or no further
+/// repair is possible.
+fn repair(directory: &Path) {
+    let Ok(plan) = RepairPlan::plan(directory) else { return };
+    let (announced, steps) = (plan.last_index, plan.steps.clone());
+    plan.run().unwrap_or_else(|error| panic!("{error} in {steps:?}"));
+    match Inspection::of(directory).unwrap().contents {
+        Ok(contents) => {
+            assert!(!contents.is_lossy(), "{:?} after {steps:?}", contents.notes);
+            assert_eq!(contents.last_index, announced, "after {steps:?}");
+        }
+        Err(error) => assert!(RepairPlan::plan(directory).is_err(), "{error} after {steps:?}"),
+    }
+}
+
+/// Data directory. The lowest bit of the first byte asks for correct checksums, and the next one for a repair
+/// before the start.
 pub fn data_directory(bytes: &[u8]) {
-    let Some((corrects, bytes)) = bytes.split_first() else { return };
+    let Some((options, bytes)) = bytes.split_first() else { return };
+    let (corrects, repairs) = (options & 1 != 0, options & 2 != 0);
     let directory = directory();
     for (name, mut content) in unpack(bytes) {
-        if corrects % 2 == 1 && name.ends_with(".meta") && content.len() > 16 {
+        if corrects && name.ends_with(".meta") && content.len() > 16 {
             let sum = crc(&content[16..]);
             content[8..12].copy_from_slice(&sum);
-        } else if corrects % 2 == 1 {
+        } else if corrects {
             correct_segment(&mut content);
         }
         std::fs::write(directory.path().join(name), content).unwrap();
+    }
+    if repairs {
+        repair(directory.path());
     }
     let inspection = Inspection::of(directory.path());
     let Some(first) = load(directory.path()) else { return };
