@@ -75,7 +75,7 @@ SKIPPED="--skip memory_of_slots_that_nobody_has_goes_back_to_the_system
 SKIPPED="$SKIPPED --skip a_write_that_ends_inside_a_block --skip the_node_is_told_once_when_much_was_freed
     --skip glibc:: --skip a_dropped_arena_leaves_no_mapping"
 RECORDINGS="--test raft_scenarios --test store_fixtures --test datadir_conformance --test raft_rpc_conformance
-    --test wire_conformance --test vfs_behaviour"
+    --test wire_conformance --test vfs_behaviour --test vfs_memory"
 
 # try NAME COMMAND...: runs a test in a shell of its own, which `fail` ends, and counts it.
 try() {

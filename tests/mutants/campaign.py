@@ -39,7 +39,7 @@ CARGO = os.environ.get("CARGO", "cargo")
 MUTATED = ("src/raft/*.rs", "src/store/*.rs", "src/vfs/*.rs", "src/db/lane.rs")
 # Programs of tests beside the unit tests.
 ALL_SUITES = """datadir_conformance node raft_scenarios sim store_damage store_fixtures vfs_behaviour vfs_digest
-    vfs_disk_mode vfs_model vfs_readers"""
+    vfs_disk_mode vfs_memory vfs_model vfs_readers"""
 SUITES = os.environ.get("MUTANTS_SUITES", ALL_SUITES).split()
 CORE_SEEDS, DATABASE_SEEDS = 200, 20
 # Only the library and its tests are optimised. The simulator has C servers with this feature.
