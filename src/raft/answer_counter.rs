@@ -11,7 +11,7 @@
 use super::log::INDEX_MAX;
 use super::types::Index;
 
-/// Missing answers before a probe's own, above which a marker is sent.
+/// Missing answers up to and including a probe's own, above which a marker is sent.
 const UNANSWERED_MAX: usize = 4;
 
 /// Index of the first marker less 1. No log reaches it, and C servers accept indexes of this size.
