@@ -190,10 +190,18 @@ fn page_numbers_do_not_hide_the_batch_behind_a_damaged_one() {
 
 #[test]
 fn the_search_behind_a_damaged_batch_has_a_limit() {
-    // Each word looks like the beginning of a batch with one command.
-    let (segment, second) = with_damaged_header(&1u64.to_le_bytes().repeat(1000));
-    assert_eq!(segment.search_behind_fault(1010 * ENTRY_HEADER_SIZE), Some(second));
-    assert_eq!(segment.search_behind_fault(990 * ENTRY_HEADER_SIZE), None);
+    // Each word looks like the beginning of a batch with two barriers.
+    let (segment, second) = with_damaged_header(&2u64.to_le_bytes().repeat(1000));
+    assert_eq!(segment.search_behind_fault(2020 * ENTRY_HEADER_SIZE), Some(second));
+    assert_eq!(segment.search_behind_fault(1980 * ENTRY_HEADER_SIZE), None);
+}
+
+#[test]
+fn the_batch_behind_a_damaged_one_may_have_the_largest_number_of_entries() {
+    let largest = vec![entry(1, &[]); BATCH_ENTRIES_MAX as usize];
+    let (mut bytes, offsets) = segment(&[vec![entry(1, &[])], largest]);
+    bytes[offsets[0]] ^= 1;
+    assert_eq!(Segment::parse(bytes.into()).batch_behind_fault(), Some(offsets[1]));
 }
 
 proptest! {

@@ -128,6 +128,7 @@ fn publishing_completes_the_committed_view_whatever_the_size_of_memory_pages() {
         let unshared = (os_page_size.min(HASH_OFFSET) - FIRST_ENTRY_OFFSET) / 4;
         assert_eq!((entry(&writer, unshared), entry(&reader, unshared)), (unshared as u32 + 50, 0));
         index.publish_entries(1, 700);
+        assert_eq!(find(&index, View::Speculative, 751, 5000), Some(701), "the writer keeps its frames");
         index.publish_entries(701, 5000);
         for frame in 1..=FIRST_REGION_ENTRIES {
             assert_eq!(entry(&reader, frame), frame as u32 + 50);
