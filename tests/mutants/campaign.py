@@ -5,7 +5,7 @@
 First each test runs by itself without a mutant, which shows its cost and the mutants that it reaches. Then
 each mutant gets the tests that reach it, those first that have caught most of its neighbours for their cost.
 A mutant is caught by a test that fails or takes far too long. It survives if no test has caught it within
-MUTANTS_SECONDS of processor time.
+MUTANTS_SECONDS of processor time, or within ten times as much if survivors.txt has no reason for it.
 
 DIRECTORY/journal.jsonl records every result. A campaign continues from there, with more tests for the
 survivors. It fails if a survivor has no reason in survivors.txt.
@@ -182,6 +182,8 @@ class Campaign:
         only, self.changed = os.environ.get("MUTANTS_ONLY", ""), os.environ.get("MUTANTS_TESTS", "")
         self.chosen = [mutant for mutant in self.mutants if re.search(only, mutant.name)]
         self.tests = {name: test for name, test in tests.items() if re.search(self.changed, name)}
+        lines = (ROOT / "tests/mutants/survivors.txt").read_text().splitlines()
+        self.explained = {line.strip() for line in lines if line.startswith("    ")}
         self.spent_s = Counter()
         # For a test in a file and in a function: how many mutants it has run with, and how many it has caught.
         self.runs, self.catches = Counter(), Counter()
@@ -227,6 +229,9 @@ class Campaign:
     def alive(self):
         return [mutant for mutant in self.chosen if not mutant.left_out and mutant.name not in self.journal.caught]
 
+    def unexplained(self):
+        return [mutant for mutant in self.alive() if mutant.name not in self.explained]
+
     def run(self):
         with ThreadPoolExecutor(WORKERS) as pool:
             new = [name for name in self.tests if self.changed or name not in self.journal.plain]
@@ -236,15 +241,15 @@ class Campaign:
             for seconds in (SECONDS / 25, SECONDS / 5, SECONDS):
                 print(f"mutants: {len(self.alive())} are alive, and get {seconds:g} s each", flush=True)
                 list(pool.map(lambda mutant: self.hunt(mutant, seconds), self.alive()))
+            # The one test that catches a mutant may come late, because it has caught none of its neighbours.
+            print(f"mutants: {len(self.unexplained())} have no reason, and get {10 * SECONDS:g} s each", flush=True)
+            list(pool.map(lambda mutant: self.hunt(mutant, 10 * SECONDS), self.unexplained()))
 
     def report(self):
         """Prints the results. Returns whether all survivors have a reason."""
-        lines = (ROOT / "tests/mutants/survivors.txt").read_text().splitlines()
-        explained = {line.strip() for line in lines if line.startswith("    ")}
-        for name in sorted(explained - {mutant.name for mutant in self.mutants}):
+        for name in sorted(self.explained - {mutant.name for mutant in self.mutants}):
             print(f"no such mutant any more: {name}")
-        unexplained = [mutant for mutant in self.alive() if mutant.name not in explained]
-        for mutant in unexplained:
+        for mutant in self.unexplained():
             tests = f"{len(self.journal.tried[mutant.name])} tests, {len(self.untried(mutant))} not tried"
             print(f"survives without a reason: {mutant.name} [line {mutant.span['start']['line']}, {tests}]")
         counts = defaultdict(Counter)
@@ -258,7 +263,7 @@ class Campaign:
                 f"{count['survive']} survive; {count[weave.UNVIABLE]} do not compile, "
                 f"{count[weave.UNSWITCHABLE]} cannot have a switch"
             )
-        return not unexplained
+        return not self.unexplained()
 
 
 if __name__ == "__main__":

@@ -252,10 +252,10 @@ class File:
 
 
 def errors(copy, cargo):
-    result = subprocess.run([*cargo, "--message-format=json"], cwd=copy, stdout=subprocess.PIPE, text=True)
+    result = subprocess.run([*cargo, "--message-format=json"], cwd=copy, capture_output=True, text=True)
     messages = (json.loads(line).get("message") for line in result.stdout.splitlines())
     found = [message for message in messages if message and message["level"] == "error" and message["spans"]]
-    assert found or result.returncode == 0, "cargo has failed without an error in the source"
+    assert found or result.returncode == 0, f"cargo has failed without an error in the source: {result.stderr}"
     return found
 
 
