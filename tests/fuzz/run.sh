@@ -3,7 +3,9 @@
 #
 #     FUZZ_SECONDS    60, time for each target
 #     FUZZ_TOTAL_S    0; a target is repeated until all its runs in FUZZ_DIR have had this much processor time.
-#                     A campaign can therefore be interrupted, and can use what a busy machine has left
+#                     A campaign can therefore be interrupted, and can use what a busy machine has left.
+#                     Each run first repeats all inputs of the corpus, and that time counts. It can be two minutes
+#                     for `conversation`, so choose FUZZ_SECONDS much longer
 #     FUZZ_TARGETS    all: requests responses messages data-directory server-lists conversation handshake databases
 #     FUZZ_PROGRAM    none: a program that tests/fuzz/build.sh has compiled before
 #     FUZZ_DIR        build/fuzz: inputs are kept in `corpus`, and finds in `finds`
