@@ -6,6 +6,9 @@
 //! selection. `SQLLOGICTEST_DIR=` plays all `*.test` files below another directory, and `SQLLOGICTEST_NODES=`
 //! sets the number of nodes: see `make sqllogictest`. The results in the files are not used, because they are
 //! rounded and sorted.
+//!
+//! The crate `sqllogictest` cannot read the collection. It refuses a comment behind a condition, and it gives
+//! the condition of a `halt` to the next statement.
 
 use crate::support::{self, Cell, Client, Failure, TestNode, free_address};
 use bytes::BytesMut;
