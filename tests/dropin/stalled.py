@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 
-from cluster import OURS, Cluster, Refused, Session, Work
+from cluster import OURS, PATIENCE_S, Cluster, Refused, Session, Work
 
 WRITERS, ROWS, ROW_BYTES = 4, 64, 256 << 10
 MIB = 1 << 20
@@ -86,7 +86,8 @@ def main(directory, seconds):
         show("at most, afterwards", after, written)
         load.finish()
         begin = time.monotonic()
-        cluster.converge()
+        # The follower must still write the gigabytes that it missed, so its time grows with the stall.
+        cluster.converge(PATIENCE_S + 2 * seconds)
         print(f"stalled: all nodes equal {time.monotonic() - begin:.1f} s after the load; leader {rss(leader) // MIB} MiB")
         growth = largest - usual
         assert growth <= GROWTH_MAX, f"a stalled follower costs the leader {growth // MIB} MiB"
