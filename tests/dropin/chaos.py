@@ -19,6 +19,7 @@ import os
 import pprint
 import random
 import re
+import shutil
 import statistics
 import sys
 import time
@@ -113,7 +114,9 @@ class Run:
                 self.episode(cluster, bank, workloads, *faults[done])
                 done += 1
             bank.finish()
-            return done == len(faults)
+        # A failure prints all logs that it finds, and those of earlier rounds would hide its own.
+        shutil.rmtree(cluster.directory)
+        return done == len(faults)
 
     def episode(self, cluster, bank, workloads, together, seconds):
         with bank.at_rest():
