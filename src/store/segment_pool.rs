@@ -119,6 +119,8 @@ struct PoolState {
     space_is_low: bool,
     /// Error of closing a segment, after which the store has failed.
     failure: Option<Error>,
+    /// Whether the disk thread waits until segments are closed.
+    closing_is_awaited: bool,
     stopping: bool,
 }
 
@@ -137,6 +139,12 @@ struct SharedPool {
 impl SharedPool {
     fn batches_are_large(&self) -> bool {
         self.batch_bytes.load(Ordering::Relaxed) >= LARGE_BATCH_BYTES
+    }
+
+    /// Whether the disk thread waits for a spare, for closed segments, or for the end of the pool.
+    fn is_awaited(&self) -> bool {
+        let state = self.state.lock();
+        self.wanted.load(Ordering::Relaxed) || state.closing_is_awaited || state.stopping
     }
 }
 
@@ -238,8 +246,11 @@ impl SegmentPool {
     /// Waits until all segments passed to [`close`](SegmentPool::close) are closed.
     pub(super) fn wait_until_closed(&self) -> Result<(), Error> {
         let (sender, receiver) = std::sync::mpsc::channel();
+        self.shared.state.lock().closing_is_awaited = true;
         self.notify(sender);
-        receiver.recv().map_err(|_| self.failure().unwrap_or(Error::Closed))
+        let closed = receiver.recv();
+        self.shared.state.lock().closing_is_awaited = false;
+        closed.map_err(|_| self.failure().unwrap_or(Error::Closed))
     }
 
     /// Returns the error of closing a segment, if any.
@@ -452,6 +463,8 @@ impl Worker {
     /// Returns the number of bytes that the next write of zeros has.
     fn piece_size(&self, is_reserved: bool) -> usize {
         match (self.shared.batches_are_large(), is_reserved) {
+            // All zeros must be written, and each piece is a sync for which the disk thread waits.
+            (_, false) if self.shared.is_awaited() => SPARE_FILL_BYTES,
             // A single client may wait for a piece with each of its writes.
             (false, _) => FILL_AHEAD_BYTES,
             // Only the format number is needed.
@@ -460,11 +473,10 @@ impl Worker {
         }
     }
 
-    /// Whether a reserved segment is filled further: not if batches are large, if an append waits for the
-    /// segment, or if the node stops.
+    /// Whether a reserved segment is filled further: not if batches are large, or if the disk thread waits.
+    /// The zeros of a whole segment take 64 syncs, which is many seconds on a slow disk.
     fn zeros_pay(&self) -> bool {
-        let is_wanted = self.shared.wanted.load(Ordering::Relaxed);
-        !(self.shared.batches_are_large() || is_wanted || self.shared.state.lock().stopping)
+        !(self.shared.batches_are_large() || self.shared.is_awaited())
     }
 
     fn close(&self, close: ClosingSegment) -> Result<(), Error> {
@@ -515,7 +527,11 @@ mod tests {
 
     impl FirstSegment {
         fn new() -> FirstSegment {
-            let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+            FirstSegment::on(TestFs::new())
+        }
+
+        fn on(fs: TestFs) -> FirstSegment {
+            let dir = tempfile::tempdir().unwrap();
             let context = PoolContext {
                 fs: Arc::new(fs.clone()),
                 dir: dir.path().into(),
@@ -582,6 +598,42 @@ mod tests {
             }
             assert_eq!(first.filled_in_new_spare(), filled as u64);
         }
+    }
+
+    /// Returns the number of writes to a spare segment, if `wait` begins during the first one.
+    fn writes_to_a_spare_during(fs: TestFs, wait: fn(&mut SegmentPool)) -> usize {
+        fs.hold("write open-2");
+        let FirstSegment { mut pool, fs, dir: _dir, .. } = FirstSegment::on(fs);
+        fs.wait_until_held();
+        let shared = Arc::clone(&pool.shared);
+        let waiting = std::thread::spawn(move || wait(&mut pool));
+        let has_begun = |state: &PoolState| state.stopping || !state.jobs.is_empty();
+        while !has_begun(&shared.state.lock()) {
+            std::thread::yield_now();
+        }
+        fs.release();
+        waiting.join().unwrap();
+        fs.count("write open-2")
+    }
+
+    #[test]
+    fn truncations_and_stops_do_not_wait_for_many_pieces_of_zeros() {
+        let waits: [fn(&mut SegmentPool); 2] =
+            [|pool| pool.wait_until_closed().unwrap(), |pool| drop(pool.stop())];
+        for wait in waits {
+            assert_eq!(writes_to_a_spare_during(TestFs::new(), wait), 1);
+            let unreserved = TestFs::new();
+            unreserved.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
+            let writes = writes_to_a_spare_during(unreserved, wait);
+            assert!(writes <= 1 + SEGMENT_SIZE / SPARE_FILL_BYTES, "{writes} writes");
+        }
+    }
+
+    #[test]
+    fn spare_segments_get_zeros_again_after_a_truncation() {
+        let first = FirstSegment::new();
+        first.pool.wait_until_closed().unwrap();
+        assert_eq!(first.filled_in_new_spare(), SEGMENT_SIZE as u64);
     }
 
     #[test]

@@ -497,8 +497,9 @@ impl Writer {
     /// Closes the log at a regular end. No open segments are left.
     fn finish(&mut self) -> Result<(), Error> {
         self.close_current();
-        self.segments.wait_until_closed()?;
-        for spare in self.segments.stop() {
+        let spares = self.segments.stop();
+        self.segments.failure().map_or(Ok(()), Err)?;
+        for spare in spares {
             let path = self.dir.join(spare.name.to_string());
             self.fs.remove(&path).map_err(|e| Error::disk("remove", &path, &e))?;
         }
