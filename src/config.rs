@@ -162,6 +162,9 @@ pub const DISMISSAL_MS: u64 = 100;
 pub const READ_AHEAD_MAX: usize = 64 << 10;
 /// Smallest size of a read from a client's socket in bytes, and the buffer size of an idle connection.
 pub const READ_SIZE: usize = 4096;
+/// Largest size of a read into a large request, in bytes. Valgrind checks the whole buffer before each read
+/// and stops all threads meanwhile, for more than a second if a client announces the largest request.
+pub const READ_SIZE_MAX: usize = 1 << 20;
 /// Backlog of the listening socket: connections that the kernel accepts in advance.
 pub const LISTEN_BACKLOG: i32 = 128;
 /// Number of file descriptors that are kept free of client connections, for segments, snapshots, temporary

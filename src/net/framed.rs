@@ -9,7 +9,7 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use memmap2::MmapMut;
 
-use crate::config::{LARGE_ALLOCATION, READ_AHEAD_MAX, READ_SIZE};
+use crate::config::{LARGE_ALLOCATION, READ_AHEAD_MAX, READ_SIZE, READ_SIZE_MAX};
 use crate::wire::frame::{HEADER_SIZE, Header, TooLarge};
 use crate::wire::handshake;
 
@@ -120,7 +120,7 @@ impl ReadBuffer {
             Some(LargeFrame { header, body, received }) => {
                 let missing = header.body_size() as usize - *received;
                 let read = match body {
-                    Some(body) => read_once(stream, &mut &mut body[*received..])?,
+                    Some(body) => read_once(stream, &mut (&mut body[*received..]).limit(READ_SIZE_MAX))?,
                     None => read_once(stream, &mut Vec::with_capacity(READ_AHEAD_MAX).limit(missing))?,
                 };
                 *received += read;

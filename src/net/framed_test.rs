@@ -165,6 +165,20 @@ fn a_huge_announced_body_takes_no_memory_until_it_arrives() {
     });
 }
 
+#[test]
+fn the_size_of_a_read_does_not_grow_with_the_announced_body() {
+    struct ChecksRoom;
+    impl TryRead for ChecksRoom {
+        fn try_read<B: BufMut>(&self, buffer: &mut B) -> io::Result<usize> {
+            assert_eq!(buffer.chunk_mut().len(), READ_SIZE_MAX);
+            Ok(0)
+        }
+    }
+    let header = Header { words: (256 << 20) / 8, kind: 8, schema: 0, extra: 0 };
+    let mut buffer = ReadBuffer { bytes: BytesMut::from(&header.encode()[..]), large: None };
+    assert_eq!(buffer.try_fill(&ChecksRoom).unwrap(), ReadOutcome::EofInFrame);
+}
+
 /// Returns how many of the `size` bytes at `address` are in memory. The file `pagemap` has a word for each
 /// page, whose highest bit says so.
 fn resident_bytes(address: *const u8, size: usize) -> usize {
