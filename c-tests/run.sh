@@ -115,9 +115,7 @@ run_with_valgrind() {
     shift 2
     say "$run under valgrind"
     mkdir "$WORK/$run-valgrind.data"
-    with_library 600 valgrind --leak-check=full --errors-for-leak-kinds=definite,indirect,possible \
-        --error-exitcode=99 \
-        --fair-sched=yes --num-callers=30 --log-file="$WORK/$run-valgrind.log" \
+    with_valgrind 600 "$WORK/$run-valgrind.log" \
         "$WORK/$program" "$WORK/$run-valgrind.data" "$FIRST" "$SECOND" "$@" \
         || fail "$run under valgrind: exit code $?"
     # Forked children have written their sums before the program itself.

@@ -66,10 +66,9 @@ none)
     ;;
 valgrind)
     build_with_library
-    TORTURE_SLOWNESS=10 with_library "$LIMIT" valgrind --leak-check=full \
-        --errors-for-leak-kinds=definite,indirect,possible --error-exitcode=99 --fair-sched=yes \
-        --num-callers=30 \
-        --log-file="$WORK/valgrind.log" "$WORK/torture" "$DATA" || fail "see above, or $WORK/valgrind.log"
+    export TORTURE_SLOWNESS=10
+    with_valgrind "$LIMIT" "$WORK/valgrind.log" "$WORK/torture" "$DATA" \
+        || fail "see above, or $WORK/valgrind.log"
     grep -h -E "ERROR SUMMARY|still reachable" "$WORK/valgrind.log"
     ;;
 tsan)

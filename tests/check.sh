@@ -130,7 +130,7 @@ steps() {
     step kill9 500 waits stage,test-build env $KILLS sh tests/dropin/kill9.sh
     # Always the same random numbers; `make torture` draws others.
     step torture 200 works stage env TORTURE_TOOL=none $TORTURE TORTURE_SEED=1 sh c-tests/torture.sh
-    # A stop has 10 s, also under valgrind. Beside other steps, a node can need longer and takes its disk for dead.
+    # A stop has 10 s, also under valgrind. The first one takes 3 s, while valgrind translates the code.
     long_step torture-valgrind 400 alone stage env TORTURE_TOOL=valgrind TORTURE_SECONDS=40 TORTURE_SEED=1 \
         sh c-tests/torture.sh
     step demo 200 waits test-build "${CARGO_TARGET_DIR:-target}/debug/examples/demo" 1

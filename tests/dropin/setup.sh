@@ -103,6 +103,17 @@ with_library() {
     within "$seconds" sh "$WITH_LIBRARY" "$LIBRARY_PATH" "$@"
 }
 
+# with_valgrind SECONDS LOG PROGRAM ARGUMENT...: like with_library, under memcheck. An error or a leak is exit code 99.
+with_valgrind() {
+    seconds=$1
+    log=$2
+    shift 2
+    cc -std=c99 -Wall -Wextra -Werror -shared -fPIC -o "$WORK/valgrind_stacks.so" c-tests/valgrind_stacks.c -ldl &&
+        with_library "$seconds" env LD_PRELOAD="$WORK/valgrind_stacks.so" valgrind --leak-check=full \
+            --errors-for-leak-kinds=definite,indirect,possible --error-exitcode=99 --fair-sched=yes \
+            --num-callers=30 --log-file="$log" "$@"
+}
+
 # Starts a program with the library under test in the background: its log is $WORK/<name>.log, its id is in $PID.
 start() {
     log=$1
