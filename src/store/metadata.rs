@@ -10,7 +10,7 @@
 //!
 //! The version increases by one with each write. Odd versions are written to `metadata1` and even ones to
 //! `metadata2`, so that the current file is never overwritten. The file with the higher version is the
-//! current one.
+//! current one. If damage has left its version in the wrong file, the next write skips a version.
 //!
 //! There is no checksum, so a file that is partly written could be mistaken for a valid one. A new file is
 //! therefore written under a temporary name and renamed when it is durable. This takes two syncs instead of
@@ -36,6 +36,8 @@ const VERSION_MAX: u64 = 1_000_000_000_000_000_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Metadata {
     version: u64,
+    /// Whether the version was read from the file in which it does not belong.
+    is_misplaced: bool,
     /// Current term; 0 if none was written.
     pub term: Term,
     /// Vote in that term.
@@ -95,7 +97,7 @@ impl Metadata {
             return Err(refuse(format!("version {version} is too high to count on")));
         }
         let voted_for = (voted_for != 0).then_some(ServerId(voted_for));
-        Ok(Some(Metadata { version, term: Term(term), voted_for }))
+        Ok(Some(Metadata { version, is_misplaced: false, term: Term(term), voted_for }))
     }
 
     /// Reads the current metadata of a directory.
@@ -120,7 +122,9 @@ impl Metadata {
             let version = first.version;
             return Err(Error::Metadata(format!("metadata1 and metadata2 are both at version {version}")));
         }
-        Ok(if first.version > second.version { first } else { second })
+        let (name, current) =
+            if first.version > second.version { ("metadata1", first) } else { ("metadata2", second) };
+        Ok(Metadata { is_misplaced: current.file_name() != name, ..current })
     }
 
     /// Writes the metadata once more after the very first write, so that both files exist.
@@ -136,7 +140,8 @@ impl Metadata {
         term: Term,
         voted_for: Option<ServerId>,
     ) -> Result<(), Error> {
-        let next = Metadata { version: self.version + 1, term, voted_for };
+        let version = self.version + if self.is_misplaced { 2 } else { 1 };
+        let next = Metadata { version, is_misplaced: false, term, voted_for };
         let (name, bytes) = (next.file_name(), next.encode());
         // A file that the next start would refuse must not replace a valid one.
         Metadata::decode(name, bytes.clone())?;

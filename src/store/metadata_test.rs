@@ -30,7 +30,7 @@ fn patched(offset: usize, value: u8) -> Vec<u8> {
 
 #[test]
 fn the_bytes_are_those_of_the_c_library() {
-    let metadata = Metadata { version: 2, term: Term(7), voted_for: Some(ServerId(1)) };
+    let metadata = Metadata { version: 2, is_misplaced: false, term: Term(7), voted_for: Some(ServerId(1)) };
     assert_eq!(metadata.encode(), GOLDEN);
     assert_eq!(Metadata::decode("metadata2", GOLDEN.to_vec()), Ok(Some(metadata)));
 }
@@ -131,6 +131,18 @@ fn writes_alternate_and_leave_the_file_in_force_alone() {
             (version, Term(version + 10), voted_for)
         );
         previous = Some((name.into(), written));
+    }
+}
+
+#[test]
+fn a_version_in_the_wrong_file_is_not_overwritten_by_the_next_one() {
+    for (name, other, version) in [("metadata1", "metadata2", 4), ("metadata2", "metadata1", 5)] {
+        let current = patched(8, version);
+        let dir = dir_with(&[(name, &current)]);
+        let mut metadata = read(dir.path()).unwrap();
+        metadata.write(&Disk, dir.path(), Term(8), None).unwrap();
+        assert_eq!(fs::read(dir.path().join(name)).unwrap(), current);
+        assert_eq!((read(dir.path()), metadata.file_name()), (Ok(metadata), other));
     }
 }
 
