@@ -70,7 +70,7 @@ demo-c: deps-build stage ## Run a small C program with a database inside, kill i
 	@sh c-tests/demo/demo.sh
 
 test: ## Run unit tests, format check and clippy: after each change, about a minute
-	$(CARGO) fmt --check
+	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --lib
 	$(CARGO) clippy --quiet --all-targets -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
@@ -158,7 +158,7 @@ lxd: deps stage ## Run clusters of LXD with this library and with C, and change 
 	@sh tests/packaging/lxd.sh
 
 fix: ## Format the code and generate the headers in include
-	$(CARGO) fmt
+	$(CARGO) fmt --all
 	UPDATE_HEADER=1 $(CARGO) test --test header committed
 
 deps: ## Install what is missing for the build and the tests

@@ -77,7 +77,7 @@ long_step() {
 # Settings are separate words.
 # shellcheck disable=SC2086
 steps() {
-    step format 60 works - "$CARGO" fmt --check
+    step format 60 works - "$CARGO" fmt --all --check
     step stage 900 works - env $PROFILE make --no-print-directory stage
     # Before the tests are compiled: it would put its own build of `dqlite` in the place of theirs, which would then be
     # compiled again.

@@ -91,7 +91,8 @@ impl Source {
     }
 
     fn is_test(&self) -> bool {
-        !self.path.starts_with("src") || self.path.to_string_lossy().ends_with("_test.rs")
+        !self.path.starts_with("src") && !self.path.starts_with("cli/src")
+            || self.path.to_string_lossy().ends_with("_test.rs")
     }
 
     /// The lines with their numbers, without the tests at the end of the file.
@@ -105,7 +106,7 @@ impl Source {
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for directory in ["src", "tests", "benches"] {
+    for directory in ["src", "cli", "tests", "benches"] {
         collect(root, &root.join(directory), &mut sources);
     }
     sources.push(read(root, &root.join("build.rs")));
@@ -207,7 +208,7 @@ fn modules_use_only_the_layers_below_them() {
     let mut findings = Vec::new();
     for source in sources() {
         let module = source.module();
-        if module.is_empty() || module == "bin" {
+        if module.is_empty() {
             continue;
         }
         let Some((_, allowed)) = LAYERS.iter().find(|(name, _)| *name == module) else {

@@ -1,0 +1,6 @@
+//! Backups: single copies of a database, and continuous backups with their places.
+
+pub mod archive;
+pub mod continuous;
+pub mod copy;
+pub mod storage;

@@ -1,0 +1,198 @@
+//! `dqlite bench`: measures how many rows clients write to a running cluster and read from it in a second,
+//! and how long each of them waits.
+
+use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use dqlite::{Database, Error, params};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::output::json::Json;
+use crate::output::table::aligned;
+use crate::output::{Outcome, failed};
+
+const TABLE: &str = "dqlite_bench";
+
+/// Measures how fast a running cluster writes and reads
+///
+/// Clients insert rows for some seconds, each in a transaction of its own, and then read them by their keys.
+/// Each client waits for the answer before it sends the next request. The rows are in the table dqlite_bench,
+/// which is dropped at the end.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Name of the database
+    #[arg(default_value = "bench")]
+    database: String,
+    /// Number of clients that work at the same time
+    #[arg(long, value_name = "NUMBER", default_value_t = 16, value_parser = up_to(1000))]
+    clients: u64,
+    /// Time in seconds for the writes, and again for the reads
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = up_to(600))]
+    seconds: u64,
+    /// Size of a row in bytes
+    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = up_to(1_000_000))]
+    size: u64,
+    /// Print the result as one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+/// Returns the parser of a number from 1 to this one.
+fn up_to(highest: u64) -> impl TypedValueParser<Value = u64> {
+    clap::value_parser!(u64).range(1..=highest)
+}
+
+/// Kind of request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Work {
+    Write {
+        size: i64,
+    },
+    /// Reads of the rows with the ids up to this one.
+    Read {
+        last: i64,
+    },
+}
+
+/// Times of all requests of a kind.
+struct Measurement {
+    /// Time of each request in microseconds, the shortest first.
+    times_us: Vec<u32>,
+    elapsed: Duration,
+}
+
+/// Runs the command.
+pub fn run(arguments: &Arguments) -> Outcome {
+    let measured = arguments.cluster.builder().and_then(|builder| {
+        let client = builder.pool_size(arguments.clients as usize).build();
+        let database = client.database(&arguments.database);
+        runtime()?.block_on(measure(arguments, &database)).map_err(|error| explain(&error))
+    });
+    match measured {
+        Ok([writes, reads]) if arguments.json => {
+            let members = vec![
+                ("clients", arguments.clients.into()),
+                ("size", arguments.size.into()),
+                ("writes", writes.json()),
+                ("reads", reads.json()),
+            ];
+            println!("{}", Json::Object(members));
+            Outcome::Good
+        }
+        Ok([writes, reads]) => {
+            let Arguments { clients, size, .. } = arguments;
+            println!("{clients} clients, rows of {size} bytes\n");
+            let heading = ["", "PER SECOND", "MEDIAN", "99 %", "LONGEST"].map(str::to_owned).to_vec();
+            print!("{}", aligned([heading, writes.row("writes"), reads.row("reads")]));
+            Outcome::Good
+        }
+        Err(problem) => failed(arguments.json, &problem),
+    }
+}
+
+async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurement; 2], Error> {
+    let sql = format!("CREATE TABLE {TABLE} (id INTEGER PRIMARY KEY, value BLOB)");
+    match database.execute(&sql, params![]).await {
+        Err(Error::Sql(refusal)) if refusal.message.contains("already exists") => {
+            let text = "another benchmark runs in this database, or was interrupted. In the second case, \
+                        enter in the shell";
+            return Err(Error::Misuse(format!("{text}: DROP TABLE {TABLE}")));
+        }
+        created => created?,
+    };
+    let measured = async {
+        let writes = all_clients(arguments, database, Work::Write { size: arguments.size as i64 }).await?;
+        let last = database.query_as(&format!("SELECT max(id) FROM {TABLE}"), params![]).await?[0];
+        Ok([writes, all_clients(arguments, database, Work::Read { last }).await?])
+    };
+    let measured = measured.await;
+    let dropped = database.execute(&format!("DROP TABLE {TABLE}"), params![]).await;
+    measured.and_then(|measured| dropped.map(|_| measured))
+}
+
+/// Lets all clients work until the time is over. Ends at the first error.
+async fn all_clients(arguments: &Arguments, database: &Database, work: Work) -> Result<Measurement, Error> {
+    let begun = Instant::now();
+    let end = begun + Duration::from_secs(arguments.seconds);
+    let mut clients = JoinSet::new();
+    for client in 0..arguments.clients {
+        clients.spawn(one_client(database.clone(), work, client as i64, end));
+    }
+    let mut times_us = Vec::new();
+    while let Some(done) = clients.join_next().await {
+        let done = done.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()));
+        times_us.extend(done?);
+    }
+    times_us.sort_unstable();
+    Ok(Measurement { times_us, elapsed: begun.elapsed() })
+}
+
+async fn one_client(database: Database, work: Work, client: i64, end: Instant) -> Result<Vec<u32>, Error> {
+    let write = format!("INSERT INTO {TABLE}(value) VALUES (zeroblob(?))");
+    let read = format!("SELECT value FROM {TABLE} WHERE id = ?");
+    let mut times_us = Vec::new();
+    let mut id = client;
+    loop {
+        let begun = Instant::now();
+        if begun >= end {
+            return Ok(times_us);
+        }
+        match work {
+            Work::Write { size } => drop(database.execute(&write, params![size]).await?),
+            Work::Read { last } => {
+                // Steps of a prime number lead through all rows, and far from the row before.
+                id = (id + 7919) % last;
+                database.query(&read, params![id + 1]).await?;
+            }
+        }
+        times_us.push(u32::try_from(begun.elapsed().as_micros()).unwrap_or(u32::MAX));
+    }
+}
+
+impl Measurement {
+    fn per_second(&self) -> f64 {
+        self.times_us.len() as f64 / self.elapsed.as_secs_f64()
+    }
+
+    /// Returns the time in milliseconds that this share of the requests did not exceed.
+    fn share_ms(&self, share: f64) -> f64 {
+        let last = self.times_us.len().saturating_sub(1);
+        let time = self.times_us.get((last as f64 * share).round() as usize);
+        f64::from(time.copied().unwrap_or(0)) / 1000.0
+    }
+
+    fn row(&self, name: &str) -> Vec<String> {
+        let times = [0.5, 0.99, 1.0].map(|share| format!("{:.1} ms", self.share_ms(share)));
+        let mut cells = vec![name.to_owned(), format!("{:.0}", self.per_second())];
+        cells.extend(times);
+        cells
+    }
+
+    fn json(&self) -> Json {
+        let us = |share| ((self.share_ms(share) * 1000.0).round() as u64).into();
+        Json::Object(vec![
+            ("per_second", (self.per_second().round() as u64).into()),
+            ("median_us", us(0.5)),
+            ("p99_us", us(0.99)),
+            ("longest_us", us(1.0)),
+        ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn times_are_those_that_a_share_of_the_requests_did_not_exceed() {
+        let times_us = (1..=101).map(|number| number * 1000).collect();
+        let measured = Measurement { times_us, elapsed: Duration::from_secs(2) };
+        assert_eq!(measured.row("writes"), ["writes", "50", "51.0 ms", "100.0 ms", "101.0 ms"]);
+        let none = Measurement { times_us: Vec::new(), elapsed: Duration::from_secs(1) };
+        assert_eq!(none.row("reads"), ["reads", "0", "0.0 ms", "0.0 ms", "0.0 ms"]);
+    }
+}

@@ -1,0 +1,242 @@
+//! Servers of a cluster: how the commands and the shell reach them, and what they say when that fails.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::builder::TypedValueParser;
+use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, Role, Server, ServerStore, YamlStore};
+use tokio::runtime::{Builder, Runtime};
+
+use crate::cluster::survey::{self, Survey};
+use crate::output::json::Json;
+
+/// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Arguments that name a cluster.
+#[derive(clap::Args)]
+pub struct ClusterArguments {
+    /// Servers of the cluster, with commas between them, or file://PATH of a cluster.yaml. One that can be
+    /// reached is enough: it names the others
+    #[arg(
+        short = 's',
+        long = "servers",
+        value_name = "ADDRESS,...",
+        value_delimiter = ',',
+        required = true,
+        value_parser = address_or_file
+    )]
+    servers: Vec<String>,
+    /// Time limit in seconds for each answer of the cluster, with the search for the leader
+    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = positive())]
+    timeout: u64,
+    #[command(flatten)]
+    tls: TlsArguments,
+}
+
+/// Files of a cluster that encrypts its connections.
+#[derive(clap::Args)]
+pub struct TlsArguments {
+    /// Certificate of a cluster that encrypts its connections, as a PEM file
+    #[arg(short = 'c', long = "cert", value_name = "FILE", requires = "key")]
+    certificate: Option<PathBuf>,
+    /// Private key of the certificate, as a PEM file
+    #[arg(short = 'k', long, value_name = "FILE", requires = "certificate")]
+    key: Option<PathBuf>,
+}
+
+impl TlsArguments {
+    /// Returns certificate and key.
+    pub fn files(&self) -> Option<(&Path, &Path)> {
+        self.certificate.as_deref().zip(self.key.as_deref())
+    }
+
+    /// Returns the method of connecting to the servers.
+    pub fn dialer(&self) -> Result<Dialer, String> {
+        match self.files() {
+            Some((certificate, key)) => Dialer::tls_files(certificate, key).map_err(|e| e.to_string()),
+            None => Ok(Dialer::tcp()),
+        }
+    }
+}
+
+impl ClusterArguments {
+    /// Returns a client of the cluster. Connects later.
+    pub fn client(&self) -> Result<Client, String> {
+        Ok(self.builder()?.build())
+    }
+
+    /// Returns the settings of a client.
+    pub fn builder(&self) -> Result<ClientBuilder, String> {
+        Ok(Client::builder(self.addresses()?).dialer(self.tls.dialer()?).timeout(self.timeout()))
+    }
+
+    /// Returns the time limit for each answer of the cluster.
+    pub fn timeout(&self) -> Duration {
+        Duration::from_secs(self.timeout)
+    }
+
+    /// Returns a client that waits only briefly for each server.
+    pub fn hasty(&self, client: &Client) -> Client {
+        client.with_timeout(self.timeout().min(ANSWER_TIMEOUT))
+    }
+
+    /// Asks every server what it knows.
+    pub async fn survey(&self, client: &Client) -> Result<Survey, String> {
+        survey::survey(&self.hasty(client), self.addresses()?).await
+    }
+
+    /// Returns the addresses that the arguments name.
+    fn addresses(&self) -> Result<Vec<String>, String> {
+        let mut addresses = Vec::new();
+        for server in &self.servers {
+            match server.strip_prefix("file://") {
+                // Only read: the file belongs to the program that wrote it.
+                Some(path) => {
+                    addresses.extend(read_servers(Path::new(path))?.into_iter().map(|server| server.address));
+                }
+                None => addresses.push(server.clone()),
+            }
+        }
+        Ok(addresses)
+    }
+
+    /// Returns another command for the same cluster, which the user can copy.
+    pub fn command(&self, name: &str, arguments: &str) -> String {
+        let mut text = format!("{} {name} -s {}", crate::output::program_name(), self.servers.join(","));
+        if let Some((certificate, key)) = self.tls.files() {
+            text += &format!(" -c {} -k {}", certificate.display(), key.display());
+        }
+        if arguments.is_empty() { text } else { format!("{text} {arguments}") }
+    }
+}
+
+/// Reads the servers of a `cluster.yaml`. Fails if there are none.
+pub fn read_servers(path: &Path) -> Result<Vec<Server>, String> {
+    let shown = path.display();
+    let servers = YamlStore::new(path).load().map_err(|error| format!("{shown}: {error}"))?;
+    if servers.is_empty() { Err(format!("{shown} has no servers")) } else { Ok(servers) }
+}
+
+/// Parses the address of a server. Without a port, the library would take 8080, which nobody expects.
+pub fn address(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    let port =
+        text.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
+    if port.is_some() || text.starts_with('@') {
+        Ok(text.to_owned())
+    } else {
+        Err("expected HOST:PORT, as in 10.0.0.1:9001".into())
+    }
+}
+
+fn address_or_file(text: &str) -> Result<String, String> {
+    if text.starts_with("file://") { Ok(text.to_owned()) } else { address(text) }
+}
+
+/// Returns the parser of a number that must not be zero.
+pub fn positive() -> impl TypedValueParser<Value = u64> {
+    clap::value_parser!(u64).range(1..)
+}
+
+/// Returns the runtime for calls of the client.
+pub fn runtime() -> Result<Runtime, String> {
+    // A thread of its own notices connections that are closed while the shell waits for input.
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
+    runtime.map_err(|error| format!("cannot start a thread: {error}"))
+}
+
+/// Returns the text of an error, with what to do next if the error does not say it.
+pub fn explain(error: &Error) -> String {
+    match (error, advice(error)) {
+        (Error::Sql(refusal), _) => refusal.message.clone(),
+        (_, Some(advice)) => format!("{error}. {advice}"),
+        _ => error.to_string(),
+    }
+}
+
+/// Returns the same for a command that changes nothing in the cluster, and so need not say that.
+pub fn explain_read(error: &Error) -> String {
+    match (error, advice(error)) {
+        (Error::NotCommitted(cause), Some(advice)) => format!("{cause}. {advice}"),
+        (Error::NotCommitted(cause), None) => cause.to_string(),
+        _ => explain(error),
+    }
+}
+
+fn advice(error: &Error) -> Option<&'static str> {
+    match error {
+        Error::NotCommitted(Cause::NoLeader(_)) => {
+            Some("Check the addresses, and that more than half of the voters run.")
+        }
+        Error::NotCommitted(Cause::Timeout) | Error::Unknown(Cause::Timeout) => {
+            Some("A higher --timeout gives it more time.")
+        }
+        Error::NotCommitted(Cause::Refused(refusal)) if refusal.code & 0xff == 5 => {
+            Some("Another client is writing: try again when its transaction has ended.")
+        }
+        _ => None,
+    }
+}
+
+/// Returns the name of a role, as the commands and go-dqlite write it.
+pub fn role_name(role: Role) -> &'static str {
+    match role {
+        Role::Voter => "voter",
+        Role::Standby => "stand-by",
+        Role::Spare => "spare",
+    }
+}
+
+/// Converts a server to JSON.
+pub fn server_json(id: u64, address: &str, role: Role) -> Json {
+    Json::Object(vec![("id", id.into()), ("address", address.into()), ("role", role_name(role).into())])
+}
+
+/// Converts the servers of a cluster to JSON.
+pub fn list_json(servers: &[Server]) -> Json {
+    Json::List(servers.iter().map(|server| server_json(server.id, &server.address, server.role)).collect())
+}
+
+/// Returns the server with this address or id. The shell prints ids as hexadecimal numbers, as go-dqlite
+/// does, which are accepted too.
+pub fn find<'a>(servers: &'a [Server], wanted: &str) -> Result<&'a Server, String> {
+    let by = |name: fn(&Server) -> String| servers.iter().find(|server| name(server) == wanted);
+    if let Some(found) = by(|server| server.address.clone()) {
+        return Ok(found);
+    }
+    let hexadecimal = by(|server| format!("{:x}", server.id));
+    match (by(|server| server.id.to_string()), hexadecimal) {
+        (Some(found), None) => Ok(found),
+        (Some(found), Some(other)) if found.id == other.id => Ok(found),
+        // Without a letter it may be meant as a decimal id, for instance that of a server that has left.
+        (None, Some(found)) if wanted.contains(char::is_alphabetic) => Ok(found),
+        (_, Some(other)) => Err(format!(
+            "{wanted} may also mean {}, whose id the shell prints as a hexadecimal number. Use the address",
+            other.address
+        )),
+        (None, None) => {
+            let known = servers.iter().map(|server| format!("{}@{}", server.id, server.address));
+            let known = known.collect::<Vec<_>>().join(", ");
+            Err(format!("no server has the id or address {wanted}. The cluster has {known}"))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_id_that_can_mean_another_server_is_refused() {
+        let server = |id| Server { id, address: format!("host-{id}:1"), role: Role::Voter };
+        let servers = [10, 16, 26].map(server);
+        let found = |wanted| find(&servers, wanted).map(|server| server.id);
+        let refusal = found("10").unwrap_err();
+        assert!(refusal.contains("host-16:1"), "{refusal}");
+        assert!(find(&servers[1..], "10").is_err(), "server 10 has left");
+        assert_eq!(found("host-10:1"), Ok(10));
+        assert_eq!([found("a"), found("16"), found("1a")], [Ok(10), Ok(16), Ok(26)]);
+        assert!(found("11").unwrap_err().contains("no server has the id or address 11"));
+    }
+}

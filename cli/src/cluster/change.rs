@@ -1,0 +1,248 @@
+//! Changes of a running cluster: what the commands for servers and roles have in common. Each command first
+//! asks every server, and refuses what would stop the cluster.
+
+use std::future::Future;
+use std::time::{Duration, Instant};
+
+use dqlite::{Client, Error, Role, Server, role_management as roles};
+use tokio::time::sleep;
+
+use crate::cluster::arguments::{ClusterArguments, explain, find, list_json, role_name, runtime};
+use crate::cluster::status::voters;
+use crate::cluster::survey::{Member, Survey};
+use crate::output::json::Json;
+use crate::output::{Outcome, failed};
+
+/// Time after which a command says why it still waits.
+const SILENCE_MAX: Duration = Duration::from_secs(2);
+/// Longest wait for an election, and the time between two looks at the cluster meanwhile.
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
+const LOOK_PERIOD: Duration = Duration::from_millis(200);
+
+/// Arguments of all commands that change a cluster.
+#[derive(clap::Args)]
+pub struct ChangeArguments {
+    #[command(flatten)]
+    pub cluster: ClusterArguments,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Command while it works on a cluster.
+pub struct Change<'a> {
+    arguments: &'a ChangeArguments,
+    pub client: Client,
+    /// Everything that the command has done so far, in sentences.
+    done: Vec<String>,
+}
+
+/// Executes a command. Its error must say what to do next.
+pub fn run(
+    arguments: &ChangeArguments,
+    work: impl AsyncFnOnce(&mut Change<'_>) -> Result<(), String>,
+) -> Outcome {
+    let prepared = arguments.cluster.client().and_then(|client| Ok((client, runtime()?)));
+    let (client, runtime) = match prepared {
+        Ok(prepared) => prepared,
+        Err(problem) => return failed(arguments.json, &problem),
+    };
+    let mut change = Change { arguments, client, done: Vec::new() };
+    let result = runtime.block_on(work(&mut change));
+    if !arguments.json {
+        return result.map_or_else(|problem| failed(false, &problem), |()| Outcome::Good);
+    }
+    let servers = runtime.block_on(change.client.servers()).ok();
+    let object = vec![
+        ("result", if result.is_ok() { "done" } else { "failed" }.into()),
+        ("error", result.as_ref().err().cloned().into()),
+        ("done", change.done.into()),
+        ("servers", servers.as_deref().map(list_json).into()),
+    ];
+    println!("{}", Json::Object(object));
+    if result.is_ok() { Outcome::Good } else { Outcome::Bad }
+}
+
+impl Change<'_> {
+    /// Tells what was done.
+    pub fn tell(&mut self, text: String) {
+        if !self.arguments.json {
+            println!("{text}");
+        }
+        self.done.push(text);
+    }
+
+    /// Returns another command for the same cluster, which the user can copy.
+    pub fn command(&self, name: &str, arguments: &str) -> String {
+        self.arguments.cluster.command(name, arguments)
+    }
+
+    /// Asks every server.
+    pub async fn survey_without_leader(&self) -> Result<Survey, String> {
+        self.arguments.cluster.survey(&self.client).await
+    }
+
+    /// Asks every server. Fails if there is no leader, because then nothing can be changed.
+    pub async fn survey(&self) -> Result<(Survey, Server), String> {
+        let begun = Instant::now();
+        loop {
+            let survey = self.survey_without_leader().await?;
+            if let Some(leader) = survey.leader.clone() {
+                return Ok((survey, leader));
+            }
+            // Without enough voters nobody can be elected.
+            if begun.elapsed() > ELECTION_TIMEOUT || !has_majority(survey.members.iter()) {
+                break;
+            }
+            sleep(LOOK_PERIOD).await;
+        }
+        Err(format!(
+            "the cluster has no leader, and nothing can be changed. See: {}",
+            self.command("status", "")
+        ))
+    }
+
+    /// Does a change. If its result is not known, looks at the cluster.
+    pub async fn settle(
+        &self,
+        change: impl Future<Output = Result<(), Error>>,
+        is_done: impl Fn(&[Server]) -> bool,
+    ) -> Result<(), Error> {
+        let Err(error) = change.await else { return Ok(()) };
+        match self.client.servers().await {
+            Ok(servers) if is_done(&servers) => Ok(()),
+            _ => Err(error),
+        }
+    }
+
+    /// Gives a server another role, or leaves it the one that it has. Without `is_reachable`, this machine
+    /// cannot ask the server itself.
+    pub async fn assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<(), String> {
+        let Err(why) = self.try_to_assign(server, role, is_reachable).await else { return Ok(()) };
+        let why = format!("{} could not become a {}: {why}", server.address, role_name(role));
+        match self.change_role(server, server.role).await {
+            Ok(()) => Err(why),
+            Err(error) => {
+                let command = self.command("assign", &format!("{} {}", server.id, role_name(server.role)));
+                Err(format!(
+                    "{why}. To give it its old role back: {command} (this failed now: {})",
+                    reason(&error)
+                ))
+            }
+        }
+    }
+
+    /// Assigns a role. A server without data becomes a stand-by first, which receives them while the cluster
+    /// can still be changed.
+    async fn try_to_assign(&self, server: &Server, role: Role, is_reachable: bool) -> Result<(), String> {
+        if role != Role::Spare && server.role != Role::Voter && is_reachable {
+            if server.role == Role::Spare {
+                self.change_role(server, Role::Standby).await.map_err(|error| reason(&error))?;
+            }
+            self.wait_for_data(server).await?;
+        }
+        self.change_role(server, role).await.map_err(|error| reason(&error))
+    }
+
+    async fn change_role(&self, server: &Server, role: Role) -> Result<(), Error> {
+        let has_role =
+            |servers: &[Server]| servers.iter().any(|other| other.id == server.id && other.role == role);
+        match self.client.servers().await {
+            Ok(servers) if has_role(&servers) => Ok(()),
+            _ => self.settle(self.client.assign(server.id, role), has_role).await,
+        }
+    }
+
+    /// Waits until a server knows the newest list of servers, which follows all older data.
+    async fn wait_for_data(&self, server: &Server) -> Result<(), String> {
+        let (begun, limit, mut is_told) = (Instant::now(), self.arguments.cluster.timeout(), false);
+        while begun.elapsed() < limit {
+            let servers = self.client.servers().await.map_err(|error| reason(&error))?;
+            let view = self.client.view_of(&server.address).await.map_err(|error| reason(&error))?;
+            if view.servers == servers {
+                return Ok(());
+            }
+            if begun.elapsed() > SILENCE_MAX && !is_told {
+                eprintln!("{} receives the data of the cluster.", server.address);
+                is_told = true;
+            }
+            sleep(LOOK_PERIOD).await;
+        }
+        Err(format!(
+            "it has not received the data of the cluster in {} s. A higher --timeout gives it more time. But \
+             if its node was created with another id than {}, it never will",
+            limit.as_secs(),
+            server.id
+        ))
+    }
+
+    /// Moves the leadership from a server to one of the others that answer and vote.
+    pub async fn lead_elsewhere(&mut self, survey: &Survey, from: &Server) -> Result<(), String> {
+        let others = survey.members.iter().filter(|member| member.server.id != from.id && member.is_voter());
+        let mut problem = "no other voter answers. Start or add one first".to_owned();
+        for other in others.filter(|member| member.view().is_some()) {
+            match self.lead(&other.server).await {
+                Ok(()) => return Ok(()),
+                Err(why) => problem = why,
+            }
+            if let Ok(leader) = self.client.leader().await
+                && leader.id != from.id
+            {
+                self.tell(format!("{} is the leader now.", leader.address));
+                return Ok(());
+            }
+        }
+        Err(format!("{} still leads: {problem}", from.address))
+    }
+
+    /// Makes a voter the leader.
+    pub async fn lead(&mut self, server: &Server) -> Result<(), String> {
+        let transferred = self.client.transfer(Some(server.id)).await;
+        let why = match (self.client.leader().await, transferred) {
+            (Ok(leader), _) if leader.id == server.id => {
+                self.tell(format!("{} is the leader now.", server.address));
+                return Ok(());
+            }
+            (_, Err(error)) | (Err(error), _) => reason(&error),
+            (Ok(leader), Ok(())) => format!("{} was elected instead", leader.address),
+        };
+        let command = self.command("transfer", &server.id.to_string());
+        Err(format!("{} has not become the leader: {why}. To try again: {command}", server.address))
+    }
+}
+
+/// Returns the text of an error, as a part of a sentence.
+pub fn reason(error: &Error) -> String {
+    match error.sql() {
+        Some(refusal) if refusal.message.contains("configuration change") => {
+            "another change of the servers is in progress. Try again when it has ended".into()
+        }
+        _ => explain(error).trim_end_matches('.').to_owned(),
+    }
+}
+
+/// Whether enough voters answer to elect a leader.
+pub fn has_majority<'a>(members: impl Iterator<Item = &'a Member>) -> bool {
+    let (online, all) = voters(members);
+    online > all / 2
+}
+
+/// Returns the member with this id or address.
+pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member, String> {
+    let servers: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
+    let id = find(&servers, wanted)?.id;
+    survey.members.iter().find(|member| member.server.id == id).ok_or_else(|| format!("no server {id}"))
+}
+
+/// Returns the members as the rules of role management see them.
+pub fn for_role_management(survey: &Survey) -> Vec<roles::Member> {
+    let member = |member: &Member| roles::Member {
+        id: dqlite::data_directory::ServerId(member.server.id),
+        role: member.server.role.into(),
+        online: member.view().map(|view| roles::Metadata {
+            failure_domain: view.metadata.failure_domain,
+            weight: view.metadata.weight,
+        }),
+    };
+    survey.members.iter().map(member).collect()
+}

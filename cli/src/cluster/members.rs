@@ -1,0 +1,299 @@
+//! `dqlite add`, `remove`, `assign` and `reconfigure`: the servers of a cluster and their roles.
+
+use dqlite::role_management::{RoleChange, Targets, next_change};
+use dqlite::{Role, Server};
+use tokio::time::sleep;
+
+use crate::cluster::arguments::{address, positive, role_name};
+use crate::cluster::change::{
+    Change, ChangeArguments, for_role_management, has_majority, member, reason, run,
+};
+use crate::cluster::duties::ROLE_PERIOD;
+use crate::cluster::status::{REMOVED, belongs_to, voters};
+use crate::cluster::survey::{Member, Survey, ask};
+use crate::output::Outcome;
+use crate::output::consent::{self, Consent};
+
+/// Adds a server, whose node must run
+///
+/// This is for nodes of programs that do not join by themselves. It checks the node first. If the server
+/// cannot get its role, it is removed again.
+#[derive(clap::Args)]
+pub struct Add {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id with which the node was created
+    #[arg(value_parser = parse_id)]
+    id: u64,
+    /// Address of the node
+    #[arg(value_parser = address)]
+    address: String,
+    /// Role of the server: voter, stand-by or spare. A spare has no data
+    #[arg(long, default_value = "spare", value_parser = parse_role)]
+    role: Role,
+}
+
+/// Removes a server, also one that does not exist any more
+#[derive(clap::Args)]
+pub struct Remove {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or address of the server
+    server: String,
+    /// Do not check whether the other servers answer. For a machine that cannot reach them
+    #[arg(long)]
+    force: bool,
+}
+
+/// Makes a server a voter, stand-by or spare
+#[derive(clap::Args)]
+pub struct Assign {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or address of the server
+    server: String,
+    /// A voter has the data and votes. A stand-by has the data. A spare has neither
+    #[arg(value_parser = parse_role)]
+    role: Role,
+    /// Do not check whether the servers answer. For a machine that cannot reach them
+    #[arg(long)]
+    force: bool,
+}
+
+/// Gives all servers new roles, so that enough servers that answer have a vote
+///
+/// Servers that do not answer become spares. Others replace them: those in other failure domains and with
+/// lower weights first. Programs that manage roles by themselves do not need this. A cluster without a leader
+/// needs `recover` instead.
+#[derive(clap::Args)]
+pub struct Reconfigure {
+    #[command(flatten)]
+    cluster: crate::cluster::arguments::ClusterArguments,
+    /// Number of voters. It should be odd
+    #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = positive())]
+    voters: u64,
+    /// Number of stand-bys
+    #[arg(long, value_name = "NUMBER", default_value_t = 3)]
+    standbys: u64,
+    #[command(flatten)]
+    consent: Consent,
+}
+
+fn parse_id(text: &str) -> Result<u64, String> {
+    let id = text.parse().ok().filter(|id| *id > 0);
+    id.ok_or_else(|| "expected the number with which the node was created, and then its address".into())
+}
+
+/// Parses a role.
+pub fn parse_role(text: &str) -> Result<Role, String> {
+    let role = Role::ALL.into_iter().find(|role| role_name(*role) == text || role.name() == text);
+    role.ok_or_else(|| "it is not voter, stand-by or spare".into())
+}
+
+impl Add {
+    pub fn run(&self) -> Outcome {
+        run(&self.common, async |change| self.add(change).await)
+    }
+
+    async fn add(&self, change: &mut Change<'_>) -> Result<(), String> {
+        let Add { id, address, role, .. } = self;
+        let (survey, _) = change.survey().await?;
+        for Member { server, .. } in &survey.members {
+            let known = format!("{} is in the cluster already, as server {}", server.address, server.id);
+            if server.id == *id && server.address == *address {
+                let command = change.command("assign", &format!("{id} ROLE"));
+                return Err(format!("{known}. To change its role: {command}"));
+            }
+            if server.id == *id || server.address == *address {
+                let command = change.command("remove", &server.id.to_string());
+                return Err(format!("{known}. If that one is gone: {command}"));
+            }
+        }
+        let (view, _) = ask(&change.client, address).await.map_err(|reason| {
+            format!("no node answers at {address}, so it was not added: {reason}. Start it first")
+        })?;
+        let is_member =
+            |server: &Server| survey.members.iter().any(|member| member.server.address == server.address);
+        if !view.servers.is_empty() && !view.servers.iter().any(is_member) {
+            return Err(format!(
+                "{address} belongs to another cluster. {} To add it here, stop it, empty its directory, and \
+                 start it with an id other than 1",
+                belongs_to(&view)
+            ));
+        }
+        let server = Server { id: *id, address: address.clone(), role: Role::Spare };
+        let added = |servers: &[Server]| servers.iter().any(|server| server.id == *id);
+        let done = change.settle(change.client.add(*id, address), added).await;
+        done.map_err(|error| format!("{address} was not added: {}", reason(&error)))?;
+        if *role == Role::Spare {
+            let command = change.command("assign", &format!("{id} voter"));
+            change.tell(format!(
+                "{address} is in the cluster, as a spare without data. To give it a vote: {command}"
+            ));
+            return Ok(());
+        }
+        let assigned = change.assign(&server, *role, true).await;
+        let Err(why) = assigned else {
+            change.tell(format!("{address} is in the cluster, as a {}.", role_name(*role)));
+            return Ok(());
+        };
+        let removed = |servers: &[Server]| servers.iter().all(|server| server.id != *id);
+        match change.settle(change.client.remove(*id), removed).await {
+            Ok(()) => Err(format!("{why}. It was removed again")),
+            Err(error) => {
+                let command = change.command("remove", &id.to_string());
+                Err(format!(
+                    "{why}. It is still in the cluster ({}). To remove it: {command}",
+                    reason(&error)
+                ))
+            }
+        }
+    }
+}
+
+impl Remove {
+    pub fn run(&self) -> Outcome {
+        run(&self.common, async |change| self.remove(change).await)
+    }
+
+    async fn remove(&self, change: &mut Change<'_>) -> Result<(), String> {
+        let (survey, leader) = change.survey().await?;
+        let gone = member(&survey, &self.server)?;
+        let server = gone.server.clone();
+        if survey.members.len() == 1 {
+            return Err(format!(
+                "{} is the only server of the cluster. To end the cluster, stop it",
+                server.address
+            ));
+        }
+        check_without(change, &survey, &server, self.force)?;
+        if leader.id == server.id {
+            change.lead_elsewhere(&survey, &server).await?;
+        }
+        let removed = |servers: &[Server]| servers.iter().all(|other| other.id != server.id);
+        let done = change.settle(change.client.remove(server.id), removed).await;
+        done.map_err(|error| format!("{} was not removed: {}", server.address, reason(&error)))?;
+        change.tell(format!("{} is not in the cluster any more.", server.address));
+        if gone.view().is_some() {
+            change.tell(format!("It still runs. {REMOVED}"));
+        }
+        Ok(())
+    }
+}
+
+impl Assign {
+    pub fn run(&self) -> Outcome {
+        run(&self.common, async |change| self.assign(change).await)
+    }
+
+    async fn assign(&self, change: &mut Change<'_>) -> Result<(), String> {
+        let (survey, leader) = change.survey().await?;
+        let found = member(&survey, &self.server)?;
+        let (server, role) = (&found.server, self.role);
+        if server.role == role {
+            change.tell(format!("{} is a {} already.", server.address, role_name(role)));
+            return Ok(());
+        }
+        if let (Err(reason), false) = (&found.answer, self.force || role == Role::Spare) {
+            return Err(format!(
+                "{} does not answer, so it stays a {}: {reason}. Start it first",
+                server.address,
+                role_name(server.role)
+            ));
+        }
+        if found.is_voter() {
+            check_without(change, &survey, server, self.force)?;
+            if leader.id == server.id {
+                change.lead_elsewhere(&survey, server).await?;
+            }
+        }
+        change.assign(server, role, !self.force).await?;
+        // The program of the leader may manage roles, and take this one back. A silent server delays it.
+        sleep(2 * ROLE_PERIOD).await;
+        let servers = change.client.servers().await.map_err(|error| reason(&error))?;
+        if let Some(now) = servers.iter().find(|other| other.id == server.id && other.role != role) {
+            return Err(format!(
+                "{} was a {} for a moment, and is a {} now: the leader manages the roles. Change the numbers \
+                 --voters and --standbys of `dqlite serve`, or which servers get a vote first: {}",
+                server.address,
+                role_name(role),
+                role_name(now.role),
+                change.command("weight", &format!("{} WEIGHT", server.id))
+            ));
+        }
+        change.tell(format!("{} is a {} now.", server.address, role_name(role)));
+        Ok(())
+    }
+}
+
+/// Refuses a change after which the cluster could not elect a leader, because it has one voter less.
+pub fn check_without(
+    change: &Change<'_>,
+    survey: &Survey,
+    server: &Server,
+    force: bool,
+) -> Result<(), String> {
+    let others = || survey.members.iter().filter(|member| member.server.id != server.id);
+    let (online, left) = voters(others());
+    if left == 0 {
+        let command = change.command("assign", "SERVER voter");
+        return Err(format!(
+            "{} is the only voter. Give another server a vote first: {command}",
+            server.address
+        ));
+    }
+    if force || server.role != Role::Voter || has_majority(others()) {
+        return Ok(());
+    }
+    let silent = others().filter(|member| member.is_voter() && member.view().is_none());
+    let silent: Vec<_> = silent.map(|member| &*member.server.address).collect();
+    Err(format!(
+        "the cluster would stop: only {online} of the other {left} voters answer. Start {0} first, or remove \
+         {0} first",
+        silent.join(", ")
+    ))
+}
+
+impl Reconfigure {
+    pub fn run(self) -> Outcome {
+        let Reconfigure { cluster, voters, standbys, consent } = self;
+        let targets = Targets { voters: voters as usize, standbys: standbys as usize };
+        let common = ChangeArguments { cluster, json: consent.json };
+        run(&common, async |change| reconfigure(change, targets, &consent).await)
+    }
+}
+
+async fn reconfigure(change: &mut Change<'_>, targets: Targets, consent: &Consent) -> Result<(), String> {
+    let (survey, leader) = change.survey().await?;
+    let leader = dqlite::data_directory::ServerId(leader.id);
+    let mut members = for_role_management(&survey);
+    let mut plan = Vec::new();
+    // Each server changes its role once, or twice on the way.
+    while plan.len() < 2 * members.len()
+        && let Some(next) = next_change(&members, targets, leader)
+    {
+        members.iter_mut().filter(|member| member.id == next.id).for_each(|member| member.role = next.role);
+        plan.push(next);
+    }
+    let server = |next: &RoleChange| survey.members.iter().find(|member| member.server.id == next.id.0);
+    let steps: Vec<(&Server, Role)> =
+        plan.iter().filter_map(|next| Some((&server(next)?.server, next.role.into()))).collect();
+    if steps.is_empty() {
+        change.tell("All servers have the right roles already.".into());
+        return Ok(());
+    }
+    let plan =
+        steps.iter().map(|(server, role)| format!("{} becomes a {}", server.address, role_name(*role)));
+    let plan: Vec<String> = plan.collect();
+    if !consent.json {
+        plan.iter().for_each(|step| println!("{step}"));
+    }
+    if !consent::is_given(consent, "Do this?") {
+        return Err(format!("not done yet: {}", plan.join(", ")));
+    }
+    for (server, role) in steps {
+        change.assign(server, role, true).await?;
+        change.tell(format!("{} is a {} now.", server.address, role_name(role)));
+    }
+    Ok(())
+}

@@ -1,0 +1,10 @@
+//! Commands for running clusters, and how all commands reach a cluster.
+
+pub mod arguments;
+pub mod change;
+pub mod digests;
+pub mod duties;
+pub mod members;
+pub mod reports;
+pub mod status;
+pub mod survey;

@@ -1,0 +1,317 @@
+//! `dqlite status`: the servers of a cluster, what each of them believes, and what is wrong. Needs no leader.
+
+use std::collections::HashMap;
+
+use dqlite::{Client, Role, Server, ServerView};
+
+use crate::cluster::arguments::{ClusterArguments, list_json, role_name, runtime};
+use crate::cluster::digests::{self, Comparison};
+use crate::cluster::reports;
+use crate::cluster::survey::{Member, Survey};
+use crate::output::Outcome;
+use crate::output::json::Json;
+use crate::output::table::aligned;
+
+/// Shows all servers, whom each believes to be the leader, and what is wrong
+///
+/// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
+/// no leader, a server does not answer, or servers disagree.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print this table of every server instead. docs/status.md describes the columns
+    #[arg(long, value_name = "TABLE", value_parser = reports::TABLES)]
+    table: Option<String>,
+    /// Print one JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+/// Knowledge that only servers of this library have about themselves.
+#[derive(Default)]
+struct Details {
+    versions: HashMap<String, String>,
+    /// Number of entries that a server lacks, by its id.
+    lags: HashMap<u64, u64>,
+    /// Reasons why there is no leader, each with the address of the server that gives it.
+    explanations: Vec<(String, String)>,
+    /// Whether the servers have the same data.
+    comparison: Comparison,
+}
+
+/// Executes the command.
+pub fn run(arguments: &Arguments) -> Outcome {
+    let done = arguments.cluster.client().and_then(|client| runtime()?.block_on(report(arguments, &client)));
+    done.unwrap_or_else(|problem| crate::output::failed(arguments.json, &problem))
+}
+
+async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, String> {
+    let survey = arguments.cluster.survey(client).await?;
+    let client = &arguments.cluster.hasty(client);
+    // Without a leader, a server that has moved may know the cause.
+    let unlisted = survey.unlisted.iter().filter(|_| survey.leader.is_none());
+    let addresses = |members: &mut dyn Iterator<Item = &Member>| {
+        members.map(|member| member.server.address.clone()).chain(unlisted.clone().cloned()).collect()
+    };
+    if let Some(table) = &arguments.table {
+        let tables = reports::collect(client, addresses(&mut survey.members.iter()), table).await;
+        return Ok(reports::print(&tables, arguments.json));
+    }
+    let mut online = survey.members.iter().filter(|member| member.view().is_some());
+    let tables = reports::collect(client, addresses(&mut online), "status").await;
+    let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
+    match &survey.leader {
+        Some(leader) => {
+            let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
+            details.lags = reports::lags(&tables);
+        }
+        None => details.explanations = reports::explanations(&tables),
+    }
+    // Servers with C dqlite have no such tables.
+    let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
+    details.comparison = digests::compare(client, comparable.collect()).await;
+    let mut problems = problems(&survey);
+    problems.append(&mut details.comparison.problems);
+    if arguments.json {
+        println!("{}", as_json(&survey, &problems, &details));
+    } else {
+        print(&survey, &problems, &details);
+    }
+    Ok(if problems.is_empty() { Outcome::Good } else { Outcome::Bad })
+}
+
+fn print(survey: &Survey, problems: &[String], details: &Details) {
+    let (online, voters) = voters(survey.members.iter());
+    let leader = survey.leader.as_ref().map_or("none", |leader| &leader.address);
+    println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.\n", voters / 2 + 1);
+    let heading =
+        ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
+    let rows = survey.members.iter().map(|member| row(member, details));
+    print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
+    if !problems.is_empty() {
+        println!("\nProblems:");
+        problems.iter().for_each(|problem| println!("  {problem}"));
+    }
+    if !details.explanations.is_empty() {
+        println!("\nWhat the servers say:");
+        details.explanations.iter().for_each(|(address, text)| println!("  {address}: {text}"));
+    }
+}
+
+fn row(member: &Member, details: &Details) -> Vec<String> {
+    let Server { id, address, role } = &member.server;
+    let (mut answer, mut leader) = ("none".to_owned(), "-");
+    if let Ok((view, time)) = &member.answer {
+        answer = format!("{:.1} ms", time.as_secs_f64() * 1000.0);
+        leader = view.leader.as_ref().map_or("-", |leader| &leader.address);
+    }
+    let lag = details.lags.get(id).map_or("-".into(), u64::to_string);
+    let data = match details.comparison.is_same.get(address) {
+        Some(true) => "same",
+        Some(false) => "differs",
+        None => "-",
+    };
+    let version = details.versions.get(address).map_or("-", String::as_str);
+    let [role, leader, data, version] = [role_name(*role), leader, data, version].map(str::to_owned);
+    vec![address.clone(), id.to_string(), role, answer, leader, lag, data, version]
+}
+
+/// Returns the number of voters that answer, and of all voters.
+pub fn voters<'a>(members: impl Iterator<Item = &'a Member>) -> (usize, usize) {
+    let voters: Vec<_> = members.filter(|member| member.is_voter()).collect();
+    (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
+}
+
+/// Returns everything that is wrong, in sentences.
+fn problems(survey: &Survey) -> Vec<String> {
+    let mut problems = Vec::new();
+    let (online, voters) = voters(survey.members.iter());
+    let needed = voters / 2 + 1;
+    if survey.leader.is_none() && online < needed {
+        problems.push(format!(
+            "There is no leader: {online} of {voters} voters answer, and {needed} are needed. Start the \
+             others. If they are lost for good: {} recover --help",
+            crate::output::program_name()
+        ));
+    } else if survey.leader.is_none() {
+        problems.push(
+            "There is no leader, although enough voters answer. An election takes some seconds: ask again. \
+             If this does not end, the servers cannot reach one another."
+                .into(),
+        );
+    }
+    let list: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
+    for member in &survey.members {
+        problems.extend(problem(member, survey.leader.as_ref(), &list));
+    }
+    for (address, view) in &survey.strangers {
+        let is_member = |server: &Server| list.iter().any(|member| member.id == server.id);
+        problems.push(if view.servers.iter().any(is_member) {
+            format!("{address} was removed from this cluster. {REMOVED}")
+        } else {
+            format!("{address} is not in this cluster. {}", belongs_to(view))
+        });
+    }
+    problems
+}
+
+fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<String> {
+    let Server { id, address, role } = &member.server;
+    let view = match &member.answer {
+        Ok((view, _)) => view,
+        Err(reason) => return Some(format!("{address} does not answer: {reason}")),
+    };
+    // The leader sends nothing to spares.
+    if *role == Role::Spare {
+        return None;
+    }
+    if view.servers.is_empty() {
+        return Some(format!(
+            "{address} knows no servers. It waits for the data of the cluster, or its node was created with \
+             another id than {id}."
+        ));
+    }
+    if view.servers != list {
+        return Some(format!("{address} has another list of servers: {}.", differences(&view.servers, list)));
+    }
+    match (&view.leader, leader) {
+        (_, None) => None,
+        (Some(named), Some(leader)) if named.id == leader.id => None,
+        (None, Some(_)) if *role != Role::Voter => None,
+        (Some(named), Some(_)) => Some(format!("{address} believes that {} leads.", named.address)),
+        (None, Some(leader)) => Some(format!("{address} does not know that {} leads.", leader.address)),
+    }
+}
+
+/// Describes how the list of a server differs from that of the leader.
+fn differences(found: &[Server], expected: &[Server]) -> String {
+    let missing = expected.iter().filter(|server| !found.iter().any(|other| other.id == server.id));
+    let mut texts: Vec<_> = missing.map(|server| format!("without {}", server.address)).collect();
+    for server in found {
+        match expected.iter().find(|other| other.id == server.id) {
+            None => texts.push(format!("with {}", server.address)),
+            Some(other) if other.role != server.role => {
+                texts.push(format!("{} is a {} there", server.address, role_name(server.role)));
+            }
+            Some(other) if other.address != server.address => {
+                texts.push(format!("{} has the address {} there", other.address, server.address));
+            }
+            Some(_) => {}
+        }
+    }
+    if texts.is_empty() { "in another order".into() } else { texts.join(", ") }
+}
+
+/// Advice for a node whose server was removed.
+pub const REMOVED: &str = "Stop its node, and empty its directory before it joins again.";
+
+/// Says to which cluster a server belongs.
+pub fn belongs_to(view: &ServerView) -> String {
+    match view.servers.iter().map(|server| &*server.address).collect::<Vec<_>>()[..] {
+        [] => "It belongs to no cluster yet.".into(),
+        ref others => format!("It knows these servers: {}.", others.join(", ")),
+    }
+}
+
+/// Converts a server and what it knows to JSON.
+pub fn member_json(server: &Server, view: Result<&ServerView, &str>) -> Vec<(&'static str, Json)> {
+    let known = view.ok();
+    vec![
+        ("id", server.id.into()),
+        ("address", server.address.clone().into()),
+        ("role", role_name(server.role).into()),
+        ("error", view.err().into()),
+        ("leader", known.and_then(|view| view.leader.as_ref()).map(|leader| leader.address.clone()).into()),
+        ("servers", known.map(|view| list_json(&view.servers)).into()),
+        ("failure_domain", known.map(|view| view.metadata.failure_domain).into()),
+        ("weight", known.map(|view| view.metadata.weight).into()),
+    ]
+}
+
+fn as_json(survey: &Survey, problems: &[String], details: &Details) -> Json {
+    let explanations = details.explanations.iter().map(|(address, text)| {
+        Json::Object(vec![("address", address.clone().into()), ("text", text.clone().into())])
+    });
+    let members = survey.members.iter().map(|Member { server, answer }| {
+        let view = answer.as_ref().map(|(view, _)| view);
+        let mut members = member_json(server, view.map_err(|reason| reason.as_str()));
+        members.push(("lag", details.lags.get(&server.id).copied().into()));
+        let is_same = details.comparison.is_same.get(&server.address);
+        members.push(("same_data", is_same.map_or(Json::Null, |is_same| (*is_same).into())));
+        members.push(("version", details.versions.get(&server.address).cloned().into()));
+        Json::Object(members)
+    });
+    Json::Object(vec![
+        ("result", if problems.is_empty() { "sound" } else { "problems" }.into()),
+        ("leader", survey.leader.as_ref().map(|leader| leader.address.clone()).into()),
+        ("servers", Json::List(members.collect())),
+        ("problems", problems.to_vec().into()),
+        ("explanations", Json::List(explanations.collect())),
+    ])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use dqlite::Metadata;
+    use std::time::Duration;
+
+    fn server(id: u64, role: Role) -> Server {
+        Server { id, address: format!("s{id}"), role }
+    }
+
+    /// Returns a member that believes in this leader and these servers.
+    fn member(id: u64, role: Role, leader: Option<u64>, servers: &[Server]) -> Member {
+        let leader = leader.map(|id| server(id, Role::Voter));
+        let metadata = Metadata { failure_domain: 0, weight: 0 };
+        let view = ServerView { leader, servers: servers.to_vec(), metadata };
+        Member { server: server(id, role), answer: Ok((view, Duration::ZERO)) }
+    }
+
+    #[test]
+    fn every_disagreement_is_a_problem_except_for_what_a_spare_cannot_know() {
+        let list: Vec<Server> =
+            [(1, Role::Voter), (2, Role::Voter), (3, Role::Voter), (4, Role::Standby), (5, Role::Spare)]
+                .map(|(id, role)| server(id, role))
+                .into();
+        let mut other = list.clone();
+        other.remove(0);
+        other[0].role = Role::Spare;
+        let healthy = |id: u64, role, leader| member(id, role, leader, &list);
+        let members = vec![
+            healthy(1, Role::Voter, Some(1)),
+            healthy(2, Role::Voter, Some(1)),
+            healthy(3, Role::Voter, Some(1)),
+            healthy(4, Role::Standby, None),
+            member(5, Role::Spare, None, &[]),
+        ];
+        let mut survey =
+            Survey { leader: Some(list[0].clone()), members, strangers: Vec::new(), unlisted: Vec::new() };
+        assert_eq!(problems(&survey), Vec::<String>::new());
+        survey.members[1] = healthy(2, Role::Voter, Some(2));
+        survey.members[2] = member(3, Role::Voter, Some(1), &other);
+        survey.members[3] = member(4, Role::Standby, None, &[]);
+        survey.members[4].answer = Err("refused".into());
+        let found = problems(&survey);
+        for (problem, expected) in found.iter().zip([
+            "s2 believes that s2 leads.",
+            "s3 has another list of servers: without s1, s2 is a spare there.",
+            "s4 knows no servers.",
+            "s5 does not answer: refused",
+        ]) {
+            assert!(problem.starts_with(expected), "{found:?}");
+        }
+        assert_eq!(found.len(), 4, "{found:?}");
+    }
+
+    #[test]
+    fn a_cluster_without_a_leader_has_a_reason() {
+        let list = [server(1, Role::Voter), server(2, Role::Voter)];
+        let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
+        let mut survey = Survey { leader: None, members, strangers: Vec::new(), unlisted: Vec::new() };
+        assert!(problems(&survey)[0].contains("although enough voters answer"));
+        survey.members[1].answer = Err("refused".into());
+        assert!(problems(&survey)[0].contains("1 of 2 voters answer, and 2 are needed"));
+    }
+}

@@ -1,0 +1,183 @@
+//! Rows on their way into a cluster: many in one statement, so that they do not take a round trip each.
+
+use std::ops::Range;
+
+use dqlite::{Error, Transaction, Value};
+
+use crate::failure::Failure;
+use crate::import::source::{Table, to_value};
+use crate::quoting::identifier;
+
+/// Number of parameters that every release of dqlite accepts in a statement.
+const PARAMETERS: usize = 255;
+/// Number for servers that accept more. The client keeps statements of this length prepared.
+const MANY_PARAMETERS: usize = 4096;
+/// Codes of SQLite for a row that the table refuses.
+const CONSTRAINT: i32 = 19;
+const MISMATCH: i32 = 20;
+
+/// Rows of a table.
+#[derive(Default)]
+pub struct Batch {
+    values: Vec<Value>,
+    /// Positions in `values` of texts that are sent as blobs.
+    texts: Vec<usize>,
+    /// Number of rows.
+    pub count: usize,
+    /// Approximate size in bytes.
+    pub size: usize,
+}
+
+impl Batch {
+    /// Reads rows of this number of columns, until their size in bytes is reached. Returns none at the end.
+    pub fn read(rows: &mut rusqlite::Rows<'_>, columns: usize, size: usize) -> rusqlite::Result<Batch> {
+        let mut batch = Batch::default();
+        while batch.size < size
+            && let Some(row) = rows.next()?
+        {
+            let values: Vec<_> = (0..columns).map(|column| row.get_ref(column)).collect::<Result<_, _>>()?;
+            batch.push(values.into_iter().map(to_value));
+        }
+        Ok(batch)
+    }
+
+    /// Adds a row of values that [`to_value`] has converted.
+    pub fn push(&mut self, values: impl Iterator<Item = Result<Value, Value>>) {
+        for value in values {
+            let value = value.unwrap_or_else(|bytes| {
+                self.texts.push(self.values.len());
+                bytes
+            });
+            self.size += match &value {
+                Value::Text(text) => 8 + text.len(),
+                Value::Blob(bytes) => 8 + bytes.len(),
+                _ => 8,
+            };
+            self.values.push(value);
+        }
+        self.count += 1;
+    }
+}
+
+/// Returns the number of parameters that the leader accepts in a statement. The next leader may have another
+/// release.
+async fn parameters_max(transaction: &mut Transaction) -> Result<usize, Error> {
+    // Releases before 1.12 take the beginning of a longer list for an empty one.
+    let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
+    let sql = format!("SELECT {}", ["?"; 256].join(","));
+    let last: Option<i64> = transaction.query(&sql, &values).await?[0].get(255)?;
+    Ok(if last == Some(256) { MANY_PARAMETERS } else { PARAMETERS })
+}
+
+/// Writer of the rows of one table.
+pub struct Inserter {
+    /// Statement up to the values.
+    head: String,
+    /// Number of values in each row.
+    pub columns: usize,
+    table: String,
+}
+
+impl Inserter {
+    /// Returns a writer. `verb` is `INSERT`, or `INSERT OR` with a way to resolve conflicts.
+    pub fn new(verb: &str, table: &Table, with_rowid: bool) -> Inserter {
+        let head =
+            format!("{verb} INTO {}({}) VALUES", identifier(&table.name), table.column_list(with_rowid));
+        let columns = table.columns.len() + usize::from(with_rowid && table.rowid.is_some());
+        Inserter { head, columns, table: table.name.clone() }
+    }
+
+    /// Returns a writer for all columns of a table, in their order.
+    pub fn of_all_columns(table: &str, columns: usize) -> Inserter {
+        Inserter { head: format!("INSERT INTO {} VALUES", identifier(table)), columns, table: table.into() }
+    }
+
+    /// Inserts all rows.
+    pub async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
+        let (rows_max, mut next) = (self.rows_max(transaction).await?, 0);
+        while next < batch.count {
+            let rows = self.together(batch, next, rows_max);
+            next = rows.end;
+            self.insert_together(transaction, batch, rows).await?;
+        }
+        Ok(())
+    }
+
+    /// Inserts the rows that the table accepts. Returns the positions of the others, with the reasons.
+    pub async fn insert_accepted(
+        &self,
+        transaction: &mut Transaction,
+        batch: &Batch,
+    ) -> Result<Vec<(usize, String)>, Failure> {
+        let (rows_max, mut next) = (self.rows_max(transaction).await?, 0);
+        let mut refused = Vec::new();
+        while next < batch.count {
+            let rows = self.together(batch, next, rows_max);
+            next = rows.end;
+            if accepted(self.insert_together(transaction, batch, rows.clone()).await)?.is_none() {
+                continue;
+            }
+            // The statement had no effect. Single rows show which of them are wrong.
+            for row in rows {
+                let reason = accepted(self.insert_together(transaction, batch, row..row + 1).await)?;
+                refused.extend(reason.map(|reason| (row, reason)));
+            }
+        }
+        Ok(refused)
+    }
+
+    /// Returns the number of rows that fit into a statement.
+    async fn rows_max(&self, transaction: &mut Transaction) -> Result<usize, Failure> {
+        match parameters_max(transaction).await? / self.columns {
+            0 => {
+                let text =
+                    "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
+                Err(Failure::Text(format!("{} {text}", self.table)))
+            }
+            rows_max => Ok(rows_max),
+        }
+    }
+
+    /// Returns the rows of the statement that begins with this one.
+    fn together(&self, batch: &Batch, first: usize, rows_max: usize) -> Range<usize> {
+        let begin = first * self.columns;
+        let behind = batch.texts.partition_point(|text| *text < begin);
+        let text = batch.texts.get(behind).copied().unwrap_or(batch.values.len());
+        let plain = (text - begin) / self.columns;
+        // Few different numbers of rows mean few statements to prepare.
+        first..first + plain.min(rows_max).checked_ilog2().map_or(1, |log| 1 << log)
+    }
+
+    async fn insert_together(
+        &self,
+        transaction: &mut Transaction,
+        batch: &Batch,
+        rows: Range<usize>,
+    ) -> Result<(), Error> {
+        let mut sql = self.head.clone();
+        for row in rows.clone() {
+            sql.push_str(if row == rows.start { "(" } else { ",(" });
+            for position in row * self.columns..(row + 1) * self.columns {
+                if position > row * self.columns {
+                    sql.push(',');
+                }
+                let is_text = batch.texts.binary_search(&position).is_ok();
+                sql.push_str(if is_text { "CAST(? AS TEXT)" } else { "?" });
+            }
+            sql.push(')');
+        }
+        let values = &batch.values[rows.start * self.columns..rows.end * self.columns];
+        transaction.execute(&sql, values).await.map(drop)
+    }
+}
+
+/// Returns the reason why a table refuses a row, if it does. The transaction continues without the statement.
+fn accepted(result: Result<(), Error>) -> Result<Option<String>, Error> {
+    match result {
+        Ok(()) => Ok(None),
+        Err(Error::Sql(refusal)) if [CONSTRAINT, MISMATCH].contains(&(refusal.code & 0xff)) => {
+            Ok(Some(refusal.message))
+        }
+        Err(error) => Err(error),
+    }
+}

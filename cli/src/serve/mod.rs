@@ -1,0 +1,276 @@
+//! `dqlite serve`: a node that is a program of its own. It hands its duties over when it is told to stop.
+
+mod notify;
+
+use std::path::PathBuf;
+use std::process::exit;
+use std::time::Duration;
+
+use dqlite::{Access, Client, Event, Node, NodeBuilder, NodeError, Role, Server};
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::cluster::arguments::{ANSWER_TIMEOUT, TlsArguments, address, positive, role_name, runtime};
+use crate::cluster::status::REMOVED;
+use crate::cluster::survey::survey;
+use crate::output::{Outcome, failed, print_event};
+use crate::serve::notify::notify;
+
+/// Time between two questions to the other servers, while this one knows no leader.
+const MEMBERSHIP_PERIOD: Duration = Duration::from_secs(5);
+
+/// Runs a node, which creates a cluster or joins one
+///
+/// It runs until SIGTERM or Ctrl-C, and then hands leadership and vote over to another server. It tells
+/// systemd when it is ready (Type=notify).
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Directory of this node, which is created if it does not exist
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Address at which the other servers and the clients reach this node, as in 10.0.0.1:9001. It stays the
+    /// same at every start
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    address: String,
+    /// Servers of the cluster that this node joins. Exactly one node starts without them: it creates the
+    /// cluster
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    join: Vec<String>,
+    /// Time limit in seconds for joining at the first start
+    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = positive())]
+    join_timeout: u64,
+    /// Numeric address on which the node listens, if it is another one
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    listen: Option<String>,
+    #[command(flatten)]
+    tls: TlsArguments,
+    /// Rights of a client whose certificate has this name and is signed with the key of the cluster: admin,
+    /// read-write, read-only or dump. May be repeated
+    #[arg(long, value_name = "NAME=RIGHTS", requires = "certificate", value_parser = rights)]
+    allow: Vec<(String, Access)>,
+    /// Number of voters that the cluster should have. The same for all servers
+    #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = positive())]
+    voters: u64,
+    /// Number of stand-bys that the cluster should have. The same for all servers
+    #[arg(long, value_name = "NUMBER", default_value_t = 3)]
+    standbys: u64,
+    /// Number of the rack or zone. Voters are spread over different ones
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    failure_domain: u64,
+    /// Weight. Servers with a lower weight become voters first
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    weight: u64,
+    /// Memory in MiB that requests, statements, rows and transactions of all clients may take. 0: no limit
+    #[arg(long, value_name = "MIB", default_value_t = 0)]
+    memory_budget: u32,
+    /// Keep the databases in a file and not in memory
+    #[arg(long)]
+    disk_mode: bool,
+    /// Numeric address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
+    #[arg(long, value_name = "ADDRESS")]
+    metrics: Option<String>,
+    /// Time in milliseconds after which a request is reported as slow in the log. 0 turns this off
+    #[arg(long, value_name = "MS", default_value_t = 1000)]
+    slow_requests: u64,
+    /// Keep the text of SQL out of the log and of the tables about this node
+    #[arg(long)]
+    hide_sql: bool,
+    /// Print each event and each line of the log as a JSON object
+    #[arg(long)]
+    json: bool,
+}
+
+/// Returns a number of servers. More than a cluster can have means all of them.
+fn number(servers: u64) -> u32 {
+    u32::try_from(servers).unwrap_or(u32::MAX)
+}
+
+/// Parses a name and its rights, as in `reports=read-only`.
+fn rights(argument: &str) -> Result<(String, Access), String> {
+    let (name, access) = argument.split_once('=').ok_or("expected NAME=RIGHTS")?;
+    let access = Access::from_name(access).ok_or("the rights are admin, read-write, read-only or dump")?;
+    Ok((name.to_owned(), access))
+}
+
+impl Arguments {
+    fn node(&self) -> NodeBuilder {
+        let mut node = Node::builder(&self.dir, &self.address)
+            .join(&self.join)
+            .join_timeout(Duration::from_secs(self.join_timeout))
+            .roles(number(self.voters), number(self.standbys))
+            .failure_domain(self.failure_domain)
+            .weight(self.weight)
+            .memory_budget(u64::from(self.memory_budget) << 20)
+            .disk_mode(self.disk_mode)
+            .slow_requests(Duration::from_millis(self.slow_requests));
+        if let Some(address) = &self.metrics {
+            node = node.metrics_on(address);
+        }
+        if self.hide_sql {
+            node = node.hide_sql();
+        }
+        if let Some(address) = &self.listen {
+            node = node.listen_on(address);
+        }
+        if let Some((certificate, key)) = self.tls.files() {
+            node = node.tls_files(certificate, key);
+        }
+        for (name, access) in &self.allow {
+            node = node.allow(name, *access);
+        }
+        node
+    }
+
+    /// Prints an event without details.
+    fn tell(&self, event: &str, text: &str) {
+        print_event(self.json, event, text, Vec::new());
+    }
+
+    /// Returns why the node does not start, and what to do next.
+    fn explain(&self, error: &NodeError) -> String {
+        let text = error.to_string();
+        let listen = self.listen.as_ref().unwrap_or(&self.address);
+        let dir = self.dir.display();
+        if text.contains("Address already in use") {
+            return format!(
+                "{listen} is in use. Either this node runs already, or another program uses the address"
+            );
+        }
+        if text.contains("Cannot assign requested address") {
+            return format!(
+                "this machine does not have the address {listen}. If a router leads from there to this one, \
+                 name its own address with --listen"
+            );
+        }
+        if text.contains("lock the raft directory") {
+            return format!("a running node uses {dir}. Each node needs a directory of its own");
+        }
+        match error {
+            NodeError::Join(_) => format!(
+                "{text}. Check the addresses after --join, and whether that cluster has a leader: {} status \
+                 -s {}. The next start tries again",
+                crate::output::program_name(),
+                self.join.join(",")
+            ),
+            _ => text.replace("`join`", "--join"),
+        }
+    }
+}
+
+/// Executes the command.
+pub fn run(arguments: &Arguments) -> Outcome {
+    dqlite::log_lines::install_for_program(arguments.json);
+    let prepared = stop_signals().and_then(|stops| Ok((stops, runtime()?)));
+    let (mut stops, runtime) = match prepared {
+        Ok(prepared) => prepared,
+        Err(problem) => return failed(arguments.json, &problem),
+    };
+    match runtime.block_on(serve(arguments, &mut stops)) {
+        Ok(()) => Outcome::Good,
+        Err(problem) => {
+            notify(&format!("STATUS=Failed: {}", problem.replace('\n', " ")));
+            failed(arguments.json, &problem)
+        }
+    }
+}
+
+/// Returns a channel that changes at the first signal to stop. At the second one the process ends.
+fn stop_signals() -> Result<watch::Receiver<()>, String> {
+    let signals = Signals::new([SIGTERM, SIGINT]);
+    let mut signals = signals.map_err(|error| format!("cannot wait for signals: {error}"))?;
+    let (sender, receiver) = watch::channel(());
+    std::thread::spawn(move || {
+        for (number, _) in signals.forever().enumerate() {
+            if number > 0 {
+                eprintln!("dqlite: ended by a second signal, without handing anything over");
+                exit(Outcome::Bad as i32);
+            }
+            sender.send_replace(());
+        }
+    });
+    Ok(receiver)
+}
+
+async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result<(), String> {
+    if !arguments.join.is_empty() {
+        notify(&format!("STATUS=Joining {}", arguments.join.join(", ")));
+    }
+    let node = tokio::select! {
+        started = arguments.node().start() => started.map_err(|error| arguments.explain(&error))?,
+        _ = stops.changed() => {
+            arguments.tell("stopped", "Stopped before the node was ready.");
+            return Ok(());
+        }
+    };
+    let (id, address, directory) = (node.id(), node.address(), node.directory().display());
+    let text = format!("Server {id} is ready at {address}. Its directory is {directory}.");
+    print_event(arguments.json, "ready", &text, vec![("address", address.into())]);
+    notify("READY=1");
+    let fault = tokio::select! {
+        fault = watch_events(&node, arguments) => fault,
+        never = watch_membership(&node, arguments) => never,
+        _ = stops.changed() => None,
+    };
+    notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
+    arguments.tell("stopping", "Stopping: leadership and vote go to another server, if there is one.");
+    let stopped = node.stop().await.map_err(|error| error.to_string());
+    match fault {
+        Some(fault) => Err(format!("{fault}. Start the node again when this is mended")),
+        None => stopped,
+    }
+}
+
+/// Prints the events of the node until it stops working. Returns the reason.
+async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
+    let mut events = node.events();
+    let (mut leader, mut role, mut told) = (None, "no member yet", String::new());
+    while let Some(event) = events.next().await {
+        match event {
+            Event::LeaderChanged(address) => leader = address,
+            Event::ServersChanged(servers) => role = own_role(node, &servers),
+            Event::DiskSpaceLow => {
+                arguments.tell("disk_full", "The disk is full: writes fail until there is space again.")
+            }
+            Event::DiskSpaceBack => arguments.tell("disk_space", "The disk has space again."),
+            Event::Fault(reason) => return Some(reason),
+            _ => continue,
+        }
+        let named = leader.as_ref().map_or("no leader".into(), |address| format!("leader {address}"));
+        let status = format!("{named}, this server: {role}");
+        if status != told {
+            let details = vec![("leader", leader.clone().into()), ("role", role.into())];
+            print_event(arguments.json, "status", &status, details);
+            notify(&format!("STATUS={status}"));
+            told = status;
+        }
+    }
+    Some("the node has stopped by itself".into())
+}
+
+/// Says so if the cluster has removed this server, which only the others know.
+async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
+    loop {
+        sleep(MEMBERSHIP_PERIOD).await;
+        if node.leader().is_none() && is_removed(node, &arguments.tls).await == Some(true) {
+            arguments.tell("removed", &format!("This server was removed from its cluster. {REMOVED}"));
+            notify("STATUS=Removed from its cluster");
+            std::future::pending::<()>().await;
+        }
+    }
+}
+
+/// Asks the other servers whether this one was removed. Returns `None` if they have no leader.
+async fn is_removed(node: &Node, tls: &TlsArguments) -> Option<bool> {
+    let others: Vec<_> = node.servers().into_iter().map(|server| server.address).collect();
+    let client = Client::builder(&others).dialer(tls.dialer().ok()?).timeout(ANSWER_TIMEOUT).build();
+    let found = survey(&client, others).await.ok()?;
+    found.leader?;
+    Some(found.members.iter().all(|member| member.server.id != node.id()))
+}
+
+fn own_role(node: &Node, servers: &[Server]) -> &'static str {
+    let own = servers.iter().find(|server| server.id == node.id());
+    own.map_or(role_name(Role::Spare), |server| role_name(server.role))
+}
