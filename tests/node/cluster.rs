@@ -70,7 +70,7 @@ impl Cluster {
         cluster
     }
 
-    fn join(&mut self, id: u64) {
+    pub fn join(&mut self, id: u64) {
         self.join_as(id, VOTER);
     }
 
