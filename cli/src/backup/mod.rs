@@ -3,4 +3,5 @@
 pub mod archive;
 pub mod continuous;
 pub mod copy;
+pub mod state;
 pub mod storage;

@@ -5,8 +5,7 @@ use std::path::PathBuf;
 
 use dqlite::{Database, Error, Transaction, Value, params};
 
-use crate::backup::archive::{Archive, Restored, Target, parse_utc, utc};
-use crate::backup::copy::{self as backup, JournalMode, Partial};
+use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::failure::Failure;
 use crate::import::rows::{Batch, Inserter};
@@ -42,14 +41,9 @@ pub struct Arguments {
     database: String,
     /// Plain SQLite file, for instance from `backup`. With --at or --index: name of the new file.
     file: PathBuf,
-    /// Write the state of a continuous backup at this time into a plain SQLite file, and change no cluster.
-    /// The time is in UTC, as in "2027-01-31 14:05:00", or "now" for the newest state.
-    #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = parse_utc)]
-    at: Option<u64>,
-    /// Do the same for the state behind the transaction with this index.
-    #[arg(long, value_name = "INDEX")]
-    index: Option<u64>,
-    /// Replace a database with tables without a question.
+    #[command(flatten)]
+    moment: Moment,
+    /// Replace a database with tables, or with --at or --index an existing file, without a question.
     #[arg(long)]
     yes: bool,
     /// Print the result as JSON.
@@ -59,11 +53,9 @@ pub struct Arguments {
 
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Outcome {
-    if let Some(target) = arguments.at.map(Target::Time).or(arguments.index.map(Target::Index)) {
-        return match write_state(&arguments, target) {
-            Ok(()) => Outcome::Good,
-            Err(problem) => crate::output::failed(arguments.json, &problem),
-        };
+    if let Some(target) = arguments.moment.target() {
+        let consent = Consent { yes: arguments.yes, json: arguments.json };
+        return state::run(&arguments.database, &arguments.file, target, &consent);
     }
     match restore(&arguments) {
         Ok(Some(source)) => {
@@ -89,36 +81,6 @@ pub fn run(arguments: Arguments) -> Outcome {
         Ok(None) => Outcome::Bad,
         Err(problem) => crate::output::failed(arguments.json, &problem),
     }
-}
-
-/// Writes a state of a continuous backup into a plain SQLite file.
-fn write_state(arguments: &Arguments, target: Target) -> Result<(), String> {
-    let Arguments { database: location, file, json, .. } = arguments;
-    let archive = Archive::open(location)?;
-    let partial = Partial::create(file)?;
-    partial.clear().map_err(|error| format!("{}: {error}", file.display()))?;
-    let Restored { index, time_ms, digest, known_ms } = archive.restore(target, &partial.file)?;
-    let (size, _) = backup::complete(partial, file, JournalMode::Delete, false, !json)?;
-    if *json {
-        let path = file.display().to_string();
-        let members = vec![
-            ("file", path.into()),
-            ("size", size.into()),
-            ("index", index.into()),
-            ("time", utc(time_ms).into()),
-            ("known", utc(known_ms).into()),
-            ("digest", format!("{digest:016x}").into()),
-        ];
-        println!("{}", Json::Object(members));
-        return Ok(());
-    }
-    println!("{} has the state of index {index}, committed at {} UTC", file.display(), utc(time_ms));
-    if let Target::Time(wanted_ms) = target
-        && wanted_ms > known_ms
-    {
-        println!("The backup knows nothing of the time between {} UTC and the wanted one", utc(known_ms));
-    }
-    Ok(())
 }
 
 /// Restores the file. Returns `None` if the operator does not agree.
