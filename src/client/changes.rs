@@ -3,18 +3,26 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use bytes::Bytes;
+use tokio::time::timeout_at;
+
+use super::Client;
 use super::connection::Connection;
 use super::database::{Database, Repetition};
 use super::directory::confirm_leader;
-use super::error::{CallError, Error};
+use super::error::{CallError, Cause, Error};
 use crate::config::CHANGES_WAIT_MS;
 use crate::wire::changes::{self, Change, Position};
+use crate::wire::request::Request;
+use crate::wire::response::Response;
 
 /// Committed changes of a database, in the order of their commit, see [`Database::changes`].
 pub struct Changes {
     database: Database,
     /// Connection without a database, which is kept between calls.
     connection: Option<Connection>,
+    /// Number of attempts to connect.
+    connections: u64,
     position: Position,
     /// Changes that were received and not returned.
     received: VecDeque<Change>,
@@ -48,7 +56,32 @@ impl Database {
     /// ```
     pub fn changes(&self, after: Position) -> Changes {
         let database = self.clone();
-        Changes { database, connection: None, position: after, received: VecDeque::new(), end: after }
+        let received = VecDeque::new();
+        Changes { database, connection: None, connections: 0, position: after, received, end: after }
+    }
+}
+
+impl Client {
+    /// Returns the digest that a database had on the server with this address behind the log entry `index`.
+    /// Returns `None` if the database has not changed since, in which case the table `dqlite_digests` has the
+    /// digest, or if the server does not know it. A server knows those of the last 16,384 entries, as far as
+    /// it has applied them since its start.
+    ///
+    /// # Errors
+    /// [`Error::NotCommitted`] if the server does not respond.
+    pub async fn past_digest(&self, address: &str, database: &str, index: u64) -> Result<Option<u64>, Error> {
+        let request = Request::Digest { index, name: Bytes::copy_from_slice(database.as_bytes()) };
+        let asking = async {
+            match self.pool.directory.dial(address).await?.call(&request).await {
+                Ok(Response::Result(result)) if result.rows_affected > 0 => {
+                    Ok(Some(result.last_insert_id.cast_unsigned()))
+                }
+                Err(CallError::Refused(error)) if error.is_unknown_format() => Ok(None),
+                answer => answer.map(|_| None),
+            }
+        };
+        let answer = timeout_at(Repetition::new(self.timeout).deadline, asking).await;
+        answer.unwrap_or(Err(CallError::Lost(Cause::Timeout))).map_err(CallError::for_read)
     }
 }
 
@@ -57,6 +90,13 @@ impl Changes {
     /// It also advances with the transactions of other databases.
     pub fn position(&self) -> Position {
         self.position
+    }
+
+    /// Returns the number of times that the stream has begun to connect. When it grows, another cluster may
+    /// answer at the same address, and may have an entry with the same index and term. A digest tells them
+    /// apart, see [`Client::past_digest`].
+    pub fn connections(&self) -> u64 {
+        self.connections
     }
 
     /// Returns the next change, or `None` if there was none for a second. Each call has the time limit of the
@@ -94,7 +134,10 @@ impl Changes {
         let Database { pool, name, timeout } = &self.database;
         let mut connection = match self.connection.take() {
             Some(connection) => connection,
-            None => pool.connect_without_database(repetition.deadline).await?,
+            None => {
+                self.connections += 1;
+                pool.connect_without_database(repetition.deadline).await?
+            }
         };
         let wait = (*timeout / 2).min(Duration::from_millis(CHANGES_WAIT_MS));
         let address = connection.address.clone();

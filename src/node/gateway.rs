@@ -382,6 +382,7 @@ impl Session {
             }
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Cluster { format } => self.cluster(format)?,
+            Request::Digest { index, name } => self.past_digest(index, &name),
             Request::Describe { format } if format != 0 => return Err(failure::BAD_FORMAT.into()),
             Request::Describe { .. } => {
                 let Metadata { failure_domain, weight } = *self.gateway.metadata.lock();

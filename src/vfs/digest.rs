@@ -22,6 +22,11 @@ use super::pages::{PageNumber, zeros};
 #[cfg(feature = "internals")]
 use super::{capture::Image, pages::PageRef, scratch::Content};
 
+/// Number of log entries for which a database keeps the digest behind each of its transactions. A backup asks
+/// for the one at its position, from which it can continue only while the log reaches back there: twice the
+/// usual length of the log.
+const RECENT_ENTRIES: u64 = 16_384;
+
 /// Returns the hash of a page.
 pub(super) fn hash(page: &[u8; PAGE_SIZE]) -> u64 {
     XxHash3_64::oneshot(page)
@@ -56,6 +61,9 @@ pub(super) struct Digest {
     /// Earlier digests, oldest first. Of all changes between two multiples of [`DIGEST_PERIOD_ENTRIES`] it
     /// has the last one. So all servers keep the same ones.
     earlier: VecDeque<DigestPeriod>,
+    /// All digests before the current one, each with the index from which it was valid, oldest first. Reaches
+    /// back for [`RECENT_ENTRIES`].
+    recent: VecDeque<(u64, u64)>,
 }
 
 /// Returns the part of a page in the digest.
@@ -97,7 +105,11 @@ impl Digest {
 
     /// Must be called before the entry `index` changes the content.
     fn begin_change(&mut self, index: u64) {
-        let Some(first_index) = self.since.replace(index) else { return };
+        let Some(first_index) = self.since.replace(index) else { return self.recent.clear() };
+        while self.recent.get(1).is_some_and(|(next, _)| next + RECENT_ENTRIES < index) {
+            self.recent.pop_front();
+        }
+        self.recent.push_back((first_index, self.sum));
         if first_index / DIGEST_PERIOD_ENTRIES == index / DIGEST_PERIOD_ENTRIES {
             return;
         }
@@ -128,6 +140,7 @@ impl DatabaseState {
     pub(super) fn restart_digest(&mut self, index: u64) {
         self.digest.replace(&self.pages);
         self.digest.earlier.clear();
+        self.digest.recent.clear();
         self.digest.since = (!self.is_deleted()).then_some(index);
     }
 }
@@ -162,6 +175,15 @@ impl VfsDatabase {
             Some(Content::Memory(page)) => PageRef::make_mut(page)[PAGE_SIZE - 1] ^= 1,
             _ => panic!("page {number} is not in memory"),
         }
+    }
+
+    /// Returns the digest that this database had behind the entry `index`, if it has changed since and the
+    /// digest is still known.
+    pub fn past_digest(&self, index: u64) -> Option<u64> {
+        let state = self.state.read();
+        let Digest { since, recent, .. } = &state.digest;
+        let place = recent.partition_point(|(first_index, _)| *first_index <= index).checked_sub(1)?;
+        (index < (*since)?).then(|| recent[place].1)
     }
 
     /// Returns the digests that this database had and has, oldest first. `applied` is an index up to which
@@ -222,5 +244,12 @@ mod tests {
         pages[1] = Arc::new([4; PAGE_SIZE]);
         database.append(&[(2, Arc::clone(&pages[1]))]).unwrap();
         assert_eq!(database.digests(9), [period(&pages, 6)]);
+        assert_eq!([4, 5, 6].map(|index| database.past_digest(index).is_some()), [false, true, false]);
+        for index in 7..3 * RECENT_ENTRIES {
+            vfs.set_index(index);
+            database.append(&[(2, Arc::clone(&pages[1]))]).unwrap();
+        }
+        assert_eq!(database.past_digest(2 * RECENT_ENTRIES), Some(period(&pages, 6).digest));
+        assert_eq!(database.past_digest(RECENT_ENTRIES), None, "the memory is bounded");
     }
 }

@@ -45,6 +45,7 @@ impl Access {
             | Request::Describe { .. }
             | Request::Interrupt { .. }
             | Request::Changes { .. }
+            | Request::Digest { .. }
             | Request::Dump { .. } => Access::Dump,
             Request::Open { .. }
             | Request::Prepare { .. }

@@ -14,6 +14,16 @@
 //!
 //! With index 0, the client has nothing. The response is then FILES with a copy of the database, behind a
 //! file of 16 bytes that contains index and term.
+//!
+//! Request DIGEST is another extension of CLUSTER. With it a client checks that what it has is a state of
+//! this history. The response is RESULT.
+//!
+//! ```text
+//! request    u64 format              [`DIGEST_FORMAT`](super::request::DIGEST_FORMAT)
+//!            u64 index, text database
+//! response   u64 digest              of the database behind this entry, as in `dqlite_digests`
+//!            u64 known               0 if the server has forgotten it, or if it is the current digest
+//! ```
 
 use std::time::{Duration, SystemTime};
 

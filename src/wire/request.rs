@@ -52,6 +52,9 @@ pub const STATUS_FORMAT: u64 = 0x7374_6174_7573_0000;
 /// answer from C 1.11, and could get another meaning in later releases.
 pub const CHANGES_FORMAT: u64 = 0x6368_616e_6765_7300;
 
+/// Format of CLUSTER that makes it the request DIGEST: "digest" in ASCII. See [`super::changes`].
+pub const DIGEST_FORMAT: u64 = 0x6469_6765_7374_0000;
+
 /// Returns which of [`STATUS_TABLES`] a format of CLUSTER means.
 pub fn status_table(format: u64) -> Option<usize> {
     let number = usize::try_from(format.checked_sub(STATUS_FORMAT)?).ok()?;
@@ -227,6 +230,13 @@ pub enum Request {
         /// New weight, which DESCRIBE returns.
         weight: u64,
     },
+    /// CLUSTER with [`DIGEST_FORMAT`].
+    Digest {
+        /// Entry of the log behind which the database had the digest.
+        index: u64,
+        /// Name of the database.
+        name: Bytes,
+    },
     /// CLUSTER with [`CHANGES_FORMAT`].
     Changes {
         /// Position up to which the client has everything.
@@ -364,7 +374,9 @@ impl Request {
             Request::Assign { .. } => RequestType::Assign,
             Request::Remove { .. } => RequestType::Remove,
             Request::Dump { .. } => RequestType::Dump,
-            Request::Cluster { .. } | Request::Changes { .. } => RequestType::Cluster,
+            Request::Cluster { .. } | Request::Changes { .. } | Request::Digest { .. } => {
+                RequestType::Cluster
+            }
             Request::Transfer { .. } => RequestType::Transfer,
             Request::Describe { .. } => RequestType::Describe,
             Request::Weight { .. } => RequestType::Weight,
@@ -424,6 +436,11 @@ impl Request {
             Request::Dump { name } => out.put_text(name),
             Request::Cluster { format } | Request::Describe { format } => out.put_u64_le(*format),
             Request::Weight { weight } => out.put_u64_le(*weight),
+            Request::Digest { index, name } => {
+                out.put_u64_le(DIGEST_FORMAT);
+                out.put_u64_le(*index);
+                out.put_text(name);
+            }
             Request::Changes { after, wait_ms, name } => {
                 out.put_u64_le(CHANGES_FORMAT);
                 after.encode(out);
@@ -493,6 +510,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             CHANGES_FORMAT => {
                 Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
             }
+            DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
             format => Request::Cluster { format },
         },
         RequestType::Transfer => Request::Transfer { id: body.u64()? },

@@ -218,3 +218,32 @@ fn a_stream_continues_with_the_next_leader_without_a_gap() {
         assert!(copy.pages == Copy::take(&db).await.pages);
     });
 }
+
+#[test]
+fn a_server_knows_the_digest_behind_each_recent_transaction() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    runtime().block_on(async {
+        let address = node.address.to_string();
+        let client = Client::new([address.clone()]);
+        let (db, other) = (client.database("app"), client.database("other"));
+        let mut copies = Vec::new();
+        for table in 0..5 {
+            for db in [&db, &other] {
+                db.execute_batch(&format!("CREATE TABLE t{table} (n)")).await.unwrap();
+            }
+            copies.push(Copy::take(&db).await);
+        }
+        let newest = copies.pop().unwrap().position.index;
+        for Copy { position, pages } in copies {
+            let part = |(number, page): (u32, &Vec<u8>)| {
+                dqlite::digests::digest_part(number, page[..].try_into().unwrap())
+            };
+            let digest = (1..).zip(&pages).map(part).fold(0, u64::wrapping_add);
+            assert_eq!(client.past_digest(&address, "app", position.index).await.unwrap(), Some(digest));
+        }
+        for (name, index) in [("app", newest), ("app", u64::MAX), ("app", 0), ("none", newest - 1)] {
+            assert_eq!(client.past_digest(&address, name, index).await.unwrap(), None, "{name} {index}");
+        }
+    });
+}

@@ -14,6 +14,7 @@ use crate::node::log_reader::{CommittedEntries, Found, LogReader};
 use crate::raft::{EntryKind, Time};
 use crate::wire::changes::{Position, change_head, changes_head};
 use crate::wire::failure;
+use crate::wire::response::{self, ExecResult};
 use bytes::Bytes;
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
@@ -26,6 +27,14 @@ struct Transaction {
 }
 
 impl Session {
+    /// Answers the request DIGEST.
+    pub(super) fn past_digest(&mut self, index: u64, database: &Bytes) {
+        let database = self.gateway.resources.registry.get(database);
+        let digest = database.and_then(|database| database.vfs.past_digest(index));
+        let (last_insert_id, rows_affected) = digest.map_or((0, 0), |digest| (digest.cast_signed(), 1));
+        response::result(&mut self.out, ExecResult { last_insert_id, rows_affected });
+    }
+
     /// Answers with the transactions behind a position. If there are none, waits for the first one.
     pub(super) async fn changes(
         &mut self,
