@@ -85,12 +85,20 @@ pub use node::Access;
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod data_directory {
+    pub use crate::client::files::FileError;
+    pub use crate::client::yaml::read_configuration;
     pub use crate::config::COMPATIBLE_VERSION;
+    pub use crate::net::advertised::{canonical, is_wildcard};
     pub use crate::raft::{Configuration, Index, Role, Server, ServerId, Term};
     pub use crate::store::{
-        AutoRecovery, Contents, Directory, Error, FileKind, Inspection, Recovered, RepairPlan, RepairStep,
-        give_to_owner,
+        AutoRecovery, Contents, Directory, Error, FileKind, FoundFile, Inspection, Recovered, RepairPlan,
+        RepairStep, give_to_owner,
     };
+
+    /// Files that say which server a directory belongs to.
+    pub mod identity {
+        pub use crate::server::identity::*;
+    }
 }
 
 /// Digests of databases, for the program `dqlite` of this package. Not a public API.

@@ -16,6 +16,7 @@ use crate::config::{
     NODE_BUSY_TIMEOUT_MS, NODE_JOIN_TIMEOUT_MS, NODE_STANDBYS, NODE_VOTERS, SERVER_REFRESH_PERIOD_MS,
     SLOW_REQUEST_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
+use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
 use crate::node::{Access, Observer, RawNode, TrailingStrategy};
 use crate::server::contact::Contact;
@@ -104,8 +105,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the numeric address on which the node listens, if others reach it at another one. For an address
-    /// with the name of a host, the default is its port on all IPv4 interfaces.
+    /// Sets the address on which the node listens, if others reach it at another one. With the name of a host,
+    /// here or in its own address, the node listens on one address of that name. 0.0.0.0 means all interfaces.
     pub fn listen_on(mut self, address: impl ToString) -> NodeBuilder {
         self.bind_address = Some(address.to_string());
         self
@@ -252,7 +253,7 @@ impl NodeBuilder {
         self
     }
 
-    /// Answers HTTP requests at this numeric address: `/metrics` for Prometheus, `/healthz` and `/readyz`.
+    /// Answers HTTP requests at this address: `/metrics` for Prometheus, `/healthz` and `/readyz`.
     /// Everybody who reaches it can read the names of databases and servers.
     pub fn metrics_on(mut self, address: impl ToString) -> NodeBuilder {
         self.metrics_address = Some(address.to_string());
@@ -283,6 +284,7 @@ impl NodeBuilder {
         let identity = files.identity(&self.address, &join)?;
         let node = self.create_node(identity.own.id, files.directory())?;
         node.start()?;
+        files.note_started(&identity.own)?;
         let not_running = || NodeError::Node("the node has stopped by itself".into());
         let mut observer = node.observe().ok_or_else(not_running)?;
         // If anything fails from here on, the node is dropped, which stops it.
@@ -299,7 +301,7 @@ impl NodeBuilder {
         let addresses = known.iter().map(|server| server.address.clone()).collect();
         let servers = ServerList::new(files, known);
         let list = servers.clone();
-        let client = self.client(node.connect(), &own.address, &join, &servers);
+        let client = self.client(&node, &own.address, &join, &servers);
         let contact = Contact {
             connect: node.connect().one_at_a_time(),
             own: own.clone(),
@@ -327,19 +329,22 @@ impl NodeBuilder {
     }
 
     /// Returns a client that asks this node first, which knows the leader as a rule.
-    fn client(&self, connect: Connect, own: &str, join: &[String], servers: &ServerList) -> Client {
-        let listening = Some(self.listen_address());
-        let dialer = Dialer::of_node(connect, own.to_owned(), listening, Ok);
+    fn client(&self, node: &RawNode, own: &str, join: &[String], servers: &ServerList) -> Client {
+        let dialer = Dialer::of_node(node.connect(), own.to_owned(), node.bind_address(), Ok);
         let addresses = iter::once(own).chain(join.iter().map(String::as_str));
         Client::builder(addresses).dialer(dialer).store(servers.clone()).build()
     }
 
-    fn listen_address(&self) -> String {
-        let host = self.address.rsplit_once(':').filter(|(host, _)| !host.contains(['[', ':']));
-        match (&self.bind_address, host) {
-            (Some(address), _) => address.clone(),
-            (None, Some((host, port))) if host.contains(char::is_alphabetic) => format!("0.0.0.0:{port}"),
-            (None, _) => self.address.clone(),
+    /// Returns the numeric address on which the node listens.
+    fn listen_address(&self) -> Result<String, NodeError> {
+        match &self.bind_address {
+            Some(address) => resolve(address).map_err(NodeError::Setting),
+            None => resolve(&self.address).map_err(|cause| {
+                NodeError::Setting(format!(
+                    "{cause}. If a router or a service leads from that name to this machine, give \
+                     `listen_on` an address of this machine, or 0.0.0.0:PORT for all of them"
+                ))
+            }),
         }
     }
 
@@ -376,9 +381,9 @@ impl NodeBuilder {
         node.set_transaction_timeout(whole_ms(self.transaction_timeout))?;
         node.set_slow_requests(whole_ms(self.slow_requests), self.shows_sql)?;
         if let Some(address) = &self.metrics_address {
-            node.set_metrics_address(address)?;
+            node.set_metrics_address(&resolve(address).map_err(NodeError::Setting)?)?;
         }
-        node.set_bind_address(&self.listen_address())?;
+        node.set_bind_address(&self.listen_address()?)?;
         Ok(node)
     }
 }

@@ -21,11 +21,9 @@ use super::NodeError;
 use crate::client::files::{self, FileError};
 use crate::client::{Role, Server, ServerStore, yaml};
 use crate::config::BOOTSTRAP_IDS;
+use crate::net::advertised::is_wildcard;
 use crate::node::generate_node_id;
-
-const INFO: &str = "info.yaml";
-const CLUSTER: &str = "cluster.yaml";
-const JOIN: &str = "join";
+use crate::server::identity::{self, CLUSTER, Form, INFO, JOIN};
 
 /// Files of a server in one directory.
 #[derive(Debug, Clone)]
@@ -69,27 +67,54 @@ impl Files {
     /// Returns the identity of this server. At the first start, determines it: a server that joins nobody
     /// founds a cluster. Writes nothing.
     pub fn identity(&self, address: &str, join: &[String]) -> Result<Identity, NodeError> {
+        let recovered = identity::recovered(&self.directory)?;
+        if let Some(own) = recovered.iter().find(|server| server.address == address).cloned() {
+            return Ok(Identity { own, known: recovered, is_new: false, must_join: false });
+        }
+        let own = yaml::read_server(&self.path(INFO))?;
+        if !recovered.is_empty() && own.as_ref().is_none_or(|own| own.address != address) {
+            let addresses: Vec<&str> = recovered.iter().map(|server| &*server.address).collect();
+            return Err(NodeError::Setting(format!(
+                "this directory was recovered for the servers at {}, and the node was started with \
+                 {address}: start it with one of these addresses, or run 'dqlite recover' again with another \
+                 list",
+                addresses.join(", ")
+            )));
+        }
         let known = yaml::read_servers(&self.path(CLUSTER))?;
-        let Some(own) = yaml::read_server(&self.path(INFO))? else {
+        let Some(own) = own else {
             if known.is_some() {
                 let directory = self.directory.display();
                 return Err(NodeError::Directory(format!(
                     "{directory} has a cluster.yaml but no info.yaml, so the id of this server is lost: \
-                     bring the file back, or remove the server from its cluster and start with an empty \
-                     directory"
+                     'dqlite check {directory}' says how to write the file again"
                 )));
             }
             return new_identity(address, join);
         };
         if own.address != address {
-            return Err(NodeError::Setting(format!(
-                "this server has the address {} since its first start (info.yaml), and was started with \
-                 {address}: to move it, remove it from its cluster and start with an empty directory",
-                own.address
-            )));
+            return Err(self.moved(&own, address));
         }
         let must_join = self.path(JOIN).exists();
         Ok(Identity { own, known: known.unwrap_or_default(), is_new: false, must_join })
+    }
+
+    /// Returns the refusal to start the server `own` with another address.
+    fn moved(&self, own: &Server, address: &str) -> NodeError {
+        let (directory, Server { id, address: old, .. }) = (self.directory.display(), own);
+        NodeError::Setting(format!(
+            "this server has the address {old} since its first start (info.yaml), and was started with \
+             {address}: start it with {old}. To move it while other servers have a leader, remove it from \
+             their cluster and let it join with a new directory. To move the only server, run 'dqlite \
+             recover --from {directory} --server {id}@{address}'; to move all, stop them and name each \
+             directory and each server in that command"
+        ))
+    }
+
+    /// Notes that the node has started as the server `own`, which makes a copy of a recovered directory its
+    /// own.
+    pub fn note_started(&self, own: &Server) -> Result<(), FileError> {
+        identity::settle(&self.directory, Form::Yaml, own.id)
     }
 
     /// Writes a new identity. `join` are the servers through which it joins; without any, it has founded a
@@ -169,6 +194,12 @@ fn new_identity(address: &str, join: &[String]) -> Result<Identity, NodeError> {
     if !yaml::is_printable(address) {
         return Err(NodeError::Setting(format!("{address:?} is no address: use HOST:PORT")));
     }
+    if is_wildcard(address) {
+        return Err(NodeError::Setting(format!(
+            "{address} means all interfaces, so other servers and clients cannot reach the node there: give \
+             it an address or a name of this machine. To listen on all interfaces, also use `listen_on`"
+        )));
+    }
     let must_join = !join.is_empty();
     let [_, founder] = BOOTSTRAP_IDS;
     let id = if must_join { generate_node_id(address.as_bytes()) } else { founder };
@@ -236,5 +267,13 @@ mod tests {
         assert!(matches!(lost, NodeError::Directory(_)), "{lost}");
         assert!(Files::create(&files.path(CLUSTER)).is_err());
         assert!(matches!(new_identity("a\nb", &[]), Err(NodeError::Setting(_))));
+    }
+
+    #[test]
+    fn only_a_server_that_has_a_wildcard_address_already_may_keep_it() {
+        let (_directory, files) = files();
+        assert!(matches!(files.identity("0.0.0.0:9001", &[]), Err(NodeError::Setting(_))));
+        fs::write(files.path(INFO), "ID: 7\nAddress: 0.0.0.0:9001\nRole: 0\n").unwrap();
+        assert_eq!(files.identity("0.0.0.0:9001", &[]).unwrap().own.id, 7);
     }
 }

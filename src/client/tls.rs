@@ -40,9 +40,9 @@ impl Dialer {
         Ok(Dialer::new(move |address: String| {
             let tls = tls.clone();
             async move {
-                let stream = TcpStream::connect(address).await?;
+                let stream = TcpStream::connect(&address).await?;
                 stream.set_nodelay(true)?;
-                tls.connect(stream).await
+                tls.connect(stream, &address).await
             }
         }))
     }

@@ -41,12 +41,83 @@ fn what_people_write_by_hand_is_understood() {
 }
 
 #[test]
+fn every_form_and_encoding_gives_the_same_configuration() {
+    let directory = TempDir::new().unwrap();
+    let path = directory.path().join("cluster.yaml");
+    let utf16 = |mark: &str, unit: fn(u16) -> [u8; 2]| -> Vec<u8> {
+        format!("{mark}{GO_CLUSTER}").encode_utf16().flat_map(unit).collect()
+    };
+    let json = "[\n {\"ID\": 3297041220608546238, \"Address\":\"127.0.0.1:9001\", \"Role\":0},\n \
+                {\n\"ID\":17746577199845382994,\"Address\": \"[::1]:9002\", \"Role\": 2\n}\n]";
+    let braces = "- {ID: 0x2dc171858c3155be, Address: 127.0.0.1:9001, Role: 0}\n\
+                  - {ID: +17_746_577_199_845_382_994, Address: '[::1]:9002', Role: 2,}";
+    for content in [
+        format!("\u{feff}{GO_CLUSTER}").into_bytes(),
+        utf16("\u{feff}", u16::to_le_bytes),
+        utf16("\u{feff}", u16::to_be_bytes),
+        utf16("", u16::to_le_bytes),
+        GO_CLUSTER.replace('\n', "\r\n").into(),
+        GO_CLUSTER.replace('\n', "\r").into(),
+        GO_CLUSTER.replace('\n', "\t# a: b\n").into(),
+        GO_CLUSTER.replace("- ", "-\n  ").into(),
+        GO_CLUSTER.replace("Role: 0", "Labels:\n    Role: 2\n  Racks:\n  - a\n  Role: 0").into(),
+        format!("%YAML 1.1\n--- # ours\n{GO_CLUSTER}...\n").into(),
+        json.into(),
+        braces.into(),
+    ] {
+        fs::write(&path, &content).unwrap();
+        let shown = String::from_utf8_lossy(&content);
+        assert_eq!(read_configuration(&path).unwrap().unwrap(), servers(), "{shown}");
+        assert_eq!(read_servers(&path).unwrap().unwrap(), servers(), "{shown}");
+    }
+}
+
+#[test]
+fn slips_that_leave_addresses_to_try_are_refused_in_a_configuration() {
+    for (text, line, cause) in [
+        (GO_CLUSTER.replacen("ID", "Id", 1), 1, "exactly these capitals"),
+        (GO_CLUSTER.replace("Role: 2", "role: 2"), 6, "exactly these capitals"),
+        (GO_CLUSTER.replace("Role: 2", "Rolle: 2"), 6, "would be a voter"),
+        (GO_CLUSTER.replace("Role: 2", "#Role: 2"), 4, "has no \"Role\""),
+        (GO_CLUSTER.replace("3297041220608546238", "0"), 1, "the id 0"),
+        (GO_CLUSTER.replace("ID: 3297041220608546238", ""), 1, "has no \"ID\""),
+        (GO_CLUSTER.replacen("- ", "-", 1), 1, "a space is missing"),
+        (GO_CLUSTER.replacen("- ", "  ", 1), 4, "a dash is missing"),
+        (GO_CLUSTER.replace("\n- ", "\n  "), 4, "twice"),
+        (GO_CLUSTER.replace("\n- ", "\n#- "), 5, "twice"),
+        (GO_CLUSTER.replace("\n- ", "\n---\n- "), 5, "after the end"),
+    ] {
+        assert!(parse_servers(&text).is_ok(), "{text}");
+        let (found, problem) = parse_configuration(&text).unwrap_err();
+        assert!(found == line && problem.contains(cause), "{text}: {found}: {problem}");
+    }
+    assert_eq!(parse_configuration("- ID: 1\n  Address: a:1").unwrap()[0].role, Role::Voter);
+}
+
+#[test]
+fn a_server_does_not_take_the_id_0_from_its_own_file() {
+    let directory = TempDir::new().unwrap();
+    let path = directory.path().join("info.yaml");
+    for text in [GO_INFO.replace("ID", "id"), GO_INFO.replace("3297041220608546238", "0"), GO_CLUSTER.into()]
+    {
+        fs::write(&path, &text).unwrap();
+        assert!(read_server(&path).is_err(), "{text}");
+    }
+}
+
+#[test]
 fn wrong_content_is_refused_with_its_line() {
     for (text, line) in [
         ("blah", 1),
-        ("- ID: 1\n  Role: 0\n", 2),
+        ("- ID: 1\n  Role: 0\n", 1),
         ("- ID: 1\n- ID: 2\n  Address: a:1\n", 1),
-        ("- ID: +1\n", 1),
+        ("- Address: a:1\n  ID: -1\n", 2),
+        ("- Address: a:1\n  ID: 010\n", 2),
+        ("- Address: a:1\n  ID: 3.297041220608546e18\n", 2),
+        ("- ID: 1\n  Address: 'a':1\n", 2),
+        ("- ID: 1\n  Address: &first a:1\n", 2),
+        ("[{ID: 1, Address: a:1}\n{ID: 2}]", 2),
+        ("[{ID: 1, Address: a:1},\n", 2),
         ("- Address: a:1\n  ID: 18446744073709551616\n", 2),
         ("- Address: a:1\n  Role: 3\n", 2),
         ("- Address: 'a:1\n", 1),

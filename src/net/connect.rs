@@ -138,7 +138,7 @@ impl Connect {
             }
             #[cfg(feature = "node")]
             Connect::Tls(below, tls) => match Box::pin(below.connect(address)).await? {
-                Stream::Tcp(socket) => Ok(tls.connect(socket).await?),
+                Stream::Tcp(socket) => Ok(tls.connect(socket, address).await?),
                 _ => Err(ConnectError::NotUsable("no TCP socket, which TLS needs")),
             },
         }

@@ -2,6 +2,8 @@
 //! messages. This module knows neither consensus nor SQL.
 
 pub mod addr;
+#[cfg(feature = "node")]
+pub mod advertised;
 pub mod caller;
 #[cfg(feature = "node")]
 pub mod client_socket;
@@ -20,6 +22,7 @@ pub mod peer;
 #[cfg(feature = "node")]
 pub mod receive;
 pub mod stream;
+pub mod text;
 #[cfg(feature = "tls")]
 pub mod tls;
 #[cfg(all(feature = "node", not(feature = "tls")))]

@@ -3,6 +3,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
@@ -24,13 +25,18 @@ impl Tls {
         match *self {}
     }
 
+    /// Returns a warning about the certificate.
+    pub fn warning(&self, _: SystemTime) -> Option<String> {
+        match *self {}
+    }
+
     /// Performs the handshake with a client or server that has connected.
     pub async fn accept(&self, _: Stream) -> io::Result<(Stream, Access)> {
         match *self {}
     }
 
     /// Performs the handshake with a server to which this side has connected.
-    pub async fn connect(&self, _: TcpStream) -> io::Result<Stream> {
+    pub async fn connect(&self, _: TcpStream, _: &str) -> io::Result<Stream> {
         match *self {}
     }
 }

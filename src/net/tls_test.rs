@@ -51,12 +51,13 @@ async fn read(stream: &Stream) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Connects a client to a server. Returns the rights of the client, or the errors of server and client.
+/// Connects a client to a server. Returns the rights of the client, or the errors of server and client
+/// without their remedies.
 async fn connect(server: &Tls, client: &Tls) -> Result<Access, [String; 2]> {
     let (near, far) = socket_pair().await;
     let dialed = async {
         // The client learns only from its first read whether its certificate was accepted.
-        let stream = client.connect(near).await?;
+        let stream = client.connect(near, "127.0.0.1:1").await?;
         read(&stream).await
     };
     let accepted = async {
@@ -71,7 +72,8 @@ async fn connect(server: &Tls, client: &Tls) -> Result<Access, [String; 2]> {
             Ok(access)
         }
         (accepted, dialed) => {
-            Err([accepted.err(), dialed.err()].map(|e| e.map_or(String::new(), |e| e.to_string())))
+            let cause = |error: io::Error| error.to_string().split(": ").next().unwrap().to_owned();
+            Err([accepted.err(), dialed.err()].map(|error| error.map_or(String::new(), cause)))
         }
     }
 }
@@ -103,7 +105,7 @@ async fn a_signed_certificate_has_the_rights_that_its_name_was_given() {
     assert_eq!(connect(&server, &client).await, Ok(Access::ReadOnly));
     // Otherwise a client could get the requests of others.
     let [_, learned] = connect(&client, &tls(&["cluster"])).await.unwrap_err();
-    assert_eq!(learned, "its certificate is that of a client");
+    assert_eq!(learned, "its certificate is that of a client, or of another host");
 }
 
 #[tokio::test]
@@ -121,7 +123,8 @@ async fn who_does_not_encrypt_is_refused_and_both_sides_say_why() {
         far.try_read(&mut [0; 4096]).unwrap();
         drop(far);
     };
-    let refused = soon(async { tokio::join!(tls.connect(near), close) }).await.0.err().unwrap();
+    let refused =
+        soon(async { tokio::join!(tls.connect(near, "127.0.0.1:1"), close) }).await.0.err().unwrap();
     assert!(refused.to_string().starts_with("it closed the connection instead of encrypting"), "{refused}");
 }
 
@@ -146,7 +149,8 @@ async fn silent_strangers_are_closed_when_others_come() {
 async fn large_messages_arrive_whole_although_the_socket_takes_only_parts() {
     let tls = tls(&["cluster"]);
     let (near, far) = socket_pair().await;
-    let (near, far) = soon(async { tokio::join!(tls.connect(near), tls.accept(Stream::Tcp(far))) }).await;
+    let (near, far) =
+        soon(async { tokio::join!(tls.connect(near, "127.0.0.1:1"), tls.accept(Stream::Tcp(far))) }).await;
     let (near, far) = (near.unwrap(), far.unwrap().0);
     let sent: Vec<u8> = (0..20_000_000u32).map(|n| (n / 3) as u8).collect();
     let write = async {

@@ -11,6 +11,7 @@ pub mod applier;
 mod busy_polling;
 mod client;
 mod driver;
+mod exposure;
 mod fault;
 mod gateway;
 mod handover;

@@ -11,6 +11,7 @@ use super::applier::Applier;
 use super::busy_polling::RequestCounter;
 use super::client::{Client, RequestMemory};
 use super::driver::{Driver, Parts};
+use super::exposure;
 use super::fault::Fence;
 use super::gateway::{self, Gateway};
 use super::handover::{Handover, Outcome, Report};
@@ -83,6 +84,7 @@ impl Running {
         let records = Arc::<Records>::default();
         let fence = Arc::new(Fence::new(records.clone()));
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
+        exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let own = Peer { id: node.id, address: node.address.clone() };
         let membership = Arc::new(Membership::new(own.clone()));
         let monitor = add_tables(node, &resources, &records, &membership, &fence);

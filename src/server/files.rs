@@ -13,8 +13,10 @@ use std::path::{Path, PathBuf};
 use crate::client::files::{self, FileError};
 use crate::client::{Role, Server};
 
-const SERVER_INFO: &str = "server-info";
-const NODE_STORE: &str = "node-store";
+/// File with the identity.
+pub const SERVER_INFO: &str = "server-info";
+/// File with the list of servers.
+pub const NODE_STORE: &str = "node-store";
 const VERSION: &str = "v1";
 const MODE: u32 = 0o664;
 
@@ -25,6 +27,22 @@ pub struct ServerInfo {
     pub address: String,
     /// Id of the server.
     pub id: u64,
+}
+
+impl ServerInfo {
+    /// Returns the content of `server-info`.
+    pub fn text(&self) -> String {
+        format!("{VERSION}\n{}\n{}\n", self.address, self.id)
+    }
+}
+
+/// Returns the content of `node-store`.
+pub fn node_store_text(servers: &[Server]) -> String {
+    let mut text = format!("{VERSION}\n");
+    for server in servers.iter().filter(|server| is_line(&server.address)) {
+        text += &format!("{}\n{}\n{}\n", server.address, server.id, server.role.name());
+    }
+    text
 }
 
 /// Files of a server in one directory.
@@ -51,17 +69,12 @@ impl Files {
 
     /// Replaces `server-info`.
     pub fn write_server_info(&self, own: &ServerInfo) -> Result<(), FileError> {
-        let text = format!("{VERSION}\n{}\n{}\n", own.address, own.id);
-        files::replace(&self.directory.join(SERVER_INFO), &text, MODE)
+        files::replace(&self.directory.join(SERVER_INFO), &own.text(), MODE)
     }
 
     /// Replaces `node-store` if its content changes. Omits servers whose address would make the file invalid.
     pub fn write_node_store(&self, servers: &[Server]) -> Result<(), FileError> {
-        let mut text = format!("{VERSION}\n");
-        for server in servers.iter().filter(|server| is_line(&server.address)) {
-            text += &format!("{}\n{}\n{}\n", server.address, server.id, server.role.name());
-        }
-        files::replace(&self.directory.join(NODE_STORE), &text, MODE)
+        files::replace(&self.directory.join(NODE_STORE), &node_store_text(servers), MODE)
     }
 
     fn read<T>(

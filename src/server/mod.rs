@@ -11,6 +11,7 @@
 
 pub mod contact;
 pub mod files;
+pub mod identity;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -179,7 +180,7 @@ impl Server {
             return Err(Error::Settings("auto-bootstrap and auto-join exclude each other"));
         }
         let files = Files::new(&self.path);
-        let (stored, known) = (files.server_info()?, files.node_store()?);
+        let (stored, known) = identity::of_server(&self.path, settings.address.as_deref())?;
         let own = match &stored {
             Some(own) => own.clone(),
             None if known.is_some() => return Err(Error::OwnInfoLost { path: self.path.clone() }),
@@ -190,6 +191,7 @@ impl Server {
             tracing::warn!(address = own.address, "a server keeps the address of its first start");
         }
         let node = self.start_node(&own, &settings)?;
+        identity::settle(&self.path, identity::Form::Lines, own.id)?;
         if stored.is_none() {
             // The directory contains the data of another node. To continue would mix two clusters.
             if let Some(warning) = node.warnings().into_iter().find(|warning| warning.is_urgent) {

@@ -23,6 +23,8 @@ use std::sync::Arc;
 pub(super) const LOCK_NAME: &str = "dqlite-lock";
 /// Empty file that marks a server with [`amnesia`](crate::raft::amnesia). The C library ignores it.
 pub(super) const AMNESIA_MARK: &str = "past-unknown";
+/// Empty file that marks a node that has had TLS. The C library ignores it.
+pub(super) const ENCRYPTION_MARK: &str = "tls-in-use";
 /// Term of the bootstrap configuration.
 const BOOTSTRAP_TERM: Term = Term(1);
 
@@ -106,6 +108,17 @@ impl LockedDirectory {
         self.metadata
             .write(&*self.fs, &self.path, BOOTSTRAP_TERM, None)
             .map_err(|e| Error::Bootstrap(e.to_string()))
+    }
+
+    /// Returns the path of the file that marks a node that has had TLS, if it exists.
+    pub fn encryption_mark(&self) -> Option<PathBuf> {
+        Some(self.path.join(ENCRYPTION_MARK)).filter(|path| self.fs.size(path).is_ok())
+    }
+
+    /// Creates that file. It serves a warning only, so it is not synced.
+    pub fn set_encryption_mark(&self) -> Result<(), Error> {
+        let path = self.path.join(ENCRYPTION_MARK);
+        self.fs.create(&path, Existing::Replace).map(drop).map_err(|e| Error::disk("create", &path, &e))
     }
 
     /// Creates an empty file without a name. Its space becomes free when it is closed.

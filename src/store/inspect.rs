@@ -4,7 +4,7 @@
 //! The lock is held during the inspection if the lock file exists. The file is not created. C releases before
 //! 1.16.5 do not lock, so without the file it is unknown whether a node is running.
 
-use super::directory::{AMNESIA_MARK, LOCK_NAME, Lock, exists};
+use super::directory::{AMNESIA_MARK, ENCRYPTION_MARK, LOCK_NAME, Lock, exists};
 use super::error::{Error, describe};
 use super::fs::{Disk, Fs, open_existing};
 use super::list::Name;
@@ -71,6 +71,8 @@ pub enum FileKind {
     SetAside,
     /// Mark of a server with amnesia.
     AmnesiaMark,
+    /// Mark of a node that has had TLS.
+    EncryptionMark,
     /// File that does not belong to dqlite.
     Foreign,
 }
@@ -126,6 +128,11 @@ impl Inspection {
         Ok(Inspection { has_lock_file: lock.is_some(), metadata, files, contents })
     }
 
+    /// Returns the configuration with which a node would start.
+    pub fn configuration(&self) -> Option<&Configuration> {
+        self.contents.as_ref().ok()?.configuration.as_ref().map(|(_, configuration)| configuration)
+    }
+
     /// Whether no node has ever used the directory.
     pub fn is_new(&self) -> bool {
         self.metadata.as_ref().is_ok_and(|metadata| metadata.is_absent())
@@ -159,6 +166,7 @@ fn files(fs: &dyn Fs, path: &Path) -> io::Result<Vec<FoundFile>> {
             Name::Temporary => FileKind::Unfinished,
             Name::Foreign if name == "metadata1" || name == "metadata2" => FileKind::Metadata,
             Name::Foreign if name == AMNESIA_MARK => FileKind::AmnesiaMark,
+            Name::Foreign if name == ENCRYPTION_MARK => FileKind::EncryptionMark,
             Name::Foreign if name == LOCK_NAME => FileKind::Lock,
             Name::Foreign if name.starts_with(SET_ASIDE_PREFIX) => FileKind::SetAside,
             Name::Foreign => FileKind::Foreign,

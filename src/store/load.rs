@@ -69,6 +69,10 @@ use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+/// Remedy for damage that a start must not repair. This directory may be the last copy of the data.
+const REJOIN: &str = "if other servers have a leader, remove this one from their cluster, rename its directory, \
+                      and let it join with a new one; if not, keep the directory and see 'dqlite check DIR'";
+
 /// Behaviour when segments are damaged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AutoRecovery {
@@ -441,8 +445,7 @@ impl Source<'_> {
         let Some(configuration) = configuration else {
             return Err(Damage::fatal(format!(
                 "{}. The damaged part may have added other servers, so this one must not lead alone. If it \
-                 has always been the only server, run 'dqlite repair {}'. Otherwise remove it from the \
-                 cluster and let it join again with an empty directory",
+                 has always been the only server, run 'dqlite repair {}'. Otherwise: {REJOIN}",
                 damage.text,
                 self.path.display()
             )));
@@ -567,8 +570,7 @@ impl Source<'_> {
             if let Some(offset) = segment.batch_behind_fault() {
                 return Err(Damage::fatal(context(&format_args!(
                     "{text}, but a valid batch follows at byte {offset}: these entries were durable. \
-                     Restore the file, or remove this node from the cluster and let it join again with an \
-                     empty directory"
+                     Restore the file. Otherwise: {REJOIN}"
                 ))));
             }
             notes.push(format!("dropped a torn write at the end of open segment {name}: {text}"));
@@ -587,8 +589,7 @@ impl Source<'_> {
             if let (Some(torn), true) = (torn, segment.count() > 0) {
                 return Err(Damage::fatal(format!(
                     "load open segment {torn}: its last batch is damaged, but {name} continues the log: \
-                     restore the file, or remove this node from the cluster and let it join again with an \
-                     empty directory"
+                     restore the file. Otherwise: {REJOIN}"
                 )));
             }
             if matches!(segment.tail, Tail::Fault { .. }) {
@@ -613,8 +614,7 @@ impl Source<'_> {
         match self.fs.first_index(&self.file(name)) {
             Some(first) if first != next => Err(Damage::fatal(format!(
                 "load open segment {name}: it begins at index {first}, but the log before it ends before \
-                 {next}: a file is missing. Restore it, or remove this node from the cluster and let it join \
-                 again with an empty directory"
+                 {next}: a file is missing. Restore it. Otherwise: {REJOIN}"
             ))),
             _ => Ok(()),
         }

@@ -60,7 +60,7 @@ mod writer;
 
 pub use directory::{Directory, LockedDirectory};
 pub use error::Error;
-pub use inspect::{Contents, FileKind, Inspection};
+pub use inspect::{Contents, FileKind, FoundFile, Inspection};
 pub use install::InstallRequest;
 #[cfg(feature = "internals")]
 pub use load::LoadedSnapshot;

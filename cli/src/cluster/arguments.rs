@@ -1,9 +1,11 @@
 //! Servers of a cluster: how the commands and the shell reach them, and what they say when that fails.
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
+use dqlite::data_directory::canonical;
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
@@ -92,9 +94,7 @@ impl ClusterArguments {
         for server in &self.servers {
             match server.strip_prefix("file://") {
                 // Only read: the file belongs to the program that wrote it.
-                Some(path) => {
-                    addresses.extend(read_servers(Path::new(path))?.into_iter().map(|server| server.address));
-                }
+                Some(path) => addresses.extend(read_addresses(Path::new(path))?),
                 None => addresses.push(server.clone()),
             }
         }
@@ -111,11 +111,21 @@ impl ClusterArguments {
     }
 }
 
-/// Reads the servers of a `cluster.yaml`. Fails if there are none.
-pub fn read_servers(path: &Path) -> Result<Vec<Server>, String> {
+/// Reads the addresses of a `cluster.yaml`. Reports those that are none, and fails if no other is left.
+fn read_addresses(path: &Path) -> Result<Vec<String>, String> {
     let shown = path.display();
-    let servers = YamlStore::new(path).load().map_err(|error| format!("{shown}: {error}"))?;
-    if servers.is_empty() { Err(format!("{shown} has no servers")) } else { Ok(servers) }
+    path.metadata().map_err(|error| format!("{shown}: {error}"))?;
+    let mut addresses = Vec::new();
+    for Server { address, .. } in YamlStore::new(path).load().map_err(|error| error.to_string())? {
+        match canonical(&address) {
+            // A node of the C API may have a numeric address without a port.
+            Err(cause) if address.parse::<IpAddr>().is_err() => {
+                eprintln!("dqlite: {shown}: the address {address:?} is not used: {cause}");
+            }
+            _ => addresses.push(address),
+        }
+    }
+    if addresses.is_empty() { Err(format!("{shown} has no servers")) } else { Ok(addresses) }
 }
 
 /// Parses the address of a server. Without a port, the library would take 8080, which nobody expects.

@@ -3,12 +3,13 @@
 
 use std::path::{Path, PathBuf};
 
-use dqlite::data_directory::{Configuration, Index};
-use dqlite::data_directory::{Contents, Error, FileKind, Inspection, RepairPlan, RepairStep};
+use dqlite::data_directory::{Configuration, Contents, FileKind, Inspection, RepairPlan};
 
-use crate::cluster::arguments::server_json;
-use crate::output::Outcome;
-use crate::output::json::Json;
+use super::advice::{path_word, print_rejoin};
+use super::check_json::{Report, kind};
+use super::identity::Identity;
+use super::report::{harmless, print_servers, reason, step_texts, unreadable};
+use crate::output::{Outcome, print_json, program_name};
 
 /// Says what is in a data directory, whether it is sound, and what a start would do. Changes nothing
 #[derive(clap::Args)]
@@ -32,15 +33,16 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
         Ok(found) => found,
         Err(error) => return unreadable(directory, &error, json),
     };
+    let identity = Identity::of(directory);
     if json {
-        println!("{}", as_json(directory, &found));
+        print_json(&Report::of(directory, &found, &identity));
     } else {
-        print(directory, &found);
+        print(directory, &found, &identity);
     }
-    outcome(&found)
+    if identity.refusal().is_some() { Outcome::Bad } else { outcome(&found) }
 }
 
-/// Returns `Bad` if a start would fail or lose a part of the log.
+/// Returns `Bad` if a start could not load the log, or would lose a part of it.
 pub fn outcome(found: &Inspection) -> Outcome {
     match &found.contents {
         Ok(contents) if !contents.is_lossy() => Outcome::Good,
@@ -48,32 +50,11 @@ pub fn outcome(found: &Inspection) -> Outcome {
     }
 }
 
-/// Reports a directory that cannot be read.
-pub fn unreadable(directory: &Path, error: &Error, json: bool) -> Outcome {
-    let text = reason(error);
-    let directory = directory.display().to_string();
-    if json {
-        let object =
-            vec![("directory", directory.into()), ("result", "unreadable".into()), ("error", text.into())];
-        println!("{}", Json::Object(object));
-    } else {
-        eprintln!("dqlite: {directory}: {text}");
-    }
-    Outcome::Unusable
-}
-
-/// Returns the text of an error without the name of the C function that the library puts in front of it.
-pub fn reason(error: &Error) -> String {
-    if matches!(error, Error::Locked) {
-        return "a running node uses it: stop the node first".into();
-    }
-    let text = error.to_string();
-    let text = text.split_once("(): ").map_or(text.as_str(), |(_, text)| text);
-    text.strip_prefix("io: ").unwrap_or(text).to_owned()
-}
-
-fn print(directory: &Path, found: &Inspection) {
+fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     println!("{}", directory.display());
+    if let Some((form, own)) = &identity.own {
+        println!("  server    {}@{}, says {}", own.id, harmless(&own.address), form.identity_file());
+    }
     match &found.metadata {
         Ok(metadata) if metadata.is_absent() => println!("  term      none yet"),
         Ok(metadata) => {
@@ -87,7 +68,7 @@ fn print(directory: &Path, found: &Inspection) {
     }
     println!("  files");
     for file in &found.files {
-        println!("    {:>10} bytes  {:<45}{}", file.size, file.name, kind_text(file.kind));
+        println!("    {:>10} bytes  {:<45}{}", file.size, harmless(&file.name), kind(file).1);
     }
     if !found.has_lock_file {
         println!(
@@ -96,7 +77,11 @@ fn print(directory: &Path, found: &Inspection) {
         );
     }
     println!();
-    print_verdict(directory, found);
+    identity.print_faults(directory, found.configuration());
+    if let Some(mismatch) = found.configuration().and_then(|configuration| identity.mismatch(configuration)) {
+        println!("Note: {}.", harmless(&mismatch));
+    }
+    print_verdict(directory, found, identity);
 }
 
 /// Prints snapshot, log and configuration.
@@ -122,37 +107,11 @@ fn print_contents(contents: &Contents) {
     }
 }
 
-/// Prints one server per line.
-pub fn print_servers(configuration: &Configuration) {
-    for server in &configuration.servers {
-        println!("    {}@{}  {}", server.id, server.address, server.role.name());
-    }
-}
-
-fn kind_text(kind: FileKind) -> String {
-    match kind {
-        FileKind::Metadata => "term and vote".into(),
-        FileKind::Lock => "lock".into(),
-        FileKind::Snapshot => "snapshot".into(),
-        FileKind::SnapshotMeta => "configuration of a snapshot".into(),
-        FileKind::ClosedSegment => "log".into(),
-        FileKind::OpenSegment { entries: Some(0), is_torn: false } => "log, spare".into(),
-        FileKind::OpenSegment { entries: Some(count), is_torn: false } => {
-            format!("log, open, {count} entries")
-        }
-        FileKind::OpenSegment { entries: Some(count), is_torn: true } => {
-            format!("log, open, {count} entries, then an incomplete write")
-        }
-        FileKind::OpenSegment { entries: None, .. } => "log, open, not readable".into(),
-        FileKind::Unfinished => "incomplete, removed by the next start".into(),
-        FileKind::AmnesiaMark => "gives no votes until a leader has brought it up to date".into(),
-        FileKind::SetAside => "damaged, set aside by an earlier start".into(),
-        FileKind::Foreign => "not a file of dqlite, ignored".into(),
-    }
-}
-
-fn print_verdict(directory: &Path, found: &Inspection) {
+fn print_verdict(directory: &Path, found: &Inspection, identity: &Identity) {
     match &found.contents {
+        Ok(contents) if !contents.is_lossy() && identity.refusal().is_some() => {
+            println!("The log is intact up to index {}.", contents.last_index);
+        }
         Ok(_) if found.is_new() => {
             println!("Sound: nothing in it yet. A node with id 1 would begin a new cluster.")
         }
@@ -164,20 +123,19 @@ fn print_verdict(directory: &Path, found: &Inspection) {
             if found.files.iter().any(|file| file.kind == FileKind::SetAside) {
                 println!(
                     "But an earlier start has renamed damaged files to corrupt-...: acknowledged writes\n\
-                     may be missing. Compare the data with another server or a backup before you remove\n\
-                     these files."
+                     may be missing. Keep these files, and compare the data with another server or a backup."
                 );
             }
         }
-        Ok(contents) => print_loss(directory, contents),
+        Ok(contents) => print_loss(directory, contents, identity),
         Err(error) => {
             println!("DAMAGED. A start would refuse: {}", reason(error));
-            print_repair(directory);
+            print_repair(directory, identity, None);
         }
     }
 }
 
-fn print_loss(directory: &Path, contents: &Contents) {
+fn print_loss(directory: &Path, contents: &Contents, identity: &Identity) {
     if contents.has_lost_vote && contents.set_aside.is_empty() && contents.torn.is_empty() {
         contents.notes.iter().for_each(|note| println!("DAMAGED: {note}."));
         println!(
@@ -206,110 +164,20 @@ fn print_loss(directory: &Path, contents: &Contents) {
              its last write is lost."
         );
     } else {
-        print_repair(directory);
+        print_repair(directory, identity, contents.configuration.as_ref().map(|(_, servers)| servers));
     }
 }
 
-fn print_repair(directory: &Path) {
+fn print_repair(directory: &Path, identity: &Identity, configuration: Option<&Configuration>) {
     println!("What to do (use the first of these that is possible):");
-    println!("  1. If the other servers have a leader: remove this server from the cluster, empty its");
-    println!("     directory, and let it join again. It gets all data from the leader.");
-    println!("  2. If there is a backup of the damaged file: restore it.");
+    print_rejoin(directory, identity.server().map(|own| &*own.address), &identity.others(configuration));
+    println!("  2. If there is a backup of the damaged file: copy the directory, and restore the file.");
     match RepairPlan::plan(directory) {
         Ok(plan) => {
-            println!("  3. {} repair {}", crate::output::program_name(), directory.display());
+            println!("  3. {} repair {}", program_name(), path_word(directory));
             println!("     It would keep everything up to index {}:", plan.last_index);
-            for step in &plan.steps {
-                println!("     {}", step_text(step));
-            }
+            step_texts(&plan).iter().for_each(|step| println!("     {step}"));
         }
         Err(error) => println!("  3. No repair is possible: {}", reason(&error)),
     }
-}
-
-/// Describes a step of a repair.
-pub fn step_text(step: &RepairStep) -> String {
-    match step {
-        RepairStep::Move { file, reason } => format!("move {file} away: {reason}"),
-        RepairStep::Cut { file, kept, reason, .. } if file == kept => {
-            format!("cut {file} before its damage: {reason}")
-        }
-        RepairStep::Cut { file, kept, reason, .. } => {
-            format!("cut {file} to {kept} before its damage: {reason}")
-        }
-        RepairStep::NewTerm { term, reason } => format!("begin term {term} without a vote: {reason}"),
-    }
-}
-
-/// Converts servers to JSON.
-pub fn servers_json(configuration: &Configuration) -> Json {
-    let servers = configuration.servers.iter();
-    Json::List(servers.map(|server| server_json(server.id.0, &server.address, server.role.into())).collect())
-}
-
-/// Converts the steps of a repair to JSON.
-pub fn steps_json(plan: &RepairPlan) -> Json {
-    plan.steps.iter().map(step_text).collect::<Vec<_>>().into()
-}
-
-fn as_json(directory: &Path, found: &Inspection) -> Json {
-    let result = match &found.contents {
-        Err(_) => "refused",
-        Ok(contents) if contents.is_lossy() => "lossy",
-        Ok(_) if found.is_new() => "new",
-        Ok(_) => "sound",
-    };
-    let mut object = vec![
-        ("directory", directory.display().to_string().into()),
-        ("result", result.into()),
-        ("error", found.contents.as_ref().err().map(reason).into()),
-        ("has_lock_file", found.has_lock_file.into()),
-    ];
-    let metadata = found.metadata.as_ref().ok();
-    object.push(("term", metadata.map(|metadata| metadata.term.0).into()));
-    let voted_for = metadata.and_then(|metadata| metadata.voted_for);
-    object.push(("voted_for", voted_for.map(|id| id.0).into()));
-    if let Ok(contents) = &found.contents {
-        object.extend(contents_json(contents));
-    }
-    let files = found.files.iter().map(|file| {
-        Json::Object(vec![
-            ("name", file.name.clone().into()),
-            ("size", file.size.into()),
-            ("kind", kind_text(file.kind).into()),
-        ])
-    });
-    object.push(("files", Json::List(files.collect())));
-    if outcome(found) == Outcome::Bad {
-        let plan = RepairPlan::plan(directory).ok();
-        object.push(("repair_keeps_up_to", plan.as_ref().map(|plan| plan.last_index.0).into()));
-        object.push(("repair_steps", plan.as_ref().map_or(Json::Null, steps_json)));
-    }
-    Json::Object(object)
-}
-
-fn contents_json(contents: &Contents) -> Vec<(&'static str, Json)> {
-    let snapshot = contents.snapshot.as_ref().map(|(point, size)| {
-        Json::Object(vec![
-            ("index", point.index.0.into()),
-            ("term", point.term.0.into()),
-            ("content_size", (*size).into()),
-        ])
-    });
-    let set_aside = contents.set_aside.iter().map(|(file, entries)| {
-        Json::Object(vec![("file", file.clone().into()), ("entries", (*entries).into())])
-    });
-    let configuration = contents.configuration.as_ref();
-    let index = |index: Index| Json::Number(index.0);
-    vec![
-        ("snapshot", snapshot.into()),
-        ("first_index", index(contents.first_index)),
-        ("last_index", index(contents.last_index)),
-        ("last_term", contents.last_term.0.into()),
-        ("configuration_index", configuration.map(|(index, _)| index.0).into()),
-        ("servers", configuration.map(|(_, configuration)| servers_json(configuration)).into()),
-        ("notes", contents.notes.clone().into()),
-        ("set_aside", Json::List(set_aside.collect())),
-        ("torn", contents.torn.clone().into()),
-    ]
 }

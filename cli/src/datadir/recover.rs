@@ -1,29 +1,33 @@
 //! `dqlite recover`: recovers a cluster that has lost too many servers to elect a leader. Chooses the
 //! remaining data directory with the newest log, and writes a new list of servers to it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use dqlite::data_directory::{AutoRecovery, Contents, Directory, Inspection, Recovered, give_to_owner};
+use dqlite::data_directory::identity::mark_recovered;
+use dqlite::data_directory::{AutoRecovery, Contents, Directory, Inspection, Recovered, read_configuration};
 use dqlite::data_directory::{Configuration, Index, Role, Server, ServerId, Term};
+use serde::Serialize;
 
-use crate::cluster::arguments::read_servers;
-use crate::datadir::check::{print_servers, reason, servers_json, unreadable};
-use crate::output::Outcome;
+use super::advice::{path_word, real};
+use super::identity::Identity;
+use super::report::{ServerJson, harmless, print_servers, reason, return_to_owner, servers_json, unreadable};
+use super::servers;
+use super::steps::{self, Place};
 use crate::output::consent::{self, Consent};
-use crate::output::json::Json;
+use crate::output::{Outcome, print_json, program_name};
 
 /// Recovers a cluster that has lost too many servers to elect a leader
 ///
 /// Name all directories that are left. The command chooses the one with the newest log, and writes the new
-/// list of servers into it.
+/// list of servers into it, also into info.yaml and cluster.yaml, or server-info and node-store. It then
+/// prints the commands that give each server its copy. The same command moves a cluster to new addresses.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Data directory that is left. Repeat the option for each
     #[arg(long, value_name = "DIR", required = true)]
     from: Vec<PathBuf>,
     /// Server of the new cluster. Repeat the option for each. ROLE is voter (the default), stand-by or spare
-    #[arg(long = "server", value_name = "ID@ADDRESS[:ROLE]", required = true, value_parser = server)]
+    #[arg(long = "server", value_name = "ID@ADDRESS[:ROLE]", required = true, value_parser = servers::parse)]
     servers: Vec<Server>,
     /// Demand that this directory is kept. The command fails if another one has a newer log
     #[arg(long, value_name = "DIR")]
@@ -36,6 +40,7 @@ pub struct Arguments {
 struct Candidate {
     directory: PathBuf,
     contents: Contents,
+    identity: Identity,
 }
 
 impl Candidate {
@@ -47,143 +52,161 @@ impl Candidate {
 
     fn shown(&self) -> String {
         let Contents { highest_term, last_index, .. } = &self.contents;
-        format!("{}: term {highest_term}, last index {last_index}", self.directory.display())
+        let server = self.identity.server().map_or(String::new(), |own| format!(", server {}", own.id));
+        format!("{}: term {highest_term}, last index {last_index}{server}", self.directory.display())
     }
+
+    fn configuration(&self) -> Option<&Configuration> {
+        self.contents.configuration.as_ref().map(|(_, configuration)| configuration)
+    }
+
+    /// Returns the server of a new list whose directory this was: the one with its id, or else with its
+    /// address.
+    fn owner<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
+        let own = self.identity.server()?;
+        new.get(ServerId(own.id)).or_else(|| new.by_address(&own.address))
+    }
+
+    /// Returns the server of a new list that gets this directory if it is kept.
+    fn heir<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
+        self.owner(new).or(new.servers.first().filter(|_| new.servers.len() == 1))
+    }
+}
+
+/// Recovery that was checked.
+struct Plan<'a> {
+    candidates: &'a [Candidate],
+    kept: &'a Candidate,
+    configuration: Configuration,
 }
 
 /// Executes the command. Everything is checked before the question, so that exactly the printed plan is
 /// executed.
 pub fn run(arguments: &Arguments) -> Outcome {
     let options = &arguments.consent;
-    let configuration = match configuration(&arguments.servers) {
+    let wrong_usage = |problem: String| {
+        refuse(options, &problem);
+        Outcome::Unusable
+    };
+    let configuration = match servers::configuration(arguments.servers.clone()) {
         Ok(configuration) => configuration,
-        Err(problem) => {
-            refuse(options, &problem);
-            return Outcome::Unusable;
-        }
+        Err(problem) => return wrong_usage(problem),
     };
     let candidates = match candidates(arguments) {
         Ok(candidates) => candidates,
         Err(outcome) => return outcome,
     };
-    let Some(best) = candidates.iter().max_by_key(|candidate| candidate.rank()) else {
-        return refuse(options, "none of the directories holds any data");
+    let kept = match choose(&candidates, arguments.keep.as_deref(), &configuration) {
+        Ok(kept) => kept,
+        Err(problem) => return refuse(options, &problem),
     };
-    let kept = match &arguments.keep {
-        None => best,
-        Some(wanted) => match candidates.iter().find(|candidate| same(&candidate.directory, wanted)) {
-            None => return refuse(options, "the directory of --keep is not one of those after --from"),
-            Some(found) if found.rank() < best.rank() => {
-                let text = format!(
-                    "{} is behind {}: what only the latter has would be lost. Leave --keep out",
-                    found.shown(),
-                    best.shown()
-                );
-                return refuse(options, &text);
-            }
-            Some(found) => found,
-        },
-    };
+    if let Err(problem) = servers::check_addresses(&configuration, kept.configuration()) {
+        return wrong_usage(problem);
+    }
+    let plan = Plan { candidates: &candidates, kept, configuration };
     if !options.json {
-        print_plan(&candidates, kept, &configuration);
+        plan.print();
     }
     if !consent::is_given(options, "Write this list of servers?") {
-        say(options, "planned", (&candidates, kept), &configuration, None);
+        plan.say(options, None);
         return Outcome::Bad;
     }
-    match write(&kept.directory, &configuration) {
+    match write(kept, &plan.configuration) {
         Ok(recovered) => {
-            say(options, "recovered", (&candidates, kept), &configuration, Some(recovered));
-            if !options.json {
-                print_done(kept, recovered, &configuration);
-            }
+            plan.say(options, Some(recovered));
             Outcome::Good
         }
         Err(problem) => refuse(options, &problem),
     }
 }
 
+/// Returns the directory to keep. Among equally new ones, prefers that of a server which stays.
+fn choose<'a>(
+    candidates: &'a [Candidate],
+    wanted: Option<&Path>,
+    new: &Configuration,
+) -> Result<&'a Candidate, String> {
+    let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
+    let best = best.ok_or("none of the directories holds any data")?;
+    let Some(wanted) = wanted else { return Ok(best) };
+    match candidates.iter().find(|candidate| real(&candidate.directory) == real(wanted)) {
+        None => Err("the directory of --keep is not one of those after --from".into()),
+        Some(found) if found.rank() < best.rank() => Err(format!(
+            "{} is behind {}: what only the latter has would be lost. Leave --keep out",
+            found.shown(),
+            best.shown()
+        )),
+        Some(found) => Ok(found),
+    }
+}
+
 /// Writes the servers of a `cluster.yaml` into the directory of a stopped node without a question, for the
 /// command `.reconfigure` of the shell.
 pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
-    let servers = read_servers(list)?.into_iter();
-    let servers = servers.map(|server| Server {
-        id: ServerId(server.id),
-        address: server.address,
-        role: server.role.into(),
-    });
-    let configuration = configuration(&servers.collect::<Vec<_>>())?;
+    let in_list = |problem: String| format!("{}: {problem}", list.display());
+    list.metadata().map_err(|error| in_list(error.to_string()))?;
+    let listed = read_configuration(list).map_err(|error| error.to_string())?.unwrap_or_default();
+    if listed.is_empty() {
+        return Err(format!("{} has no servers", list.display()));
+    }
+    let server =
+        |dqlite::Server { id, address, role }| Server { id: ServerId(id), address, role: role.into() };
+    let configuration = servers::configuration(listed.into_iter().map(server).collect()).map_err(in_list)?;
     let shown = directory.display();
     let found = Inspection::of(directory).map_err(|error| format!("{shown}: {}", reason(&error)))?;
-    if intact(directory, found)?.last_index == Index(0) {
+    let contents = intact(directory, found)?;
+    if contents.last_index == Index(0) {
         return Err(format!("{shown} holds no data"));
     }
-    write(directory, &configuration).map(drop)
-}
-
-/// Writes a new list of servers into a directory.
-fn write(directory: &Path, configuration: &Configuration) -> Result<Recovered, String> {
-    let recovered = Directory::open(directory)
-        .and_then(|directory| directory.lock())
-        .and_then(|mut directory| directory.recover(configuration, AutoRecovery::Off))
-        .map_err(|error| format!("{}: {}", directory.display(), reason(&error)))?;
-    if let Err(error) = give_to_owner(directory) {
-        eprintln!("dqlite: the new files could not be given to the owner of the directory: {error}");
+    let kept = Candidate { directory: directory.to_owned(), contents, identity: Identity::of(directory) };
+    servers::check_addresses(&configuration, kept.configuration()).map_err(in_list)?;
+    write(&kept, &configuration)?;
+    if let Some(own) = kept.identity.server() {
+        let (id, address) = (own.id, harmless(&own.address));
+        match kept.heir(&configuration) {
+            Some(heir) if heir.id.0 == id && heir.address == own.address => {}
+            Some(heir) => eprintln!(
+                "dqlite: {shown} belonged to server {id} at {address}, and now belongs to server {} at {}",
+                heir.id, heir.address
+            ),
+            None => eprintln!(
+                "dqlite: {shown} belongs to server {id} at {address}, which is not in the list: only the \
+                 servers of the list can start with copies of it"
+            ),
+        }
     }
-    Ok(recovered)
+    Ok(())
 }
 
-fn same(one: &Path, other: &Path) -> bool {
-    match (fs::canonicalize(one), fs::canonicalize(other)) {
-        (Ok(one), Ok(other)) => one == other,
-        _ => one == other,
+/// Writes a new list of servers into the log of a directory, and into the files beside it.
+fn write(kept: &Candidate, configuration: &Configuration) -> Result<Recovered, String> {
+    let directory = &kept.directory;
+    let failed = |error| format!("{}: {}", directory.display(), reason(&error));
+    let mut locked = Directory::open(directory).and_then(|directory| directory.lock()).map_err(failed)?;
+    let written = locked.recover(configuration, AutoRecovery::Off).map_err(failed).and_then(|recovered| {
+        let (listed, own) = (servers::listed(configuration), kept.heir(configuration).map(|heir| heir.id.0));
+        mark_recovered(directory, &listed)
+            .and_then(|()| {
+                kept.identity.forms.iter().try_for_each(|form| form.write(directory, own, &listed))
+            })
+            .map_err(|error| format!("{error}. The log has the new list already: run the command again"))?;
+        Ok(recovered)
+    });
+    return_to_owner(directory);
+    written
+}
+
+fn refuse(options: &Consent, error: &str) -> Outcome {
+    #[derive(Serialize)]
+    struct Refused<'a> {
+        result: &'a str,
+        error: &'a str,
     }
-}
-
-fn refuse(options: &Consent, text: &str) -> Outcome {
     if options.json {
-        println!("{}", Json::Object(vec![("result", "refused".into()), ("error", text.into())]));
+        print_json(&Refused { result: "refused", error });
     }
-    eprintln!("dqlite: {text}");
+    eprintln!("dqlite: {error}");
     Outcome::Bad
-}
-
-/// Checks the list of servers. With an invalid list, the cluster would never elect a leader.
-fn configuration(servers: &[Server]) -> Result<Configuration, String> {
-    let mut configuration = Configuration::default();
-    for server in servers {
-        if configuration.contains(server.id) {
-            return Err(format!("two servers have the id {}", server.id));
-        }
-        if configuration.by_address(&server.address).is_some() {
-            return Err(format!("two servers have the address {}", server.address));
-        }
-        configuration.servers.push(server.clone());
-    }
-    if configuration.voters().next().is_none() {
-        return Err("at least one --server must be a voter, because only a voter can be the leader".into());
-    }
-    Ok(configuration)
-}
-
-fn server(text: &str) -> Result<Server, String> {
-    let wrong = || "it does not have the form ID@ADDRESS or ID@ADDRESS:ROLE".to_owned();
-    let (id, rest) = text.split_once('@').ok_or_else(wrong)?;
-    let id = id.parse().ok().filter(|id| *id != 0).ok_or_else(wrong)?;
-    let (address, role) = match rest.rsplit_once(':') {
-        Some((address, "voter")) => (address, Role::Voter),
-        Some((address, "stand-by" | "standby")) => (address, Role::Standby),
-        Some((address, "spare")) => (address, Role::Spare),
-        // Neither a port nor the end of an IPv6 address in brackets.
-        Some((_, end)) if end.starts_with(|c: char| c.is_ascii_alphabetic()) && !end.ends_with(']') => {
-            return Err(format!("{end} is not voter, stand-by or spare"));
-        }
-        _ => (rest, Role::Voter),
-    };
-    if address.is_empty() || address.contains(char::is_whitespace) {
-        return Err(wrong());
-    }
-    Ok(Server { id: ServerId(id), address: address.to_owned(), role })
 }
 
 /// Reads all directories. All must be sound, because a damaged one may have the newest log.
@@ -191,7 +214,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
     let options = &arguments.consent;
     let mut candidates: Vec<Candidate> = Vec::new();
     for directory in &arguments.from {
-        if candidates.iter().any(|candidate| same(&candidate.directory, directory)) {
+        if candidates.iter().any(|candidate| real(&candidate.directory) == real(directory)) {
             return Err(refuse(options, &format!("{} is given twice", directory.display())));
         }
         let found = match Inspection::of(directory) {
@@ -200,7 +223,8 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
         };
         let contents = intact(directory, found).map_err(|problem| refuse(options, &problem))?;
         if contents.last_index > Index(0) {
-            candidates.push(Candidate { directory: directory.clone(), contents });
+            let identity = Identity::of(directory);
+            candidates.push(Candidate { directory: directory.clone(), contents, identity });
         }
     }
     Ok(candidates)
@@ -213,90 +237,152 @@ fn intact(directory: &Path, found: Inspection) -> Result<Contents, String> {
         Ok(contents) => contents.notes.join("; "),
         Err(error) => reason(&error),
     };
-    let (shown, program) = (directory.display(), crate::output::program_name());
-    Err(format!("{shown} is damaged: {damage}. First: {program} check {shown}"))
+    let (shown, program) = (directory.display(), program_name());
+    Err(format!("{shown} is damaged: {damage}. First: {program} check {}", path_word(directory)))
 }
 
-fn print_plan(candidates: &[Candidate], kept: &Candidate, configuration: &Configuration) {
-    println!("The directory with the newest log, which is kept:");
-    println!("  {}", kept.shown());
-    for other in candidates.iter().filter(|other| other.directory != kept.directory) {
-        println!("Not newer:");
-        println!("  {}", other.shown());
-        if other.contents.last_index > kept.contents.last_index {
-            println!(
-                "    Its entries after index {} were never committed, or were",
-                kept.contents.last_index
-            );
-            println!("    replaced in a later term. They are dropped.");
+impl Plan<'_> {
+    fn print(&self) {
+        let kept = self.kept;
+        println!("The directory with the newest log, which is kept:");
+        println!("  {}", kept.shown());
+        for other in self.candidates.iter().filter(|other| other.directory != kept.directory) {
+            println!("Not newer:");
+            println!("  {}", other.shown());
+            if other.contents.last_index > kept.contents.last_index {
+                println!(
+                    "    Its entries after index {} were never committed, or were",
+                    kept.contents.last_index
+                );
+                println!("    replaced in a later term. They are dropped.");
+            }
+        }
+        for note in &kept.contents.notes {
+            println!("  {note}");
+        }
+        if let Some((index, old)) = &kept.contents.configuration {
+            println!("Servers until now (log index {index}):");
+            print_servers(old);
+            // Every majority contains at least one of that many voters.
+            let (voters, enough) = (old.voters().count(), old.voters().count().div_ceil(2));
+            let given = self.given_voters(old);
+            if given >= enough {
+                println!(
+                    "With {given} of {voters} voters no acknowledged transaction is lost, if the directories"
+                );
+                println!("belong to different voters and were not changed since these stopped.");
+            } else {
+                println!(
+                    "LOSS IS POSSIBLE: {given} of {voters} voters are given, {enough} are needed to be sure of every"
+                );
+                println!("acknowledged transaction. Add more directories if you have them.");
+            }
+        }
+        println!("New list of servers:");
+        print_servers(&self.configuration);
+        self.warnings().iter().for_each(|warning| println!("WARNING: {}.", harmless(warning)));
+    }
+
+    /// Counts the voters whose directories are given. A directory without an identity is taken for one.
+    fn given_voters(&self, old: &Configuration) -> usize {
+        let owners = || self.candidates.iter().map(|candidate| candidate.identity.server());
+        let named = old.voters().filter(|voter| owners().flatten().any(|own| own.id == voter.id.0));
+        (named.count() + owners().filter(Option::is_none).count()).min(old.voters().count())
+    }
+
+    /// Returns what is allowed, but is often a mistake.
+    fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::new();
+        let is_member = |one: &Candidate, other: &Candidate| {
+            let known = one.identity.server().zip(other.configuration());
+            known.is_none_or(|(own, configuration)| configuration.contains(ServerId(own.id)))
+        };
+        for other in self.candidates.iter().filter(|other| other.directory != self.kept.directory) {
+            if !is_member(other, self.kept) || !is_member(self.kept, other) {
+                let (one, other) = (self.kept.directory.display(), other.directory.display());
+                warnings.push(format!("{one} and {other} may belong to different clusters"));
+            }
+        }
+        if self.candidates.iter().all(|candidate| candidate.identity.own.is_some()) {
+            for server in &self.configuration.servers {
+                if server.role == Role::Voter && self.old_directory(server).is_none() {
+                    warnings.push(format!(
+                        "no directory of the voter {} at {} was given. If that server is lost, leave it out: \
+                         a leader needs more than half of the voters",
+                        server.id, server.address
+                    ));
+                }
+            }
+        }
+        warnings
+    }
+
+    /// Returns the directory that a server of the new list had, or the kept one if that becomes its own.
+    fn old_directory(&self, server: &Server) -> Option<&Path> {
+        if self.kept.heir(&self.configuration) == Some(server) {
+            return Some(&self.kept.directory);
+        }
+        let is_own = |candidate: &&Candidate| candidate.owner(&self.configuration) == Some(server);
+        self.candidates.iter().find(is_own).map(|candidate| &*candidate.directory)
+    }
+
+    fn places(&self) -> Vec<Place> {
+        let Candidate { directory, identity, .. } = self.kept;
+        let place = |server| Place::of(server, directory, &identity.forms, self.old_directory(server));
+        self.configuration.servers.iter().map(place).collect()
+    }
+
+    /// Reports the entry that was written, or that nothing was.
+    fn say(&self, options: &Consent, recovered: Option<Recovered>) {
+        if options.json {
+            print_json(&Report {
+                result: if recovered.is_some() { "recovered" } else { "planned" },
+                keep: self.kept.directory.display().to_string(),
+                directories: self.candidates.iter().map(DirectoryJson::of).collect(),
+                servers: servers_json(&self.configuration),
+                index: recovered.map(|recovered| recovered.index.0),
+                term: recovered.map(|recovered| recovered.term.0),
+                warnings: self.warnings(),
+                places: recovered.map(|_| self.places()),
+            });
+        } else if let Some(Recovered { index, term }) = recovered {
+            println!("\nDone: the list of servers is entry {index} of term {term}.");
+            steps::print(&self.places(), &self.configuration, !self.kept.identity.forms.is_empty());
         }
     }
-    for note in &kept.contents.notes {
-        println!("  {note}");
-    }
-    if let Some((index, old)) = &kept.contents.configuration {
-        println!("Servers until now (log index {index}):");
-        print_servers(old);
-        // Every majority contains at least one of that many voters.
-        let (voters, enough) = (old.voters().count(), old.voters().count().div_ceil(2));
-        if candidates.len() >= enough {
-            println!(
-                "With {} of {voters} voters no acknowledged transaction is lost, if the directories",
-                candidates.len()
-            );
-            println!("belong to different voters and were not changed since these stopped.");
-        } else {
-            println!(
-                "LOSS IS POSSIBLE: {} of {voters} voters are given, {enough} are needed to be sure of every",
-                candidates.len()
-            );
-            println!("acknowledged transaction. Add more directories if you have them.");
+}
+
+/// Result in JSON.
+#[derive(Serialize)]
+struct Report<'a> {
+    result: &'static str,
+    keep: String,
+    directories: Vec<DirectoryJson>,
+    servers: Vec<ServerJson<'a>>,
+    index: Option<u64>,
+    term: Option<u64>,
+    warnings: Vec<String>,
+    places: Option<Vec<Place>>,
+}
+
+#[derive(Serialize)]
+struct DirectoryJson {
+    directory: String,
+    last_index: u64,
+    term: u64,
+    id: Option<u64>,
+    id_text: Option<String>,
+}
+
+impl DirectoryJson {
+    fn of(candidate: &Candidate) -> DirectoryJson {
+        let id = candidate.identity.server().map(|own| own.id);
+        DirectoryJson {
+            directory: candidate.directory.display().to_string(),
+            last_index: candidate.contents.last_index.0,
+            term: candidate.contents.highest_term.0,
+            id,
+            id_text: id.map(|id| id.to_string()),
         }
     }
-    println!("New list of servers:");
-    print_servers(configuration);
-}
-
-fn print_done(kept: &Candidate, recovered: Recovered, configuration: &Configuration) {
-    let directory = kept.directory.display();
-    println!();
-    println!("Done: the list of servers is entry {} of term {}.", recovered.index, recovered.term);
-    println!("Now:");
-    if configuration.servers.len() > 1 {
-        println!("  1. Replace the directory of each server in the list by a copy of {directory}.");
-        println!("  2. Start these servers.");
-    } else {
-        println!("  1. If {directory} is a copy, move it to the place where the server expects it.");
-        println!("  2. Start the server, with the id and the address of the list.");
-    }
-    println!("  3. To add other servers, empty their directories and let them join again.");
-    println!("Never start a server with its old directory: it could bring back dropped transactions.");
-}
-
-fn say(
-    options: &Consent,
-    result: &str,
-    (candidates, kept): (&[Candidate], &Candidate),
-    configuration: &Configuration,
-    recovered: Option<Recovered>,
-) {
-    if !options.json {
-        return;
-    }
-    let directories = candidates.iter().map(|candidate| {
-        Json::Object(vec![
-            ("directory", candidate.directory.display().to_string().into()),
-            ("last_index", candidate.contents.last_index.0.into()),
-            ("term", candidate.contents.highest_term.0.into()),
-        ])
-    });
-    let object = vec![
-        ("result", result.into()),
-        ("keep", kept.directory.display().to_string().into()),
-        ("directories", Json::List(directories.collect())),
-        ("servers", servers_json(configuration)),
-        ("index", recovered.map(|recovered| recovered.index.0).into()),
-        ("term", recovered.map(|recovered| recovered.term.0).into()),
-    ];
-    println!("{}", Json::Object(object));
 }

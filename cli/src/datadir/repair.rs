@@ -1,17 +1,20 @@
 //! `dqlite repair`: keeps the undamaged part of a directory, and moves the other files to a subdirectory.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use dqlite::data_directory::{Error, Inspection, RepairPlan, give_to_owner};
+use dqlite::data_directory::{Error, Inspection, RepairPlan};
+use serde::Serialize;
 
-use crate::datadir::check::{self, reason, step_text, steps_json, unreadable};
-use crate::output::Outcome;
+use super::advice::print_rejoin;
+use super::check;
+use super::identity::Identity;
+use super::report::{reason, return_to_owner, step_texts, unreadable};
 use crate::output::consent::{self, Consent};
-use crate::output::json::Json;
+use crate::output::{Outcome, print_json};
 
 const WARNING: &str = "\
-Repair this directory only if no other server has the data. If the other servers have a leader, empty this
-directory and let the server join again. Otherwise it could help to elect a leader without all transactions.";
+Repair this directory only if no other server has the data. If the other servers have a leader, rename it and
+let the server join with a new one. Otherwise it could help to elect a leader without all transactions.";
 
 /// Keeps everything in a damaged directory that is sound. Damaged files move into DIR/removed-N
 #[derive(clap::Args)]
@@ -23,80 +26,96 @@ pub struct Arguments {
     consent: Consent,
 }
 
+/// Result in JSON.
+#[derive(Serialize)]
+struct Report {
+    directory: String,
+    result: &'static str,
+    #[serde(flatten)]
+    details: Details,
+}
+
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Details {
+    None {},
+    Error { error: String },
+    Planned { steps: Vec<String>, last_index: u64 },
+    Done { steps: Vec<String>, last_index: u64, removed_to: Option<String> },
+}
+
+impl Arguments {
+    fn say(&self, result: &'static str, details: Details) {
+        if self.consent.json {
+            print_json(&Report { directory: self.directory.display().to_string(), result, details });
+        }
+    }
+
+    fn fail(&self, result: &'static str, error: &Error) -> Outcome {
+        self.say(result, Details::Error { error: reason(error) });
+        eprintln!("dqlite: {}: {}", self.directory.display(), reason(error));
+        Outcome::Bad
+    }
+}
+
 /// Prints the plan, asks, executes it, and checks the directory again.
 pub fn run(arguments: &Arguments) -> Outcome {
     let (directory, options) = (&arguments.directory, &arguments.consent);
+    let identity = Identity::of(directory);
     let plan = match RepairPlan::plan(directory) {
         Ok(plan) => plan,
         Err(error @ Error::Load(_)) => {
-            say(options, directory, "refused", vec![("error", reason(&error).into())]);
-            eprintln!("dqlite: {}: {}", directory.display(), reason(&error));
-            eprintln!("Restore a backup, or empty the directory and let the server join a cluster again.");
-            return Outcome::Bad;
+            let outcome = arguments.fail("refused", &error);
+            if !options.json {
+                println!("What to do (use the first of these that is possible):");
+                print_rejoin(directory, identity.server().map(|own| &*own.address), &identity.others(None));
+                println!("  2. Rename the directory and keep it, and restore a backup.");
+            }
+            return outcome;
         }
         Err(error) => return unreadable(directory, &error, options.json),
     };
     if plan.steps.is_empty() {
-        say(options, directory, "sound", Vec::new());
+        // Only the operator knows which server a directory belongs to.
+        if let Some(error) = identity.refusal() {
+            arguments.say("refused", Details::Error { error: error.into() });
+            return if options.json { Outcome::Bad } else { check::inspect(directory, false) };
+        }
+        arguments.say("sound", Details::None {});
         if !options.json {
             println!("{}: sound, nothing to do.", directory.display());
         }
         return Outcome::Good;
     }
-    let steps = steps_json(&plan);
-    let last_index = plan.last_index.0;
+    let (steps, last_index) = (step_texts(&plan), plan.last_index.0);
     if !options.json {
         println!("{}: the repair keeps everything up to index {last_index}:", directory.display());
-        for step in &plan.steps {
-            println!("  {}", step_text(step));
-        }
+        steps.iter().for_each(|step| println!("  {step}"));
         println!("Nothing is deleted: the files move to {}/removed-N.", directory.display());
         println!("{WARNING}");
     }
     if !consent::is_given(options, "Do this?") {
-        say(options, directory, "planned", vec![("steps", steps), ("last_index", last_index.into())]);
+        arguments.say("planned", Details::Planned { steps, last_index });
         return Outcome::Bad;
     }
-    match plan.run() {
-        Ok(aside) => {
-            let owned = give_to_owner(directory);
-            let aside = aside.map(|aside| aside.display().to_string());
-            let is_sound =
-                Inspection::of(directory).is_ok_and(|found| check::outcome(&found) == Outcome::Good);
-            let done = vec![
-                ("steps", steps),
-                ("last_index", last_index.into()),
-                ("removed_to", aside.clone().into()),
-            ];
-            say(options, directory, if is_sound { "repaired" } else { "still damaged" }, done);
-            if let Err(error) = owned {
-                eprintln!("dqlite: the new files could not be given to the owner of the directory: {error}");
-            }
-            if options.json {
-                return if is_sound { Outcome::Good } else { Outcome::Bad };
-            }
-            println!("Done. {}", aside.map_or(String::new(), |aside| format!("Moved away: {aside}")));
-            println!();
-            check::inspect(directory, false)
-        }
+    let removed_to = match plan.run() {
+        Ok(aside) => aside.map(|aside| aside.display().to_string()),
         Err(error) => {
-            say(options, directory, "failed", vec![("error", reason(&error).into())]);
-            eprintln!("dqlite: {}: {}", directory.display(), reason(&error));
+            let (outcome, directory) = (arguments.fail("failed", &error), directory.display());
             eprintln!(
-                "The files that were moved are in {}/removed-N. You can run the command again.",
-                directory.display()
+                "The files that were moved are in {directory}/removed-N. You can run the command again."
             );
-            Outcome::Bad
+            return outcome;
         }
+    };
+    return_to_owner(directory);
+    if !options.json {
+        println!("Done. {}\n", removed_to.map_or(String::new(), |aside| format!("Moved away: {aside}")));
+        return check::inspect(directory, false);
     }
-}
-
-fn say(options: &Consent, directory: &Path, result: &str, more: Vec<(&'static str, Json)>) {
-    if options.json {
-        let directory = directory.display().to_string();
-        let mut object: Vec<(&'static str, Json)> =
-            vec![("directory", directory.into()), ("result", result.into())];
-        object.extend(more);
-        println!("{}", Json::Object(object));
-    }
+    let is_sound = identity.refusal().is_none()
+        && Inspection::of(directory).is_ok_and(|found| check::outcome(&found) == Outcome::Good);
+    let result = if is_sound { "repaired" } else { "still damaged" };
+    arguments.say(result, Details::Done { steps, last_index, removed_to });
+    if is_sound { Outcome::Good } else { Outcome::Bad }
 }

@@ -7,6 +7,8 @@ use std::process::exit;
 use std::time::Duration;
 
 use dqlite::{Access, Client, Event, Node, NodeBuilder, NodeError, Role, Server};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::Serialize;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tokio::sync::watch;
@@ -15,8 +17,9 @@ use tokio::time::sleep;
 use crate::cluster::arguments::{ANSWER_TIMEOUT, TlsArguments, address, positive, role_name, runtime};
 use crate::cluster::status::REMOVED;
 use crate::cluster::survey::survey;
-use crate::output::{Outcome, failed, print_event};
+use crate::output::{Outcome, announce, failed};
 use crate::serve::notify::notify;
+use crate::units::{duration, duration_in, positive_duration, size_in};
 
 /// Time between two questions to the other servers, while this one knows no leader.
 const MEMBERSHIP_PERIOD: Duration = Duration::from_secs(5);
@@ -31,17 +34,17 @@ pub struct Arguments {
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Address at which the other servers and the clients reach this node, as in 10.0.0.1:9001. It stays the
-    /// same at every start
+    /// same at every start. With the name of a host, the node listens on the address of that name
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     address: String,
     /// Servers of the cluster that this node joins. Exactly one node starts without them: it creates the
     /// cluster
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
     join: Vec<String>,
-    /// Time limit in seconds for joining at the first start
-    #[arg(long, value_name = "SECONDS", default_value_t = 30, value_parser = positive())]
-    join_timeout: u64,
-    /// Numeric address on which the node listens, if it is another one
+    /// Time limit for joining at the first start. A number alone is seconds
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = positive_duration)]
+    join_timeout: Duration,
+    /// Address on which the node listens, if it is another one. 0.0.0.0:PORT means all interfaces
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: Option<String>,
     #[command(flatten)]
@@ -62,18 +65,28 @@ pub struct Arguments {
     /// Weight. Servers with a lower weight become voters first
     #[arg(long, value_name = "NUMBER", default_value_t = 0)]
     weight: u64,
-    /// Memory in MiB that requests, statements, rows and transactions of all clients may take. 0: no limit
-    #[arg(long, value_name = "MIB", default_value_t = 0)]
-    memory_budget: u32,
+    /// Memory that requests, statements, rows and transactions of all clients may take, as in 2GiB. A number
+    /// alone is MiB. 0: no limit
+    #[arg(long, value_name = "SIZE", default_value = "0", value_parser = mebibytes)]
+    memory_budget: u64,
     /// Keep the databases in a file and not in memory
     #[arg(long)]
     disk_mode: bool,
-    /// Numeric address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
+    /// Address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<String>,
-    /// Time in milliseconds after which a request is reported as slow in the log. 0 turns this off
-    #[arg(long, value_name = "MS", default_value_t = 1000)]
-    slow_requests: u64,
+    /// Time that a write waits for the open transaction of another client, as in 500ms or 30s. The default is
+    /// 5s. The setting of the leader applies
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    busy_timeout: Option<Duration>,
+    /// Time without a request after which an open transaction is rolled back, so that others can write. The
+    /// default, 0, is no limit
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    transaction_timeout: Option<Duration>,
+    /// Time after which a request is reported as slow in the log. A number alone is milliseconds. 0 turns this
+    /// off
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = milliseconds)]
+    slow_requests: Duration,
     /// Keep the text of SQL out of the log and of the tables about this node
     #[arg(long)]
     hide_sql: bool,
@@ -82,9 +95,35 @@ pub struct Arguments {
     json: bool,
 }
 
+/// Details of the event "ready". The id is also a text, for readers whose numbers have 53 bits.
+#[derive(Serialize)]
+struct Ready<'a> {
+    address: &'a str,
+    id: u64,
+    id_text: String,
+}
+
+/// Details of the event "status".
+#[derive(Serialize)]
+struct Status<'a> {
+    leader: Option<&'a str>,
+    role: &'a str,
+}
+
+#[derive(Serialize)]
+struct NoDetails {}
+
 /// Returns a number of servers. More than a cluster can have means all of them.
 fn number(servers: u64) -> u32 {
     u32::try_from(servers).unwrap_or(u32::MAX)
+}
+
+fn milliseconds(text: &str) -> Result<Duration, String> {
+    duration_in(text, Duration::from_millis(1))
+}
+
+fn mebibytes(text: &str) -> Result<u64, String> {
+    size_in(text, 1 << 20)
 }
 
 /// Parses a name and its rights, as in `reports=read-only`.
@@ -98,15 +137,21 @@ impl Arguments {
     fn node(&self) -> NodeBuilder {
         let mut node = Node::builder(&self.dir, &self.address)
             .join(&self.join)
-            .join_timeout(Duration::from_secs(self.join_timeout))
+            .join_timeout(self.join_timeout)
             .roles(number(self.voters), number(self.standbys))
             .failure_domain(self.failure_domain)
             .weight(self.weight)
-            .memory_budget(u64::from(self.memory_budget) << 20)
+            .memory_budget(self.memory_budget)
             .disk_mode(self.disk_mode)
-            .slow_requests(Duration::from_millis(self.slow_requests));
+            .slow_requests(self.slow_requests);
         if let Some(address) = &self.metrics {
             node = node.metrics_on(address);
+        }
+        if let Some(timeout) = self.busy_timeout {
+            node = node.busy_timeout(timeout);
+        }
+        if let Some(timeout) = self.transaction_timeout {
+            node = node.transaction_timeout(timeout);
         }
         if self.hide_sql {
             node = node.hide_sql();
@@ -125,7 +170,7 @@ impl Arguments {
 
     /// Prints an event without details.
     fn tell(&self, event: &str, text: &str) {
-        print_event(self.json, event, text, Vec::new());
+        announce(self.json, event, text, &NoDetails {});
     }
 
     /// Returns why the node does not start, and what to do next.
@@ -154,7 +199,7 @@ impl Arguments {
                 crate::output::program_name(),
                 self.join.join(",")
             ),
-            _ => text.replace("`join`", "--join"),
+            _ => text.replace("`join`", "--join").replace("`listen_on`", "--listen"),
         }
     }
 }
@@ -162,6 +207,7 @@ impl Arguments {
 /// Executes the command.
 pub fn run(arguments: &Arguments) -> Outcome {
     dqlite::log_lines::install_for_program(arguments.json);
+    raise_descriptor_limit();
     let prepared = stop_signals().and_then(|stops| Ok((stops, runtime()?)));
     let (mut stops, runtime) = match prepared {
         Ok(prepared) => prepared,
@@ -173,6 +219,15 @@ pub fn run(arguments: &Arguments) -> Outcome {
             notify(&format!("STATUS=Failed: {}", problem.replace('\n', " ")));
             failed(arguments.json, &problem)
         }
+    }
+}
+
+/// Raises the soft limit of file descriptors to the hard one. Each client takes a descriptor, and systemd
+/// starts a service with a soft limit of 1024.
+fn raise_descriptor_limit() {
+    let limit = getrlimit(Resource::Nofile);
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
+        eprintln!("dqlite: cannot raise the limit of file descriptors, which limits the clients: {error}");
     }
 }
 
@@ -206,7 +261,7 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     };
     let (id, address, directory) = (node.id(), node.address(), node.directory().display());
     let text = format!("Server {id} is ready at {address}. Its directory is {directory}.");
-    print_event(arguments.json, "ready", &text, vec![("address", address.into())]);
+    announce(arguments.json, "ready", &text, &Ready { address, id, id_text: id.to_string() });
     notify("READY=1");
     let fault = tokio::select! {
         fault = watch_events(&node, arguments) => fault,
@@ -240,8 +295,7 @@ async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
         let named = leader.as_ref().map_or("no leader".into(), |address| format!("leader {address}"));
         let status = format!("{named}, this server: {role}");
         if status != told {
-            let details = vec![("leader", leader.clone().into()), ("role", role.into())];
-            print_event(arguments.json, "status", &status, details);
+            announce(arguments.json, "status", &status, &Status { leader: leader.as_deref(), role });
             notify(&format!("STATUS={status}"));
             told = status;
         }

@@ -325,7 +325,7 @@ fn check_tells_term_log_servers_and_what_would_be_lost() {
     );
     assert_eq!(
         found["servers"][1],
-        serde_json::json!({"id": 77, "address": "127.0.0.1:29077", "role": "stand-by"})
+        serde_json::json!({"id": 77, "id_text": "77", "address": "127.0.0.1:29077", "role": "stand-by"})
     );
     assert_eq!(found["configuration_index"], 37);
 
@@ -479,9 +479,9 @@ fn recover_chooses_the_directory_that_knows_most_and_changes_no_other() {
     assert_eq!(image(stale.path()), before[0]);
     let (_, found) = json(&["check", &fresh_path]);
     let servers = serde_json::json!([
-        {"id": 5, "address": "[::1]:9", "role": "voter"},
-        {"id": 6, "address": "host:9", "role": "stand-by"},
-        {"id": 7, "address": "host:10", "role": "spare"},
+        {"id": 5, "id_text": "5", "address": "[::1]:9", "role": "voter"},
+        {"id": 6, "id_text": "6", "address": "host:9", "role": "stand-by"},
+        {"id": 7, "id_text": "7", "address": "host:10", "role": "spare"},
     ]);
     assert_eq!((&found["servers"], &found["configuration_index"]), (&servers, &5.into()));
 }
@@ -558,7 +558,7 @@ fn the_shell_writes_a_cluster_yaml_into_the_directory_of_a_stopped_node() {
     };
     assert_eq!(reconfigure(&dir), (0, "OK\n".into()));
     let (_, found) = json(&["check", &shown(&dir)]);
-    let servers = serde_json::json!([{"id": 7, "address": "10.0.0.7:1", "role": "voter"}]);
+    let servers = serde_json::json!([{"id": 7, "id_text": "7", "address": "10.0.0.7:1", "role": "voter"}]);
     assert_eq!(found["servers"], servers);
 
     let _lock = Directory::open(dir.path()).unwrap().lock().unwrap();

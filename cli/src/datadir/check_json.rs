@@ -1,0 +1,178 @@
+//! Output of `dqlite check --json`, and the names of the kinds of files.
+
+use std::path::Path;
+
+use dqlite::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERED, SERVER_INFO};
+use dqlite::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPlan};
+use serde::Serialize;
+
+use super::identity::Identity;
+use super::report::{ServerJson, reason, servers_json, step_texts};
+
+/// Result of a check.
+#[derive(Serialize)]
+pub struct Report<'a> {
+    directory: String,
+    result: &'static str,
+    error: Option<String>,
+    has_lock_file: bool,
+    term: Option<u64>,
+    voted_for: Option<u64>,
+    voted_for_text: Option<String>,
+    identity: Option<Own<'a>>,
+    identity_notes: Vec<String>,
+    #[serde(flatten)]
+    log: Option<Log<'a>>,
+    files: Vec<File<'a>>,
+    #[serde(flatten)]
+    repair: Option<Repair>,
+}
+
+#[derive(Serialize)]
+struct Own<'a> {
+    file: &'static str,
+    id: u64,
+    id_text: String,
+    address: &'a str,
+}
+
+#[derive(Serialize)]
+struct Log<'a> {
+    snapshot: Option<Snapshot>,
+    first_index: u64,
+    last_index: u64,
+    last_term: u64,
+    configuration_index: Option<u64>,
+    servers: Option<Vec<ServerJson<'a>>>,
+    notes: &'a [String],
+    set_aside: Vec<SetAside<'a>>,
+    torn: &'a [String],
+}
+
+#[derive(Serialize)]
+struct Snapshot {
+    index: u64,
+    term: u64,
+    content_size: u64,
+}
+
+#[derive(Serialize)]
+struct SetAside<'a> {
+    file: &'a str,
+    entries: Option<u64>,
+}
+
+#[derive(Serialize)]
+struct File<'a> {
+    name: &'a str,
+    size: u64,
+    kind: String,
+    code: &'static str,
+}
+
+#[derive(Serialize)]
+struct Repair {
+    repair_keeps_up_to: Option<u64>,
+    repair_steps: Option<Vec<String>>,
+}
+
+impl<'a> Report<'a> {
+    /// Collects what was found in a directory.
+    pub fn of(directory: &Path, found: &'a Inspection, identity: &'a Identity) -> Report<'a> {
+        let error = found.contents.as_ref().err().map(reason).or(identity.refusal().map(str::to_owned));
+        let result = match &found.contents {
+            _ if error.is_some() => "refused",
+            Ok(contents) if contents.is_lossy() => "lossy",
+            _ if found.is_new() => "new",
+            _ => "sound",
+        };
+        let metadata = found.metadata.as_ref().ok();
+        let voted_for = metadata.and_then(|metadata| metadata.voted_for).map(|id| id.0);
+        let file = |file: &'a FoundFile| {
+            let (code, kind) = kind(file);
+            File { name: &file.name, size: file.size, kind, code }
+        };
+        let repair = matches!(result, "refused" | "lossy").then(|| {
+            let plan = RepairPlan::plan(directory).ok();
+            let repair_keeps_up_to = plan.as_ref().map(|plan| plan.last_index.0);
+            Repair { repair_keeps_up_to, repair_steps: plan.as_ref().map(step_texts) }
+        });
+        let mismatch = found.configuration().and_then(|configuration| identity.mismatch(configuration));
+        Report {
+            directory: directory.display().to_string(),
+            result,
+            error,
+            has_lock_file: found.has_lock_file,
+            term: metadata.map(|metadata| metadata.term.0),
+            voted_for,
+            voted_for_text: voted_for.map(|id| id.to_string()),
+            identity: identity.own.as_ref().map(|(form, own)| Own {
+                file: form.identity_file(),
+                id: own.id,
+                id_text: own.id.to_string(),
+                address: &own.address,
+            }),
+            identity_notes: identity.faults.iter().map(|fault| fault.text.clone()).chain(mismatch).collect(),
+            log: found.contents.as_ref().ok().map(Log::of),
+            files: found.files.iter().map(file).collect(),
+            repair,
+        }
+    }
+}
+
+impl Log<'_> {
+    fn of(contents: &Contents) -> Log<'_> {
+        let configuration = contents.configuration.as_ref();
+        Log {
+            snapshot: contents.snapshot.as_ref().map(|(point, size)| Snapshot {
+                index: point.index.0,
+                term: point.term.0,
+                content_size: *size,
+            }),
+            first_index: contents.first_index.0,
+            last_index: contents.last_index.0,
+            last_term: contents.last_term.0,
+            configuration_index: configuration.map(|(index, _)| index.0),
+            servers: configuration.map(|(_, configuration)| servers_json(configuration)),
+            notes: &contents.notes,
+            set_aside: contents
+                .set_aside
+                .iter()
+                .map(|(file, entries)| SetAside { file, entries: *entries })
+                .collect(),
+            torn: &contents.torn,
+        }
+    }
+}
+
+/// Returns the kind of a file: a code for scripts, which never changes, and a description for people.
+pub fn kind(file: &FoundFile) -> (&'static str, String) {
+    let (code, text) = match file.kind {
+        FileKind::Metadata => ("metadata", "term and vote"),
+        FileKind::Lock => ("lock", "lock"),
+        FileKind::Snapshot => ("snapshot", "snapshot"),
+        FileKind::SnapshotMeta => ("snapshot_meta", "configuration of a snapshot"),
+        FileKind::ClosedSegment => ("closed_segment", "log"),
+        FileKind::OpenSegment { entries: Some(0), is_torn: false } => ("spare_segment", "log, spare"),
+        FileKind::OpenSegment { entries: Some(count), is_torn: false } => {
+            return ("open_segment", format!("log, open, {count} entries"));
+        }
+        FileKind::OpenSegment { entries: Some(count), is_torn: true } => {
+            return ("torn_segment", format!("log, open, {count} entries, then an incomplete write"));
+        }
+        FileKind::OpenSegment { entries: None, .. } => ("unreadable_segment", "log, open, not readable"),
+        FileKind::Unfinished => ("unfinished", "incomplete, removed by the next start"),
+        FileKind::AmnesiaMark => ("amnesia_mark", "gives no votes until a leader has brought it up to date"),
+        FileKind::EncryptionMark => ("tls_mark", "the node has had TLS, and warns if it starts without"),
+        FileKind::SetAside => ("set_aside", "damaged, set aside by an earlier start"),
+        // An empty identity or list counts as missing.
+        FileKind::Foreign => match (&*file.name, file.size) {
+            (INFO | SERVER_INFO, 1..) => ("identity", "id and address of this server"),
+            (CLUSTER | NODE_STORE, 1..) => ("server_list", "servers that were in the cluster last"),
+            (RECOVERED, 1..) => ("recovery_list", "servers of a recovery, for the next start"),
+            (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
+            _ => ("foreign", "not a file of dqlite, ignored"),
+        },
+    };
+    (code, text.into())
+}

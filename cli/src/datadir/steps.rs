@@ -1,0 +1,85 @@
+//! Steps that an operator takes after a recovery, so that each server starts with a copy of the recovered
+//! directory and with its own identity.
+
+use std::path::Path;
+
+use dqlite::data_directory::identity::Form;
+use dqlite::data_directory::{Configuration, Server};
+use serde::Serialize;
+
+use super::advice::{beside, path_word, print_command, real, write_command};
+use super::report::harmless;
+
+/// Files of a directory that may differ between servers, and that a start needs.
+const OWN_FILES: [&str; 3] = ["cluster.crt", "cluster.key", "failure-domain"];
+
+/// Directory with which a server starts.
+#[derive(Serialize)]
+pub struct Place {
+    id: u64,
+    id_text: String,
+    address: String,
+    directory: String,
+    /// Command for a shell that makes the directory. The recovered directory needs none.
+    command: Option<String>,
+}
+
+impl Place {
+    /// Returns the place of a server. `kept` is the recovered directory, `forms` are its files for the
+    /// identity, and `old` is the directory that the server had, if it is known.
+    pub fn of(server: &Server, kept: &Path, forms: &[Form], old: Option<&Path>) -> Place {
+        let (id, kept) = (server.id.0, real(kept));
+        let directory = old.map_or_else(|| beside(&kept, &format!("server-{id}")), real);
+        let mut commands = Vec::new();
+        if directory != kept {
+            let (target, aside) = (path_word(&directory), beside(&directory, "before-recovery"));
+            commands.extend(old.map(|_| format!("mv -T {target} {}", path_word(&aside))));
+            commands.push(format!("cp -aT {} {target}", path_word(&kept)));
+            for name in OWN_FILES.iter().filter(|name| directory.join(name).exists()) {
+                commands.push(format!("cp -a {} {target}", path_word(&aside.join(name))));
+            }
+            for form in forms {
+                let text = form.identity_text(id, &server.address);
+                commands.push(write_command(&directory.join(form.identity_file()), &text));
+            }
+        }
+        Place {
+            id,
+            id_text: id.to_string(),
+            address: server.address.clone(),
+            directory: directory.display().to_string(),
+            command: Some(commands.join(" && ")).filter(|command| !command.is_empty()),
+        }
+    }
+}
+
+/// Prints the steps.
+pub fn print(places: &[Place], configuration: &Configuration, has_identity: bool) {
+    println!("Now:");
+    println!("  1. Give each server its directory, before any of them starts.");
+    for Place { id, address, directory, command, .. } in places {
+        let (address, directory) = (harmless(address), harmless(directory));
+        match command {
+            None => println!("     Server {id} at {address} has {directory}, which is ready."),
+            Some(command) => {
+                println!("     Server {id} at {address} gets a copy as {directory}:");
+                print_command(command);
+            }
+        }
+    }
+    println!("  2. If a server expects its directory elsewhere or on another machine: rename the one that");
+    println!("     is there, and put this one in its place. Bring back files of your own from the old one.");
+    let what = if has_identity { "the address" } else { "the id and the address" };
+    let voters = configuration.voters().count();
+    if places.len() == 1 {
+        println!("  3. Start the server with {what} above.");
+    } else {
+        println!("  3. Start the servers together, each with {what} above.");
+        println!("     There is a leader when {} of the {voters} voters run.", voters / 2 + 1);
+    }
+    let addresses: Vec<String> = places.iter().map(|place| harmless(&place.address)).collect();
+    println!("  4. To bring another server back: rename its directory, and let it join with a new one;");
+    println!("     dqlite serve needs --join {}", addresses.join(","));
+    println!("Keep the renamed directories until you have checked the data. Never start a server with one:");
+    println!("it could bring back dropped transactions, or form a second cluster.");
+}

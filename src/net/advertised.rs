@@ -1,0 +1,158 @@
+//! Advertised addresses: those at which servers and clients reach a node. Unlike the addresses of
+//! [`super::addr`], they may have the name of a host.
+
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+
+use super::addr::BindAddress;
+use super::listen::BoundSocket;
+
+/// Whether an address means all interfaces, as 0.0.0.0:9001, \[::\]:9001 and Go's :9001 do. Each machine that
+/// connects to it reaches itself.
+pub fn is_wildcard(address: &str) -> bool {
+    match (address.parse(), address.rsplit_once(':')) {
+        (Ok(BindAddress::Tcp(address)), _) => address.ip().to_canonical().is_unspecified(),
+        // The resolver of the system reads "0" and "00.0" as 0.0.0.0.
+        (Err(_), Some((host, _))) => host == "*" || host.chars().all(|c| "0.".contains(c)),
+        _ => false,
+    }
+}
+
+/// Returns the spelling in which equal addresses are equal texts.
+///
+/// # Errors
+/// Says what is wrong unless the address is `HOST:PORT` or `@NAME`.
+pub fn canonical(address: &str) -> Result<String, &'static str> {
+    let parsed = address.parse::<BindAddress>();
+    if let Ok(BindAddress::Abstract(_)) = parsed {
+        return Ok(address.to_owned());
+    }
+    let (host, port) = match address.rsplit_once(':') {
+        Some((host, port)) if !address.ends_with(']') => (host, port),
+        _ => return Err("the port is missing"),
+    };
+    if host.contains(':') && !host.starts_with('[') {
+        return Err("it has too many colons: an IPv6 address needs brackets and then the port");
+    }
+    let port = port.parse::<u16>().ok().filter(|number| *number > 0 && !port.starts_with('+'));
+    let port = port.ok_or("the port is not a number from 1 to 65535")?;
+    match (parsed, address.parse::<SocketAddr>()) {
+        (Ok(parsed), _) => Ok(parsed.to_string()),
+        // An IPv6 address with the number of its interface.
+        (_, Ok(parsed)) => Ok(parsed.to_string()),
+        _ if is_name(host) => Ok(format!("{}:{port}", host.to_ascii_lowercase())),
+        _ => Err("the host is neither a name nor a numeric address"),
+    }
+}
+
+/// Whether a text can be the name of a host. Digits and dots alone are a mistyped numeric address.
+fn is_name(host: &str) -> bool {
+    let is_label = |label: &str| {
+        !label.is_empty() && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    host.strip_suffix('.').unwrap_or(host).split('.').all(is_label)
+        && !host.chars().all(|c| c.is_ascii_digit() || c == '.')
+}
+
+/// Returns the numeric address on which to listen for `address`. A name is looked up, which may block.
+///
+/// # Errors
+/// Fails if a name is unknown, or none of its addresses belongs to this machine.
+pub fn resolve(address: &str) -> Result<String, String> {
+    let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    // Binding a text without a port says what is wrong with it.
+    if !has_port || address.parse::<BindAddress>().is_ok() {
+        return Ok(address.to_owned());
+    }
+    let found = address.to_socket_addrs().map_err(|error| format!("cannot look up {address}: {error}"))?;
+    let found: Vec<SocketAddr> = found.collect();
+    let Some(chosen) = choose(&found, is_local) else {
+        let listed: Vec<String> = found.iter().map(|found| found.ip().to_string()).collect();
+        return Err(format!("{address} is {}, which this machine does not have", listed.join(" and ")));
+    };
+    let is_localhost = address.to_ascii_lowercase().split(['.', ':', '-']).any(|label| label == "localhost");
+    if chosen.ip().is_loopback() && !is_localhost {
+        tracing::warn!(
+            "{address} is {chosen} on this machine, so other machines cannot reach the node: correct the \
+             name in /etc/hosts, or set the address to listen on"
+        );
+    }
+    Ok(SocketAddr::new(chosen.ip(), chosen.port()).to_string())
+}
+
+/// Chooses among the addresses of a name: one that other machines can reach, and IPv4 before IPv6 as in Go.
+fn choose(found: &[SocketAddr], is_local: impl Fn(IpAddr) -> bool) -> Option<SocketAddr> {
+    let usable = found.iter().filter(|found| !found.ip().is_unspecified() && is_local(found.ip()));
+    usable.min_by_key(|found| (found.ip().is_loopback(), found.is_ipv6())).copied()
+}
+
+fn is_local(host: IpAddr) -> bool {
+    BoundSocket::bind(&BindAddress::Tcp(SocketAddr::new(host, 0))).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_spelling_of_all_interfaces_is_a_wildcard() {
+        for address in [
+            "0.0.0.0:1",
+            "0.0.0.0",
+            "0.0:1",
+            "0:1",
+            "[::]:1",
+            "::",
+            "[0::0]:1",
+            "[::ffff:0.0.0.0]:1",
+            ":1",
+            "*:1",
+        ] {
+            assert!(is_wildcard(address), "{address}");
+        }
+        for address in ["10.0.0.0:1", "[::1]:1", "localhost:1", "@0", "0", "1"] {
+            assert!(!is_wildcard(address), "{address}");
+        }
+    }
+
+    #[test]
+    fn equal_addresses_have_one_spelling_and_mistakes_have_none() {
+        for (address, expected) in [
+            ("DB-1.Example.:9001", "db-1.example.:9001"),
+            ("db_1:09001", "db_1:9001"),
+            ("[0:0::1]:1", "[::1]:1"),
+            ("127.1:1", "127.0.0.1:1"),
+            ("@Name", "@Name"),
+        ] {
+            assert_eq!(canonical(address).as_deref(), Ok(expected));
+        }
+        for (address, cause) in [
+            ("10.0.0.1", "port is missing"),
+            ("[::1]", "port is missing"),
+            ("fe80::1:9001", "brackets"),
+            ("a:0", "port is not"),
+            ("a:65536", "port is not"),
+            ("a:1,", "port is not"),
+            ("10.0.0.256:1", "host"),
+            ("10..0.1:1", "host"),
+            ("<IP>:1", "host"),
+            ("http://a:1", "colons"),
+            ("a b:1", "host"),
+        ] {
+            assert!(canonical(address).unwrap_err().contains(cause), "{address}");
+        }
+    }
+
+    #[test]
+    fn a_name_listens_on_one_of_its_own_addresses() {
+        let chosen = |found: &[&str]| {
+            let found: Vec<SocketAddr> = found.iter().map(|text| text.parse().unwrap()).collect();
+            choose(&found, |host| host.to_string() != "10.0.0.9").map(|chosen| chosen.to_string())
+        };
+        assert_eq!(chosen(&["[::1]:1", "127.0.0.1:1"]).unwrap(), "127.0.0.1:1");
+        assert_eq!(chosen(&["127.0.1.1:1", "10.0.0.9:1", "10.0.0.1:1"]).unwrap(), "10.0.0.1:1");
+        assert_eq!(chosen(&["127.0.1.1:1", "[fd00::1]:1"]).unwrap(), "[fd00::1]:1");
+        assert_eq!(chosen(&["10.0.0.9:1", "0.0.0.0:1"]), None);
+        assert_eq!(resolve("localhost:9001").unwrap(), "127.0.0.1:9001");
+        assert_eq!(resolve("0.0.0.0:9001").unwrap(), "0.0.0.0:9001");
+    }
+}

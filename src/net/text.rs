@@ -1,0 +1,18 @@
+//! Text of the files that people write for a node: lists of servers, certificates and keys. Editors and
+//! shells of Windows save them with a byte order mark, in UTF-16, or with other line ends.
+
+/// Returns the text of a file, with line feeds as line ends and without byte order marks, which are also in
+/// the middle of files that were concatenated. Returns `None` if it is neither UTF-8 nor UTF-16.
+pub fn decode(bytes: &[u8]) -> Option<String> {
+    let text = match bytes {
+        [0xff, 0xfe, ..] | [1..0x80, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
+        [0xfe, 0xff, ..] | [0, 1..0x80, ..] => utf16(bytes, u16::from_be_bytes)?,
+        _ => String::from_utf8(bytes.to_vec()).ok()?,
+    };
+    Some(text.replace('\u{feff}', "").replace("\r\n", "\n").replace('\r', "\n"))
+}
+
+fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Option<String> {
+    let (pairs, []) = bytes.as_chunks() else { return None };
+    char::decode_utf16(pairs.iter().copied().map(unit)).collect::<Result<_, _>>().ok()
+}

@@ -1,0 +1,70 @@
+//! Warnings about how a node can be reached: a certificate that expires, encryption that was turned off, and
+//! an address that others cannot use.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use tokio::runtime::Runtime;
+
+use super::report::Records;
+use crate::net::advertised::is_wildcard;
+use crate::net::tls::Tls;
+use crate::store::LockedDirectory;
+use crate::trace;
+
+/// Time between two looks at the certificate. Its warning changes once a day.
+const CERTIFICATE_PERIOD: Duration = Duration::from_secs(3600);
+
+/// Warns at the start of the node with this `address`, and later about its certificate.
+pub fn watch(
+    address: &str,
+    tls: Option<Arc<Tls>>,
+    directory: &LockedDirectory,
+    clients: &Runtime,
+    records: Arc<Records>,
+) {
+    if is_wildcard(address) {
+        records.journal.warn(format!(
+            "the address of this server, {address}, means all interfaces: servers and clients on other \
+             machines cannot reach it there"
+        ));
+    }
+    let Some(tls) = tls else {
+        if let Some(mark) = directory.encryption_mark() {
+            let text = format!(
+                "this node had TLS at an earlier start and now runs without: its connections are not \
+                 encrypted, and whoever reaches it may do everything. Give it its certificate and key. If \
+                 this is intended, the warning ends when the marker file {} is gone",
+                mark.display()
+            );
+            alert(&records, text);
+        }
+        return;
+    };
+    if let Err(error) = directory.set_encryption_mark() {
+        tracing::warn!(%error, "cannot note that this node has TLS");
+    }
+    let mut told = None;
+    let mut look = move || {
+        let warning = tls.warning(SystemTime::now());
+        if let Some(text) = warning.clone().filter(|_| warning != told) {
+            alert(&records, text);
+        }
+        told = warning;
+    };
+    look();
+    clients.spawn(async move {
+        loop {
+            tokio::time::sleep(CERTIFICATE_PERIOD).await;
+            look();
+        }
+    });
+}
+
+/// Logs a warning. Most programs of the C API keep no log, so it then goes to standard error.
+fn alert(records: &Records, text: String) {
+    if !tracing::enabled!(tracing::Level::WARN) {
+        trace::tell(&text);
+    }
+    records.journal.warn(text);
+}
