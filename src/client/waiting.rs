@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
-use rustix::net::{RecvFlags, SendFlags};
+use rustix::net::{RecvFlags, SendFlags, Shutdown};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::config::{ANSWER_POLLING_US, DIRECT_WAIT_MS};
@@ -48,6 +48,14 @@ impl WaitingStream {
             was_quick: false,
             answer: Box::new([0; ANSWER_SIZE]),
         })
+    }
+}
+
+impl Drop for WaitingStream {
+    fn drop(&mut self) {
+        // A forked child keeps the socket open, and with it the transaction of this connection. This fails
+        // only if the connection has ended already.
+        let _ = rustix::net::shutdown(&self.stream, Shutdown::Both);
     }
 }
 

@@ -163,11 +163,6 @@ pub unsafe extern "C" fn dqlite_client_close(client: *mut ClientHandle) {
     guarded(|| {
         let Some(connected) = objects::client(client) else { return Ok(()) };
         objects::remove(client);
-        if !connected.is_of_this_process() {
-            // The sockets belong to the parent, which would notice that they are closed.
-            std::mem::forget(connected);
-            return Ok(());
-        }
         let mut session = loop {
             // The call of another thread may be at its beginning, where it misses the first interruption.
             connected.interrupter.interrupt();
@@ -239,12 +234,11 @@ pub unsafe extern "C" fn dqlite_client_changes(client: *mut ClientHandle) -> i64
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_interrupt(client: *mut ClientHandle) -> c_int {
     guarded(|| match objects::client(client) {
-        // The calls of the parent process are none of a fork.
-        Some(client) if client.is_of_this_process() => {
+        Some(client) => {
             client.interrupter.interrupt();
             Ok(OK)
         }
-        _ => Ok(no_object("client").code),
+        None => Ok(no_object("client").code),
     })
 }
 
@@ -254,7 +248,7 @@ pub unsafe extern "C" fn dqlite_client_interrupt(client: *mut ClientHandle) -> c
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_errmsg(client: *mut ClientHandle) -> *const c_char {
     let Some(client) = objects::client(client) else {
-        return c"client is NULL, or was closed".as_ptr();
+        return objects::why_no_client(client).as_ptr();
     };
     guarded(|| Ok(client.shown_failure.show(&client.failure.lock().text)))
 }

@@ -2,13 +2,17 @@
 //! it. A number is never used again, so a closed or invented handle is found out without touching its memory.
 //!
 //! An object stays in memory while a call uses it, also if another thread closes it meanwhile.
+//!
+//! A forked child starts with an empty table. Threads of the parent may have held any lock at that moment, and
+//! the sockets belong to the parent, so the child neither looks at the inherited objects nor drops them.
 
+use std::cell::UnsafeCell;
 use std::collections::BTreeMap;
-use std::ffi::c_int;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Once};
+use std::ffi::{CStr, c_int};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, MutexGuard};
 
 use super::{ERROR, Failure, MISUSE, ShownText};
 use crate::client::session::{Interrupter, Session, Statement};
@@ -27,8 +31,6 @@ pub(super) struct Connected {
     pub interrupter: Interrupter,
     pub failure: Mutex<Problem>,
     pub shown_failure: ShownText,
-    /// Value of [`FORKS`] in the process that has opened the client.
-    forks: usize,
 }
 
 /// Object behind a `dqlite_client_stmt`.
@@ -62,13 +64,40 @@ pub(super) struct Problem {
     pub text: String,
 }
 
-static OBJECTS: RwLock<BTreeMap<usize, Object>> = RwLock::new(BTreeMap::new());
-static LAST_HANDLE: AtomicUsize = AtomicUsize::new(0);
-/// Number of forks between the first process and this one. Comparing process ids would cost a system call.
-static FORKS: AtomicUsize = AtomicUsize::new(0);
+/// Objects by their handles. The lock is that of the standard library, which has no state outside of itself.
+struct Table(UnsafeCell<RwLock<BTreeMap<usize, Object>>>);
 
-extern "C" fn count_fork() {
-    FORKS.fetch_add(1, Ordering::Relaxed);
+// SAFETY: threads share only the lock. `forget_objects` replaces it while the process has a single thread.
+unsafe impl Sync for Table {}
+
+static OBJECTS: Table = Table(UnsafeCell::new(RwLock::new(BTreeMap::new())));
+static LAST_HANDLE: AtomicUsize = AtomicUsize::new(0);
+/// Value of [`LAST_HANDLE`] when this process was forked.
+static LAST_INHERITED: AtomicUsize = AtomicUsize::new(0);
+
+/// Runs in the child after each fork.
+extern "C" fn forget_objects() {
+    LAST_INHERITED.store(LAST_HANDLE.load(Ordering::Relaxed), Ordering::Relaxed);
+    // SAFETY: the only thread of the child is inside of `fork`, which no holder of the lock calls. So nothing
+    // refers to the old table, which is not dropped.
+    unsafe { OBJECTS.0.get().write(RwLock::new(BTreeMap::new())) };
+}
+
+/// Returns the table. Must not be kept beyond one look-up or change.
+fn objects() -> &'static RwLock<BTreeMap<usize, Object>> {
+    // A `Once` would block a child that is forked while it runs. A second registration does no harm.
+    static IS_WATCHED: AtomicBool = AtomicBool::new(false);
+    if !IS_WATCHED.load(Ordering::Acquire) {
+        // SAFETY: the function stays loaded with the library, and neither locks nor allocates.
+        let code = unsafe { libc::pthread_atfork(None, None, Some(forget_objects)) };
+        IS_WATCHED.store(code == 0, Ordering::Release);
+    }
+    // SAFETY: see `Table`.
+    unsafe { &*OBJECTS.0.get() }
+}
+
+fn find<T>(handle: *const T) -> Option<Object> {
+    objects().read().unwrap_or_else(PoisonError::into_inner).get(&handle.addr()).cloned()
 }
 
 impl Problem {
@@ -99,23 +128,17 @@ impl From<Error> for Problem {
 fn add<T>(object: Object) -> *mut T {
     // A multiple of the word size, as for any other pointer.
     let handle = LAST_HANDLE.fetch_add(size_of::<usize>(), Ordering::Relaxed) + size_of::<usize>();
-    OBJECTS.write().insert(handle, object);
+    objects().write().unwrap_or_else(PoisonError::into_inner).insert(handle, object);
     std::ptr::without_provenance_mut(handle)
 }
 
 /// Adds a client with its session and returns its handle.
 pub(super) fn add_client<T>(session: Session) -> *mut T {
-    static WATCH: Once = Once::new();
-    WATCH.call_once(|| {
-        // SAFETY: the function stays loaded with the library, and only changes an atomic number.
-        unsafe { libc::pthread_atfork(None, None, Some(count_fork)) };
-    });
     add(Object::Client(Arc::new(Connected {
         session: Mutex::new(Some(session)),
         interrupter: Interrupter::default(),
         failure: Mutex::default(),
         shown_failure: ShownText::default(),
-        forks: FORKS.load(Ordering::Relaxed),
     })))
 }
 
@@ -127,23 +150,23 @@ pub(super) fn add_statement<T>(client: Arc<Connected>, statement: Statement) -> 
 
 /// Returns the client of a handle, or `None` if it is not open.
 pub(super) fn client<T>(handle: *const T) -> Option<Arc<Connected>> {
-    match OBJECTS.read().get(&handle.addr()) {
-        Some(Object::Client(client)) => Some(client.clone()),
+    match find(handle) {
+        Some(Object::Client(client)) => Some(client),
         _ => None,
     }
 }
 
 /// Returns the statement of a handle, or `None` if it does not exist.
 pub(super) fn statement<T>(handle: *const T) -> Option<Arc<Prepared>> {
-    match OBJECTS.read().get(&handle.addr()) {
-        Some(Object::Statement(statement)) => Some(statement.clone()),
+    match find(handle) {
+        Some(Object::Statement(statement)) => Some(statement),
         _ => None,
     }
 }
 
 /// Removes an object, so that its handle is invalid.
 pub(super) fn remove<T>(handle: *const T) {
-    let removed = OBJECTS.write().remove(&handle.addr());
+    let removed = objects().write().unwrap_or_else(PoisonError::into_inner).remove(&handle.addr());
     // Its memory is freed without the lock, because this may take a moment.
     drop(removed);
 }
@@ -151,19 +174,11 @@ pub(super) fn remove<T>(handle: *const T) {
 impl Connected {
     /// Locks the session for a call. Refuses it if another thread is inside of one.
     pub fn lock(&self) -> Result<MutexGuard<'_, Option<Session>>, Problem> {
-        if !self.is_of_this_process() {
-            return Err(Problem::misuse("the client was opened by another process, of which this is a fork"));
-        }
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Problem::misuse("a task of an async runtime must not wait for the client"));
         }
         let session = self.session.try_lock();
         session.ok_or_else(|| Problem::misuse("another thread uses the client at this moment"))
-    }
-
-    /// Whether this process has opened the client.
-    pub fn is_of_this_process(&self) -> bool {
-        self.forks == FORKS.load(Ordering::Relaxed)
     }
 
     /// Stores the error of a call and returns its code.
@@ -177,6 +192,14 @@ impl Connected {
 /// Returns the session of a client, or an error if the client was closed.
 pub(super) fn open(session: &mut Option<Session>) -> Result<&mut Session, Problem> {
     session.as_mut().ok_or_else(|| Problem::misuse("the client of the statement was closed"))
+}
+
+/// Returns why a handle has no client.
+pub(super) fn why_no_client<T>(handle: *const T) -> &'static CStr {
+    match (1..=LAST_INHERITED.load(Ordering::Relaxed)).contains(&handle.addr()) {
+        true => c"the client was opened by another process, of which this is a fork",
+        false => c"client is NULL, or was closed",
+    }
 }
 
 /// Error of a call whose handle is NULL, closed or of another type.

@@ -173,13 +173,6 @@ pub unsafe extern "C" fn dqlite_client_reset(stmt: *mut StatementHandle) -> c_in
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_finalize(stmt: *mut StatementHandle) {
     guarded(|| {
-        let Some(prepared) = objects::statement(stmt) else { return Ok(()) };
-        if !prepared.client.is_of_this_process() {
-            objects::remove(stmt);
-            // The connection of unread rows belongs to the parent, which may still read them.
-            std::mem::forget(prepared);
-            return Ok(());
-        }
         // This fails if the client was closed or is in use. The connection of unread rows is then closed.
         let _ = with(stmt, |session, execution, interruption| {
             session.reset(&mut execution.statement, interruption);
