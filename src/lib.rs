@@ -101,6 +101,14 @@ pub mod data_directory {
     }
 }
 
+/// Sorting of servers into clusters, for the program `dqlite`. Not a public API.
+#[cfg(feature = "client")]
+#[doc(hidden)]
+pub mod census {
+    pub use crate::client::census::{Claim, Cluster, clusters, weight};
+    pub use crate::client::search::server_in;
+}
+
 /// Digests of databases, for the program `dqlite` of this package. Not a public API.
 #[cfg(feature = "node")]
 #[doc(hidden)]

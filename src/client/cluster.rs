@@ -5,11 +5,10 @@ use tokio::time::timeout_at;
 
 use super::connection::unexpected;
 use super::database::Repetition;
-use super::directory::servers;
 use super::error::{CallError, Cause, Error};
-use super::row::Page;
+use super::search::{servers, table_of, table_request};
 use super::{Client, Role, Row, Server};
-use crate::wire::request::{self, Request, STATUS_FORMAT, STATUS_TABLES};
+use crate::wire::request::{self, Request};
 use crate::wire::response::Response;
 
 /// Data with which role management compares servers.
@@ -136,32 +135,15 @@ impl Client {
     }
 
     /// Returns one of the tables that a server has about itself, for instance `dqlite_status`. This works
-    /// without a leader. docs/status.md describes the tables.
+    /// without a leader. docs/status.md describes the tables. Ids of servers are the 64 bits of an `i64` here,
+    /// and unsigned numbers in the columns `id_text` and `leader_id_text`.
     ///
     /// # Errors
     /// [`Error::Sql`] if the server has no such table, as C dqlite. [`Error::NotCommitted`] if it does not
     /// respond.
     pub async fn status_of(&self, address: &str, table: &str) -> Result<Vec<Row>, Error> {
-        let Some(number) = STATUS_TABLES.iter().position(|name| *name == table) else {
-            return Err(Error::Misuse(format!("there is no table {table} about a server")));
-        };
-        let request = Request::Cluster { format: STATUS_FORMAT + number as u64 };
-        let reading = async {
-            let mut connection = self.pool.directory.dial(address).await?;
-            let mut response = connection.call(&request).await?;
-            let mut all = Vec::new();
-            loop {
-                let Response::Rows(rows) = response else { return Err(unexpected(&response)) };
-                let mut page = Page::new(rows);
-                while let Some(row) = page.next()? {
-                    all.push(row);
-                }
-                if page.is_last() {
-                    return Ok(all);
-                }
-                response = Response::Rows(connection.more_rows().await?);
-            }
-        };
+        table_request(table).map_err(CallError::for_read)?;
+        let reading = async { table_of(&mut self.pool.directory.dial(address).await?, table).await };
         let answer = timeout_at(Repetition::new(self.timeout).deadline, reading).await;
         answer.unwrap_or(Err(CallError::Lost(Cause::Timeout))).map_err(CallError::for_read)
     }

@@ -1,28 +1,44 @@
-//! Knowledge of the servers of a cluster and of its leader, and the search for them.
+//! Knowledge of a client about the servers of its cluster and their leader.
 //!
-//! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
-//! names itself.
+//! The list of servers must be current at the moment when the leader fails. So the client asks for it on each
+//! new connection, between its statements, and from a task while it is idle. That task needs a runtime that
+//! runs between the calls, which a C client and a blocking client do not have.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{Instant, timeout};
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::census::{Electorate, has};
 use super::connection::{Connection, unexpected};
 use super::dial::Dialer;
 use super::error::{CallError, Cause, SqlError};
+use super::row::Row;
+use super::search::{ANSWER_TIMEOUT, Found, Search, servers_of, table_of};
 use super::store::ServerStore;
 use super::{Role, Server};
-use crate::config::{ASKED_SERVERS_MAX, LEADER_ANSWER_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
+use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::Request;
-use crate::wire::response::{Response, ServerEntry};
+use crate::wire::response::Response;
+
+/// Age of the list at which a client asks for it before a statement. This costs one round trip.
+const BUSY_REFRESH_PERIOD: Duration = Duration::from_secs(2);
+/// Age of the list at which an idle client connects to ask for it.
+const IDLE_REFRESH_PERIOD: Duration = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
+/// Longest time by which a call exceeds its limit to find out what it has waited for.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Servers of a cluster, as far as the client knows them.
 pub(crate) struct Directory {
+    shared: Arc<Shared>,
+    /// Task that refreshes the list of an idle client.
+    refresher: OnceLock<AbortHandle>,
+}
+
+struct Shared {
     dialer: Dialer,
     /// Storage outside of this object. Without one, the client starts no thread to keep the list.
     store: Option<Arc<dyn ServerStore>>,
@@ -42,59 +58,36 @@ struct Known {
     updated: Option<Instant>,
 }
 
-/// Response of a server to the question who leads.
-struct Answer {
-    connection: Connection,
-    leader: Option<String>,
+impl Known {
+    fn is_older_than(&self, age: Duration) -> bool {
+        self.updated.is_none_or(|updated| updated.elapsed() >= age)
+    }
 }
 
 impl Directory {
     pub(crate) fn new(dialer: Dialer, store: Option<Arc<dyn ServerStore>>, named: Vec<String>) -> Directory {
         let (known, search) = (Mutex::default(), tokio::sync::Mutex::default());
-        Directory { dialer, store, named, known, search }
+        let shared = Shared { dialer, store, named: distinct(named), known, search };
+        Directory { shared: Arc::new(shared), refresher: OnceLock::new() }
     }
 
     /// Returns the address of the leader, if it is known.
     pub(crate) fn leader(&self) -> Option<Arc<str>> {
-        self.known.lock().leader.clone()
+        self.shared.leader()
     }
 
     /// Forgets the leader if it has this address, so that the next connection begins with a search.
     pub(crate) fn forget_leader(&self, address: &str) {
-        self.known.lock().leader.take_if(|leader| **leader == *address);
+        self.shared.forget_leader(address);
     }
 
-    /// Connects to the leader. Searches for it if it is unknown or cannot be reached.
-    pub(crate) async fn connect(&self) -> Result<Connection, CallError> {
-        if let Some(connection) = self.connect_to_known().await {
-            return Ok(connection);
-        }
-        let _turn = self.search.lock().await;
-        // Another caller may have found it meanwhile.
-        match self.connect_to_known().await {
-            Some(connection) => Ok(connection),
-            None => self.find_leader().await,
-        }
-    }
-
-    async fn connect_to_known(&self) -> Option<Connection> {
-        let address = self.leader()?;
-        let limit = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-        let dialed = timeout(limit, Connection::dial(&self.dialer, address.clone())).await;
-        let Ok(Ok(mut connection)) = dialed else {
-            self.forget_leader(&address);
-            return None;
-        };
-        let updated = self.known.lock().updated;
-        let period = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
-        if updated.is_none_or(|updated| updated.elapsed() > period) {
-            if !matches!(timeout(limit, confirm_leader(&mut connection)).await, Ok(Ok(()))) {
-                self.forget_leader(&address);
-                return None;
-            }
-            self.update_servers(&mut connection).await;
-        }
-        Some(connection)
+    /// Connects to the leader. Searches for it if it is unknown or cannot be reached. The caller must give up
+    /// at `deadline`.
+    pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection, CallError> {
+        let connection = Box::pin(self.shared.connect(deadline)).await?;
+        let start = || tokio::spawn(refresh_while_idle(Arc::downgrade(&self.shared))).abort_handle();
+        self.refresher.get_or_init(start);
+        Ok(connection)
     }
 
     /// Sends a request to the server with this address.
@@ -106,54 +99,138 @@ impl Directory {
     pub(crate) async fn dial(&self, address: &str) -> Result<Connection, CallError> {
         let failed =
             |error| CallError::NotSent(Cause::Connection(format!("cannot connect to {address}: {error}")));
-        Connection::dial(&self.dialer, address.into()).await.map_err(failed)
+        Connection::dial(&self.shared.dialer, address.into()).await.map_err(failed)
     }
 
     /// Whether the cluster has another leader than the server with this address.
     pub(crate) async fn has_other_leader(&self, address: &str) -> bool {
+        let _turn = self.shared.search.lock().await;
+        if self.leader().is_some_and(|leader| *leader != *address) {
+            return true;
+        }
+        let found = Box::pin(self.shared.find_leader(Instant::now() + ANSWER_TIMEOUT)).await;
+        found.is_ok_and(|connection| *connection.address != *address)
+    }
+
+    /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
+    pub(crate) async fn refresh_servers(&self, connection: &mut Connection) -> Result<(), CallError> {
+        {
+            let mut known = self.shared.known.lock();
+            let is_replaced = || known.leader.as_ref().is_some_and(|leader| *leader != connection.address);
+            if !known.is_older_than(BUSY_REFRESH_PERIOD) || is_replaced() {
+                return Ok(());
+            }
+            // Other connections need not ask meanwhile.
+            known.updated = Some(Instant::now());
+        }
+        let refreshing = async {
+            let servers = servers_of(connection).await.map_err(CallError::before_execution)?;
+            self.shared.update_servers(servers).await;
+            Ok(())
+        };
+        Box::pin(refreshing).await
+    }
+
+    /// Returns the cause for a statement that has no answer at its deadline, and was sent at `sent`. Asks the
+    /// server what it waits for, so its connection must still be open.
+    pub(crate) async fn explain_timeout(&self, address: &str, database: &str, sent: Instant) -> Cause {
+        let asking = async { table_of(&mut self.dial(address).await?, "dqlite_statements").await };
+        let Ok(Ok(rows)) = timeout(EXPLANATION_TIMEOUT, asking).await else { return Cause::Timeout };
+        // A client does not know the number of its connection, and recognises its statement by the age.
+        let distance = |row: &Row| {
+            let running = Duration::from_millis(row.get("running_ms").ok()?);
+            (row.get::<String>("database").ok()? == database).then(|| running.abs_diff(sent.elapsed()))
+        };
+        let own = rows.iter().filter_map(|row| Some((distance(row)?, row))).min_by_key(|(by, _)| *by);
+        match own.and_then(|(_, row)| row.get::<String>("waits_for").ok()).as_deref() {
+            Some("lane") => Cause::Locked,
+            _ => Cause::Timeout,
+        }
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        self.refresher.get().inspect(|task| task.abort());
+    }
+}
+
+async fn refresh_while_idle(shared: Weak<Shared>) {
+    loop {
+        sleep(IDLE_REFRESH_PERIOD).await;
+        let Some(shared) = shared.upgrade() else { return };
+        if shared.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2) {
+            // Each connection gets the list. After a failure, the next call or the next round searches.
+            let _ = shared.connect(Instant::now() + ANSWER_TIMEOUT).await;
+        }
+    }
+}
+
+impl Shared {
+    fn leader(&self) -> Option<Arc<str>> {
+        self.known.lock().leader.clone()
+    }
+
+    fn forget_leader(&self, address: &str) {
+        self.known.lock().leader.take_if(|leader| **leader == *address);
+    }
+
+    async fn connect(&self, deadline: Instant) -> Result<Connection, CallError> {
+        if let Some(connection) = self.connect_to_known().await {
+            return Ok(connection);
+        }
         let _turn = self.search.lock().await;
-        match self.leader() {
-            Some(leader) if *leader != *address => true,
-            _ => self.find_leader().await.is_ok_and(|connection| *connection.address != *address),
+        // Another caller may have found it meanwhile.
+        match self.connect_to_known().await {
+            Some(connection) => Ok(connection),
+            None => self.find_leader(deadline).await,
         }
     }
 
-    /// Asks all known servers who leads, some at a time, until a server names itself.
-    async fn find_leader(&self) -> Result<Connection, CallError> {
-        let mut waiting = self.addresses().await;
-        waiting.reverse();
-        let (mut asked, mut answers, mut problems) = (Vec::<Arc<str>>::new(), JoinSet::new(), Vec::new());
-        loop {
-            while answers.len() < ASKED_SERVERS_MAX
-                && let Some(address) = waiting.pop()
-            {
-                if !asked.contains(&address) {
-                    asked.push(address.clone());
-                    answers.spawn(ask(self.dialer.clone(), address));
-                }
+    /// Connects to the known leader if it still has all known servers. Otherwise another cluster may have its
+    /// address by now, which only a search finds out.
+    async fn connect_to_known(&self) -> Option<Connection> {
+        let address = self.leader()?;
+        let is_old = self.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2);
+        let connecting = async {
+            let dialed = timeout(ANSWER_TIMEOUT, Connection::dial(&self.dialer, address.clone())).await;
+            let mut connection = dialed.ok()?.ok()?;
+            if is_old {
+                timeout(ANSWER_TIMEOUT, confirm_leader(&mut connection)).await.ok()?.ok()?;
             }
-            let Some(answer) = answers.join_next().await else {
-                return Err(CallError::NotSent(Cause::NoLeader(problems.join("; "))));
-            };
-            match answer.unwrap_or_else(|error| Err(format!("the connect function failed: {error}"))) {
-                Ok(Answer { mut connection, leader: Some(leader) }) if *connection.address == *leader => {
-                    self.known.lock().leader = Some(connection.address.clone());
-                    self.update_servers(&mut connection).await;
-                    return Ok(connection);
-                }
-                Ok(Answer { leader: Some(leader), .. }) => waiting.push(leader.into()),
-                Ok(Answer { connection, leader: None }) => {
-                    problems.push(format!("{} knows no leader", connection.address));
-                }
-                Err(problem) => problems.push(problem),
-            }
-        }
+            let servers = timeout(ANSWER_TIMEOUT, servers_of(&mut connection)).await.ok()?.ok()?;
+            let has_all = self.known.lock().servers.iter().flatten().all(|known| has(&servers, known));
+            has_all.then_some((connection, servers))
+        };
+        // This also happens if the call ends first: a silent server must not use up the time of the next one.
+        let mut doubt = Doubt { shared: self, address: Some(&address) };
+        let (connection, servers) = connecting.await?;
+        doubt.address = None;
+        self.update_servers(servers).await;
+        Some(connection)
     }
 
-    /// Returns the addresses of all known servers, voters first.
-    async fn addresses(&self) -> Vec<Arc<str>> {
+    async fn find_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
+        let mut servers = self.servers().await;
+        let followed = if self.known.lock().updated.is_some() { servers.clone() } else { Vec::new() };
+        servers.sort_by_key(|server| server.role as u8);
+        let addresses = |is_wanted: fn(&&Server) -> bool| {
+            let learned = servers.iter().filter(is_wanted).map(|server| server.address.clone());
+            distinct(learned.chain(self.named.iter().cloned()))
+        };
+        let all = addresses(|server| server.role != Role::Spare);
+        let electorate = Electorate { named: self.named.clone(), all, followed };
+        let search = Search::new(&self.dialer, electorate, addresses(|_| true));
+        let Found { connection, servers } = search.run(deadline).await?;
+        self.known.lock().leader = Some(connection.address.clone());
+        self.update_servers(servers).await;
+        Ok(connection)
+    }
+
+    /// Returns the known servers, which are those of the store at first.
+    async fn servers(&self) -> Vec<Server> {
         let known = self.known.lock().servers.clone();
-        let mut servers = match (known, self.store.clone()) {
+        match (known, self.store.clone()) {
             (Some(servers), _) => servers,
             (None, None) => Vec::new(),
             (None, Some(store)) => {
@@ -164,20 +241,12 @@ impl Directory {
                 });
                 self.known.lock().servers.get_or_insert(servers).clone()
             }
-        };
-        servers.sort_by_key(|server| server.role as u8);
-        let named = self.named.iter().map(|address| Arc::from(&**address));
-        servers.iter().map(|server| Arc::from(&*server.address)).chain(named).collect()
+        }
     }
 
-    /// Gets the list of servers from the leader, and saves it if it has changed. A failure has no
-    /// consequence: the list is a help for later searches.
-    async fn update_servers(&self, leader: &mut Connection) {
-        let limit = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-        let Ok(Ok(response)) = timeout(limit, leader.call(&Request::Cluster { format: 1 })).await else {
-            return;
-        };
-        let Ok(servers) = servers(response) else { return };
+    /// Takes the list of the leader, and saves it if it has changed. A failure has no consequence: the list is
+    /// a help for later searches.
+    async fn update_servers(&self, servers: Vec<Server>) {
         {
             let mut known = self.known.lock();
             known.updated = Some(Instant::now());
@@ -193,6 +262,29 @@ impl Directory {
     }
 }
 
+/// Guard that forgets the leader with this address when it is dropped.
+struct Doubt<'a> {
+    shared: &'a Shared,
+    address: Option<&'a str>,
+}
+
+impl Drop for Doubt<'_> {
+    fn drop(&mut self) {
+        self.address.inspect(|address| self.shared.forget_leader(address));
+    }
+}
+
+/// Returns each address once, in their order.
+fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for address in addresses {
+        if !distinct.contains(&address) {
+            distinct.push(address);
+        }
+    }
+    distinct
+}
+
 /// Checks that a server is still the leader. It answers some requests although it is not, with old data.
 pub(crate) async fn confirm_leader(connection: &mut Connection) -> Result<(), CallError> {
     match connection.call(&Request::Leader).await? {
@@ -203,35 +295,4 @@ pub(crate) async fn confirm_leader(connection: &mut Connection) -> Result<(), Ca
         }
         other => Err(unexpected(&other)),
     }
-}
-
-/// Decodes the response to CLUSTER. Omits servers with an unknown role or an address that is not UTF-8.
-pub(crate) fn servers(response: Response) -> Result<Vec<Server>, CallError> {
-    let server = |entry: ServerEntry<Bytes>| {
-        let address = String::from_utf8(entry.address.to_vec()).ok()?;
-        Some(Server { id: entry.id, address, role: Role::from_u64(entry.role)? })
-    };
-    match response {
-        Response::Servers(entries) => Ok(entries.into_iter().filter_map(server).collect()),
-        other => Err(unexpected(&other)),
-    }
-}
-
-/// Asks a server for the address of the leader.
-async fn ask(dialer: Dialer, address: Arc<str>) -> Result<Answer, String> {
-    let asking = async {
-        let mut connection =
-            Connection::dial(&dialer, address.clone()).await.map_err(|error| error.to_string())?;
-        match connection.call(&Request::Leader).await {
-            Ok(Response::Server { id: 0, .. }) => Ok(Answer { connection, leader: None }),
-            Ok(Response::Server { address, .. }) => {
-                let leader = Some(String::from_utf8_lossy(&address).into_owned());
-                Ok(Answer { connection, leader })
-            }
-            Ok(other) => Err(unexpected(&other).to_string()),
-            Err(error) => Err(error.to_string()),
-        }
-    };
-    let answer = timeout(Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS), asking).await;
-    answer.unwrap_or_else(|_| Err("no answer".into())).map_err(|problem| format!("{address}: {problem}"))
 }

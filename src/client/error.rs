@@ -65,12 +65,21 @@ pub enum Cause {
     /// No server could name a leader that responds. The text has the answer of each server.
     #[error("no leader found: {0}")]
     NoLeader(String),
+    /// The servers of the client belong to two clusters, and neither has more of them. The text describes
+    /// both.
+    #[error(
+        "the servers belong to two clusters, and neither has more of them: {0}. Name the servers of only one"
+    )]
+    TwoClusters(String),
     /// The connection to the leader failed.
     #[error("{0}")]
     Connection(String),
     /// The time limit of the call was reached.
     #[error("no answer within the time limit of the call")]
     Timeout,
+    /// The time limit of the call was reached while it waited for the write lock of the database.
+    #[error("database is locked: the call waited for the transaction of another client until its time limit")]
+    Locked,
     /// All connections of the pool were in use until the time limit.
     #[error("no connection of the pool became free within the time limit of the call")]
     PoolExhausted,

@@ -5,6 +5,7 @@
 //! Database, Transaction     calls, repetitions, what is known after an error
 //!   Pool                    connections, deadlines
 //!     Directory             servers and leader
+//!       Search, census      which server leads, and in which cluster
 //!     Connection            one request at a time, prepared statements
 //!       Dialer              byte streams
 //! ```
@@ -12,6 +13,7 @@
 //! Of `net`, it uses only what knows neither Raft nor SQLite.
 
 pub mod blocking;
+pub mod census;
 mod changes;
 mod cluster;
 mod connection;
@@ -23,6 +25,7 @@ mod error;
 pub mod files;
 mod pool;
 mod row;
+pub mod search;
 #[cfg(feature = "node")]
 pub(crate) mod session;
 pub mod sql;

@@ -129,7 +129,7 @@ impl Pool {
     }
 
     async fn connect_to_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
-        let connected = timeout_at(deadline, self.directory.connect()).await;
+        let connected = timeout_at(deadline, self.directory.connect(deadline)).await;
         connected.unwrap_or(Err(CallError::NotSent(Cause::Timeout)))
     }
 

@@ -1,0 +1,154 @@
+//! Tests of the search with servers in memory, on a clock that only timers advance.
+
+use std::collections::HashMap;
+use std::io;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
+use tokio::time::sleep;
+
+use super::*;
+use crate::client::{Client, Error};
+use crate::wire::failure;
+use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::wire::response::{self, ClusterFormat};
+
+/// Leader that a server names, the voters that it lists, and the delay of its answers in milliseconds.
+type State = (&'static str, &'static str, u64);
+
+const NEVER: u64 = 1_000_000;
+
+/// Servers whose addresses are letters. All others refuse connections.
+#[derive(Clone, Default)]
+struct Network(Arc<Mutex<HashMap<String, State>>>);
+
+impl Network {
+    fn of(servers: &[(&str, State)]) -> Network {
+        let network = Network::default();
+        network.set(servers);
+        network
+    }
+
+    fn set(&self, servers: &[(&str, State)]) {
+        *self.0.lock() = servers.iter().map(|(address, state)| ((*address).into(), *state)).collect();
+    }
+
+    fn client(&self, named: &str) -> Client {
+        let network = self.clone();
+        let dialer = Dialer::new(move |address: String| {
+            let network = network.clone();
+            async move {
+                let state = *network.0.lock().get(&address).ok_or(io::ErrorKind::ConnectionRefused)?;
+                let (near, far) = duplex(4096);
+                tokio::spawn(serve(state, far));
+                Ok(near)
+            }
+        });
+        Client::builder(named.chars()).dialer(dialer).build()
+    }
+}
+
+async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> io::Result<()> {
+    stream.read_u64_le().await?;
+    loop {
+        let mut header = [0; HEADER_SIZE];
+        stream.read_exact(&mut header).await?;
+        let header = Header::decode(header);
+        let mut body = vec![0; header.body_size() as usize];
+        stream.read_exact(&mut body).await?;
+        let mut out = BytesMut::new();
+        match Request::decode(header, body.into()).unwrap() {
+            Request::Leader => response::server(&mut out, leader.len() as u64, leader.as_bytes()),
+            Request::Cluster { format: 1 } => {
+                let entry = |at| {
+                    let address = &voters[at..=at];
+                    ServerEntry { id: address.as_bytes()[0].into(), address, role: 0 }
+                };
+                let entries: Vec<_> = (0..voters.len()).map(entry).collect();
+                response::servers(&mut out, ClusterFormat::V1, entries);
+            }
+            _ => failure::UNKNOWN_CLUSTER_FORMAT.encode(&mut out),
+        }
+        if delay_ms > 0 {
+            sleep(Duration::from_millis(delay_ms)).await;
+        }
+        stream.write_all(&out).await?;
+    }
+}
+
+/// Returns the leader that a client finds, and how many milliseconds this takes.
+async fn found(client: &Client) -> (String, u128) {
+    let begun = Instant::now();
+    (client.leader().await.unwrap().address, begun.elapsed().as_millis())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lone_founder_that_answers_first_is_not_followed() {
+    let network = Network::of(&[("a", ("a", "a", 0)), ("b", ("b", "abc", 100)), ("c", ("b", "abc", 100))]);
+    assert_eq!(found(&network.client("abc")).await.0, "b");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_that_returns_without_its_servers_is_left() {
+    let network = Network::of(&[("a", ("a", "abc", 0)), ("b", ("a", "abc", 0)), ("c", ("a", "abc", 0))]);
+    let client = network.client("a");
+    assert_eq!(found(&client).await.0, "a");
+    network.set(&[("a", ("a", "a", 0)), ("b", ("c", "abc", 10)), ("c", ("c", "abc", 10))]);
+    assert_eq!(found(&client).await.0, "c");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tie_fails_at_once_and_names_both_clusters() {
+    let network = Network::of(&[("a", ("a", "a", 0)), ("x", ("x", "x", 0))]);
+    let begun = Instant::now();
+    let error = network.client("ax").leader().await.unwrap_err();
+    assert!(matches!(error, Error::NotCommitted(Cause::TwoClusters(_))), "{error}");
+    let text = error.to_string();
+    assert!(["two clusters", "a leads [a]", "x leads [x]"].iter().all(|part| text.contains(part)), "{text}");
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn silent_servers_delay_the_search_only_if_they_could_outvote_the_leader() {
+    let silent = ("", "", NEVER);
+    let network =
+        Network::of(&[("a", silent), ("b", ("b", "abc", 0)), ("c", ("b", "abc", 0)), ("x", silent)]);
+    for (named, expected) in
+        [("abc", Duration::ZERO), ("xbc", Duration::ZERO), ("ab", MEMBER_PATIENCE), ("xb", STRANGER_PATIENCE)]
+    {
+        assert_eq!(found(&network.client(named)).await, ("b".into(), expected.as_millis()), "{named}");
+    }
+    let hasty = network.client("xb").with_timeout(Duration::from_millis(100));
+    assert_eq!(found(&hasty).await, ("b".into(), 50));
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_with_a_short_limit_get_past_a_silent_leader() {
+    let network = Network::of(&[("a", ("a", "abc", 0))]);
+    let client = network.client("a").with_timeout(Duration::from_millis(300));
+    assert_eq!(found(&client).await.0, "a");
+    network.set(&[("a", ("a", "abc", NEVER)), ("b", ("b", "abc", 0)), ("c", ("b", "abc", 0))]);
+    assert!(client.leader().await.is_err());
+    assert_eq!(found(&client).await, ("b".into(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_server_without_a_living_leader_leads_to_the_others() {
+    for leader in ["", "a"] {
+        let network = Network::of(&[("b", (leader, "abc", 0)), ("c", ("c", "abc", 0))]);
+        assert_eq!(found(&network.client("b")).await, ("c".into(), 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_idle_client_learns_new_servers() {
+    let network = Network::of(&[("a", ("a", "a", 0))]);
+    let client = network.client("a");
+    assert_eq!(found(&client).await.0, "a");
+    network.set(&[("a", ("a", "abc", 0))]);
+    sleep(Duration::from_secs(31)).await;
+    network.set(&[("b", ("b", "abc", 0)), ("c", ("b", "abc", 0))]);
+    assert_eq!(found(&client).await.0, "b");
+}
