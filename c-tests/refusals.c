@@ -209,7 +209,7 @@ static void a_node_without_one_call_of_the_system_works_or_is_refused(void)
 {
     static const long calls[] = {SYS_fallocate, SYS_memfd_create, SYS_getrandom, SYS_accept4, SYS_pwritev2,
                                  SYS_statx,     SYS_mremap,       SYS_madvise,   SYS_statfs,  SYS_flock,
-                                 SYS_prlimit64};
+                                 SYS_prlimit64, SYS_fdatasync,    SYS_ftruncate, SYS_fsync,   SYS_pwrite64};
     static const int errors[] = {EPERM, ENOSYS, EOPNOTSUPP};
     size_t i;
     for (i = 0; i < sizeof calls / sizeof *calls * errors_per_call; i++) {

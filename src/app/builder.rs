@@ -306,6 +306,7 @@ impl NodeBuilder {
             connect: node.connect().one_at_a_time(),
             own: own.clone(),
             store: Box::new(move |servers| list.replace(servers)),
+            hints: node.hints(),
             join_timeout: must_join.then_some(self.join_timeout),
             known: addresses,
             join,

@@ -230,7 +230,8 @@ impl Running {
     }
 
     /// Whether another server could take something over: the leadership, or the role of a voter or stand-by.
-    /// Otherwise a handover would only wait for servers that may be stopping, too.
+    /// One of two voters leaves the voting to the other. Otherwise a handover would only wait for servers that
+    /// may be stopping, too.
     fn has_duties(&self, status: &Status) -> bool {
         let own = status.servers.iter().find(|server| server.id.0 == self.id);
         let leads = status.leader.as_ref().is_some_and(|leader| leader.id.0 == self.id);
@@ -240,7 +241,9 @@ impl Running {
             raft::Role::Spare => 0,
         };
         let is_below = |other: &raft::Server| own.is_some_and(|own| rank(other.role) < rank(own.role));
-        status.servers.len() > 1 && (leads || status.servers.iter().any(is_below))
+        let voters = status.servers.iter().filter(|server| server.role == raft::Role::Voter).count();
+        let is_one_of_two = voters == 2 && own.is_some_and(|own| own.role == raft::Role::Voter);
+        status.servers.len() > 1 && (leads || is_one_of_two || status.servers.iter().any(is_below))
     }
 }
 

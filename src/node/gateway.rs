@@ -384,6 +384,9 @@ impl Session {
             Request::Cluster { format } => self.cluster(format)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
             Request::Describe { format } if format != 0 => return Err(failure::BAD_FORMAT.into()),
+            Request::Describe { .. } if self.gateway.records.is_leaving() => {
+                return Err(failure::SHUTTING_DOWN.into());
+            }
             Request::Describe { .. } => {
                 let Metadata { failure_domain, weight } = *self.gateway.metadata.lock();
                 response::metadata(&mut self.out, failure_domain, weight);

@@ -10,13 +10,19 @@
 //! Leadership is transferred first, so that clients do not wait for the other steps. Without a successor, a
 //! server keeps its role, because it would not get it back after a restart.
 //!
+//! One of two voters is the exception, because the other one could commit nothing without it. It becomes a
+//! stand-by. From the start of its handover it refuses health checks, so that role management does not give the
+//! vote back before it has stopped. If both stop at the same time, each sees the other as offline, and both
+//! stay voters.
+//!
 //! The handover is a task on the client runtime. As long as this server is the leader, it sends its changes
 //! to the Raft thread, and afterwards to the new leader, as a client does.
 
 use super::membership::Membership;
 use super::orders::{OrderError, Orders};
-use super::poll::Poller;
+use super::poll::{Poller, server};
 use super::replica::OrderKind;
+use super::report::Records;
 use super::role_management::RoleSettings;
 use super::roles;
 use crate::config::{
@@ -29,9 +35,8 @@ use crate::net::connect::Connect;
 use crate::raft::{MembershipChange, Refusal, Role, Server, ServerId};
 use crate::wire::failure::{BAD_SERVER_ROLE, CHANGE_IN_PROGRESS, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
 use crate::wire::request::Request;
-use crate::wire::response::{Response, ServerEntry};
+use crate::wire::response::Response;
 use crate::wire::role::Role as WireRole;
-use bytes::Bytes;
 use parking_lot::Condvar;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,6 +57,8 @@ pub struct Handover {
     pub orders: Orders,
     /// Health checks of the other servers.
     pub poller: Arc<Poller>,
+    /// Records of the node, which tell the sessions that it is leaving.
+    pub records: Arc<Records>,
     /// Way to connect to the leader.
     pub connect: Connect,
     /// Lock that is held while a handover is running.
@@ -125,6 +132,10 @@ impl Handover {
             Some(own) if own.role == Role::Spare => return Ok(()),
             Some(_) => {}
         }
+        if let Some(partner) = self.partner(&servers) {
+            self.records.begin_leaving();
+            self.check_partner(partner).await?;
+        }
         if !leadership.is_leading() {
             return self.give_up_role(deadline).await;
         }
@@ -136,8 +147,30 @@ impl Handover {
             return given_up.map_err(|e| format!("leadership was given up, but {e}"));
         }
         let successor = self.promote_successor(&servers, Role::Voter, deadline).await?;
+        self.records.begin_leaving();
         self.transfer(Some(successor), deadline).await?;
         self.become_spare(successor, deadline).await
+    }
+
+    /// Returns the other voter if this server is one of two.
+    fn partner<'a>(&self, servers: &'a [Server]) -> Option<&'a Server> {
+        match servers.iter().filter(|server| server.role == Role::Voter).collect::<Vec<_>>()[..] {
+            [own, other] | [other, own] if own.id == self.id => Some(other),
+            _ => None,
+        }
+    }
+
+    /// Refuses the handover if the only other voter is offline or leaving, because no change can be committed
+    /// without it. If it does not answer soon, its state is unknown and the handover is tried.
+    async fn check_partner(&self, partner: &Server) -> Result<(), String> {
+        let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+        match timeout(soon, self.poller.poll(std::slice::from_ref(partner))).await {
+            Ok(Ok(members)) if members.iter().all(|member| member.online.is_none()) => Err(format!(
+                "this server keeps its role of a voter: the other voter, server {}, is offline or stops too",
+                partner.id
+            )),
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a transfer that cannot succeed, because too few voters are online to elect another leader.
@@ -177,8 +210,16 @@ impl Handover {
         match servers.iter().find(|server| server.id == self.id).map(|own| own.role) {
             None | Some(Role::Spare) => Ok(()),
             Some(role) => {
-                let successor = self.promote_successor(&servers, role, deadline).await?;
-                self.become_spare(successor, deadline).await
+                let kept = match self.promote_successor(&servers, role, deadline).await {
+                    Ok(successor) => return self.become_spare(successor, deadline).await,
+                    Err(kept) => kept,
+                };
+                if self.partner(&servers).is_none() {
+                    return Err(kept);
+                }
+                self.records.begin_leaving();
+                let assigned = self.assign(self.id, Role::Standby, deadline).await;
+                assigned.map_err(|e| format!("{kept}, and the other voter cannot go on alone: {e}"))
             }
         }
     }
@@ -302,12 +343,6 @@ fn is_temporary(code: u64, message: &str) -> bool {
         || message == BAD_SERVER_ROLE.text
 }
 
-/// Converts a server in a response. Returns `None` if its address is not UTF-8 or its role is unknown.
-fn server(entry: ServerEntry<Bytes>) -> Option<Server> {
-    let address = String::from_utf8(entry.address.to_vec()).ok()?;
-    Some(Server { id: ServerId(entry.id), address, role: WireRole::from_u64(entry.role)?.into() })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -330,6 +365,7 @@ mod tests {
             membership: cluster.gateway.membership.clone(),
             orders: cluster.gateway.orders.clone(),
             poller: Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default())),
+            records: cluster.gateway.records.clone(),
             connect: cluster.connect(),
             running: Mutex::default(),
         };
@@ -366,16 +402,31 @@ mod tests {
     async fn a_server_without_a_successor_keeps_its_role_and_says_why() {
         for (roles, leader, reason) in [
             (&[Voter][..], 1, "it is the only server of its cluster"),
-            (&[Voter, Voter], 2, "no other server is online and has a lower role"),
+            (&[Voter, Voter, Voter], 2, "no other server is online and has a lower role"),
         ] {
             let (outcome, steps) = hand_over(roles, leader, 0, 0).await;
             assert_eq!(outcome, Err(format!("this server keeps its role of a voter: {reason}")));
             assert!(steps.is_empty(), "{steps:?}");
         }
-        let (outcome, steps) = hand_over(&[Voter, Voter, Spare], 1, 0, 3).await;
+        let (outcome, steps) = hand_over(&[Voter, Voter, Voter, Spare], 1, 0, 4).await;
         let error = outcome.unwrap_err();
         assert!(error.starts_with("leadership was given up, but this server keeps its role"), "{error}");
         assert_eq!(steps, ["server 2 leads"]);
+    }
+
+    #[tokio::test]
+    async fn one_of_two_voters_gives_up_its_vote_unless_the_other_is_offline() {
+        let (outcome, steps) = hand_over(&[Voter, Voter], 1, 0, 0).await;
+        assert_eq!(outcome, Ok(()));
+        assert_eq!(steps, ["server 2 leads", "server 1: stand-by"]);
+        let (outcome, steps) = hand_over(&[Voter, Voter, Spare], 2, 3, 0).await;
+        assert_eq!(outcome, Ok(()));
+        assert_eq!(steps, ["server 1: stand-by"]);
+        for leader in [1, 2] {
+            let (outcome, steps) = hand_over(&[Voter, Voter], leader, 2, 0).await;
+            assert!(outcome.unwrap_err().contains("server 2, is offline"));
+            assert!(steps.is_empty(), "{steps:?}");
+        }
     }
 
     #[test]

@@ -18,6 +18,7 @@ mod handover;
 mod id;
 mod inbound;
 mod log_reader;
+mod lookout;
 mod membership;
 mod memory;
 mod orders;
@@ -39,6 +40,7 @@ pub mod threads;
 pub use crate::raft::TrailingStrategy;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
+pub use lookout::Hints;
 pub use status::{Observer, Status};
 
 use crate::config;
@@ -149,6 +151,7 @@ pub struct RawNode {
     metadata: Arc<Mutex<Metadata>>,
     compression: Arc<AtomicBool>,
     roles: Arc<RoleSettings>,
+    hints: Hints,
     /// Id of the process that has started the node; 0 before the start.
     process: AtomicU32,
     lifecycle: Mutex<Lifecycle>,
@@ -202,6 +205,7 @@ impl RawNode {
             metadata: Arc::default(),
             compression: Arc::new(AtomicBool::new(true)),
             roles: Arc::default(),
+            hints: Hints::default(),
             process: AtomicU32::new(0),
             lifecycle: Mutex::new(lifecycle),
         })
@@ -426,6 +430,11 @@ impl RawNode {
     /// before the start.
     pub fn set_memory_budget(&self, size: u64) -> Result<(), Error> {
         self.before_start(|settings| settings.set_memory_budget(size))
+    }
+
+    /// Returns the place for addresses of other servers, which this node asks while it is a spare.
+    pub fn hints(&self) -> Hints {
+        self.hints.clone()
     }
 
     /// Enables role management: whenever this node is the leader, it assigns roles to all servers. Can be

@@ -7,7 +7,9 @@ use crate::net::caller::{CallError, Caller};
 use crate::net::connect::Connect;
 use crate::raft::{Server, ServerId};
 use crate::wire::request::Request;
-use crate::wire::response::Response;
+use crate::wire::response::{Response, ServerEntry};
+use crate::wire::role::Role as WireRole;
+use bytes::Bytes;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -72,6 +74,12 @@ async fn describe(connect: &Connect, address: &str) -> Result<Metadata, CallErro
         Response::Metadata { failure_domain, weight } => Ok(Metadata { failure_domain, weight }),
         _ => Err(CallError::Unexpected),
     }
+}
+
+/// Converts a server in a response. Returns `None` if its address is not UTF-8 or its role is unknown.
+pub fn server(entry: ServerEntry<Bytes>) -> Option<Server> {
+    let address = String::from_utf8(entry.address.to_vec()).ok()?;
+    Some(Server { id: ServerId(entry.id), address, role: WireRole::from_u64(entry.role)?.into() })
 }
 
 #[cfg(test)]

@@ -17,6 +17,7 @@ use super::gateway::{self, Gateway};
 use super::handover::{Handover, Outcome, Report};
 use super::inbound::Inbound;
 use super::log_reader::{LogReader, LogSource};
+use super::lookout::Lookout;
 use super::membership::Membership;
 use super::memory;
 use super::orders::{Order, Orders};
@@ -70,6 +71,7 @@ impl Running {
     ) -> Result<Running, Error> {
         check_threads(settings)?;
         let mut directory = node.directory.lock()?;
+        directory.check_system_calls()?;
         if config::BOOTSTRAP_IDS.contains(&node.id.0) {
             let own = Server { id: node.id, address: node.address.clone(), role: Role::Voter };
             directory.bootstrap(&Configuration { servers: vec![own] })?;
@@ -123,6 +125,7 @@ impl Running {
             metadata: node.metadata.clone(),
             records: records.clone(),
         };
+        look_out(node, &clients, connect.clone(), &gateway, metrics.is_some());
         let handover = manage_roles(node, &clients, connect.one_at_a_time(), &gateway);
         manage_memory(node, settings, &clients, &resources, &fence);
         clients.spawn(resources.turns.reserve.clone().watch());
@@ -284,6 +287,13 @@ fn manage_memory(
     }
 }
 
+/// Starts the task with which a spare keeps track of its cluster.
+fn look_out(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway, has_monitor: bool) {
+    let (membership, records) = (gateway.membership.clone(), gateway.records.clone());
+    let lookout = Lookout { hints: node.hints(), membership, records, connect: connect.one_at_a_time() };
+    clients.spawn(lookout.run(has_monitor));
+}
+
 /// Starts the task for role management, and creates the handover that disables it.
 fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway) -> Arc<Handover> {
     let (id, settings) = (node.id, node.roles.clone());
@@ -295,6 +305,7 @@ fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &G
         membership: gateway.membership.clone(),
         orders: gateway.orders.clone(),
         poller: poller.clone(),
+        records: gateway.records.clone(),
         connect,
         running: tokio::sync::Mutex::new(()),
     };

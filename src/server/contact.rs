@@ -18,6 +18,7 @@ use crate::client::files::FileError;
 use crate::client::{self, Client, Dialer, Role, Server};
 use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
+use crate::node::Hints;
 use crate::node::threads::ThreadEnd;
 
 /// Number of servers from which on more than one of them votes, as in go-dqlite. With two voters, the loss of
@@ -35,6 +36,8 @@ pub struct Contact {
     pub own: ServerInfo,
     /// Stores the list of servers whenever it may have changed.
     pub store: StoreServers,
+    /// Gets the same list, for the node.
+    pub hints: Hints,
     /// Longest time in which the start finds the leader and joins the cluster, unless this server is a member
     /// already. With `None` the start waits for nothing, and the server does not join.
     pub join_timeout: Option<Duration>,
@@ -201,6 +204,7 @@ impl Contact {
     /// Stores the list of servers. If the file cannot be written, logs a warning: the server works without
     /// it, and the next update tries again.
     fn store_servers(&mut self, servers: &[Server]) {
+        self.hints.set(servers.iter().map(|server| server.address.clone()));
         if let Err(error) = (self.store)(servers) {
             tracing::warn!(%error, "cannot write the list of servers");
         }

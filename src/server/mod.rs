@@ -203,6 +203,7 @@ impl Server {
             connect: settings.connect.one_at_a_time(),
             own,
             store: Box::new(move |servers| files.write_node_store(servers)),
+            hints: node.hints(),
             join_timeout: Some(Duration::from_millis(SERVER_JOIN_TIMEOUT_MS)),
             known: known.into_iter().flatten().map(|server| server.address).collect(),
             join: settings.auto_join,

@@ -48,6 +48,7 @@ mod queue;
 mod read_back;
 mod recover;
 mod repair;
+mod sandbox;
 mod segment;
 mod segment_pool;
 mod snapshot;

@@ -31,7 +31,14 @@ pub struct Explanation {
     pub waits_for: Option<String>,
 }
 
+const SPARE: &str = "This server is a spare, which leaders do not contact.";
+
 impl Explanation {
+    /// Returns the explanation of a spare, which takes no part in elections.
+    pub fn of_spare() -> Explanation {
+        Explanation { belief: SPARE.into(), ..Explanation::default() }
+    }
+
     /// Returns the whole explanation as one text.
     pub fn text(&self) -> String {
         let parts = [&self.asked, &self.answers, &self.heard, &self.waits_for];
@@ -105,7 +112,7 @@ impl Facts<'_> {
             return ("This server is in no cluster: no leader has contacted it yet.".into(), false);
         }
         if self.own_role() == Some(Role::Spare) {
-            return ("This server is a spare, which leaders do not contact.".into(), true);
+            return (SPARE.into(), true);
         }
         if self.own_role().is_none() {
             let text = "It was removed, was not added yet, or runs with another id";

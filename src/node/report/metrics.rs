@@ -4,8 +4,9 @@
 //! The format is a line for each value, so the few lines that write it are our own: the registries of the
 //! usual crates hold values that a program changes, and would have to be filled anew for each answer.
 
+use super::names::distinct;
 use super::tables::stages;
-use super::{Sources, View};
+use super::{Sighting, Sources, View};
 use crate::config::{METRICS_ROWS_MAX, READY_LAG_MAX, READY_SILENCE_MS};
 use crate::db::clock_ms;
 use crate::net::http::Answer;
@@ -147,12 +148,11 @@ impl Monitor {
                 Answer { status: 200, content_type, body: self.metrics() }
             }
             "/healthz" => state(self.sources.fence.reason()),
-            "/readyz" => state(
-                self.sources
-                    .fence
-                    .reason()
-                    .or_else(|| obstacle(&self.sources.records.view(), Time(clock_ms()))),
-            ),
+            "/readyz" => {
+                let Sources { fence, records, .. } = &self.sources;
+                let (view, sighting) = (records.view(), records.sighting());
+                state(fence.reason().or_else(|| obstacle(&view, sighting.as_deref(), Time(clock_ms()))))
+            }
             _ => Answer::line(404, "there are /metrics, /healthz and /readyz"),
         }
     }
@@ -187,11 +187,16 @@ impl Monitor {
 }
 
 /// Returns why this server must get no clients now, if there is a reason.
-fn obstacle(view: &View, now: Time) -> Option<String> {
-    let Some(leader) = view.leader else { return Some("this server knows no leader".into()) };
-    // A stand-by never asks for votes, so it keeps a leader that is gone.
-    let silence_ms = now.0.saturating_sub(view.heard.get(&leader).map_or(0, |heard| heard.0));
-    if leader != view.own && silence_ms > READY_SILENCE_MS.max(2 * view.election_timeout_ms) {
+fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<String> {
+    // A spare has no data that could be old. It only shows clients the way.
+    if let Some(Sighting { leader, at, .. }) = sighting {
+        let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
+        return (!is_led).then(|| "this server is a spare and finds no leader".into());
+    }
+    if view.leader.is_none() {
+        return Some("this server knows no leader".into());
+    }
+    if !view.hears_leader(now, READY_SILENCE_MS.max(2 * view.election_timeout_ms)) {
         return Some("the leader is silent".into());
     }
     let known = view.commit_index.max(view.leader_commit);
@@ -233,9 +238,9 @@ impl Content {
         let label = |column: &&str| {
             let value = match self.cell(row, column) {
                 Cell::Null => String::new(),
-                // Ids of servers use all 64 bits.
-                Cell::Integer(number) => number.cast_unsigned().to_string(),
-                Cell::Text(text) => String::from_utf8_lossy(text).into_owned(),
+                Cell::Integer(number) => number.to_string(),
+                // The format has an escape for the end of a line, and none for other control characters.
+                Cell::Text(text) => distinct(text, |c| c == '\n' || !c.is_control()),
             };
             let value = value.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
             format!("{column}=\"{value}\"")
@@ -292,17 +297,31 @@ mod tests {
     fn a_server_is_ready_with_a_leader_and_with_nearly_all_that_the_leader_has_committed() {
         let mut view = View::default();
         let now = Time(100_000);
-        assert!(obstacle(&view, now).unwrap().contains("no leader"));
+        assert!(obstacle(&view, None, now).unwrap().contains("no leader"));
         (view.leader, view.leader_commit) = (Some(ServerId(2)), Index(READY_LAG_MAX + 5));
         (view.commit_index, view.applied_index) = (Index(4), Index(4));
         view.heard.insert(ServerId(2), now);
-        assert_eq!(obstacle(&view, now), Some(format!("this server lacks {} entries", READY_LAG_MAX + 1)));
+        assert_eq!(
+            obstacle(&view, None, now),
+            Some(format!("this server lacks {} entries", READY_LAG_MAX + 1))
+        );
         view.applied_index = Index(5);
-        assert_eq!(obstacle(&view, now), None);
+        assert_eq!(obstacle(&view, None, now), None);
         let later = Time(now.0 + READY_SILENCE_MS + 1);
-        assert_eq!(obstacle(&view, later), Some("the leader is silent".into()));
+        assert_eq!(obstacle(&view, None, later), Some("the leader is silent".into()));
         view.own = ServerId(2);
-        assert_eq!(obstacle(&view, later), None);
+        assert_eq!(obstacle(&view, None, later), None);
+    }
+
+    #[test]
+    fn a_spare_is_ready_while_it_finds_a_leader() {
+        let (view, at) = (View::default(), Time(100_000));
+        let leader = Some(crate::raft::Peer { id: ServerId(2), address: "b".into() });
+        let mut sighting = Sighting { leader, servers: Vec::new(), at };
+        assert_eq!(obstacle(&view, Some(&sighting), at), None);
+        assert!(obstacle(&view, Some(&sighting), Time(at.0 + READY_SILENCE_MS + 1)).is_some());
+        sighting.leader = None;
+        assert!(obstacle(&view, Some(&sighting), at).is_some());
     }
 
     #[test]

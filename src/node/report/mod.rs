@@ -9,6 +9,7 @@ mod events;
 mod explanation;
 mod journal;
 mod metrics;
+mod names;
 mod sessions;
 mod slow;
 mod tables;
@@ -20,11 +21,13 @@ pub use metrics::Monitor;
 pub use sessions::{Entry as SessionEntry, Sessions};
 pub use slow::SlowRequests;
 pub use tables::{Sources, answer, tables};
-pub use view::View;
+pub use view::{Sighting, View};
 pub use watcher::Watcher;
 
+use crate::config::HANDOVER_WAIT_MS;
 use parking_lot::Mutex;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// Data that the threads of a node record for its report.
 #[derive(Default)]
@@ -34,12 +37,35 @@ pub struct Records {
     /// Connections of clients.
     pub sessions: Arc<Sessions>,
     view: Mutex<Arc<View>>,
+    sighting: Mutex<Option<Arc<Sighting>>>,
+    leaving_since: Mutex<Option<Instant>>,
 }
 
 impl Records {
     /// Returns the latest view of the Raft thread.
     pub fn view(&self) -> Arc<View> {
         self.view.lock().clone()
+    }
+
+    /// Returns what this server has found out about its cluster, if it is a spare.
+    pub fn sighting(&self) -> Option<Arc<Sighting>> {
+        self.sighting.lock().clone()
+    }
+
+    /// Replaces the sighting.
+    pub fn set_sighting(&self, sighting: Option<Sighting>) {
+        *self.sighting.lock() = sighting.map(Arc::new);
+    }
+
+    /// Notes that this server is about to stop, and must not be counted on.
+    pub fn begin_leaving(&self) {
+        *self.leaving_since.lock() = Some(Instant::now());
+    }
+
+    /// Whether this server is about to stop. This ends by itself, because a program may go on after a handover.
+    pub fn is_leaving(&self) -> bool {
+        let longest = Duration::from_millis(HANDOVER_WAIT_MS);
+        self.leaving_since.lock().is_some_and(|since| since.elapsed() < longest)
     }
 
     /// Replaces the view.

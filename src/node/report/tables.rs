@@ -2,12 +2,13 @@
 
 use super::Records;
 use super::explanation::{Explanation, Facts};
+use super::names::distinct;
 use crate::config::PAGE_SIZE;
 use crate::db::{DiskSpace, Latency, Stage, clock_ms};
 use crate::histogram::Histogram;
 use crate::node::fault::Fence;
 use crate::node::membership::Membership;
-use crate::raft::{CatchUp, Peer, Server, ServerState, Time};
+use crate::raft::{CatchUp, Peer, Server, ServerId, ServerState, Time};
 use crate::sqlite::{self, Cell, Rows, Table};
 use crate::vfs::Vfs;
 use crate::wire::failure::{self, Failure};
@@ -62,6 +63,8 @@ const STATUS: &[(&str, &str)] = &[
     ("answers", "TEXT"),
     ("heard", "TEXT"),
     ("waits_for", "TEXT"),
+    ("id_text", "TEXT"),
+    ("leader_id_text", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -76,6 +79,7 @@ const SERVERS: &[(&str, &str)] = &[
     ("lag_size", "INTEGER"),
     ("lag_ms", "INTEGER"),
     ("library", "TEXT"),
+    ("id_text", "TEXT"),
 ];
 
 const CONNECTIONS: &[(&str, &str)] = &[
@@ -149,12 +153,24 @@ fn milliseconds(duration: Duration) -> Cell {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).into()
 }
 
+/// Converts the id of a server. One that exceeds SQLite's integers is a text, because it would be negative.
+fn id_cell(id: ServerId) -> Cell {
+    i64::try_from(id.0).map_or_else(|_| id.to_string().into(), Cell::Integer)
+}
+
+/// Returns the servers of the cluster and their leader. The log of a spare does not have them.
+fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
+    match sources.records.sighting() {
+        Some(sighting) => (sighting.servers.clone(), sighting.leader.clone()),
+        None => (sources.membership.servers(), sources.membership.known_leader()),
+    }
+}
+
 fn status(sources: &Sources) -> Rows {
-    let Sources { own, membership, .. } = sources;
-    let view = sources.records.view();
-    let servers = membership.servers();
+    let (own, view) = (&sources.own, sources.records.view());
+    let (servers, leader) = cluster(sources);
     let role = servers.iter().find(|server| server.id == own.id).map(|server| server.role.name());
-    let leader = membership.known_leader();
+    let leader_id = leader.as_ref().map(|leader| leader.id);
     let state = match view.state {
         ServerState::Follower => "follower",
         ServerState::Candidate => "candidate",
@@ -163,14 +179,17 @@ fn status(sources: &Sources) -> Rows {
     let version = sqlite::version_number();
     let fault = sources.fence.reason();
     let facts = Facts { view: &view, fault: fault.clone(), now: Time(clock_ms()) };
-    let Explanation { belief, asked, answers, heard, waits_for } = facts.explain();
+    let Explanation { belief, asked, answers, heard, waits_for } = match sources.records.sighting() {
+        Some(_) if fault.is_none() => Explanation::of_spare(),
+        _ => facts.explain(),
+    };
     vec![vec![
-        own.id.0.into(),
+        id_cell(own.id),
         own.address.as_str().into(),
         role.into(),
         state.into(),
         view.term.0.into(),
-        leader.as_ref().map(|leader| leader.id.0).into(),
+        leader_id.map(id_cell).into(),
         leader.map(|leader| leader.address).into(),
         view.last_index.0.into(),
         view.stored_index.0.into(),
@@ -187,12 +206,15 @@ fn status(sources: &Sources) -> Rows {
         answers.into(),
         heard.into(),
         waits_for.into(),
+        own.id.to_string().into(),
+        leader_id.map(|id| id.to_string()).into(),
     ]]
 }
 
 fn servers(sources: &Sources) -> Rows {
     let (view, now) = (sources.records.view(), clock_ms());
-    let leader = sources.membership.known_leader().map(|leader| leader.id);
+    let (servers, leader) = cluster(sources);
+    let leader = leader.map(|leader| leader.id);
     let row = |Server { id, address, role }: Server| {
         let is_own = id == sources.own.id;
         let replication = view.replication.iter().find(|replication| replication.id == id);
@@ -205,7 +227,7 @@ fn servers(sources: &Sources) -> Rows {
         let behind_ms = view.behind_since.get(&id).map_or(0, |Time(ms)| now.saturating_sub(*ms));
         let is_c = if is_own { Some(false) } else { replication.and_then(|replication| replication.is_c) };
         vec![
-            id.0.into(),
+            id_cell(id),
             address.into(),
             role.name().into(),
             (leader == Some(id)).into(),
@@ -216,9 +238,10 @@ fn servers(sources: &Sources) -> Rows {
             replication.and_then(|replication| replication.lag_size).into(),
             replication.map(|_| behind_ms).into(),
             is_c.map(|is_c| if is_c { "C" } else { "Rust" }).into(),
+            id.to_string().into(),
         ]
     };
-    sources.membership.servers().into_iter().map(row).collect()
+    servers.into_iter().map(row).collect()
 }
 
 fn connections(sources: &Sources) -> Rows {
@@ -336,7 +359,8 @@ fn digests(sources: &Sources) -> Rows {
 
 /// Appends the content of a table to `out`, as the response to CLUSTER.
 pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
-    let mut rows = table.rows().into_iter().peekable();
+    let convert = |row: Vec<Cell>| table.columns().zip(row).map(for_programs).collect::<Vec<_>>();
+    let mut rows = table.rows().into_iter().map(convert).peekable();
     loop {
         let mut frame = RowsFrame::begin(std::mem::take(out), table.columns());
         while !frame.is_full()
@@ -355,6 +379,17 @@ pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
         if end == RowsEnd::Done {
             return Ok(());
         }
+    }
+}
+
+/// Converts the cell of a column for the response to CLUSTER, whose readers expect the 64 bits of an id as an
+/// integer, and texts in UTF-8.
+fn for_programs((column, cell): (&str, Cell)) -> Cell {
+    let Cell::Text(text) = cell else { return cell };
+    let text = distinct(&text, |_| true);
+    match text.parse::<u64>() {
+        Ok(id) if matches!(column, "id" | "leader_id") => id.into(),
+        _ => text.into(),
     }
 }
 

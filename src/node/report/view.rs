@@ -1,7 +1,9 @@
 //! State of the Raft thread at one moment, as other threads see it.
 
 use super::elections::Elections;
-use crate::raft::{CampaignObstacle, Configuration, Index, Replication, ServerId, ServerState, Term, Time};
+use crate::raft::{
+    CampaignObstacle, Configuration, Index, Peer, Replication, Server, ServerId, ServerState, Term, Time,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -56,6 +58,27 @@ pub struct View {
     pub unreachable: BTreeMap<ServerId, String>,
     /// Whether writes are refused for lack of space.
     pub is_disk_full: bool,
+}
+
+/// State of the cluster of a spare, which has asked the other servers for it.
+#[derive(Debug, Clone)]
+pub struct Sighting {
+    /// Leader, or `None` if the last look has found none.
+    pub leader: Option<Peer>,
+    /// Servers of the cluster, as the last leader has listed them.
+    pub servers: Vec<Server>,
+    /// Time of that list.
+    pub at: Time,
+}
+
+impl View {
+    /// Whether this server leads, or has a message of its leader that is at most `silence_ms` old. A stand-by
+    /// never asks for votes, so it keeps a leader that is gone.
+    pub fn hears_leader(&self, now: Time, silence_ms: u64) -> bool {
+        let heard = |leader| self.heard.get(&leader).map_or(0, |heard| heard.0);
+        self.leader
+            .is_some_and(|leader| leader == self.own || now.0.saturating_sub(heard(leader)) <= silence_ms)
+    }
 }
 
 impl Default for View {

@@ -1,0 +1,133 @@
+//! Lookout of a server that hears no leader: it asks the other servers every second, as a client does.
+//!
+//! Leaders send nothing to spares. Without asking, a spare knows neither whether its cluster works nor which
+//! servers it has, and a voter that was demoted while it was down does not know that it is a spare. The answers
+//! serve the report of the node only: readiness, and the tables by which clients find the leader. The answers
+//! to LEADER and CLUSTER are those of C. This is a task on the client runtime.
+
+use super::membership::Membership;
+use super::poll::server;
+use super::report::{Records, Sighting};
+use crate::config::{LEADER_ANSWER_TIMEOUT_MS, POLLED_SERVERS_MAX};
+use crate::db::clock_ms;
+use crate::net::caller::Caller;
+use crate::net::connect::Connect;
+use crate::raft::{Peer, Role, Server, ServerId, Time};
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+
+/// Time between two looks, which is that of the health checks of a leader.
+const PERIOD: Duration = Duration::from_secs(1);
+/// Silence of a leader after which a server looks, in milliseconds. Longer if the election timeout is.
+const SILENCE_MS: u64 = 2000;
+
+/// Addresses of servers that the program has learned outside of the log, for instance when it joined.
+#[derive(Clone, Default)]
+pub struct Hints(watch::Sender<Vec<String>>);
+
+impl Hints {
+    /// Replaces the addresses.
+    pub fn set(&self, addresses: impl IntoIterator<Item = String>) {
+        self.0.send_replace(addresses.into_iter().collect());
+    }
+}
+
+/// Task that looks for the leader.
+pub struct Lookout {
+    /// Addresses from the program.
+    pub hints: Hints,
+    /// Configuration and leader of the cluster.
+    pub membership: Arc<Membership>,
+    /// Records of the node, which get the result.
+    pub records: Arc<Records>,
+    /// Way to connect to other servers.
+    pub connect: Connect,
+}
+
+impl Lookout {
+    /// Runs until the node stops. Unless somebody can ask for readiness, it begins with the first hints: a
+    /// program that manages its cluster by itself gets no connections that it has no use for.
+    pub async fn run(self, has_monitor: bool) {
+        let mut hints = self.hints.0.subscribe();
+        // `self` owns the sender, so waiting cannot fail.
+        let _ = hints.wait_for(|hints| has_monitor || !hints.is_empty()).await;
+        loop {
+            let sighting = if self.hears_leader() { None } else { self.look().await };
+            self.records.set_sighting(sighting);
+            let _ = timeout(PERIOD, hints.changed()).await;
+        }
+    }
+
+    fn hears_leader(&self) -> bool {
+        let view = self.records.view();
+        view.configuration.get(view.own).is_some_and(|own| own.role != Role::Spare)
+            && view.hears_leader(Time(clock_ms()), SILENCE_MS.max(view.election_timeout_ms))
+    }
+
+    /// Asks the last leader, and then all known servers. Returns `None` unless this server is a spare.
+    async fn look(&self) -> Option<Sighting> {
+        let (own, last) = (self.membership.own_id(), self.records.sighting());
+        let mut found = match last.as_ref().and_then(|last| last.leader.as_ref()) {
+            Some(leader) => find_leader(self.connect.clone(), leader.address.clone(), own).await,
+            None => None,
+        };
+        if found.is_none() {
+            let listed = last.iter().flat_map(|last| last.servers.clone()).chain(self.membership.servers());
+            let mut addresses = self.hints.0.borrow().clone();
+            addresses.extend(listed.filter(|server| server.id != own).map(|server| server.address));
+            addresses.sort();
+            addresses.dedup();
+            found = self.ask_all(addresses, own).await;
+        }
+        match found {
+            Some((leader, servers)) => {
+                let is_spare = servers.iter().any(|server| server.id == own && server.role == Role::Spare);
+                is_spare.then(|| Sighting { leader: Some(leader), servers, at: Time(clock_ms()) })
+            }
+            None => last.map(|last| Sighting { leader: None, ..Sighting::clone(&last) }),
+        }
+    }
+
+    async fn ask_all(&self, mut addresses: Vec<String>, own: ServerId) -> Option<(Peer, Vec<Server>)> {
+        let mut asked = JoinSet::new();
+        loop {
+            while asked.len() < POLLED_SERVERS_MAX
+                && let Some(address) = addresses.pop()
+            {
+                asked.spawn(find_leader(self.connect.clone(), address, own));
+            }
+            if let Ok(Some(found)) = asked.join_next().await? {
+                return Some(found);
+            }
+        }
+    }
+}
+
+/// Asks a server, and the leader that it names. Returns a leader that names itself and lists the server `own`,
+/// with its list.
+async fn find_leader(connect: Connect, mut address: String, own: ServerId) -> Option<(Peer, Vec<Server>)> {
+    for _ in 0..2 {
+        let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+        let mut caller = Caller::connect(&connect, &address, deadline).await.ok()?;
+        let Ok(Response::Server { id: id @ 1.., address: named }) = caller.call(&Request::Leader).await
+        else {
+            return None;
+        };
+        if named != address.as_bytes() {
+            address = String::from_utf8(named.to_vec()).ok()?;
+            continue;
+        }
+        let Ok(Response::Servers(entries)) = caller.call(&Request::Cluster { format: 1 }).await else {
+            return None;
+        };
+        let servers: Vec<Server> = entries.into_iter().filter_map(server).collect();
+        let is_member = servers.iter().any(|server| server.id == own);
+        return is_member.then_some((Peer { id: ServerId(id), address }, servers));
+    }
+    None
+}
