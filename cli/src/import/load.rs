@@ -1,34 +1,27 @@
 //! `dqlite load`: adds the tables and rows of a plain SQLite file to a database of a running cluster, in many
 //! short transactions.
 //!
-//! Each transaction also records in the table `dqlite_load` how many rows are loaded so far. So a load that
-//! was interrupted continues after the last committed row, and a transaction whose outcome is unknown is
-//! neither lost nor done twice:
-//!
-//! ```text
-//! file     checksum of the file, in hexadecimal digits
-//! name     name of a table, or "" for the database
-//! is_new   whether the load has created it
-//! rows     number of its rows that were loaded
-//! ```
+//! A load that was interrupted continues by its [`Plan`]. One that has ended leaves nothing but its rows, so a
+//! repeated one is recognised by them: no row of the file is added to a table that has an equal one.
 
-use std::collections::{HashMap, HashSet};
-use std::fs::File;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::{Database, Error, Transaction, params};
+use serde::Serialize;
 
+use super::plan::{self, Plan, Step};
+use super::rows::{Batch, CONSTRAINT, Inserter};
+use super::schema::{VirtualRows, key};
+use super::source::{Kind, Source, Table, unreadable};
+use super::target::{self, about, begin};
+use super::{compare, reading};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::failure::Failure;
-use crate::import::restore::{begin, complete, create, set_header, unreadable};
-use crate::import::rows::{Batch, Inserter};
-use crate::import::source::{Source, Table};
-use crate::output::Outcome;
-use crate::output::json::Json;
 use crate::output::progress::{Progress, counted};
+use crate::output::{Outcome, failed, print_json};
 
 /// Largest number of attempts for a transaction. Each attempt may have to wait for a new leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -45,9 +38,12 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// and get those of the file in addition; they must have all columns of the file. If loaded rows violate a
 /// foreign key, the command says so, and the exit code is 1.
 ///
+/// At the end, the schema and all rows are read back and compared with the file. The exit code is 1 if they
+/// differ, also if another client has changed a new table or a loaded row meanwhile.
+///
 /// If the command is interrupted, run it again: it continues where it ended. To give up instead, drop the
-/// table dqlite_load, in which it notes the progress. The last transaction drops that table, and a run after
-/// that adds all rows again.
+/// table dqlite_load, in which it notes the progress. A file whose rows are all there adds nothing. If only
+/// some are, the command asks for --conflicts or --duplicates before it changes anything.
 ///
 /// To replace the whole content of a database in a single transaction, use `restore`.
 #[derive(clap::Args)]
@@ -58,16 +54,20 @@ pub struct Arguments {
     database: String,
     /// Plain SQLite file, for instance from `backup`.
     file: PathBuf,
-    /// Reaction to a row that violates a constraint, for instance because its key exists.
+    /// Reaction to a row that violates a constraint, for instance because its key exists, or that is equal to
+    /// an existing row.
     #[arg(long, value_name = "REACTION", default_value = "stop")]
     conflicts: Conflicts,
+    /// Add rows although the table has equal ones. A repeated load then adds all rows again.
+    #[arg(long)]
+    duplicates: bool,
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
 }
 
 /// Reaction to a row that violates a constraint.
-#[derive(Clone, Copy, ValueEnum)]
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Conflicts {
     /// Stop. The rows before it stay.
     Stop,
@@ -87,169 +87,230 @@ impl Conflicts {
     }
 }
 
-/// Runs the command.
-pub fn run(arguments: Arguments) -> Outcome {
-    let Arguments { cluster, database, file, conflicts, json } = arguments;
-    let loaded = Source::open(&file, !json).and_then(|source| {
-        let db = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build().database(&database);
-        // The file must stay open: closing it would release all locks of this process on the file, including
-        // the SQLite locks that `source` holds.
-        let (checksum, _opened) = checksum(&file)?;
-        let load = Load { db, source, file: checksum, verb: conflicts.verb(), shows_progress: !json };
-        runtime()?.block_on(load.run()).map_err(|failure| failure.to_string())
-    });
-    match loaded {
-        Ok(Loaded { tables, rows }) if json => {
-            let members = vec![
-                ("database", database.into()),
-                ("file", file.display().to_string().into()),
-                ("tables", tables.into()),
-                ("rows", rows.into()),
-            ];
-            println!("{}", Json::Object(members));
-            Outcome::Good
-        }
-        Ok(Loaded { tables, rows }) => {
-            let (rows, tables) = (counted(rows, "row"), counted(tables, "table"));
-            println!("{} was loaded into {database}: {rows} in {tables}", file.display());
-            Outcome::Good
-        }
-        Err(problem) => crate::output::failed(json, &problem),
-    }
+/// Result of a load.
+#[derive(Serialize, Default)]
+struct Loaded {
+    database: String,
+    file: String,
+    tables: u64,
+    /// Number of rows of these tables in the file.
+    rows: u64,
+    /// Number of those that were not added, because of an equal row or a conflict.
+    skipped: u64,
+    /// Sentences about what is not carried over.
+    notes: Vec<String>,
 }
 
-/// Returns the checksum of the file and its open handle. A later run recognises the file by the checksum.
-fn checksum(path: &Path) -> Result<(String, File), String> {
-    let unreadable = |error| format!("{}: {error}", path.display());
-    let mut digest = Digest::new(CrcAlgorithm::Crc64Nvme);
-    let mut file = File::open(path).map_err(unreadable)?;
-    std::io::copy(&mut file, &mut digest).map_err(unreadable)?;
-    Ok((format!("{:016x}", digest.finalize()), file))
+/// Runs the command.
+pub fn run(arguments: Arguments) -> Outcome {
+    let Arguments { cluster, database, file, conflicts, duplicates, json } = arguments;
+    let loaded = Source::open(&file, !json).and_then(|source| {
+        let db = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build().database(&database);
+        let load = Load { db, source, conflicts, duplicates, shows_progress: !json };
+        runtime()?.block_on(load.run(&file)).map_err(|failure| failure.to_string())
+    });
+    match loaded {
+        Ok(loaded) if json => print_json(&loaded),
+        Ok(Loaded { database, file, tables, rows, skipped, notes }) => {
+            println!(
+                "{file} was loaded into {database}: {} in {}",
+                counted(rows, "row"),
+                counted(tables, "table")
+            );
+            if skipped > 0 {
+                println!("Not added because of an equal row or a conflict: {}", counted(skipped, "row"));
+            }
+            notes.iter().for_each(|note| eprintln!("{note}"));
+        }
+        Err(problem) => return failed(json, &problem),
+    }
+    Outcome::Good
 }
 
 struct Load {
     db: Database,
     source: Source,
-    file: String,
-    verb: &'static str,
+    conflicts: Conflicts,
+    duplicates: bool,
     shows_progress: bool,
 }
 
-/// Result of a load.
-struct Loaded {
-    tables: u64,
-    rows: u64,
+/// Measurements that last from table to table.
+struct Pace {
+    progress: Progress,
+    /// Size in bytes of the rows so far.
+    sent: u64,
+    /// Duration of the shortest transaction.
+    shortest: Duration,
 }
 
-/// Progress of one table, as recorded in a row of `dqlite_load`.
-#[derive(Clone, Copy)]
-struct Note {
-    is_new: bool,
-    rows: i64,
+/// Result of the comparison of the loaded rows with the file.
+#[derive(Default)]
+struct Compared {
+    differences: Vec<String>,
+    /// Number of rows that are missing because of a conflict.
+    conflicts: u64,
+    notes: Vec<String>,
 }
-
-type Notes = HashMap<String, Note>;
 
 impl Load {
-    async fn run(&self) -> Result<Loaded, Failure> {
-        let notes = repeat(async |_| self.prepare().await).await?;
-        let mut progress = Progress::new(&format!("loading {}", self.db.name()), self.shows_progress);
-        let mut loaded = Loaded { tables: 0, rows: 0 };
-        let (mut sent, mut shortest) = (0, Duration::MAX);
-        for table in &self.source.tables {
-            let Some(note) = notes.get(&table.name) else { continue };
-            let inserter = Inserter::new(self.verb, table, note.is_new);
-            let mut statement = self.source.rows(table, note.is_new, note.rows)?;
-            let mut rows = statement.query([]).map_err(unreadable)?;
-            let (mut done, mut size) = (note.rows, BATCH_SIZES.0);
-            loop {
-                let batch = Batch::read(&mut rows, inserter.columns, size).map_err(unreadable)?;
-                if batch.count == 0 {
-                    break;
-                }
-                let insert =
-                    async |may_be_done| self.insert(table, &inserter, &batch, done, may_be_done).await;
-                if let Some(held) = repeat(insert).await? {
-                    shortest = shortest.min(held);
-                    size = next_size(batch.size, held - shortest);
-                }
-                done += batch.count as i64;
-                sent += batch.size as u64;
-                progress.update(sent, self.source.size);
+    async fn run(&self, path: &Path) -> Result<Loaded, Failure> {
+        let (source, file) = (&self.source, path.display().to_string());
+        if plan::names(&source.objects).contains(plan::TABLE) {
+            return Err(format!(
+                "{file} was copied during a load, and has its table dqlite_load: use restore"
+            )
+            .into());
+        }
+        let identity = source.identity()?;
+        if self.conflicts == Conflicts::Stop && !self.duplicates {
+            repeat(async |_| self.read(async |reader| self.check_overlap(reader).await).await).await?;
+        }
+        let plan = repeat(async |_| self.prepare(&identity, path).await).await?;
+        let progress = Progress::new(&format!("loading {}", self.db.name()), self.shows_progress);
+        let mut pace = Pace { progress, sent: 0, shortest: Duration::MAX };
+        let mut loaded = Loaded { database: self.db.name().into(), file, ..Loaded::default() };
+        for table in &source.tables {
+            if let Some(step) = plan.step(table) {
+                loaded.skipped += self.add_rows(&plan, table, step, &mut pace).await?;
             }
+        }
+        drop(pace);
+        let _progress = Progress::new(&format!("comparing {}", self.db.name()), self.shows_progress);
+        // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
+        let compared =
+            repeat(async |_| self.read(async |reader| self.compare(reader, &plan).await).await).await?;
+        let checked = self.check_references(&plan).await;
+        repeat(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
+        if !compared.differences.is_empty() {
+            let differences = compare::listed(&compared.differences);
+            let text = "A trigger, a constraint or another client has changed rows";
+            return Err(format!(
+                "the load has ended, but the database differs from the file: {differences}. {text}"
+            )
+            .into());
+        }
+        for table in source.user_tables() {
             loaded.tables += 1;
-            loaded.rows += done as u64;
+            if matches!(table.kind, Kind::Ordinary | Kind::Virtual(VirtualRows::Own)) {
+                loaded.rows += source.fingerprint(table)?.rows;
+            }
         }
-        // The check runs before `finish` drops the notes, so a load that is interrupted here can continue.
-        let checked = self.check_references(&notes).await;
-        repeat(async |may_be_done| self.finish(&notes, may_be_done).await).await?;
-        checked.map(|()| loaded)
+        loaded.skipped += compared.conflicts;
+        checked.map(|()| Loaded { notes: compared.notes, ..loaded })
     }
 
-    /// Creates the missing tables and the notes, or reads the notes of an earlier run.
-    async fn prepare(&self) -> Result<Notes, Failure> {
+    /// Does some work in a transaction that keeps no writer waiting.
+    async fn read<T>(
+        &self,
+        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let mut reader = self.db.begin_read().await.map_err(|error| explain(&error))?;
+        let result = work(&mut reader).await;
+        reader.rollback().await;
+        result
+    }
+
+    /// Refuses a new load if the database has some rows of the file, but not all. Only the user knows whether
+    /// they come from an earlier state of the file, or are equal by chance.
+    async fn check_overlap(&self, reader: &mut Transaction) -> Result<(), Failure> {
+        let existing = plan::names(&reading::objects(reader).await?);
+        if existing.contains(plan::TABLE) {
+            return Ok(());
+        }
+        let mut is_complete = self.source.user_tables().all(|table| existing.contains(&key(&table.name)));
+        let mut overlaps = Vec::new();
+        for table in plan::extended(reader, &self.source, &existing).await? {
+            let presence = compare::presence(reader, &self.source, table).await?;
+            let (equal, all) = (count(&presence, true), presence.len() as u64);
+            is_complete &= equal == all;
+            overlaps.extend(
+                (equal > 0)
+                    .then(|| format!("{} has {equal} of the file's {}", table.name, counted(all, "row"))),
+            );
+        }
+        if is_complete || overlaps.is_empty() {
+            return Ok(());
+        }
+        Err(Failure::Text(format!(
+            "nothing was loaded, because rows are there already: {}. To add only the others, run the command \
+             again with --conflicts skip or replace. To add all, use --duplicates",
+            compare::listed(&overlaps)
+        )))
+    }
+
+    /// Creates the missing tables and a plan, or reads the plan of an earlier run.
+    async fn prepare(&self, identity: &str, path: &Path) -> Result<Plan, Failure> {
         let mut transaction = begin(&self.db).await?;
-        let existing = tables(&mut transaction).await?;
-        if existing.contains("dqlite_load") {
-            let sql = "SELECT name, is_new, rows FROM dqlite_load WHERE file = ?";
-            let notes: Vec<(String, bool, i64)> = transaction.query_as(sql, params![self.file]).await?;
+        if plan::names(&reading::objects(&mut transaction).await?).contains(plan::TABLE) {
+            let plan = Plan::read(&mut transaction, identity, path).await;
             transaction.rollback().await;
-            if notes.is_empty() {
-                let text = "another file was loaded into this database, and not to its end. Load it again \
-                            to continue, or give up with: DROP TABLE dqlite_load";
-                return Err(Failure::Text(text.into()));
-            }
-            return Ok(notes.into_iter().map(|(name, is_new, rows)| (name, Note { is_new, rows })).collect());
+            return plan;
         }
-        let sql = "CREATE TABLE dqlite_load (file TEXT, name TEXT PRIMARY KEY, is_new INTEGER, rows INTEGER)";
-        transaction.execute(sql, params![]).await?;
-        let mut notes = Notes::from([(String::new(), Note { is_new: existing.is_empty(), rows: 0 })]);
-        for table in &self.source.tables {
-            let is_new = !existing.contains(&table.name.to_lowercase());
-            if is_new {
-                create(&mut transaction, table).await?;
-            } else if table.has_foreign_rows() {
-                // This is a full-text index of another table, whose triggers add the rows to it.
-                continue;
-            } else {
-                compare(&mut transaction, table).await?;
-            }
-            notes.insert(table.name.clone(), Note { is_new, rows: 0 });
-        }
-        // Indexes are created while the tables are empty, so that no single statement has to read all rows.
-        for index in self.source.others.iter().filter(|object| object.kind == "index") {
-            if notes.get(&index.table).is_some_and(|note| note.is_new) {
-                transaction.execute(&index.sql, params![]).await?;
-            }
-        }
-        for (name, note) in &notes {
-            let sql = "INSERT INTO dqlite_load VALUES (?, ?, ?, 0)";
-            transaction.execute(sql, params![self.file, name, note.is_new]).await?;
-        }
+        let plan = Plan::create(&mut transaction, &self.source, identity, self.duplicates).await?;
         transaction.commit().await?;
-        Ok(notes)
+        Ok(plan)
     }
 
-    /// Inserts the rows that follow the first `done` ones. Returns for how long other writers had to wait, or
-    /// `None` if an earlier attempt has already committed these rows.
+    /// Adds the remaining rows of a table. Returns the number of those for which it has an equal one.
+    async fn add_rows(
+        &self,
+        plan: &Plan,
+        table: &Table,
+        step: Step,
+        pace: &mut Pace,
+    ) -> Result<u64, Failure> {
+        let mut presence = Vec::new();
+        if !step.is_new && !plan.duplicates && !self.duplicates {
+            let find = async |reader: &mut Transaction| compare::presence(reader, &self.source, table).await;
+            presence = repeat(async |_| self.read(&find).await).await?;
+        }
+        let inserter = Inserter::new(self.conflicts.verb(), table, step.is_new);
+        let mut statement = self.source.rows(table, step.is_new, step.rows)?;
+        let mut rows = statement.query([]).map_err(unreadable)?;
+        let (mut next, mut size) = (step.rows, BATCH_SIZES.0);
+        loop {
+            let done = next;
+            let is_wanted = || {
+                next += 1;
+                presence.get(next as usize - 1) != Some(&true)
+            };
+            let batch = Batch::read(&mut rows, inserter.columns, size, is_wanted).map_err(unreadable)?;
+            if batch.count == 0 {
+                return Ok(count(presence.get(step.rows as usize..).unwrap_or_default(), true));
+            }
+            let rows = done as i64..next as i64;
+            let insert =
+                async |may_be_done| self.insert(plan, table, &inserter, &batch, &rows, may_be_done).await;
+            if let Some(held) = repeat(insert).await? {
+                pace.shortest = pace.shortest.min(held);
+                size = next_size(batch.size, held - pace.shortest);
+            }
+            pace.sent += batch.size as u64;
+            pace.progress.update(pace.sent, self.source.size);
+        }
+    }
+
+    /// Inserts a batch, which has the wanted ones among these `rows` of the file. Returns for how long other
+    /// writers had to wait, or `None` if an earlier attempt has already committed it.
     async fn insert(
         &self,
+        plan: &Plan,
         table: &Table,
         inserter: &Inserter,
         batch: &Batch,
-        done: i64,
+        rows: &Range<i64>,
         may_be_done: bool,
     ) -> Result<Option<Duration>, Failure> {
         let mut transaction = begin(&self.db).await?;
-        let begun = Instant::now();
-        let next = done + batch.count as i64;
+        let (begun, name) = (Instant::now(), &table.name);
         let sql = "UPDATE dqlite_load SET rows = ? WHERE file = ? AND name = ? AND rows = ?";
-        let noted = transaction.execute(sql, params![next, self.file, table.name, done]).await?;
+        let noted = transaction.execute(sql, params![rows.end, plan.file, name, rows.start]).await?;
         if noted.rows_affected == 0 {
             let sql = "SELECT rows FROM dqlite_load WHERE file = ? AND name = ?";
-            let rows: Vec<i64> = transaction.query_as(sql, params![self.file, table.name]).await?;
+            let done: Vec<i64> = transaction.query_as(sql, params![plan.file, name]).await?;
             transaction.rollback().await;
-            if may_be_done && rows == [next] {
+            if may_be_done && done == [rows.end] {
                 return Ok(None);
             }
             return Err(Failure::Text("the same file is loaded by another command at this time".into()));
@@ -257,15 +318,18 @@ impl Load {
         if let Err(error) = inserter.insert(&mut transaction, batch).await {
             transaction.rollback().await;
             return Err(match error {
-                Failure::Client(Error::Sql(refusal)) => {
-                    let (name, first) = (&table.name, done + 1);
-                    let text = format!(
-                        "{name}, between rows {first} and {next} of the file: {}. Earlier rows were loaded. \
-                         Run the command again with --conflicts skip or replace",
-                        refusal.message
-                    );
-                    Failure::Text(text)
-                }
+                Failure::Client(Error::Sql(refusal)) => Failure::Text(format!(
+                    "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. Run the command \
+                     again{}",
+                    rows.start + 1,
+                    rows.end,
+                    refusal.message,
+                    if refusal.code & 0xff == CONSTRAINT {
+                        " with --conflicts skip or replace"
+                    } else {
+                        " to continue"
+                    }
+                )),
                 failure => failure,
             });
         }
@@ -273,15 +337,55 @@ impl Load {
         Ok(Some(begun.elapsed()))
     }
 
+    /// Compares the rows with those of the file, and lists what the existing schema has kept out.
+    async fn compare(&self, reader: &mut Transaction, plan: &Plan) -> Result<Compared, Failure> {
+        let (source, mut compared) = (&self.source, Compared::default());
+        for table in &source.tables {
+            match plan.step(table) {
+                None => {}
+                Some(Step { is_new: true, .. }) => {
+                    let difference = compare::rows(reader, source, table).await;
+                    compared
+                        .differences
+                        .extend(difference.map_err(|error| about("table", &table.name, error))?);
+                }
+                Some(_) => match count(&compare::presence(reader, source, table).await?, false) {
+                    0 => {}
+                    missing if self.conflicts == Conflicts::Skip => compared.conflicts += missing,
+                    missing => {
+                        compared.differences.push(format!("{} lacks {}", table.name, counted(missing, "row")))
+                    }
+                },
+            }
+        }
+        let (found, method) = (reading::objects(reader).await?, plan.method(source));
+        let existing = plan::names(&found);
+        let kept = method.objects(source).filter(|object| !plan.is_new(&object.table, &existing));
+        let kept = compare::schema(kept, &found);
+        compared.notes = compare::properties(reader, source).await?;
+        compared.notes.extend(method.note(source));
+        let note =
+            |difference| format!("Existing tables and views stay as they are defined, so {difference}");
+        compared.notes.extend(kept.into_iter().map(note));
+        if !plan.was_empty {
+            let note = |difference| format!("The database was not empty, so its {difference}");
+            let is_set = source.header != [0, 0];
+            compared
+                .notes
+                .extend(compare::header(reader, source).await?.into_iter().filter(|_| is_set).map(note));
+        }
+        Ok(compared)
+    }
+
     /// Checks the foreign keys of all loaded rows. This is done last, because a row may refer to a row that
     /// is loaded later. A database that was empty is not checked: it is a copy of the file, with any
     /// violations that the file has.
-    async fn check_references(&self, notes: &Notes) -> Result<(), Failure> {
-        if notes.get("").is_some_and(|database| database.is_new) {
+    async fn check_references(&self, plan: &Plan) -> Result<(), Failure> {
+        if plan.was_empty {
             return Ok(());
         }
         let mut missing = Vec::new();
-        for Table { name, .. } in self.source.tables.iter().filter(|table| notes.contains_key(&table.name)) {
+        for Table { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
             let sql = "SELECT parent, count(*) FROM pragma_foreign_key_check(?) GROUP BY parent";
             let found: Result<Vec<(String, i64)>, _> = self.db.query_as(sql, params![name]).await;
             let found = found.map_err(|error| {
@@ -300,26 +404,41 @@ impl Load {
         Err(format!("the rows were loaded, but {missing}. To list them: PRAGMA foreign_key_check").into())
     }
 
-    /// Creates views and triggers, and removes the notes.
-    async fn finish(&self, notes: &Notes, may_be_done: bool) -> Result<(), Failure> {
+    /// Creates what needs no rows, compares the schema with that of the file, and removes the plan.
+    async fn finish(&self, plan: &Plan, may_be_done: bool) -> Result<(), Failure> {
+        let (source, method) = (&self.source, plan.method(&self.source));
         let mut transaction = begin(&self.db).await?;
-        let existing = tables(&mut transaction).await?;
-        if may_be_done && !existing.contains("dqlite_load") {
+        let existing = plan::names(&reading::objects(&mut transaction).await?);
+        if may_be_done && !existing.contains(plan::TABLE) {
             transaction.rollback().await;
             return Ok(());
         }
-        let is_new = |name: &str| match notes.get(name) {
-            Some(note) => note.is_new,
-            // A view.
-            None => !existing.contains(&name.to_lowercase()),
-        };
-        complete(&mut transaction, &self.source, is_new, |object| object.kind != "index").await?;
-        if notes.get("").is_some_and(|database| database.is_new) {
-            set_header(&mut transaction, &self.source).await?;
-        }
         transaction.execute("DROP TABLE dqlite_load", params![]).await?;
+        let is_new = |name: &str| plan.is_new(name, &existing);
+        let remaining =
+            source.objects.iter().filter(|object| object.kind != "index" && is_new(&object.table));
+        target::create_objects(&mut transaction, remaining, method).await?;
+        target::fill_internal_tables(&mut transaction, source, is_new).await?;
+        let found = reading::objects(&mut transaction).await?;
+        let mut differences =
+            compare::schema(method.objects(source).filter(|object| is_new(&object.table)), &found);
+        if plan.was_empty {
+            target::set_header(&mut transaction, source).await?;
+            differences.extend(compare::header(&mut transaction, source).await?);
+        }
+        if !differences.is_empty() {
+            let differences = compare::listed(&differences);
+            return Err(format!(
+                "the load cannot end, because the schema differs from the file: {differences}"
+            )
+            .into());
+        }
         Ok(transaction.commit().await?)
     }
+}
+
+fn count(presence: &[bool], wanted: bool) -> u64 {
+    presence.iter().filter(|is_present| **is_present == wanted).count() as u64
 }
 
 /// Repeats `work` while it ends with `Unknown` or `NotCommitted`, for at most [`ATTEMPTS_MAX`] attempts. The
@@ -334,23 +453,6 @@ async fn repeat<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, 
         }
     }
     work(may_be_done).await
-}
-
-/// Returns the names of all tables and views in lower case.
-async fn tables(transaction: &mut Transaction) -> Result<HashSet<String>, Error> {
-    let sql = "SELECT lower(name) FROM sqlite_master WHERE type IN ('table', 'view')";
-    Ok(transaction.query_as(sql, params![]).await?.into_iter().collect())
-}
-
-/// Checks that an existing table has all columns of the file.
-async fn compare(transaction: &mut Transaction, table: &Table) -> Result<(), Failure> {
-    let sql = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 0";
-    let existing: Vec<String> = transaction.query_as(sql, params![table.name]).await?;
-    let is_missing = |column: &&String| !existing.iter().any(|other| other.eq_ignore_ascii_case(column));
-    match table.columns.iter().find(is_missing) {
-        Some(column) => Err(format!("the existing table {} has no column {column}", table.name).into()),
-        None => Ok(()),
-    }
 }
 
 /// Returns the size of the next batch in bytes, given the `size` of the last one and the time that it took.

@@ -1,19 +1,23 @@
 //! `dqlite restore`: replaces the whole content of a database of a running cluster by that of a plain SQLite
 //! file, in one transaction.
 
+use std::collections::HashSet;
 use std::path::PathBuf;
 
-use dqlite::{Database, Error, Transaction, Value, params};
+use dqlite::{Database, Error, Transaction, params};
+use serde::Serialize;
 
+use super::rows::{Batch, Inserter};
+use super::schema::{SEQUENCES, key};
+use super::source::{Kind, Source, Table, unreadable};
+use super::target::{self, Method, about, begin, edit_schema};
+use super::{compare, reading};
 use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::failure::Failure;
-use crate::import::rows::{Batch, Inserter};
-use crate::import::source::{Object, Source, Table};
-use crate::output::Outcome;
 use crate::output::consent::{self, Consent};
-use crate::output::json::Json;
 use crate::output::progress::{Progress, counted, megabytes};
+use crate::output::{Outcome, failed, print_json};
 use crate::quoting::identifier;
 
 /// Largest content in bytes. Servers accept transactions of 127,000 pages, which is a little more.
@@ -28,6 +32,8 @@ const BATCH_SIZE: usize = 1 << 20;
 /// Everything happens in one transaction: until its end all clients read the old content, and whatever
 /// interrupts the command, the database has either the old content or the new one. Other writers wait
 /// meanwhile, or fail with "database is locked". A damaged file is refused before anything changes.
+///
+/// Before the commit, the schema and all rows are read back and compared with the file.
 ///
 /// To add tables and rows to a database while others write, use `load`. It also takes files above 480 MB,
 /// which are too large for one transaction.
@@ -51,6 +57,18 @@ pub struct Arguments {
     json: bool,
 }
 
+/// Result of a restore.
+#[derive(Serialize)]
+struct Restored<'a> {
+    database: &'a str,
+    file: String,
+    tables: u64,
+    /// Size of the content in bytes.
+    size: u64,
+    /// Sentences about what is not carried over.
+    notes: Vec<String>,
+}
+
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Outcome {
     if let Some(target) = arguments.moment.target() {
@@ -58,33 +76,26 @@ pub fn run(arguments: Arguments) -> Outcome {
         return state::run(&arguments.database, &arguments.file, target, &consent);
     }
     match restore(&arguments) {
-        Ok(Some(source)) => {
-            let Arguments { database, file, json, .. } = arguments;
-            let (file, tables) = (file.display().to_string(), source.tables.len());
-            if json {
-                let members = vec![
-                    ("database", database.into()),
-                    ("file", file.into()),
-                    ("tables", (tables as u64).into()),
-                    ("size", source.size.into()),
-                ];
-                println!("{}", Json::Object(members));
-            } else {
-                println!(
-                    "{database} has the content of {file}: {}, {} MB",
-                    counted(tables as u64, "table"),
-                    megabytes(source.size)
-                );
-            }
+        Ok(Some(restored)) if arguments.json => {
+            print_json(&restored);
+            Outcome::Good
+        }
+        Ok(Some(Restored { database, file, tables, size, notes })) => {
+            println!(
+                "{database} has the content of {file}: {}, {} MB",
+                counted(tables, "table"),
+                megabytes(size)
+            );
+            notes.iter().for_each(|note| eprintln!("{note}"));
             Outcome::Good
         }
         Ok(None) => Outcome::Bad,
-        Err(problem) => crate::output::failed(arguments.json, &problem),
+        Err(problem) => failed(arguments.json, &problem),
     }
 }
 
 /// Restores the file. Returns `None` if the operator does not agree.
-fn restore(arguments: &Arguments) -> Result<Option<Source>, String> {
+fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     let Arguments { cluster, database, file, yes, json, .. } = arguments;
     let source = Source::open(file, !json)?;
     if source.size > SIZE_MAX {
@@ -100,6 +111,10 @@ fn restore(arguments: &Arguments) -> Result<Option<Source>, String> {
     let runtime = runtime()?;
     let sql = "SELECT count(*) FROM sqlite_master WHERE type = 'table'";
     let tables: Vec<u64> = runtime.block_on(db.query_as(sql, params![])).map_err(|error| explain(&error))?;
+    if tables[0] > 0 && source.objects.is_empty() {
+        // A copy that lacks its write-ahead log can look like this.
+        return Err(format!("{}: the file has no tables, and would only empty {database}", file.display()));
+    }
     let question = format!("All content of {database} will be replaced, {}.", counted(tables[0], "table"));
     if tables[0] > 0 && !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
         return Ok(None);
@@ -108,7 +123,10 @@ fn restore(arguments: &Arguments) -> Result<Option<Source>, String> {
     loop {
         let mut progress = Progress::new(&format!("restoring {database}"), !json);
         let error = match runtime.block_on(replace(&db, &source, &mut progress)) {
-            Ok(()) => return Ok(Some(source)),
+            Ok(notes) => {
+                let (file, tables) = (file.display().to_string(), source.user_tables().count() as u64);
+                return Ok(Some(Restored { database, file, tables, size: source.size, notes }));
+            }
             Err(Failure::Client(error)) => error,
             Err(failure) => return Err(failure.to_string()),
         };
@@ -121,125 +139,137 @@ fn restore(arguments: &Arguments) -> Result<Option<Source>, String> {
     }
 }
 
-async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Result<(), Failure> {
+/// Replaces the content in one transaction. Returns sentences about what is not carried over.
+async fn replace(db: &Database, source: &Source, progress: &mut Progress) -> Result<Vec<String>, Failure> {
     let mut transaction = begin(db).await?;
     let before = schema_version(&mut transaction).await?;
-    clear(&mut transaction).await?;
+    let notes = fill(&mut transaction, source, progress).await.map_err(|failure| match failure {
+        Failure::Text(text) => format!("{} keeps its old content: {text}", db.name()).into(),
+        failure => failure,
+    })?;
+    let after = schema_version(&mut transaction).await?;
+    match transaction.commit().await {
+        Ok(()) => Ok(notes),
+        Err(Error::Unknown(cause)) => match committed_schema_version(db).await {
+            Ok(version) if version == before => Err(Error::NotCommitted(cause).into()),
+            Ok(version) if version == after => Ok(notes),
+            unknown => Err(Failure::Text(format!(
+                "{} has either all of the old content or all of the new one. Run it again: {}",
+                db.name(),
+                unknown.map_or_else(|failure| failure.to_string(), |_| cause.to_string())
+            ))),
+        },
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Does all the work of the transaction but the commit.
+async fn fill(
+    transaction: &mut Transaction,
+    source: &Source,
+    progress: &mut Progress,
+) -> Result<Vec<String>, Failure> {
+    let method = Method::of_leader(transaction).await?;
+    clear(transaction, method).await?;
     let mut written = 0;
-    for table in &source.tables {
-        create(&mut transaction, table).await?;
+    for table in source.tables.iter().filter(|table| method.creates(table)) {
+        target::create(transaction, source, table).await?;
+        if !method.fills(table) {
+            continue;
+        }
         let inserter = Inserter::new("INSERT", table, true);
         let mut statement = source.rows(table, true, 0)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
         loop {
-            let batch = Batch::read(&mut rows, inserter.columns, BATCH_SIZE).map_err(unreadable)?;
+            let batch = Batch::read(&mut rows, inserter.columns, BATCH_SIZE, || true).map_err(unreadable)?;
             if batch.count == 0 {
                 break;
             }
-            inserter.insert(&mut transaction, &batch).await?;
+            inserter.insert(transaction, &batch).await.map_err(|error| about("table", &table.name, error))?;
             written += batch.size as u64;
             progress.update(written, source.size);
         }
     }
-    complete(&mut transaction, source, |_| true, |_| true).await?;
-    set_header(&mut transaction, source).await?;
-    match transaction.commit().await {
-        Err(Error::Unknown(cause)) => match is_committed(db, before).await {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(Error::NotCommitted(cause).into()),
-            Err(failure) => Err(Failure::Text(format!(
-                "{} has either all of the old content or all of the new one. Run it again: {failure}",
-                db.name()
-            ))),
-        },
-        committed => Ok(committed?),
-    }
+    target::create_objects(transaction, source.objects.iter(), method).await?;
+    target::fill_internal_tables(transaction, source, |_| true).await?;
+    target::set_header(transaction, source).await?;
+    verify(transaction, source, method).await?;
+    let mut notes = compare::properties(transaction, source).await?;
+    notes.extend(method.note(source));
+    Ok(notes)
 }
 
-/// Whether a transaction that replaced the tables of this version of the schema was committed.
-async fn is_committed(db: &Database, before: i64) -> Result<bool, Failure> {
+/// Checks that the database has the content of the file, and nothing else.
+async fn verify(transaction: &mut Transaction, source: &Source, method: Method) -> Result<(), Failure> {
+    let found = reading::objects(transaction).await?;
+    let mut differences = compare::schema(method.objects(source), &found);
+    // The leader may build other storage than the file has.
+    if method.note(source).is_none() {
+        let names: HashSet<_> =
+            source.objects.iter().map(|object| (&object.kind, key(&object.name))).collect();
+        let others = found
+            .iter()
+            .filter(|object| !object.is_internal() && !names.contains(&(&object.kind, key(&object.name))));
+        differences
+            .extend(others.map(|object| format!("{} {} is not in the file", object.kind, object.name)));
+    }
+    if differences.is_empty() {
+        let is_copied = |table: &&Table| method.fills(table) || table.kind == Kind::Internal;
+        for table in source.tables.iter().filter(is_copied) {
+            differences.extend(compare::rows(transaction, source, table).await?);
+        }
+    }
+    differences.extend(compare::header(transaction, source).await?);
+    if differences.is_empty() {
+        return Ok(());
+    }
+    Err(format!("the copy differs from the file: {}", compare::listed(&differences)).into())
+}
+
+/// Returns the version of the schema after the end of a transaction whose outcome is unknown.
+async fn committed_schema_version(db: &Database) -> Result<i64, Failure> {
     // This transaction waits for the end of the other one.
     let mut transaction = begin(db).await?;
-    let after = schema_version(&mut transaction).await?;
+    let version = schema_version(&mut transaction).await?;
     transaction.rollback().await;
-    Ok(after != before)
-}
-
-/// Begins a transaction. An error is final, because the client has waited for a leader and for other writers.
-pub async fn begin(db: &Database) -> Result<Transaction, Failure> {
-    db.begin().await.map_err(|error| explain(&error).into())
+    Ok(version)
 }
 
 /// Returns a number that changes with each change of the schema.
 async fn schema_version(transaction: &mut Transaction) -> Result<i64, Error> {
-    Ok(transaction.query_as("PRAGMA schema_version", params![]).await?[0])
+    reading::one(transaction, "PRAGMA schema_version", &[]).await
 }
 
 /// Drops all tables and views.
-async fn clear(transaction: &mut Transaction) -> Result<(), Error> {
+async fn clear(transaction: &mut Transaction, method: Method) -> Result<(), Failure> {
     // Otherwise SQLite may write all pages of the dropped tables again, as zeros.
     transaction.query("PRAGMA secure_delete = FAST", params![]).await?;
-    // Virtual tables drop the tables with their data themselves.
-    for kind in ["type = 'table' AND sql LIKE 'CREATE VIRTUAL TABLE %'", "type = 'view'", "type = 'table'"] {
-        let sql = format!("SELECT type, name FROM sqlite_master WHERE {kind} AND name <> 'sqlite_sequence'");
+    if method == Method::Storage {
+        // SQLite cannot drop a virtual table that it cannot open, such as a damaged one.
+        edit_schema(
+            transaction,
+            "DELETE FROM sqlite_master WHERE type = 'table' AND ifnull(rootpage, 0) = 0",
+        )
+        .await?;
+    }
+    // Virtual tables drop their storage themselves.
+    for kind in ["type = 'table' AND rootpage = 0", "type = 'view'", "type = 'table'"] {
+        let sql = format!("SELECT type, name FROM sqlite_master WHERE {kind} AND name <> '{SEQUENCES}'");
         let objects: Vec<(String, String)> = transaction.query_as(&sql, params![]).await?;
         for (kind, name) in objects {
-            transaction.execute(&format!("DROP {kind} {}", identifier(&name)), params![]).await?;
+            let dropped =
+                transaction.execute(&format!("DROP {kind} IF EXISTS {}", identifier(&name)), params![]).await;
+            dropped.map_err(|error| about(&kind, &name, error))?;
         }
+        // A leader may protect a table that is only named like the storage of a dropped one.
+        target::reload_schema(transaction).await?;
+    }
+    if method == Method::Storage {
+        // SQLite drops this table only under another name.
+        let sql = "UPDATE sqlite_master SET name = 's', tbl_name = 's', sql = 'CREATE TABLE s(name,seq)' \
+                   WHERE name = 'sqlite_sequence'";
+        edit_schema(transaction, sql).await?;
+        transaction.execute("DROP TABLE IF EXISTS s", params![]).await?;
     }
     Ok(())
-}
-
-/// Creates a table without rows.
-pub async fn create(transaction: &mut Transaction, table: &Table) -> Result<(), Error> {
-    transaction.execute(&table.sql, params![]).await?;
-    let name = identifier(&table.name);
-    for setting in &table.settings {
-        let sql = format!("INSERT INTO {name}({name}, rank) VALUES (?, ?)");
-        transaction.execute(&sql, setting).await?;
-    }
-    Ok(())
-}
-
-/// Adds what follows the rows: the wanted indexes, views and triggers, and the state that SQLite itself keeps
-/// about tables. `is_new` tells whether a table or view was created for the file.
-pub async fn complete(
-    transaction: &mut Transaction,
-    source: &Source,
-    is_new: impl Fn(&str) -> bool,
-    is_wanted: impl Fn(&Object) -> bool,
-) -> Result<(), Error> {
-    for object in source.others.iter().filter(|object| is_new(&object.table) && is_wanted(object)) {
-        transaction.execute(&object.sql, params![]).await?;
-    }
-    for (table, highest) in &source.sequences {
-        let sql = "UPDATE sqlite_sequence SET seq = max(seq, ?) WHERE name = ?";
-        let is_there = transaction.execute(sql, params![highest, table]).await?.rows_affected > 0;
-        if !is_there && is_new(table) {
-            let sql = "INSERT INTO sqlite_sequence(seq, name) VALUES (?, ?)";
-            transaction.execute(sql, params![highest, table]).await?;
-        }
-    }
-    if !source.statistics.is_empty() {
-        // Creates the table of the statistics, and computes none.
-        transaction.execute("ANALYZE sqlite_master", params![]).await?;
-    }
-    for row in &source.statistics {
-        if matches!(&row[0], Value::Text(table) if is_new(table)) {
-            transaction.execute("INSERT INTO sqlite_stat1(tbl, idx, stat) VALUES (?, ?, ?)", row).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Sets the numbers in the header of the database.
-pub async fn set_header(transaction: &mut Transaction, source: &Source) -> Result<(), Error> {
-    for (name, value) in source.header {
-        transaction.execute(&format!("PRAGMA {name} = {value}"), params![]).await?;
-    }
-    Ok(())
-}
-
-pub fn unreadable(error: rusqlite::Error) -> Failure {
-    format!("the file cannot be read: {error}").into()
 }

@@ -3,9 +3,10 @@
 use std::ops::Range;
 
 use dqlite::{Error, Transaction, Value};
+use rusqlite::types::ValueRef;
 
 use crate::failure::Failure;
-use crate::import::source::{Table, to_value};
+use crate::import::source::Table;
 use crate::quoting::identifier;
 
 /// Number of parameters that every release of dqlite accepts in a statement.
@@ -13,7 +14,7 @@ const PARAMETERS: usize = 255;
 /// Number for servers that accept more. The client keeps statements of this length prepared.
 const MANY_PARAMETERS: usize = 4096;
 /// Codes of SQLite for a row that the table refuses.
-const CONSTRAINT: i32 = 19;
+pub const CONSTRAINT: i32 = 19;
 const MISMATCH: i32 = 20;
 
 /// Rows of a table.
@@ -30,13 +31,22 @@ pub struct Batch {
 
 impl Batch {
     /// Reads rows of this number of columns, until their size in bytes is reached. Returns none at the end.
-    pub fn read(rows: &mut rusqlite::Rows<'_>, columns: usize, size: usize) -> rusqlite::Result<Batch> {
+    /// `is_wanted` is called once for each row.
+    pub fn read(
+        rows: &mut rusqlite::Rows<'_>,
+        columns: usize,
+        size: usize,
+        mut is_wanted: impl FnMut() -> bool,
+    ) -> rusqlite::Result<Batch> {
         let mut batch = Batch::default();
         while batch.size < size
             && let Some(row) = rows.next()?
         {
-            let values: Vec<_> = (0..columns).map(|column| row.get_ref(column)).collect::<Result<_, _>>()?;
-            batch.push(values.into_iter().map(to_value));
+            if is_wanted() {
+                let values: Vec<_> =
+                    (0..columns).map(|column| row.get_ref(column)).collect::<Result<_, _>>()?;
+                batch.push(values.into_iter().map(to_value));
+            }
         }
         Ok(batch)
     }
@@ -57,6 +67,21 @@ impl Batch {
         }
         self.count += 1;
     }
+}
+
+/// Converts a value. Returns the bytes of a text that the protocol of dqlite cannot express as a text: one
+/// with a NUL, or one that is not valid UTF-8.
+pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
+    Ok(match value {
+        ValueRef::Null => Value::Null,
+        ValueRef::Integer(number) => Value::Integer(number),
+        ValueRef::Real(number) => Value::Float(number),
+        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec().into()),
+        ValueRef::Text(bytes) => match str::from_utf8(bytes) {
+            Ok(text) if !bytes.contains(&0) => Value::Text(text.to_owned()),
+            _ => return Err(Value::Blob(bytes.to_vec().into())),
+        },
+    })
 }
 
 /// Returns the number of parameters that the leader accepts in a statement. The next leader may have another
@@ -81,9 +106,9 @@ pub struct Inserter {
 impl Inserter {
     /// Returns a writer. `verb` is `INSERT`, or `INSERT OR` with a way to resolve conflicts.
     pub fn new(verb: &str, table: &Table, with_rowid: bool) -> Inserter {
-        let head =
-            format!("{verb} INTO {}({}) VALUES", identifier(&table.name), table.column_list(with_rowid));
-        let columns = table.columns.len() + usize::from(with_rowid && table.rowid.is_some());
+        let names = table.column_names(with_rowid);
+        let head = format!("{verb} INTO {}({}) VALUES", identifier(&table.name), names.join(","));
+        let columns = names.len();
         Inserter { head, columns, table: table.name.clone() }
     }
 

@@ -1,47 +1,31 @@
 //! Content of a plain SQLite file, as `restore` and `load` copy it: the statements that create it, and rows.
-//!
-//! Everything is copied through SQL, which every release of dqlite understands. The tables in which FTS and
-//! R*Tree keep their data are not copied, because servers refuse to change them. The rows of the virtual
-//! table itself write them again.
 
+use std::cell::OnceCell;
+use std::collections::HashMap;
 use std::path::Path;
 
-use dqlite::Value;
 use rusqlite::types::ValueRef;
-use rusqlite::{Connection, OpenFlags, Params, Row, Statement};
+use rusqlite::{Connection, ErrorCode, OpenFlags, Statement, ffi};
 
+use super::fingerprint::{Fingerprint, row_hash};
+use super::schema::{
+    self, COLUMNS, Column, HAS_SEPARATE_ROWID, HEADER, OBJECTS, Object, SEQUENCES, STATISTICS,
+};
+use super::schema::{VirtualRows, all, key};
+use crate::failure::Failure;
 use crate::output::progress::Progress;
 use crate::quoting::identifier;
 use crate::sqlite_file::{Verdict, check};
 
-/// Modules of virtual tables whose rows can be copied, each with the suffixes of the tables with its data.
-const MODULES: [(&str, &[&str]); 5] = [
-    ("fts3", &["_content", "_segments", "_segdir", "_docsize", "_stat"]),
-    ("fts4", &["_content", "_segments", "_segdir", "_docsize", "_stat"]),
-    ("fts5", &["_data", "_idx", "_content", "_docsize", "_config"]),
-    ("rtree", &["_node", "_rowid", "_parent"]),
-    ("rtree_i32", &["_node", "_rowid", "_parent"]),
-];
-
-/// Arguments of FTS tables that do not keep their texts, or have a column that is not listed.
-const INCOMPLETE_TABLES: [&str; 3] = ["content=''", "content=\"\"", "languageid="];
-
-/// Names by which SQL reaches the row id, unless a column has the same name.
-const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
-
-/// Plain SQLite file. Nobody can change it while this object exists.
+/// Plain SQLite file. All reads see the same committed state, whatever other programs write.
 pub struct Source {
-    db: Connection,
-    /// Ordinary tables, and then virtual ones, which may refer to them.
+    pub db: Connection,
+    /// Everything in the schema that has a statement.
+    pub objects: Vec<Object>,
+    /// Tables in the order of [`Kind`].
     pub tables: Vec<Table>,
-    /// Indexes, views and triggers, in this order.
-    pub others: Vec<Object>,
-    /// Highest ids that AUTOINCREMENT has used in each table.
-    pub sequences: Vec<(String, i64)>,
-    /// Statistics of ANALYZE: table, index and numbers.
-    pub statistics: Vec<[Value; 3]>,
-    /// Numbers in the header that belong to the program, with the names of their pragmas.
-    pub header: [(&'static str, i64); 2],
+    /// Values of the pragmas in [`HEADER`].
+    pub header: [i64; 2],
     /// Size of the content in bytes.
     pub size: u64,
 }
@@ -50,194 +34,204 @@ pub struct Source {
 pub struct Table {
     pub name: String,
     pub sql: String,
+    pub kind: Kind,
     /// Columns that can be written, which generated ones cannot.
-    pub columns: Vec<String>,
+    pub columns: Vec<Column>,
     /// Name of the row id, if it is no column and SQL can reach it.
     pub rowid: Option<&'static str>,
-    /// Settings of a table of FTS5, each with its value.
-    pub settings: Vec<[Value; 2]>,
-    /// Module of a virtual table.
-    module: Option<&'static str>,
+    fingerprint: OnceCell<Fingerprint>,
 }
 
-/// Index, view or trigger.
-pub struct Object {
-    pub kind: String,
-    pub name: String,
-    /// Table to which it belongs. For a view, its own name.
-    pub table: String,
-    pub sql: String,
+/// Kind of a table. Each may need those before it.
+#[derive(PartialEq, Eq)]
+pub enum Kind {
+    Ordinary,
+    /// Data of the virtual table with this [`key`].
+    Storage(String),
+    Virtual(VirtualRows),
+    /// [`SEQUENCES`] or [`STATISTICS`].
+    Internal,
 }
 
 impl Source {
     /// Opens a file and checks all of it. An error says what is wrong with it.
     pub fn open(path: &Path, shows_progress: bool) -> Result<Source, String> {
         let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
-        Source::read(path).map_err(|problem| format!("{}: {problem}", path.display()))
+        let read =
+            connect(path).and_then(|db| Source::read(db).map_err(|error| unreadable(error).to_string()));
+        read.map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
-    fn read(path: &Path) -> Result<Source, String> {
-        // SQLite takes an empty file for an empty database, with which `restore` would only delete.
-        if std::fs::metadata(path).map_err(text)?.len() == 0 {
-            return Err("the file is empty".into());
+    fn read(db: Connection) -> rusqlite::Result<Source> {
+        let objects = all(&db, OBJECTS, [], |row| <(_, _, _, _, _)>::try_from(row).map(Object::from))?;
+        let virtuals = schema::virtual_tables(&objects)?;
+        let owners: HashMap<&String, &String> = virtuals
+            .iter()
+            .flat_map(|(owner, table)| table.storage.iter().map(move |name| (name, owner)))
+            .collect();
+        let mut tables = Vec::new();
+        for object in objects.iter().filter(|object| object.kind == "table") {
+            let name = key(&object.name);
+            let kind = match (virtuals.get(&name), owners.get(&name)) {
+                (Some(table), _) => Kind::Virtual(table.rows),
+                (_, Some(owner)) => Kind::Storage((*owner).clone()),
+                _ if [SEQUENCES, STATISTICS].contains(&&*name) => Kind::Internal,
+                _ if object.is_internal() => continue,
+                _ => Kind::Ordinary,
+            };
+            // R*Tree has the row id in its first column.
+            let is_tree = virtuals.get(&name).is_some_and(|table| table.storage.contains(&(name + "_node")));
+            tables.push(Table::read(&db, object, kind, is_tree)?);
         }
-        let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
-        let db = Connection::open_with_flags(path, flags).map_err(text)?;
-        // The transaction keeps other programs from changing the file.
-        db.execute_batch("BEGIN").map_err(text)?;
-        match check(&db, false) {
-            Ok(Verdict::Sound) => {}
-            Ok(Verdict::Uncheckable(reason)) => {
-                return Err(format!("only your program can read it: {reason}"));
-            }
-            Err(problem) => return Err(format!("the file is damaged: {problem}")),
-        }
-        let sql = "SELECT type, name, tbl_name, sql FROM sqlite_master WHERE sql IS NOT NULL \
-                   AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
-                   ORDER BY instr('table index view trigger', type), rowid";
-        let object = |row: &Row<'_>| {
-            Ok(Object { kind: row.get(0)?, name: row.get(1)?, table: row.get(2)?, sql: row.get(3)? })
-        };
-        let (tables, others): (Vec<_>, Vec<_>) =
-            all(&db, sql, [], object).map_err(text)?.into_iter().partition(|object| object.kind == "table");
-        let real = tables.iter().filter(|table| !tables.iter().any(|owner| is_data_of(owner, &table.name)));
-        let mut tables: Vec<_> = real.map(|table| Table::read(&db, table)).collect::<Result<_, _>>()?;
-        if tables.is_empty() {
-            return Err("the file has no tables".into());
-        }
-        tables.sort_by_key(|table| table.module.is_some());
-        Source::with_numbers(db, tables, others).map_err(text)
-    }
-
-    fn with_numbers(db: Connection, tables: Vec<Table>, others: Vec<Object>) -> rusqlite::Result<Source> {
+        tables.sort_by_key(|table| (table.kind == Kind::Internal, table.is_virtual()));
         let pragma = |name: &str| db.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0));
-        let header = ["user_version", "application_id"];
-        let header = [(header[0], pragma(header[0])?), (header[1], pragma(header[1])?)];
-        let pages = pragma("page_count")? - pragma("freelist_count")?;
-        let size = (pages * pragma("page_size")?) as u64;
-        // SQLite creates these two tables when it needs them.
-        let mut sequences = Vec::new();
-        if db.table_exists(None, "sqlite_sequence")? {
-            let pair = |row: &Row<'_>| Ok((row.get(0)?, row.get(1)?));
-            sequences = all(&db, "SELECT name, seq FROM sqlite_sequence", [], pair)?;
-        }
-        let mut statistics = Vec::new();
-        if db.table_exists(None, "sqlite_stat1")? {
-            statistics = all(&db, "SELECT tbl, idx, stat FROM sqlite_stat1", [], values)?;
-        }
-        Ok(Source { db, tables, others, sequences, statistics, header, size })
+        let header = [pragma(HEADER[0])?, pragma(HEADER[1])?];
+        let size = ((pragma("page_count")? - pragma("freelist_count")?) * pragma("page_size")?) as u64;
+        Ok(Source { db, objects, tables, header, size })
     }
 
-    /// Returns a query for the rows of a table behind the first `skipped` ones, always in the same order.
-    /// With `with_rowid`, the first column is the row id.
-    pub fn rows(&self, table: &Table, with_rowid: bool, skipped: i64) -> Result<Statement<'_>, String> {
-        let (columns, name) = (table.column_list(with_rowid), identifier(&table.name));
+    /// Returns the tables that the user has created.
+    pub fn user_tables(&self) -> impl Iterator<Item = &Table> {
+        self.tables.iter().filter(|table| matches!(table.kind, Kind::Ordinary | Kind::Virtual(_)))
+    }
+
+    /// Returns a query for the rows of a table behind the first `skipped` ones. With `with_rowid`, the first
+    /// column is the row id.
+    pub fn rows(&self, table: &Table, with_rowid: bool, skipped: u64) -> Result<Statement<'_>, Failure> {
+        let (columns, name) = (table.column_names(with_rowid).join(","), identifier(&table.name));
         // An index could have another order.
         let sql = format!("SELECT {columns} FROM {name} NOT INDEXED LIMIT -1 OFFSET {skipped}");
-        self.db.prepare(&sql).map_err(text)
+        self.db.prepare(&sql).map_err(unreadable)
+    }
+
+    /// Calls `visit` for each row of a table, in the order of [`Source::rows`].
+    pub fn each_row(
+        &self,
+        table: &Table,
+        with_rowid: bool,
+        mut visit: impl FnMut(&[ValueRef<'_>]) -> rusqlite::Result<()>,
+    ) -> Result<(), Failure> {
+        let mut statement = self.rows(table, with_rowid, 0)?;
+        let columns = statement.column_count();
+        let mut rows = statement.query([]).map_err(unreadable)?;
+        while let Some(row) = rows.next().map_err(unreadable)? {
+            let values: rusqlite::Result<Vec<_>> = (0..columns).map(|column| row.get_ref(column)).collect();
+            values.and_then(|values| visit(&values)).map_err(unreadable)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the fingerprint of the rows of a table with their row ids.
+    pub fn fingerprint(&self, table: &Table) -> Result<Fingerprint, Failure> {
+        if let Some(known) = table.fingerprint.get() {
+            return Ok(*known);
+        }
+        let mut fingerprint = Fingerprint::default();
+        self.each_row(table, true, |row| {
+            fingerprint.add(row);
+            Ok(())
+        })?;
+        Ok(*table.fingerprint.get_or_init(|| fingerprint))
+    }
+
+    /// Returns a hash of the schema and of all rows in their order. Unlike a checksum of the file, it covers
+    /// the write-ahead log, and stays the same after a checkpoint.
+    pub fn identity(&self) -> Result<String, Failure> {
+        let mut hashes = Vec::new();
+        for table in self.tables.iter().filter(|table| !table.is_virtual()) {
+            hashes.extend(self.fingerprint(table)?.ordered.to_le_bytes());
+        }
+        let statements = self.objects.iter().map(|object| ValueRef::Text(object.sql.as_bytes()));
+        let parts: Vec<_> = statements.chain([ValueRef::Blob(&hashes)]).collect();
+        Ok(format!("{:032x}", row_hash(&parts)))
     }
 }
 
 impl Table {
-    fn read(db: &Connection, object: &Object) -> Result<Table, String> {
-        let (name, sql) = (object.name.clone(), object.sql.clone());
-        let module = module(object);
-        if let Some(module) = module {
-            let words: String = sql.to_lowercase().split_whitespace().collect();
-            if module.is_empty() || INCOMPLETE_TABLES.iter().any(|argument| words.contains(argument)) {
-                let text = "is a virtual table whose rows cannot be read. Drop it in a copy of the file";
-                return Err(format!("{name} {text}"));
+    fn read(db: &Connection, object: &Object, mut kind: Kind, is_tree: bool) -> rusqlite::Result<Table> {
+        let Object { name, sql, .. } = object;
+        let mut columns = match all(db, COLUMNS, [name], |row| <(_, _, _)>::try_from(row).map(Column::from)) {
+            // Its storage can be copied although SQLite cannot open it.
+            Err(_) if object.is_virtual => {
+                kind = Kind::Virtual(VirtualRows::Opaque);
+                Vec::new()
             }
-        }
-        Table { name, sql, columns: Vec::new(), rowid: None, settings: Vec::new(), module }
-            .with_columns(db)
-            .map_err(text)
+            columns => columns?,
+        };
+        let has_rowid = match kind {
+            Kind::Internal => false,
+            Kind::Virtual(_) => !is_tree,
+            _ => db.query_row(HAS_SEPARATE_ROWID, [name], |row| row.get(0))?,
+        };
+        let rowid = schema::rowid_name(&columns).filter(|_| has_rowid);
+        // The only hidden column with data is the one that FTS4 names in its option `languageid`.
+        let has_data =
+            |column: &Column| ![name.as_str(), "rank", "docid", "__langid"].contains(&&*column.name);
+        columns.retain(|column| column.hidden == 0 || column.hidden == 1 && has_data(column));
+        Ok(Table { name: name.clone(), sql: sql.clone(), kind, columns, rowid, fingerprint: OnceCell::new() })
     }
 
-    fn with_columns(mut self, db: &Connection) -> rusqlite::Result<Table> {
-        let sql = "SELECT name, hidden FROM pragma_table_xinfo(?)";
-        let columns: Vec<(String, i64)> = all(db, sql, [&self.name], |row| Ok((row.get(0)?, row.get(1)?)))?;
-        let is_free = |name: &&&str| !columns.iter().any(|(column, _)| column.eq_ignore_ascii_case(name));
-        let table = identifier(&self.name);
-        // Tables WITHOUT ROWID have none, and R*Tree has it in its first column.
-        let is_there = |name: &&str| db.prepare(&format!("SELECT {name} FROM {table}")).is_ok();
-        if !self.module.is_some_and(|module| module.starts_with("rtree")) {
-            self.rowid = ROWID_NAMES.iter().find(is_free).copied().filter(is_there);
-        }
-        if self.module == Some("fts5") {
-            let config = identifier(&format!("{}_config", self.name));
-            self.settings = all(db, &format!("SELECT k, v FROM {config} WHERE k <> 'version'"), [], values)?;
-        }
-        self.columns = columns.into_iter().filter(|(_, hidden)| *hidden == 0).map(|(name, _)| name).collect();
-        Ok(self)
-    }
-
-    /// Whether this is a full-text index of the rows of another table, which triggers usually maintain.
-    pub fn has_foreign_rows(&self) -> bool {
-        self.module.is_some() && self.sql.to_lowercase().contains("content=")
+    /// Whether this is a virtual table.
+    pub fn is_virtual(&self) -> bool {
+        matches!(self.kind, Kind::Virtual(_))
     }
 
     /// Returns the columns as SQL, with the row id as the first one if it is wanted.
-    pub fn column_list(&self, with_rowid: bool) -> String {
+    pub fn column_names(&self, with_rowid: bool) -> Vec<String> {
         let rowid = self.rowid.filter(|_| with_rowid).map(str::to_owned);
-        let names = rowid.into_iter().chain(self.columns.iter().map(|name| identifier(name)));
-        names.collect::<Vec<_>>().join(",")
+        rowid.into_iter().chain(self.columns.iter().map(|column| identifier(&column.name))).collect()
     }
 }
 
-/// Returns the module of a virtual table, or "" if it is not one of [`MODULES`].
-fn module(table: &Object) -> Option<&'static str> {
-    // SQLite keeps the statement from the name of the table on.
-    let rest = table.sql.strip_prefix("CREATE VIRTUAL TABLE ")?;
-    let quoted = identifier(&table.name).len();
-    let behind_name = match rest.as_bytes().first() {
-        Some(b'"' | b'\'' | b'`' | b'[') => rest.get(quoted..),
-        _ => rest.get(table.name.len()..),
-    };
-    let mut words = behind_name.unwrap_or_default().split(|c: char| !c.is_alphanumeric() && c != '_');
-    let module = words.by_ref().filter(|word| !word.is_empty()).nth(1).unwrap_or_default();
-    Some(MODULES.iter().find(|(name, _)| name.eq_ignore_ascii_case(module)).map_or("", |(name, _)| name))
-}
-
-/// Whether a virtual table keeps its data in the table with this name.
-fn is_data_of(owner: &Object, name: &str) -> bool {
-    let suffixes = module(owner).and_then(|module| MODULES.iter().find(|(name, _)| *name == module));
-    let (start, end) = name.split_at_checked(owner.name.len()).unwrap_or_default();
-    start.eq_ignore_ascii_case(&owner.name) && suffixes.is_some_and(|(_, suffixes)| suffixes.contains(&end))
-}
-
-fn all<T>(
-    db: &Connection,
-    sql: &str,
-    params: impl Params,
-    read: impl FnMut(&Row<'_>) -> rusqlite::Result<T>,
-) -> rusqlite::Result<Vec<T>> {
-    db.prepare(sql)?.query_map(params, read)?.collect()
-}
-
-fn values<const N: usize>(row: &Row<'_>) -> rusqlite::Result<[Value; N]> {
-    let mut values = [const { Value::Null }; N];
-    for (column, value) in values.iter_mut().enumerate() {
-        *value = to_value(row.get_ref(column)?).unwrap_or_default();
+/// Opens a file for reading, begins a transaction, and checks the file.
+fn connect(path: &Path) -> Result<Connection, String> {
+    const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
+    match std::fs::metadata(path) {
+        Err(_) if path == Path::new("-") => return Err(NO_STREAM.into()),
+        Err(error) => return Err(error.to_string()),
+        Ok(found) if found.is_dir() => return Err("this is a directory: name an SQLite file".into()),
+        Ok(found) if !found.is_file() => return Err(NO_STREAM.into()),
+        // SQLite takes an empty file for an empty database, with which `restore` would only delete.
+        Ok(found) if found.len() == 0 => return Err("the file is empty".into()),
+        Ok(_) => {}
     }
-    Ok(values)
+    // SQLite gives other meanings to relative names such as `:memory:` and `file:a`.
+    let path = std::path::absolute(path).map_err(|error| error.to_string())?;
+    let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+    let db = Connection::open_with_flags(path, flags).map_err(|error| error.to_string())?;
+    db.execute_batch("BEGIN").map_err(obstacle)?;
+    // The first read takes the lock, and waits some seconds for it.
+    db.query_row("SELECT count(*) FROM sqlite_master", [], |_| Ok(())).map_err(obstacle)?;
+    match check(&db, false) {
+        Ok(Verdict::Sound) => Ok(db),
+        Ok(Verdict::Uncheckable(reason)) => Err(format!("only your program can read it: {reason}")),
+        Err(problem) => Err(format!("the file is damaged: {problem}")),
+    }
 }
 
-/// Converts a value. Returns the bytes of a text that the protocol of dqlite cannot express as a text: one
-/// with a NUL, or one that is not valid UTF-8.
-pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
-    Ok(match value {
-        ValueRef::Null => Value::Null,
-        ValueRef::Integer(number) => Value::Integer(number),
-        ValueRef::Real(number) => Value::Float(number),
-        ValueRef::Blob(bytes) => Value::Blob(bytes.to_vec().into()),
-        ValueRef::Text(bytes) => match str::from_utf8(bytes) {
-            Ok(text) if !bytes.contains(&0) => Value::Text(text.to_owned()),
-            _ => return Err(Value::Blob(bytes.to_vec().into())),
-        },
-    })
+/// Explains why the first read of a file has failed.
+fn obstacle(error: rusqlite::Error) -> String {
+    let Some(ffi::Error { code, extended_code }) = error.sqlite_error() else { return error.to_string() };
+    match code {
+        ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked => {
+            "another program has locked the file. Try again when its transaction has ended".into()
+        }
+        _ if *extended_code == ffi::SQLITE_READONLY_ROLLBACK => {
+            "a program has ended in the middle of a transaction, which only a writer can roll back. Keep the \
+             journal beside the file, and run: sqlite3 FILE 'PRAGMA quick_check'"
+                .into()
+        }
+        ErrorCode::ReadOnly | ErrorCode::CannotOpen => format!(
+            "{error}. SQLite needs to write beside a file with a write-ahead log. Copy the file and its -wal \
+             to a directory of your own"
+        ),
+        ErrorCode::NotADatabase => format!("{error}. To execute SQL text, give it to the shell as its input"),
+        ErrorCode::DatabaseCorrupt => format!("the file is damaged: {error}"),
+        _ => error.to_string(),
+    }
 }
 
-fn text(error: impl std::fmt::Display) -> String {
-    error.to_string()
+/// Converts an error of a read of the file.
+pub fn unreadable(error: rusqlite::Error) -> Failure {
+    format!("the file cannot be read: {error}").into()
 }

@@ -1,14 +1,17 @@
-//! `.dump`: the database as SQL text, which `.read` and sqlite3 can execute.
+//! `.dump`: the database as SQL text, from which this shell and sqlite3 create exactly the same content.
 
-use std::borrow::Cow;
+use std::collections::HashSet;
 use std::io::Write;
 
-use dqlite::{Transaction, Value, params};
+use dqlite::{Value, params};
+use rusqlite::types::ValueRef;
 
-use super::Failure;
-use super::output::{literal, text_literal};
 use super::statements::Connection;
-use crate::quoting::identifier;
+use crate::failure::Failure;
+use crate::import::reading::{self, Encoding, Reader, each_row, one, query};
+use crate::import::schema::{self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, Object};
+use crate::import::schema::{SEQUENCES, STATISTICS, key};
+use crate::quoting::{identifier, real_literal, terminated, text};
 
 impl Connection {
     /// Returns the first column of a result.
@@ -23,93 +26,175 @@ impl Connection {
     /// moment.
     pub async fn dump_sql(&mut self, only: Option<&str>) -> Result<(), Failure> {
         let Connection { transaction, database, out, .. } = self;
+        let tables = Vec::from_iter(only.map(str::to_owned));
         // It stays in its place, where Ctrl-C finds it.
         if let Some(open) = transaction {
-            return dump(open, out, only).await;
+            return dump(open, out, &tables).await;
         }
         let mut reader = database.begin_read().await?;
-        let result = dump(&mut reader, out, only).await;
+        let result = dump(&mut reader, out, &tables).await;
         reader.rollback().await;
         result
     }
 }
 
-async fn dump(reader: &mut Transaction, out: &mut impl Write, only: Option<&str>) -> Result<(), Failure> {
-    let sql = "SELECT type, name, sql FROM sqlite_master WHERE sql IS NOT NULL \
-               AND (name NOT LIKE 'sqlite\\_%' ESCAPE '\\' OR name = 'sqlite_sequence') \
-               AND lower(tbl_name) = lower(ifnull(?, tbl_name)) ORDER BY type <> 'table', rowid";
-    let objects: Vec<(String, String, String)> = reader.query_as(sql, params![only]).await?;
-    if let (Some(table), true) = (only, objects.is_empty()) {
-        return Err(format!("there is no table {table}. Enter .tables for the list").into());
-    }
-    let is_virtual = |sql: &str| dqlite::sql_text::first_words(sql) == ["CREATE", "VIRTUAL"];
-    if let Some((_, name, _)) = objects.iter().find(|(.., sql)| is_virtual(sql)) {
-        let text = "is a virtual table, which SQL text cannot express. Copy the database as a file: .dump \
-                    ADDRESS DATABASE";
-        return Err(format!("{name} {text}").into());
-    }
-    let letter: Vec<String> = reader.query_as("SELECT hex(CAST('a' AS BLOB))", params![]).await?;
+/// Writes the statements that create the database again, or only these tables and views with their indexes and
+/// triggers. A word that is no name is a pattern for LIKE.
+pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[String]) -> Result<(), Failure> {
+    let all = reading::objects(reader).await?;
+    let chosen = if tables.is_empty() { None } else { Some(choose(reader, &all, tables).await?) };
+    let is_chosen =
+        |object: &&Object| chosen.as_ref().is_none_or(|names| names.contains(&key(&object.table)));
+    let objects: Vec<&Object> = all.iter().filter(|object| !object.is_internal()).filter(is_chosen).collect();
     out.write_all(b"PRAGMA foreign_keys=OFF;\nBEGIN TRANSACTION;\n")?;
-    for (kind, name, sql) in &objects {
-        if name == "sqlite_sequence" {
-            continue;
-        }
-        writeln!(out, "{sql};")?;
-        if kind == "table" {
-            dump_rows(reader, out, name, &letter[0]).await?;
-        }
+    for table in objects.iter().filter(|object| object.kind == "table" && !object.is_virtual) {
+        writeln!(out, "{}", terminated(&table.sql))?;
+        write_rows(reader, out, &table.name, "").await?;
     }
-    // The highest ids of AUTOINCREMENT. SQLite has created the table with the first table that needs it.
-    if objects.iter().any(|(_, name, _)| name == "sqlite_sequence") {
-        out.write_all(b"DELETE FROM sqlite_sequence;\n")?;
-        dump_rows(reader, out, "sqlite_sequence", &letter[0]).await?;
+    // Their storage is among the tables above. To create them by their statements would create it again.
+    for table in objects.iter().filter(|object| object.is_virtual) {
+        let [view, update] = table.adoption();
+        writeln!(out, "{view};\nPRAGMA writable_schema=ON;\n{update};\nPRAGMA writable_schema=RESET;")?;
+    }
+    for object in objects.iter().filter(|object| object.kind != "table") {
+        writeln!(out, "{}", terminated(&object.sql))?;
+    }
+    for table in
+        [SEQUENCES, STATISTICS].into_iter().filter(|name| all.iter().any(|object| object.name == *name))
+    {
+        let is_whole = chosen.as_ref().is_none_or(|names| names.contains(table));
+        write_internal_table(reader, out, table, &objects, is_whole).await?;
+    }
+    for name in HEADER.into_iter().filter(|_| chosen.is_none()) {
+        match one::<i64>(reader, &format!("PRAGMA main.{name}"), &[]).await? {
+            0 => {}
+            number => writeln!(out, "PRAGMA {name}={number};")?,
+        }
     }
     Ok(out.write_all(b"COMMIT;\n")?)
 }
 
-/// Writes the rows of a table. `letter` has the hexadecimal digits of an `a` in the encoding of the database.
-async fn dump_rows(
-    reader: &mut Transaction,
-    out: &mut impl Write,
-    table: &str,
-    letter: &str,
-) -> Result<(), Failure> {
-    // Generated columns cannot be inserted.
-    let sql = "SELECT name FROM pragma_table_xinfo(?) WHERE hidden = 0";
-    let columns: Vec<String> = reader.query_as(sql, params![table]).await?;
-    let columns: Vec<String> = columns.iter().map(|name| identifier(name)).collect();
-    // The protocol ends a text at a NUL, and clients refuse one that is no UTF-8. So texts are read as blobs,
-    // and blobs as texts.
-    let value = |name: &String| {
-        format!(
-            "CASE typeof({name}) WHEN 'text' THEN CAST({name} AS BLOB) WHEN 'blob' THEN hex({name}) \
-             ELSE {name} END"
-        )
-    };
-    let values = columns.iter().map(value).collect::<Vec<_>>().join(",");
-    let (columns, table) = (columns.join(","), identifier(table));
-    let mut rows = reader.stream(&format!("SELECT {values} FROM {table}"), params![]).await?;
-    while let Some(row) = rows.next().await? {
-        let values = (0..row.len()).map(|column| {
-            row.get(column).map(|value| match value {
-                Value::Blob(text) => text_literal(&as_utf8(&text, letter)),
-                Value::Text(digits) => format!("X'{digits}'"),
-                other => literal(&other),
-            })
-        });
-        let values: Vec<String> = values.collect::<Result<_, _>>()?;
-        writeln!(out, "INSERT INTO {table}({columns}) VALUES({});", values.join(","))?;
+/// Returns the [`key`]s of the tables and views that these words mean, and of their storage.
+async fn choose(
+    reader: &mut impl Reader,
+    all: &[Object],
+    words: &[String],
+) -> Result<HashSet<String>, Failure> {
+    let mut chosen = HashSet::new();
+    for word in words {
+        let sql = "SELECT name FROM main.sqlite_master WHERE type IN ('table', 'view') AND lower(name) LIKE lower(?)";
+        let mut names: Vec<String> = query(reader, sql, &params![word]).await?;
+        if names.iter().any(|name| key(name) == key(word)) {
+            names = vec![word.clone()];
+        } else if names.is_empty() {
+            return Err(format!("there is no table {word}. Enter .tables for the list").into());
+        }
+        chosen.extend(names.iter().map(|name| key(name)));
     }
-    Ok(())
+    for (name, table) in schema::virtual_tables(all).map_err(|error| error.to_string())? {
+        if chosen.contains(&name) {
+            chosen.extend(table.storage);
+        }
+    }
+    Ok(chosen)
 }
 
-/// Converts a text of a database in which an `a` has these digits.
-fn as_utf8<'a>(text: &'a [u8], letter: &str) -> Cow<'a, [u8]> {
-    let unit = match letter {
-        "6100" => u16::from_le_bytes,
-        "0061" => u16::from_be_bytes,
-        _ => return text.into(),
-    };
-    let units: Vec<u16> = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-    String::from_utf16_lossy(&units).into_bytes().into()
+/// Writes [`SEQUENCES`] or [`STATISTICS`]: the whole table, or its rows about these objects.
+async fn write_internal_table(
+    reader: &mut impl Reader,
+    out: &mut impl Write,
+    table: &str,
+    objects: &[&Object],
+    is_whole: bool,
+) -> Result<(), Failure> {
+    let mut condition = String::new();
+    if !is_whole {
+        let names: Vec<_> =
+            objects.iter().filter(|object| object.kind == "table").map(|t| text(&t.name)).collect();
+        condition =
+            format!(" WHERE {} IN ({})", if table == SEQUENCES { "name" } else { "tbl" }, names.join(","));
+        if !one::<bool>(reader, &format!("SELECT EXISTS (SELECT 1 FROM main.{table}{condition})"), &[])
+            .await?
+        {
+            return Ok(());
+        }
+    }
+    if table == STATISTICS {
+        writeln!(out, "{CREATE_STATISTICS}")?;
+    } else if !has_autoincrement(objects) {
+        writeln!(out, "{CREATE_SEQUENCES}")?;
+    }
+    writeln!(out, "DELETE FROM {table}{condition};")?;
+    write_rows(reader, out, table, &condition).await
+}
+
+/// Whether SQLite is known to create [`SEQUENCES`] with one of these objects.
+fn has_autoincrement(objects: &[&Object]) -> bool {
+    rusqlite::Connection::open_in_memory().is_ok_and(|scratch| {
+        let mut tables = objects.iter().filter(|object| object.kind == "table" && !object.is_virtual);
+        tables.any(|table| {
+            scratch.execute(&table.sql, []).is_ok() && scratch.table_exists(None, SEQUENCES) == Ok(true)
+        })
+    })
+}
+
+/// Writes the rows of a table that meet a condition. A row has its row id unless SQLite would choose the same.
+async fn write_rows(
+    reader: &mut impl Reader,
+    out: &mut impl Write,
+    table: &str,
+    condition: &str,
+) -> Result<(), Failure> {
+    let columns = reading::columns(reader, table).await?;
+    let has_rowid =
+        ![SEQUENCES, STATISTICS].contains(&table) && one(reader, HAS_SEPARATE_ROWID, &params![table]).await?;
+    let rowid = schema::rowid_name(&columns).filter(|_| has_rowid);
+    // Generated columns cannot be inserted.
+    let names = columns.iter().filter(|column| column.hidden == 0).map(|column| identifier(&column.name));
+    let names: Vec<String> = rowid.map(str::to_owned).into_iter().chain(names).collect();
+    let head = |names: &[String]| format!("INSERT INTO {}({}) VALUES(", identifier(table), names.join(","));
+    let heads = [head(&names), head(&names[1..])];
+    let order = rowid.map(|rowid| format!(" ORDER BY t.{rowid}")).unwrap_or_default();
+    let (encoding, mut last_rowid) = (Encoding::of(reader).await?, 0_i64);
+    each_row(reader, table, &names, &format!("{condition}{order}"), |row| {
+        let mut left_out = 0;
+        if let (Some(_), ValueRef::Integer(id)) = (rowid, row[0]) {
+            left_out = usize::from(last_rowid.checked_add(1) == Some(id));
+            last_rowid = id;
+        }
+        let values: Vec<String> = row[left_out..].iter().map(|value| literal(*value, encoding)).collect();
+        Ok(writeln!(out, "{}{});", heads[left_out], values.join(","))?)
+    })
+    .await
+}
+
+/// Returns a value of a database with this encoding as SQL.
+fn literal(value: ValueRef<'_>, encoding: Encoding) -> String {
+    // SQLite reads no text behind a NUL, sqlite3 removes carriage returns, and terminals execute the others.
+    let is_awkward = |character: char| character.is_control() && !['\n', '\t'].contains(&character);
+    match value {
+        ValueRef::Null => "NULL".into(),
+        ValueRef::Integer(number) => number.to_string(),
+        ValueRef::Real(number) => real_literal(number),
+        ValueRef::Blob(bytes) => blob(bytes),
+        ValueRef::Text(bytes) => match str::from_utf8(bytes) {
+            Ok(plain) if !plain.contains(is_awkward) => text(plain),
+            // The meaning of a cast depends on the encoding of the database that reads the dump.
+            Ok(plain) if encoding != Encoding::Utf8 => {
+                let codes: Vec<String> =
+                    plain.chars().map(|character| u32::from(character).to_string()).collect();
+                let codes = codes.join(",");
+                format!("(SELECT group_concat(char(value),'') FROM json_each('[{codes}]'))")
+            }
+            _ => format!("CAST({} AS TEXT)", blob(bytes)),
+        },
+    }
+}
+
+fn blob(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    format!(
+        "X'{}'",
+        digits.map(|digit| char::from(b"0123456789ABCDEF"[usize::from(digit)])).collect::<String>()
+    )
 }

@@ -13,8 +13,8 @@ use rusqlite::types::ValueRef;
 use super::Failure;
 use super::statements::Connection;
 use crate::cluster::arguments::explain;
+use crate::import::rows::to_value;
 use crate::import::rows::{Batch, Inserter};
-use crate::import::source::to_value;
 use crate::output::progress::Progress;
 use crate::quoting::identifier;
 

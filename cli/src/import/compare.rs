@@ -1,0 +1,171 @@
+//! Comparison of a database of a cluster with the file from which it was filled.
+
+use std::collections::HashMap;
+
+use dqlite::Transaction;
+use rusqlite::types::{ToSqlOutput, ValueRef};
+use rusqlite::{Connection, params_from_iter};
+
+use super::fingerprint::{Fingerprint, row_hash};
+use super::reading::{self, each_row, one};
+use super::schema::{Column, HEADER, Object, key};
+use super::source::{Source, Table, unreadable};
+use crate::failure::Failure;
+use crate::output::progress::counted;
+use crate::quoting::identifier;
+
+/// Number of differences that a message lists.
+const DIFFERENCES_SHOWN: usize = 5;
+
+/// Returns the first differences as one text.
+pub fn listed(differences: &[String]) -> String {
+    let shown = differences[..differences.len().min(DIFFERENCES_SHOWN)].join("; ");
+    match differences.len().saturating_sub(DIFFERENCES_SHOWN) {
+        0 => shown,
+        more => format!("{shown}; and {more} more"),
+    }
+}
+
+/// Returns a sentence for each `wanted` object that is not among the `found` ones, or has another statement.
+pub fn schema<'a>(wanted: impl IntoIterator<Item = &'a Object>, found: &[Object]) -> Vec<String> {
+    let found: HashMap<_, _> =
+        found.iter().map(|object| ((&object.kind, key(&object.name)), object)).collect();
+    let difference = |Object { kind, name, sql, .. }: &Object| match found.get(&(kind, key(name))) {
+        None => Some(format!("{kind} {name} is missing")),
+        Some(other) if !is_same_statement(sql, &other.sql) => {
+            Some(format!("{kind} {name} has another definition"))
+        }
+        Some(_) => None,
+    };
+    wanted.into_iter().filter_map(difference).collect()
+}
+
+/// Whether a statement was `stored` as it was `given`. SQLite writes the first two words itself, which matters
+/// for a file whose schema was edited by hand.
+fn is_same_statement(given: &str, stored: &str) -> bool {
+    let is_end = |character: char| character == ';' || character.is_ascii_whitespace();
+    let rest = stored.splitn(3, ' ').last().unwrap_or_default();
+    given.trim_end_matches(is_end).ends_with(rest.trim_end_matches(is_end))
+}
+
+/// Returns a sentence for each number in the header that is not that of the file.
+pub async fn header(reader: &mut Transaction, source: &Source) -> Result<Vec<String>, Failure> {
+    let mut differences = Vec::new();
+    for (name, wanted) in HEADER.into_iter().zip(source.header) {
+        let found: i64 = one(reader, &format!("PRAGMA {name}"), &[]).await?;
+        differences.extend((found != wanted).then(|| format!("{name} is {found} instead of {wanted}")));
+    }
+    Ok(differences)
+}
+
+/// Returns a sentence unless a table has exactly the rows of the file, with their row ids.
+pub async fn rows(
+    reader: &mut Transaction,
+    source: &Source,
+    table: &Table,
+) -> Result<Option<String>, Failure> {
+    let mut found = Fingerprint::default();
+    each_row(reader, &table.name, &table.column_names(true), "", |row| {
+        found.add(row);
+        Ok(())
+    })
+    .await?;
+    let (wanted, name) = (source.fingerprint(table)?, &table.name);
+    Ok(if found.rows != wanted.rows {
+        Some(format!("{name} has {} instead of {}", counted(found.rows, "row"), wanted.rows))
+    } else {
+        (found.unordered != wanted.unordered).then(|| format!("{name} has other values"))
+    })
+}
+
+/// Returns for each row of the file whether a table that also has other rows has one with the same values. A
+/// row of the table counts for one row of the file only. Takes 25 bytes of memory for each row of the file.
+pub async fn presence(
+    reader: &mut Transaction,
+    source: &Source,
+    table: &Table,
+) -> Result<Vec<bool>, Failure> {
+    let sql = format!("SELECT EXISTS (SELECT 1 FROM {})", identifier(&table.name));
+    if !one::<bool>(reader, &sql, &[]).await? {
+        return Ok(vec![false; source.fingerprint(table)?.rows as usize]);
+    }
+    let mut hashes = stored_hashes(source, table, &reading::columns(reader, &table.name).await?)?;
+    hashes.sort_unstable();
+    let mut is_present = vec![false; hashes.len()];
+    each_row(reader, &table.name, &table.column_names(false), "", |row| {
+        let found = row_hash(row).to_le_bytes();
+        // Equal rows are marked in their order, so that the marked ones come first.
+        let next = hashes.partition_point(|(hash, at)| *hash < found || *hash == found && is_present[*at]);
+        if let Some((_, position)) = hashes.get(next).filter(|(hash, _)| *hash == found) {
+            is_present[*position] = true;
+        }
+        Ok(())
+    })
+    .await?;
+    Ok(is_present)
+}
+
+/// Returns the hash and the position of each row of the file, as a table with the `existing` columns stores
+/// it: a column of another type converts values.
+fn stored_hashes(
+    source: &Source,
+    table: &Table,
+    existing: &[Column],
+) -> Result<Vec<([u8; 16], usize)>, Failure> {
+    let other_type = |column: &Column| {
+        let declared =
+            &existing.iter().find(|other| other.name.eq_ignore_ascii_case(&column.name))?.declared_type;
+        let is_neutral = ["", "any", &key(&column.declared_type)].contains(&&*key(declared));
+        (!is_neutral).then(|| identifier(declared))
+    };
+    let types: Vec<Option<String>> = table.columns.iter().map(other_type).collect();
+    let columns =
+        types.iter().enumerate().map(|(at, name)| format!("c{at} {}", name.as_deref().unwrap_or("")));
+    let scratch = Connection::open_in_memory().map_err(unreadable)?;
+    let sql = format!("BEGIN; CREATE TABLE converted ({})", columns.collect::<Vec<_>>().join(","));
+    scratch.execute_batch(&sql).map_err(unreadable)?;
+    let prepare = |sql: &str| scratch.prepare(sql).map_err(unreadable);
+    let mut insert =
+        prepare(&format!("INSERT INTO converted VALUES ({})", vec!["?"; types.len()].join(",")))?;
+    let (mut select, mut delete) = (prepare("SELECT * FROM converted")?, prepare("DELETE FROM converted")?);
+    let (converts, mut hashes) = (types.iter().any(Option::is_some), Vec::new());
+    source.each_row(table, false, |row| {
+        let hash = if converts {
+            delete.execute([])?;
+            insert.execute(params_from_iter(row.iter().map(|value| ToSqlOutput::Borrowed(*value))))?;
+            select.query_row([], |stored| {
+                let values: rusqlite::Result<Vec<ValueRef<'_>>> =
+                    (0..row.len()).map(|at| stored.get_ref(at)).collect();
+                Ok(row_hash(&values?))
+            })?
+        } else {
+            row_hash(row)
+        };
+        hashes.push((hash.to_le_bytes(), hashes.len()));
+        Ok(())
+    })?;
+    Ok(hashes)
+}
+
+/// Returns a sentence for each property of the file that SQL cannot carry over, and that the database lacks.
+pub async fn properties(reader: &mut Transaction, source: &Source) -> Result<Vec<String>, Failure> {
+    let mut notes = Vec::new();
+    for (name, what) in [("encoding", "encoding"), ("page_size", "page size"), ("auto_vacuum", "auto_vacuum")]
+    {
+        let sql = format!("SELECT CAST({name} AS TEXT) FROM pragma_{name}");
+        let wanted: String = source.db.query_row(&sql, [], |row| row.get(0)).map_err(unreadable)?;
+        let found: String = one(reader, &sql, &[]).await?;
+        if wanted != found {
+            notes.push(format!("The {what} is not carried over: PRAGMA {name} is {wanted} in the file, and {found} in the database"));
+        }
+    }
+    let is_copied = |object: &Object| source.tables.iter().any(|table| table.name == object.name);
+    for Object { name, .. } in
+        source.objects.iter().filter(|object| object.is_internal() && !is_copied(object))
+    {
+        notes.push(format!(
+            "The table {name} is not carried over: ANALYZE computes it, if the servers use it"
+        ));
+    }
+    Ok(notes)
+}
