@@ -20,8 +20,9 @@ BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 .PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library and the program, optimised
-	$(CARGO) build --release --lib --bin dqlite --features cli
+	$(CARGO) build --release --lib --bin dqlite
 	@for shell in bash zsh fish; do $(BUILT)/dqlite completions $$shell > $(BUILT)/dqlite.$$shell || exit 1; done
+	@$(BUILT)/dqlite completions --manual > $(BUILT)/dqlite.1
 
 help: ## List the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 16
@@ -38,7 +39,7 @@ install: ## Install what `make` has built: library, header, dqlite.pc, program, 
 	install -m 644 $(BUILT)/libdqlite.a $(DESTDIR)$(LIBDIR)/libdqlite.a
 	install -m 644 include/dqlite.h include/dqlite_client.h $(DESTDIR)$(INCLUDEDIR)
 	install -m 755 $(BUILT)/dqlite $(DESTDIR)$(BINDIR)/dqlite
-	install -m 644 docs/man/dqlite.1 $(DESTDIR)$(MANDIR)/man1/dqlite.1
+	install -m 644 $(BUILT)/dqlite.1 $(DESTDIR)$(MANDIR)/man1/dqlite.1
 	ln -sf dqlite $(DESTDIR)$(BINDIR)/dqlite-dir
 	ln -sf dqlite.1 $(DESTDIR)$(MANDIR)/man1/dqlite-dir.1
 	install -m 644 $(BUILT)/dqlite.bash $(DESTDIR)$(BASHDIR)/dqlite
@@ -75,7 +76,7 @@ test: ## Run unit tests, format check and clippy: after each change, about a min
 	$(CARGO) clippy --quiet --all-targets -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
-check: deps ## Run a short form of most tests. ALL=1: every test, 40 minutes
+check: deps ## Run the gate: a short form of most tests, within 20 minutes. ALL=1: the long form, over an hour
 	@CARGO='$(CARGO)' ALL='$(ALL)' sh tests/check.sh
 
 torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)

@@ -11,6 +11,7 @@ import sys
 metadata = json.load(sys.stdin)
 packages = {package["id"]: package for package in metadata["packages"]}
 nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
+program = next(id for id, package in packages.items() if package["name"] == "dqlite-cli")
 
 
 def contained(id, found):
@@ -26,7 +27,7 @@ def contained(id, found):
 
 print("The library and the program contain parts of these crates, of Rust's standard library (MIT or Apache-2.0),")
 print("and nothing of C dqlite.")
-for id in sorted(contained(metadata["resolve"]["root"], set())):
+for id in sorted(contained(program, set()) - set(metadata["workspace_members"])):
     package = packages[id]
     print(f"\n{'=' * 80}\n{package['name']} {package['version']}: {package['license']}\n{package['repository'] or ''}")
     directory = pathlib.Path(package["manifest_path"]).parent

@@ -31,6 +31,10 @@ fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().map_or(&[], Vec::as_slice)
 }
 
+fn is_ours(metadata: &Value, package: &Value) -> bool {
+    list(metadata, "workspace_members").contains(&package["id"])
+}
+
 /// The strings of a list in `deny.toml`, which is one line, or the crates if it has tables.
 fn rule(key: &str) -> BTreeSet<String> {
     let file = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/deny.toml")).unwrap();
@@ -112,10 +116,11 @@ fn expressions_of_licences_are_understood() {
 #[test]
 fn dependencies_keep_the_rules_of_deny_toml() {
     let metadata = metadata();
-    let root = text(&metadata["resolve"], "root");
     let (allowed, banned, skipped) = (rule("allow"), rule("deny"), rule("skip"));
     assert!(allowed.contains("Apache-2.0") && banned.contains("openraft") && skipped.len() < 3);
-    let needed = needed(&metadata, root);
+    // The program depends on the library, so this has the crates of both.
+    let program = list(&metadata, "packages").iter().find(|package| text(package, "name") == "dqlite-cli");
+    let needed = needed(&metadata, text(program.unwrap(), "id"));
     assert!(needed.len() > 20, "{needed:?}");
 
     let (mut problems, mut versions) = (Vec::new(), BTreeMap::<&str, Vec<&str>>::new());
@@ -124,7 +129,7 @@ fn dependencies_keep_the_rules_of_deny_toml() {
         if banned.contains(name) {
             problems.push(format!("{name} is banned"));
         }
-        if text(package, "source") != CRATES_IO && text(package, "id") != root {
+        if text(package, "source") != CRATES_IO && !is_ours(&metadata, package) {
             problems.push(format!("{name} {version} does not come from crates.io: {}", package["source"]));
         }
         if !needed.contains(text(package, "id")) {
@@ -147,10 +152,11 @@ fn dependencies_keep_the_rules_of_deny_toml() {
 #[test]
 fn no_dependency_takes_any_version() {
     let metadata = metadata();
-    let root = text(&metadata["resolve"], "root");
-    let package = list(&metadata, "packages").iter().find(|package| text(package, "id") == root).unwrap();
-    // The tests depend on this package itself, by its path.
-    for dependency in list(package, "dependencies").iter().filter(|found| found["path"].is_null()) {
+    let ours = list(&metadata, "packages").iter().filter(|package| is_ours(&metadata, package));
+    // The program and the tests depend on the library by its path.
+    for dependency in
+        ours.flat_map(|package| list(package, "dependencies")).filter(|found| found["path"].is_null())
+    {
         assert_ne!(text(dependency, "req"), "*", "{}", text(dependency, "name"));
     }
 }

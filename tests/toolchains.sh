@@ -23,7 +23,7 @@ oldest)
     ;;
 macos)
     rustup target add aarch64-apple-darwin || skip "Rust's standard library for macOS is missing"
-    cargo check --lib --target aarch64-apple-darwin --no-default-features --features client
+    cargo check -p dqlite --lib --target aarch64-apple-darwin --no-default-features --features client
     ;;
 miri)
     rustup component add miri rust-src --toolchain nightly \

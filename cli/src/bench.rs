@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use dqlite::{Database, Error, params};
+use serde::Serialize;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
-use crate::output::json::Json;
 use crate::output::table::aligned;
-use crate::output::{Outcome, failed};
+use crate::output::{Outcome, failed, print_json};
+use crate::units;
 
 const TABLE: &str = "dqlite_bench";
 
@@ -30,11 +31,11 @@ pub struct Arguments {
     /// Number of clients that work at the same time
     #[arg(long, value_name = "NUMBER", default_value_t = 16, value_parser = up_to(1000))]
     clients: u64,
-    /// Time in seconds for the writes, and again for the reads
-    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = up_to(600))]
-    seconds: u64,
-    /// Size of a row in bytes
-    #[arg(long, value_name = "BYTES", default_value_t = 100, value_parser = up_to(1_000_000))]
+    /// Time for the writes, and again for the reads: seconds, or as in 2m
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
+    seconds: Duration,
+    /// Size of a row: bytes, or as in 4KiB
+    #[arg(long, value_name = "SIZE", default_value_t = 100, value_parser = row_size)]
     size: u64,
     /// Print the result as one JSON object
     #[arg(long)]
@@ -44,6 +45,34 @@ pub struct Arguments {
 /// Returns the parser of a number from 1 to this one.
 fn up_to(highest: u64) -> impl TypedValueParser<Value = u64> {
     clap::value_parser!(u64).range(1..=highest)
+}
+
+/// Parses the duration. The time of every request is kept, so it has a limit.
+fn duration(text: &str) -> Result<Duration, String> {
+    let duration = Some(units::positive_duration(text)?);
+    duration.filter(|duration| duration.as_secs_f64() <= 600.0).ok_or("it must be at most 10m".into())
+}
+
+fn row_size(text: &str) -> Result<u64, String> {
+    let size = Some(units::size_in(text, 1)?);
+    size.filter(|size| (1..=1 << 20).contains(size)).ok_or("it must be from 1B to 1MiB".into())
+}
+
+/// Output of `--json`.
+#[derive(Serialize)]
+struct Report {
+    clients: u64,
+    size: u64,
+    writes: Figures,
+    reads: Figures,
+}
+
+#[derive(Serialize)]
+struct Figures {
+    per_second: u64,
+    median_us: u64,
+    p99_us: u64,
+    longest_us: u64,
 }
 
 /// Kind of request.
@@ -74,13 +103,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     });
     match measured {
         Ok([writes, reads]) if arguments.json => {
-            let members = vec![
-                ("clients", arguments.clients.into()),
-                ("size", arguments.size.into()),
-                ("writes", writes.json()),
-                ("reads", reads.json()),
-            ];
-            println!("{}", Json::Object(members));
+            let Arguments { clients, size, .. } = *arguments;
+            print_json(&Report { clients, size, writes: writes.figures(), reads: reads.figures() });
             Outcome::Good
         }
         Ok([writes, reads]) => {
@@ -117,7 +141,7 @@ async fn measure(arguments: &Arguments, database: &Database) -> Result<[Measurem
 /// Lets all clients work until the time is over. Ends at the first error.
 async fn all_clients(arguments: &Arguments, database: &Database, work: Work) -> Result<Measurement, Error> {
     let begun = Instant::now();
-    let end = begun + Duration::from_secs(arguments.seconds);
+    let end = begun + arguments.seconds;
     let mut clients = JoinSet::new();
     for client in 0..arguments.clients {
         clients.spawn(one_client(database.clone(), work, client as i64, end));
@@ -172,14 +196,10 @@ impl Measurement {
         cells
     }
 
-    fn json(&self) -> Json {
-        let us = |share| ((self.share_ms(share) * 1000.0).round() as u64).into();
-        Json::Object(vec![
-            ("per_second", (self.per_second().round() as u64).into()),
-            ("median_us", us(0.5)),
-            ("p99_us", us(0.99)),
-            ("longest_us", us(1.0)),
-        ])
+    fn figures(&self) -> Figures {
+        let us = |share| (self.share_ms(share) * 1000.0).round() as u64;
+        let per_second = self.per_second().round() as u64;
+        Figures { per_second, median_us: us(0.5), p99_us: us(0.99), longest_us: us(1.0) }
     }
 }
 

@@ -13,6 +13,7 @@ mod bench;
 mod cluster;
 mod completions;
 mod datadir;
+mod environment;
 mod failure;
 mod files;
 mod import;
@@ -25,12 +26,14 @@ mod units;
 
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
 use dqlite::data_directory::COMPATIBLE_VERSION;
 
 use cluster::{duties, members, status};
 use datadir::{check, recover, repair};
+use environment::WithEnvironment;
 use import::{load, restore};
 use output::{Outcome, printing, program_name};
 
@@ -57,6 +60,15 @@ enum Command {
     Completions(completions::Arguments),
 }
 
+const ABOUT: &str = "SQL shell for dqlite clusters, and commands for the people who run them";
+
+/// Introduction of the manual page.
+const DESCRIPTION: &str = "If the first argument is no command, the program is an SQL shell for a \
+    database of a running cluster. It reads statements, which end with a semicolon, and commands, which \
+    begin with a dot; .help lists them. In a script it stops at the first error.\n\n\
+    The program also works with the clusters and data directories of dqlite in C, and takes the options of \
+    go-dqlite's program of the same name. dqlite-dir is another name for it.";
+
 /// Commands in the order of the help text, with their headings.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Nodes", &["serve"]),
@@ -75,6 +87,8 @@ fn definition() -> clap::Command {
     let command = clap::Command::new("dqlite").version(version).propagate_version(true);
     let command = Command::augment_subcommands(shell::Arguments::augment_args(command));
     let command = command
+        .about(ABOUT)
+        .long_about(format!("{ABOUT}.\n\n{DESCRIPTION}"))
         .args_conflicts_with_subcommands(true)
         .subcommand_negates_reqs(true)
         .arg_required_else_help(true)
@@ -94,10 +108,7 @@ fn definition() -> clap::Command {
 
 fn help(command: &clap::Command) -> String {
     let program = program_name();
-    let mut text = format!(
-        "SQL shell for dqlite clusters, and commands for the people who run them\n\n\
-         SQL shell:\n  {program} -s ADDRESS[,ADDRESS...] DATABASE [SQL]\n\n"
-    );
+    let mut text = format!("{ABOUT}\n\nSQL shell:\n  {program} -s ADDRESS[,ADDRESS...] DATABASE [SQL]\n\n");
     for (heading, names) in GROUPS {
         text += &format!("{heading}:\n");
         for name in *names {
@@ -109,14 +120,33 @@ fn help(command: &clap::Command) -> String {
     }
     text + &format!(
         "{program} COMMAND --help describes a command. Exit codes: 0 sound, or done; 1 damaged, refused or\n\
-         failed; 2 wrong usage, or not readable.\n\n\
+         failed; 2 wrong usage, or not readable. Every option can also come from the environment:\n\
+         DQLITE_SERVERS stands for --servers, and so on.\n\n\
          Arguments of the SQL shell:\n{{positionals}}\n\nOptions of the SQL shell:\n{{options}}\n"
     )
 }
 
 fn main() -> ExitCode {
-    let done = definition().try_get_matches().and_then(|matches| run(&matches));
-    let outcome = done.unwrap_or_else(|error| wrong_usage(&error));
+    let arguments: Vec<_> = std::env::args_os().collect();
+    let WithEnvironment { definition, variables } = environment::apply(definition(), &arguments);
+    // The shell takes any word for the name of a database, also a command with a typing error.
+    let word = arguments.get(1).map(|first| first.to_string_lossy().into_owned());
+    let word = word.filter(|word| !word.starts_with('-') && definition.find_subcommand(word).is_none());
+    let done = definition.try_get_matches_from(&arguments).and_then(|matches| {
+        if let Some((word, meant)) = word.as_deref().and_then(|word| Some((word, mistyped_command(word)?))) {
+            let program = program_name();
+            if matches.value_source("servers") == Some(ValueSource::EnvVariable) {
+                eprintln!(
+                    "{program}: there is no command {word}. To open a database with this name, write: \
+                     {program} -- {word}. Try: {program} {meant}"
+                );
+                return Ok(Outcome::Unusable);
+            }
+            eprintln!("{program}: opening the database {word}. For the command, write: {program} {meant}");
+        }
+        run(&matches)
+    });
+    let outcome = done.unwrap_or_else(|error| wrong_usage(&error, word.as_deref(), &variables));
     ExitCode::from(outcome as u8)
 }
 
@@ -143,37 +173,57 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Check(arguments) => check::run(&arguments),
         Command::Repair(arguments) => repair::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),
-        Command::Completions(arguments) => completions::run(&arguments),
+        Command::Completions(arguments) => completions::run(&arguments, definition()),
     }))
 }
 
-/// Returns the command that somebody may have meant.
-fn similar_command(typed: &str) -> Option<String> {
-    // Without the arguments of the shell, every first argument is a command.
-    let commands = Command::augment_subcommands(clap::Command::new("dqlite"));
-    let error = commands.try_get_matches_from(["dqlite", typed]).err()?;
-    match error.get(ContextKind::SuggestedSubcommand)? {
-        ContextValue::String(name) => Some(name.clone()),
-        // The most similar one is the last.
-        ContextValue::Strings(names) => names.last().cloned(),
-        _ => None,
-    }
+/// Returns the commands, the one that is most like this word first, each with the number of letters that are
+/// wrong, missing, extra or swapped.
+fn commands_by_distance(word: &str) -> Vec<(usize, &'static str)> {
+    let names = GROUPS.iter().flat_map(|(_, names)| names.iter().copied());
+    let mut commands: Vec<_> = names.map(|name| (strsim::osa_distance(word, name), name)).collect();
+    commands.sort_unstable();
+    commands
 }
 
-/// Prints why the arguments are wrong, or the help text that was asked for.
-fn wrong_usage(error: &clap::Error) -> Outcome {
+/// Returns the command from which a word differs by one typing error. Plurals such as "backups" are likely
+/// names of databases.
+fn mistyped_command(word: &str) -> Option<&'static str> {
+    let (distance, name) = *commands_by_distance(word).first()?;
+    (distance == 1 && word.strip_suffix('s') != Some(name)).then_some(name)
+}
+
+/// Returns the command that somebody may have meant by a word that cannot be the name of a database.
+fn similar_command(word: &str) -> Option<&'static str> {
+    let is_near = |&(distance, name): &(usize, &str)| {
+        distance <= name.len().div_ceil(3) || word.len() > 2 && name.starts_with(word)
+    };
+    commands_by_distance(&word.to_lowercase()).into_iter().find(is_near).map(|(_, name)| name)
+}
+
+/// Prints why the arguments are wrong, or the help text that was asked for. `word` is the first argument if
+/// it is neither a command nor an option.
+fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) -> Outcome {
     let program = program_name();
-    let first = std::env::args().nth(1);
-    match first.filter(|first| !first.starts_with('-') && definition().find_subcommand(first).is_none()) {
-        Some(first) if error.kind() == ErrorKind::MissingRequiredArgument => {
-            let next = similar_command(&first).unwrap_or("--help".into());
-            eprintln!(
-                "{program}: there is no command {first}, and a database needs a server: -s ADDRESS {first}. \
-                 Try: {program} {next}"
-            );
+    if !error.use_stderr() {
+        // The help text goes to standard output. If nobody reads it, nothing is lost.
+        drop(error.print());
+        return Outcome::Good;
+    }
+    match (word, word.and_then(similar_command)) {
+        (Some(word), next) if error.kind() == ErrorKind::MissingRequiredArgument => eprintln!(
+            "{program}: there is no command {word}, and a database needs a server: -s ADDRESS {word}. \
+             Try: {program} {}",
+            next.unwrap_or("--help")
+        ),
+        (Some(word), Some(next)) if error.kind() != ErrorKind::ValueValidation => {
+            drop(error.print());
+            eprintln!("\n{program}: there is no command {word}. Try: {program} {next}");
         }
-        // The help text goes to standard output if it was asked for. If nobody reads it, nothing is lost.
         _ => drop(error.print()),
     }
-    if error.use_stderr() { Outcome::Unusable } else { Outcome::Good }
+    if !variables.is_empty() {
+        eprintln!("\nThese variables of the environment count as options: {}", variables.join(", "));
+    }
+    Outcome::Unusable
 }

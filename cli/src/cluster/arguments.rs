@@ -11,6 +11,7 @@ use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, Survey};
 use crate::output::json::Json;
+use crate::units::positive_duration;
 
 /// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,9 +30,9 @@ pub struct ClusterArguments {
         value_parser = address_or_file
     )]
     servers: Vec<String>,
-    /// Time limit in seconds for each answer of the cluster, with the search for the leader
-    #[arg(long, value_name = "SECONDS", default_value_t = 60, value_parser = positive())]
-    timeout: u64,
+    /// Time limit for each answer of the cluster, with the search for the leader: seconds, or as in 500ms
+    #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = positive_duration)]
+    timeout: Duration,
     #[command(flatten)]
     tls: TlsArguments,
 }
@@ -75,7 +76,7 @@ impl ClusterArguments {
 
     /// Returns the time limit for each answer of the cluster.
     pub fn timeout(&self) -> Duration {
-        Duration::from_secs(self.timeout)
+        self.timeout
     }
 
     /// Returns a client that waits only briefly for each server.

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used)]
 
-// Nodes inside this process, as the tests of the library run them. Those use the rest of the first two modules.
+// Nodes inside this process, as the tests of the library run them. These tests need only a part of it.
 #[allow(dead_code)]
 #[path = "../../../tests/node/cluster.rs"]
 mod cluster;
@@ -13,6 +13,7 @@ mod support;
 #[path = "../../../tests/node/tables.rs"]
 mod tables;
 
+mod environment;
 mod status;
 
 use dqlite::internals::config::FORCED_TERM_STEP;
@@ -139,18 +140,17 @@ fn version_and_help_go_to_standard_output() {
 
 #[test]
 fn the_manual_page_has_every_command_with_its_options() {
-    let manual =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/man/dqlite.1")).unwrap();
+    let manual = text(&run(&["completions", "--manual"])).replace("\\-", "-");
     let help = text(&run(&["--help"]));
     let commands = help.lines().filter_map(|line| line.strip_prefix("  dqlite ")?.split(' ').next());
     let commands: Vec<&str> = commands.filter(|name| !name.starts_with('-')).collect();
     assert!(commands.len() >= 13, "{commands:?}");
     for command in [&commands[..], &["--help"]].concat() {
-        let is_described = [" ", "\n"].iter().any(|end| manual.contains(&format!("\n.It Cm {command}{end}")));
+        let is_described = manual.contains(&format!(".SH \"DQLITE {}\"", command.to_uppercase()));
         assert!(is_described || command == "--help", "{command}");
         for word in text(&run(&[command, "--help"])).split(|c: char| !c.is_alphanumeric() && c != '-') {
             if let Some(option) = word.strip_prefix("--").filter(|option| !option.is_empty()) {
-                assert!(manual.contains(&format!("\\-{option}")), "{command} --{option}");
+                assert!(manual.contains(&format!("--{option}")), "{command} --{option}");
             }
         }
     }
@@ -487,9 +487,9 @@ fn recover_chooses_the_directory_that_knows_most_and_changes_no_other() {
 }
 
 #[test]
-fn recover_works_as_the_readme_shows_it() {
-    let readme = fs::read_to_string("README.md").unwrap();
-    let arguments = readme.lines().find_map(|line| line.strip_prefix("dqlite recover ")).unwrap();
+fn recover_works_as_the_manual_shows_it() {
+    let page = fs::read_to_string("../docs/recovery.md").unwrap();
+    let arguments = page.lines().find_map(|line| line.strip_prefix("dqlite recover ")).unwrap();
     let folder = TempDir::new().unwrap();
     for (name, entries) in [("node2", 3), ("node3", 2)] {
         fs::rename(directory(entries).keep(), folder.path().join(name)).unwrap();

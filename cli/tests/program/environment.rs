@@ -1,0 +1,59 @@
+//! Options from the environment, units, and mistyped commands.
+
+use std::process::{Command, Stdio};
+
+use tempfile::TempDir;
+
+use crate::support::TestNode;
+use crate::{code, text};
+
+/// Returns the exit code and all output.
+fn run(variables: &[(&str, &str)], arguments: &[&str]) -> (i32, String) {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_dqlite"));
+    let output =
+        command.envs(variables.iter().copied()).args(arguments).stdin(Stdio::null()).output().unwrap();
+    (code(&output), text(&output))
+}
+
+#[test]
+fn options_come_from_the_environment_and_the_command_line_wins() {
+    let directory = TempDir::new().unwrap();
+    let node = TestNode::start(directory.path());
+    let address = node.address.to_string();
+    let servers = ("DQLITE_SERVERS", address.as_str());
+    let all = [servers, ("DQLITE_FORMAT", "csv"), ("DQLITE_TIMEOUT", "1.5m"), ("DQLITE_CERT", "")];
+    assert!(run(&all, &["app", "SELECT 1, 2"]).1.contains("1,2"));
+    assert_eq!(run(&all, &["-f", "tabular", "app", "SELECT 1, 2"]), (0, "1|2\n".into()));
+    assert_eq!(
+        run(&[("DQLITE_SERVERS", "no port")], &["-s", &address, "app", "SELECT 1"]),
+        (0, "1\n".into())
+    );
+    for (value, is_json) in [("1", true), ("yes", true), ("0", false), ("", false)] {
+        let (_, output) = run(&[servers, ("DQLITE_JSON", value), ("DQLITE_FORMAT", "none")], &["status"]);
+        assert_eq!(output.starts_with('{'), is_json, "{value:?}: {output}");
+        assert!(output.contains(&address), "{value:?}: {output}");
+    }
+    let (code, output) = run(&[servers, ("DQLITE_TIMEOUT", "soon")], &["status"]);
+    assert!(code == 2 && output.contains("DQLITE_TIMEOUT") && output.contains("as in 500ms"), "{output}");
+}
+
+#[test]
+fn a_mistyped_command_gets_a_suggestion_and_a_database_may_still_have_its_name() {
+    let directory = TempDir::new().unwrap();
+    let node = TestNode::start(directory.path());
+    let address = node.address.to_string();
+    let servers = [("DQLITE_SERVERS", address.as_str())];
+    for (variables, arguments, meant) in [
+        (&servers[..], &["statsu"][..], "status"),
+        (&[], &["Status"], "status"),
+        (&[], &["bakup", "-s", &address, "app", "copy.db"], "backup"),
+        (&[], &["serv", "--dir", "d"], "serve"),
+    ] {
+        let (code, output) = run(variables, arguments);
+        assert!(code == 2 && output.ends_with(&format!("Try: dqlite {meant}\n")), "{arguments:?}: {output}");
+    }
+    let (code, output) = run(&[], &["statsu", "-s", &address, "SELECT 7"]);
+    assert!(code == 0 && output.starts_with("7\n") && output.ends_with("dqlite status\n"), "{output}");
+    assert_eq!(run(&servers, &["--", "statsu", "SELECT 7"]), (0, "7\n".into()));
+    assert_eq!(run(&servers, &["backups", "SELECT 7"]), (0, "7\n".into()));
+}
