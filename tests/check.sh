@@ -1,5 +1,5 @@
 #!/bin/sh
-# The steps of `make check`, a short form of most tests, and of `make check ALL=1`, the complete form.
+# The steps of `make check`, the gate that must end within 20 minutes on two cores, and of `make check ALL=1`, the complete form.
 # tests/schedule.py runs several of them at a time. Logs are in build/check.
 set -eu
 cd "$(dirname "$0")/.."
@@ -11,6 +11,9 @@ export PYTHONDONTWRITEBYTECODE=1
 rm -rf build/check
 mkdir -p build/check
 
+# A run repeats the one before it. The long targets of the Makefile draw new seeds.
+export CHAOS_SEED=1 CLIENT_SEED=1 CONTINUOUS_SEED=1 COPIES_SEED=1 KILL9_SEED=1 PROPTEST_RNG_SEED=1
+
 # Settings of the steps that have a short and a long form. The script or test that reads one explains it.
 if [ -n "$ALL" ]; then
     PROFILE=""
@@ -21,9 +24,6 @@ if [ -n "$ALL" ]; then
     C_TESTS="C_TESTS_LONG=1"
     TORTURE="TORTURE_SECONDS=20"
     BENCHMARK="BENCHMARK_SECONDS=30"
-    # Some tests of go-dqlite give a commit 100 ms.
-    GO="GO_SUITES=3"
-    GO_KIND=alone
     EXCHANGE=""
     RECOVER=""
     MIXED=""
@@ -36,15 +36,13 @@ if [ -n "$ALL" ]; then
 else
     # Compiles in half the time, and on all processors.
     PROFILE="CARGO_PROFILE_RELEASE_LTO=off CARGO_PROFILE_RELEASE_CODEGEN_UNITS=16"
-    PROFILE="$PROFILE CARGO_PROFILE_RELEASE_OPT_LEVEL=1"
+    PROFILE="$PROFILE CARGO_PROFILE_RELEASE_OPT_LEVEL=1 CARGO_PROFILE_RELEASE_DEBUG=false"
     CRASHES=""
     SIM_BUILD=-
     SKIPPED=""
     C_TESTS="C_TESTS_LONG=0"
     TORTURE="TORTURE_SECONDS=5"
     BENCHMARK="BENCHMARK_SECONDS=5"
-    GO="GO_SUITES="
-    GO_KIND=waits
     EXCHANGE="clean killed-under-writers lz4-snapshots-killed recovered-by-program"
     RECOVER="program"
     MIXED="leaders snapshots"
@@ -78,6 +76,7 @@ long_step() {
 # shellcheck disable=SC2086
 steps() {
     step format 60 works - "$CARGO" fmt --all --check
+    step lint 120 works - sh tests/lint.sh
     step stage 900 works - env $PROFILE make --no-print-directory stage
     # Before the tests are compiled: it would put its own build of `dqlite` in the place of theirs, which would then be
     # compiled again.
@@ -94,8 +93,8 @@ steps() {
     step clippy 600 builds - "$CARGO" clippy --all-targets -- -D warnings
     # Only this build finds unused code: the tests open the inside of the library.
     step unused 300 builds - "$CARGO" clippy -- -D warnings
-    step client-alone 300 builds - "$CARGO" clippy --no-default-features --features client -- -D warnings
-    long_step client-tls 300 builds - "$CARGO" clippy --no-default-features --features tls -- -D warnings
+    step client-alone 300 builds - "$CARGO" clippy -p dqlite --no-default-features --features client -- -D warnings
+    long_step client-tls 300 builds - "$CARGO" clippy -p dqlite --no-default-features --features tls -- -D warnings
     # Optimised, all of them twice, and every planted defect.
     long_step sim 1200 works sim-build env SIM_RUNS=1000 SIM_SECONDS=60 build/check/sim --nocapture \
         --skip databases::
@@ -161,7 +160,9 @@ steps() {
     long_step dropin-python-suites 600 waits stage sh tests/dropin/python_suites.sh
     step dropin-go-reconfigure 120 waits stage sh tests/dropin/go_reconfigure.sh
     step abidiff 100 waits stage sh tests/packaging/abidiff.sh
-    step dropin-go 600 $GO_KIND stage env $GO sh tests/dropin/go.sh
+    step go-app 600 waits stage env GO_SUITES= sh tests/dropin/go.sh
+    # Some tests of go-dqlite give a commit 100 ms.
+    step go-dqlite 600 alone stage env GO_SUITES=3 GO_APP=0 sh tests/dropin/go.sh
 
     long_step doc-private 300 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps \
         --document-private-items
@@ -171,4 +172,6 @@ steps() {
     long_step fuzz 1200 works - env FUZZ_SECONDS=10 sh tests/fuzz/run.sh
 }
 
-steps | exec python3 tests/schedule.py
+# Through a file: in a pipe, an error in the list would only shorten it.
+steps > build/check/steps
+exec python3 tests/schedule.py < build/check/steps

@@ -8,13 +8,14 @@ cd "$(dirname "$0")/.."
 
 BUILD_PACKAGES="gcc libc6-dev make pkg-config libsqlite3-dev"
 TEST_PACKAGES="g++ libsqlite3-0 valgrind zstd curl openssl sqlite3 libdqlite0 go-dqlite python3 python3-venv iproute2 git e2fsprogs
-dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap"
+dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck"
 CROSS_PACKAGES="qemu-user gcc-s390x-linux-gnu gcc-aarch64-linux-gnu gcc-powerpc64le-linux-gnu gcc-i686-linux-gnu
 libc6-dev-s390x-cross libc6-dev-arm64-cross libc6-dev-ppc64el-cross libc6-dev-i386-cross"
 PYTHON_CLIENTS="dqlite-wire==0.8.0 dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0 sqlalchemy==2.0.59
 greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"
 # Packages whose own tests run, too. Only their source packages have them.
 PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0"
+LINTERS="ruff==0.17.8 mypy==2.5.0"
 RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 
 as_root() {
@@ -121,6 +122,19 @@ install_python_clients() {
     fi
 }
 
+install_linters() {
+    [ "$(cat build/lint/versions 2> /dev/null)" != "$LINTERS" ] || return 0
+    echo "deps: installing $LINTERS into build/lint"
+    # The packages are separate words.
+    # shellcheck disable=SC2086
+    if python3 -m venv --clear build/lint \
+        && build/lint/bin/python -m pip --quiet --disable-pip-version-check install --no-compile $LINTERS; then
+        echo "$LINTERS" > build/lint/versions
+    else
+        echo "deps: $LINTERS cannot be installed: the linters will be skipped"
+    fi
+}
+
 # Debian has no server for S3.
 install_minio() {
     ! command -v minio > /dev/null && [ ! -x build/minio/bin/minio ] || return 0
@@ -157,6 +171,7 @@ fi
 install_rust
 if [ "${1:-all}" = all ]; then
     install_python_clients
+    install_linters
     install_minio
     download_go_modules
 fi

@@ -6,7 +6,7 @@ but a later one that fits may overtake an earlier one that does not. A failed st
 need it, which then count as failed. Logs are in build/check.
 
 Two settings are for machines that may be slow: after CHECK_MINUTES no further step begins, and each step may take
-CHECK_PATIENCE times as long as check.sh says.
+CHECK_PATIENCE times as long as check.sh says. With CI=true, a step that is skipped or not reached fails the run.
 """
 
 import glob
@@ -30,6 +30,7 @@ NICENESS = 5
 PORTS = range(10000, 32000)
 CHECK_MINUTES = float(os.environ.get("CHECK_MINUTES") or "inf")
 CHECK_PATIENCE = int(os.environ.get("CHECK_PATIENCE") or 1)
+IS_CI = os.environ.get("CI", "").lower() in ("true", "1")
 # The exit code of a step that cannot run here; the line "skipped: " in its log says why.
 SKIPPED = 77
 TAIL_LINES = 60
@@ -125,6 +126,8 @@ class Run:
             known.add(step.name)
 
     def note(self, step, result, took, text):
+        if result == "skipped" and IS_CI:
+            result, text = "FAILED", f"{text} (with CI=true, nothing may be skipped)"
         self.results[step.name] = result
         self.summary.append(f"{result:<8} {took}  {text}")
         print(f"check: {self.summary[-1]}", flush=True)
@@ -195,7 +198,7 @@ def main():
     results = list(run.results.values())
     passed, failed, skipped = (results.count(result) for result in ("passed", "FAILED", "skipped"))
     print(f"{passed} passed, {failed} failed, {skipped} skipped")
-    sys.exit(failed > 0)
+    sys.exit(failed > 0 or not results)
 
 
 if __name__ == "__main__":

@@ -14,10 +14,12 @@ use tempfile::TempDir;
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Starts a schedule in a directory, with steps `NAME KIND NEEDS SCRIPT`.
-fn start(directory: &Path, minutes: &str, steps: &[[&str; 4]]) -> Child {
+fn start(directory: &Path, settings: &[(&str, &str)], steps: &[[&str; 4]]) -> Child {
     let mut child = Command::new("python3")
         .arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/schedule.py"))
-        .env("CHECK_MINUTES", minutes)
+        .env_remove("CI")
+        .env_remove("CHECK_MINUTES")
+        .envs(settings.iter().copied())
         .current_dir(directory)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -32,12 +34,12 @@ fn start(directory: &Path, minutes: &str, steps: &[[&str; 4]]) -> Child {
 
 /// Runs a schedule to its end: its exit code, and what it printed.
 fn run(directory: &Path, steps: &[[&str; 4]]) -> (i32, String) {
-    run_for(directory, "", steps)
+    run_with(directory, &[], steps)
 }
 
-/// Runs a schedule that begins no step after so many minutes.
-fn run_for(directory: &Path, minutes: &str, steps: &[[&str; 4]]) -> (i32, String) {
-    let output = start(directory, minutes, steps).wait_with_output().unwrap();
+/// Runs a schedule with these variables in its environment.
+fn run_with(directory: &Path, settings: &[(&str, &str)], steps: &[[&str; 4]]) -> (i32, String) {
+    let output = start(directory, settings, steps).wait_with_output().unwrap();
     (output.status.code().unwrap(), String::from_utf8(output.stdout).unwrap())
 }
 
@@ -55,11 +57,26 @@ fn expect_result(output: &str, step: &str, result: &str) {
 fn steps_that_are_too_late_are_skipped_and_the_others_end() {
     let steps = [["first", "works", "-", "sleep 1; echo > ended"], ["second", "works", "first", "false"]];
     let dir = TempDir::new().unwrap();
-    let (code, output) = run_for(dir.path(), "0.01", &steps);
+    let (code, output) = run_with(dir.path(), &[("CHECK_MINUTES", "0.01")], &steps);
     assert_eq!(code, 0, "{output}");
     assert!(dir.path().join("ended").exists());
     expect_result(&output, "second", "skipped");
     assert!(output.ends_with("1 passed, 0 failed, 1 skipped\n"), "{output}");
+}
+
+#[test]
+fn in_continuous_integration_a_step_that_is_skipped_or_not_reached_fails_the_run() {
+    let dir = TempDir::new().unwrap();
+    let skips = [["first", "works", "-", "true"], ["second", "works", "-", "echo 'skipped: no Go'; exit 77"]];
+    assert_eq!(run(dir.path(), &skips).0, 0);
+    let late = [["first", "works", "-", "sleep 1"], ["second", "works", "first", "true"]];
+    for (minutes, steps) in [("", skips), ("0.01", late)] {
+        let (code, output) = run_with(dir.path(), &[("CI", "true"), ("CHECK_MINUTES", minutes)], &steps);
+        assert_eq!(code, 1, "{output}");
+        expect_result(&output, "second", "FAILED");
+        assert!(output.ends_with("1 passed, 1 failed, 0 skipped\n"), "{output}");
+    }
+    assert_eq!(run(dir.path(), &[]).0, 1, "a run without steps has shown nothing");
 }
 
 #[test]
@@ -143,7 +160,7 @@ fn nothing_that_it_started_outlives_a_schedule() {
     let dir = TempDir::new().unwrap();
     let mut child = start(
         dir.path(),
-        "",
+        &[],
         &[["long", "waits", "-", "timeout 300 sh -c 'echo $$ > part; mv part pid; sleep 300'; true"]],
     );
     let begin = Instant::now();

@@ -1,7 +1,8 @@
 #!/bin/sh
 # go-dqlite's own tests and the program in go-app, built by cgo with our header and linked with our library. A test may
 # fail or be skipped only if go_expected.txt says so, and why. GO_SUITES ("3") names the major versions of go-dqlite, 1 to
-# 3, or none; GO_PREFIX another library with include/ and lib/, to see what it gives; GO_RACE=1 adds the race detector.
+# 3, or none; GO_PREFIX another library with include/ and lib/, to see what it gives; GO_RACE=1 adds the race detector;
+# GO_APP=0 leaves go-app out.
 set -eu
 cd "$(dirname "$0")/../.."
 . tests/dropin/setup.sh
@@ -62,10 +63,12 @@ suite() {
     python3 tests/dropin/go_results.py "v$1" "$results" tests/dropin/go_expected.txt || fail "see above"
 }
 
-say "go-app with $LIBRARY_PATH/libdqlite.so.0"
-(cd tests/dropin/go-app && go vet -tags libsqlite3 . && go build -tags libsqlite3 -o "$WORK/go-app" .)
-app losses
-app roles roles
+if [ "${GO_APP:-1}" != 0 ]; then
+    say "go-app with $LIBRARY_PATH/libdqlite.so.0"
+    (cd tests/dropin/go-app && go vet -tags libsqlite3 . && go build -tags libsqlite3 -o "$WORK/go-app" .)
+    app losses
+    app roles roles
+fi
 for major in $SUITES; do
     suite "$major"
 done
