@@ -1,6 +1,5 @@
 /*
- * What ends, hangs or drains a process with the C library, and here is an error or nothing at all. The table in
- * docs/compatibility.md names these tests and those of other files.
+ * What ends, hangs or drains a process with the C library, and here is an error or nothing at all.
  */
 #define _GNU_SOURCE
 

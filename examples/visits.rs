@@ -1,4 +1,4 @@
-//! One node of a cluster with a database: the program of README.md.
+//! One node of a cluster with a database: the program of docs/embedding.md.
 
 use dqlite::{Node, params};
 use tokio::signal::{ctrl_c, unix};

@@ -359,7 +359,7 @@ fn quoted(verb: &str, text: &str) -> String {
     format!("{verb}: `{short}{}`", if short.len() < text.len() { "..." } else { "" })
 }
 
-/// The rows of docs/data-directory.md.
+/// The rows of tests/conformance/datadir/DAMAGE.md.
 fn table_of_differences() -> Vec<String> {
     let mut rows = vec![
         "| directory | what is wrong | C 1.11.1 and 1.18.6 | here | why |".into(),
@@ -386,7 +386,7 @@ fn table_of_differences() -> Vec<String> {
 
 #[test]
 fn the_documented_differences_are_the_real_ones() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/data-directory.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conformance/datadir/DAMAGE.md");
     let document = fs::read_to_string(&path).unwrap();
     let is_row = |line: &&str| line.starts_with("| ") || line.starts_with("|-");
     let rows = table_of_differences();

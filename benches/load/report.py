@@ -93,7 +93,7 @@ def table(medians):
 
 
 def markdown(results):
-    """Prints tables for a page below benches/results, with fewer columns than on the terminal."""
+    """Prints tables for docs/performance.md, with fewer columns than on the terminal."""
     medians = Medians(results)
     lines = [
         "| | operations/s, ours | C | ratio | p50 ms | C | p99 ms | C | leader CPU us/op | C | follower | C |"

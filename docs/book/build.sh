@@ -11,7 +11,7 @@ fi
 rm -rf build/book
 mkdir -p build/book/src
 git ls-files README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md LICENSE docs include examples c-tests/demo \
-    benches/results src/raft/input.rs src/raft/output.rs | tar -c -T - | tar -x -C build/book/src
+    tests/conformance/datadir/DAMAGE.md src/raft/input.rs src/raft/output.rs | tar -c -T - | tar -x -C build/book/src
 mv build/book/src/docs/book/book.toml build/book/
 # Its links begin in docs/book, those of the book at the root.
 sed -e 's|](../../|](|' -e 's|](../|](docs/|' docs/book/SUMMARY.md > build/book/src/SUMMARY.md

@@ -34,12 +34,13 @@ $1"
 }
 
 say "the nodes"
-blocks Clients sh > "$WORK/serve.sh"
+blocks Clients sh | grep "^dqlite serve" > "$WORK/serve.sh"
+all=$(blocks Clients sh | sed -n "s/^ALL=//p")
 expect "docs/clients.md" "$(grep "^dqlite serve" docs/clients.md)" \
     "$(grep "^dqlite serve --dir /tmp/" docs/operating.md)"
 for server in 1 2 3; do
     # The commands end with "&", which `start` does in its own way.
-    command=$(sed -n "${server}s/ &\$//p" "$WORK/serve.sh")
+    command=$(sed -n "${server}s/ &\$//p" "$WORK/serve.sh" | sed "s/\$ALL/$all/")
     # shellcheck disable=SC2086
     start "serve-$server" $command
 done
@@ -54,6 +55,7 @@ say "Rust"
 blocks "In Rust" rust > "$WORK/people.rs"
 sed 1,2d examples/people.rs | cmp - "$WORK/people.rs" \
     || fail "docs/clients.md has another program in Rust than examples/people.rs"
+snippets README.md rust | cmp - "$WORK/people.rs" || fail "README.md has another program than examples/people.rs"
 RUST=${CARGO_TARGET_DIR:-target}/debug/examples/people
 [ -x "$RUST" ] || fail "examples/people.rs is not built; run: cargo build --examples"
 addresses=$(blocks "In Rust" sh | sed -n 's/^cargo run -- //p')
@@ -73,7 +75,7 @@ if [ -x build/venv/bin/python ]; then
     run "In Python" python
     expect_people "Barbara 40" "$(cat "$WORK/python.log")"
 else
-    say "left out: no Python 3.13 or newer (make deps)"
+    skip "no Python 3.13 or newer (make deps)"
 fi
 
 . tests/dropin/go_env.sh

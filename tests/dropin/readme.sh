@@ -1,5 +1,5 @@
 #!/bin/sh
-# The programs of README.md. Those in C and Go are built with the commands that stand there and the library in
+# The programs of docs/embedding.md. Those in C and Go are built with the commands that stand there and the library in
 # build/stage; the one in Rust is examples/visits.rs, which `cargo test` has built. The program in C serves
 # Debian's shell and the client in C. Those in Rust and Go run as three nodes of a cluster each, then together
 # in one. Directories and ports differ from the page. README_CARGO=1 also builds the program in Rust with the
@@ -23,16 +23,16 @@ mkdir "$WORK/tmp" "$WORK/c" "$WORK/go" "$WORK/rust"
 
 # blocks HEADING LANGUAGE: what the page has under a heading in a language.
 blocks() {
-    snippets README.md "$2" "$1" | sed -e "s|/tmp/|$WORK/tmp/|g" -e "s|127.0.0.1:9001|$C|g"
+    snippets docs/embedding.md "$2" "$1" | sed -e "s|/tmp/|$WORK/tmp/|g" -e "s|127.0.0.1:9001|$C|g"
 }
 
 # build HEADING DIRECTORY: runs the commands that build the program in a directory.
 build() {
     blocks "$1" sh | grep -v -e '^go mod init' -e '^\./' > "$WORK/build.sh"
-    grep -q "rpath" "$WORK/build.sh" || fail "README.md builds nothing under \"$1\""
-    (cd "$WORK/$2" && sh -eu "$WORK/build.sh") > "$WORK/build.log" 2>&1 || fail "README.md: $1"
+    grep -q "rpath" "$WORK/build.sh" || fail "docs/embedding.md builds nothing under \"$1\""
+    (cd "$WORK/$2" && sh -eu "$WORK/build.sh") > "$WORK/build.log" 2>&1 || fail "docs/embedding.md: $1"
     grep -q "libdqlite.so.0 => $STAGE/lib/" "$WORK/build.log" \
-        || fail "README.md: $1: $(cat "$WORK/build.log")"
+        || fail "docs/embedding.md: $1: $(cat "$WORK/build.log")"
 }
 
 # start_here NAME COMMAND...: without a path of the library, which the program has to know.
@@ -49,7 +49,7 @@ say "the installation"
 mkdir "$WORK/bin"
 printf '#!/bin/sh\n[ "$1" = ldconfig ] || exec "$@"\n' > "$WORK/bin/sudo"
 chmod +x "$WORK/bin/sudo"
-blocks "Quick start" sh | sed -n 's/^make && //p' > "$WORK/install.sh"
+snippets README.md sh "Quick start" | sed -n 's/^make && //p' > "$WORK/install.sh"
 DESTDIR=$WORK/system PATH=$WORK/bin:$PATH sh -eu "$WORK/install.sh" > "$WORK/install.log" 2>&1 || fail "README.md: Quick start"
 "$WORK/system/usr/local/bin/dqlite" --version > "$WORK/install.log" || fail "nothing is installed"
 
@@ -71,16 +71,16 @@ RUST=$PWD/${CARGO_TARGET_DIR:-target}/debug/examples/visits
 say "the program in Rust, as three nodes"
 blocks "In Rust" rust > "$WORK/visits.rs"
 sed 1,2d examples/visits.rs | cmp - "$WORK/visits.rs" \
-    || fail "README.md has another program in Rust than examples/visits.rs"
+    || fail "docs/embedding.md has another program in Rust than examples/visits.rs"
 [ -x "$RUST" ] || fail "examples/visits.rs is not built; run: cargo build --examples"
 if [ -n "${README_CARGO:-}" ]; then
     say "the program in Rust, as a package of its own"
     blocks "In Rust" sh | grep "^cargo " > "$WORK/cargo.sh"
-    grep -q "^cargo build" "$WORK/cargo.sh" || fail "README.md does not build the program in Rust"
+    grep -q "^cargo build" "$WORK/cargo.sh" || fail "docs/embedding.md does not build the program in Rust"
     mkdir "$WORK/new"
     ln -s "$PWD" "$WORK/new/dqlite"
     sed -i "s|^cargo build|cp '$WORK/visits.rs' src/main.rs\n&|" "$WORK/cargo.sh"
-    (cd "$WORK/new" && env -u CARGO_TARGET_DIR sh -eu "$WORK/cargo.sh") > "$WORK/cargo.log" 2>&1 || fail "README.md: In Rust"
+    (cd "$WORK/new" && env -u CARGO_TARGET_DIR sh -eu "$WORK/cargo.sh") > "$WORK/cargo.log" 2>&1 || fail "docs/embedding.md: In Rust"
     RUST=$WORK/new/myapp/target/debug/myapp
 fi
 cd "$WORK/rust"
@@ -106,8 +106,8 @@ reason=$(sh tests/dropin/go_modules.sh) || skip "the program in Go: $reason"
 say "the program in Go, as three nodes"
 blocks "In Go" go > "$WORK/go/main.go"
 version=$(sed -n 's|.*github.com/canonical/go-dqlite/v3 ||p' tests/dropin/go-app/go.mod)
-grep -q "go get github.com/canonical/go-dqlite/v3/app@$version\$" README.md \
-    || fail "README.md does not get go-dqlite $version"
+grep -q "go get github.com/canonical/go-dqlite/v3/app@$version\$" docs/embedding.md \
+    || fail "docs/embedding.md does not get go-dqlite $version"
 cp tests/dropin/go-app/go.mod tests/dropin/go-app/go.sum "$WORK/go/"
 build "In Go" go
 start_here go-1 "$WORK/go/myapp-go" "$GO_1"

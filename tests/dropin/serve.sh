@@ -23,6 +23,7 @@ say "the commands of docs/operating.md, docs/shell.md, docs/status.md, docs/prot
 {
     echo "trap 'kill \$(jobs -p); wait' EXIT"
     blocks docs/operating.md sh
+    blocks docs/tls.md sh
     echo "dqlite -s $FIRST app 'CREATE TABLE people (name TEXT, born INTEGER)'"
     echo "echo 'CREATE TABLE more (a);' > schema.sql"
     blocks docs/shell.md sh
@@ -30,14 +31,17 @@ say "the commands of docs/operating.md, docs/shell.md, docs/status.md, docs/prot
     echo "dqlite -s $FIRST app '$(blocks docs/status.md sql)'"
     blocks docs/protocol.md python > "$WORK/query.py"
     echo "until python3 query.py $FIRST; do sleep 1; done | grep -x 42"
-    # The last one removes a server.
-    blocks README.md sh | grep -E "^dqlite (status|drain|remove) "
+    blocks README.md sh | grep "^dqlite [^s]"
+    echo "dqlite remove -s $FIRST $THIRD"
 } > "$WORK/all.sh"
 # While a server gets its role, the status has problems.
 sed "s/^dqlite status[^#]*/& || [ \$? = 1 ] /" "$WORK/all.sh" > "$WORK/commands.sh"
 (cd "$WORK" && PATH=$STAGE/bin:$PATH within 100 bash -eu commands.sh) > "$WORK/commands.log" 2>&1 \
     || fail "the commands"
 grep -q "^Leader: 127.0.0.1:" "$WORK/commands.log" || fail "no status"
+
+expect "README.md" "$(grep "^dqlite serve\|^ALL=" README.md)" "$(grep "^dqlite serve\|^ALL=" docs/operating.md)"
+grep -qx hello "$WORK/commands.log" || fail "the query of README.md"
 
 if command -v systemd-analyze > /dev/null; then
     say "the unit of docs/operating.md"

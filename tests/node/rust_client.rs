@@ -157,7 +157,7 @@ async fn administer(addresses: &[String], list: &Path) {
     assert_eq!(other.servers().await.unwrap(), [server(2), server(3)]);
 }
 
-/// Example of README.md, which [`the_example_of_the_readme_runs`] compares line by line.
+/// Example of docs/embedding.md, which [`the_example_of_the_manual_runs`] compares line by line.
 async fn example(addresses: [String; 1]) {
     let client = Client::new(addresses);
     let db = client.database("mydb");
@@ -170,12 +170,15 @@ async fn example(addresses: [String; 1]) {
 }
 
 #[test]
-fn the_example_of_the_readme_runs() {
-    let (readme, source) = (include_str!("../../README.md"), include_str!("rust_client.rs"));
-    let lines = readme.lines().skip_while(|line| !line.starts_with("let client = Client::new"));
+fn the_example_of_the_manual_runs() {
+    let (page, source) = (include_str!("../../docs/embedding.md"), include_str!("rust_client.rs"));
+    let lines = page.lines().skip_while(|line| !line.starts_with("let client = Client::new"));
     let lines: Vec<&str> = lines.skip(1).take_while(|line| *line != "```").collect();
     let indented: Vec<String> = lines.iter().map(|line| format!("    {line}")).collect();
-    assert!(lines.len() > 5 && source.contains(&indented.join("\n")), "README.md has another example");
+    assert!(
+        lines.len() > 5 && source.contains(&indented.join("\n")),
+        "docs/embedding.md has another example"
+    );
 
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());

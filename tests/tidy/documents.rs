@@ -3,8 +3,7 @@
 //! Files, `make` targets, crates, modules, types, functions, constants and environment variables must occur
 //! in the repository, outside of comments. If one of them is renamed or removed, the test fails with the line
 //! of the document. [`FOREIGN`] has the names that belong to other projects. Relative links must lead to a
-//! file and, if they have an anchor, to a heading. Dated results below `benches/results` describe the past:
-//! only their links are checked.
+//! file and, if they have an anchor, to a heading.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -120,7 +119,7 @@ impl Repository {
         let (start, end) = path.split_once('*').unwrap_or((path.trim_end_matches('/'), ""));
         let beside =
             document.rsplit_once('/').map_or(String::new(), |(directory, _)| format!("{directory}/"));
-        ["", "src/", &beside].iter().any(|base| {
+        ["", "src/", "cli/src/", &beside].iter().any(|base| {
             let start = format!("{base}{start}");
             self.files.iter().any(|file| {
                 let rest = file.strip_prefix(&start);
@@ -195,10 +194,7 @@ impl Repository {
 
     /// The names in a piece of code, and the targets behind each `make`.
     fn problems(&self, document: &str, piece: &Piece<'_>) -> Vec<String> {
-        // Behind the path of a test stands its name, which tests/compatibility.rs looks for.
-        let text =
-            piece.text.split_once('#').filter(|(path, _)| path.contains('/')).map_or(piece.text, |t| t.0);
-        let words: Vec<&str> = text.split_whitespace().collect();
+        let words: Vec<&str> = piece.text.split_whitespace().collect();
         let mut problems = Vec::new();
         let mut add = |word: &str, why: &str| {
             problems.push(format!("{document}:{}: `{word}`: {why}", piece.line));
@@ -297,9 +293,6 @@ fn what_documents_name_exists() {
     for (document, text) in repository.markdown() {
         let (prose, code) = prose_and_code(&text);
         findings.extend(broken_links(document, &prose));
-        if document.starts_with("benches/results/") {
-            continue;
-        }
         // A text that was shortened ends in the middle of a word.
         let names = quoted(&prose).into_iter().filter(|piece| !piece.text.contains("..."));
         findings.extend(names.flat_map(|piece| repository.problems(document, &piece)));
@@ -320,7 +313,7 @@ fn what_documents_name_exists() {
 #[test]
 fn commands_of_documents_are_run() {
     let repository = &*REPOSITORY;
-    let tests: Vec<_> = repository.code.iter().filter(|(path, _)| path.starts_with("tests/")).collect();
+    let tests: Vec<_> = repository.code.iter().filter(|(path, _)| path.contains("tests/")).collect();
     let has_commands = |text: &str| !prose_and_code(text).1.is_empty();
     let pages = repository.markdown().filter(|(_, text)| has_commands(text)).map(|(page, _)| page.to_owned());
     let findings: Vec<String> =
@@ -334,7 +327,7 @@ fn every_dependency_has_a_reason() {
     let reasons: Vec<&str> = architecture.lines().filter(|line| line.starts_with("| `")).collect();
     let mut is_dependency = false;
     let mut findings = Vec::new();
-    for line in REPOSITORY.code["Cargo.toml"].lines() {
+    for line in ["Cargo.toml", "cli/Cargo.toml"].iter().flat_map(|path| REPOSITORY.code[*path].lines()) {
         if line.starts_with('[') {
             is_dependency = line.ends_with("dependencies]");
         } else if let Some((name, _)) = line.split_once(" = ").filter(|_| is_dependency) {
@@ -360,7 +353,7 @@ fn names_that_are_gone_are_found() {
         assert_eq!(problems.len(), expected, "{problems:#?}");
     }
     let links =
-        "[a](docs/backup.md) [b](#in-go) [c](docs/gone.md) [d](README.md#gone) [e](https://sqlite.org)";
+        "[a](docs/backup.md) [b](#quick-start) [c](docs/gone.md) [d](README.md#gone) [e](https://sqlite.org)";
     assert_eq!(broken_links("README.md", links).len(), 2);
 }
 
