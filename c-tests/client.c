@@ -190,6 +190,70 @@ static void a_transaction_counts_as_a_whole_or_not_at_all(void)
     end();
 }
 
+/* Steps through rows of a statement that counts, from the one with the number `first` to `last`. */
+static void read_numbers(dqlite_client_stmt *stmt, int64_t first, int64_t last)
+{
+    int64_t i;
+    for (i = first; i <= last; i++) {
+        CHECK(dqlite_client_step(stmt), DQLITE_CLIENT_ROW);
+        CHECK(dqlite_client_column_int64(stmt, 0), i);
+    }
+}
+
+static void several_statements_are_open_on_one_connection(void)
+{
+    dqlite_client_stmt *outer, *inner;
+    begin_with("open");
+    CHECK(dqlite_client_exec(db, "PRAGMA recursive_triggers = ON; INSERT INTO t VALUES (7, 0)"), DQLITE_OK);
+    /* A result without an end keeps its socket, and the client continues on another. */
+    outer = prepare(db, "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i, zeroblob(4000) FROM n");
+    read_numbers(outer, 1, 2);
+    CHECK(number(db, "SELECT last_insert_rowid() + recursive_triggers FROM pragma_recursive_triggers"), 8);
+    read_numbers(outer, 3, 1000);
+    dqlite_client_finalize(outer);
+    /* With a temporary table and a transaction, the socket must stay. */
+    CHECK(dqlite_client_exec(db, "BEGIN; CREATE TEMP TABLE n AS " MANY " LIMIT 1000"), DQLITE_OK);
+    outer = prepare(db, "SELECT i FROM n");
+    inner = prepare(db, "SELECT i FROM n");
+    read_numbers(outer, 1, 2);
+    read_numbers(inner, 1, 500);
+    CHECK(dqlite_client_exec(db, "INSERT INTO t (x) SELECT count(*) FROM n"), DQLITE_OK);
+    CHECK(dqlite_client_reset(inner), DQLITE_OK);
+    read_numbers(inner, 1, 2);
+    dqlite_client_finalize(inner);
+    CHECK(dqlite_client_exec(db, "COMMIT"), DQLITE_OK);
+    read_numbers(outer, 3, 1000);
+    CHECK(dqlite_client_step(outer), DQLITE_CLIENT_DONE);
+    dqlite_client_finalize(outer);
+    CHECK(number(db, "SELECT sum(x) + (SELECT count(*) FROM n) FROM t"), 2000);
+    /* An error behind the rows belongs to its own statement. */
+    outer = prepare(db, "SELECT i, abs(-9223372036854775807 - i / 1000) FROM n");
+    read_numbers(outer, 1, 2);
+    CHECK(number(db, "SELECT count(*) FROM n"), 1000);
+    while (dqlite_client_step(outer) == DQLITE_CLIENT_ROW)
+        ;
+    CHECK_TEXT(dqlite_client_errmsg(db), "integer overflow (code 1)");
+    dqlite_client_finalize(outer);
+    end();
+}
+
+static void values_are_not_changed_on_their_way(void)
+{
+    dqlite_client_stmt *stmt;
+    begin_with("exact");
+    CHECK(dqlite_client_exec(db, "CREATE TABLE v (a BOOLEAN, b DATE); INSERT INTO v VALUES (NULL, '')"), DQLITE_OK);
+    stmt = prepare(db, "SELECT a, b, 'a' || char(0) || 'b', 'inf' FROM v");
+    CHECK(dqlite_client_step(stmt), DQLITE_CLIENT_ROW);
+    CHECK(dqlite_client_column_type(stmt, 0), SQLITE_NULL);
+    CHECK(dqlite_client_column_int64(stmt, 0), 0);
+    CHECK(dqlite_client_column_type(stmt, 1), SQLITE_TEXT);
+    CHECK((int)dqlite_client_column_bytes(stmt, 2), 3);
+    CHECK(memcmp(dqlite_client_column_text(stmt, 2), "a\0b", 4), 0);
+    CHECK(dqlite_client_column_double(stmt, 3) == 0, 1);
+    dqlite_client_finalize(stmt);
+    end();
+}
+
 /* The certificate is that of the tests in tests/node. */
 static void a_client_of_an_encrypted_node_connects_as_the_node_does(void)
 {
@@ -241,6 +305,13 @@ static void errors_say_what_happened(void)
     FAILS(db, dqlite_client_exec(db, "INSERT INTO t (x) VALUES (2)"), DQLITE_CLIENT_NOT_COMMITTED);
     CHECK(dqlite_client_exec(db, "ROLLBACK"), DQLITE_OK);
     CHECK(number(db, "SELECT count(*) FROM t"), 0);
+    /* A connection that was closed while it was idle leaves no doubt about the next write. */
+    stmt = prepare(db, "INSERT INTO t (x) VALUES (3)");
+    CHECK(dqlite_node_stop(node), DQLITE_OK);
+    dqlite_node_destroy(node);
+    node = start_node(path("errors"), address);
+    CHECK(dqlite_client_step(stmt), DQLITE_CLIENT_DONE);
+    dqlite_client_finalize(stmt);
     end();
 }
 
@@ -408,12 +479,10 @@ static void wrong_arguments_are_refused(void)
     CHECK(dqlite_client_open_tls(address, "test", "cluster.crt", NULL, &none), DQLITE_MISUSE);
     FAILS(db, dqlite_client_exec(db, NULL), DQLITE_MISUSE);
     FAILS(db, dqlite_client_exec(db, "SELECT '\xff'"), DQLITE_MISUSE);
-    FAILS(db, dqlite_client_exec(db, "BEGIN; SELECT 1; COMMIT"), DQLITE_MISUSE);
     FAILS(db, dqlite_client_prepare(db, NULL, &stmt), DQLITE_MISUSE);
     FAILS(db, dqlite_client_prepare(db, "SELECT 1", NULL), DQLITE_MISUSE);
     FAILS(db, dqlite_client_prepare(db, "", &stmt), DQLITE_MISUSE);
     FAILS(db, dqlite_client_prepare(db, "SELECT 1; SELECT 2", &stmt), DQLITE_MISUSE);
-    FAILS(db, dqlite_client_prepare(db, "BEGIN", &stmt), DQLITE_MISUSE);
     stmt = prepare(db, "SELECT ?");
     FAILS(db, dqlite_client_bind_int64(stmt, 0, 1), DQLITE_MISUSE);
     FAILS(db, dqlite_client_bind_int64(stmt, 2, 1), DQLITE_MISUSE);
@@ -470,6 +539,8 @@ static void *run_all(void *with_tls)
     RUN(the_tables_about_the_node_can_be_read);
     RUN(a_statement_serves_again_after_a_reset);
     RUN(a_transaction_counts_as_a_whole_or_not_at_all);
+    RUN(several_statements_are_open_on_one_connection);
+    RUN(values_are_not_changed_on_their_way);
     if (with_tls != NULL)
         RUN(a_client_of_an_encrypted_node_connects_as_the_node_does);
     RUN(errors_say_what_happened);

@@ -46,8 +46,14 @@
  * Transactions: pass "BEGIN", and at the end "COMMIT" or "ROLLBACK", to dqlite_client_exec. Nothing is
  * committed before COMMIT, so only COMMIT can return DQLITE_CLIENT_UNKNOWN. If any other call of a
  * transaction returns DQLITE_CLIENT_NOT_COMMITTED, the transaction is lost: call ROLLBACK and begin again.
- * Outside of a transaction, each call is a transaction of its own and may use another connection, so PRAGMA
- * settings and temporary tables do not last.
+ * If SQLite rolls a transaction back after an error, statements fail until ROLLBACK, COMMIT or BEGIN. Outside
+ * of a transaction, each call is a transaction of its own.
+ *
+ * A client is like one SQLite connection: PRAGMA settings, temporary tables and the last row id last, and
+ * several statements may be open. When the leader changes, the client restores the settings and the row id.
+ * Temporary tables and attached databases are lost then, or when a call is interrupted. The next statement
+ * returns DQLITE_ERROR and says so, and so does every later one that would reach a table which a temporary
+ * one had hidden, until that name is created or dropped again.
  *
  * Threads: a client and its statements serve one thread at a time. Threads may take turns. If two threads use
  * them at once, the second gets DQLITE_MISUSE. Only dqlite_client_interrupt is meant for other threads.
@@ -156,9 +162,13 @@ int dqlite_client_set_timeout(struct dqlite_client *client,
  * Executes SQL without parameters, and ignores the rows. If the text has several statements and one of them
  * fails, none has an effect. In an open transaction, the statements before the one that fails stay.
  *
- * "BEGIN" begins a transaction and takes the write lock. "BEGIN DEFERRED" begins a transaction that only
- * reads. "COMMIT" and "ROLLBACK" end a transaction, also if they fail. Pass each of these texts alone,
- * without other statements.
+ * A text with its own BEGIN or COMMIT among other statements runs as a script of sqlite3 does. Statements
+ * that cannot act in a transaction, such as "PRAGMA foreign_keys" and VACUUM, run outside of one: in the
+ * middle of a text, they commit what is before them. In both cases, what was committed before an error stays,
+ * and the text of the error says so.
+ *
+ * As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED" takes
+ * it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
  */
 DQLITE_API
 int dqlite_client_exec(struct dqlite_client *client,
@@ -251,8 +261,9 @@ int dqlite_client_bind_blob(struct dqlite_client_stmt *stmt,
  * Executes a statement, or continues to its next row.
  *
  * Outside of a transaction, the first step of a statement that writes also commits it. The rows of a SELECT
- * arrive while the program reads them, so a result may have any size. In all other cases, the rows are kept
- * in memory, up to 1 GiB.
+ * arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB, if
+ * the statement writes, and if another statement runs before their end while the client has a transaction or
+ * temporary tables.
  *
  * Returns DQLITE_CLIENT_ROW if there is a row, whose values the column functions return; DQLITE_CLIENT_DONE
  * after the last row; or the code of an error. After DQLITE_CLIENT_DONE and after an error, the statement
@@ -309,7 +320,8 @@ DQLITE_API int64_t dqlite_client_column_int64(struct dqlite_client_stmt *stmt, i
 DQLITE_API double dqlite_client_column_double(struct dqlite_client_stmt *stmt, int index);
 
 /**
- * Returns a value as a text that ends with a NUL. It is valid until the next step, reset or finalize.
+ * Returns a value as a text that ends with a NUL. It may contain further NULs: dqlite_client_column_bytes
+ * returns its size. It is valid until the next step, reset or finalize.
  */
 DQLITE_API
 const char *dqlite_client_column_text(struct dqlite_client_stmt *stmt,

@@ -74,9 +74,9 @@ pub use app::{Event, Events, Node, NodeBuilder, NodeError};
 pub use client::blocking;
 #[cfg(feature = "client")]
 pub use client::{
-    Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Database, Dialer, Dump, DumpPiece, Error,
-    Executed, MemoryStore, Metadata, Position, Role, Row, RowStream, Server, ServerStore, ServerView,
-    SqlError, ToValue, Transaction, Transport, Value, YamlStore,
+    Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection, Database, Dialer, Dump,
+    DumpPiece, Error, Executed, MemoryStore, Metadata, Position, Role, Row, RowStream, Server, ServerStore,
+    ServerView, SqlError, ToValue, Transaction, Transport, Value, YamlStore,
 };
 #[cfg(feature = "node")]
 pub use node::Access;

@@ -95,7 +95,7 @@ fn listing() -> String {
     let mut types = BTreeMap::<String, Vec<String>>::new();
     for (name, module) in exports(&read("src/lib.rs")) {
         if name == "blocking" {
-            for name in ["Database", "Transaction"] {
+            for name in ["Connection", "Database", "Transaction"] {
                 let api = types.entry(format!("blocking::{name}")).or_default();
                 collect(&read("src/client/blocking.rs"), name, true, api);
             }

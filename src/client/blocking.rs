@@ -18,6 +18,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
@@ -40,6 +41,12 @@ pub struct Transaction {
     runtime: Arc<Runtime>,
 }
 
+/// Blocking form of [`Connection`](crate::Connection), which describes the methods and their errors.
+pub struct Connection {
+    connection: super::Connection,
+    runtime: Arc<Runtime>,
+}
+
 impl Database {
     /// Uses a database of a client or a node. Take one that no async code has used, because connections
     /// belong to the runtime that opened them.
@@ -51,12 +58,17 @@ impl Database {
         Ok(Database { database, runtime: Arc::new(runtime) })
     }
 
+    /// Returns a connection of its own that behaves like one SQLite connection.
+    pub fn connection(&self) -> Connection {
+        Connection { connection: self.database.connection(), runtime: self.runtime.clone() }
+    }
+
     /// Executes one statement that returns no rows.
     pub fn execute(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
         self.runtime.block_on(self.database.execute(sql, params))
     }
 
-    /// Executes several statements, all or none of them.
+    /// Executes several statements as one transaction, or as a script with its own transactions.
     pub fn execute_batch(&self, sql: &str) -> Result<(), Error> {
         self.runtime.block_on(self.database.execute_batch(sql))
     }
@@ -85,6 +97,57 @@ impl Database {
     pub fn begin_read(&self) -> Result<Transaction, Error> {
         let transaction = self.runtime.block_on(self.database.begin_read())?;
         Ok(Transaction { transaction, runtime: self.runtime.clone() })
+    }
+}
+
+impl Connection {
+    /// Executes one statement of any kind, and drops its rows.
+    pub fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
+        self.runtime.block_on(self.connection.execute(sql, params))
+    }
+
+    /// Executes several statements.
+    pub fn execute_batch(&mut self, sql: &str) -> Result<(), Error> {
+        self.runtime.block_on(self.connection.execute_batch(sql))
+    }
+
+    /// Executes one statement of any kind, and returns all its rows.
+    pub fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
+        self.runtime.block_on(self.connection.query(sql, params))
+    }
+
+    /// Executes one statement and converts its rows.
+    pub fn query_as<T: DeserializeOwned>(
+        &mut self,
+        sql: &str,
+        params: impl AsRef<[Value]>,
+    ) -> Result<Vec<T>, Error> {
+        self.runtime.block_on(self.connection.query_as(sql, params))
+    }
+
+    /// Sets the time limit of each call.
+    pub fn set_timeout(&mut self, timeout: Duration) {
+        self.connection.set_timeout(timeout);
+    }
+
+    /// Whether a transaction was begun and has not ended.
+    pub fn is_in_transaction(&self) -> bool {
+        self.connection.is_in_transaction()
+    }
+
+    /// Whether the transaction is lost, so that all statements fail until `ROLLBACK`.
+    pub fn is_transaction_lost(&self) -> bool {
+        self.connection.is_transaction_lost()
+    }
+
+    /// Returns the row id of the last INSERT, or 0.
+    pub fn last_insert_id(&self) -> i64 {
+        self.connection.last_insert_id()
+    }
+
+    /// Returns the number of rows that the last INSERT, UPDATE or DELETE changed.
+    pub fn changes(&self) -> u64 {
+        self.connection.changes()
     }
 }
 

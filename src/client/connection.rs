@@ -12,23 +12,33 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use super::dial::{Dialer, Transport};
 use super::error::{CallError, Cause, SqlError};
-use super::value::Value;
+use super::row::{Page, Pages};
+use super::sql::pieces;
+use super::step::{Step, Want};
+use super::value::{self, Value};
 use crate::codec::Reader;
 use crate::config::{
-    CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, DUMP_RECEIVE_SIZE, RECEIVE_SIZE, REQUEST_SIZE_MAX,
-    RESPONSE_SIZE_MAX,
+    CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, DUMP_RECEIVE_SIZE, RECEIVE_SIZE,
+    REQUEST_SIZE_MAX, RESPONSE_SIZE_MAX,
 };
 use crate::wire::changes::{Changes, Position};
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::handshake::{self, Protocol};
+use crate::wire::options::{ConnectionState, Options};
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
 use crate::wire::rows::{Rows, RowsEnd};
 use crate::wire::tuple::{Params, Schema};
+
+/// Number of frames of a result after which the caller can look at its deadline and for an interruption.
+/// Frames that are there already give no occasion for that.
+const FRAMES_IN_A_ROW_MAX: usize = 64;
 
 /// Connection to a server, with at most one database.
 pub(crate) struct Connection {
@@ -40,6 +50,18 @@ pub(crate) struct Connection {
     is_busy: bool,
     /// Whether the current response is a result of which more frames follow.
     is_sending_rows: bool,
+    /// Whether an INTERRUPT has no answer yet. A second one would get an answer that nobody expects.
+    is_interrupting: bool,
+    /// Whether a FAILURE has arrived since the last statement was sent.
+    has_failed: bool,
+    /// Time at which the last request was sent.
+    pub(crate) used_at: Instant,
+    /// Extensions of the protocol that the server has granted.
+    options: Options,
+    /// State that the server has reported last.
+    state: ConnectionState,
+    /// Last response to EXEC or EXEC_SQL.
+    pub(crate) last_result: ExecResult,
     /// Whether the last request executes SQL and was sent completely.
     has_sent_statement: bool,
     /// Whether the server has executed a statement of this connection, and applied its log for that.
@@ -98,6 +120,12 @@ impl Connection {
             out: BytesMut::from(&Protocol::Current.encode()[..]),
             is_busy: false,
             is_sending_rows: false,
+            is_interrupting: false,
+            has_failed: false,
+            used_at: Instant::now(),
+            options: Options::default(),
+            state: ConnectionState::default(),
+            last_result: ExecResult::default(),
             has_sent_statement: false,
             has_applied_log: false,
             keeps_state: false,
@@ -114,7 +142,17 @@ impl Connection {
 
     /// Whether the server has answered everything except for further rows of a result.
     pub(crate) fn is_sending_rows(&self) -> bool {
-        self.is_sending_rows
+        self.is_sending_rows && !self.is_interrupting
+    }
+
+    /// Whether the last statement has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Returns the state of the server's connection to SQLite, or `None` if the server does not report it.
+    pub(crate) fn state(&self) -> Option<ConnectionState> {
+        self.options.reports_state.then_some(self.state)
     }
 
     /// Whether the last request executes SQL and was sent completely, so that the server may have executed
@@ -135,12 +173,25 @@ impl Connection {
         self.received.is_empty() && matches!(read, Poll::Pending)
     }
 
-    /// Opens the database of this connection.
-    pub(crate) async fn open(&mut self, database: &str) -> Result<(), CallError> {
+    /// Opens the database of this connection, and asks for the extensions of the protocol. A server that has
+    /// them also takes over the row id of the last INSERT.
+    pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        match self.call(&Request::Open { name, flags: 0, vfs: Bytes::new() }).await? {
-            Response::Db { id: 0 } => Ok(()),
-            other => Err(unexpected(&other)),
+        let options = Options { exact_values: true, reports_state: true };
+        self.push(&Request::Open { name, flags: 0, vfs: Bytes::new() })?;
+        let opened = self.call(&Request::Options { options, last_insert_id }).await;
+        // The response to OPTIONS follows.
+        self.is_busy = true;
+        match opened? {
+            Response::Db { id: 0 } => {}
+            other => return Err(unexpected(&other)),
+        }
+        match self.response().await {
+            Ok(Response::Options(granted)) => {
+                (self.options, self.state) = (granted, ConnectionState::initial(last_insert_id));
+                Ok(())
+            }
+            answer => only_from_c(answer),
         }
     }
 
@@ -162,6 +213,9 @@ impl Connection {
         if params.len() as u64 != prepared.params {
             let (expected, given) = (prepared.params, params.len());
             return Err(CallError::Misuse(format!("the statement has {expected} parameters, {given} given")));
+        }
+        if !self.options.exact_values {
+            value::check(params)?;
         }
         let params = params.iter().map(Value::encoded);
         self.push_with(|out| request::encode_execution(kind, prepared.id, params, out))?;
@@ -187,6 +241,9 @@ impl Connection {
 
     /// Returns the next frame of rows. Must be called after a frame that is not the last one.
     pub(crate) async fn more_rows(&mut self) -> Result<Rows, CallError> {
+        if !self.is_sending_rows() {
+            return Err(CallError::NotSent(Cause::Connection("the result has ended with an error".into())));
+        }
         match self.response().await? {
             Response::Rows(rows) => Ok(rows),
             other => Err(unexpected(&other)),
@@ -204,13 +261,57 @@ impl Connection {
         }
     }
 
+    /// Executes a step with the request that every server replicates, and returns the rows that are wanted.
+    pub(crate) async fn run(&mut self, step: &Step<'_>) -> Result<Pages, CallError> {
+        let Step { sql, outline, params, want, .. } = *step;
+        let avoids_query = want == Want::NoRows && outline.may_lack_columns && !self.options.reports_state;
+        if !outline.yields_rows || avoids_query {
+            match step.is_piece {
+                true => self.execute_text(sql).await?,
+                false => self.execute(sql, params).await?,
+            };
+            return Ok(Pages::default());
+        }
+        let mut pages = Pages::from(Page::new(self.query(sql, params).await?));
+        for frame in 0_usize.. {
+            if want == Want::FirstRows || pages.is_complete() {
+                break;
+            }
+            if frame % FRAMES_IN_A_ROW_MAX == 0 {
+                yield_now().await;
+            }
+            if pages.size() > COLLECTED_SIZE_MAX {
+                return Err(CallError::Misuse(
+                    "the result is too large for the memory: read it with `stream`".into(),
+                ));
+            }
+            if want == Want::NoRows {
+                pages = Pages::default();
+            }
+            pages.push(Page::new(self.more_rows().await?));
+        }
+        Ok(pages)
+    }
+
+    /// Executes a text of any number of statements until one fails, and drops their rows.
+    pub(crate) async fn run_text(&mut self, sql: &str) -> Result<(), CallError> {
+        for piece in pieces(sql) {
+            self.run(&Step::piece(piece)).await?;
+        }
+        Ok(())
+    }
+
     /// Ends a query whose rows were not all read. C servers send all rows before they notice the request.
     pub(crate) async fn interrupt(&mut self) -> Result<(), CallError> {
         self.push(&Request::Interrupt { db: 0 })?;
+        self.is_interrupting = true;
         self.send(false).await?;
         loop {
             match self.response().await {
-                Ok(Response::Empty) => return Ok(()),
+                Ok(Response::Empty) => {
+                    self.is_interrupting = false;
+                    return Ok(());
+                }
                 // An EMPTY follows in either case.
                 Ok(Response::Rows(_)) | Err(CallError::Refused(_)) => self.is_busy = true,
                 Ok(other) => return Err(unexpected(&other)),
@@ -294,6 +395,7 @@ impl Connection {
     }
 
     /// Returns the number of parameters of a statement.
+    #[cfg(feature = "node")]
     pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, CallError> {
         Ok(self.prepared(sql).await?.params as usize)
     }
@@ -382,6 +484,8 @@ impl Connection {
     async fn send(&mut self, executes_sql: bool) -> Result<(), CallError> {
         self.is_busy = true;
         self.has_sent_statement = false;
+        self.has_failed &= !executes_sql;
+        self.used_at = Instant::now();
         // Requests whose sending is cancelled must not be sent with the next one.
         let mut out = std::mem::take(&mut self.out);
         self.stream.write_all(&out).await.map_err(|error| match lost(&error) {
@@ -399,13 +503,17 @@ impl Connection {
         self.stream.flush().await.map_err(|error| lost(&error))
     }
 
-    /// Reads the next response.
+    /// Reads the next response, and the state before it.
     async fn response(&mut self) -> Result<Response, CallError> {
-        let (header, body) = self.frame().await.map_err(|error| lost(&error))?;
-        let response = if header.kind == ResponseType::Rows as u8 {
-            Response::Rows(self.rows(body)?)
-        } else {
-            Response::decode(header, body, ClusterFormat::V1).map_err(invalid)?
+        let response = loop {
+            let (header, body) = self.frame().await.map_err(|error| lost(&error))?;
+            if header.kind == ResponseType::Rows as u8 {
+                break Response::Rows(self.rows(body)?);
+            }
+            match Response::decode(header, body, ClusterFormat::V1).map_err(invalid)? {
+                Response::State(state) => self.state = state,
+                response => break response,
+            }
         };
         self.is_sending_rows = matches!(&response, Response::Rows(rows) if rows.end() == Some(RowsEnd::Part));
         self.is_busy = self.is_sending_rows;
@@ -413,7 +521,12 @@ impl Connection {
             Response::Failure { code, message } => {
                 let error = SqlError::new(code, &message);
                 self.is_busy |= error.ends_connection();
+                self.has_failed = true;
                 Err(CallError::Refused(error))
+            }
+            Response::Result(result) => {
+                self.last_result = result;
+                Ok(response)
             }
             response => Ok(response),
         }

@@ -6,13 +6,15 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
+use super::dedicated::{Call, Connection, User};
 use super::error::{CallError, Cause, Error};
 use super::pool::{Lease, Pool};
-use super::row::{Page, Row};
-use super::sql::{Control, Outline, outline};
+use super::row::{Pages, Row};
+use super::sql::{Control, Kind, Outline, Pragma, outline, statements};
+use super::step::{Step, Want};
 use super::stream::{Holder, RowStream};
 use super::transaction::{Mode, Owner, Transaction};
-use super::value::{self, Value};
+use super::value::Value;
 use crate::config::{REPEAT_MAX_MS, REPEAT_MIN_MS};
 use crate::wire::failure::ROWS_YIELDED;
 use crate::wire::response::ExecResult;
@@ -38,6 +40,11 @@ impl From<ExecResult> for Executed {
 /// Copies are cheap and share the connections of their [`Client`](super::Client). Every method finds the
 /// leader by itself, and repeats a call that certainly changed nothing, until the time limit: see [`Error`].
 /// A future may be dropped at any time, which ends the call.
+///
+/// Each call may use another connection. So a statement that would change its connection is refused: a PRAGMA
+/// that changes a setting, CREATE TEMP and ATTACH. Use [`Database::connection`] for these and for the SQL
+/// functions `last_insert_rowid()` and `changes()`, or [`ClientBuilder::setup`](super::ClientBuilder::setup)
+/// for settings of all connections.
 #[derive(Clone)]
 pub struct Database {
     pub(crate) pool: Arc<Pool>,
@@ -103,27 +110,10 @@ impl Database {
         Database { timeout, ..self.clone() }
     }
 
-    /// Whether a call was dropped, since the last call of this method, whose changes may be committed.
-    pub(crate) fn take_lost_commit(&self) -> bool {
-        self.pool.take_lost_commit()
-    }
-
-    /// Lets the server check one statement. Returns the number of its parameters.
-    pub(crate) async fn parameters(&self, sql: &str) -> Result<usize, Error> {
-        let outline = single(sql)?;
-        let mut repetition = Repetition::new(self.timeout);
-        loop {
-            let attempt = async {
-                let mut lease = self.pool.lease(&self.name, repetition.deadline).await?;
-                // SQLite changes some settings already when it compiles the statement.
-                lease.set_keeps_state(outline.keeps_state);
-                lease.parameters(sql, repetition.deadline).await
-            };
-            match attempt.await {
-                Ok(count) => return Ok(count),
-                Err(error) => repetition.after(error.for_read()).await?,
-            }
-        }
+    /// Returns a connection of its own that behaves like one SQLite connection. It connects when the first
+    /// call needs it.
+    pub fn connection(&self) -> Connection {
+        Connection::new(self.clone(), User::Rust)
     }
 
     /// Executes one statement that returns no rows, and commits it.
@@ -139,35 +129,78 @@ impl Database {
     /// # Errors
     /// See [`Error`]. Statements that begin or end a transaction are refused: use [`Database::begin`].
     pub async fn execute(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        self.execute_outlined(sql, &outline(sql), params.as_ref()).await
-    }
-
-    /// Does the same for a statement whose outline is known.
-    pub(crate) async fn execute_outlined(
-        &self,
-        sql: &str,
-        outline: &Outline,
-        params: &[Value],
-    ) -> Result<Executed, Error> {
-        check_single(outline)?;
-        if outline.returning {
+        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::NoRows);
+        if step.outline.returning {
             return Err(returns_rows());
         }
-        value::check(params)?;
+        if step.outline.kind == Kind::Setting {
+            return self.confirm_settings(&[step]).await.map(|_| ExecResult::default().into());
+        }
         let mut repetition = Repetition::new(self.timeout);
         loop {
             let attempt = async {
-                let deadline = repetition.deadline;
-                let mut lease = self.pool.lease(&self.name, deadline).await.map_err(CallError::for_read)?;
-                lease.set_keeps_state(outline.keeps_state);
-                lease.can_commit = true;
-                lease.execute(sql, params, deadline).await.map_err(CallError::for_write)
+                let mut lease = self.lease_for(&step, repetition.deadline).await?;
+                execute(&mut lease, &step, repetition.deadline).await.map_err(|error| judge(&step, error))
             };
             match attempt.await {
                 Ok(result) => return Ok(result.into()),
                 Err(error) => repetition.after(error).await?,
             }
         }
+    }
+
+    /// Returns a connection of the pool for one statement.
+    async fn lease_for(&self, step: &Step<'_>, deadline: Instant) -> Result<Lease, Error> {
+        let mut lease = self.pool.lease(&self.name, deadline).await.map_err(CallError::for_read)?;
+        if !step.outline.only_reads {
+            lease.check_idle(deadline).await.map_err(CallError::for_read)?;
+        }
+        lease.set_keeps_state(step.outline.keeps_state);
+        Ok(lease)
+    }
+
+    /// Executes one statement. Returns its rows, and the connection that sends the others.
+    async fn run(&self, step: &Step<'_>) -> Result<(Lease, Pages), Error> {
+        let mut repetition = Repetition::new(self.timeout);
+        loop {
+            let attempt = async {
+                let mut lease = self.lease_for(step, repetition.deadline).await?;
+                let pages = lease.run(step, repetition.deadline).await.map_err(|error| judge(step, error))?;
+                Ok((lease, pages))
+            };
+            match attempt.await {
+                Ok(result) => return Ok(result),
+                Err(error) => repetition.after(error).await?,
+            }
+        }
+    }
+
+    /// Executes PRAGMA statements, and refuses one that changes a setting. Many programs begin by setting
+    /// values that every connection has already. Returns the rows of the last one.
+    async fn confirm_settings(&self, steps: &[Step<'_>]) -> Result<Pages, Error> {
+        let confirming = async {
+            let (mut connection, mut pages) = (Connection::new(self.clone(), User::Pool), Pages::default());
+            let mut call = Call::new(&mut connection);
+            for step in steps {
+                let Some(pragma) = Pragma::parse(step.sql).filter(|_| step.outline.kind == Kind::Setting)
+                else {
+                    call.statement(step).await?;
+                    continue;
+                };
+                let sql = pragma.value_query();
+                let query = Step::implicit(&sql, Want::AllRows);
+                let value = |mut pages: Pages| pages.next().ok().flatten().and_then(|row| row.get(0).ok());
+                let before: Option<Value> = value(call.statement(&query).await?);
+                pages = call.statement(step).await?;
+                // This mode is stored in the database at once if it can be. Otherwise it waits for a VACUUM.
+                let expected = pragma.auto_vacuum().map(Value::Integer).or(before);
+                if value(call.statement(&query).await?) != expected {
+                    return Err(would_be_forgotten(&format!("the setting {}", pragma.setting())));
+                }
+            }
+            Ok(pages)
+        };
+        Box::pin(confirming).await
     }
 
     /// Executes one statement and returns all its rows. It may write, as with `INSERT … RETURNING`, for which
@@ -177,32 +210,16 @@ impl Database {
     /// See [`Error`]. A statement that only reads never fails because the leader changes, unless no leader
     /// responds within the time limit.
     pub async fn query(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let outline = single(sql)?;
-        // C servers before 1.15.1 do not replicate what a query writes, and end at the next write.
-        if !outline.yields_rows {
-            return self.execute_outlined(sql, &outline, params.as_ref()).await.map(|_| Vec::new());
-        }
-        if outline.returning && !outline.only_reads {
-            let params = params.as_ref();
-            return self.transaction(|mut tx| async move { tx.query(sql, params).await }).await;
-        }
-        let params = params.as_ref();
-        value::check(params)?;
-        let mut repetition = Repetition::new(self.timeout);
-        loop {
-            let attempt = async {
-                let deadline = repetition.deadline;
-                let mut lease = self.pool.lease(&self.name, deadline).await.map_err(CallError::for_read)?;
-                lease.set_keeps_state(outline.keeps_state);
-                lease.can_commit = !outline.only_reads;
-                let rows = lease.collect(sql, params, deadline).await;
-                rows.map_err(if outline.only_reads { CallError::for_read } else { CallError::for_write })
-            };
-            match attempt.await {
-                Ok(rows) => return Ok(rows),
-                Err(error) => repetition.after(error).await?,
-            }
-        }
+        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::AllRows);
+        let pages = if step.outline.kind == Kind::Setting {
+            self.confirm_settings(&[step]).await?
+        } else if step.outline.returning && !step.outline.only_reads {
+            let mut connection = Connection::new(self.clone(), User::Pool);
+            Box::pin(Call::new(&mut connection).statement(&step)).await?
+        } else {
+            self.run(&step).await?.1
+        };
+        pages.into_rows().map_err(|error| judge(&step, error))
     }
 
     /// Executes one statement and converts its rows into structs, tuples or single values, see [`Row::to`].
@@ -245,49 +262,34 @@ impl Database {
     /// # Errors
     /// See [`Error`]. The call is repeated only until the first rows have arrived.
     pub async fn stream(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'static>, Error> {
-        let (lease, page) = self.read(None, sql, &outline(sql), params.as_ref()).await?;
-        Ok(RowStream::new(Holder::Own(lease), page, self.timeout))
-    }
-
-    /// Executes a statement that only reads, if possible on the connection `kept`. Returns the first rows
-    /// and the connection that sends the others.
-    pub(crate) async fn read(
-        &self,
-        mut kept: Option<Box<Lease>>,
-        sql: &str,
-        outline: &Outline,
-        params: &[Value],
-    ) -> Result<(Box<Lease>, Page), Error> {
-        check_single(outline)?;
-        if !outline.only_reads {
+        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::FirstRows);
+        if !step.outline.only_reads {
             // A statement that writes commits at its end, which a stream may never reach.
             return Err(Error::Misuse("a stream cannot write: use `query`, or a transaction".into()));
         }
-        value::check(params)?;
-        let mut repetition = Repetition::new(self.timeout);
-        loop {
-            let attempt = async {
-                let mut lease = match kept.take() {
-                    Some(lease) => lease,
-                    None => Box::new(self.pool.lease(&self.name, repetition.deadline).await?),
-                };
-                lease.set_keeps_state(outline.keeps_state);
-                let page = lease.query(sql, params, repetition.deadline).await?;
-                Ok((lease, page))
-            };
-            match attempt.await {
-                Ok(read) => return Ok(read),
-                Err(error) => repetition.after(CallError::for_read(error)).await?,
-            }
-        }
+        let (lease, pages) = self.run(&step).await?;
+        Ok(RowStream::new(Holder::Own(Box::new(lease)), pages, self.timeout))
     }
 
-    /// Executes a text of any number of statements as one transaction, for instance a schema.
+    /// Executes a text of any number of statements on one connection, for instance a schema, and drops their
+    /// rows. A PRAGMA acts as in a script of sqlite3, until the end of the text.
+    ///
+    /// The text is one transaction, with two exceptions. If it has its own BEGIN and COMMIT, it runs exactly
+    /// as written. And statements that cannot act in a transaction, such as `PRAGMA foreign_keys` and VACUUM,
+    /// run outside: in the middle of the text, they commit what is before them.
     ///
     /// # Errors
-    /// See [`Error`]. If a statement fails, none of them has an effect.
+    /// See [`Error`]. If a statement fails, nothing of its transaction has an effect.
     pub async fn execute_batch(&self, sql: &str) -> Result<(), Error> {
-        self.transaction(|mut tx| async move { tx.execute_batch(sql).await }).await
+        let is_idle = |kind| matches!(kind, Kind::Setting | Kind::Read);
+        if statements(sql).all(|(sql, outline)| is_idle(outline.kind) && Pragma::parse(sql).is_some()) {
+            let steps: Vec<Step> = statements(sql).map(Step::piece).collect();
+            return self.confirm_settings(&steps).await.map(drop);
+        }
+        if statements(sql).all(|(_, outline)| matches!(outline.kind, Kind::CreateTemporary | Kind::Attach)) {
+            return Err(would_be_forgotten(TEMPORARY));
+        }
+        Connection::new(self.clone(), User::Pool).execute_batch(sql).await
     }
 
     /// Runs a function as a transaction that may write, and commits it if the function succeeds. If the
@@ -318,10 +320,10 @@ impl Database {
     {
         let (mut repetition, owner) = (Repetition::new(self.timeout), Owner::default());
         loop {
-            let outcome = body(self.begin().await?.lend(&owner)).await;
+            let outcome = body(self.begin_as(Mode::Write, &mut repetition).await?.lend(&owner)).await;
             let returned = owner.lock().take();
             // The function has ended the transaction itself.
-            let Some(mut tx) = returned else { return outcome };
+            let Some(tx) = returned else { return outcome };
             let problem = match outcome {
                 Ok(value) => match tx.commit().await {
                     Ok(()) => return Ok(value),
@@ -356,7 +358,7 @@ impl Database {
     /// # Errors
     /// [`Error::NotCommitted`] if no leader responds or the database stays locked until the time limit.
     pub async fn begin(&self) -> Result<Transaction, Error> {
-        self.begin_as(Mode::Write).await
+        self.begin_as(Mode::Write, &mut Repetition::new(self.timeout)).await
     }
 
     /// Begins a transaction that only reads. All its statements see the same state of the database, and it
@@ -365,11 +367,10 @@ impl Database {
     /// # Errors
     /// [`Error::NotCommitted`] if no leader responds until the time limit.
     pub async fn begin_read(&self) -> Result<Transaction, Error> {
-        self.begin_as(Mode::Read).await
+        self.begin_as(Mode::Read, &mut Repetition::new(self.timeout)).await
     }
 
-    async fn begin_as(&self, mode: Mode) -> Result<Transaction, Error> {
-        let mut repetition = Repetition::new(self.timeout);
+    async fn begin_as(&self, mode: Mode, repetition: &mut Repetition) -> Result<Transaction, Error> {
         loop {
             let attempt = async {
                 let lease = self.pool.lease(&self.name, repetition.deadline).await?;
@@ -389,21 +390,50 @@ pub(crate) fn returns_rows() -> Error {
     Error::Misuse(format!("{}: use `query`", ROWS_YIELDED.text))
 }
 
-/// Returns the outline of a text that must be one statement outside of a transaction.
-fn single(sql: &str) -> Result<Outline, Error> {
-    let outline = outline(sql);
-    check_single(&outline).map(|()| outline)
+/// Executes a statement that returns no rows, or a PRAGMA, which may answer with one.
+pub(crate) async fn execute(
+    lease: &mut Lease,
+    step: &Step<'_>,
+    deadline: Instant,
+) -> Result<ExecResult, CallError> {
+    if step.outline.yields_rows && Pragma::parse(step.sql).is_some() {
+        return lease.run(step, deadline).await.map(|_| lease.last_result());
+    }
+    lease.execute(step.sql, step.params, deadline).await
 }
 
-fn check_single(outline: &Outline) -> Result<(), Error> {
-    if outline.statements != 1 {
-        let count = outline.statements;
-        return Err(Error::Misuse(format!("expected one statement, found {count}")));
-    }
+/// Returns the error of a statement that is a transaction of its own.
+fn judge(step: &Step<'_>, error: CallError) -> Error {
+    if step.outline.only_reads { error.for_read() } else { error.for_write() }
+}
+
+const TEMPORARY: &str = "a temporary object or an attached database";
+
+fn would_be_forgotten(what: &str) -> Error {
+    Error::Misuse(format!(
+        "{what} would be forgotten, because each call may use another connection: use `connection()`, or \
+         `setup` for all connections"
+    ))
+}
+
+/// Returns the outline of a text that must be one statement, and make sense without others on its connection.
+fn alone(sql: &str) -> Result<Outline, Error> {
+    let outline = outline(sql);
+    check_single(&outline)?;
     if outline.control != Control::None {
-        return Err(Error::Misuse(
-            "use `begin` for a transaction: each call may use another connection".into(),
-        ));
+        let text = "use `begin` or `connection()` for a transaction: each call may use another connection";
+        return Err(Error::Misuse(text.into()));
     }
-    Ok(())
+    match outline.kind {
+        Kind::CreateTemporary | Kind::Attach | Kind::Detach => Err(would_be_forgotten(TEMPORARY)),
+        _ => Ok(outline),
+    }
+}
+
+/// Checks that a text is one statement.
+pub(crate) fn check_single(outline: &Outline) -> Result<(), Error> {
+    match outline.statements {
+        1 => Ok(()),
+        count => Err(Error::Misuse(format!("expected one statement, found {count}"))),
+    }
 }

@@ -24,7 +24,8 @@ pub struct SqlError {
 /// | [`Error::Unknown`] | made, or not, or made a moment later | look at the data first |
 /// | [`Error::Decode`] | made, if there are any | useless without a correction |
 ///
-/// In a transaction, only `commit` can return `Unknown`.
+/// In a transaction, only `commit` can return `Unknown`. A batch that is several transactions keeps those
+/// before the error, and the text says so.
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) {
@@ -129,10 +130,12 @@ pub(crate) enum CallError {
 
 const BUSY: i32 = 5;
 const LOCKED: i32 = 6;
+const READONLY: i32 = 8;
 const INTERRUPT: i32 = 9;
 const IOERR: i32 = 10;
 const NOTFOUND: i32 = 12;
 const ABORT: i32 = 4;
+const ABORT_ROLLBACK: i32 = 516;
 /// Form of [`CODE_NOT_LEADER`] before 2020.
 const OLD_NOT_LEADER: i32 = 10 | 32 << 8;
 
@@ -143,6 +146,29 @@ impl SqlError {
     pub(crate) fn new(code: u64, message: &[u8]) -> SqlError {
         let code = i32::try_from(code).unwrap_or(i32::MAX);
         SqlError { code, message: String::from_utf8_lossy(message).into_owned() }
+    }
+
+    /// Returns the error for a statement of a transaction that SQLite has rolled back.
+    pub(crate) fn rolled_back() -> SqlError {
+        SqlError {
+            code: ABORT_ROLLBACK,
+            message: "the transaction was rolled back by an earlier error".into(),
+        }
+    }
+
+    /// Whether the statement has waited in vain for another writer, and can be repeated in its transaction.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.code == BUSY
+    }
+
+    /// Whether the certificate or `PRAGMA query_only` forbids writing.
+    pub(crate) fn is_read_only(&self) -> bool {
+        self.code == READONLY
+    }
+
+    /// Whether the server has ended the transaction of a silent client, and closes the connection.
+    pub(crate) fn is_dismissal(&self) -> bool {
+        self.says(failure::TRANSACTION_ENDED)
     }
 
     fn says(&self, failure: failure::Failure) -> bool {

@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! Database, Transaction     calls, repetitions, what is known after an error
+//! dedicated::Connection     the same for a user who keeps one connection, and for batches
 //!   Pool                    connections, deadlines
 //!     Directory             servers and leader
 //!       Search, census      which server leads, and in which cluster
@@ -18,6 +19,7 @@ mod changes;
 mod cluster;
 mod connection;
 mod database;
+mod dedicated;
 mod dial;
 mod directory;
 mod dump;
@@ -29,6 +31,7 @@ pub mod search;
 #[cfg(feature = "node")]
 pub(crate) mod session;
 pub mod sql;
+mod step;
 mod store;
 mod stream;
 #[cfg(any(feature = "tls", feature = "node"))]
@@ -44,6 +47,7 @@ use std::time::Duration;
 pub use changes::Changes;
 pub use cluster::{Metadata, ServerView};
 pub use database::{Database, Executed};
+pub use dedicated::Connection;
 pub use dial::{Dialer, Transport};
 pub use dump::{Dump, DumpPiece};
 pub use error::{Cause, Error, SqlError};
@@ -174,14 +178,14 @@ impl ClientBuilder {
     }
 
     /// Sets the largest number of connections that are used at a time, at least 1. Further calls wait. The
-    /// default is 16.
+    /// default is 16. Those of [`Database::connection`] do not count.
     pub fn pool_size(mut self, connections: usize) -> ClientBuilder {
         self.pool_size = connections.max(1);
         self
     }
 
     /// Sets SQL text that each new connection executes first, for settings such as
-    /// `PRAGMA foreign_keys = OFF`. It must return no rows.
+    /// `PRAGMA foreign_keys = OFF`. Its rows are dropped.
     pub fn setup(mut self, sql: &str) -> ClientBuilder {
         self.setup = Some(sql.to_owned());
         self

@@ -118,7 +118,8 @@ impl Cluster {
         let mut state = self.0.lock();
         match request {
             Request::Leader => response::server(&mut out, 1, NAMES[state.leader].as_bytes()),
-            Request::Cluster { .. } => {
+            // C 1.11 takes OPTIONS for a question about the servers.
+            Request::Cluster { .. } | Request::Options { .. } => {
                 let server = |(id, address)| ServerEntry { id, address, role: 0 };
                 response::servers(
                     &mut out,
@@ -468,8 +469,7 @@ async fn a_connection_whose_settings_can_have_changed_is_not_used_again() {
     let db = cluster.client().database("app");
     db.execute("DELETE FROM t", params![]).await.unwrap();
     let dialed = cluster.0.lock().dialed;
-    // SQLite changes this setting when it compiles the statement.
-    db.parameters("PRAGMA foreign_keys = OFF").await.unwrap();
+    db.query("PRAGMA setting_of_a_later_release = 1", params![]).await.unwrap();
     db.execute("DELETE FROM t", params![]).await.unwrap();
     assert_eq!(cluster.0.lock().dialed, dialed + 1);
     db.stream("EXPLAIN PRAGMA foreign_keys = OFF", params![]).await.unwrap().stop().await;

@@ -3,7 +3,6 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -15,13 +14,22 @@ use tokio::time::{Instant, timeout_at};
 use super::connection::Connection;
 use super::directory::{Directory, confirm_leader};
 use super::error::{CallError, Cause};
-use super::row::{Page, Row};
+use super::row::{Page, Pages, Row};
+use super::sql::outline;
+use super::step::{Step, Want};
 use super::value::Value;
-use crate::config::{COLLECTED_SIZE_MAX, CONNECTION_CHECK_MS, LEADER_DOUBT_MS};
+use crate::config::{CONNECTION_CHECK_MS, LEADER_DOUBT_MS};
 use crate::wire::changes::Position;
 use crate::wire::files::{FilesDecoder, FilesPart};
+use crate::wire::options::ConnectionState;
 use crate::wire::request::Request;
 use crate::wire::response::{ExecResult, Response};
+
+/// Idle time after which a connection must answer a request before it gets one that can commit. The server
+/// or a firewall may have forgotten it without notice, and the outcome of the commit would then be unknown.
+const PROOF_OF_LIFE: Duration = Duration::from_millis(500);
+
+const SQLITE_ERROR: i32 = 1;
 
 /// Connections of a client. Idle ones are reused; the number of all has a limit.
 pub(crate) struct Pool {
@@ -32,16 +40,12 @@ pub(crate) struct Pool {
     size: usize,
     /// SQL text that each new connection executes first.
     setup: Option<String>,
-    /// Whether a lease was dropped while the server may have committed something.
-    has_lost_commit: AtomicBool,
 }
 
 /// Connection that nobody uses.
 struct Idle {
     database: Arc<str>,
     connection: Connection,
-    /// End of its last use.
-    since: Instant,
 }
 
 /// Connection of the pool while it is used. When dropped, it returns to the pool if the server has answered
@@ -52,20 +56,14 @@ pub(crate) struct Lease {
     address: Arc<str>,
     database: Arc<str>,
     pool: Arc<Pool>,
+    /// Place in the pool, which a dedicated connection does not have.
     slot: Option<OwnedSemaphorePermit>,
-    /// Whether a statement that is executed now can commit.
-    pub(crate) can_commit: bool,
 }
 
 impl Pool {
     pub(crate) fn new(directory: Directory, size: usize, setup: Option<String>) -> Pool {
-        let (slots, has_lost_commit) = (Arc::new(Semaphore::new(size)), AtomicBool::new(false));
-        Pool { directory, idle: Mutex::default(), slots, size, setup, has_lost_commit }
-    }
-
-    /// Whether a call was dropped, since the last call of this method, whose changes may be committed.
-    pub(crate) fn take_lost_commit(&self) -> bool {
-        self.has_lost_commit.swap(false, Ordering::Relaxed)
+        let slots = Arc::new(Semaphore::new(size));
+        Pool { directory, idle: Mutex::default(), slots, size, setup }
     }
 
     /// Returns a connection to the leader on which the database is open.
@@ -83,23 +81,36 @@ impl Pool {
         };
         let connection = match self.take_open(database).await {
             Some(connection) => connection,
-            None => self.connect(database, deadline).await?,
+            None => self.connect(database, 0, deadline).await?,
         };
+        Ok(self.lend(connection, database, Some(slot)))
+    }
+
+    /// Returns a new connection to the leader that never joins the pool. The database is open on it.
+    pub(crate) async fn dedicate(
+        self: &Arc<Pool>,
+        database: &Arc<str>,
+        last_insert_id: i64,
+        deadline: Instant,
+    ) -> Result<Lease, CallError> {
+        Ok(self.lend(self.connect(database, last_insert_id, deadline).await?, database, None))
+    }
+
+    fn lend(
+        self: &Arc<Pool>,
+        connection: Connection,
+        database: &Arc<str>,
+        slot: Option<OwnedSemaphorePermit>,
+    ) -> Lease {
         let (address, database, pool) = (connection.address.clone(), database.clone(), self.clone());
-        let (connection, slot) = (Some(connection), Some(slot));
-        Ok(Lease { connection, address, database, pool, slot, can_commit: false })
+        Lease { connection: Some(connection), address, database, pool, slot }
     }
 
     /// Returns an idle connection that the server has not closed.
     async fn take_open(&self, database: &Arc<str>) -> Option<Connection> {
         loop {
-            let Idle { mut connection, since, .. } = self.take_idle(database)?;
-            if since.elapsed() > Duration::from_millis(CONNECTION_CHECK_MS) {
-                // A runtime that runs only during calls has not looked at the sockets meanwhile. It does so
-                // before it continues here.
-                yield_now().await;
-            }
-            if connection.is_open() {
+            let mut connection = self.take_idle(database)?.connection;
+            if is_open(&mut connection).await {
                 return Some(connection);
             }
         }
@@ -114,13 +125,18 @@ impl Pool {
         Some(all.remove(position))
     }
 
-    async fn connect(&self, database: &str, deadline: Instant) -> Result<Connection, CallError> {
+    async fn connect(
+        &self,
+        database: &str,
+        last_insert_id: i64,
+        deadline: Instant,
+    ) -> Result<Connection, CallError> {
         let mut connection = self.connect_to_leader(deadline).await?;
         let address = connection.address.clone();
         let opening = async {
-            connection.open(database).await?;
+            connection.open(database, last_insert_id).await?;
             match &self.setup {
-                Some(sql) => connection.execute_text(sql).await.map(drop),
+                Some(sql) => connection.run_text(sql).await,
                 None => Ok(()),
             }
         };
@@ -200,7 +216,23 @@ impl Pool {
     }
 }
 
+/// Whether the server has not closed an idle connection, as far as this host knows.
+async fn is_open(connection: &mut Connection) -> bool {
+    if connection.used_at.elapsed() > Duration::from_millis(CONNECTION_CHECK_MS) {
+        // A runtime that runs only during calls has not looked at the sockets meanwhile. It does so before it
+        // continues here. The first poll of a C client's call comes before the runtime runs, and does not
+        // count.
+        yield_now().await;
+        yield_now().await;
+    }
+    connection.is_open()
+}
+
 impl Lease {
+    fn view(&self) -> &Connection {
+        self.connection.as_ref().expect("the lease was not taken")
+    }
+
     fn connection(&mut self) -> &mut Connection {
         self.parts().2
     }
@@ -221,19 +253,62 @@ impl Lease {
 
     /// Moves the connection into a new lease. This one must not be used any more.
     pub(crate) fn take(&mut self) -> Lease {
-        let (connection, slot, can_commit) = (self.connection.take(), self.slot.take(), self.can_commit);
+        let (connection, slot) = (self.connection.take(), self.slot.take());
         let (address, database, pool) = (self.address.clone(), self.database.clone(), self.pool.clone());
-        Lease { connection, address, database, pool, slot, can_commit }
+        Lease { connection, address, database, pool, slot }
     }
 
     /// Whether only rows are missing, so that [`Lease::interrupt`] makes the connection ready.
-    pub(crate) fn is_sending_rows(&mut self) -> bool {
-        self.connection().is_sending_rows()
+    pub(crate) fn is_sending_rows(&self) -> bool {
+        self.view().is_sending_rows()
     }
 
     /// Whether the server has answered everything, so that the connection can take a request.
-    pub(crate) fn is_ready(&mut self) -> bool {
-        self.connection().is_ready()
+    pub(crate) fn is_ready(&self) -> bool {
+        self.view().is_ready()
+    }
+
+    /// Whether the server may have executed the last request.
+    pub(crate) fn has_sent_statement(&self) -> bool {
+        self.view().has_sent_statement()
+    }
+
+    /// Whether the last statement has failed.
+    pub(crate) fn has_failed(&self) -> bool {
+        self.view().has_failed()
+    }
+
+    /// Returns the state of the server's connection to SQLite, or `None` if the server does not report it.
+    pub(crate) fn state(&self) -> Option<ConnectionState> {
+        self.view().state()
+    }
+
+    /// Returns the counters after the last statement that returned no rows.
+    pub(crate) fn last_result(&self) -> ExecResult {
+        self.view().last_result
+    }
+
+    /// Checks that the server is still there, before a request whose loss would leave doubt about a commit.
+    pub(crate) async fn check_idle(&mut self, deadline: Instant) -> Result<(), CallError> {
+        let (pool, address, connection) = self.parts();
+        if connection.used_at.elapsed() < PROOF_OF_LIFE && is_open(connection).await {
+            return Ok(());
+        }
+        // This also gets the reason if the server has ended a transaction.
+        let asking = Box::pin(pool.supervise(address, deadline, connection.call(&Request::Leader)));
+        asking.await.map(drop).map_err(CallError::before_execution)
+    }
+
+    /// Whether a transaction is open. A server that does not report it refuses a BEGIN then.
+    pub(crate) async fn is_in_transaction(&mut self, deadline: Instant) -> Result<bool, CallError> {
+        if let Some(state) = self.state() {
+            return Ok(state.is_in_transaction);
+        }
+        match self.execute("BEGIN", &[], deadline).await {
+            Err(CallError::Refused(error)) if error.code == SQLITE_ERROR => Ok(true),
+            Ok(_) => self.execute("ROLLBACK", &[], deadline).await.map(|_| false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Notes whether the server has state of this connection that the next user must not see.
@@ -242,6 +317,7 @@ impl Lease {
     }
 
     /// Returns the number of parameters of a statement.
+    #[cfg(feature = "node")]
     pub(crate) async fn parameters(&mut self, sql: &str, deadline: Instant) -> Result<usize, CallError> {
         let (pool, address, connection) = self.parts();
         pool.supervise(address, deadline, connection.parameters(sql)).await
@@ -259,15 +335,17 @@ impl Lease {
         result.map_err(|error| self.judge(error))
     }
 
-    /// Executes a text of any number of statements that return no rows.
-    pub(crate) async fn execute_text(
-        &mut self,
-        sql: &str,
-        deadline: Instant,
-    ) -> Result<ExecResult, CallError> {
+    /// Executes a step and returns the rows that it wants.
+    pub(crate) async fn run(&mut self, step: &Step<'_>, deadline: Instant) -> Result<Pages, CallError> {
         let (pool, address, connection) = self.parts();
-        let result = pool.supervise(address, deadline, connection.execute_text(sql)).await;
+        let result = pool.supervise(address, deadline, connection.run(step)).await;
         result.map_err(|error| self.judge(error))
+    }
+
+    /// Executes a text of any number of statements in a transaction, and drops their rows.
+    pub(crate) async fn run_text(&mut self, sql: &str, deadline: Instant) -> Result<(), CallError> {
+        let (pool, address, connection) = self.parts();
+        pool.supervise(address, deadline, connection.run_text(sql)).await
     }
 
     /// Ends a query whose rows were not all read.
@@ -296,22 +374,29 @@ impl Lease {
         pool.supervise(address, deadline, connection.next_part(files)).await
     }
 
-    /// Executes a statement and returns its rows, or the first of them if they are many.
-    pub(crate) async fn query(
-        &mut self,
-        sql: &str,
-        params: &[Value],
-        deadline: Instant,
-    ) -> Result<Page, CallError> {
-        let (pool, address, connection) = self.parts();
-        let rows = pool.supervise(address, deadline, connection.query(sql, params)).await;
-        rows.map(Page::new).map_err(|error| self.judge(error))
-    }
-
     /// Returns the rows behind a page that is not the last one.
     pub(crate) async fn next_page(&mut self, deadline: Instant) -> Result<Page, CallError> {
         let (pool, address, connection) = self.parts();
         pool.supervise(address, deadline, connection.more_rows()).await.map(Page::new)
+    }
+
+    /// Adds the further rows of a result to `pages`, until they end or have more than `size_max` bytes. If
+    /// the future is dropped, no row is lost.
+    #[cfg(feature = "node")]
+    pub(crate) async fn receive(
+        &mut self,
+        pages: &mut Pages,
+        size_max: usize,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        let (pool, address, connection) = self.parts();
+        let receiving = async {
+            while connection.is_sending_rows() && pages.size() <= size_max {
+                pages.push(Page::new(connection.more_rows().await?));
+            }
+            Ok(())
+        };
+        pool.supervise(address, deadline, receiving).await
     }
 
     /// Executes a statement and returns all its rows.
@@ -321,37 +406,19 @@ impl Lease {
         params: &[Value],
         deadline: Instant,
     ) -> Result<Vec<Row>, CallError> {
-        let mut page = self.query(sql, params, deadline).await?;
-        let (mut all, mut size) = (Vec::new(), 0);
-        loop {
-            size += page.size();
-            if size > COLLECTED_SIZE_MAX {
-                let text = "the result is too large for the memory: read it with `stream`";
-                return Err(CallError::Misuse(text.into()));
-            }
-            while let Some(row) = page.next()? {
-                all.push(row);
-            }
-            if page.is_last() {
-                return Ok(all);
-            }
-            page = self.next_page(deadline).await?;
-        }
+        self.run(&Step::new(sql, outline(sql), params, Want::AllRows), deadline).await?.into_rows()
     }
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
         let Some(connection) = self.connection.take() else { return };
-        if self.can_commit && connection.has_sent_statement() && !connection.is_ready() {
-            self.pool.has_lost_commit.store(true, Ordering::Relaxed);
-        }
-        if connection.is_reusable() {
+        if self.slot.is_some() && connection.is_reusable() {
             let mut idle = self.pool.idle.lock();
             if idle.len() >= self.pool.size {
                 idle.remove(0);
             }
-            idle.push(Idle { database: self.database.clone(), connection, since: Instant::now() });
+            idle.push(Idle { database: self.database.clone(), connection });
         }
     }
 }

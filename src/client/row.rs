@@ -1,5 +1,6 @@
 //! Rows of a result, and their conversion into Rust types by `serde`.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
@@ -58,6 +59,63 @@ impl Page {
     }
 }
 
+/// Received parts of a result that are not read yet. A statement without a result has none.
+#[derive(Default)]
+pub(crate) struct Pages {
+    /// Page that is being read. Most results have only this one, and need no memory for the queue.
+    current: Option<Page>,
+    queued: VecDeque<Page>,
+    size: usize,
+}
+
+impl Pages {
+    /// Adds the next page.
+    pub(crate) fn push(&mut self, page: Page) {
+        self.size += page.size();
+        match self.current {
+            None => self.current = Some(page),
+            Some(_) => self.queued.push_back(page),
+        }
+    }
+
+    /// Returns the size in bytes of all pages that were added. No page is empty.
+    pub(crate) fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Whether no further page follows.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.queued.back().or(self.current.as_ref()).is_none_or(Page::is_last)
+    }
+
+    /// Returns the names of the columns.
+    pub(crate) fn names(&self) -> &[Bytes] {
+        self.current.as_ref().map_or(&[], |page| &page.rows.columns)
+    }
+
+    /// Returns the next row, or `None` behind the last one that was received.
+    pub(crate) fn next(&mut self) -> Result<Option<Row>, CallError> {
+        let Some(current) = &mut self.current else { return Ok(None) };
+        loop {
+            match current.next()? {
+                None if !self.queued.is_empty() => *current = self.queued.pop_front().expect("it has a page"),
+                row => return Ok(row),
+            }
+        }
+    }
+
+    /// Returns all rows that were received.
+    pub(crate) fn into_rows(mut self) -> Result<Vec<Row>, CallError> {
+        std::iter::from_fn(|| self.next().transpose()).collect()
+    }
+}
+
+impl From<Page> for Pages {
+    fn from(page: Page) -> Pages {
+        Pages { size: page.size(), current: Some(page), queued: VecDeque::new() }
+    }
+}
+
 /// Selection of a column: its number, beginning at 0, or its name.
 pub trait ColumnIndex: fmt::Display {
     /// Returns the number of the column.
@@ -103,7 +161,8 @@ impl Row {
     }
 
     /// Returns the value of a column as any type that `serde` can create from it: numbers, `String`, `bool`,
-    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`].
+    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`]. NULL in a BOOLEAN column is
+    /// `false` or 0 for a type that has no NULL.
     ///
     /// ```
     /// # fn example(row: dqlite::Row) -> Result<(), dqlite::Error> {
@@ -131,9 +190,21 @@ impl Row {
         }
     }
 
-    /// Whether the value is an integer in a column that was declared as BOOLEAN.
+    /// Returns the bytes of a text without copying them, also if they are not UTF-8. Returns `None` if the
+    /// column does not exist or is not a text.
+    pub fn text_bytes(&self, column: impl ColumnIndex) -> Option<Bytes> {
+        match &self.cells[column.find(self)?] {
+            Cell::Iso8601(text) if text.is_empty() => None,
+            Cell::Text(text) | Cell::Iso8601(text) => Some(text.clone()),
+            _ => None,
+        }
+    }
+
+    /// Whether the value is an integer or NULL in a column that was declared as BOOLEAN.
     pub fn is_boolean(&self, column: impl ColumnIndex) -> bool {
-        column.find(self).is_some_and(|index| matches!(self.cells[index], Cell::Boolean(_)))
+        column
+            .find(self)
+            .is_some_and(|index| matches!(self.cells[index], Cell::Boolean(_) | Cell::NullBoolean))
     }
 
     /// Whether the value is in a column that was declared as DATE, DATETIME or TIMESTAMP: a text, or the
@@ -297,11 +368,23 @@ impl CellDeserializer<'_> {
     /// Whether the value is NULL. In a column of dates, the protocol sends NULL as an empty text.
     fn is_null(&self) -> bool {
         match self.0 {
-            Cell::Null => true,
+            Cell::Null | Cell::NullBoolean => true,
             Cell::Iso8601(text) => text.is_empty(),
             _ => false,
         }
     }
+}
+
+/// Numbers, for which NULL in a BOOLEAN column is 0. C servers send 0 there, and programs rely on it.
+macro_rules! numbers {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+            match self.0 {
+                Cell::NullBoolean => visitor.visit_i64(0),
+                _ => self.deserialize_any(visitor),
+            }
+        })*
+    };
 }
 
 impl<'de> Deserializer<'de> for CellDeserializer<'_> {
@@ -312,12 +395,13 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
             _ if self.is_null() => visitor.visit_unit(),
             Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => visitor.visit_i64(*n),
             Cell::Float(x) => visitor.visit_f64(*x),
-            Cell::Text(text) | Cell::Iso8601(text) => match std::str::from_utf8(text) {
+            Cell::Text(text) | Cell::SizedText(text) | Cell::Iso8601(text) => match std::str::from_utf8(text)
+            {
                 Ok(text) => visitor.visit_str(text),
                 Err(_) => Err(Problem("the text is not valid UTF-8: read it as bytes".into())),
             },
             Cell::Blob(blob) => visitor.visit_bytes(blob),
-            Cell::Null => visitor.visit_unit(),
+            Cell::Null | Cell::NullBoolean => visitor.visit_unit(),
         }
     }
 
@@ -328,13 +412,16 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
         match self.0 {
             Cell::Integer(n) | Cell::Boolean(n) => visitor.visit_bool(*n != 0),
+            Cell::NullBoolean => visitor.visit_bool(false),
             _ => self.deserialize_any(visitor),
         }
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
         match self.0 {
-            Cell::Text(bytes) | Cell::Blob(bytes) => visitor.visit_bytes(bytes),
+            Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) if !self.is_null() => {
+                visitor.visit_bytes(bytes)
+            }
             _ => self.deserialize_any(visitor),
         }
     }
@@ -345,7 +432,7 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
         match self.0 {
-            Cell::Text(bytes) | Cell::Blob(bytes) => {
+            Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) if !self.is_null() => {
                 visitor.visit_seq(SeqDeserializer::new(bytes.iter().copied()))
             }
             _ => self.deserialize_any(visitor),
@@ -378,9 +465,13 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         }
     }
 
+    numbers! {
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u8
+        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32 deserialize_f64
+    }
+
     forward_to_deserialize_any! {
-        i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string unit unit_struct tuple_struct map
-        struct identifier ignored_any
+        char str string unit unit_struct tuple_struct map struct identifier ignored_any
     }
 }
 

@@ -3,24 +3,35 @@
 //!
 //! The thread of the caller runs everything, on a runtime of the session, so an idle session costs no thread.
 //! Only the lookup of a host name and a connect function of the application get a thread for a moment.
+//!
+//! A socket carries the rows of one statement at a time. If another statement needs it before they are all
+//! read, the rest of them is set aside: see [`Session::set_rows_aside`].
 
 use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::Notify;
+use tokio::time::timeout;
 
+use super::database::{Repetition, check_single};
+use super::dedicated::{BEGIN, Call, User};
 use super::error::CallError;
 use super::pool::Lease;
-use super::row::Page;
-use super::sql::{Boundary, Outline, boundary, outline};
-use super::stream::Holder;
-use super::{Cause, Client, Database, Error, Executed, Row, RowStream, Transaction, Value};
-use crate::config::CLOSE_TIMEOUT_MS;
+use super::row::Pages;
+use super::sql::{Kind, Outline, is_plain_begin, outline};
+use super::step::{Step, Want};
+use super::{Cause, Client, Connection, Error, Executed, Row, Value};
+use crate::config::{CLOSE_TIMEOUT_MS, COLLECTED_SIZE_MAX};
+
+/// Size in bytes of unread rows, and time to receive them, beyond which a second socket is cheaper.
+const SET_ASIDE_SIZE: usize = 1 << 20;
+const SET_ASIDE_TIME: Duration = Duration::from_millis(100);
 
 /// Interrupter of the calls of a session, for other threads.
 #[derive(Default)]
@@ -65,16 +76,27 @@ impl Interruption<'_> {
     }
 }
 
-/// Connection to a database, with at most one transaction.
+/// Connection to a database, with any number of statements.
 pub(crate) struct Session {
-    database: Database,
-    transaction: Option<Transaction>,
-    /// Connection of the last read, which is ready for the next one. Taking it from the pool each time would
-    /// make short reads slower.
-    reader: Option<Box<Lease>>,
-    executed: Executed,
-    /// Runtime of all connections. It is taken out only when the session is dropped.
+    connection: Connection,
+    /// Time limit of each call from the end of the open transaction on.
+    timeout: Duration,
+    /// Result whose further rows arrive on the socket of the connection.
+    streaming: Option<Weak<Ticket>>,
+    set_aside: Vec<SetAside>,
+    /// Runtime of all sockets. It is taken out only when the session is dropped.
     runtime: Option<Runtime>,
+}
+
+/// Identity of an incomplete result. It belongs to the statement, which may be freed without the session.
+struct Ticket;
+
+/// Further rows of a result that had to leave the connection to another statement.
+struct SetAside {
+    ticket: Weak<Ticket>,
+    pages: Pages,
+    /// Socket on which the rest arrives, or the error that follows the pages. `None` if they are complete.
+    rest: Option<Result<Box<Lease>, Error>>,
 }
 
 /// Statement with its parameters and, while it is executed, its rows.
@@ -88,12 +110,14 @@ pub(crate) struct Statement {
 enum Rows {
     /// The statement was not executed since the last reset.
     None,
-    /// All rows, as they were received.
-    Received(Page),
-    Stream(Box<RowStream<'static>>),
-    Collected(std::vec::IntoIter<Row>),
+    /// Received rows, with a ticket if more follow.
+    Open(Pages, Option<Arc<Ticket>>),
     /// The statement has ended, and must be reset before it is executed again.
     Ended,
+}
+
+fn is_for(ticket: &Weak<Ticket>, own: &Arc<Ticket>) -> bool {
+    ticket.as_ptr() == Arc::as_ptr(own)
 }
 
 impl Session {
@@ -109,90 +133,80 @@ impl Session {
             .thread_name("dqlite/connect")
             .on_thread_start(prepare_thread)
             .build()?;
-        let executed = Executed { rows_affected: 0, last_insert_id: 0 };
-        let database = client.database(database);
-        Ok(Session { database, transaction: None, reader: None, executed, runtime: Some(runtime) })
+        let (connection, timeout) = (Connection::new(client.database(database), User::C), client.timeout);
+        Ok(Session { connection, timeout, streaming: None, set_aside: Vec::new(), runtime: Some(runtime) })
     }
 
     /// Sets the time limit of each call. An open transaction keeps its own.
     pub(crate) fn set_timeout(&mut self, timeout: Duration) {
-        self.database = self.database.with_timeout(timeout);
+        self.timeout = timeout;
+        self.apply_timeout();
     }
 
-    /// Returns the result of the last statement that wrote.
+    fn apply_timeout(&mut self) {
+        if !self.connection.is_in_transaction() {
+            self.connection.set_timeout(self.timeout);
+        }
+    }
+
+    /// Returns the row id of the last INSERT, and the count of the last statement that changed rows.
     pub(crate) fn executed(&self) -> Executed {
-        self.executed
+        Executed {
+            rows_affected: self.connection.changes(),
+            last_insert_id: self.connection.last_insert_id(),
+        }
     }
 
-    /// Executes a text: one statement, whose rows are dropped, or several as one transaction. BEGIN, COMMIT
-    /// and ROLLBACK must be texts of their own.
+    /// Executes a text of any number of statements, and drops their rows.
     pub(crate) fn execute(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<(), Error> {
-        if let Some(boundary) = boundary(sql) {
-            return self.change_transaction(boundary, interruption);
+        let outline = outline(sql);
+        if outline.statements == 1 {
+            return self.statement(Step::new(sql, outline, &[], Want::NoRows), interruption).map(drop);
         }
-        if outline(sql).statements == 1 {
-            let mut statement = Statement::new(sql, 0)?;
-            while self.step(&mut statement, interruption)?.is_some() {}
-            return Ok(());
+        let result = self.call(interruption, async |call| call.batch(sql).await);
+        if outline.statements > 1 {
+            self.connection.clear_changes();
         }
-        self.reader = None;
-        let Session { database, transaction, .. } = self;
-        let work = async {
-            match transaction {
-                Some(transaction) => transaction.execute_batch(sql).await,
-                None => database.execute_batch(sql).await,
-            }
-        };
-        run(&self.runtime, database, interruption, work)
+        result
     }
 
-    fn change_transaction(
-        &mut self,
-        boundary: Boundary,
-        interruption: Interruption<'_>,
-    ) -> Result<(), Error> {
-        self.reader = None;
-        let Session { database, transaction, runtime, .. } = self;
-        match (boundary, transaction.take()) {
-            (Boundary::Begin | Boundary::BeginRead, open @ Some(_)) => {
-                *transaction = open;
-                Err(Error::Misuse("a transaction is open already: COMMIT or ROLLBACK ends it".into()))
+    /// Executes one statement. BEGIN, COMMIT and ROLLBACK have the rules that `dqlite_client_exec` describes.
+    fn statement(&mut self, mut step: Step<'_>, interruption: Interruption<'_>) -> Result<Pages, Error> {
+        let kind = step.outline.kind;
+        let is_open = self.connection.is_in_transaction();
+        match kind {
+            Kind::Begin if is_open && !self.connection.is_transaction_aborted() => {
+                return Err(Error::Misuse(
+                    "a transaction is open already: COMMIT or ROLLBACK ends it".into(),
+                ));
             }
-            (Boundary::Begin, None) => {
-                *transaction = Some(run(runtime, database, interruption, database.begin())?);
-                Ok(())
+            Kind::Commit | Kind::Rollback if !is_open => {
+                return Err(Error::Misuse("no transaction is open: BEGIN begins one".into()));
             }
-            (Boundary::BeginRead, None) => {
-                *transaction = Some(run(runtime, database, interruption, database.begin_read())?);
-                Ok(())
-            }
-            (Boundary::Commit, Some(open)) => run(runtime, database, interruption, open.commit()),
-            (Boundary::Rollback, Some(open)) => run(runtime, database, interruption, async {
-                open.rollback().await;
-                Ok(())
-            }),
-            (Boundary::Commit | Boundary::Rollback, None) => {
-                Err(Error::Misuse("no transaction is open: BEGIN begins one".into()))
-            }
+            Kind::Begin if is_plain_begin(step.sql) => step = Step::implicit(BEGIN, Want::NoRows),
+            _ => {}
         }
+        let result = self.call(interruption, async |call| call.statement(&step).await);
+        if matches!(kind, Kind::Commit | Kind::Rollback) && self.connection.is_in_transaction() {
+            let _ = self.call(interruption, async |call| {
+                call.roll_back().await;
+                Ok(())
+            });
+        }
+        result
     }
 
     /// Prepares a statement, so that the server checks its text and counts its parameters.
     pub(crate) fn prepare(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<Statement, Error> {
-        if boundary(sql).is_some() {
-            let text = "BEGIN, COMMIT and ROLLBACK cannot be prepared: execute them as texts";
-            return Err(Error::Misuse(text.into()));
-        }
-        self.reader = None;
-        let Session { database, transaction, .. } = self;
-        let work = async {
-            match transaction {
-                Some(transaction) => transaction.parameters(sql).await,
-                None => database.parameters(sql).await,
-            }
+        let outline = outline(sql);
+        check_single(&outline)?;
+        let parameters = match outline.kind {
+            // C servers would change the setting already, which then would not be restored.
+            Kind::Setting => 0,
+            _ => self.call(interruption, async |call| call.parameters(sql).await)?,
         };
-        let parameters = run(&self.runtime, database, interruption, work)?;
-        Statement::new(sql, parameters)
+        let parameters = vec![Value::Null; parameters];
+        Ok(Statement { sql: sql.to_owned(), outline, parameters, rows: Rows::None })
     }
 
     /// Executes a statement, or continues it. Returns the next row, or `None` at the end.
@@ -203,6 +217,7 @@ impl Session {
     ) -> Result<Option<Row>, Error> {
         let row = self.next_row(statement, interruption);
         if !matches!(row, Ok(Some(_))) {
+            self.reset(statement, interruption);
             statement.rows = Rows::Ended;
         }
         row
@@ -213,80 +228,140 @@ impl Session {
         statement: &mut Statement,
         interruption: Interruption<'_>,
     ) -> Result<Option<Row>, Error> {
-        if let Rows::None = statement.rows {
-            statement.rows = match self.transaction {
-                None if statement.outline.only_reads => self.read(statement, interruption)?,
-                _ => self.start(statement, interruption)?,
-            };
+        let Statement { sql, outline, parameters, rows } = statement;
+        if let Rows::None = rows {
+            let pages =
+                self.statement(Step::new(sql, *outline, parameters, Want::FirstRows), interruption)?;
+            let ticket = (!pages.is_complete()).then(|| Arc::new(Ticket));
+            if let Some(ticket) = &ticket {
+                self.streaming = Some(Arc::downgrade(ticket));
+            }
+            *rows = Rows::Open(pages, ticket);
         }
-        match &mut statement.rows {
-            Rows::Received(page) => page.next().map_err(CallError::for_read),
-            Rows::Stream(stream) => match stream.next_received() {
-                Ok(row) => Ok(row),
-                // The next rows may be there already, so that nothing would wait for the interruption.
-                Err(_) if interruption.has_happened() => Err(Error::NotCommitted(Cause::Interrupted)),
-                Err(_) => run(&self.runtime, &self.database, interruption, stream.next()),
-            },
-            Rows::Collected(rows) => Ok(rows.next()),
-            Rows::None | Rows::Ended => Err(Error::Misuse("the statement has ended: reset it first".into())),
-        }
-    }
-
-    /// Executes a statement that only reads, outside of a transaction.
-    fn read(&mut self, statement: &Statement, interruption: Interruption<'_>) -> Result<Rows, Error> {
-        let Session { database, reader, runtime, .. } = self;
-        let Statement { sql, outline, parameters, .. } = statement;
-        let reading = database.read(reader.take(), sql, outline, parameters);
-        let (lease, page) = run(runtime, database, interruption, reading)?;
-        if !page.is_last() {
-            let stream = RowStream::new(Holder::Own(lease), page, database.timeout);
-            return Ok(Rows::Stream(Box::new(stream)));
-        }
-        if !outline.keeps_state {
-            *reader = Some(lease);
-        }
-        Ok(Rows::Received(page))
-    }
-
-    /// Executes any other statement.
-    fn start(&mut self, statement: &Statement, interruption: Interruption<'_>) -> Result<Rows, Error> {
-        self.reader = None;
-        let Session { database, transaction, executed, .. } = self;
-        let Statement { sql, outline, parameters, .. } = statement;
-        let work = async {
-            let rows = match transaction {
-                Some(open) if outline.yields_rows => open.query(sql, parameters).await?,
-                None if outline.yields_rows => database.query(sql, parameters).await?,
-                Some(open) => {
-                    *executed = open.execute(sql, parameters).await?;
-                    Vec::new()
-                }
-                None => {
-                    *executed = database.execute_outlined(sql, outline, parameters).await?;
-                    Vec::new()
-                }
-            };
-            Ok(Rows::Collected(rows.into_iter()))
+        let Rows::Open(pages, ticket) = rows else {
+            return Err(Error::Misuse("the statement has ended: reset it first".into()));
         };
-        run(&self.runtime, database, interruption, work)
+        loop {
+            let row = pages.next().map_err(CallError::for_read)?;
+            match ticket {
+                Some(ticket) if row.is_none() && !pages.is_complete() => {
+                    self.receive(ticket, pages, interruption)?;
+                }
+                _ => return Ok(row),
+            }
+        }
+    }
+
+    /// Gets further rows of a result whose `pages` are all read.
+    fn receive(
+        &mut self,
+        ticket: &Arc<Ticket>,
+        pages: &mut Pages,
+        interruption: Interruption<'_>,
+    ) -> Result<(), Error> {
+        let deadline = Repetition::new(self.connection.database().timeout).deadline;
+        let aside = self.set_aside.iter_mut().find(|aside| is_for(&aside.ticket, ticket));
+        let is_own = aside.is_none();
+        let lease = match aside {
+            None => self.connection.lease(),
+            Some(aside) if aside.pages.size() > 0 => {
+                *pages = std::mem::take(&mut aside.pages);
+                return Ok(());
+            }
+            Some(SetAside { rest: Some(Ok(lease)), .. }) => Some(&mut **lease),
+            Some(aside) => return Err(aside.rest.take().and_then(Result::err).unwrap_or_else(rows_lost)),
+        };
+        let lease = lease.ok_or_else(rows_lost)?;
+        // The next rows may be there already, so that nothing would wait for the interruption.
+        let page = match interruption.has_happened() {
+            true => None,
+            false => run(&self.runtime, interruption, lease.next_page(deadline)),
+        };
+        let page = page.unwrap_or(Err(CallError::Lost(Cause::Interrupted)));
+        if is_own && let Err(CallError::Lost(_)) = page {
+            self.connection.disconnect();
+        }
+        pages.push(page.map_err(CallError::for_read)?);
+        Ok(())
     }
 
     /// Ends the execution of a statement, whose parameters stay.
     pub(crate) fn reset(&mut self, statement: &mut Statement, interruption: Interruption<'_>) {
-        if let Rows::Stream(stream) = std::mem::replace(&mut statement.rows, Rows::None) {
-            let stopping = async {
-                stream.stop().await;
+        let Rows::Open(_, Some(ticket)) = std::mem::replace(&mut statement.rows, Rows::None) else { return };
+        // Closing a socket stops its statement.
+        self.set_aside.retain(|aside| !is_for(&aside.ticket, &ticket));
+        if self.streaming.take_if(|streaming| is_for(streaming, &ticket)).is_some() {
+            let _ = self.call(interruption, async |call| {
+                call.end_stream().await;
                 Ok(())
-            };
-            // If this fails, the connection is closed, which stops the statement too.
-            let _ = run(&self.runtime, &self.database, interruption, stopping);
+            });
         }
     }
+
+    /// Runs a call of the connection in this thread until it ends or is interrupted.
+    fn call<T>(
+        &mut self,
+        interruption: Interruption<'_>,
+        work: impl AsyncFnOnce(&mut Call<'_>) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        if let Some(ticket) = self.streaming.take().filter(|ticket| ticket.strong_count() > 0) {
+            self.set_rows_aside(ticket, interruption)?;
+        }
+        let result = run(&self.runtime, interruption, work(&mut Call::new(&mut self.connection)));
+        self.apply_timeout();
+        result.unwrap_or_else(|| {
+            let may_be_committed = self.connection.may_have_committed();
+            Err(if may_be_committed { Error::Unknown } else { Error::NotCommitted }(Cause::Interrupted))
+        })
+    }
+
+    /// Frees the connection from a result that is not read to its end. A short rest is kept in memory. A long
+    /// one keeps the socket, unless a transaction or temporary tables depend on it: then it is kept in
+    /// memory, too.
+    fn set_rows_aside(&mut self, ticket: Weak<Ticket>, interruption: Interruption<'_>) -> Result<(), Error> {
+        let deadline = Repetition::new(self.connection.database().timeout).deadline;
+        let is_replaceable = self.connection.is_replaceable();
+        let mut pages = Pages::default();
+        // The statement has the last rows already.
+        let Some(lease) = self.connection.lease().filter(|lease| !lease.is_ready()) else { return Ok(()) };
+        let received = run(&self.runtime, interruption, async {
+            if is_replaceable {
+                let receiving = lease.receive(&mut pages, SET_ASIDE_SIZE, deadline);
+                timeout(SET_ASIDE_TIME, receiving).await.unwrap_or(Ok(()))
+            } else {
+                lease.receive(&mut pages, COLLECTED_SIZE_MAX, deadline).await
+            }
+        });
+        let is_interrupted = received.is_none();
+        let rest = match received.unwrap_or(Err(CallError::Lost(Cause::Interrupted))) {
+            Ok(()) if pages.size() > 0 && pages.is_complete() => None,
+            Ok(()) if is_replaceable => self.connection.take_lease().map(Ok),
+            Ok(()) => {
+                let text =
+                    "the rest of the result is too large for the memory: read it before the next statement";
+                Some(Err(Error::Misuse(text.into())))
+            }
+            Err(error) => {
+                if let CallError::Lost(_) = error {
+                    self.connection.disconnect();
+                }
+                Some(Err(error.for_read()))
+            }
+        };
+        self.set_aside.retain(|aside| aside.ticket.strong_count() > 0);
+        self.set_aside.push(SetAside { ticket, pages, rest });
+        if is_interrupted { Err(Error::NotCommitted(Cause::Interrupted)) } else { Ok(()) }
+    }
+}
+
+fn rows_lost() -> Error {
+    Error::NotCommitted(Cause::Connection("the further rows were lost with the connection".into()))
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.transaction = None;
+        self.connection.disconnect();
+        self.set_aside.clear();
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_millis(CLOSE_TIMEOUT_MS));
         }
@@ -294,12 +369,6 @@ impl Drop for Session {
 }
 
 impl Statement {
-    fn new(sql: &str, parameters: usize) -> Result<Statement, Error> {
-        let outline = outline(sql);
-        let parameters = vec![Value::Null; parameters];
-        Ok(Statement { sql: sql.to_owned(), outline, parameters, rows: Rows::None })
-    }
-
     /// Sets a parameter, whose number begins at 1.
     pub(crate) fn bind(&mut self, number: i32, value: Value) -> Result<(), Error> {
         if !matches!(self.rows, Rows::None) {
@@ -317,36 +386,27 @@ impl Statement {
     }
 }
 
-/// Runs a call in this thread until it ends or is interrupted.
+/// Runs a future in this thread until it ends. Returns `None` if it is interrupted.
 fn run<T>(
     runtime: &Option<Runtime>,
-    database: &Database,
     interruption: Interruption<'_>,
-    work: impl Future<Output = Result<T, Error>>,
-) -> Result<T, Error> {
+    work: impl Future<Output = T>,
+) -> Option<T> {
     let runtime = runtime.as_ref().expect("the session was not dropped");
-    database.take_lost_commit();
-    let result = {
-        // An interrupted future must be dropped before the lost commits are counted.
-        let mut work = pin!(work);
-        let first = {
-            let _context = runtime.enter();
-            work.as_mut().poll(&mut Context::from_waker(Waker::noop()))
-        };
-        match first {
-            // This is the usual case, because the connection itself waits for the answer.
-            Poll::Ready(result) => Some(result),
-            Poll::Pending => runtime.block_on(async {
-                tokio::select! {
-                    biased;
-                    result = &mut work => Some(result),
-                    () = interruption.wait() => None,
-                }
-            }),
-        }
+    let mut work = pin!(work);
+    let first = {
+        let _context = runtime.enter();
+        work.as_mut().poll(&mut Context::from_waker(Waker::noop()))
     };
-    result.unwrap_or_else(|| {
-        let may_be_committed = database.take_lost_commit();
-        Err(if may_be_committed { Error::Unknown } else { Error::NotCommitted }(Cause::Interrupted))
-    })
+    match first {
+        // This is the usual case, because the connection itself waits for the answer.
+        Poll::Ready(result) => Some(result),
+        Poll::Pending => runtime.block_on(async {
+            tokio::select! {
+                biased;
+                result = &mut work => Some(result),
+                () = interruption.wait() => None,
+            }
+        }),
+    }
 }

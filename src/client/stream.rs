@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::database::Repetition;
 use super::error::{CallError, Error};
 use super::pool::Lease;
-use super::row::{Page, Row};
+use super::row::{Pages, Row};
 
 /// Result that the server sends while it is read. It takes the memory of one row, or of a few kilobytes if
 /// the rows are small.
@@ -14,41 +14,37 @@ use super::row::{Page, Row};
 /// [`RowStream::stop`].
 pub struct RowStream<'a> {
     lease: Holder<'a>,
-    page: Page,
+    pages: Pages,
     timeout: Duration,
 }
 
-/// Reason why a row is not there yet.
-pub(crate) struct MoreNeeded;
-
-/// Connection of a stream: its own, or that of a transaction.
+/// Connection of a stream.
 pub(crate) enum Holder<'a> {
     Own(Box<Lease>),
-    Transaction(&'a mut Lease),
+    /// Connection of a transaction or of a [`Connection`](super::Connection).
+    Borrowed(&'a mut Lease),
+    /// None, because all rows were received.
+    None,
 }
 
 impl Holder<'_> {
-    fn lease(&mut self) -> &mut Lease {
+    fn lease(&mut self) -> Option<&mut Lease> {
         match self {
-            Holder::Own(lease) => lease,
-            Holder::Transaction(lease) => lease,
+            Holder::Own(lease) => Some(lease),
+            Holder::Borrowed(lease) => Some(lease),
+            Holder::None => None,
         }
     }
 }
 
 impl<'a> RowStream<'a> {
-    pub(crate) fn new(lease: Holder<'a>, page: Page, timeout: Duration) -> RowStream<'a> {
-        RowStream { lease, page, timeout }
+    pub(crate) fn new(lease: Holder<'a>, pages: Pages, timeout: Duration) -> RowStream<'a> {
+        RowStream { lease, pages, timeout }
     }
 
-    /// Returns the next row if it was received already, or `None` at the end. An error means that more rows
-    /// must be received.
-    pub(crate) fn next_received(&mut self) -> Result<Option<Row>, MoreNeeded> {
-        match self.page.next() {
-            Ok(Some(row)) => Ok(Some(row)),
-            Ok(None) if self.page.is_last() => Ok(None),
-            _ => Err(MoreNeeded),
-        }
+    /// Returns the names of the columns, also of a result without rows.
+    pub fn columns(&self) -> impl Iterator<Item = std::borrow::Cow<'_, str>> {
+        self.pages.names().iter().map(|name| String::from_utf8_lossy(name))
     }
 
     /// Returns the next row, or `None` at the end. Each call has the time limit of the database. If the
@@ -59,25 +55,22 @@ impl<'a> RowStream<'a> {
     /// others are missing. [`Error::Sql`] if the statement fails.
     pub async fn next(&mut self) -> Result<Option<Row>, Error> {
         loop {
-            if let Some(row) = self.page.next().map_err(CallError::for_read)? {
+            if let Some(row) = self.pages.next().map_err(CallError::for_read)? {
                 return Ok(Some(row));
             }
-            if self.page.is_last() {
+            let Some(lease) = self.lease.lease().filter(|_| !self.pages.is_complete()) else {
                 return Ok(None);
-            }
-            let deadline = Repetition::new(self.timeout).deadline;
-            let page = self.lease.lease().next_page(deadline).await;
-            self.page = page.map_err(CallError::for_read)?;
+            };
+            let page = lease.next_page(Repetition::new(self.timeout).deadline).await;
+            self.pages = page.map_err(CallError::for_read)?.into();
         }
     }
 
     /// Interrupts the statement and keeps the connection for others.
     pub async fn stop(mut self) {
-        if self.page.is_last() {
-            return;
+        if let Some(lease) = self.lease.lease().filter(|lease| lease.is_sending_rows()) {
+            // If this fails, the connection is closed, which also stops the statement.
+            let _ = lease.interrupt(Repetition::new(self.timeout).deadline).await;
         }
-        let deadline = Repetition::new(self.timeout).deadline;
-        // If this fails, the connection is closed, which also stops the statement.
-        let _ = self.lease.lease().interrupt(deadline).await;
     }
 }

@@ -7,13 +7,15 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
-use super::database::{Executed, Repetition, returns_rows};
+use super::database::{Executed, Repetition, check_single, execute, returns_rows};
+use super::dedicated::BEGIN;
 use super::error::{CallError, Cause, Error, SqlError};
 use super::pool::Lease;
-use super::row::Row;
+use super::row::{Pages, Row};
 use super::sql::{Control, Outline, outline};
+use super::step::{Step, Want};
 use super::stream::{Holder, RowStream};
-use super::value::{self, Value};
+use super::value::Value;
 
 /// Lock of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,10 +59,6 @@ impl Drop for Transaction {
     }
 }
 
-/// Code for a statement of a transaction that SQLite has rolled back: `SQLITE_ABORT_ROLLBACK`.
-const ABORT_ROLLBACK: i32 = 516;
-const ERROR: i32 = 1;
-
 impl Transaction {
     pub(crate) async fn begin(
         mut lease: Lease,
@@ -70,10 +68,14 @@ impl Transaction {
     ) -> Result<Transaction, CallError> {
         let sql = match mode {
             Mode::Read => "BEGIN",
-            Mode::Write => "BEGIN IMMEDIATE",
+            Mode::Write => BEGIN,
         };
         lease.set_keeps_state(true);
-        let begun = lease.execute(sql, &[], deadline).await;
+        let mut begun = lease.execute(sql, &[], deadline).await;
+        if matches!(&begun, Err(CallError::Refused(error)) if error.is_read_only()) {
+            // The transaction may only read, for which it needs no lock.
+            begun = lease.execute("BEGIN", &[], deadline).await;
+        }
         if matches!(begun, Err(CallError::Refused(_))) {
             lease.set_keeps_state(false);
         }
@@ -88,25 +90,18 @@ impl Transaction {
         self
     }
 
-    /// Lets the server check one statement. Returns the number of its parameters.
-    pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, Error> {
-        let deadline = self.prepare(sql, &[]).await?;
-        let count = self.lease.parameters(sql, deadline).await;
-        self.judge(count)
-    }
-
     /// Executes one statement that returns no rows.
     ///
     /// # Errors
     /// [`Error::Sql`] if SQLite refuses the statement; the transaction continues without it, unless SQLite
     /// has rolled it back. [`Error::NotCommitted`] if the transaction is lost.
     pub async fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        if outline(sql).returning {
+        let (outline, params) = (outline(sql), params.as_ref());
+        if outline.returning {
             return Err(returns_rows());
         }
-        let params = params.as_ref();
-        let deadline = self.prepare(sql, params).await?;
-        let result = self.lease.execute(sql, params, deadline).await;
+        let deadline = self.prepare(&outline).await?;
+        let result = execute(&mut self.lease, &Step::new(sql, outline, params, Want::NoRows), deadline).await;
         self.judge(result).map(Executed::from)
     }
 
@@ -115,9 +110,9 @@ impl Transaction {
     /// # Errors
     /// As for [`Transaction::execute`].
     pub async fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let params = params.as_ref();
-        let deadline = self.prepare(sql, params).await?;
-        let rows = self.lease.collect(sql, params, deadline).await;
+        let step = Step::new(sql, outline(sql), params.as_ref(), Want::AllRows);
+        let deadline = self.prepare(&step.outline).await?;
+        let rows = self.lease.run(&step, deadline).await.and_then(Pages::into_rows);
         self.judge(rows)
     }
 
@@ -139,16 +134,17 @@ impl Transaction {
     /// # Errors
     /// As for [`Transaction::execute`].
     pub async fn stream(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'_>, Error> {
-        let params = params.as_ref();
-        let deadline = self.prepare(sql, params).await?;
-        let page = self.lease.query(sql, params, deadline).await;
+        let step = Step::new(sql, outline(sql), params.as_ref(), Want::FirstRows);
+        let deadline = self.prepare(&step.outline).await?;
+        let pages = self.lease.run(&step, deadline).await;
         // The stream may fail later, without notice to the transaction.
         self.is_doubtful = true;
-        let page = self.judge(page)?;
-        Ok(RowStream::new(Holder::Transaction(&mut self.lease), page, self.timeout))
+        let pages = self.judge(pages)?;
+        Ok(RowStream::new(Holder::Borrowed(&mut self.lease), pages, self.timeout))
     }
 
-    /// Executes a text of any number of statements. If one fails, those before it stay in the transaction.
+    /// Executes a text of any number of statements, and drops their rows. If one fails, those before it stay in
+    /// the transaction.
     ///
     /// # Errors
     /// As for [`Transaction::execute`].
@@ -158,8 +154,8 @@ impl Transaction {
         if sql.as_bytes().contains(&0) {
             return Err(Error::Misuse("the SQL text contains a NUL".into()));
         }
-        let result = self.lease.execute_text(sql, deadline).await;
-        self.judge(result).map(drop)
+        let result = self.lease.run_text(sql, deadline).await;
+        self.judge(result)
     }
 
     /// Commits the transaction.
@@ -171,7 +167,7 @@ impl Transaction {
         self.is_ended = true;
         let mut repetition = Repetition::new(self.timeout);
         self.end_stream(repetition.deadline).await?;
-        self.lease.can_commit = true;
+        self.lease.check_idle(repetition.deadline).await.map_err(CallError::for_read)?;
         loop {
             match self.lease.execute("COMMIT", &[], repetition.deadline).await {
                 Ok(_) => {
@@ -199,13 +195,9 @@ impl Transaction {
     }
 
     /// Checks a statement and the state of the transaction. Returns the deadline of the call.
-    async fn prepare(&mut self, sql: &str, params: &[Value]) -> Result<Instant, Error> {
-        let outline = outline(sql);
-        if outline.statements != 1 {
-            return Err(Error::Misuse(format!("expected one statement, found {}", outline.statements)));
-        }
-        value::check(params)?;
-        self.check(&outline).await
+    async fn prepare(&mut self, outline: &Outline) -> Result<Instant, Error> {
+        check_single(outline)?;
+        self.check(outline).await
     }
 
     /// Checks that the transaction is open and stays open with this text. Returns the deadline of the call.
@@ -232,11 +224,11 @@ impl Transaction {
     }
 
     /// Whether no further statement can succeed, because the connection or the leadership has ended.
-    pub(crate) fn is_lost(&mut self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         !self.lease.is_ready() && !self.lease.is_sending_rows()
     }
 
-    fn require_ready(&mut self) -> Result<(), Error> {
+    fn require_ready(&self) -> Result<(), Error> {
         if self.lease.is_ready() {
             return Ok(());
         }
@@ -247,19 +239,8 @@ impl Transaction {
     /// Checks that an earlier error has not rolled back the transaction: further statements would be
     /// committed one by one.
     async fn check_is_open(&mut self, deadline: Instant) -> Result<(), Error> {
-        match self.lease.execute("BEGIN", &[], deadline).await {
-            Err(CallError::Refused(error)) if error.code == ERROR => {
-                self.is_doubtful = false;
-                Ok(())
-            }
-            Ok(_) => {
-                // This is a new transaction, which must not be taken for the old one.
-                let message = "the transaction was rolled back by an earlier error".into();
-                let _ = self.lease.execute("ROLLBACK", &[], deadline).await;
-                Err(Error::Sql(SqlError { code: ABORT_ROLLBACK, message }))
-            }
-            Err(error) => Err(error.for_read()),
-        }
+        self.is_doubtful = !self.lease.is_in_transaction(deadline).await.map_err(CallError::for_read)?;
+        if self.is_doubtful { Err(Error::Sql(SqlError::rolled_back())) } else { Ok(()) }
     }
 
     fn judge<T>(&mut self, result: Result<T, CallError>) -> Result<T, Error> {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::error::Error;
+use super::error::CallError;
 use crate::wire::tuple;
 
 /// Value of SQLite, as a parameter or from a row.
@@ -15,7 +15,7 @@ pub enum Value {
     Integer(i64),
     /// Floating-point number. SQLite stores a NaN as NULL.
     Float(f64),
-    /// Text. As a parameter, it must not contain a NUL character, because the protocol cannot express it.
+    /// Text. A parameter with a NUL character is refused if the leader runs C dqlite or an earlier release.
     Text(String),
     /// Blob. Copies of it share the memory.
     Blob(Bytes),
@@ -96,12 +96,14 @@ macro_rules! params {
     ($($value:expr),+ $(,)?) => { [$($crate::ToValue::to_value(&$value)),+] };
 }
 
-/// Checks parameters. A text with a NUL is an error, because the server would get only the part before it.
-pub(crate) fn check(values: &[Value]) -> Result<(), Error> {
+/// Checks parameters for a server without exact values, which would get only the part of a text before a NUL.
+pub(crate) fn check(values: &[Value]) -> Result<(), CallError> {
     let nul = |value: &Value| matches!(value, Value::Text(text) if text.as_bytes().contains(&0));
     if let Some(position) = values.iter().position(nul) {
         let number = position + 1;
-        return Err(Error::Misuse(format!("parameter {number} is a text with a NUL: send it as a blob")));
+        let text =
+            format!("parameter {number} is a text with a NUL, which the leader would cut: send it as a blob");
+        return Err(CallError::Misuse(text));
     }
     Ok(())
 }
@@ -113,7 +115,7 @@ impl Value {
             Value::Null => tuple::Value::Null,
             Value::Integer(n) => tuple::Value::Integer(*n),
             Value::Float(x) => tuple::Value::Float(*x),
-            Value::Text(text) => tuple::Value::Text(text.as_bytes()),
+            Value::Text(text) => tuple::Value::exact_text(text.as_bytes()),
             Value::Blob(blob) => tuple::Value::Blob(blob),
         }
     }
@@ -125,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_text_with_a_nul_is_refused_and_not_cut() {
-        assert!(matches!(check(&crate::params!["a", "b\0c"]), Err(Error::Misuse(_))));
+        assert!(matches!(check(&crate::params!["a", "b\0c"]), Err(CallError::Misuse(_))));
         assert!(check(&crate::params![b"b\0c", "a"]).is_ok());
     }
 }

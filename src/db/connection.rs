@@ -28,6 +28,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 mod compilation;
+mod state;
 
 /// Response to PREPARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -736,7 +737,9 @@ fn bind(statement: &mut Statement, params: &mut Params) -> Result<(), Failure> {
             Value::Blob(blob) => statement.bind(number, sqlite::Value::Blob(blob)),
             Value::Null => statement.bind(number, sqlite::Value::Null),
             Value::Boolean(n) => statement.bind(number, sqlite::Value::Integer(i64::from(*n != 0))),
-            Value::UnixTime(_) => return Err(failure::BIND_PARAMETERS.into()),
+            Value::UnixTime(_) | Value::SizedText(_) | Value::NullBoolean => {
+                return Err(failure::BIND_PARAMETERS.into());
+            }
         };
         bound.map_err(|_| failure::BIND_PARAMETERS)?;
     }

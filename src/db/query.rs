@@ -47,6 +47,16 @@ impl Declared {
             (_, sqlite::Value::Null) => Value::Null,
         }
     }
+
+    /// Does the same without the three losses of C's protocol: the rest of a text behind a NUL, an empty text
+    /// in a column of dates, and NULL in a BOOLEAN column.
+    fn exact_value(self, value: sqlite::Value<'_>) -> Value<&[u8]> {
+        match (self, value) {
+            (_, sqlite::Value::Text(text)) if text.is_empty() || text.contains(&0) => Value::exact_text(text),
+            (Declared::Boolean, sqlite::Value::Null) => Value::NullBoolean,
+            (_, value) => self.value(value),
+        }
+    }
 }
 
 /// Function that decides whether there is memory for a row of this size in bytes.
@@ -72,6 +82,8 @@ pub struct Query {
     pub slot: Option<usize>,
     /// Whether the statement may write, so that the response must wait for the commit.
     pub writes: bool,
+    /// Whether the client has asked for exact values.
+    pub is_exact: bool,
     /// Savepoint of a statement that writes and returns rows.
     pub(super) undo_point: Option<UndoPoint>,
     names: Vec<Vec<u8>>,
@@ -86,7 +98,17 @@ impl Query {
     pub fn new(statement: Statement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
         let writes = statement.writes();
         let (names, declared) = (Vec::new(), Vec::new());
-        Query { statement, slot, writes, undo_point: None, names, declared, stepped: None, budget }
+        Query {
+            statement,
+            slot,
+            writes,
+            is_exact: false,
+            undo_point: None,
+            names,
+            declared,
+            stepped: None,
+            budget,
+        }
     }
 
     /// Whether other clients cannot write before this query has ended.
@@ -132,7 +154,7 @@ impl Query {
             match step {
                 Step::Done => break Ok(RowsEnd::Done),
                 Step::Row => {
-                    if let Err(error) = encode_row(&run, &self.declared, &mut frame, fits) {
+                    if let Err(error) = encode_row(&run, &self.declared, self.is_exact, &mut frame, fits) {
                         break Err(error);
                     }
                 }
@@ -199,6 +221,7 @@ impl Query {
 fn encode_row(
     run: &Run<'_>,
     declared: &[Declared],
+    is_exact: bool,
     frame: &mut RowsFrame,
     fits: &mut Fits<'_>,
 ) -> Result<(), sqlite::Error> {
@@ -219,7 +242,7 @@ fn encode_row(
                 outcome = Err(error);
                 sqlite::Value::Null
             });
-            row.push(declared.value(value));
+            row.push(if is_exact { declared.exact_value(value) } else { declared.value(value) });
         }
     });
     outcome

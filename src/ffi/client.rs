@@ -191,9 +191,13 @@ pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, mi
 /// Executes SQL without parameters, and ignores the rows. If the text has several statements and one of them
 /// fails, none has an effect. In an open transaction, the statements before the one that fails stay.
 ///
-/// "BEGIN" begins a transaction and takes the write lock. "BEGIN DEFERRED" begins a transaction that only
-/// reads. "COMMIT" and "ROLLBACK" end a transaction, also if they fail. Pass each of these texts alone,
-/// without other statements.
+/// A text with its own BEGIN or COMMIT among other statements runs as a script of sqlite3 does. Statements
+/// that cannot act in a transaction, such as "PRAGMA foreign_keys" and VACUUM, run outside of one: in the
+/// middle of a text, they commit what is before them. In both cases, what was committed before an error stays,
+/// and the text of the error says so.
+///
+/// As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED" takes
+/// it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_exec(client: *mut ClientHandle, sql: *const c_char) -> c_int {
     call(client, |session, interruption| {
@@ -259,3 +263,7 @@ pub unsafe extern "C" fn dqlite_client_errmsg(client: *mut ClientHandle) -> *con
 pub unsafe extern "C" fn dqlite_client_errcode(client: *mut ClientHandle) -> c_int {
     guarded(|| Ok(objects::client(client).map_or(0, |client| client.failure.lock().sql_code)))
 }
+
+#[cfg(test)]
+#[path = "client_test.rs"]
+mod tests;

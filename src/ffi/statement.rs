@@ -138,8 +138,9 @@ pub unsafe extern "C" fn dqlite_client_bind_blob(
 /// Executes a statement, or continues to its next row.
 ///
 /// Outside of a transaction, the first step of a statement that writes also commits it. The rows of a SELECT
-/// arrive while the program reads them, so a result may have any size. In all other cases, the rows are kept
-/// in memory, up to 1 GiB.
+/// arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB, if
+/// the statement writes, and if another statement runs before their end while the client has a transaction or
+/// temporary tables.
 ///
 /// Returns DQLITE_CLIENT_ROW if there is a row, whose values the column functions return; DQLITE_CLIENT_DONE
 /// after the last row; or the code of an error. After DQLITE_CLIENT_DONE and after an error, the statement
@@ -239,7 +240,7 @@ pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, i
     column(stmt, index, NULL, |cell, _| match cell {
         Cell::Integer(_) | Cell::UnixTime(_) | Cell::Boolean(_) => INTEGER,
         Cell::Float(_) => FLOAT,
-        Cell::Text(_) => TEXT,
+        Cell::Text(_) | Cell::SizedText(_) => TEXT,
         Cell::Iso8601(text) => {
             if text.is_empty() {
                 NULL
@@ -248,7 +249,7 @@ pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, i
             }
         }
         Cell::Blob(_) => BLOB,
-        Cell::Null => NULL,
+        Cell::Null | Cell::NullBoolean => NULL,
     })
 }
 
@@ -257,7 +258,7 @@ pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, i
 pub unsafe extern "C" fn dqlite_client_column_int64(stmt: *mut StatementHandle, index: c_int) -> i64 {
     column(stmt, index, 0, |cell, _| match cell {
         Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => *n,
-        Cell::Text(text) => parse(text).unwrap_or_else(|| parse::<f64>(text).unwrap_or_default() as i64),
+        Cell::Text(text) | Cell::Iso8601(text) => parse(text).unwrap_or_else(|| number(cell) as i64),
         cell => number(cell) as i64,
     })
 }
@@ -268,7 +269,8 @@ pub unsafe extern "C" fn dqlite_client_column_double(stmt: *mut StatementHandle,
     column(stmt, index, 0.0, |cell, _| number(cell))
 }
 
-/// Returns a value as a text that ends with a NUL. It is valid until the next step, reset or finalize.
+/// Returns a value as a text that ends with a NUL. It may contain further NULs: dqlite_client_column_bytes
+/// returns its size. It is valid until the next step, reset or finalize.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_column_text(
     stmt: *mut StatementHandle,
@@ -322,26 +324,32 @@ fn shown_name<'a>(shown: &'a mut Vec<Box<[u8]>>, name: &[u8]) -> &'a [u8] {
 /// Returns a value as a text with a NUL at the end, which stays in `shown`. NULL has none.
 fn shown_text<'a>(cell: &Cell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [u8]> {
     let text = match cell {
-        Cell::Null => return None,
+        Cell::Null | Cell::NullBoolean => return None,
         Cell::Iso8601(text) if text.is_empty() => return None,
         _ if shown.is_some() => return shown.as_deref(),
-        Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) => terminated(bytes),
+        Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) => {
+            terminated(bytes)
+        }
         Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => terminated(n.to_string().as_bytes()),
         Cell::Float(x) => terminated(format!("{x:?}").as_bytes()),
     };
     Some(shown.insert(text))
 }
 
+/// Returns the number in a text. Rust would also take the words "inf", "infinity" and "NaN" for numbers.
 fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
-    std::str::from_utf8(text).ok()?.trim().parse().ok()
+    let text = std::str::from_utf8(text).ok().filter(|_| text.iter().any(u8::is_ascii_digit));
+    text?.trim().parse().ok()
 }
 
 fn number(cell: &Cell) -> f64 {
     match cell {
         Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => *n as f64,
         Cell::Float(x) => *x,
-        Cell::Text(text) | Cell::Iso8601(text) | Cell::Blob(text) => parse(text).unwrap_or_default(),
-        Cell::Null => 0.0,
+        Cell::Text(text) | Cell::SizedText(text) | Cell::Iso8601(text) | Cell::Blob(text) => {
+            parse(text).unwrap_or_default()
+        }
+        Cell::Null | Cell::NullBoolean => 0.0,
     }
 }
 

@@ -5,6 +5,7 @@
 //! them.
 
 mod changes;
+mod options;
 
 use super::busy_polling::{BusyPolling, RequestCounter};
 use super::client::{Client, Closed};
@@ -30,6 +31,7 @@ use crate::wire::changes::Position;
 use crate::wire::failure;
 use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
+use crate::wire::options::{ConnectionState, Options};
 use crate::wire::request::{Request, Server, status_table};
 use crate::wire::response::{self, ClusterFormat, ExecResult, FileEntry, ServerEntry, Stmt};
 use crate::wire::role::Role as WireRole;
@@ -109,6 +111,8 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         has_timed_out: false,
         out,
         rows_charge: None,
+        options: Options::default(),
+        reported: ConnectionState::default(),
     };
     loop {
         for _ in 0..session.requests_in_a_row() {
@@ -138,6 +142,10 @@ struct Session {
     out: BytesMut,
     /// Charge for the largest piece of rows that the current request has had in `out`.
     rows_charge: Option<Charge>,
+    /// Extensions of the protocol for which the client has asked.
+    options: Options,
+    /// State of the database connection as the client knows it.
+    reported: ConnectionState,
 }
 
 impl Session {
@@ -179,8 +187,14 @@ impl Session {
     }
 
     async fn serve(&mut self, request: Result<Request, Failure>) -> Result<(), Closed> {
+        let mut executes_sql = false;
         let outcome = match request {
-            Ok(request) => self.answer(request).await?,
+            Ok(mut request) => {
+                if let Some(params) = request.params_mut() {
+                    (params.is_exact, executes_sql) = (self.options.exact_values, true);
+                }
+                self.answer(request).await?
+            }
             Err(failure) => Err(failure),
         };
         if let Some(connection) = &self.connection {
@@ -197,6 +211,9 @@ impl Session {
                 self.await_transfer().await;
             }
             response::failure(&mut self.out, code, text.as_bytes());
+        }
+        if executes_sql && let Some(state) = self.unreported_state() {
+            self.report(state).await?;
         }
         let _charge = self.rows_charge.take();
         self.suspend();
@@ -359,6 +376,7 @@ impl Session {
             Request::Leader => self.leader().await,
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
             Request::Open { name, .. } => self.open(&name).await?,
+            Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
             Request::Prepare { db, sql, schema } => {
                 let allow_tail = schema == Schema::V1;
                 let stmt = self.require_leadership()?.connection(db)?.prepare(&sql, allow_tail).await?;
@@ -502,7 +520,10 @@ impl Session {
             Err(failure) => Err(failure),
         };
         match begun {
-            Ok(query) => self.stream(query).await,
+            Ok(mut query) => {
+                query.is_exact = self.options.exact_values;
+                self.stream(query).await
+            }
             Err(failure) => Ok(Err(failure)),
         }
     }

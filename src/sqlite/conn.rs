@@ -350,6 +350,13 @@ impl Connection {
         unsafe { ffi::sqlite3_last_insert_rowid(self.inner.handle) }
     }
 
+    /// Sets the result of [`Connection::last_insert_rowid`].
+    pub fn set_last_insert_rowid(&self, id: i64) {
+        let _guard = self.inner.enter();
+        // SAFETY: the handle is open and locked.
+        unsafe { ffi::sqlite3_set_last_insert_rowid(self.inner.handle, id) }
+    }
+
     /// Returns the number of rows that the last INSERT, UPDATE or DELETE changed.
     pub fn changes(&self) -> u64 {
         let _guard = self.inner.enter();

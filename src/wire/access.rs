@@ -46,6 +46,7 @@ impl Access {
             | Request::Interrupt { .. }
             | Request::Changes { .. }
             | Request::Digest { .. }
+            | Request::Options { .. }
             | Request::Dump { .. } => Access::Dump,
             Request::Open { .. }
             | Request::Prepare { .. }

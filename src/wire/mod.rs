@@ -17,6 +17,7 @@ pub mod failure;
 pub mod files;
 pub mod frame;
 pub mod handshake;
+pub mod options;
 #[cfg(feature = "node")]
 pub mod raft;
 #[cfg(feature = "node")]

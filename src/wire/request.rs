@@ -14,7 +14,7 @@
 //! ```
 //!
 //! CLUSTER also returns tables about the node: see [`STATUS_TABLES`]. With [`CHANGES_FORMAT`] it is another
-//! request, see [`super::changes`].
+//! request, see [`super::changes`], and so it is with [`OPTIONS_FORMAT`], see [`super::options`].
 //!
 //! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
 //! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
@@ -28,6 +28,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::Position;
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
+use super::options::{OPTIONS_FORMAT, Options};
 use super::tuple::{self, Params, Schema, TooManyParams, Value};
 use crate::codec::{Reader, Truncated, Writer};
 
@@ -246,6 +247,13 @@ pub enum Request {
         /// Name of the database.
         name: Bytes,
     },
+    /// CLUSTER with [`OPTIONS_FORMAT`].
+    Options {
+        /// Extensions that the client wants.
+        options: Options,
+        /// Row id of the client's last INSERT on an earlier connection, or 0.
+        last_insert_id: i64,
+    },
 }
 
 /// Body of EXEC and QUERY.
@@ -374,12 +382,22 @@ impl Request {
             Request::Assign { .. } => RequestType::Assign,
             Request::Remove { .. } => RequestType::Remove,
             Request::Dump { .. } => RequestType::Dump,
-            Request::Cluster { .. } | Request::Changes { .. } | Request::Digest { .. } => {
-                RequestType::Cluster
-            }
+            Request::Cluster { .. }
+            | Request::Changes { .. }
+            | Request::Digest { .. }
+            | Request::Options { .. } => RequestType::Cluster,
             Request::Transfer { .. } => RequestType::Transfer,
             Request::Describe { .. } => RequestType::Describe,
             Request::Weight { .. } => RequestType::Weight,
+        }
+    }
+
+    /// Returns the parameters if this request executes SQL.
+    pub fn params_mut(&mut self) -> Option<&mut Params> {
+        match self {
+            Request::Exec(statement) | Request::Query(statement) => Some(&mut statement.params),
+            Request::ExecSql(sql) | Request::QuerySql(sql) => Some(&mut sql.params),
+            _ => None,
         }
     }
 
@@ -447,6 +465,11 @@ impl Request {
                 out.put_u64_le(*wait_ms);
                 out.put_text(name);
             }
+            Request::Options { options, last_insert_id } => {
+                out.put_u64_le(OPTIONS_FORMAT);
+                out.put_u64_le(options.bits());
+                out.put_i64_le(*last_insert_id);
+            }
         }
         Ok(())
     }
@@ -511,6 +534,10 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
                 Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
             }
             DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
+            OPTIONS_FORMAT => Request::Options {
+                options: Options::from_bits(body.u64()?),
+                last_insert_id: body.u64()? as i64,
+            },
             format => Request::Cluster { format },
         },
         RequestType::Transfer => Request::Transfer { id: body.u64()? },

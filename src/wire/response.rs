@@ -10,12 +10,14 @@
 //! 4 DB        u32 id, u32 zero
 //! 5 STMT      u32 db, u32 id, u64 parameters [, u64 offset of the tail: schema 1]
 //! 128 CHANGES see [`super::changes`]
+//! 129 OPTIONS, 130 STATE see [`super::options`]
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::changes::{self, Changes};
 use super::frame::{self, Header, TooLarge};
+use super::options::{ConnectionState, Options};
 use super::rows::Rows;
 use super::tuple::{self, Schema};
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -48,6 +50,10 @@ pub enum ResponseType {
     Metadata = 10,
     /// Response to CHANGES, unless that is FILES.
     Changes = 128,
+    /// Response to OPTIONS.
+    Options = 129,
+    /// State of the connection, before a response.
+    State = 130,
 }
 
 impl ResponseType {
@@ -56,6 +62,7 @@ impl ResponseType {
         use ResponseType::*;
         [Failure, Server, Welcome, Servers, Db, Stmt, Result, Rows, Empty, Files, Metadata, Changes]
             .into_iter()
+            .chain([Options, State])
             .find(|known| *known as u8 == kind)
     }
 }
@@ -105,7 +112,7 @@ pub struct Stmt {
 }
 
 /// Response to EXEC and EXEC_SQL.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct ExecResult {
     /// Last insert id of the connection.
     pub last_insert_id: i64,
@@ -122,7 +129,7 @@ pub struct FileEntry<'a> {
     pub size: u64,
 }
 
-fn put(out: &mut BytesMut, kind: ResponseType, schema: u8, body: impl FnOnce(&mut BytesMut)) {
+pub(super) fn put(out: &mut BytesMut, kind: ResponseType, schema: u8, body: impl FnOnce(&mut BytesMut)) {
     let start = frame::begin(out);
     body(out);
     frame::end(out, start, kind as u8, schema).expect("only ROWS and FILES can outgrow a header");
@@ -294,6 +301,10 @@ pub enum Response {
     },
     /// CHANGES.
     Changes(Changes),
+    /// OPTIONS.
+    Options(Options),
+    /// STATE.
+    State(ConnectionState),
 }
 
 /// Reason why a response cannot be decoded.
@@ -345,6 +356,8 @@ impl Response {
             ResponseType::Files => Response::Files(decode_files(&mut body)?),
             ResponseType::Metadata => Response::Metadata { failure_domain: body.u64()?, weight: body.u64()? },
             ResponseType::Changes => Response::Changes(changes::decode(&mut body)?),
+            ResponseType::Options => Response::Options(Options::from_bits(body.u64()?)),
+            ResponseType::State => Response::State(ConnectionState::decode(&mut body)?),
         })
     }
 }

@@ -12,7 +12,11 @@
 //!              BLOB 4                   blob
 //!              NULL 5                   one word
 //!              BOOLEAN 11               u64
+//!              SIZED_TEXT 12            blob
+//!              NULL_BOOLEAN 13          one word
 //! ```
+//!
+//! The last two exist only on connections with exact values, see [`super::options`].
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -27,6 +31,8 @@ const NULL: u8 = 5;
 const UNIX_TIME: u8 = 9;
 const ISO8601: u8 = 10;
 const BOOLEAN: u8 = 11;
+const SIZED_TEXT: u8 = 12;
+const NULL_BOOLEAN: u8 = 13;
 
 /// Value of a parameter or of a column. `B` contains the bytes: a slice that SQLite owns when encoding,
 /// [`Bytes`] of the frame when decoding.
@@ -49,9 +55,18 @@ pub enum Value<B> {
     Iso8601(B),
     /// Integer from a BOOLEAN column, not converted. As a parameter, it is 0 or 1.
     Boolean(i64),
+    /// Text that may contain NULs. It is decoded as [`Value::Text`].
+    SizedText(B),
+    /// NULL from a BOOLEAN column. Never a parameter.
+    NullBoolean,
 }
 
 impl<B: AsRef<[u8]>> Value<B> {
+    /// Returns the form of a text that keeps all its bytes.
+    pub fn exact_text(text: B) -> Value<B> {
+        if text.as_ref().contains(&0) { Value::SizedText(text) } else { Value::Text(text) }
+    }
+
     fn code(&self) -> u8 {
         match self {
             Value::Integer(_) => INTEGER,
@@ -62,13 +77,17 @@ impl<B: AsRef<[u8]>> Value<B> {
             Value::UnixTime(_) => UNIX_TIME,
             Value::Iso8601(_) => ISO8601,
             Value::Boolean(_) => BOOLEAN,
+            Value::SizedText(_) => SIZED_TEXT,
+            Value::NullBoolean => NULL_BOOLEAN,
         }
     }
 
     /// Returns the length of a text or a blob in bytes, otherwise 0.
     fn size(&self) -> usize {
         match self {
-            Value::Text(bytes) | Value::Iso8601(bytes) | Value::Blob(bytes) => bytes.as_ref().len(),
+            Value::Text(bytes) | Value::SizedText(bytes) | Value::Iso8601(bytes) | Value::Blob(bytes) => {
+                bytes.as_ref().len()
+            }
             _ => 0,
         }
     }
@@ -78,8 +97,8 @@ impl<B: AsRef<[u8]>> Value<B> {
             Value::Integer(n) | Value::UnixTime(n) | Value::Boolean(n) => out.put_i64_le(*n),
             Value::Float(x) => out.put_f64_le(*x),
             Value::Text(text) | Value::Iso8601(text) => out.put_text(text.as_ref()),
-            Value::Blob(blob) => out.put_blob(blob.as_ref()),
-            Value::Null => out.put_u64_le(0),
+            Value::Blob(blob) | Value::SizedText(blob) => out.put_blob(blob.as_ref()),
+            Value::Null | Value::NullBoolean => out.put_u64_le(0),
         }
     }
 }
@@ -108,6 +127,8 @@ fn decode(code: u8, values: &mut Reader) -> Result<Value<Bytes>, ValueError> {
         UNIX_TIME => Value::UnixTime(values.u64()? as i64),
         ISO8601 => Value::Iso8601(values.text()?),
         BOOLEAN => Value::Boolean(values.u64()? as i64),
+        SIZED_TEXT => Value::Text(values.blob()?),
+        NULL_BOOLEAN => values.u64().map(|_| Value::NullBoolean)?,
         _ => return Err(ValueError::UnknownType { code }),
     })
 }
@@ -146,12 +167,14 @@ impl Schema {
 pub struct Params {
     types: Reader,
     values: Reader,
+    /// Whether the client has asked for exact values.
+    pub is_exact: bool,
 }
 
 impl Params {
     /// Returns an empty list of parameters.
     pub fn none() -> Params {
-        Params { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()) }
+        Params { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()), is_exact: false }
     }
 
     /// Decodes the header of the tuple that fills the rest of `body`. An empty rest means no parameters.
@@ -167,7 +190,7 @@ impl Params {
         let types = body.take(count)?;
         let header = schema.count_size() + count;
         body.take(pad8(header) - header)?;
-        Ok(Params { types: Reader::new(types), values: Reader::new(body.take_all()) })
+        Ok(Params { types: Reader::new(types), values: Reader::new(body.take_all()), is_exact: false })
     }
 
     /// Returns a tuple with the given values, for [`Params::encode`].
@@ -177,7 +200,7 @@ impl Params {
         let count = types.len();
         values.for_each(|value| value.encode(&mut types));
         let values = types.split_off(count);
-        Params { types: Reader::new(types.into()), values: Reader::new(values.into()) }
+        Params { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
     }
 
     /// Appends the tuple to `out`, without the values that were already taken. Appends nothing if no value is
@@ -236,8 +259,9 @@ impl Iterator for Params {
     fn next(&mut self) -> Option<Self::Item> {
         let code = self.types.u8().ok()?;
         let value = match code {
-            // C accepts this type in rows only.
-            UNIX_TIME => Err(ValueError::UnknownType { code }),
+            // C accepts UNIXTIME in rows only.
+            UNIX_TIME | NULL_BOOLEAN => Err(ValueError::UnknownType { code }),
+            SIZED_TEXT if !self.is_exact => Err(ValueError::UnknownType { code }),
             _ => decode(code, &mut self.values),
         };
         Some(match value {

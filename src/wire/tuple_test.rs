@@ -15,12 +15,13 @@ fn owned(value: &Value<&[u8]>) -> Value<Bytes> {
     match *value {
         Value::Integer(n) => Value::Integer(n),
         Value::Float(x) => Value::Float(x),
-        Value::Text(text) => Value::Text(Bytes::copy_from_slice(text)),
+        Value::Text(text) | Value::SizedText(text) => Value::Text(Bytes::copy_from_slice(text)),
         Value::Blob(blob) => Value::Blob(Bytes::copy_from_slice(blob)),
         Value::Null => Value::Null,
         Value::UnixTime(n) => Value::UnixTime(n),
         Value::Iso8601(text) => Value::Iso8601(Bytes::copy_from_slice(text)),
         Value::Boolean(n) => Value::Boolean(n),
+        Value::NullBoolean => Value::NullBoolean,
     }
 }
 
@@ -131,6 +132,8 @@ fn borrowed(value: &Value<Vec<u8>>) -> Value<&[u8]> {
         Value::UnixTime(n) => Value::UnixTime(*n),
         Value::Iso8601(text) => Value::Iso8601(text),
         Value::Boolean(n) => Value::Boolean(*n),
+        Value::SizedText(text) => Value::SizedText(text),
+        Value::NullBoolean => Value::NullBoolean,
     }
 }
 

@@ -79,7 +79,9 @@ pub fn response(frame: &[u8], format: ClusterFormat) -> Result<Bytes, String> {
             }
         }
         Response::Metadata { failure_domain, weight } => response::metadata(&mut out, failure_domain, weight),
-        Response::Changes(_) => return Err("only servers of this library send changes".into()),
+        Response::Changes(_) | Response::Options(_) | Response::State(_) => {
+            return Err("only servers of this library send this response".into());
+        }
     }
     Ok(out.freeze())
 }
@@ -106,6 +108,8 @@ fn borrow(value: &Value<Bytes>) -> Value<&[u8]> {
         Value::Null => Value::Null,
         Value::UnixTime(n) => Value::UnixTime(*n),
         Value::Iso8601(text) => Value::Iso8601(text),
+        Value::SizedText(text) => Value::SizedText(text),
+        Value::NullBoolean => Value::NullBoolean,
         Value::Boolean(n) => Value::Boolean(*n),
     }
 }

@@ -71,6 +71,12 @@ for path in glob.glob(f"{CONFORMANCE}/wire/*.json"):
     for target in "requests", "conversation":
         write(target, bytes.fromhex(recorded.get("sent_hex") or ""))
     write("responses", bytes.fromhex(recorded.get("received_hex") or ""))
+# No recording has OPTIONS: OPEN, OPTIONS, and QUERY_SQL with a text that has a NUL. Then OPTIONS and STATE as responses.
+options = struct.pack("<Q IBxH 8sQ8s IBxH QQq", 1, 3, 3, 0, b"app", 0, b"", 3, 16, 0, 0x6F7074696F6E7300, 3, 7)
+options += struct.pack("<IBxH Q16s BB6xQ8s", 6, 9, 0, 0, b"SELECT ?", 1, 12, 3, b"a\0b")
+for target in "requests", "conversation":
+    write(target, options)
+write("responses", struct.pack("<IBxH Q IBxH qQQ", 1, 129, 0, 3, 3, 130, 0, 7, 1, 1))
 for path in glob.glob(f"{CONFORMANCE}/raft-rpc/*.json"):
     for message in load(path).get("messages", []):
         write("messages", bytes.fromhex(message.get("hex") or ""))

@@ -8,6 +8,7 @@ mod app;
 mod changes;
 mod clients;
 mod cluster;
+mod connection;
 mod edges;
 mod effects;
 mod hostile;

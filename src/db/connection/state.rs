@@ -1,0 +1,22 @@
+//! State of the SQLite connection that a client mirrors, so that it can continue on another connection.
+
+use super::DatabaseConnection;
+use crate::db::Failure;
+use crate::wire::options::ConnectionState;
+use crate::wire::response::ExecResult;
+
+impl DatabaseConnection {
+    /// Returns the state, or `None` if the connection to SQLite had to be closed.
+    pub fn state(&self) -> Option<ConnectionState> {
+        let sqlite = self.sqlite.as_ref()?;
+        let counters =
+            ExecResult { last_insert_id: sqlite.last_insert_rowid(), rows_affected: sqlite.changes() };
+        Some(ConnectionState { counters, is_in_transaction: !sqlite.autocommit() })
+    }
+
+    /// Sets the result of `last_insert_rowid()`.
+    pub fn set_last_insert_id(&self, id: i64) -> Result<(), Failure> {
+        self.sqlite()?.set_last_insert_rowid(id);
+        Ok(())
+    }
+}

@@ -1,0 +1,83 @@
+//! OPTIONS, with which a client asks for extensions of the protocol on its connection, and the response
+//! STATE, which is one of them. OPTIONS follows OPEN and is a format of CLUSTER. C dqlite and earlier releases
+//! answer it with a failure or with the list of servers.
+//!
+//! ```text
+//! request 16     u64 "options\0", u64 flags, i64 last insert id
+//! 129 OPTIONS    u64 flags that are in force
+//! 130 STATE      i64 last insert id, u64 rows affected, u64 flags: 1 in a transaction
+//! ```
+//!
+//! Receivers ignore unknown flags and further words, so that a later release can add both.
+
+use bytes::{BufMut, BytesMut};
+
+use super::response::{self, ExecResult, ResponseType};
+use crate::codec::{Reader, Truncated};
+
+/// Format of CLUSTER that makes it the request OPTIONS: "options" in ASCII.
+pub const OPTIONS_FORMAT: u64 = 0x6f70_7469_6f6e_7300;
+
+const EXACT_VALUES: u64 = 1;
+const REPORTS_STATE: u64 = 2;
+const IN_TRANSACTION: u64 = 1;
+
+/// Extensions of the protocol on a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Options {
+    /// Whether rows and parameters have the types that keep every value: see [`super::tuple`].
+    pub exact_values: bool,
+    /// Whether STATE precedes the last frame of a response to EXEC, QUERY, EXEC_SQL or QUERY_SQL, also of a
+    /// failure, if the state has changed. The state begins with the id in OPTIONS, and zeros.
+    pub reports_state: bool,
+}
+
+impl Options {
+    /// Returns the flags.
+    pub fn bits(self) -> u64 {
+        u64::from(self.exact_values) * EXACT_VALUES + u64::from(self.reports_state) * REPORTS_STATE
+    }
+
+    /// Returns the known options among these flags.
+    pub fn from_bits(flags: u64) -> Options {
+        Options { exact_values: flags & EXACT_VALUES != 0, reports_state: flags & REPORTS_STATE != 0 }
+    }
+
+    /// Appends the response to OPTIONS.
+    pub fn encode(self, out: &mut BytesMut) {
+        response::put(out, ResponseType::Options, 0, |out| out.put_u64_le(self.bits()));
+    }
+}
+
+/// State of a SQLite connection between two statements.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct ConnectionState {
+    /// Row id of the last INSERT, and number of rows that the last INSERT, UPDATE or DELETE changed.
+    pub counters: ExecResult,
+    /// Whether a transaction is open.
+    pub is_in_transaction: bool,
+}
+
+impl ConnectionState {
+    /// Returns the state after OPTIONS with this id.
+    pub fn initial(last_insert_id: i64) -> ConnectionState {
+        ConnectionState {
+            counters: ExecResult { last_insert_id, rows_affected: 0 },
+            is_in_transaction: false,
+        }
+    }
+
+    /// Appends the response STATE.
+    pub fn encode(self, out: &mut BytesMut) {
+        response::put(out, ResponseType::State, 0, |out| {
+            out.put_i64_le(self.counters.last_insert_id);
+            out.put_u64_le(self.counters.rows_affected);
+            out.put_u64_le(u64::from(self.is_in_transaction) * IN_TRANSACTION);
+        });
+    }
+
+    pub(super) fn decode(body: &mut Reader) -> Result<ConnectionState, Truncated> {
+        let counters = ExecResult { last_insert_id: body.u64()? as i64, rows_affected: body.u64()? };
+        Ok(ConnectionState { counters, is_in_transaction: body.u64()? & IN_TRANSACTION != 0 })
+    }
+}

@@ -1,0 +1,226 @@
+//! State of a connection, batches and exact values, through the client of this crate.
+
+use crate::support::{Cell, TestNode, free_address, text};
+use dqlite::blocking::{Connection, Database};
+use dqlite::internals::wire::options::{ConnectionState, Options};
+use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::response::{ExecResult, Response};
+use dqlite::{Client, Error, Role, Value, params};
+use std::time::Duration;
+
+const LIBRARY: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY);
+    CREATE TABLE book (author REFERENCES author ON DELETE CASCADE);
+    INSERT INTO author VALUES (1), (2); INSERT INTO book VALUES (1), (2), (2)";
+const REBUILD: &str =
+    "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT id, '' FROM author;
+    DROP TABLE author; ALTER TABLE new RENAME TO author";
+const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n";
+
+/// Cluster of one or two voters with the tables of [`LIBRARY`].
+struct Library {
+    nodes: Vec<TestNode>,
+    db: Database,
+    runtime: tokio::runtime::Runtime,
+    admin: Client,
+    _directories: Vec<tempfile::TempDir>,
+}
+
+impl Library {
+    fn start(voters: u64) -> Library {
+        let directories: Vec<_> = (0..voters).map(|_| tempfile::tempdir().unwrap()).collect();
+        let start =
+            |id| TestNode::start_member(id, free_address(), directories[id as usize - 1].path(), |_| {});
+        let nodes: Vec<TestNode> = (1..=voters).map(start).collect();
+        let client = || Client::new(nodes.iter().map(|node| node.address.to_string()));
+        let (runtime, admin) = (tokio::runtime::Runtime::new().unwrap(), client());
+        for (id, node) in (1..).zip(&nodes).skip(1) {
+            runtime.block_on(admin.add(id, &node.address.to_string())).unwrap();
+            runtime.block_on(admin.assign(id, Role::Voter)).unwrap();
+        }
+        let db = Database::new(client().database("app")).unwrap();
+        db.execute_batch(LIBRARY).unwrap();
+        Library { nodes, db, runtime, admin, _directories: directories }
+    }
+
+    fn change_leader(&self) {
+        self.runtime.block_on(self.admin.transfer(None)).unwrap();
+    }
+
+    fn count(&self, table: &str) -> i64 {
+        self.db.query_as(&format!("SELECT count(*) FROM {table}"), params![]).unwrap()[0]
+    }
+}
+
+fn number(connection: &mut Connection, sql: &str) -> Result<i64, Error> {
+    connection.query_as(sql, params![]).map(|numbers| numbers[0])
+}
+
+#[track_caller]
+fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, words: &str) {
+    let text = result.unwrap_err().to_string();
+    assert!(text.contains(words), "{text}");
+}
+
+#[test]
+fn a_table_is_rebuilt_in_a_batch_without_losing_its_children() {
+    let library = Library::start(1);
+    for batch in [
+        format!("PRAGMA foreign_keys = OFF; {REBUILD}"),
+        format!("PRAGMA journal_mode; DELETE FROM book WHERE 0; PRAGMA foreign_keys(0); {REBUILD}; VACUUM"),
+        format!(
+            "PRAGMA foreign_keys=0; BEGIN; {REBUILD}; PRAGMA foreign_key_check; COMMIT; PRAGMA foreign_keys=1"
+        ),
+    ] {
+        library.db.execute_batch(&batch).unwrap();
+        assert_eq!(library.count("book"), 3, "{batch}");
+        assert_eq!(library.db.query_as::<i64>("PRAGMA foreign_keys", params![]).unwrap(), [1], "{batch}");
+    }
+}
+
+#[test]
+fn a_batch_that_fails_says_whether_a_part_is_committed() {
+    let library = Library::start(1);
+    let error =
+        library.db.execute_batch("PRAGMA foreign_keys = 0; DELETE FROM book; SELECT missing").unwrap_err();
+    assert_eq!(error.sql().unwrap().message, "no such column: missing");
+    assert_says(library.db.execute_batch("BEGIN; DELETE FROM book"), "left a transaction open");
+    assert_eq!(library.count("book"), 3);
+    let script = "INSERT INTO book VALUES (1); BEGIN; DELETE FROM book; SELECT missing; COMMIT";
+    assert_says(library.db.execute_batch(script), "earlier statements of the batch are committed");
+    assert_eq!(library.count("book"), 4);
+
+    let writer = library.db.begin().unwrap();
+    library.db.execute_batch("SELECT 1; SELECT * FROM book").expect("reads need no lock");
+    writer.rollback();
+}
+
+#[test]
+fn the_pool_refuses_what_it_would_forget_and_accepts_what_changes_nothing() {
+    let Library { db, nodes, .. } = &Library::start(1);
+    for sql in [
+        "PRAGMA foreign_keys = OFF",
+        "pragma main.query_only(1);",
+        "PRAGMA case_sensitive_like = true",
+        "PRAGMA defer_foreign_keys = ON",
+        "PRAGMA auto_vacuum = FULL",
+        "CREATE TEMP TABLE t (a)",
+        "CREATE VIEW temp.v AS SELECT 1",
+        "ATTACH '' AS other",
+    ] {
+        for result in [db.execute(sql, []).map(drop), db.query(sql, []).map(drop), db.execute_batch(sql)] {
+            assert!(matches!(result, Err(Error::Misuse(_))), "{sql}: {result:?}");
+            assert_says(result, "use `connection()`, or `setup`");
+        }
+    }
+    for sql in
+        ["PRAGMA foreign_keys = ON", "PRAGMA user_version = 3", "PRAGMA table_info(book)", "PRAGMA optimize"]
+    {
+        db.execute(sql, []).unwrap();
+        db.query(sql, []).unwrap();
+        db.execute_batch(&format!("{sql}; PRAGMA query_only = 0")).unwrap();
+    }
+    let client = Client::builder([nodes[0].address.to_string()])
+        .setup("PRAGMA secure_delete = 1; PRAGMA foreign_keys = 0");
+    let db = Database::new(client.build().database("app")).unwrap();
+    db.execute("PRAGMA foreign_keys = OFF", []).unwrap();
+    assert_eq!(number(&mut db.connection(), "PRAGMA foreign_keys").unwrap(), 0);
+}
+
+#[test]
+fn settings_and_the_row_id_outlive_a_leader_and_other_losses_are_reported() {
+    let library = Library::start(2);
+    let mut connection = library.db.connection();
+    connection.execute_batch("PRAGMA foreign_keys = OFF; INSERT INTO author VALUES (7), (8)").unwrap();
+    connection.execute_batch("BEGIN; PRAGMA foreign_keys = ON; DELETE FROM book WHERE author = 2").unwrap();
+    library.change_leader();
+    for sql in ["DELETE FROM book", "SELECT 1", "COMMIT"] {
+        assert!(matches!(connection.execute(sql, []), Err(Error::NotCommitted(_))), "{sql}");
+    }
+    assert!(!connection.is_in_transaction());
+    assert_eq!(number(&mut connection, "SELECT last_insert_rowid()").unwrap(), 8);
+    assert_says(number(&mut connection, "SELECT changes()"), "changes() was lost");
+    connection.execute_batch(REBUILD).unwrap();
+    assert_eq!(library.count("book"), 3);
+
+    connection.execute_batch("ATTACH '' AS other; CREATE TEMP TABLE book (a)").unwrap();
+    library.change_leader();
+    assert_says(number(&mut connection, "SELECT 1"), "were lost with the connection");
+    assert_says(connection.execute("DELETE FROM \"Book\"", []), "write main.book");
+    assert_eq!(number(&mut connection, "SELECT count(*) FROM main.book").unwrap(), 3);
+    connection.execute_batch("CREATE TEMP TABLE book (a); DELETE FROM book; DROP TABLE book").unwrap();
+    connection.execute("PRAGMA query_only = 1", []).unwrap();
+    library.change_leader();
+    assert_eq!(connection.execute("DELETE FROM book", []).unwrap_err().sql().unwrap().code, 8);
+    assert_eq!(library.count("book"), 3);
+}
+
+#[test]
+fn a_dropped_stream_keeps_the_transaction_and_a_dropped_call_frees_its_lock() {
+    let library = Library::start(1);
+    library.runtime.block_on(async {
+        let db = library.admin.database("app");
+        let mut connection = db.connection();
+        connection.execute_batch("PRAGMA foreign_keys = OFF; BEGIN; DELETE FROM author").await.unwrap();
+        let mut rows = connection.stream(ENDLESS, []).await.unwrap();
+        assert_eq!(rows.columns().collect::<Vec<_>>(), ["i"]);
+        rows.next().await.unwrap().unwrap();
+        assert_eq!(connection.query_as::<i64>("SELECT count(*) FROM author", []).await.unwrap(), [0]);
+
+        let call = connection.execute(ENDLESS, []);
+        assert!(tokio::time::timeout(Duration::from_millis(50), call).await.is_err());
+        assert!(connection.is_transaction_lost());
+        db.execute("INSERT INTO author VALUES (3)", []).await.unwrap();
+        connection.execute("ROLLBACK", []).await.unwrap();
+        assert_eq!(connection.execute("DELETE FROM author", []).await.unwrap().rows_affected, 3);
+
+        connection.set_timeout(Duration::from_millis(50));
+        assert!(matches!(connection.execute(ENDLESS, []).await, Err(Error::NotCommitted(_))));
+    });
+    assert_eq!(library.count("book"), 3);
+}
+
+#[test]
+fn values_are_exact_for_this_client_and_those_of_c_for_others() {
+    let Library { db, nodes, .. } = &Library::start(1);
+    db.execute("CREATE TABLE t (done BOOLEAN, due DATETIME, at DATE, note TEXT)", []).unwrap();
+    let values = params![None::<bool>, "", None::<i64>, "a\0b"];
+    db.execute("INSERT INTO t VALUES (?, ?, ?, ?)", &values).unwrap();
+    let row = &db.query("SELECT * FROM t", []).unwrap()[0];
+    assert_eq!(row.to::<Vec<Value>>().unwrap(), values);
+    assert_eq!(row.get::<Option<bool>>(0).unwrap(), None);
+    assert_eq!((row.get::<bool>(0).unwrap(), row.get::<i64>(0).unwrap()), (false, 0));
+    assert!(row.is_boolean(0) && row.is_date(2));
+    assert_eq!((row.text_bytes(2), row.text_bytes(3).unwrap()), (None, "a\0b".into()));
+
+    let mut other = nodes[0].open("app");
+    let empty = || Cell::Iso8601("".into());
+    assert_eq!(
+        other.query("SELECT * FROM t").unwrap(),
+        [[Cell::Boolean(0), empty(), empty(), Cell::Text("a".into())]]
+    );
+    let refused = other.exec_with("INSERT INTO t (note) VALUES (?)", &[Cell::SizedText("a\0b".into())]);
+    assert_eq!(refused.unwrap_err().message, "bind parameters");
+}
+
+#[test]
+fn the_state_is_reported_before_the_response_and_only_when_it_has_changed() {
+    let library = Library::start(1);
+    let mut client = library.nodes[0].open("app");
+    let options = Options { exact_values: false, reports_state: true };
+    let granted = client.call(Request::Options { options, last_insert_id: -4 }).unwrap();
+    assert!(matches!(granted, Response::Options(granted) if granted == options));
+    assert_eq!(client.integer("SELECT last_insert_rowid()"), -4);
+    let sql = "BEGIN; INSERT INTO author VALUES (9); SELECT missing";
+    let counters = ExecResult { last_insert_id: 9, rows_affected: 1 };
+    let state = client.call(Request::ExecSql(text(sql, &[]))).unwrap();
+    let expected = ConnectionState { counters, is_in_transaction: true };
+    assert!(matches!(state, Response::State(state) if state == expected));
+    assert_eq!(client.receive().unwrap_err().code, 1);
+
+    // The state precedes more rows than fit into one write.
+    client.stream.shutdown(std::net::Shutdown::Both).unwrap();
+    let mut connection = library.db.connection();
+    let sql = format!("INSERT INTO author SELECT i + 10 FROM ({ENDLESS} LIMIT 9000) RETURNING id");
+    assert_eq!(connection.query(&sql, []).unwrap().len(), 9000);
+    assert_eq!((connection.last_insert_id(), connection.changes()), (9010, 9000));
+}
