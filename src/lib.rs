@@ -134,7 +134,8 @@ pub mod role_management {
 #[cfg(feature = "node")]
 #[doc(hidden)]
 pub mod sql_text {
-    pub use crate::client::sql::{Control, Outline, first_words, is_blank, outline, split_first};
+    pub use crate::client::sql::{Outline, first_words, outline};
+    pub use crate::sqlite::is_complete;
 }
 
 /// Modules of the library, for the tests and measurements of this repository only.

@@ -8,6 +8,7 @@
 //! replaces the locks of the connections.
 
 mod authorizer;
+mod complete;
 mod conn;
 mod expansion;
 mod heap;
@@ -17,6 +18,7 @@ mod stack;
 mod stmt;
 mod table;
 
+pub use complete::is_complete;
 pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
 pub use expansion::Definitions;
 pub use heap::{available_memory, limit_heap};

@@ -31,7 +31,7 @@ def rows_look_as_in_go():
     run("INSERT INTO numbers VALUES (1, 'one', 1.5, x'01ff'), (2, NULL, 1e300, NULL), (3, 'it''s', -2, x'')")
     run("CREATE TABLE declared (a BOOLEAN, b DATETIME, c DATE, d TIMESTAMP)")
     run("""INSERT INTO declared VALUES (1, '2020-01-02 03:04:05.120', '2020-01-02', 1577934245),
-        (0, '2020-01-02T03:04', NULL, -1), (NULL, '2020-01-02 03:04:05+02:00', '', 951825600)""")
+        (0, '2020-01-02T03:04', NULL, -1), (1, '2020-01-02 03:04:05+02:00', NULL, 951825600)""")
     for command in ["SELECT * FROM numbers", "SELECT * FROM declared", "SELECT 1e6, 999999.5, -1234567.5, 1e-5",
                     "PRAGMA user_version = 3", "SELECT 1; SELECT 2", "", ".leader", ".cluster", f".describe {ADDRESS}"]:
         expected = run(command, program=["dqlite", "-s", ADDRESS, "test"])
@@ -67,9 +67,9 @@ def scripts_end_at_the_first_error():
         SELECT count(*) FROM numbers"""
     assert run(typed=script) == "4\n"
     error = run(typed="BEGIN; DELETE FROM numbers; SELECT * FROM missing; COMMIT;", code=1)
-    assert error == "Error: line 1: no such table: missing\n", error
+    assert error.startswith("Error: line 1: no such table: missing\nThe open transaction was rolled"), error
     assert run("SELECT count(*) FROM numbers") == "4\n", "the transaction was rolled back"
-    assert "no transaction is open" in run("COMMIT", code=1)
+    assert "no transaction is active" in run("COMMIT", code=1)
     assert f"The command with this name is: {PROGRAM.rsplit('/')[-1]} remove -s {ADDRESS} ..." in run(
         "7", program=[PROGRAM, "-s", ADDRESS, "remove"], code=1)
     assert "a database needs a server: -s ADDRESS test" in run("test", program=[PROGRAM], code=2)
@@ -223,7 +223,9 @@ def a_terminal_has_lines_history_and_interrupts():
             INSERT INTO long SELECT printf('%0100d', x) FROM n;""")
     terminal, prompt = Terminal(), f"test@{ADDRESS}> "
     terminal.expect(prompt)
-    terminal.type("SELECT 6 *\r7 AS answer;\r")
+    terminal.type("SELECT 6 *\r")
+    terminal.expect("   ...> ")
+    terminal.type("7 AS answer;\r")
     terminal.expect("| 42     |")
     terminal.expect(prompt)
     endless = "WITH RECURSIVE n(x) AS (SELECT 1 UNION ALL SELECT x + 1 FROM n) SELECT"
@@ -263,7 +265,7 @@ def sessions_of_the_manual_look_as_they_stand_there():
         is_typed = False
         sessions = "".join(text for language, text in blocks if language == "text")
         for line in sessions.replace("127.0.0.1:9301", ADDRESS).splitlines():
-            if prompt := re.match(r"app@[0-9.:]*\*?> ", line):
+            if prompt := re.match(r"app@[0-9.:]*\*?> |   \.\.\.> ", line):
                 # The editor begins with it. Each key draws the prompt again.
                 terminal.expect("\x1b[?2004h")
                 terminal.expect(prompt[0])

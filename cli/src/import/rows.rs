@@ -13,9 +13,8 @@ use crate::quoting::identifier;
 const PARAMETERS: usize = 255;
 /// Number for servers that accept more. The client keeps statements of this length prepared.
 const MANY_PARAMETERS: usize = 4096;
-/// Codes of SQLite for a row that the table refuses.
+/// Code of SQLite for a row that the table refuses.
 pub const CONSTRAINT: i32 = 19;
-const MISMATCH: i32 = 20;
 
 /// Rows of a table.
 #[derive(Default)]
@@ -112,11 +111,6 @@ impl Inserter {
         Inserter { head, columns, table: table.name.clone() }
     }
 
-    /// Returns a writer for all columns of a table, in their order.
-    pub fn of_all_columns(table: &str, columns: usize) -> Inserter {
-        Inserter { head: format!("INSERT INTO {} VALUES", identifier(table)), columns, table: table.into() }
-    }
-
     /// Inserts all rows.
     pub async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
         let (rows_max, mut next) = (self.rows_max(transaction).await?, 0);
@@ -126,29 +120,6 @@ impl Inserter {
             self.insert_together(transaction, batch, rows).await?;
         }
         Ok(())
-    }
-
-    /// Inserts the rows that the table accepts. Returns the positions of the others, with the reasons.
-    pub async fn insert_accepted(
-        &self,
-        transaction: &mut Transaction,
-        batch: &Batch,
-    ) -> Result<Vec<(usize, String)>, Failure> {
-        let (rows_max, mut next) = (self.rows_max(transaction).await?, 0);
-        let mut refused = Vec::new();
-        while next < batch.count {
-            let rows = self.together(batch, next, rows_max);
-            next = rows.end;
-            if accepted(self.insert_together(transaction, batch, rows.clone()).await)?.is_none() {
-                continue;
-            }
-            // The statement had no effect. Single rows show which of them are wrong.
-            for row in rows {
-                let reason = accepted(self.insert_together(transaction, batch, row..row + 1).await)?;
-                refused.extend(reason.map(|reason| (row, reason)));
-            }
-        }
-        Ok(refused)
     }
 
     /// Returns the number of rows that fit into a statement.
@@ -193,16 +164,5 @@ impl Inserter {
         }
         let values = &batch.values[rows.start * self.columns..rows.end * self.columns];
         transaction.execute(&sql, values).await.map(drop)
-    }
-}
-
-/// Returns the reason why a table refuses a row, if it does. The transaction continues without the statement.
-fn accepted(result: Result<(), Error>) -> Result<Option<String>, Error> {
-    match result {
-        Ok(()) => Ok(None),
-        Err(Error::Sql(refusal)) if [CONSTRAINT, MISMATCH].contains(&(refusal.code & 0xff)) => {
-            Ok(Some(refusal.message))
-        }
-        Err(error) => Err(error),
     }
 }

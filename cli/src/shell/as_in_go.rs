@@ -1,9 +1,12 @@
 //! Values as go-dqlite's shell prints them, for scripts that read its output.
 
 use dqlite::Value;
+use jiff::fmt::temporal::Pieces;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Timestamp};
 
-/// Seconds of a day.
-const DAY: i64 = 86_400;
+/// Seconds of 400 years.
+const CALENDAR_CYCLE_S: i64 = 146_097 * 86_400;
 
 /// Type of a column for whose values go-dqlite has a format of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,47 +51,33 @@ fn float(number: f64) -> String {
 
 /// Returns the moment that is this number of seconds after the beginning of 1970.
 fn moment(seconds: i64) -> String {
-    // Years begin in March here, so that a leap day is the last day of its year. 400 years have 146,097 days.
-    let days = seconds.div_euclid(DAY) + 719_468;
-    let (era, day) = (days.div_euclid(146_097), days.rem_euclid(146_097));
-    let year = (day - day / 1460 + day / 36_524 - day / 146_096) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    let (year, month) = (era * 400 + year + month / 10, (month + 2) % 12 + 1);
-    let second = seconds.rem_euclid(DAY);
-    let (hour, minute, second) = (second / 3600, second / 60 % 60, second % 60);
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} +0000 UTC")
+    // The years of jiff end with 9999, and those of Go do not. The calendar repeats itself every 400 years.
+    let (cycles, seconds) = (seconds.div_euclid(CALENDAR_CYCLE_S), seconds.rem_euclid(CALENDAR_CYCLE_S));
+    let time = TimeZone::UTC.to_datetime(Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds));
+    let year = 400 * cycles + i64::from(time.year());
+    let sign = if year < 0 { "-" } else { "" };
+    format!("{sign}{:04}-{} +0000 UTC", year.abs(), time.strftime("%m-%d %H:%M:%S"))
 }
 
 /// Converts a date that is a text, or returns `None` if it is not in a format of SQLite.
 fn date(text: &str) -> Option<String> {
-    let (day, rest) = text.split_at_checked(10)?;
-    let time = rest.strip_prefix([' ', 'T']).or(rest.is_empty().then_some("00:00"))?;
-    let (time, zone) = match time.find(['Z', '+', '-']) {
-        Some(position) => time.split_at(position),
-        None => (time, ""),
+    // jiff also reads forms without dashes and colons, and names of time zones.
+    let (day, time) = text.split_at_checked(10)?;
+    let has_time = time.get(3..4) == Some(":") && !time.contains('[');
+    if day.get(4..5) != Some("-") || !(time.is_empty() || has_time) {
+        return None;
+    }
+    let pieces = Pieces::parse(text).ok()?;
+    let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
+    let zone = match pieces.to_numeric_offset().filter(|offset| !offset.is_zero()) {
+        Some(offset) => {
+            let (sign, minutes) = (if offset.is_negative() { '-' } else { '+' }, offset.seconds().abs() / 60);
+            // Go prints the offset again in place of the name of the zone.
+            format!("{0} {0}", format_args!("{sign}{:02}{:02}", minutes / 60, minutes % 60))
+        }
+        None => "+0000 UTC".into(),
     };
-    let (time, fraction) = time.split_once('.').unwrap_or((time, ""));
-    let has_form = |text: &str, form: &str| {
-        let fits =
-            |(one, other): (char, char)| if other == '0' { one.is_ascii_digit() } else { one == other };
-        text.len() == form.len() && text.chars().zip(form.chars()).all(fits)
-    };
-    let seconds = match time {
-        _ if has_form(time, "00:00:00") => "",
-        _ if has_form(time, "00:00") && fraction.is_empty() => ":00",
-        _ => return None,
-    };
-    let zone = match zone {
-        "" | "Z" | "+00:00" => "+0000 UTC".to_owned(),
-        _ if has_form(&zone[1..], "00:00") => [zone, zone].join(" ").replace(':', ""),
-        _ => return None,
-    };
-    let is_valid = has_form(day, "0000-00-00") && fraction.chars().all(|digit| digit.is_ascii_digit());
-    let fraction = format!(".{fraction}");
-    let fraction = fraction.trim_end_matches('0').trim_end_matches('.');
-    is_valid.then(|| format!("{day} {time}{seconds}{fraction} {zone}"))
+    Some(format!("{} {zone}", time.strftime("%Y-%m-%d %H:%M:%S%.f")))
 }
 
 #[cfg(test)]
@@ -129,6 +118,8 @@ mod tests {
             ("2020-01-02 03:04:05.000Z", "2020-01-02 03:04:05 +0000 UTC"),
             ("2020-01-02 03:04:05-02:00", "2020-01-02 03:04:05 -0200 -0200"),
             ("2020-01-02 soon", "2020-01-02 soon"),
+            ("2020-02-31", "2020-02-31"),
+            ("20200102T0304", "20200102T0304"),
             ("tomorrow, é", "tomorrow, é"),
         ] {
             assert_eq!(as_in_go(&Value::Text(text.into()), Declared::Date), expected);

@@ -1,31 +1,38 @@
 //! Commands of the shell, which begin with a dot: those of sqlite3 for data, and those of go-dqlite for the
 //! cluster.
 
-use std::fs;
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-
-use dqlite::{DumpPiece, Role, Server, params};
+use std::io::Write;
+use std::path::PathBuf;
 
 use super::output::{MODES, Mode};
-use super::statements::Connection;
-use super::{Failure, Next};
-use crate::cluster::arguments::{find, role_name};
-use crate::datadir::recover::reconfigure;
-use crate::files::{beside, create, remove, remove_companions};
+use super::screen::Destination;
+use super::statements::Shell;
+use super::text::Encoding;
+use super::words::{unescaped, words};
+use crate::failure::Failure;
 
-/// Text of `.help`. Its first column has all commands.
-pub const HELP: &str = "\
+/// Text of `.help`. Its first column has all commands. Those in front of the empty line can be abbreviated.
+const HELP: &str = "\
 Statements end with a semicolon. Commands:
-  .tables                    list tables and views
+  .tables [PATTERN]          list tables and views
+  .indexes [TABLE]           list indexes
   .schema [TABLE]            print CREATE statements
-  .mode [MODE]               format of rows: table, csv, json, line, insert [TABLE], tabular
-  .headers on|off            names of columns in CSV
+  .databases                 list the databases of the cluster
+  .open DATABASE             continue with another database, on a new connection
+  .mode [MODE]               format of rows: table, box, column, markdown, csv, tabs, quote, json, line,
+                             insert [TABLE], tabular
+  .headers on|off            names of columns in tabular, csv, tabs, quote and column
+  .separator COLUMN [ROW]    separators of tabular, csv, tabs and quote, and for .import
+  .nullvalue TEXT            text for NULL
+  .output [FILE]             write results to a file, or to standard output again
+  .once FILE                 write the next result to a file
+  .print TEXT                print a text
   .timer on|off              time of each statement
-  .dump [TABLE]              print the database as SQL
-  .import FILE TABLE         add the rows of a CSV file; --skip 1 leaves its first line out
-  .read FILE                 execute the statements of a file
-  .quit, .exit               end the shell, like Ctrl-D
+  .dump [TABLE...]           print the database as SQL
+  .import FILE TABLE         add the rows of a CSV file; .import alone lists the options
+  .read FILE                 execute the statements of a file; --encoding NAME may precede it
+  .help                      print this list
+  .quit                      end the shell, like .exit and Ctrl-D
 
   .cluster                   list the servers
   .leader                    print the address of the leader
@@ -39,67 +46,61 @@ Statements end with a semicolon. Commands:
   .reconfigure DIR FILE      write the servers of a cluster.yaml into the directory of a stopped node
 ";
 
-impl Connection {
+/// Consequence of a command for the shell.
+pub enum Next {
+    Continue,
+    Quit,
+    Read(PathBuf, Encoding),
+}
+
+fn names_in(help: &str) -> impl Iterator<Item = &str> {
+    help.lines().filter_map(|line| line.split_whitespace().next()).filter(|word| word.starts_with('.'))
+}
+
+/// Returns the commands of the shell, with their dots.
+pub fn command_names() -> impl Iterator<Item = &'static str> {
+    names_in(HELP)
+}
+
+/// Returns the command that a word abbreviates, or the word.
+fn full_name(word: &str) -> &str {
+    let for_data = HELP.split("\n\n").next().unwrap_or(HELP);
+    let mut fitting = names_in(for_data).filter(|name| name.starts_with(word));
+    match (fitting.next(), fitting.next()) {
+        (Some(name), None) => name,
+        _ => word,
+    }
+}
+
+impl Shell {
     /// Executes a command.
     pub async fn command(&mut self, line: &str) -> Result<Next, Failure> {
-        let line = line.trim_end_matches(';');
-        let words: Vec<&str> = line.split_whitespace().collect();
-        self.may_write = words[0] == ".import";
+        let (name, rest) = line.split_once(char::is_whitespace).unwrap_or((line, ""));
+        let name = full_name(name.trim_end_matches(';'));
+        // People end commands like statements. For a few, a semicolon can be the argument.
+        let takes_text = [".separator", ".nullvalue", ".print"].contains(&name);
+        let rest = if takes_text { rest } else { rest.trim_end_matches(';') }.trim();
+        let arguments = words(rest)?;
+        let words: Vec<&str> = [name].into_iter().chain(arguments.iter().map(String::as_str)).collect();
+        self.may_commit = name == ".import" && !self.connection.is_in_transaction();
         match words[..] {
             [".quit" | ".exit"] => return Ok(Next::Quit),
-            [".read", ..] if words.len() > 1 => {
-                let path = line.trim_start_matches(".read").trim();
-                return Ok(Next::Read(PathBuf::from(path.trim_matches(['\'', '"']))));
+            [".read", "--encoding" | "-encoding", encoding, path] => {
+                return Ok(Next::Read(path.into(), Encoding::parse(encoding)?));
             }
-            [".help"] => self.out.write_all(HELP.as_bytes())?,
-            [".tables"] => self.tables().await?,
-            [".schema"] => self.schema(None).await?,
-            [".schema", table] => self.schema(Some(table)).await?,
-            [".mode"] => writeln!(self.out, "{MODES}")?,
-            [".mode", name] => self.set_mode(name, None)?,
-            [".mode", name @ "insert", table] => self.set_mode(name, Some(table))?,
-            [".headers", setting] => self.has_header = on_or_off(setting)?,
-            [".timer", setting] => self.shows_time = on_or_off(setting)?,
-            [".import", ..] => self.import(line).await?,
-            [".dump"] => self.dump_sql(None).await?,
-            // Like in go-dqlite; the second word is the address of a server.
-            [".dump", address] if address.contains(':') => self.copy(self.database.name().to_owned()).await?,
-            [".dump", table] => self.dump_sql(Some(table)).await?,
-            [".dump", _, database] => self.copy(database.to_owned()).await?,
-            [".cluster"] => self.cluster().await?,
-            [".leader"] => {
-                let leader = self.client.leader().await?;
-                writeln!(self.out, "{}", leader.address)?;
+            [".read", path] => return Ok(Next::Read(path.into(), self.encoding)),
+            [".read", _, _, ..] => return Ok(Next::Read(rest.into(), self.encoding)),
+            [".help", ..] => self.out.write_all(HELP.as_bytes())?,
+            [".tables"] | [".tables", _] => self.tables(words.get(1).copied()).await?,
+            [".indexes" | ".indices"] | [".indexes" | ".indices", _] => {
+                self.indexes(words.get(1).copied()).await?
             }
-            [".describe", address] => self.describe(address).await?,
-            [".weight", address, weight] => {
-                let weight = weight.parse().map_err(|_| format!("{weight} is not a positive number"))?;
-                self.client.set_weight(address, weight).await?;
-            }
-            [".add", id, address] => {
-                let id = id.parse().map_err(|_| format!("{id} is not the id of a server, a number"))?;
-                self.client.add(id, address).await?;
-            }
-            [".assign", server, role] => {
-                let roles = [Role::Voter, Role::Standby, Role::Spare];
-                let wanted = roles.into_iter().find(|known| role_name(*known) == role);
-                let wanted = wanted.ok_or_else(|| format!("{role} is not voter, stand-by or spare"))?;
-                let servers = self.client.servers().await?;
-                self.client.assign(find(&servers, server)?.id, wanted).await?;
-            }
-            [".transfer"] => self.client.transfer(None).await?,
-            [".transfer", server] => {
-                let servers = self.client.servers().await?;
-                self.client.transfer(Some(find(&servers, server)?.id)).await?;
-            }
-            [".remove", server] => {
-                let servers = self.client.servers().await?;
-                self.client.remove(find(&servers, server)?.id).await?;
-            }
-            [".reconfigure", directory, list] => {
-                reconfigure(Path::new(directory), Path::new(list))?;
-                writeln!(self.out, "OK")?;
-            }
+            [".schema"] | [".schema", _] => self.schema(words.get(1).copied()).await?,
+            [".databases"] => self.databases().await?,
+            [".open", database] if !database.starts_with('-') => self.open(database).await?,
+            [".import", ref arguments @ ..] => self.import(arguments).await?,
+            [".dump", ..] => self.dump(&arguments).await?,
+            _ if self.set(&words)? || self.server_command(&words).await? => {}
             _ => {
                 let text = format!("no such command, or wrong arguments: {line}. Enter .help for the list");
                 return Err(text.into());
@@ -108,134 +109,57 @@ impl Connection {
         Ok(Next::Continue)
     }
 
-    fn set_mode(&mut self, name: &str, table: Option<&str>) -> Result<(), Failure> {
-        self.mode =
-            Mode::parse(name, table).ok_or_else(|| format!("there is no mode {name}: use {MODES}"))?;
-        Ok(())
-    }
-
-    async fn tables(&mut self) -> Result<(), Failure> {
-        let sql = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') \
-                   AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' ORDER BY name";
-        for name in self.texts(sql, &params![]).await? {
-            writeln!(self.out, "{name}")?;
+    /// Executes a command that concerns only the output. Returns false if it is none of these.
+    fn set(&mut self, words: &[&str]) -> Result<bool, Failure> {
+        match *words {
+            [".mode"] => writeln!(self.out, "{MODES}")?,
+            [".mode", name] | [".mode", name @ "insert", _] => {
+                let mode = Mode::parse(name, words.get(2).copied());
+                self.format.mode = mode.ok_or_else(|| format!("there is no mode {name}: use {MODES}"))?;
+                (self.format.separator, self.format.row_separator) = (None, None);
+            }
+            [".headers", setting] => self.format.has_header = Some(on_or_off(setting)?),
+            [".separator", column] => self.format.separator = Some(unescaped(column)),
+            [".separator", column, row] => {
+                (self.format.separator, self.format.row_separator) =
+                    (Some(unescaped(column)), Some(unescaped(row)));
+            }
+            [".nullvalue", text] => self.format.null = Some(unescaped(text)),
+            [".timer", setting] => self.shows_time = on_or_off(setting)?,
+            [".print", ref text @ ..] => writeln!(self.out, "{}", unescaped(&text.join(" ")))?,
+            [".bail", setting] if on_or_off(setting)? => {}
+            [".bail", _] => return Err(Failure::Text("a script always stops at its first error".into())),
+            [".output"] | [".output", "stdout"] => self.out = Destination::stdout(),
+            [".output" | ".once", path] if path.starts_with('|') => {
+                return Err(Failure::Text("the shell starts no programs: pipe its own output".into()));
+            }
+            [name @ (".output" | ".once"), path] if !path.starts_with('-') => {
+                (self.out, self.is_output_once) = (Destination::file(path)?, name == ".once");
+            }
+            _ => return Ok(false),
         }
-        Ok(())
-    }
-
-    async fn schema(&mut self, table: Option<&str>) -> Result<(), Failure> {
-        let sql = "SELECT sql FROM sqlite_master WHERE sql IS NOT NULL \
-                   AND name NOT LIKE 'sqlite\\_%' ESCAPE '\\' \
-                   AND lower(tbl_name) = lower(ifnull(?, tbl_name))";
-        let statements = self.texts(sql, &params![table]).await?;
-        if let (Some(table), true) = (table, statements.is_empty()) {
-            return Err(format!("there is no table {table}. Enter .tables for the list").into());
-        }
-        for statement in statements {
-            writeln!(self.out, "{statement};")?;
-        }
-        Ok(())
-    }
-
-    async fn cluster(&mut self) -> Result<(), Failure> {
-        let servers = self.client.servers().await?;
-        let text = if self.mode == Mode::Json { as_json(&servers) } else { as_lines(&servers) };
-        Ok(self.out.write_all(text.as_bytes())?)
-    }
-
-    async fn describe(&mut self, address: &str) -> Result<(), Failure> {
-        let found = self.client.describe(address).await?;
-        let (domain, weight) = (found.failure_domain, found.weight);
-        if self.mode == Mode::Json {
-            writeln!(self.out, "{{\n\t\"FailureDomain\": {domain},\n\t\"Weight\": {weight}\n}}")?;
-        } else {
-            writeln!(self.out, "{address}|{domain}|{weight}")?;
-        }
-        Ok(())
-    }
-
-    /// Writes the files of a database into the working directory. An older copy stays as it is until they are
-    /// complete.
-    async fn copy(&mut self, database: String) -> Result<(), Failure> {
-        if database.contains('/') {
-            return Err(format!("{database} is no name of a file: use the command backup").into());
-        }
-        let mut dump = self.client.database(&database).dump().await?;
-        let partial = Partial(beside(Path::new(&database), ".partial"));
-        remove(&partial.0);
-        let (paths, mut files) = ([partial.0.clone(), beside(&partial.0, "-wal")], [None, None]);
-        while let Some(piece) = dump.next().await? {
-            let (file, bytes) = match piece {
-                DumpPiece::Database(bytes) => (0, bytes),
-                DumpPiece::Wal(bytes) => (1, bytes),
-            };
-            let path = &paths[file];
-            let written = match &mut files[file] {
-                Some(file) => Ok(file),
-                none => create(path).map(|file| none.insert(file)),
-            };
-            let written = written.and_then(|file| file.write_all(&bytes));
-            written.map_err(|error| format!("{}: {error}", path.display()))?;
-        }
-        let renamed = partial.rename(Path::new(&database), files[1].is_some());
-        renamed.map_err(|error| format!("{database}: {error}").into())
-    }
-}
-
-/// Copy that is not complete. Its files are removed unless they were renamed.
-struct Partial(PathBuf);
-
-impl Partial {
-    fn rename(self, target: &Path, has_log: bool) -> io::Result<()> {
-        // SQLite would apply the log of an older copy to this one.
-        remove_companions(target);
-        if has_log {
-            // Nor may the older copy get the new log.
-            remove(target);
-            fs::rename(beside(&self.0, "-wal"), beside(target, "-wal"))?;
-        }
-        fs::rename(&self.0, target)
-    }
-}
-
-impl Drop for Partial {
-    fn drop(&mut self) {
-        remove(&self.0);
+        Ok(true)
     }
 }
 
 fn on_or_off(setting: &str) -> Result<bool, Failure> {
-    match setting {
-        "on" => Ok(true),
-        "off" => Ok(false),
+    match &*setting.to_ascii_lowercase() {
+        "on" | "yes" | "true" | "1" => Ok(true),
+        "off" | "no" | "false" | "0" => Ok(false),
         _ => Err(Failure::Text(format!("{setting} is neither on nor off"))),
     }
 }
 
-/// Returns servers in the format of go-dqlite, with hexadecimal ids.
-fn as_lines(servers: &[Server]) -> String {
-    let line = |server: &Server| format!("{:x}|{}|{}\n", server.id, server.address, role_name(server.role));
-    servers.iter().map(line).collect()
-}
-
-fn as_json(servers: &[Server]) -> String {
-    let object = |server: &Server| {
-        let address = crate::output::json::Json::from(server.address.as_str());
-        let (id, role) = (server.id, server.role as u64);
-        format!("\t{{\n\t\t\"ID\": {id},\n\t\t\"Address\": {address},\n\t\t\"Role\": {role}\n\t}}")
-    };
-    format!("[\n{}\n]\n", servers.iter().map(object).collect::<Vec<_>>().join(",\n"))
-}
-
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::full_name;
 
     #[test]
-    fn servers_are_printed_as_by_go_dqlite() {
-        let servers = [Server { id: 31, address: "a:1".into(), role: dqlite::Role::Standby }];
-        assert_eq!(as_lines(&servers), "1f|a:1|stand-by\n");
-        let json = "[\n\t{\n\t\t\"ID\": 31,\n\t\t\"Address\": \"a:1\",\n\t\t\"Role\": 1\n\t}\n]\n";
-        assert_eq!(as_json(&servers), json);
+    fn only_a_clear_abbreviation_of_a_command_for_data_counts() {
+        assert_eq!(
+            [".q", ".header", ".sep", ".tab"].map(full_name),
+            [".quit", ".headers", ".separator", ".tables"]
+        );
+        assert_eq!([".s", ".rem", "."].map(full_name), [".s", ".rem", "."]);
     }
 }

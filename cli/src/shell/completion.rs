@@ -6,7 +6,7 @@ use std::time::Duration;
 use dqlite::{Database, params};
 use tokio::runtime::Handle;
 
-use super::commands::HELP;
+use super::commands::command_names;
 
 /// Time limit for the names of the database, while the user waits for the key.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ impl Words {
     pub fn complete(&self, line: &str, cursor: usize) -> (usize, Vec<String>) {
         let typed = &line[..cursor];
         if typed.starts_with('.') && !typed.contains(' ') {
-            return (0, matching(typed, command_names()));
+            return (0, matching(typed, command_names().map(str::to_owned)));
         }
         let start = typed
             .rfind(|c: char| !c.is_alphanumeric() && c != '_')
@@ -58,15 +58,10 @@ impl Words {
                    UNION SELECT c.name FROM sqlite_master AS t, pragma_table_info(t.name) AS c \
                    WHERE t.type IN ('table', 'view')";
         let database = self.database.with_timeout(NAMES_TIMEOUT);
-        self.runtime.block_on(database.query_as(sql, params![])).unwrap_or_default()
+        let names: Vec<String> = self.runtime.block_on(database.query_as(sql, params![])).unwrap_or_default();
+        // The editor would pass control characters to the terminal.
+        names.into_iter().filter(|name| !name.contains(char::is_control)).collect()
     }
-}
-
-fn command_names() -> impl Iterator<Item = String> {
-    HELP.lines()
-        .filter_map(|line| line.split_whitespace().next())
-        .filter(|word| word.starts_with('.'))
-        .map(|word| word.trim_end_matches(',').to_owned())
 }
 
 /// Returns the words that begin with the typed one, in whatever case.
@@ -74,6 +69,7 @@ fn matching(typed: &str, words: impl IntoIterator<Item = String>) -> Vec<String>
     let begins =
         |word: &String| word.get(..typed.len()).is_some_and(|start| start.eq_ignore_ascii_case(typed));
     let mut found: Vec<String> = words.into_iter().filter(begins).collect();
+    found.sort();
     found.dedup();
     found
 }

@@ -3,38 +3,18 @@
 use std::collections::HashSet;
 use std::io::Write;
 
-use dqlite::{Value, params};
+use dqlite::{Connection, Error, RowStream, Value, params};
 use rusqlite::types::ValueRef;
 
-use super::statements::Connection;
 use crate::failure::Failure;
 use crate::import::reading::{self, Encoding, Reader, each_row, one, query};
 use crate::import::schema::{self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, Object};
 use crate::import::schema::{SEQUENCES, STATISTICS, key};
 use crate::quoting::{identifier, real_literal, terminated, text};
 
-impl Connection {
-    /// Returns the first column of a result.
-    pub async fn texts(&mut self, sql: &str, params: &[Value]) -> Result<Vec<String>, Failure> {
-        Ok(match &mut self.transaction {
-            Some(open) => open.query_as(sql, params).await?,
-            None => self.database.query_as(sql, params).await?,
-        })
-    }
-
-    /// Writes all statements that create the database again, or only one table. All rows belong to the same
-    /// moment.
-    pub async fn dump_sql(&mut self, only: Option<&str>) -> Result<(), Failure> {
-        let Connection { transaction, database, out, .. } = self;
-        let tables = Vec::from_iter(only.map(str::to_owned));
-        // It stays in its place, where Ctrl-C finds it.
-        if let Some(open) = transaction {
-            return dump(open, out, &tables).await;
-        }
-        let mut reader = database.begin_read().await?;
-        let result = dump(&mut reader, out, &tables).await;
-        reader.rollback().await;
-        result
+impl Reader for Connection {
+    async fn rows(&mut self, sql: &str, params: &[Value]) -> Result<RowStream<'_>, Error> {
+        self.stream(sql, params).await
     }
 }
 

@@ -1,17 +1,26 @@
 //! SQL shell: reads statements and commands from its arguments, from standard input or from a terminal.
 
 mod as_in_go;
+mod catalog;
 mod commands;
 mod completion;
+mod copy;
 mod dump;
+mod grid;
 mod import;
-pub mod output;
+mod output;
+mod screen;
+mod script;
+mod servers;
+mod splitter;
 mod statements;
 mod terminal;
-mod typed;
+mod text;
+mod words;
 
-use std::io::{self, BufRead, IsTerminal, Write};
-use std::path::{Path, PathBuf};
+use std::fs::File;
+use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
 use std::time::Duration;
 
 use dqlite::params;
@@ -22,12 +31,12 @@ use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
 use crate::failure::Failure;
 use crate::output::Outcome;
 use crate::output::progress::Progress;
-use output::{MODES, Mode};
-use statements::{Connection, is_statement, sets_foreign_keys};
-use typed::Typed;
+use output::{Format, MODES, Mode};
+use screen::{Destination, warn};
+use script::Input;
+use statements::{Shell, is_statement};
+use text::Encoding;
 
-/// Number of files that can read one another with `.read`.
-const READ_DEPTH_MAX: usize = 10;
 /// Time limit for the first contact, which fails early if an address is wrong. An election takes less.
 const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -37,31 +46,28 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Format of rows: table, csv, json, line, insert or tabular. The default is table in a terminal, and
-    /// otherwise tabular, the format of go-dqlite.
+    /// Format of rows: table, box, column, markdown, csv, tabs, quote, json, line, insert or tabular. The
+    /// default is table in a terminal, and otherwise tabular, the format of go-dqlite.
     #[arg(short, long, value_name = "FORMAT")]
     format: Option<String>,
+    /// Encoding of scripts and CSV files, such as windows-1252; bytes converts nothing. The default is UTF-8,
+    /// or UTF-16 for a file with a byte order mark.
+    #[arg(long, value_name = "NAME", value_parser = Encoding::parse)]
+    encoding: Option<Encoding>,
     /// Name of the database. It is created by the first write.
     database: String,
     /// SQL statements, or one command of the shell. Without them, the shell reads its input.
     sql: Option<String>,
 }
 
-/// Consequence of a command for the shell.
-pub enum Next {
-    Continue,
-    Quit,
-    Read(PathBuf),
-}
-
 /// Shell between two inputs.
 struct Session<'a> {
     cluster: &'a ClusterArguments,
     runtime: Runtime,
-    connection: Connection,
+    shell: Shell,
     /// Changes at each Ctrl-C, if the shell survives it.
     interrupts: Option<watch::Receiver<()>>,
-    typed: Typed,
+    /// Number of files that are being read with `.read`.
     depth: usize,
 }
 
@@ -80,14 +86,15 @@ pub fn run(arguments: Arguments) -> Outcome {
     }
     let result = match &arguments.sql {
         // The nodes are stopped then.
-        Some(sql) if sql.trim_start().starts_with(".reconfigure") => session.feed(sql).map(drop),
+        Some(sql) if sql.trim_start().starts_with(".reconfigure") => session.read_argument(sql),
         sql => session.find_leader().and_then(|leader| match sql {
             _ if is_terminal => terminal::run(&mut session, leader),
-            Some(sql) => session.feed(sql).and_then(|_| session.finish()),
-            None => session.read(io::stdin().lock(), "line "),
+            Some(sql) => session.read_argument(sql),
+            None => session.read_standard_input(),
         }),
     };
     let outcome = result.map_or_else(|failure| report(&failure), |()| Outcome::Good);
+    session.runtime.block_on(session.shell.close());
     if arguments.sql.is_some() && outcome != Outcome::Good {
         tell_command(&arguments);
     }
@@ -115,9 +122,13 @@ fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>, String
     Ok(Session {
         cluster: &arguments.cluster,
         runtime: runtime()?,
-        connection: Connection::new(arguments.cluster.client()?, &arguments.database, mode),
+        shell: Shell::new(
+            arguments.cluster.client()?,
+            &arguments.database,
+            Format::new(mode),
+            arguments.encoding.unwrap_or_default(),
+        ),
         interrupts: None,
-        typed: Typed::default(),
         depth: 0,
     })
 }
@@ -127,72 +138,44 @@ fn report(failure: &Failure) -> Outcome {
     match failure {
         // The reader, for instance `head`, has seen enough. What follows in the input is not executed.
         Failure::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => {}
-        _ => eprintln!("Error: {failure}"),
+        _ => warn(&format!("Error: {failure}")),
     }
     Outcome::Bad
 }
 
 impl Session<'_> {
     fn find_leader(&mut self) -> Result<String, Failure> {
-        let client = self.connection.client.with_timeout(CONTACT_TIMEOUT);
+        let client = self.shell.client.with_timeout(CONTACT_TIMEOUT);
         let _searching = Progress::new("looking for the leader", true);
         let leader = self.runtime.block_on(client.leader()).map_err(|error| explain_read(&error))?;
         Ok(leader.address)
     }
 
-    /// Executes all statements of an input. Stops at the first that fails, and adds the number of its last
-    /// line to the error, behind `place`.
-    fn read(&mut self, input: impl BufRead, place: &str) -> Result<(), Failure> {
-        let mut number = 0;
-        // Texts keep the carriage returns at the ends of their lines.
-        for line in input.split(b'\n') {
-            number += 1;
-            let line = line.and_then(|line| String::from_utf8(line).map_err(io::Error::other));
-            let line = line.map_err(|error| format!("cannot read {place}{number}: {error}"))?;
-            if !self.feed(&line).map_err(|failure| failure.at(place, number))? {
-                return Ok(());
-            }
-        }
-        self.finish().map_err(|failure| failure.at(place, number))
+    fn read_argument(&mut self, sql: &str) -> Result<(), Failure> {
+        let mut input = Input::typed();
+        if self.feed_lines(&mut input, sql)? { self.finish(&mut input) } else { Ok(()) }
     }
 
-    /// Takes lines of input and executes the statements that are complete. Returns false at the end of the
-    /// shell.
-    fn feed(&mut self, text: &str) -> Result<bool, Failure> {
-        if self.typed.is_empty() && text.trim_start().starts_with('.') {
-            return self.command(text.trim());
-        }
-        self.typed.push(text);
-        while let Some(statement) = self.typed.next_complete() {
-            self.execute(&statement)?;
-        }
-        Ok(true)
-    }
-
-    /// Executes the last statement of the input, which needs no semicolon.
-    fn finish(&mut self) -> Result<(), Failure> {
-        self.typed.take_last().map_or(Ok(()), |statement| self.execute(&statement))
+    fn read_standard_input(&mut self) -> Result<(), Failure> {
+        let input = io::stdin().as_fd().try_clone_to_owned();
+        let input = input.map_err(|error| format!("cannot read the input: {error}"))?;
+        self.read(&File::from(input), self.shell.encoding, "line ")
     }
 
     fn execute(&mut self, statement: &str) -> Result<(), Failure> {
-        let executed = self.until_interrupt(async |connection| connection.execute(statement).await);
-        executed.map_err(|failure| self.with_advice(failure))?;
-        if self.connection.transaction.is_none() && sets_foreign_keys(statement) {
-            // The next statements may use other connections.
-            self.connection.change_client(self.cluster.builder()?.setup(statement).build());
-        }
-        Ok(())
+        let executed = self.until_interrupt(async |shell| shell.execute(statement).await);
+        executed.map_err(|failure| self.with_advice(failure))
     }
 
     /// Adds a hint to an error that the wrong name of a database has caused.
     fn with_advice(&self, failure: Failure) -> Failure {
-        let Connection { database, transaction, .. } = &self.connection;
+        let connection = &self.shell.connection;
         let is_missing = matches!(&failure, Failure::Client(dqlite::Error::Sql(refusal))
             if refusal.message.starts_with("no such table"));
-        if !is_missing || transaction.is_some() {
+        if !is_missing || connection.is_in_transaction() {
             return failure;
         }
-        let database = database.with_timeout(CONTACT_TIMEOUT);
+        let database = connection.database().with_timeout(CONTACT_TIMEOUT);
         let count = database.query_as("SELECT count(*) FROM sqlite_master", params![]);
         match self.runtime.block_on(count).as_deref() {
             Ok([0]) => {
@@ -205,33 +188,12 @@ impl Session<'_> {
         }
     }
 
-    fn command(&mut self, line: &str) -> Result<bool, Failure> {
-        match self.until_interrupt(async |connection| connection.command(line).await)? {
-            Next::Continue => Ok(true),
-            Next::Quit => Ok(false),
-            Next::Read(path) => self.read_file(&path).map(|()| true),
-        }
-    }
-
-    fn read_file(&mut self, path: &Path) -> Result<(), Failure> {
-        let wrong = |problem: &dyn std::fmt::Display| format!("{}: {problem}", path.display());
-        if self.depth == READ_DEPTH_MAX {
-            return Err(wrong(&"too many files read one another").into());
-        }
-        let file = std::fs::File::open(path).map_err(|error| wrong(&error))?;
-        self.depth += 1;
-        let result = self.read(io::BufReader::new(file), &format!("{}:", path.display()));
-        self.depth -= 1;
-        self.typed = Typed::default();
-        result
-    }
-
     /// Does something on the connection until it is done or Ctrl-C is typed.
     fn until_interrupt<T>(
         &mut self,
-        work: impl AsyncFnOnce(&mut Connection) -> Result<T, Failure>,
+        work: impl AsyncFnOnce(&mut Shell) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let Session { runtime, connection, interrupts, .. } = self;
+        let Session { runtime, shell, interrupts, .. } = self;
         let interrupted = async {
             match interrupts {
                 Some(interrupts) => {
@@ -243,16 +205,26 @@ impl Session<'_> {
                 None => std::future::pending().await,
             }
         };
+        let had_transaction = shell.connection.is_in_transaction();
+        let ends_output = std::mem::take(&mut shell.is_output_once);
         let result = runtime.block_on(async {
-            tokio::select! {
+            let result = tokio::select! {
                 biased;
                 () = interrupted => None,
-                result = work(connection) => Some(result),
+                result = work(shell) => Some(result),
+            };
+            match result {
+                None => Err(shell.interrupted(had_transaction).await),
+                Some(Err(failure)) if had_transaction => Err(shell.with_fate_of_transaction(failure).await),
+                Some(result) => result,
             }
         });
-        let result = result.unwrap_or_else(|| Err(connection.interrupted()));
         // Results before an error are written too.
-        connection.out.flush()?;
+        let flushed = shell.out.flush();
+        if ends_output && !shell.is_output_once {
+            shell.out = Destination::stdout();
+        }
+        flushed?;
         result
     }
 }

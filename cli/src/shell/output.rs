@@ -1,28 +1,31 @@
-//! Results of statements in the formats of the shell. Rows are written as they arrive; only the format for
-//! people looks at the first ones before, to find the widths of the columns.
+//! Results of statements in the formats of the shell. Rows are written as they arrive, and texts keep their
+//! bytes, also those that are not UTF-8.
 
+use std::borrow::Cow;
 use std::io::{self, Write};
-use std::iter::repeat;
 
 use dqlite::{Row, Value};
 
 use super::as_in_go::{Declared, as_in_go};
-use crate::output::json::Json;
+use super::grid::{Grid, Style};
+use super::screen::{one_line, printable};
+use crate::output::json_text;
 use crate::output::table::width;
-use crate::quoting::identifier;
+use crate::quoting::{identifier, real_literal};
 
-/// Number of rows from which the widths of a table are found.
-const MEASURED_ROWS: usize = 500;
-
-/// Format of rows.
+/// Kind of format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Mode {
     /// Columns with `|` between them, as go-dqlite prints them: the format that scripts expect.
     Tabular,
-    /// Table with borders and names of columns.
-    Table,
+    /// Columns with tabs between them.
+    Tabs,
     /// Comma-separated values.
     Csv,
+    /// Values as SQL, with commas between them.
+    Quote,
+    /// Aligned columns.
+    Grid(Style),
     /// List of JSON objects.
     Json,
     /// One value on each line, with its name.
@@ -32,88 +35,175 @@ pub enum Mode {
 }
 
 /// Names of the modes, for help and errors.
-pub const MODES: &str = "table, csv, json, line, insert [TABLE] or tabular";
+pub const MODES: &str =
+    "table, box, column, markdown, csv, tabs, quote, json, line, insert [TABLE] or tabular";
 
 impl Mode {
     /// Returns the mode with this name. `table` is the name of the table for INSERT statements.
     pub fn parse(name: &str, table: Option<&str>) -> Option<Mode> {
         Some(match name {
             "tabular" | "list" => Mode::Tabular,
-            "table" => Mode::Table,
+            "tabs" => Mode::Tabs,
             "csv" => Mode::Csv,
+            "quote" => Mode::Quote,
+            "table" => Mode::Grid(Style::Table),
+            "box" => Mode::Grid(Style::Box),
+            "column" | "columns" | "col" => Mode::Grid(Style::Column),
+            "markdown" => Mode::Grid(Style::Markdown),
             "json" => Mode::Json,
-            "line" => Mode::Line,
+            "line" | "lines" => Mode::Line,
             "insert" => Mode::Insert(table.unwrap_or("table").to_owned()),
             _ => return None,
         })
     }
 }
 
+/// Format of rows. A setting that the user has not made depends on the mode.
+pub struct Format {
+    pub mode: Mode,
+    pub has_header: Option<bool>,
+    pub separator: Option<String>,
+    pub row_separator: Option<String>,
+    pub null: Option<String>,
+}
+
+impl Format {
+    pub fn new(mode: Mode) -> Format {
+        Format { mode, has_header: None, separator: None, row_separator: None, null: None }
+    }
+
+    fn separator(&self) -> &str {
+        self.separator.as_deref().unwrap_or(match self.mode {
+            Mode::Tabular => "|",
+            Mode::Tabs => "\t",
+            _ => ",",
+        })
+    }
+
+    fn null(&self) -> &str {
+        self.null.as_deref().unwrap_or(if self.mode == Mode::Tabular { "<nil>" } else { "" })
+    }
+
+    /// Returns a value as the mode shows it.
+    fn show<'a>(&'a self, field: &'a Field) -> Cow<'a, [u8]> {
+        let owned = |text: String| Cow::Owned(text.into_bytes());
+        match (&self.mode, field) {
+            (Mode::Json, _) => owned(json(field)),
+            (Mode::Quote | Mode::Insert(_), Field::Raw(text)) => owned(text_literal(text)),
+            (Mode::Quote | Mode::Insert(_), Field::Value(value, _)) => owned(literal(value)),
+            (_, Field::Value(Value::Null, _)) => self.null().as_bytes().into(),
+            (Mode::Tabular, Field::Value(value, declared)) => owned(as_in_go(value, *declared)),
+            (Mode::Csv, _) => self.quoted_for_csv(plain(field)),
+            _ => plain(field),
+        }
+    }
+
+    /// Adds quotes where they are needed. An empty text has them, and so has one that looks like NULL.
+    fn quoted_for_csv<'a>(&self, text: Cow<'a, [u8]>) -> Cow<'a, [u8]> {
+        let has = |part: &str| memchr::memmem::find(&text, part.as_bytes()).is_some();
+        let is_special = memchr::memchr3(b'"', b'\n', b'\r', &text).is_some()
+            || has(self.separator())
+            || self.row_separator.as_deref().is_some_and(has);
+        if is_special || text.is_empty() || *text == *self.null().as_bytes() {
+            return [b"\"", &replaced(&text, b'"', "\"\"")[..], b"\""].concat().into();
+        }
+        text
+    }
+}
+
+/// Value of a row.
+enum Field {
+    Value(Value, Declared),
+    /// Text that is not UTF-8.
+    Raw(Vec<u8>),
+}
+
+impl Field {
+    fn of(row: &Row, column: usize) -> Field {
+        let declared = match () {
+            () if row.is_boolean(column) => Declared::Boolean,
+            () if row.is_date(column) => Declared::Date,
+            () => Declared::Other,
+        };
+        match row.get(column) {
+            Ok(value) => Field::Value(value, declared),
+            Err(_) => Field::Raw(row.text_bytes(column).unwrap_or_default().into()),
+        }
+    }
+}
+
 /// Writer for the rows of one result.
 pub struct Printer<'a, W: Write> {
     out: &'a mut W,
-    mode: &'a Mode,
-    has_header: bool,
+    format: &'a Format,
+    /// Whether control characters are shown as escapes, which take room in a column.
+    is_terminal: bool,
     names: Vec<String>,
-    /// Types of the values in the current row, which only the format of go-dqlite shows.
-    declared: Vec<Declared>,
     printed: usize,
-    /// Rows of a table whose widths are not known yet.
-    waiting: Vec<Vec<String>>,
-    widths: Vec<usize>,
+    grid: Option<Grid>,
 }
 
 impl<'a, W: Write> Printer<'a, W> {
-    /// Begins a result. `has_header` is for CSV; the other modes always have names, or never.
-    pub fn new(out: &'a mut W, mode: &'a Mode, has_header: bool) -> Printer<'a, W> {
-        let (names, declared, waiting, widths) = Default::default();
-        Printer { out, mode, has_header, names, declared, printed: 0, waiting, widths }
+    /// Begins a result.
+    pub fn new(out: &'a mut W, format: &'a Format, is_terminal: bool) -> Printer<'a, W> {
+        Printer { out, format, is_terminal, names: Vec::new(), printed: 0, grid: None }
+    }
+
+    /// Whether there was no row so far.
+    pub fn is_empty(&self) -> bool {
+        self.printed == 0
     }
 
     /// Writes a row of the client.
     pub fn row(&mut self, row: &Row) -> io::Result<()> {
-        if self.printed == 0 {
-            self.names = row.columns().map(|name| name.into_owned()).collect();
+        if self.is_empty() {
+            self.begin(row.columns().map(Cow::into_owned).collect())?;
         }
-        let value = |column| {
-            // The only texts that are no values are those with invalid UTF-8.
-            let raw = || row.get::<Vec<u8>>(column).unwrap_or_default();
-            row.get(column).unwrap_or_else(|_| Value::Text(String::from_utf8_lossy(&raw()).into_owned()))
-        };
-        let values: Vec<Value> = (0..row.len()).map(value).collect();
-        if *self.mode == Mode::Tabular {
-            self.declared.clear();
-            self.declared.extend((0..row.len()).map(|column| match () {
-                () if row.is_boolean(column) => Declared::Boolean,
-                () if row.is_date(column) => Declared::Date,
-                () => Declared::Other,
-            }));
-        }
-        self.values(&values)
+        self.fields(&(0..row.len()).map(|column| Field::of(row, column)).collect::<Vec<_>>())
     }
 
-    fn values(&mut self, values: &[Value]) -> io::Result<()> {
-        self.printed += 1;
-        let is_first = self.printed == 1;
-        match self.mode {
-            Mode::Tabular => {
-                let declared = self.declared.iter().chain(repeat(&Declared::Other));
-                let texts = values.iter().zip(declared).map(|(value, declared)| as_in_go(value, *declared));
-                writeln!(self.out, "{}", texts.collect::<Vec<_>>().join("|"))
+    /// Writes what belongs behind the last row.
+    pub fn end(self) -> io::Result<()> {
+        match (self.grid, &self.format.mode) {
+            (Some(grid), _) => grid.end(self.out),
+            (_, Mode::Json) => writeln!(self.out, "{}]", if self.printed == 0 { "[" } else { "" }),
+            _ => Ok(()),
+        }
+    }
+
+    fn begin(&mut self, mut names: Vec<String>) -> io::Result<()> {
+        let Format { mode, has_header, .. } = self.format;
+        match mode {
+            Mode::Grid(style) => {
+                let names = names.iter().map(|name| self.cell(name.as_bytes())).collect();
+                self.grid =
+                    Some(Grid::new(*style, names, *style != Style::Column || *has_header != Some(false)));
             }
-            Mode::Table => self.table_row(values.iter().map(plain).collect()),
-            Mode::Csv => {
-                if is_first && self.has_header {
-                    let names: Vec<_> = self.names.iter().map(|name| quoted_for_csv(name)).collect();
-                    writeln!(self.out, "{}", names.join(","))?;
-                }
-                writeln!(self.out, "{}", joined(values, ",", csv))
+            Mode::Tabular | Mode::Tabs | Mode::Csv | Mode::Quote if *has_header == Some(true) => {
+                let field = |name: &String| Field::Value(Value::Text(name.clone()), Declared::Other);
+                self.separated(&names.iter().map(field).collect::<Vec<_>>())?;
+            }
+            Mode::Json => names.iter_mut().for_each(|name| *name = json_text(name)),
+            Mode::Line if self.is_terminal => names.iter_mut().for_each(|name| *name = one_line(name)),
+            _ => {}
+        }
+        self.names = names;
+        Ok(())
+    }
+
+    fn fields(&mut self, fields: &[Field]) -> io::Result<()> {
+        let (format, is_first) = (self.format, self.is_empty());
+        self.printed += 1;
+        match &format.mode {
+            Mode::Tabular | Mode::Tabs | Mode::Csv | Mode::Quote => self.separated(fields),
+            Mode::Grid(_) => {
+                let cells = fields.iter().map(|field| self.cell(&format.show(field))).collect();
+                self.grid.as_mut().map_or(Ok(()), |grid| grid.row(self.out, cells))
             }
             Mode::Json => {
                 self.out.write_all(if is_first { b"[{" } else { b",\n{" })?;
-                for (position, (name, value)) in self.names.iter().zip(values).enumerate() {
-                    let comma = if position > 0 { "," } else { "" };
-                    write!(self.out, "{comma}{}:{}", Json::from(name.as_str()), json(value))?;
+                for (position, (name, field)) in self.names.iter().zip(fields).enumerate() {
+                    write!(self.out, "{}{name}:{}", if position > 0 { "," } else { "" }, json(field))?;
                 }
                 self.out.write_all(b"}")
             }
@@ -121,89 +211,48 @@ impl<'a, W: Write> Printer<'a, W> {
                 if !is_first {
                     writeln!(self.out)?;
                 }
-                let width = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
-                for (name, value) in self.names.iter().zip(values) {
-                    writeln!(self.out, "{name:>width$} = {}", plain(value))?;
+                let widest = self.names.iter().map(|name| width(name)).max().unwrap_or(0);
+                for (name, field) in self.names.iter().zip(fields) {
+                    write!(self.out, "{}{name} = ", " ".repeat(widest - width(name)))?;
+                    self.out.write_all(&format.show(field))?;
+                    writeln!(self.out)?;
                 }
                 Ok(())
             }
             Mode::Insert(table) => {
-                writeln!(
-                    self.out,
-                    "INSERT INTO {} VALUES({});",
-                    identifier(table),
-                    joined(values, ",", literal)
-                )
+                write!(self.out, "INSERT INTO {} VALUES(", identifier(table))?;
+                self.joined(fields, ",", ");\n")
             }
         }
     }
 
-    /// Writes what belongs behind the last row.
-    pub fn end(mut self) -> io::Result<()> {
-        match self.mode {
-            Mode::Json if self.printed == 0 => writeln!(self.out, "[]"),
-            Mode::Json => writeln!(self.out, "]"),
-            Mode::Table if self.printed > 0 => {
-                self.begin_table()?;
-                self.border()
-            }
-            _ => Ok(()),
-        }
+    fn separated(&mut self, fields: &[Field]) -> io::Result<()> {
+        self.joined(fields, self.format.separator(), self.format.row_separator.as_deref().unwrap_or("\n"))
     }
 
-    fn table_row(&mut self, cells: Vec<String>) -> io::Result<()> {
-        if !self.widths.is_empty() {
-            return self.cells(&cells);
+    fn joined(&mut self, fields: &[Field], separator: &str, end: &str) -> io::Result<()> {
+        for (position, field) in fields.iter().enumerate() {
+            self.out.write_all(if position > 0 { separator.as_bytes() } else { b"" })?;
+            self.out.write_all(&self.format.show(field))?;
         }
-        self.waiting.push(cells);
-        if self.waiting.len() < MEASURED_ROWS { Ok(()) } else { self.begin_table() }
+        self.out.write_all(end.as_bytes())
     }
 
-    /// Finds the widths and writes the rows that wait for them.
-    fn begin_table(&mut self) -> io::Result<()> {
-        if !self.widths.is_empty() {
-            return Ok(());
+    /// Returns a text in the form in which it stays within its cell.
+    fn cell(&self, text: &[u8]) -> Vec<u8> {
+        let mut cell = text.to_vec();
+        if self.format.mode == Mode::Grid(Style::Markdown) {
+            cell = replaced(&replaced(&cell, b'|', "\\|"), b'\n', "<br>");
         }
-        let rows = std::mem::take(&mut self.waiting);
-        let widest = |column: usize| rows.iter().map(|row| cell_width(&row[column])).max().unwrap_or(0);
-        let names = self.names.iter().enumerate();
-        self.widths = names.map(|(column, name)| widest(column).max(width(name))).collect();
-        self.border()?;
-        self.cells(&self.names.clone())?;
-        self.border()?;
-        rows.iter().try_for_each(|row| self.cells(row))
-    }
-
-    fn border(&mut self) -> io::Result<()> {
-        let lines: Vec<_> = self.widths.iter().map(|width| "-".repeat(width + 2)).collect();
-        writeln!(self.out, "+{}+", lines.join("+"))
-    }
-
-    /// Writes a row, which has as many lines as its highest cell.
-    fn cells(&mut self, cells: &[String]) -> io::Result<()> {
-        let cells: Vec<Vec<&str>> = cells.iter().map(|cell| cell.split('\n').collect()).collect();
-        let height = cells.iter().map(Vec::len).max().unwrap_or(1);
-        for line in 0..height {
-            for (cell, widest) in cells.iter().zip(&self.widths) {
-                let part = cell.get(line).copied().unwrap_or_default();
-                let space = widest.saturating_sub(width(part));
-                write!(self.out, "| {part}{:space$} ", "")?;
-            }
-            writeln!(self.out, "|")?;
-        }
-        Ok(())
+        if self.is_terminal { printable(&cell).replace('\t', "\\t").into_bytes() } else { cell }
     }
 }
 
-fn joined(values: &[Value], separator: &str, text: impl Fn(&Value) -> String) -> String {
-    values.iter().map(text).collect::<Vec<_>>().join(separator)
+fn replaced(text: &[u8], from: u8, to: &str) -> Vec<u8> {
+    text.split(|byte| *byte == from).collect::<Vec<_>>().join(to.as_bytes())
 }
 
-fn cell_width(text: &str) -> usize {
-    text.split('\n').map(width).max().unwrap_or(0)
-}
-
-/// Returns a number as SQLite reads it.
+/// Returns a number with the fewest digits that identify it.
 fn float(number: f64) -> String {
     match number {
         f64::INFINITY => "1e999".into(),
@@ -212,53 +261,54 @@ fn float(number: f64) -> String {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+/// Returns bytes as hexadecimal digits.
+pub fn hex(bytes: &[u8]) -> String {
+    let digit = |number: u8| char::from(b"0123456789abcdef"[usize::from(number)]);
+    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
 }
 
-fn plain(value: &Value) -> String {
-    match value {
-        Value::Null => String::new(),
-        Value::Integer(number) => number.to_string(),
-        Value::Float(number) => float(*number),
-        Value::Text(text) => text.clone(),
-        Value::Blob(_) => literal(value),
+fn plain(field: &Field) -> Cow<'_, [u8]> {
+    match field {
+        Field::Raw(text) => text.into(),
+        Field::Value(Value::Text(text), _) => text.as_bytes().into(),
+        Field::Value(Value::Float(number), _) => float(*number).into_bytes().into(),
+        Field::Value(value, _) => literal(value).into_bytes().into(),
     }
 }
 
-/// Returns a value as sqlite3 prints it: an empty text has quotes, and NULL has none.
-fn csv(value: &Value) -> String {
-    if *value == Value::Null { String::new() } else { quoted_for_csv(&plain(value)) }
-}
-
-fn quoted_for_csv(text: &str) -> String {
-    if text.is_empty() || text.contains([',', '"', '\n', '\r']) {
-        return format!("\"{}\"", text.replace('"', "\"\""));
-    }
-    text.to_owned()
-}
-
-fn json(value: &Value) -> String {
-    match value {
-        Value::Null => "null".into(),
-        Value::Text(text) => Json::from(text.as_str()).to_string(),
-        Value::Blob(bytes) => format!("\"{}\"", hex(bytes)),
-        number => plain(number),
+fn json(field: &Field) -> String {
+    match field {
+        Field::Value(Value::Null, _) => "null".into(),
+        Field::Value(Value::Integer(number), _) => number.to_string(),
+        Field::Value(Value::Float(number), _) => float(*number),
+        Field::Value(Value::Text(text), _) => json_text(text),
+        Field::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex(bytes)),
+        // JSON has no bytes. One that is not UTF-8 becomes a lone surrogate, as with Python's surrogateescape.
+        Field::Raw(text) => {
+            let mut escaped = String::new();
+            for chunk in text.utf8_chunks() {
+                let valid = json_text(&chunk.valid());
+                escaped += &valid[1..valid.len() - 1];
+                escaped.extend(chunk.invalid().iter().map(|byte| format!("\\udc{byte:02x}")));
+            }
+            format!("\"{escaped}\"")
+        }
     }
 }
 
 /// Returns a value as SQL.
-pub fn literal(value: &Value) -> String {
+fn literal(value: &Value) -> String {
     match value {
         Value::Null => "NULL".into(),
+        Value::Integer(number) => number.to_string(),
+        Value::Float(number) => real_literal(*number),
         Value::Text(text) => text_literal(text.as_bytes()),
         Value::Blob(bytes) => format!("X'{}'", hex(bytes)),
-        number => plain(number),
     }
 }
 
 /// Returns a text as SQL.
-pub fn text_literal(text: &[u8]) -> String {
+fn text_literal(text: &[u8]) -> String {
     match std::str::from_utf8(text) {
         // SQLite reads no text behind a NUL, and sqlite3 removes carriage returns at the ends of lines.
         Ok(text) if !text.contains('\0') && !text.contains("\r\n") => {
@@ -272,50 +322,81 @@ pub fn text_literal(text: &[u8]) -> String {
 mod tests {
     use super::*;
 
-    fn print(mode: &Mode, rows: &[Vec<Value>]) -> String {
+    fn print(format: &Format, rows: Vec<[Field; 2]>) -> Vec<u8> {
         let mut out = Vec::new();
-        let mut printer = Printer::new(&mut out, mode, true);
-        printer.names = vec!["id".into(), "who, or what".into()];
-        rows.iter().for_each(|row| printer.values(row).unwrap());
+        let mut printer = Printer::new(&mut out, format, false);
+        if !rows.is_empty() {
+            printer.begin(vec!["id".into(), "who, or what".into()]).unwrap();
+        }
+        rows.iter().for_each(|row| printer.fields(row).unwrap());
         printer.end().unwrap();
-        String::from_utf8(out).unwrap()
+        out
     }
 
-    fn rows() -> Vec<Vec<Value>> {
-        let text = Value::Text("it's \"A\"\nB".into());
-        vec![vec![Value::Integer(1), text], vec![Value::Float(2.0), Value::Null]]
+    fn format(mode: &str) -> Format {
+        Format::new(Mode::parse(mode, Some("a b")).unwrap())
+    }
+
+    fn field(value: Value) -> Field {
+        Field::Value(value, Declared::Other)
     }
 
     #[test]
     fn each_mode_writes_its_format() {
-        let insert = Mode::parse("insert", Some("a b")).unwrap();
         for (mode, expected) in [
-            (Mode::Tabular, "1|it's \"A\"\nB\n2|<nil>\n"),
-            (Mode::Csv, "id,\"who, or what\"\n1,\"it's \"\"A\"\"\nB\"\n2.0,\n"),
+            ("tabular", "1|it's \"A\"\nB\n2|<nil>\n"),
+            ("csv", "1,\"it's \"\"A\"\"\nB\"\n2.0,\n"),
             (
-                Mode::Json,
-                "[{\"id\":1,\"who, or what\":\"it's \\\"A\\\"\\u000aB\"},\n\
-                 {\"id\":2.0,\"who, or what\":null}]\n",
+                "json",
+                "[{\"id\":1,\"who, or what\":\"it's \\\"A\\\"\\nB\"},\n{\"id\":2.0,\"who, or what\":null}]\n",
             ),
             (
-                Mode::Line,
+                "line",
                 "          id = 1\nwho, or what = it's \"A\"\nB\n\n          id = 2.0\nwho, or what = \n",
             ),
             (
-                insert,
+                "insert",
                 "INSERT INTO \"a b\" VALUES(1,'it''s \"A\"\nB');\nINSERT INTO \"a b\" VALUES(2.0,NULL);\n",
             ),
             (
-                Mode::Table,
+                "table",
                 "+-----+--------------+\n| id  | who, or what |\n+-----+--------------+\n\
                  | 1   | it's \"A\"     |\n|     | B            |\n\
                  | 2.0 |              |\n+-----+--------------+\n",
             ),
+            (
+                "markdown",
+                "| id  | who, or what  |\n|-----|---------------|\n\
+                 | 1   | it's \"A\"<br>B |\n| 2.0 |               |\n",
+            ),
         ] {
-            assert_eq!(print(&mode, &rows()), expected, "{mode:?}");
+            let text = Value::Text("it's \"A\"\nB".into());
+            let rows =
+                [[Value::Integer(1), text], [Value::Float(2.0), Value::Null]].map(|row| row.map(field));
+            assert_eq!(String::from_utf8(print(&format(mode), rows.into())).unwrap(), expected, "{mode}");
         }
-        assert_eq!(print(&Mode::Json, &[]), "[]\n");
-        assert_eq!(print(&Mode::Table, &[]), "");
+        assert_eq!(print(&format("json"), Vec::new()), b"[]\n");
+        assert_eq!(print(&format("table"), Vec::new()), b"");
+    }
+
+    #[test]
+    fn every_mode_keeps_the_bytes_of_a_text() {
+        let row = || vec![[field(Value::Integer(1)), Field::Raw(b"a\xff\0b".to_vec())]];
+        let has = |mode, part: &[u8]| memchr::memmem::find(&print(&format(mode), row()), part).is_some();
+        for mode in ["tabular", "tabs", "csv", "table", "box", "column", "markdown", "line"] {
+            assert!(has(mode, b"a\xff\0b"), "{mode}");
+        }
+        assert!(has("json", br#""a\udcff\u0000b""#));
+        assert!(has("insert", b"CAST(X'61ff0062' AS TEXT)") && has("quote", b"CAST(X'61ff0062' AS TEXT)"));
+    }
+
+    #[test]
+    fn csv_tells_null_from_a_text_that_looks_like_it() {
+        let format = Format { null: Some("NULL".into()), separator: Some(";".into()), ..format("csv") };
+        let text = |text: &str| field(Value::Text(text.into()));
+        let rows =
+            vec![[field(Value::Null), text("NULL")], [text(""), text("a;b")], [text("a,b"), text("c")]];
+        assert_eq!(print(&format, rows), b"NULL;\"NULL\"\n\"\";\"a;b\"\na,b;c\n");
     }
 
     #[test]
@@ -328,18 +409,5 @@ mod tests {
         ] {
             assert_eq!(text_literal(text), expected);
         }
-    }
-
-    #[test]
-    fn a_long_table_is_written_before_its_end() {
-        let mut out = Vec::new();
-        let mut printer = Printer::new(&mut out, &Mode::Table, true);
-        printer.names = vec!["a".into()];
-        for number in 0..MEASURED_ROWS as i64 {
-            printer.values(&[Value::Integer(number)]).unwrap();
-        }
-        assert!(printer.waiting.is_empty());
-        printer.values(&[Value::Text("wider than the others".into())]).unwrap();
-        assert!(String::from_utf8(out).unwrap().ends_with("| 499 |\n| wider than the others |\n"));
     }
 }

@@ -1,30 +1,15 @@
-//! Execution of single statements, inside and outside of transactions.
+//! Execution of statements. All run on one connection, so settings, temporary tables and savepoints last.
 
-use std::io::{BufWriter, Stdout, Write, stdout};
+use std::io::Write;
 use std::time::Instant;
 
-use dqlite::sql_text::{Control, first_words, outline};
-use dqlite::{Client, Database, Error, Transaction, params};
+use dqlite::sql_text::{first_words, outline};
+use dqlite::{Client, Connection, Error, Value, params};
 
-use super::Failure;
-use super::output::{Mode, Printer};
-
-/// Code of SQLite for a statement whose transaction was rolled back before.
-const ABORT_ROLLBACK: i32 = 516;
-
-/// Whether a statement returns rows. Nodes of C 1.11 abort if another one is sent as a query and writes.
-fn returns_rows(sql: &str) -> bool {
-    let is_setting = first_words(sql)[0] == "PRAGMA" && sql.contains('=');
-    outline(sql).yields_rows && !is_setting
-}
-
-/// Whether a statement turns foreign keys on or off. Dumps begin with such a setting, which is for all their
-/// statements.
-pub fn sets_foreign_keys(sql: &str) -> bool {
-    let lower = sql.to_ascii_lowercase();
-    let value = lower.rsplit("foreign_keys").next().unwrap_or_default().trim_start();
-    first_words(sql) == ["PRAGMA", "FOREIGN_KEYS"] && value.starts_with(['=', '('])
-}
+use super::output::{Format, Printer};
+use super::screen::{Destination, warn};
+use super::text::Encoding;
+use crate::failure::Failure;
 
 /// Whether this is rather a statement or a command of the shell than the name of a database.
 pub fn is_statement(name: &str) -> bool {
@@ -33,181 +18,127 @@ pub fn is_statement(name: &str) -> bool {
     name.starts_with('.') || name.contains(' ') && verbs.contains(&&*first_words(name)[0])
 }
 
-/// Database with the state that a shell has beside it.
-pub struct Connection {
+/// Connection with the settings that the shell has beside it.
+pub struct Shell {
     pub client: Client,
-    pub database: Database,
-    pub transaction: Option<Transaction>,
-    pub out: BufWriter<Stdout>,
-    pub mode: Mode,
-    pub has_header: bool,
+    pub connection: Connection,
+    pub out: Destination,
+    /// Whether `out` is for the next statement or command only.
+    pub is_output_once: bool,
+    pub format: Format,
+    /// Encoding of files, unless a command names another one.
+    pub encoding: Encoding,
     pub shows_time: bool,
-    /// Whether the last statement or command could change rows.
-    pub may_write: bool,
+    /// Whether the user can be asked a question.
+    pub is_interactive: bool,
+    /// Whether the last statement or command could commit changes.
+    pub may_commit: bool,
 }
 
-impl Connection {
-    pub fn new(client: Client, database: &str, mode: Mode) -> Connection {
-        Connection {
-            database: client.database(database),
+impl Shell {
+    pub fn new(client: Client, database: &str, format: Format, encoding: Encoding) -> Shell {
+        Shell {
+            connection: client.database(database).connection(),
             client,
-            transaction: None,
-            out: BufWriter::new(stdout()),
-            mode,
-            has_header: false,
+            out: Destination::stdout(),
+            is_output_once: false,
+            format,
+            encoding,
             shows_time: false,
-            may_write: false,
+            is_interactive: false,
+            may_commit: false,
         }
-    }
-
-    /// Uses another client from now on. No transaction may be open.
-    pub fn change_client(&mut self, client: Client) {
-        self.database = client.database(self.database.name());
-        self.client = client;
     }
 
     /// Executes a statement and prints its rows.
     pub async fn execute(&mut self, sql: &str) -> Result<(), Failure> {
-        self.may_write = !outline(sql).only_reads;
-        let begun = Instant::now();
-        let had_transaction = self.transaction.is_some();
-        let result = if outline(sql).control == Control::Boundary {
-            self.begin_or_end(first_words(sql)).await
-        } else {
-            self.statement(sql).await
+        let only_reads = outline(sql).only_reads;
+        self.may_commit = match self.connection.is_in_transaction() {
+            true => ["COMMIT", "END", "RELEASE"].contains(&&*first_words(sql)[0]),
+            false => !only_reads,
         };
+        let begun = Instant::now();
+        let result = self.print_rows(sql, only_reads).await;
         if self.shows_time {
             writeln!(self.out, "Time: {:.3} s", begun.elapsed().as_secs_f64())?;
-        }
-        let Err(Failure::Client(error)) = &result else { return result };
-        let is_lost = match error {
-            Error::NotCommitted(_) | Error::Unknown(_) => true,
-            other => other.sql().is_some_and(|refusal| refusal.code == ABORT_ROLLBACK),
-        };
-        if had_transaction && is_lost && self.transaction.take().is_some() {
-            let text = crate::cluster::arguments::explain(error);
-            return Err(format!("{text}. The transaction was rolled back: repeat it from BEGIN").into());
         }
         result
     }
 
-    async fn begin_or_end(&mut self, words: [String; 2]) -> Result<(), Failure> {
-        let is_begin = words[0] == "BEGIN";
-        match (is_begin, self.transaction.take()) {
-            (true, Some(open)) => {
-                self.transaction = Some(open);
-                return Err(Failure::Text(
-                    "a transaction is open already: COMMIT or ROLLBACK ends it".into(),
-                ));
+    async fn print_rows(&mut self, sql: &str, only_reads: bool) -> Result<(), Failure> {
+        let is_terminal = self.out.is_terminal;
+        let mut printer = Printer::new(&mut self.out, &self.format, is_terminal);
+        let mut rows = self.connection.stream(sql, params![]).await?;
+        let result = loop {
+            match rows.next().await {
+                Ok(Some(row)) => printer.row(&row)?,
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
             }
-            (true, None) => {
-                let locks = ["IMMEDIATE", "EXCLUSIVE"].contains(&words[1].as_str());
-                let begun =
-                    if locks { self.database.begin().await } else { self.database.begin_read().await };
-                self.transaction = Some(begun?);
-            }
-            (false, None) => {
-                return Err(Failure::Text("no transaction is open: begin one with BEGIN".into()));
-            }
-            (false, Some(open)) if words[0] == "ROLLBACK" => open.rollback().await,
-            (false, Some(open)) => open.commit().await?,
+        };
+        // A write or a setting without rows has no result, not even an empty one.
+        if only_reads || !printer.is_empty() {
+            printer.end()?;
         }
-        Ok(())
+        Ok(result?)
     }
 
-    async fn statement(&mut self, sql: &str) -> Result<(), Failure> {
-        let mut printer = Printer::new(&mut self.out, &self.mode, self.has_header);
-        if !returns_rows(sql) {
-            match &mut self.transaction {
-                Some(open) => open.execute(sql, params![]).await?,
-                None => self.database.execute(sql, params![]).await?,
-            };
-            return Ok(());
+    /// Returns the first column of a result.
+    pub async fn texts(&mut self, sql: &str, params: &[Value]) -> Result<Vec<String>, Failure> {
+        Ok(self.connection.query_as(sql, params).await?)
+    }
+
+    /// Rolls back the open transaction. Returns whether there was one.
+    pub async fn roll_back(&mut self) -> bool {
+        let is_open = self.connection.is_in_transaction();
+        if is_open {
+            // If this fails, the connection is lost, and the transaction with it.
+            let _ = self.connection.execute("ROLLBACK", params![]).await;
         }
-        if outline(sql).only_reads {
-            let mut rows = match &mut self.transaction {
-                Some(open) => open.stream(sql, params![]).await?,
-                None => self.database.stream(sql, params![]).await?,
-            };
-            let result = loop {
-                match rows.next().await {
-                    Ok(Some(row)) => printer.row(&row)?,
-                    Ok(None) => break Ok(()),
-                    Err(error) => break Err(error),
-                }
-            };
-            printer.end()?;
-            return Ok(result?);
+        is_open
+    }
+
+    /// Rolls back a transaction that is open when the connection ends, and says so.
+    pub async fn close(&mut self) {
+        if self.roll_back().await {
+            warn("The open transaction was rolled back, because it has no COMMIT.");
         }
-        let rows = match &mut self.transaction {
-            Some(open) => open.query(sql, params![]).await?,
-            // Nodes of C 1.11 replicate no query, but they replicate the transaction around it.
-            None if outline(sql).returning => {
-                let mut transaction = self.database.begin().await?;
-                let rows = transaction.query(sql, params![]).await?;
-                transaction.commit().await?;
-                rows
+    }
+
+    /// Adds to a failure within a transaction that the transaction has ended with it, if it has.
+    pub async fn with_fate_of_transaction(&mut self, failure: Failure) -> Failure {
+        if self.connection.is_transaction_lost() {
+            self.roll_back().await;
+        }
+        match failure {
+            Failure::Output(_) | Failure::Client(Error::Unknown(_)) => failure,
+            _ if self.connection.is_in_transaction() => failure,
+            _ => {
+                let text = failure.to_string();
+                let text = text.trim_end_matches('.');
+                format!("{text}. The transaction was rolled back: repeat it from BEGIN").into()
             }
-            None => self.database.query(sql, params![]).await?,
-        };
-        rows.iter().try_for_each(|row| printer.row(row))?;
-        // A PRAGMA that sets something has no rows, and is no result.
-        if !rows.is_empty() {
-            printer.end()?;
         }
-        Ok(())
     }
 
     /// Cleans up after work that Ctrl-C has ended. Returns what is known about it.
-    pub fn interrupted(&mut self) -> Failure {
-        let text = match self.transaction.take() {
-            Some(_) => "interrupted. The transaction was rolled back",
-            None if self.may_write => "interrupted. The statement may still be committed: look at the data",
-            None => "interrupted",
-        };
-        Failure::Text(text.into())
+    pub async fn interrupted(&mut self, had_transaction: bool) -> Failure {
+        self.roll_back().await;
+        Failure::Text(String::from(match () {
+            () if self.may_commit => "interrupted. The statement may still be committed: look at the data",
+            () if had_transaction => "interrupted. The transaction was rolled back",
+            () => "interrupted",
+        }))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{is_statement, returns_rows, sets_foreign_keys};
-
-    #[test]
-    fn statements_that_write_without_rows_are_never_sent_as_queries() {
-        for sql in [
-            "SELECT 1",
-            "WITH a AS (SELECT 1) SELECT * FROM a",
-            "PRAGMA table_info(a)",
-            "INSERT INTO a VALUES (1) RETURNING b",
-            "EXPLAIN DELETE FROM a",
-        ] {
-            assert!(returns_rows(sql), "{sql}");
-        }
-        for sql in [
-            "INSERT INTO a VALUES (1)",
-            "WITH a AS (SELECT 1) INSERT INTO b SELECT * FROM a",
-            "PRAGMA user_version = 1",
-            "CREATE TABLE a (b)",
-        ] {
-            assert!(!returns_rows(sql), "{sql}");
-        }
-    }
+    use super::is_statement;
 
     #[test]
     fn a_statement_is_not_taken_for_a_database() {
         assert!(["select 1", ".tables", "INSERT INTO t VALUES (1)"].iter().all(|name| is_statement(name)));
         assert!(["app", "select", "my data", "app.db"].iter().all(|name| !is_statement(name)));
-    }
-
-    #[test]
-    fn only_a_setting_of_foreign_keys_changes_the_session() {
-        for sql in ["PRAGMA foreign_keys=OFF;", "/* a */ pragma Foreign_Keys\n = 1", "PRAGMA foreign_keys(0)"]
-        {
-            assert!(sets_foreign_keys(sql), "{sql}");
-        }
-        for sql in ["/* a = b */ PRAGMA foreign_keys;", "PRAGMA user_version = 1", "SELECT 'foreign_keys='"] {
-            assert!(!sets_foreign_keys(sql), "{sql}");
-        }
     }
 }

@@ -1,53 +1,40 @@
 //! Shell in a terminal: lines with history, statements of several lines, and Ctrl-C.
 
-use std::borrow::Cow;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use dqlite::sql_text::{is_blank, split_first};
 use rustyline::completion::Completer;
 use rustyline::error::ReadlineError;
 use rustyline::highlight::Highlighter;
-use rustyline::hint::{Hint, Hinter};
+use rustyline::hint::Hinter;
 use rustyline::history::FileHistory;
-use rustyline::validate::{ValidationContext, ValidationResult, Validator};
+use rustyline::validate::Validator;
 use rustyline::{CompletionType, Config, Context, Editor, Helper};
 use signal_hook::consts::SIGINT;
 use signal_hook::iterator::Signals;
 use tokio::sync::watch;
 
 use super::completion::Words;
-use super::statements::Connection;
-use super::{Failure, Session, Typed, report};
+use super::screen::one_line;
+use super::script::Input;
+use super::statements::Shell;
+use super::{Session, report};
+use crate::failure::Failure;
 
 /// Time limit for the question who leads, while the user waits for the prompt.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Rules for keys. Enter continues a statement in the next line until its semicolon, and Tab completes words.
+/// Prompt for the further lines of a statement.
+const CONTINUATION: &str = "   ...> ";
+
+/// Rules for keys: Tab completes words.
 struct Keys(Words);
 
-impl Validator for Keys {
-    fn validate(&self, context: &mut ValidationContext) -> rustyline::Result<ValidationResult> {
-        Ok(if is_complete(context.input()) {
-            ValidationResult::Valid(None)
-        } else {
-            ValidationResult::Incomplete
-        })
-    }
-}
-
 impl Helper for Keys {}
-impl Highlighter for Keys {
-    fn highlight_hint<'h>(&self, hint: &'h str) -> Cow<'h, str> {
-        format!("\x1b[2m{hint}\x1b[m").into()
-    }
-}
+impl Validator for Keys {}
+impl Highlighter for Keys {}
 impl Hinter for Keys {
-    type Hint = Reminder;
-
-    fn hint(&self, line: &str, cursor: usize, _: &Context<'_>) -> Option<Reminder> {
-        (cursor == line.len() && line.ends_with('\n')).then_some(Reminder)
-    }
+    type Hint = String;
 }
 impl Completer for Keys {
     type Candidate = String;
@@ -62,19 +49,6 @@ impl Completer for Keys {
     }
 }
 
-/// Text in a new line of a statement, for those who expect its result.
-struct Reminder;
-
-impl Hint for Reminder {
-    fn display(&self) -> &str {
-        "  (a semicolon ends the statement)"
-    }
-
-    fn completion(&self) -> Option<&str> {
-        None
-    }
-}
-
 /// Returns a command of the shell that was typed without its dot, as in other shells.
 fn with_dot(input: &str) -> Option<&'static str> {
     match input.trim().trim_end_matches(';') {
@@ -84,22 +58,13 @@ fn with_dot(input: &str) -> Option<&'static str> {
     }
 }
 
-fn is_complete(mut input: &str) -> bool {
-    if input.trim_start().starts_with('.') || with_dot(input).is_some() {
-        return true;
-    }
-    while let Some((_, rest)) = split_first(input) {
-        input = rest;
-    }
-    is_blank(input)
-}
-
 /// Reads and executes until the end of the input.
 pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
     let mut signals = Signals::new([SIGINT]).map_err(|error| format!("cannot wait for Ctrl-C: {error}"))?;
     let (sender, receiver) = watch::channel(());
     std::thread::spawn(move || signals.forever().for_each(|_| sender.send_replace(())));
     session.interrupts = Some(receiver);
+    session.shell.is_interactive = true;
     // Tab shows all words that fit, as in other shells.
     let config = Config::builder().completion_type(CompletionType::List).build();
     let editor = Editor::with_config(config).map_err(|error| format!("cannot use the terminal: {error}"))?;
@@ -110,13 +75,13 @@ pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
 /// Returns the prompt: the database and the leader, which may have changed. As in psql, a star is an open
 /// transaction.
 fn prompt(session: &Session, leader: &mut String) -> String {
-    let Connection { client, database, transaction, .. } = &session.connection;
+    let Shell { client, connection, .. } = &session.shell;
     // Without a leader, the next statement says so.
     if let Ok(found) = session.runtime.block_on(client.with_timeout(LEADER_TIMEOUT).leader()) {
         *leader = found.address;
     }
-    let star = if transaction.is_some() { "*" } else { "" };
-    format!("{}@{leader}{star}> ", database.name())
+    let star = if connection.is_in_transaction() { "*" } else { "" };
+    one_line(&format!("{}@{leader}{star}> ", connection.database().name()))
 }
 
 fn history_path() -> Option<PathBuf> {
@@ -128,36 +93,49 @@ fn converse(
     mut editor: Editor<Keys, FileHistory>,
     mut leader: String,
 ) -> Result<(), Failure> {
-    let runtime = session.runtime.handle().clone();
-    editor.set_helper(Some(Keys(Words { runtime, database: session.connection.database.clone() })));
     let history = history_path();
     if let Some(path) = &history {
         // The first shell of a user has none.
         let _ = editor.load_history(path);
     }
+    // The lines of a statement are one entry of the history.
+    let (mut input, mut entry) = (Input::typed(), String::new());
     loop {
-        let prompt = prompt(session, &mut leader);
+        let (runtime, database) =
+            (session.runtime.handle().clone(), session.shell.connection.database().clone());
+        editor.set_helper(Some(Keys(Words { runtime, database })));
+        let prompt = if input.is_empty() { prompt(session, &mut leader) } else { CONTINUATION.into() };
         // While the editor reads, Ctrl-C is a key. Afterwards it is for the statement that was typed.
         if let Some(interrupts) = &mut session.interrupts {
             interrupts.mark_unchanged();
         }
+        let mut goes_on = true;
         match editor.readline(&prompt) {
-            Ok(input) => {
-                // The history is a convenience.
-                let _ = editor.add_history_entry(input.trim_end());
-                match session.feed(with_dot(&input).unwrap_or(&input)) {
-                    Ok(true) => {}
-                    Ok(false) => break,
-                    Err(failure) => {
-                        session.typed = Typed::default();
-                        report(&failure);
-                    }
-                }
+            Ok(line) => {
+                entry += &format!("{line}\n");
+                let line = with_dot(&line).filter(|_| input.is_empty()).unwrap_or(&line);
+                goes_on = session.feed_lines(&mut input, &format!("{line}\n")).unwrap_or_else(|failure| {
+                    input = Input::typed();
+                    report(&failure);
+                    true
+                });
             }
             // Ctrl-C abandons what is typed.
-            Err(ReadlineError::Interrupted) => {}
-            Err(ReadlineError::Eof) => break,
+            Err(ReadlineError::Interrupted) => input = Input::typed(),
+            Err(ReadlineError::Eof) => {
+                if !input.is_empty() {
+                    eprintln!("The last statement has no semicolon, and was not executed.");
+                }
+                break;
+            }
             Err(error) => return Err(format!("cannot read from the terminal: {error}").into()),
+        }
+        if input.is_empty() {
+            // The history is a convenience.
+            let _ = editor.add_history_entry(std::mem::take(&mut entry).trim_end());
+        }
+        if !goes_on {
+            break;
         }
     }
     if let Some(path) = &history
@@ -166,19 +144,4 @@ fn converse(
         eprintln!("The history was not saved: {}: {error}", path.display());
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::is_complete;
-
-    #[test]
-    fn enter_ends_the_input_at_the_end_of_a_statement() {
-        for input in ["", ".help", "exit", "quit;", "SELECT 1;", "SELECT 1; -- done", "-- a comment"] {
-            assert!(is_complete(input), "{input}");
-        }
-        for input in ["SELECT 1", "SELECT 1; SELECT", "SELECT ';", "/* a"] {
-            assert!(!is_complete(input), "{input}");
-        }
-    }
 }

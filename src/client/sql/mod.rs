@@ -261,12 +261,6 @@ pub fn split_first(sql: &str) -> Option<(&str, &str)> {
     is_complete.then(|| sql.split_at(sql.len() - text.len()))
 }
 
-/// Whether a text has neither a statement nor the beginning of one, and does not end inside of a comment.
-pub fn is_blank(sql: &str) -> bool {
-    // A comment that is still open would hide this statement.
-    outline(sql).statements == 0 && outline(&format!("{sql}\nEND")).statements == 1
-}
-
 /// Returns the first two words of a text in capital letters. They tell what kind of statement it is.
 pub fn first_words(sql: &str) -> [String; 2] {
     let mut text = sql.as_bytes();

@@ -31,9 +31,6 @@ fn typed_text_is_split_where_statements_end() {
     for part in ["", "SELECT 1", "SELECT 1 -- ;", "SELECT ';", "; /* ; */", &trigger[..trigger.len() - 5]] {
         assert_eq!(split_first(part), None, "{part}");
     }
-    for (text, blank) in [("", true), (" ; -- a", true), ("/* a */", true), ("/* a", false), ("a", false)] {
-        assert_eq!(is_blank(text), blank, "{text}");
-    }
     assert_eq!(first_words("/* a */ begin immediate;"), ["BEGIN", "IMMEDIATE"]);
     assert_eq!(first_words("VALUES ('a')"), ["VALUES", ""]);
 }

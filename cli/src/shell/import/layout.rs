@@ -1,0 +1,287 @@
+//! Layout of a CSV file, found from its first rows: the separator, and where the table begins. A file that
+//! can be read in two ways is refused, with the options for both.
+
+use std::collections::BTreeMap;
+
+use super::Options;
+use super::records::{Record, Records};
+use crate::output::progress::counted;
+use crate::shell::text::{Encoding, Problem, Text};
+
+/// Separators that are recognised, with their names and their spelling as an option.
+const SEPARATORS: [(u8, &str, &str); 4] =
+    [(b',', "commas", ","), (b'\t', "tabs", "\\t"), (b';', "semicolons", ";"), (b'|', "bars", "|")];
+/// Size in bytes of the beginning of a file, and number of its rows, from which the layout is found.
+const SAMPLE_SIZE: usize = 256 << 10;
+const SAMPLE_ROWS: usize = 100;
+
+/// Way to read a file.
+#[derive(Debug)]
+pub struct Layout {
+    pub separator: u8,
+    /// Number of records above the names of a new table, or above the rows for one that exists.
+    pub skipped: usize,
+    /// Things that the user may not expect, for the time when the rows are imported.
+    pub remarks: Vec<Problem>,
+}
+
+/// First records of a file, read with one separator.
+struct Sample {
+    separator: u8,
+    records: Vec<Record>,
+    skipped: usize,
+}
+
+/// Finds the layout. `columns` are those of the table, or none if it is new.
+pub fn find(text: &mut Text, options: &Options, columns: &[String]) -> Result<Layout, Problem> {
+    let head = text.peek(SAMPLE_SIZE)?;
+    let declared = declared_separator(head);
+    let skipped = options.skipped.max(usize::from(declared.is_some()));
+    let sample = |separator| Sample::read(head, separator, options, skipped);
+    let mut sample = match options.separator.or(declared) {
+        Some(separator) => sample(separator),
+        None => match choose(SEPARATORS.map(|(separator, ..)| sample(separator)), options, columns.len())? {
+            Some(chosen) => chosen,
+            None => sample(options.likely_separator.unwrap_or(b',')),
+        },
+    };
+    if declared.is_some() && options.skipped > 0 && !columns.is_empty() {
+        sample.skip_names_below_declaration(options, columns)?;
+    }
+    if !options.has_no_title {
+        sample.check_title(columns)?;
+    }
+    Ok(Layout { separator: sample.separator, skipped: sample.skipped, remarks: sample.remarks(columns) })
+}
+
+/// Returns the separator that a first line such as `sep=;` names for Excel.
+fn declared_separator(head: &[u8]) -> Option<u8> {
+    let line = head.split(|byte| matches!(byte, b'\r' | b'\n')).next()?;
+    let line = line.strip_prefix(b"\"").and_then(|line| line.strip_suffix(b"\"")).unwrap_or(line);
+    match line.split_at_checked(4)? {
+        (key, [separator, padding @ ..]) if key.eq_ignore_ascii_case(b"sep=") => {
+            padding.iter().all(|byte| byte == separator).then_some(*separator)
+        }
+        _ => None,
+    }
+}
+
+/// Returns the sample whose separator divides the rows most evenly, or `None` if there is only one column.
+fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Option<Sample>, Problem> {
+    let likely = options.likely_separator;
+    let rank = |sample: &Sample| sample.rank(columns, likely);
+    let Some(best) = samples.iter().filter_map(rank).max().filter(|_| columns != 1) else { return Ok(None) };
+    let mut equal = samples.into_iter().filter(|sample| rank(sample) == Some(best));
+    let (chosen, other) = (equal.next(), equal.next());
+    let (Some(one), Some(other)) = (&chosen, &other) else { return Ok(chosen) };
+    let describe = |sample: &Sample| SEPARATORS.into_iter().find(|known| known.0 == sample.separator);
+    let [(_, name, option), (_, other_name, other_option)] =
+        [one, other].map(|sample| describe(sample).unwrap_or(SEPARATORS[0]));
+    let text = format!(
+        "the separator is not clear: {name} fit as well as {other_name}. Use --separator '{option}' or \
+         --separator '{other_option}'"
+    );
+    Err(Problem { line: one.rows().next().map_or(1, |(_, row)| row.line), text })
+}
+
+/// Returns the most frequent number, and the highest of several.
+fn most_frequent(numbers: impl Iterator<Item = usize>) -> usize {
+    let mut counts = BTreeMap::new();
+    numbers.for_each(|number| *counts.entry(number).or_insert(0) += 1);
+    counts.into_iter().max_by_key(|(_, count)| *count).map_or(0, |(number, _)| number)
+}
+
+/// Returns the fields of a record in the form in which they are compared with the names of columns.
+fn as_names(record: &Record) -> Vec<Vec<u8>> {
+    record.fields[..record.width()].iter().map(|field| field.trim_ascii().to_ascii_lowercase()).collect()
+}
+
+/// Whether a record has the names of the columns in any order, and if so, whether the order is theirs.
+fn has_names(record: &Record, columns: &[String]) -> Option<bool> {
+    let mut found = as_names(record);
+    let mut names: Vec<_> = columns.iter().map(|name| name.as_bytes().to_ascii_lowercase()).collect();
+    let is_in_order = found == names;
+    found.sort();
+    names.sort();
+    (!names.is_empty() && found == names).then_some(is_in_order)
+}
+
+impl Sample {
+    fn read(head: &[u8], separator: u8, options: &Options, skipped: usize) -> Sample {
+        let mut records = Vec::new();
+        // Problems are reported when the file itself is read.
+        if let Ok(text) = Text::new(head, Encoding::Bytes) {
+            let mut reader = Records::new(text, separator, options.quotes);
+            let wanted = skipped.saturating_add(SAMPLE_ROWS);
+            records.extend(std::iter::from_fn(|| reader.next().ok().flatten()).take(wanted));
+            // The end of the sample may have cut the last one.
+            if head.len() >= SAMPLE_SIZE && records.len() > 1 {
+                records.pop();
+            }
+        }
+        Sample { separator, records, skipped }
+    }
+
+    /// Returns the records behind the skipped ones that are not blank, with their positions.
+    fn rows(&self) -> impl Iterator<Item = (usize, &Record)> {
+        self.records.iter().enumerate().skip(self.skipped).filter(|(_, record)| !record.is_blank())
+    }
+
+    /// Returns how well the separator fits, or `None` if it does not seem to be one.
+    fn rank(&self, columns: usize, likely: Option<u8>) -> Option<(bool, usize, bool, usize)> {
+        // The last skipped line often has the names, in which there are no decimal commas.
+        let first = self.skipped.saturating_sub(usize::from(columns > 0));
+        let first = if first < self.records.len() { first } else { 0 };
+        let rows: Vec<_> = self.records[first..].iter().filter(|record| !record.is_blank()).collect();
+        let usual = most_frequent(rows.iter().map(|row| row.fields.len()));
+        let wanted = if columns > 0 { columns } else { rows.first()?.fields.len() };
+        let is_usual = |row: &&&Record| row.fields.len() == usual && row.flaw.is_none();
+        let percent = 100 * rows.iter().filter(is_usual).count() / rows.len().max(1);
+        let is_even = rows.len() > 2 && rows[rows.len() / 2..].iter().all(|row| is_usual(&row));
+        let fits = usual > 1 && usual == wanted;
+        let is_possible = match likely {
+            Some(likely) if likely != self.separator => fits && percent == 100,
+            _ => fits || columns == 0 && wanted > 1 || usual > 1 && (is_even || percent == 100),
+        };
+        let percent = if usual > 1 { percent } else { 0 };
+        is_possible.then_some((fits, percent, likely == Some(self.separator), usual))
+    }
+
+    /// Decides whether `--skip` counts the line `sep=`, as sqlite3 does, or only what Excel shows.
+    fn skip_names_below_declaration(&mut self, options: &Options, columns: &[String]) -> Result<(), Problem> {
+        if self.records.get(self.skipped).is_some_and(|record| has_names(record, columns).is_some()) {
+            self.skipped += 1;
+        } else if options.skipped == 1 {
+            let text = "--skip 1 may mean the line sep= or the line below it. Use --skip 2 if line 2 has \
+                        names, and no --skip if it is a row";
+            return Err(Problem { line: 2, text: text.into() });
+        }
+        Ok(())
+    }
+
+    /// Refuses a file whose first row is rather a title than a part of the table.
+    fn check_title(&self, columns: &[String]) -> Result<(), Problem> {
+        let rows: Vec<_> = self.rows().collect();
+        let [(position, first), below @ ..] = &rows[..] else { return Ok(()) };
+        let (count, filled) = (first.fields.len(), first.filled());
+        let usual = most_frequent(below.iter().map(|(_, row)| row.fields.len()));
+        let width = most_frequent(below.iter().map(|(_, row)| row.width()));
+        let stands_apart = count != usual && self.records.get(position + 1).is_some_and(Record::is_blank);
+        let is_full = |(_, row): &&(usize, &Record)| row.width() >= width && 2 * row.filled() > width;
+        let names = below.iter().find(|(_, row)| has_names(row, columns).is_some());
+        let beginning = if columns.is_empty() {
+            // Spreadsheets fill the line of a title with separators. pandas leaves the first name out.
+            let is_sparse = 2 * filled <= count && filled < width && (count, first.width()) != (2, 2);
+            below.iter().find(is_full).filter(|_| count < width || stands_apart || is_sparse)
+        } else if names.is_some() && (filled != columns.len() || count != columns.len()) {
+            names
+                .filter(|_| !self.records.iter().take(*position).any(|row| has_names(row, columns).is_some()))
+        } else {
+            below.iter().find(is_full).filter(|_| stands_apart && count != columns.len() && usual > 1)
+        };
+        let Some((above, row)) = beginning.filter(|_| first.flaw.is_none()) else { return Ok(()) };
+        let remedy = match columns {
+            [] => format!("If that is the header, use --skip {above}"),
+            _ => format!("If that is the header, use --skip {}; if it is a row, --skip {above}", above + 1),
+        };
+        let otherwise = match count {
+            1 if columns.is_empty() => "If the file has only one column, use --separator none",
+            _ => "If there is no title, use --no-title",
+        };
+        let text = format!(
+            "this line looks like a title above the header: it has {}, and line {} has {}. {remedy}. {otherwise}",
+            counted(filled as u64, "value"),
+            row.line,
+            row.filled()
+        );
+        Err(Problem { line: first.line, text })
+    }
+
+    fn remarks(&self, columns: &[String]) -> Vec<Problem> {
+        let mut remarks = Vec::new();
+        let mut remark = |record: &Record, text: String| remarks.push(Problem { line: record.line, text });
+        let skipped = self.records.iter().take(self.skipped);
+        if let Some(names) = skipped.into_iter().find(|record| has_names(record, columns) == Some(false)) {
+            let text = "these names are in another order than the columns of the table. Values are \
+                        imported by their position, and not by these names";
+            remark(names, text.into());
+        }
+        let Some((position, first)) = self.rows().next() else { return remarks };
+        if has_names(first, columns).is_some() {
+            let text = "this line has the names of the columns, and is imported as a row";
+            remark(first, format!("{text}. Only --skip {} leaves it out", position + 1));
+        }
+        if first.fields.len() > 1 && first.fields[1..].iter().all(|field| field.starts_with(b" ")) {
+            remark(first, "a space follows each separator. Such spaces are part of names and values".into());
+        }
+        remarks
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn layout(file: &str, options: &Options, columns: &str) -> Result<(char, usize), String> {
+        let columns: Vec<String> = columns.split_whitespace().map(str::to_owned).collect();
+        let mut text = Text::new(file.as_bytes(), Encoding::Detected).unwrap();
+        let found = find(&mut text, options, &columns);
+        found
+            .map(|found| (found.separator as char, found.skipped))
+            .map_err(|p| format!("{}: {}", p.line, p.text))
+    }
+
+    fn skip(skipped: usize) -> Options {
+        Options { skipped, ..Options::default() }
+    }
+
+    #[test]
+    fn the_separator_is_the_one_that_divides_all_rows_alike() {
+        for (file, skipped, columns, expected) in [
+            ("id;price\n1;2,5\n2;3,75\n", 0, "", (';', 0)),
+            ("id;price\n1;2,5\n2;3,75\n", 1, "a b", (';', 1)),
+            ("id\tname\n1\tSmith, J.; Doe, J.\n", 0, "", ('\t', 0)),
+            ("\"a,b\"|\"c\"\n", 0, "", ('|', 0)),
+            ("1;a;x\n2;b;y\n", 0, "a b", (';', 0)),
+            ("id,tags\n1,a;b;c\n2,d;e;f\n", 0, "", (',', 0)),
+            ("note\na;b\nc\nd\n", 0, "", (',', 0)),
+            ("a;b\nc;d\n", 0, "note", (',', 0)),
+            (",value\n0,a\n1,b\n", 0, "", (',', 0)),
+            ("a,b\n1,2,\n3,4,\n", 0, "", (',', 0)),
+            ("sep=;\na;b,c\n", 0, "", (';', 1)),
+            ("sep=;\nA;B\n1;2\n", 1, "a b", (';', 2)),
+            ("sep=;\nA;B\n1;2\n", 2, "a b", (';', 2)),
+            ("Report\n\nid;note\n1;a\n", 2, "", (';', 2)),
+            ("", 0, "a b", (',', 0)),
+        ] {
+            assert_eq!(layout(file, &skip(skipped), columns), Ok(expected), "{file:?}");
+        }
+    }
+
+    #[test]
+    fn a_file_that_can_be_read_in_two_ways_is_refused_with_the_option() {
+        for (file, skipped, columns, expected) in [
+            ("1;2,5\n2;3,75\n", 0, "a b", "--separator ';'"),
+            ("Report\n\nid,note\n1,a\n", 0, "", "line 3 has 2. If that is the header, use --skip 2"),
+            ("Report\nid;note\n1;a\n", 0, "", "--skip 1"),
+            ("Report,,\n,,\nid,a,b\n1,2,3\n4,5,6\n", 0, "", "--skip 2"),
+            ("Sales, March, 2024\n\nid,note\n1,a\n", 0, "", "--skip 2"),
+            ("Report,\n,\nid,note\n1,a\n", 1, "id note", "use --skip 3"),
+            ("Report\n\n1,a\n2,b\n", 0, "id note", "if it is a row, --skip 2"),
+            ("name\nSmith, J.\nDoe, J.\n", 0, "", "--separator none"),
+            ("sep=,\nx,y\n1,2\n", 1, "a b", "--skip 2"),
+        ] {
+            let refusal = layout(file, &skip(skipped), columns).unwrap_err();
+            assert!(refusal.contains(expected), "{file:?}: {refusal}");
+        }
+    }
+
+    #[test]
+    fn the_mode_of_the_shell_settles_a_tie_and_yields_to_a_clear_file() {
+        let csv = Options { likely_separator: Some(b','), ..skip(0) };
+        assert_eq!(layout("1,a;b\n", &csv, "a b"), Ok((',', 0)));
+        assert_eq!(layout("a;b\n1;2\n", &csv, ""), Ok((';', 0)));
+        let tabs = Options { likely_separator: Some(b'\t'), ..skip(0) };
+        assert_eq!(layout("name\nSmith, J.\nDoe, J.\n", &tabs, ""), Ok(('\t', 0)));
+    }
+}

@@ -1,0 +1,352 @@
+//! `.import`: adds the rows of a CSV file to a table, in the manner of sqlite3.
+//!
+//! A file is read twice. The first time finds what is ambiguous before anything is written, so that the
+//! command can be repeated with another option and doubles no row. A pipe can be read only once.
+
+mod layout;
+mod records;
+mod writer;
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::Seek;
+
+use dqlite::{Error, Value, params};
+
+use super::output::Mode;
+use super::screen::warn;
+use super::statements::Shell;
+use super::text::{Encoding, Problem, Text};
+use super::words::unescaped;
+use crate::failure::Failure;
+use crate::output::progress::{Progress, counted};
+use crate::quoting::identifier;
+use layout::Layout;
+use records::{NO_SEPARATOR, Quotes, Record, Records};
+use writer::{Rows, Writer};
+
+/// Largest number of rows in a transaction. Each can need a statement of its own.
+const ROWS_MAX: usize = 5000;
+/// Size in bytes of the rows from which a transaction ends.
+const SIZE_MAX: usize = 1 << 20;
+const USAGE: &str = "use: .import [--csv] [--separator CHARACTER|none] [--encoding NAME] \
+                     [--quotes double|backslash|none] [--skip LINES] [--skip-empty] [--no-title] \
+                     [--schema NAME] FILE TABLE";
+
+/// Arguments of the command.
+#[derive(Debug, Default)]
+struct Options {
+    path: String,
+    table: String,
+    schema: Option<String>,
+    encoding: Encoding,
+    separator: Option<u8>,
+    /// Separator that the mode or the name of the file suggests. It yields to one that clearly fits better.
+    likely_separator: Option<u8>,
+    quotes: Quotes,
+    /// Number of lines at the beginning of the file that are no rows.
+    skipped: usize,
+    /// Whether rows are left out whose values are all empty.
+    skips_empty: bool,
+    has_no_title: bool,
+}
+
+impl Options {
+    /// Adds the arguments to the settings of the shell.
+    fn parse(mut self, words: &[&str]) -> Result<Options, String> {
+        let (mut words, mut names) = (words.iter().copied(), Vec::new());
+        while let Some(word) = words.next() {
+            let mut value = || words.next().ok_or(USAGE);
+            match word.strip_prefix('-').map(|option| option.trim_start_matches('-')) {
+                Some("csv") => self.likely_separator = Some(b','),
+                Some("separator") => self.separator = Some(separator(&unescaped(value()?))?),
+                Some("encoding") => self.encoding = Encoding::parse(value()?)?,
+                Some("quotes") => {
+                    self.quotes = match value()? {
+                        "double" => Quotes::Double,
+                        "backslash" => Quotes::Backslash,
+                        "none" => Quotes::None,
+                        _ => return Err(USAGE.into()),
+                    }
+                }
+                Some("skip") => self.skipped = value()?.parse().map_err(|_| USAGE)?,
+                Some("skip-empty") => self.skips_empty = true,
+                Some("no-title") => self.has_no_title = true,
+                Some("schema") => self.schema = Some(value()?.to_owned()),
+                _ => names.push(word.to_owned()),
+            }
+        }
+        [self.path, self.table] = <[String; 2]>::try_from(names).map_err(|_| USAGE)?;
+        if self.path.to_ascii_lowercase().ends_with(".tsv") {
+            self.likely_separator.get_or_insert(b'\t');
+        }
+        Ok(self)
+    }
+
+    fn describe(&self, problem: &Problem) -> String {
+        format!("{}:{}: {}", self.path, problem.line, problem.text)
+    }
+}
+
+fn separator(text: &str) -> Result<u8, String> {
+    match text.as_bytes() {
+        b"none" => Ok(NO_SEPARATOR),
+        b"tab" => Ok(b'\t'),
+        [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
+        _ => Err(format!(
+            "{text:?} cannot separate the values of a file: --separator takes one ASCII character"
+        )),
+    }
+}
+
+/// Rows of a file.
+struct Source<'a> {
+    records: Records<'a>,
+    options: &'a Options,
+    /// Names in the first row, if the table is new.
+    header: Record,
+    columns: usize,
+    /// Line of the first row whose values are all empty, and the number of such rows.
+    empty: Option<(u64, u64)>,
+}
+
+impl<'a> Source<'a> {
+    /// Reads what is above the first row. `columns` is the number of columns of the table, or 0 if it is new.
+    fn new(text: Text<'a>, options: &'a Options, layout: &Layout, columns: usize) -> Result<Self, Problem> {
+        let mut records = Records::new(text, layout.separator, options.quotes);
+        for _ in 0..layout.skipped {
+            match records.next()? {
+                // A title can have any quotes, unless they take further lines with them.
+                Some(Record { flaw: Some(flaw), has_several_lines: true, .. }) => return Err(flaw),
+                Some(_) => {}
+                None => break,
+            }
+        }
+        let mut source = Source { records, options, header: Record::default(), columns, empty: None };
+        if columns == 0 {
+            let text = "the file is empty, so the new table would have no columns".into();
+            source.header = source.next()?.ok_or(Problem { line: 1, text })?;
+            source.columns = source.header.fields.len();
+        }
+        Ok(source)
+    }
+
+    /// Returns the next row. An empty line is one only in a table of one column, where it is an empty cell.
+    fn next(&mut self) -> Result<Option<Record>, Problem> {
+        while let Some(mut record) = self.records.next()? {
+            record.flaw.take().map_or(Ok(()), Err)?;
+            let is_empty = record.filled() == 0;
+            if record.is_blank() && self.columns != 1 || is_empty && self.options.skips_empty {
+                continue;
+            }
+            if record.fields.is_empty() {
+                record.fields.push(Vec::new());
+            }
+            if is_empty {
+                self.empty.get_or_insert((record.line, 0)).1 += 1;
+            }
+            return Ok(Some(record));
+        }
+        Ok(None)
+    }
+
+    /// Reads all rows. Returns the number of columns up to the last one that has a name or a value.
+    async fn check(mut self, size: u64) -> Result<usize, Problem> {
+        let mut progress = Progress::new(&format!("checking {}", self.options.path), true);
+        let (mut width, mut position) = (self.header.width(), 0);
+        while let Some(record) = self.next()? {
+            width = width.max(record.width());
+            if position != self.records.text.position {
+                position = self.records.text.position;
+                progress.update(position, size);
+                // Ctrl-C is noticed here.
+                tokio::task::yield_now().await;
+            }
+        }
+        Ok(width)
+    }
+
+    /// Returns the names of the columns. Those that occur twice get their position, as in sqlite3.
+    fn names(&self) -> Result<Vec<String>, Problem> {
+        let name =
+            |bytes: &Vec<u8>| String::from_utf8(bytes.clone()).ok().filter(|name| !name.contains('\0'));
+        let names: Option<Vec<String>> = self.header.fields.iter().take(self.columns).map(name).collect();
+        let text = "a name of a column is not UTF-8 text: name the encoding with --encoding".into();
+        let names = names.ok_or(Problem { line: self.header.line, text })?;
+        let mut counts = HashMap::new();
+        names.iter().for_each(|name| *counts.entry(name.to_ascii_lowercase()).or_insert(0) += 1);
+        let unique = names.iter().enumerate().map(|(index, name)| match counts[&name.to_ascii_lowercase()] {
+            1 if !name.is_empty() => name.clone(),
+            _ => format!("{name}_{}", index + 1),
+        });
+        Ok(unique.collect())
+    }
+
+    /// Adds the rows of the next transaction, which are none at the end.
+    fn read(&mut self, rows: &mut Rows) -> Result<(), Problem> {
+        let mut size = 0;
+        while rows.lines.len() < ROWS_MAX
+            && size < SIZE_MAX
+            && let Some(record) = self.next()?
+        {
+            let (line, found, columns) = (record.line, record.fields.len(), self.columns);
+            if found < columns || record.width() > columns {
+                let reaction = if found < columns { "the others are NULL" } else { "the last are ignored" };
+                warn(&format!(
+                    "{}:{line}: {found} values for {columns} columns: {reaction}",
+                    self.options.path
+                ));
+            }
+            size += 8 * columns + record.fields.iter().map(Vec::len).sum::<usize>();
+            let values = record.fields.into_iter().map(to_value).chain(std::iter::repeat(Value::Null));
+            rows.values.extend(values.take(columns));
+            rows.lines.push(line);
+        }
+        Ok(())
+    }
+}
+
+fn to_value(field: Vec<u8>) -> Value {
+    match String::from_utf8(field) {
+        Ok(text) if !text.contains('\0') => Value::Text(text),
+        Ok(text) => Value::Blob(text.into_bytes().into()),
+        Err(error) => Value::Blob(error.into_bytes().into()),
+    }
+}
+
+impl Shell {
+    /// Adds the rows of a file to a table, which is created if it does not exist.
+    pub async fn import(&mut self, words: &[&str]) -> Result<(), Failure> {
+        let options = self.import_options(words)?;
+        let unreadable = |error: std::io::Error| format!("{}: {error}", options.path);
+        let untouched = |problem| format!("{}. Nothing was imported", options.describe(&problem));
+        let file = File::open(&options.path).map_err(unreadable)?;
+        let found = file.metadata().map_err(unreadable)?;
+        let (table, columns) = self.find_table(&options).await?;
+        let mut text = Text::new(&file, options.encoding).map_err(untouched)?;
+        let layout = layout::find(&mut text, &options, &columns).map_err(untouched)?;
+        let mut source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
+        if found.is_file() {
+            let width = source.check(found.len()).await.map_err(untouched)?;
+            (&file).rewind().map_err(unreadable)?;
+            let text = Text::new(&file, options.encoding).map_err(untouched)?;
+            source = Source::new(text, &options, &layout, columns.len()).map_err(untouched)?;
+            // Separators at the end of every line make no column. With one column, empty lines would be rows.
+            if columns.is_empty() && width > 1 {
+                source.columns = source.columns.min(width);
+            }
+        }
+        if columns.is_empty() {
+            let names = source.names().map_err(untouched)?;
+            let columns: Vec<_> = names.iter().map(|name| format!("{} TEXT", identifier(name))).collect();
+            self.connection
+                .execute(&format!("CREATE TABLE {table}({})", columns.join(", ")), params![])
+                .await?;
+        }
+        layout.remarks.iter().for_each(|remark| warn(&options.describe(remark)));
+        self.copy_rows(source, &table, found.len()).await
+    }
+
+    fn import_options(&self, words: &[&str]) -> Result<Options, String> {
+        let likely_separator = match self.format.mode {
+            Mode::Csv => Some(b','),
+            Mode::Tabs => Some(b'\t'),
+            _ => None,
+        };
+        let mut options =
+            Options { encoding: self.encoding, likely_separator, ..Options::default() }.parse(words)?;
+        let names_format =
+            options.separator.is_some() || words.iter().any(|word| ["--csv", "-csv"].contains(word));
+        if let (Some(text), false) = (&self.format.separator, names_format) {
+            options.separator = Some(separator(text)?);
+        }
+        match self.format.row_separator.as_deref() {
+            Some(text) if !names_format && !["\n", "\r\n", "\r"].contains(&text) => {
+                Err(format!(".import reads rows that end with their lines, and not with {text:?}"))
+            }
+            _ => Ok(options),
+        }
+    }
+
+    /// Returns the name of the table as SQL, and its columns, which are none if it does not exist.
+    async fn find_table(&mut self, options: &Options) -> Result<(String, Vec<String>), Failure> {
+        let schema = options.schema.as_ref().map(|name| format!("{}.", identifier(name))).unwrap_or_default();
+        let table = identifier(&options.table);
+        let columns = match &options.schema {
+            Some(schema) => {
+                self.texts("SELECT name FROM pragma_table_info(?, ?)", &params![options.table, schema]).await
+            }
+            None => self.texts("SELECT name FROM pragma_table_info(?)", &params![options.table]).await,
+        };
+        Ok((format!("{schema}{table}"), columns?))
+    }
+
+    async fn copy_rows(&mut self, mut source: Source<'_>, table: &str, size: u64) -> Result<(), Failure> {
+        let (options, is_nested) = (source.options, self.connection.is_in_transaction());
+        let path = &options.path;
+        let mut progress = Progress::new(&format!("importing {path}"), true);
+        let mut writer = Writer::new(&mut self.connection, path, table, source.columns);
+        let failure = loop {
+            let mut rows = Rows::default();
+            let read = source.read(&mut rows);
+            if let Err(failure) = writer.write(&rows).await {
+                break Some(failure);
+            } else if let Err(problem) = read {
+                if !writer.is_deferred() {
+                    return Err(
+                        format!("{}. The rows above were imported", options.describe(&problem)).into()
+                    );
+                }
+                break Some(format!("line {}: {}", problem.line, problem.text).into());
+            } else if rows.lines.is_empty() {
+                break writer.finish().err();
+            }
+            progress.update(source.records.text.position, size);
+        };
+        drop(progress);
+        if let Some(failure) = failure {
+            writer.abandon().await;
+            let first = writer.open_line;
+            let state = match failure {
+                _ if is_nested => "The import is not complete".into(),
+                Failure::Client(Error::Unknown(_)) => {
+                    format!("Some rows from line {first} on may be imported: look at the data")
+                }
+                _ => format!("The rows from line {first} on are missing"),
+            };
+            return Err(format!("{path}: {}. {state}", failure.to_string().trim_end_matches('.')).into());
+        }
+        if let Some((line, count)) = source.empty {
+            let rows = counted(count, "row");
+            warn(&format!(
+                "{path}:{line}: {rows} with only empty values imported. --skip-empty leaves them out"
+            ));
+        }
+        match (writer.refused, writer.stored_with_error) {
+            (0, 0) => Ok(()),
+            (0, count) => {
+                Err(format!("all rows of {path} were imported, but a trigger failed for {count}").into())
+            }
+            (1, _) => Err(format!("1 row of {path} was not imported. All others were").into()),
+            (count, _) => Err(format!("{count} rows of {path} were not imported. All others were").into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn arguments_are_those_of_sqlite3() {
+        let parsed = |line: &str| Options::default().parse(&line.split(' ').collect::<Vec<_>>());
+        let options = parsed("--csv -skip 2 a.csv --separator \\t t").unwrap();
+        let Options { path, table, skipped, separator, .. } = options;
+        assert_eq!((&*path, &*table, skipped, separator), ("a.csv", "t", 2, Some(b'\t')));
+        for wrong in
+            ["a.csv", "a b c", "--skip x a b", "a b --skip", "--separator ab a b", "--encoding x a b"]
+        {
+            assert!(parsed(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,262 @@
+//! Records of a CSV file.
+//!
+//! The parser of the crate csv accepts any input and passes over empty lines. It is therefore fed line by
+//! line, which gives exact line numbers and limits, and the quotes of each record are checked afterwards.
+
+use csv_core::{ReadRecordResult, Reader, ReaderBuilder};
+
+use crate::shell::text::{Problem, Text};
+
+/// Largest size of a record in bytes. With its copies on the way to the cluster, it fits into 1 GB of memory.
+const RECORD_SIZE_MAX: usize = 128 << 20;
+/// Largest number of columns with which SQLite can be compiled.
+const COLUMNS_MAX: usize = 32_767;
+/// Separator of a file with one value in each line. UTF-8 does not have this byte.
+pub const NO_SEPARATOR: u8 = 0xff;
+
+/// Meaning of the quotes in a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Quotes {
+    /// They enclose values, and are doubled within them, as in RFC 4180.
+    #[default]
+    Double,
+    /// They enclose values, and a backslash precedes quotes and backslashes within them.
+    Backslash,
+    /// They are characters like others.
+    None,
+}
+
+/// Row of a file. An empty line has no fields.
+#[derive(Debug, Default)]
+pub struct Record {
+    /// Line in which the record begins.
+    pub line: u64,
+    pub has_several_lines: bool,
+    pub fields: Vec<Vec<u8>>,
+    /// Quote whose meaning is not clear. The fields are a guess then.
+    pub flaw: Option<Problem>,
+}
+
+impl Record {
+    /// Whether the line is empty, or has only spaces.
+    pub fn is_blank(&self) -> bool {
+        self.fields.len() <= 1 && self.fields.iter().all(|field| field.trim_ascii().is_empty())
+    }
+
+    /// Returns the number of fields that are not empty.
+    pub fn filled(&self) -> usize {
+        self.fields.iter().filter(|field| !field.is_empty()).count()
+    }
+
+    /// Returns the number of fields up to the last one that is not empty.
+    pub fn width(&self) -> usize {
+        self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
+    }
+}
+
+/// Reader of records.
+pub struct Records<'a> {
+    pub text: Text<'a>,
+    parser: Reader,
+    separator: u8,
+    quotes: Quotes,
+    /// Positions at which the fields of the current record end.
+    ends: Vec<usize>,
+}
+
+impl<'a> Records<'a> {
+    pub fn new(text: Text<'a>, separator: u8, quotes: Quotes) -> Records<'a> {
+        let escape = (quotes == Quotes::Backslash).then_some(b'\\');
+        let parser =
+            ReaderBuilder::new().delimiter(separator).quoting(quotes != Quotes::None).escape(escape).build();
+        Records { text, parser, separator, quotes, ends: vec![0; COLUMNS_MAX] }
+    }
+
+    /// Returns the next record, or `None` at the end of the file.
+    pub fn next(&mut self) -> Result<Option<Record>, Problem> {
+        let (mut raw, mut values) = (Vec::new(), Vec::new());
+        let (mut record, mut count, mut parsed) = (Record::default(), 0, 0);
+        loop {
+            let Some(piece) = self.text.next()? else {
+                if raw.is_empty() {
+                    return Ok(None);
+                }
+                // The last line needs no end. If it has one, a quote is open, which the check finds.
+                let _ = self.parse(&raw[parsed..], &mut values, &mut count, record.line)?
+                    || self.parse(b"\n", &mut values, &mut count, record.line)?;
+                break;
+            };
+            if raw.is_empty() {
+                record.line = piece.line;
+                if matches!(piece.bytes, [b'\r' | b'\n', ..]) {
+                    return Ok(Some(record));
+                }
+            }
+            record.has_several_lines = piece.line > record.line;
+            if raw.len() + piece.bytes.len() > RECORD_SIZE_MAX {
+                return Err(too_long(&record));
+            }
+            raw.extend_from_slice(piece.bytes);
+            if piece.ends_line {
+                if self.parse(&raw[parsed..], &mut values, &mut count, record.line)? {
+                    break;
+                }
+                parsed = raw.len();
+            }
+        }
+        if self.quotes != Quotes::None && raw.contains(&b'"') {
+            record.flaw = self.check_quotes(&raw, record.line).err();
+        }
+        drop(raw);
+        let starts = [0].iter().chain(&self.ends);
+        record.fields =
+            starts.zip(&self.ends[..count]).map(|(start, end)| values[*start..*end].to_vec()).collect();
+        Ok(Some(record))
+    }
+
+    /// Parses a line into `values` and the first `count` of `ends`. Returns whether it ends the record.
+    fn parse(
+        &mut self,
+        bytes: &[u8],
+        values: &mut Vec<u8>,
+        count: &mut usize,
+        line: u64,
+    ) -> Result<bool, Problem> {
+        // For the parser, no input is the end of the file.
+        if bytes.is_empty() {
+            return Ok(false);
+        }
+        let start = values.len();
+        values.resize(start + bytes.len() + 1, 0);
+        let (result, _, written, ended) =
+            self.parser.read_record(bytes, &mut values[start..], &mut self.ends[*count..]);
+        values.truncate(start + written);
+        *count += ended;
+        if result == ReadRecordResult::OutputEndsFull {
+            return Err(Problem {
+                line,
+                text: format!("too many columns: the row has more than {COLUMNS_MAX}"),
+            });
+        }
+        Ok(result == ReadRecordResult::Record)
+    }
+
+    /// Checks that each value that begins with a quote ends with one.
+    fn check_quotes(&self, raw: &[u8], first_line: u64) -> Result<(), Problem> {
+        let line_of = |position: usize| first_line + line_ends(&raw[..position]);
+        let escape = if self.quotes == Quotes::Backslash { b'\\' } else { b'"' };
+        let mut position = 0;
+        loop {
+            let open = position;
+            let problem = |text: String| Err(Problem { line: line_of(open), text });
+            if raw.get(open) == Some(&b'"') {
+                position += 1;
+                loop {
+                    let rest = raw.get(position..).unwrap_or_default();
+                    let Some(found) = memchr::memchr2(b'"', escape, rest) else {
+                        return problem(format!(
+                            "the quote is never closed, or the file is cut off. {AS_TEXT}"
+                        ));
+                    };
+                    position += found;
+                    match raw[position..] {
+                        [b'\\', next, ..] if next.is_ascii_alphanumeric() => {
+                            return problem(format!("\\{} is neither \\\" nor \\\\", next as char));
+                        }
+                        [b'\\', ..] | [b'"', b'"', ..] => position += 2,
+                        [_] | [_, b'\r' | b'\n', ..] => break,
+                        [_, next, ..] if next == self.separator => break,
+                        _ => return problem(stray_quote(&raw[..position], line_of(open), line_of(position))),
+                    }
+                }
+            }
+            match memchr::memchr(self.separator, &raw[position..]) {
+                Some(found) => position += found + 1,
+                None => return Ok(()),
+            }
+        }
+    }
+}
+
+const AS_TEXT: &str = "Correct the file, or use --quotes none if quotes are characters like others in it";
+
+fn too_long(record: &Record) -> Problem {
+    let mut text = format!("the row is too long: the limit is {} MiB", RECORD_SIZE_MAX >> 20);
+    if record.has_several_lines {
+        text += &format!(". It may have a quote that is never closed. {AS_TEXT}");
+    }
+    Problem { line: record.line, text }
+}
+
+/// Describes a quote behind `before` that neither is doubled nor ends its value.
+fn stray_quote(before: &[u8], opened_line: u64, line: u64) -> String {
+    if before.ends_with(b"\\") {
+        "a quote follows a backslash. If the file escapes quotes in this way, use --quotes backslash".into()
+    } else if line == opened_line {
+        format!("a value begins with a quote, and goes on behind the closing quote. {AS_TEXT}")
+    } else {
+        format!("the quote is not closed: the next one, in line {line}, does not end a value. {AS_TEXT}")
+    }
+}
+
+fn line_ends(text: &[u8]) -> u64 {
+    let ends = memchr::memchr2_iter(b'\r', b'\n', text);
+    ends.filter(|end| !text[*end..].starts_with(b"\r\n")).count() as u64
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shell::text::Encoding;
+
+    /// Returns the records as `line:field|field`, up to the first problem.
+    fn read(file: &str, quotes: Quotes) -> Result<Vec<String>, Problem> {
+        let mut records = Records::new(Text::new(file.as_bytes(), Encoding::Detected)?, b',', quotes);
+        let mut found = Vec::new();
+        while let Some(record) = records.next()? {
+            record.flaw.map_or(Ok(()), Err)?;
+            found.push(format!("{}:{}", record.line, String::from_utf8(record.fields.join(&b'|')).unwrap()));
+        }
+        Ok(found)
+    }
+
+    #[test]
+    fn records_have_their_lines_with_every_line_end() {
+        for end in ["\n", "\r\n", "\r"] {
+            let file = ["a,\"b", "", "\"\"c\"\"\"", "", ",24\" wide", "\"\",\"z\""].join(end);
+            let first = format!("1:a|b{end}{end}\"c\"");
+            assert_eq!(read(&file, Quotes::Double).unwrap(), [&first, "4:", "5:|24\" wide", "6:|z"]);
+        }
+    }
+
+    #[test]
+    fn a_line_of_several_pieces_is_one_record() {
+        for size in [65_533, 65_534, 65_535, 65_536, 200_000] {
+            let long = "x".repeat(size);
+            for end in ["", "\r\n"] {
+                assert_eq!(read(&format!("a,{long}{end}"), Quotes::Double).unwrap(), [format!("1:a|{long}")]);
+            }
+        }
+    }
+
+    #[test]
+    fn a_quote_without_a_clear_meaning_is_refused_in_its_line() {
+        for (file, line, cause) in [
+            ("a\r\n\"b\r\nc\",\"open\r\nd\r\n", 3, "never closed"),
+            ("a\n\"cut", 2, "cut off"),
+            ("1,\"a\n2,b\n3,\"c\n", 1, "in line 3"),
+            ("a\n\"Best\" of all\n", 2, "--quotes none"),
+            ("\"say \\\"hi\\\"\"\n", 1, "--quotes backslash"),
+        ] {
+            let problem = read(file, Quotes::Double).unwrap_err();
+            assert!(problem.line == line && problem.text.contains(cause), "{file:?}: {problem:?}");
+        }
+    }
+
+    #[test]
+    fn the_options_that_the_messages_name_read_such_files() {
+        assert_eq!(read("\"a,\"b\" c\nd", Quotes::None).unwrap(), ["1:\"a|\"b\" c", "2:d"]);
+        assert_eq!(read(r#""say \"hi\" \\",b"#, Quotes::Backslash).unwrap(), [r#"1:say "hi" \|b"#]);
+        assert!(read(r#""a\nb""#, Quotes::Backslash).is_err());
+    }
+}

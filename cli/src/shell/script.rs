@@ -1,0 +1,187 @@
+//! Input of the shell: tells commands from statements, and executes them in their order.
+
+use std::fs::File;
+use std::io::{Seek, SeekFrom};
+use std::path::Path;
+
+use super::Session;
+use super::commands::Next;
+use super::screen::warn;
+use super::splitter::{STATEMENT_SIZE_MAX, Splitter, Statement};
+use super::text::{BYTE_ORDER_MARK, Encoding, Piece, Problem, Text};
+use crate::failure::Failure;
+
+/// Number of files that can read one another with `.read`.
+const READ_DEPTH_MAX: usize = 10;
+
+/// Input between two of its lines.
+pub struct Input {
+    /// Text in front of the number of a line in messages. Input that was typed has none.
+    place: Option<String>,
+    splitter: Splitter,
+    line: u64,
+    /// Number of bytes of the current line so far.
+    line_size: usize,
+    has_raw_text: bool,
+}
+
+impl Input {
+    /// Returns the input for what is typed, or is an argument.
+    pub fn typed() -> Input {
+        Input::new(None, true)
+    }
+
+    fn new(place: Option<&str>, is_verbatim: bool) -> Input {
+        let (place, splitter) = (place.map(str::to_owned), Splitter::new(is_verbatim));
+        Input { place, splitter, line: 0, line_size: 0, has_raw_text: false }
+    }
+
+    /// Whether neither a statement nor a comment has begun.
+    pub fn is_empty(&self) -> bool {
+        self.splitter.is_empty()
+    }
+
+    fn at(&self, line: u64, failure: Failure) -> Failure {
+        match &self.place {
+            Some(place) => failure.at(place, line),
+            None => failure,
+        }
+    }
+
+    fn refuse(&self, problem: Problem) -> Failure {
+        self.at(problem.line, problem.text.into())
+    }
+
+    /// Counts a piece, and refuses what no script has.
+    fn admit(&mut self, piece: &Piece) -> Result<(), Problem> {
+        self.line_size = piece.bytes.len() + if piece.line == self.line { self.line_size } else { 0 };
+        self.line = piece.line;
+        let text = if piece.bytes.contains(&0) {
+            "the input has a NUL character, so it is no SQL text. If it is UTF-16, use --encoding utf-16le"
+                .into()
+        } else if self.line_size > STATEMENT_SIZE_MAX {
+            format!("the line is too long: the limit is {} MiB", STATEMENT_SIZE_MAX >> 20)
+        } else {
+            return Ok(());
+        };
+        Err(Problem { line: piece.line, text })
+    }
+}
+
+/// Reads a file to its end and returns to its beginning. A script that is refused for its encoding can then
+/// be repeated with another one, and no statement is executed twice.
+fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
+    let unreadable = |error: std::io::Error| Problem { line: 1, text: error.to_string() };
+    let start = file.stream_position().map_err(unreadable)?;
+    let (mut text, mut input) = (Text::new(file, encoding)?, Input::typed());
+    while !text.is_verbatim()
+        && let Some(piece) = text.next()?
+    {
+        input.admit(&piece)?;
+    }
+    file.seek(SeekFrom::Start(start)).map(drop).map_err(unreadable)
+}
+
+impl Session<'_> {
+    /// Executes a script. Stops at the first statement that fails, and adds the number of its last line to
+    /// the error, behind `place`.
+    pub fn read(&mut self, file: &File, encoding: Encoding, place: &str) -> Result<(), Failure> {
+        let refuse = |problem: Problem, state: &str| {
+            Failure::Text(format!("{}. {state}", problem.text)).at(place, problem.line)
+        };
+        let untouched = |problem| refuse(problem, "Nothing of this input was executed");
+        if file.metadata().is_ok_and(|found| found.is_file()) {
+            check(file, encoding).map_err(untouched)?;
+        }
+        let mut text = Text::new(file, encoding).map_err(untouched)?;
+        let mut input = Input::new(Some(place), text.is_verbatim());
+        let stopped = |problem| refuse(problem, "The statements before this line were executed");
+        while let Some(piece) = text.next().map_err(stopped)? {
+            let is_first = piece.line != input.line;
+            input.admit(&piece).map_err(stopped)?;
+            if !self.feed(&mut input, &piece, is_first)? {
+                return Ok(());
+            }
+        }
+        self.finish(&mut input)
+    }
+
+    /// Takes whole lines and executes what is complete. Returns false at the end of the shell.
+    pub fn feed_lines(&mut self, input: &mut Input, lines: &str) -> Result<bool, Failure> {
+        for bytes in lines.split_inclusive('\n').map(str::as_bytes) {
+            let piece = Piece { bytes, line: input.line + 1, ends_line: true };
+            input.admit(&piece).map_err(|problem| input.refuse(problem))?;
+            if !self.feed(input, &piece, true)? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+
+    /// Executes the last statement of an input, which needs no semicolon.
+    pub fn finish(&mut self, input: &mut Input) -> Result<(), Failure> {
+        if let (Some(line), Some(place)) = (input.splitter.open_comment(), &input.place) {
+            warn(&format!("{place}{line}: this comment is never closed, so all that follows is ignored"));
+        }
+        match input.splitter.finish(input.line).map_err(|problem| input.refuse(problem))? {
+            Some(statement) => self.execute_at(input, &statement),
+            None => Ok(()),
+        }
+    }
+
+    fn feed(&mut self, input: &mut Input, piece: &Piece, begins_line: bool) -> Result<bool, Failure> {
+        let mut bytes = piece.bytes;
+        if begins_line && input.is_empty() {
+            let line = bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(bytes).trim_ascii();
+            match line.first() {
+                Some(b'#') if piece.ends_line => return Ok(true),
+                Some(b'.') => {
+                    let done = match str::from_utf8(line) {
+                        Ok(line) if piece.ends_line => self.command(line),
+                        Ok(_) => Err(Failure::Text("the command is too long".into())),
+                        Err(_) => Err(Failure::Text("the command is not UTF-8".into())),
+                    };
+                    return done.map_err(|failure| input.at(piece.line, failure));
+                }
+                _ => {}
+            }
+        }
+        loop {
+            match input.splitter.push(&mut bytes, piece.line).map_err(|problem| input.refuse(problem))? {
+                Some(statement) => self.execute_at(input, &statement)?,
+                None => return Ok(true),
+            }
+        }
+    }
+
+    fn execute_at(&mut self, input: &mut Input, statement: &Statement) -> Result<(), Failure> {
+        if statement.has_raw_text && !std::mem::replace(&mut input.has_raw_text, true) {
+            let (place, line) = (input.place.as_deref().unwrap_or_default(), input.line);
+            warn(&format!("{place}{line}: a text is not UTF-8. Such texts are stored with their bytes"));
+        }
+        // sqlite3's dumps write virtual tables into the schema. RESET also lets this connection see them.
+        let ends_schema_change = statement.sql == "PRAGMA writable_schema=OFF;";
+        let sql = if ends_schema_change { "PRAGMA writable_schema=RESET" } else { &statement.sql };
+        self.execute(sql).map_err(|failure| input.at(input.line, failure))
+    }
+
+    fn command(&mut self, line: &str) -> Result<bool, Failure> {
+        match self.until_interrupt(async |shell| shell.command(line).await)? {
+            Next::Continue => Ok(true),
+            Next::Quit => Ok(false),
+            Next::Read(path, encoding) => self.read_file(&path, encoding).map(|()| true),
+        }
+    }
+
+    fn read_file(&mut self, path: &Path, encoding: Encoding) -> Result<(), Failure> {
+        let wrong = |problem: &dyn std::fmt::Display| format!("{}: {problem}", path.display());
+        if self.depth == READ_DEPTH_MAX {
+            return Err(wrong(&"too many files read one another").into());
+        }
+        let file = File::open(path).map_err(|error| wrong(&error))?;
+        self.depth += 1;
+        let result = self.read(&file, encoding, &format!("{}:", path.display()));
+        self.depth -= 1;
+        result
+    }
+}

@@ -1,0 +1,107 @@
+//! Commands of go-dqlite's shell, and more of their kind: those for the servers of the cluster.
+
+use std::io::Write;
+use std::path::Path;
+
+use dqlite::data_directory::is_wildcard;
+use dqlite::{Role, Server};
+
+use super::output::Mode;
+use super::statements::Shell;
+use crate::cluster::arguments::{find, role_name};
+use crate::datadir::recover::reconfigure;
+use crate::failure::Failure;
+use crate::output::json_text;
+
+impl Shell {
+    /// Executes a command. Returns false if it is none of these.
+    pub async fn server_command(&mut self, words: &[&str]) -> Result<bool, Failure> {
+        match *words {
+            [".cluster"] => self.cluster().await?,
+            [".leader"] => {
+                let leader = self.client.leader().await?;
+                writeln!(self.out, "{}", leader.address)?;
+            }
+            [".describe", address] => self.describe(address).await?,
+            [".weight", address, weight] => {
+                let weight = weight.parse().map_err(|_| format!("{weight} is not a positive number"))?;
+                self.client.set_weight(address, weight).await?;
+            }
+            [".add", id, address] => {
+                let id = id.parse().map_err(|_| format!("{id} is not the id of a server, a number"))?;
+                if is_wildcard(address) {
+                    let remedy = "give the address at which the other servers reach it";
+                    return Err(format!("{address} means all interfaces of a machine: {remedy}").into());
+                }
+                self.client.add(id, address).await?;
+            }
+            [".assign", server, role] => {
+                let roles = [Role::Voter, Role::Standby, Role::Spare];
+                let wanted = roles.into_iter().find(|known| role_name(*known) == role);
+                let wanted = wanted.ok_or_else(|| format!("{role} is not voter, stand-by or spare"))?;
+                let servers = self.client.servers().await?;
+                self.client.assign(find(&servers, server)?.id, wanted).await?;
+            }
+            [".transfer"] => self.client.transfer(None).await?,
+            [".transfer", server] => {
+                let servers = self.client.servers().await?;
+                self.client.transfer(Some(find(&servers, server)?.id)).await?;
+            }
+            [".remove", server] => {
+                let servers = self.client.servers().await?;
+                self.client.remove(find(&servers, server)?.id).await?;
+            }
+            [".reconfigure", directory, list] => {
+                reconfigure(Path::new(directory), Path::new(list))?;
+                writeln!(self.out, "OK")?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    async fn cluster(&mut self) -> Result<(), Failure> {
+        let servers = self.client.servers().await?;
+        let text = if self.format.mode == Mode::Json { as_json(&servers) } else { as_lines(&servers) };
+        Ok(self.out.write_all(text.as_bytes())?)
+    }
+
+    async fn describe(&mut self, address: &str) -> Result<(), Failure> {
+        let found = self.client.describe(address).await?;
+        let (domain, weight) = (found.failure_domain, found.weight);
+        if self.format.mode == Mode::Json {
+            writeln!(self.out, "{{\n\t\"FailureDomain\": {domain},\n\t\"Weight\": {weight}\n}}")?;
+        } else {
+            writeln!(self.out, "{address}|{domain}|{weight}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns servers in the format of go-dqlite, with hexadecimal ids.
+fn as_lines(servers: &[Server]) -> String {
+    let line = |server: &Server| format!("{:x}|{}|{}\n", server.id, server.address, role_name(server.role));
+    servers.iter().map(line).collect()
+}
+
+fn as_json(servers: &[Server]) -> String {
+    let object = |server: &Server| {
+        let address = json_text(&server.address);
+        let (id, role) = (server.id, server.role as u64);
+        format!("\t{{\n\t\t\"ID\": {id},\n\t\t\"Address\": {address},\n\t\t\"Role\": {role}\n\t}}")
+    };
+    format!("[\n{}\n]\n", servers.iter().map(object).collect::<Vec<_>>().join(",\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn servers_are_printed_as_by_go_dqlite() {
+        let servers = [Server { id: 31, address: "a:1".into(), role: dqlite::Role::Standby }];
+        assert_eq!(as_lines(&servers), "1f|a:1|stand-by\n");
+        let json = "[\n\t{\n\t\t\"ID\": 31,\n\t\t\"Address\": \"a:1\",\n\t\t\"Role\": 1\n\t}\n]\n";
+        assert_eq!(as_json(&servers), json);
+    }
+}

@@ -1,0 +1,366 @@
+//! Statements in the lines that the shell reads.
+//!
+//! `sqlite3_complete` decides whether a semicolon ends a statement. It reads its text from the beginning, so
+//! asking it at every semicolon would take quadratic time. It is therefore asked only about semicolons
+//! outside of quotes and comments, and within a trigger only about the text since the previous one.
+
+use std::ffi::CStr;
+
+use dqlite::sql_text::{first_words, is_complete};
+
+use super::output::hex;
+use super::text::{BYTE_ORDER_MARK, Problem};
+
+/// Largest size of a statement in bytes. With the client's copy, it fits into 1 GB of memory.
+pub const STATEMENT_SIZE_MAX: usize = 256 << 20;
+/// Text after which `sqlite3_complete` is in the state that it has behind any semicolon within a trigger.
+const OPEN_TRIGGER: &[u8] = b"CREATE TRIGGER t;";
+
+/// Kind of token in which a text ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum Token {
+    #[default]
+    Other,
+    Word,
+    /// Parameter, such as `:name`.
+    Variable,
+    /// Index of a parameter, as in `$name(index)`. A semicolon has no meaning in it.
+    Index,
+    Dash,
+    Slash,
+    /// Text or name that ends with this byte.
+    Quoted(u8),
+    LineComment,
+    BlockComment,
+    /// Star within a block comment.
+    Star,
+}
+
+impl Token {
+    fn next(self, byte: u8) -> Token {
+        let is_letter = byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'$' | 0x80..);
+        match (self, byte) {
+            (Token::Quoted(end), _) if byte == end => Token::Other,
+            (Token::LineComment, b'\n') | (Token::Star, b'/') => Token::Other,
+            (Token::Index, b')' | b' ' | b'\t'..=b'\r') => Token::Other,
+            (Token::Quoted(_) | Token::LineComment | Token::Index, _) => self,
+            (Token::BlockComment | Token::Star, b'*') => Token::Star,
+            (Token::BlockComment | Token::Star, _) | (Token::Slash, b'*') => Token::BlockComment,
+            (Token::Dash, b'-') => Token::LineComment,
+            (Token::Variable, b'(') => Token::Index,
+            (Token::Word | Token::Variable, _) if is_letter => self,
+            (_, b'$' | b'@' | b':' | b'#') => Token::Variable,
+            (_, b'\'' | b'"' | b'`') => Token::Quoted(byte),
+            (_, b'[') => Token::Quoted(b']'),
+            (_, b'-') => Token::Dash,
+            (_, b'/') => Token::Slash,
+            _ if is_letter => Token::Word,
+            _ => Token::Other,
+        }
+    }
+
+    fn is_comment(self) -> bool {
+        matches!(self, Token::LineComment | Token::BlockComment | Token::Star)
+    }
+}
+
+/// Kinds of line ends that a script has outside of quotes.
+#[derive(Clone, Copy, Default)]
+struct LineEnds {
+    has_crlf: bool,
+    has_cr: bool,
+}
+
+/// Complete statement.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Statement {
+    pub sql: String,
+    /// Whether it has a text that is not UTF-8, which `sql` expresses by its bytes.
+    pub has_raw_text: bool,
+}
+
+/// Collector of one statement after the other.
+#[derive(Default)]
+pub struct Splitter {
+    /// Whether carriage returns are characters like others, and not line ends.
+    is_verbatim: bool,
+    line_ends: LineEnds,
+    text: Vec<u8>,
+    token: Token,
+    /// Whether `text` has more than blanks, semicolons and comments.
+    has_statement: bool,
+    /// Position behind the last semicolon within a trigger, or 0.
+    checked: usize,
+    /// Lines in which the statement and its last quote or comment begin.
+    first_line: u64,
+    token_line: u64,
+}
+
+impl Splitter {
+    /// Returns a splitter. Unless it is verbatim, all line ends of the script become LF.
+    pub fn new(is_verbatim: bool) -> Splitter {
+        Splitter { is_verbatim, ..Splitter::default() }
+    }
+
+    /// Whether neither a statement nor a comment has begun.
+    pub fn is_empty(&self) -> bool {
+        !self.has_statement && self.token == Token::Other
+    }
+
+    /// Returns the line in which a comment begins that is not closed yet.
+    pub fn open_comment(&self) -> Option<u64> {
+        matches!(self.token, Token::BlockComment | Token::Star).then_some(self.token_line)
+    }
+
+    /// Consumes bytes of a line, up to the end of a statement if there is one, and returns that statement.
+    pub fn push(&mut self, bytes: &mut &[u8], line: u64) -> Result<Option<Statement>, Problem> {
+        if self.text.len() + bytes.len() > STATEMENT_SIZE_MAX {
+            let cause = format!("the statement is too long: the limit is {} MiB", STATEMENT_SIZE_MAX >> 20);
+            return Err(self.unfinished(&cause));
+        }
+        while !bytes.is_empty() {
+            if let Token::Quoted(end) = self.token {
+                let found = memchr::memchr(end, bytes);
+                let (quoted, rest) = bytes.split_at(found.map_or(bytes.len(), |end| end + 1));
+                self.text.extend_from_slice(quoted);
+                (*bytes, self.token) = (rest, found.map_or(self.token, |_| Token::Other));
+            } else if self.is_empty() && bytes.starts_with(BYTE_ORDER_MARK) {
+                // Files that were joined have one each. `sqlite3_complete` would take it for a letter.
+                *bytes = &bytes[BYTE_ORDER_MARK.len()..];
+            } else if let Some(byte) = self.next_byte(bytes)
+                && self.add(byte, line)
+            {
+                return self.take(bytes, line).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the last statement of the input, which needs no semicolon.
+    pub fn finish(&mut self, line: u64) -> Result<Option<Statement>, Problem> {
+        match self.token {
+            Token::Quoted(_) => Err(self.unfinished("the input ends within a statement")),
+            Token::Dash | Token::Slash => self.take(b"", line).map(Some),
+            _ if self.has_statement => self.take(b"", line).map(Some),
+            _ => Ok(None),
+        }
+    }
+
+    fn unfinished(&self, cause: &str) -> Problem {
+        let text = match self.token {
+            Token::Quoted(end) => format!(
+                "{cause}. A quote is never closed: the {} for the one in line {} is missing, or one before it",
+                end as char, self.token_line
+            ),
+            _ => cause.to_owned(),
+        };
+        Problem { line: self.first_line, text }
+    }
+
+    /// Consumes a byte outside of quotes. Returns none for the CR of a CR LF.
+    fn next_byte(&mut self, bytes: &mut &[u8]) -> Option<u8> {
+        let byte = bytes[0];
+        *bytes = &bytes[1..];
+        if byte != b'\r' || self.is_verbatim {
+            return Some(byte);
+        }
+        let is_crlf = bytes.starts_with(b"\n");
+        self.line_ends.has_crlf |= is_crlf;
+        self.line_ends.has_cr |= !is_crlf;
+        (!is_crlf).then_some(b'\n')
+    }
+
+    /// Adds a byte outside of quotes. Returns whether it ends a statement.
+    fn add(&mut self, byte: u8, line: u64) -> bool {
+        let (before, token) = (self.token, self.token.next(byte));
+        self.token = token;
+        if matches!((before, token), (_, Token::Quoted(_)) | (Token::Slash, Token::BlockComment)) {
+            self.token_line = line;
+        }
+        if !self.has_statement {
+            if before.is_comment() || token.is_comment() {
+                self.text.clear();
+                return false;
+            }
+            let is_blank = matches!(byte, b';' | b' ' | b'\t'..=b'\r');
+            if is_blank && before == Token::Other {
+                return false;
+            }
+            // A dash or a slash may still turn out to begin a comment.
+            self.has_statement = before != Token::Other || !matches!(token, Token::Dash | Token::Slash);
+            self.first_line = line;
+        }
+        self.text.push(byte);
+        byte == b';' && token == Token::Other && self.is_complete()
+    }
+
+    fn is_complete(&mut self) -> bool {
+        let ask = |text: &[u8]| CStr::from_bytes_until_nul(text).is_ok_and(is_complete);
+        self.text.push(0);
+        let answer = match self.checked {
+            0 => ask(&self.text),
+            checked => ask(&[OPEN_TRIGGER, &self.text[checked..]].concat()),
+        };
+        self.text.pop();
+        self.checked = self.text.len();
+        answer
+    }
+
+    /// Removes the statement. `rest` is what follows it in its last line.
+    fn take(&mut self, rest: &[u8], line: u64) -> Result<Statement, Problem> {
+        let mut text = std::mem::take(&mut self.text);
+        text.shrink_to_fit();
+        (self.token, self.has_statement, self.checked) = (Token::Other, false, 0);
+        if !self.is_verbatim {
+            let has_crlf = self.line_ends.has_crlf || rest.ends_with(b"\r\n");
+            let has_cr = self.line_ends.has_cr || rest.ends_with(b"\r");
+            convert_line_ends(&mut text, LineEnds { has_crlf, has_cr });
+        }
+        match String::from_utf8(text) {
+            Ok(sql) => Ok(Statement { sql, has_raw_text: false }),
+            Err(error) => match with_texts_as_bytes(error.as_bytes()) {
+                Some(sql) => Ok(Statement { sql, has_raw_text: true }),
+                None => {
+                    let text = "a name, a comment or a definition is not UTF-8. Name the encoding of the \
+                                file, as in --encoding windows-1252";
+                    Err(Problem { line, text: text.into() })
+                }
+            },
+        }
+    }
+}
+
+/// Converts the line ends within quotes to LF, if the script has the same ones outside. In a script whose
+/// lines end with LF, a carriage return within quotes is part of the value.
+fn convert_line_ends(text: &mut Vec<u8>, ends: LineEnds) {
+    if !(ends.has_crlf || ends.has_cr) || !text.contains(&b'\r') {
+        return;
+    }
+    let mut size = 0;
+    for position in 0..text.len() {
+        text[size] = match (text[position], text.get(position + 1)) {
+            (b'\r', Some(b'\n')) => continue,
+            (b'\r', _) if ends.has_cr => b'\n',
+            (byte, _) => byte,
+        };
+        size += 1;
+    }
+    text.truncate(size);
+}
+
+/// Replaces the texts that are not UTF-8, which sqlite3 writes into its dumps as they are, by expressions
+/// with the same value. Returns `None` if such bytes are elsewhere, or if SQLite would store the expression.
+fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
+    let (mut sql, mut token) = (Vec::new(), Token::Other);
+    while let [byte, rest @ ..] = text {
+        let next = token.next(*byte);
+        if next != Token::Quoted(b'\'') {
+            sql.push(*byte);
+            (text, token) = (rest, next);
+            continue;
+        }
+        let (mut value, mut rest) = (Vec::new(), text);
+        while let [b'\'', inside @ ..] = rest {
+            let end = memchr::memchr(b'\'', inside)?;
+            value.extend_from_slice(&inside[..=end]);
+            rest = &inside[end + 1..];
+        }
+        value.pop();
+        match str::from_utf8(&value) {
+            Ok(_) => sql.extend_from_slice(&text[..text.len() - rest.len()]),
+            // Unlike a CAST, this has no affinity.
+            Err(_) => sql.extend_from_slice(format!("(X'{}'||'')", hex(&value)).as_bytes()),
+        }
+        (text, token) = (rest, Token::Other);
+    }
+    String::from_utf8(sql).ok().filter(|sql| !["CREATE", "ALTER"].contains(&&*first_words(sql)[0]))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ffi::CString;
+    use std::time::{Duration, Instant};
+
+    use super::*;
+
+    fn split(script: &[u8], is_verbatim: bool) -> (Vec<String>, Splitter) {
+        let (mut splitter, mut found) = (Splitter::new(is_verbatim), Vec::new());
+        for (line, mut bytes) in (1..).zip(script.split_inclusive(|byte| *byte == b'\n')) {
+            while let Some(statement) = splitter.push(&mut bytes, line).unwrap() {
+                found.push(statement.sql);
+            }
+        }
+        (found, splitter)
+    }
+
+    #[test]
+    fn statements_end_where_sqlite_says_so_about_the_whole_text() {
+        let parts = "a|;|;|;|'|\"|`|[|]|--|-|/*|*/|/|*| |é|CREATE |TEMP |TRIGGER |CREATE TRIGGER |; END|\n|\n|\
+                     EXPLAIN ";
+        let parts: Vec<&str> = parts.split('|').collect();
+        let mut random = 1_u64;
+        for _ in 0..20_000 {
+            let next = |_| {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                parts[(random >> 33) as usize % parts.len()]
+            };
+            let script: String = (0..20).map(next).collect();
+            let complete = |text: String| is_complete(&CString::new(text).unwrap());
+            let (mut start, mut expected) = (0, Vec::new());
+            for (end, _) in script.match_indices(';') {
+                // Within a comment behind a complete text, one more word changes nothing.
+                if complete(script[start..=end].into()) && !complete(format!("{}a", &script[start..=end])) {
+                    // A semicolon in front makes blanks and comments complete.
+                    let is_blank = complete(format!(";{}", &script[start..end]));
+                    expected.extend((!is_blank).then_some(&script[start..=end]));
+                    start = end + 1;
+                }
+            }
+            let (found, _) = split(script.as_bytes(), true);
+            assert_eq!(found.len(), expected.len(), "{script:?}");
+            assert!(found.iter().zip(expected).all(|(found, whole)| whole.ends_with(found)), "{script:?}");
+        }
+    }
+
+    #[test]
+    fn many_semicolons_take_linear_time_wherever_they_are() {
+        let (begun, count) = (Instant::now(), 200_000);
+        for (script, expected) in [
+            (format!("SELECT '{}';", "a;\n".repeat(count)), 1),
+            (format!("SELECT /*{}*/ 1;", "a;".repeat(count)), 1),
+            (format!("CREATE TRIGGER t BEGIN {} END;", "SELECT 1;\n".repeat(count)), 1),
+            ("SELECT 1;".repeat(count), count),
+        ] {
+            assert_eq!(split(script.as_bytes(), false).0.len(), expected);
+        }
+        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", begun.elapsed());
+    }
+
+    #[test]
+    fn line_ends_within_quotes_are_converted_only_if_the_script_has_them() {
+        for (script, is_verbatim, expected) in [
+            ("SELECT 'a\r\nb\rc';\r\n", false, "SELECT 'a\nb\rc';"),
+            ("-- one\rSELECT\r'a\rb';", false, "SELECT\n'a\nb';"),
+            ("SELECT 'a\r\nb';\n", false, "SELECT 'a\r\nb';"),
+            ("SELECT\r\n'a\r\nb';\r\n", true, "SELECT\r\n'a\r\nb';"),
+            ("\u{feff}CREATE TRIGGER t; END;", false, "CREATE TRIGGER t; END;"),
+            ("SELECT $a(;);", false, "SELECT $a(;);"),
+        ] {
+            assert_eq!(split(script.as_bytes(), is_verbatim).0, [expected]);
+        }
+    }
+
+    #[test]
+    fn a_text_that_is_not_utf8_keeps_its_bytes() {
+        let (found, _) = split(b"INSERT INTO \"'\" VALUES('it''s','\xff''',X'00');", true);
+        assert_eq!(found, ["INSERT INTO \"'\" VALUES('it''s',(X'ff27'||''),X'00');"]);
+        assert_eq!(with_texts_as_bytes(b"SELECT \"\xff\";"), None);
+        assert_eq!(with_texts_as_bytes(b"CREATE VIEW v AS SELECT '\xff';"), None);
+    }
+
+    #[test]
+    fn a_quote_that_is_never_closed_is_reported_where_its_statement_begins() {
+        let problem = split(b"SELECT 1;\nSELECT\n'a;\nSELECT 2;\n", false).1.finish(4).unwrap_err();
+        assert!(problem.line == 2 && problem.text.contains("in line 3"), "{problem:?}");
+    }
+}

@@ -1,0 +1,61 @@
+//! Words of the shell's commands.
+
+/// Returns the words of a command. One in quotes can have spaces, and its own quote if that is doubled.
+pub fn words(line: &str) -> Result<Vec<String>, String> {
+    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    while let Some(first) = rest.chars().next() {
+        let mut word = String::new();
+        if first == '"' || first == '\'' {
+            while let Some(inside) = rest.strip_prefix(first) {
+                let (part, behind) =
+                    inside.split_once(first).ok_or(format!("a quote is never closed: {line}"))?;
+                word += part;
+                word.push(first);
+                rest = behind;
+            }
+            word.pop();
+        } else {
+            let (part, behind) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+            (word, rest) = (part.to_owned(), behind);
+        }
+        words.push(word);
+        rest = rest.trim_start();
+    }
+    Ok(words)
+}
+
+/// Replaces `\t`, `\n`, `\r`, `\\` and octal escapes such as `\037` by their characters.
+pub fn unescaped(word: &str) -> String {
+    let (mut text, mut rest) = (String::new(), word);
+    while let Some((before, escape)) = rest.split_once('\\') {
+        let digits = escape.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
+        let (character, size) = match (escape.bytes().next(), u8::from_str_radix(&escape[..digits], 8)) {
+            (_, Ok(code)) => (char::from(code), digits),
+            (Some(b't'), _) => ('\t', 1),
+            (Some(b'n'), _) => ('\n', 1),
+            (Some(b'r'), _) => ('\r', 1),
+            (Some(b'\\'), _) => ('\\', 1),
+            _ => ('\\', 0),
+        };
+        text += before;
+        text.push(character);
+        rest = &escape[size..];
+    }
+    text + rest
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quotes_keep_spaces_in_a_word() {
+        assert_eq!(words(r#".a  'b c' "d""e" '' it's"#).unwrap(), [".a", "b c", "d\"e", "", "it's"]);
+        assert!(words(".a 'b").is_err());
+    }
+
+    #[test]
+    fn unknown_escapes_stay_as_they_are() {
+        assert_eq!(unescaped(r"\t\r\n\037\\t\N\"), "\t\r\n\x1f\\t\\N\\");
+    }
+}
