@@ -84,6 +84,7 @@ build lifecycle cc c-tests/lifecycle.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build threads cc c-tests/threads.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build server cc c-tests/server.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build client cc c-tests/client.c $PROGRAM_FLAGS $FLAGS -lsqlite3
+build forks cc c-tests/forks.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build refusals cc c-tests/refusals.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build integration cc c-tests/integration/*.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build tracing cc c-tests/tracing.c $PROGRAM_FLAGS $FLAGS -lsqlite3
@@ -129,6 +130,7 @@ run_quietly threads threads
 run_quietly server server
 run_quietly refusals refusals
 run_quietly client client
+run_quietly forks forks
 run_quietly integration integration
 say "people"
 mkdir "$WORK/people.data"

@@ -230,8 +230,8 @@ impl Running {
     }
 
     /// Whether another server could take something over: the leadership, or the role of a voter or stand-by.
-    /// One of two voters leaves the voting to the other. Otherwise a handover would only wait for servers that
-    /// may be stopping, too.
+    /// One of two voters leaves the voting to the other. Otherwise a handover would only wait for servers
+    /// that may be stopping, too.
     fn has_duties(&self, status: &Status) -> bool {
         let own = status.servers.iter().find(|server| server.id.0 == self.id);
         let leads = status.leader.as_ref().is_some_and(|leader| leader.id.0 == self.id);

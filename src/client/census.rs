@@ -1,9 +1,9 @@
 //! Census of servers: sorts them into clusters by what each of them says, and finds the cluster that a client
 //! follows.
 //!
-//! The protocol has no id of a cluster, and every founder has the same id. So clusters are told apart by their
-//! lists of servers. Two lists of one cluster differ by the latest changes and share the rest. A founder that
-//! has lost its disk shares only itself with its former cluster.
+//! The protocol has no id of a cluster, and every founder has the same id. So clusters are told apart by
+//! their lists of servers. Two lists of one cluster differ by the latest changes and share the rest. A
+//! founder that has lost its disk shares only itself with its former cluster.
 
 use std::cmp::Reverse;
 
@@ -23,7 +23,8 @@ pub struct Claim {
 /// Servers that belong together.
 #[derive(Debug)]
 pub struct Cluster<'a> {
-    /// Claims of the servers that answer. If any of them leads, the first one is that with the most followers.
+    /// Claims of the servers that answer. If any of them leads, the first one is that with the most
+    /// followers.
     pub claims: Vec<&'a Claim>,
 }
 
@@ -99,8 +100,8 @@ impl<'a> Cluster<'a> {
         self.claims.iter().any(|claim| claim.address == address)
     }
 
-    /// Whether the cluster has a leader or can elect one. Servers that were removed cannot: a list is replaced
-    /// only if a majority of its voters gets the next one.
+    /// Whether the cluster has a leader or can elect one. Servers that were removed cannot: a list is
+    /// replaced only if a majority of its voters gets the next one.
     pub fn is_alive(&self) -> bool {
         let can_elect = |claim: &&Claim| claim.has_majority(&self.claims, |c| c.servers == claim.servers);
         self.leader().is_some() || self.claims.iter().any(can_elect)
@@ -158,7 +159,7 @@ pub fn weight(clusters: &[Cluster<'_>], position: usize, addresses: &[String]) -
 pub(super) struct Electorate {
     /// Addresses that the application has named, each once.
     pub named: Vec<String>,
-    /// The same, and those of the voters and stand-bys that the client has learned.
+    /// Those addresses, and the ones of the voters and stand-bys that the client has learned.
     pub all: Vec<String>,
     /// Servers of the cluster that the client has followed so far.
     pub followed: Vec<Server>,

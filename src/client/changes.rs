@@ -142,6 +142,7 @@ impl Changes {
         let wait = (*timeout / 2).min(Duration::from_millis(CHANGES_WAIT_MS));
         let address = connection.address.clone();
         let receiving = async {
+            pool.directory.refresh_servers(&mut connection).await?;
             let changes = connection.changes(name, self.end, wait).await?;
             if changes.changes.is_empty() {
                 // A former leader that is cut off from the others has no news for ever.

@@ -135,8 +135,8 @@ impl Client {
     }
 
     /// Returns one of the tables that a server has about itself, for instance `dqlite_status`. This works
-    /// without a leader. docs/status.md describes the tables. Ids of servers are the 64 bits of an `i64` here,
-    /// and unsigned numbers in the columns `id_text` and `leader_id_text`.
+    /// without a leader. docs/status.md describes the tables. Ids of servers are the 64 bits of an `i64`
+    /// here, and unsigned numbers in the columns `id_text` and `leader_id_text`.
     ///
     /// # Errors
     /// [`Error::Sql`] if the server has no such table, as C dqlite. [`Error::NotCommitted`] if it does not

@@ -124,8 +124,12 @@ impl Directory {
             known.updated = Some(Instant::now());
         }
         let refreshing = async {
-            let servers = servers_of(connection).await.map_err(CallError::before_execution)?;
-            self.shared.update_servers(servers).await;
+            match servers_of(connection).await {
+                Ok(servers) => self.shared.update_servers(servers).await,
+                Err(CallError::Refused(error)) if error.is_unknown_format() => {}
+                // This may be the news that the server has ended a transaction.
+                Err(error) => return Err(error.before_execution()),
+            }
             Ok(())
         };
         Box::pin(refreshing).await
@@ -244,8 +248,8 @@ impl Shared {
         }
     }
 
-    /// Takes the list of the leader, and saves it if it has changed. A failure has no consequence: the list is
-    /// a help for later searches.
+    /// Takes the list of the leader, and saves it if it has changed. A failure has no consequence: the list
+    /// is a help for later searches.
     async fn update_servers(&self, servers: Vec<Server>) {
         {
             let mut known = self.known.lock();

@@ -243,10 +243,16 @@ impl Lease {
         (pool, address, connection.as_mut().expect("the lease was not taken"))
     }
 
-    /// Returns the error for a statement that was given up. It may have been given up before it was sent.
-    fn judge(&mut self, error: CallError) -> CallError {
+    /// Returns the error for a statement that was given up. It may have been given up before it was sent, or
+    /// while it waited for another client.
+    async fn judge(&mut self, error: CallError) -> CallError {
+        let (is_sent, sent) = (self.has_sent_statement(), self.view().used_at);
         match error {
-            CallError::Lost(cause) if !self.connection().has_sent_statement() => CallError::NotSent(cause),
+            CallError::Lost(cause) if !is_sent => CallError::NotSent(cause),
+            CallError::Lost(Cause::Timeout) => {
+                let explaining = self.pool.directory.explain_timeout(&self.address, &self.database, sent);
+                CallError::Lost(Box::pin(explaining).await)
+            }
             error => error,
         }
     }
@@ -331,15 +337,27 @@ impl Lease {
         deadline: Instant,
     ) -> Result<ExecResult, CallError> {
         let (pool, address, connection) = self.parts();
-        let result = pool.supervise(address, deadline, connection.execute(sql, params)).await;
-        result.map_err(|error| self.judge(error))
+        let executing = async {
+            pool.directory.refresh_servers(connection).await?;
+            connection.execute(sql, params).await
+        };
+        match pool.supervise(address, deadline, executing).await {
+            Err(error) => Err(self.judge(error).await),
+            done => done,
+        }
     }
 
     /// Executes a step and returns the rows that it wants.
     pub(crate) async fn run(&mut self, step: &Step<'_>, deadline: Instant) -> Result<Pages, CallError> {
         let (pool, address, connection) = self.parts();
-        let result = pool.supervise(address, deadline, connection.run(step)).await;
-        result.map_err(|error| self.judge(error))
+        let running = async {
+            pool.directory.refresh_servers(connection).await?;
+            connection.run(step).await
+        };
+        match pool.supervise(address, deadline, running).await {
+            Err(error) => Err(self.judge(error).await),
+            done => done,
+        }
     }
 
     /// Executes a text of any number of statements in a transaction, and drops their rows.

@@ -3,8 +3,8 @@
 //!
 //! An object stays in memory while a call uses it, also if another thread closes it meanwhile.
 //!
-//! A forked child starts with an empty table. Threads of the parent may have held any lock at that moment, and
-//! the sockets belong to the parent, so the child neither looks at the inherited objects nor drops them.
+//! A forked child starts with an empty table. Threads of the parent may have held any lock at that moment,
+//! and the sockets belong to the parent, so the child neither looks at the inherited objects nor drops them.
 
 use std::cell::UnsafeCell;
 use std::collections::BTreeMap;

@@ -11,9 +11,9 @@
 //! server keeps its role, because it would not get it back after a restart.
 //!
 //! One of two voters is the exception, because the other one could commit nothing without it. It becomes a
-//! stand-by. From the start of its handover it refuses health checks, so that role management does not give the
-//! vote back before it has stopped. If both stop at the same time, each sees the other as offline, and both
-//! stay voters.
+//! stand-by. From the start of its handover it refuses health checks, so that role management does not give
+//! the vote back before it has stopped. If both stop at the same time, each sees the other as offline, and
+//! both stay voters.
 //!
 //! The handover is a task on the client runtime. As long as this server is the leader, it sends its changes
 //! to the Raft thread, and afterwards to the new leader, as a client does.

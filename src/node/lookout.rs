@@ -1,9 +1,9 @@
 //! Lookout of a server that hears no leader: it asks the other servers every second, as a client does.
 //!
 //! Leaders send nothing to spares. Without asking, a spare knows neither whether its cluster works nor which
-//! servers it has, and a voter that was demoted while it was down does not know that it is a spare. The answers
-//! serve the report of the node only: readiness, and the tables by which clients find the leader. The answers
-//! to LEADER and CLUSTER are those of C. This is a task on the client runtime.
+//! servers it has, and a voter that was demoted while it was down does not know that it is a spare. The
+//! answers serve the report of the node only: readiness, and the tables by which clients find the leader. The
+//! answers to LEADER and CLUSTER are those of C. This is a task on the client runtime.
 
 use super::membership::Membership;
 use super::poll::server;
@@ -108,8 +108,8 @@ impl Lookout {
     }
 }
 
-/// Asks a server, and the leader that it names. Returns a leader that names itself and lists the server `own`,
-/// with its list.
+/// Asks a server, and the leader that it names. Returns a leader that names itself and lists the server
+/// `own`, with its list.
 async fn find_leader(connect: Connect, mut address: String, own: ServerId) -> Option<(Peer, Vec<Server>)> {
     for _ in 0..2 {
         let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);

@@ -11,6 +11,7 @@ mod cluster;
 mod connection;
 mod edges;
 mod effects;
+mod finding;
 mod hostile;
 mod leadership;
 mod metrics;

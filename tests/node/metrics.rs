@@ -20,7 +20,7 @@ fn connect(address: SocketAddr) -> TcpStream {
 }
 
 /// Sends a request and returns the status code and the body of the answer.
-fn ask(address: SocketAddr, request: &str) -> (u16, String) {
+pub fn ask(address: SocketAddr, request: &str) -> (u16, String) {
     let mut stream = connect(address);
     write!(stream, "{request} HTTP/1.1\r\nHost: test\r\n\r\n").unwrap();
     let mut answer = String::new();

@@ -62,7 +62,8 @@ impl Records {
         *self.leaving_since.lock() = Some(Instant::now());
     }
 
-    /// Whether this server is about to stop. This ends by itself, because a program may go on after a handover.
+    /// Whether this server is about to stop. This ends by itself, because a program may go on after a
+    /// handover.
     pub fn is_leaving(&self) -> bool {
         let longest = Duration::from_millis(HANDOVER_WAIT_MS);
         self.leaving_since.lock().is_some_and(|since| since.elapsed() < longest)
