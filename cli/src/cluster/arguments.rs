@@ -10,7 +10,6 @@ use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, Role, Server, ServerSt
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, Survey};
-use crate::output::json::Json;
 use crate::units::positive_duration;
 
 /// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
@@ -183,6 +182,9 @@ fn advice(error: &Error) -> Option<&'static str> {
         Error::NotCommitted(Cause::Timeout) | Error::Unknown(Cause::Timeout) => {
             Some("A higher --timeout gives it more time.")
         }
+        Error::NotCommitted(Cause::Locked) | Error::Unknown(Cause::Locked) => {
+            Some("`status --table connections` shows open transactions. A higher --timeout waits longer.")
+        }
         Error::NotCommitted(Cause::Refused(refusal)) if refusal.code & 0xff == 5 => {
             Some("Another client is writing: try again when its transaction has ended.")
         }
@@ -197,16 +199,6 @@ pub fn role_name(role: Role) -> &'static str {
         Role::Standby => "stand-by",
         Role::Spare => "spare",
     }
-}
-
-/// Converts a server to JSON.
-pub fn server_json(id: u64, address: &str, role: Role) -> Json {
-    Json::Object(vec![("id", id.into()), ("address", address.into()), ("role", role_name(role).into())])
-}
-
-/// Converts the servers of a cluster to JSON.
-pub fn list_json(servers: &[Server]) -> Json {
-    Json::List(servers.iter().map(|server| server_json(server.id, &server.address, server.role)).collect())
 }
 
 /// Returns the server with this address or id. The shell prints ids as hexadecimal numbers, as go-dqlite

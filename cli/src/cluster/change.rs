@@ -1,23 +1,28 @@
 //! Changes of a running cluster: what the commands for servers and roles have in common. Each command first
 //! asks every server, and refuses what would stop the cluster.
 
+use std::cell::Cell;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use dqlite::{Client, Error, Role, Server, role_management as roles};
+use dqlite::{Cause, Client, Error, Role, Server, role_management as roles};
+use serde::Serialize;
 use tokio::time::sleep;
 
-use crate::cluster::arguments::{ClusterArguments, explain, find, list_json, role_name, runtime};
+use crate::cluster::arguments::{ClusterArguments, explain, find, role_name, runtime};
+use crate::cluster::json::{ServerJson, list_json};
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
-use crate::output::json::Json;
-use crate::output::{Outcome, failed};
+use crate::output::{Outcome, failed, print_json, printable};
 
 /// Time after which a command says why it still waits.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// Longest wait for an election, and the time between two looks at the cluster meanwhile.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(15);
 const LOOK_PERIOD: Duration = Duration::from_millis(200);
+/// Part of the time limit that each further call gets once a call has used up all of it. These calls only
+/// find out what has happened, or undo it.
+const LATE_SHARE: u32 = 8;
 
 /// Arguments of all commands that change a cluster.
 #[derive(clap::Args)]
@@ -35,6 +40,16 @@ pub struct Change<'a> {
     pub client: Client,
     /// Everything that the command has done so far, in sentences.
     done: Vec<String>,
+    /// Whether a step has failed at its time limit, or because there is no leader.
+    is_late: Cell<bool>,
+}
+
+#[derive(Serialize)]
+struct ChangeJson<'a> {
+    result: &'static str,
+    error: Option<&'a String>,
+    done: &'a [String],
+    servers: Option<Vec<ServerJson<'a>>>,
 }
 
 /// Executes a command. Its error must say what to do next.
@@ -47,19 +62,22 @@ pub fn run(
         Ok(prepared) => prepared,
         Err(problem) => return failed(arguments.json, &problem),
     };
-    let mut change = Change { arguments, client, done: Vec::new() };
+    let mut change = Change { arguments, client, done: Vec::new(), is_late: Cell::new(false) };
+    let begun = Instant::now();
     let result = runtime.block_on(work(&mut change));
     if !arguments.json {
-        return result.map_or_else(|problem| failed(false, &problem), |()| Outcome::Good);
+        return result.map_or_else(|problem| failed(false, &printable(&problem)), |()| Outcome::Good);
     }
-    let servers = runtime.block_on(change.client.servers()).ok();
-    let object = vec![
-        ("result", if result.is_ok() { "done" } else { "failed" }.into()),
-        ("error", result.as_ref().err().cloned().into()),
-        ("done", change.done.into()),
-        ("servers", servers.as_deref().map(list_json).into()),
-    ];
-    println!("{}", Json::Object(object));
+    if result.is_err() && begun.elapsed() >= arguments.cluster.timeout() {
+        change.is_late.set(true);
+    }
+    let servers = runtime.block_on(change.limited_client().servers()).ok();
+    print_json(&ChangeJson {
+        result: if result.is_ok() { "done" } else { "failed" },
+        error: result.as_ref().err(),
+        done: &change.done,
+        servers: servers.as_deref().map(list_json),
+    });
     if result.is_ok() { Outcome::Good } else { Outcome::Bad }
 }
 
@@ -67,7 +85,7 @@ impl Change<'_> {
     /// Tells what was done.
     pub fn tell(&mut self, text: String) {
         if !self.arguments.json {
-            println!("{text}");
+            println!("{}", printable(&text));
         }
         self.done.push(text);
     }
@@ -77,25 +95,51 @@ impl Change<'_> {
         self.arguments.cluster.command(name, arguments)
     }
 
-    /// Asks every server.
+    /// Returns a client with the time that is left for the next call.
+    pub fn limited_client(&self) -> Client {
+        let share = if self.is_late.get() { LATE_SHARE } else { 1 };
+        self.client.with_timeout(self.arguments.cluster.timeout() / share)
+    }
+
+    /// Returns the result of a call, and notes whether it has used up its time.
+    fn noted<T>(&self, result: Result<T, Error>) -> Result<T, Error> {
+        if matches!(result, Err(Error::NotCommitted(_) | Error::Unknown(Cause::Timeout))) {
+            self.is_late.set(true);
+        }
+        result
+    }
+
+    async fn servers(&self) -> Result<Vec<Server>, Error> {
+        self.noted(self.limited_client().servers().await)
+    }
+
+    /// Asks every server. Fails if it is not clear which cluster is meant.
     pub async fn survey_without_leader(&self) -> Result<Survey, String> {
-        self.arguments.cluster.survey(&self.client).await
+        let survey = self.arguments.cluster.survey(&self.client).await;
+        let survey = survey.inspect_err(|_| self.is_late.set(true))?;
+        match survey.split().filter(|_| survey.is_tie()) {
+            Some(split) => Err(format!("{split} Name the servers of only one of them after -s")),
+            None => Ok(survey),
+        }
     }
 
     /// Asks every server. Fails if there is no leader, because then nothing can be changed.
     pub async fn survey(&self) -> Result<(Survey, Server), String> {
-        let begun = Instant::now();
+        let (begun, limit) = (Instant::now(), self.arguments.cluster.timeout().min(ELECTION_TIMEOUT));
         loop {
+            let asked = Instant::now();
             let survey = self.survey_without_leader().await?;
             if let Some(leader) = survey.leader.clone() {
                 return Ok((survey, leader));
             }
             // Without enough voters nobody can be elected.
-            if begun.elapsed() > ELECTION_TIMEOUT || !has_majority(survey.members.iter()) {
+            if begun.elapsed() + LOOK_PERIOD + asked.elapsed() > limit || !has_majority(survey.members.iter())
+            {
                 break;
             }
             sleep(LOOK_PERIOD).await;
         }
+        self.is_late.set(true);
         Err(format!(
             "the cluster has no leader, and nothing can be changed. See: {}",
             self.command("status", "")
@@ -108,8 +152,8 @@ impl Change<'_> {
         change: impl Future<Output = Result<(), Error>>,
         is_done: impl Fn(&[Server]) -> bool,
     ) -> Result<(), Error> {
-        let Err(error) = change.await else { return Ok(()) };
-        match self.client.servers().await {
+        let Err(error) = self.noted(change.await) else { return Ok(()) };
+        match self.servers().await {
             Ok(servers) if is_done(&servers) => Ok(()),
             _ => Err(error),
         }
@@ -147,23 +191,23 @@ impl Change<'_> {
     async fn change_role(&self, server: &Server, role: Role) -> Result<(), Error> {
         let has_role =
             |servers: &[Server]| servers.iter().any(|other| other.id == server.id && other.role == role);
-        match self.client.servers().await {
-            Ok(servers) if has_role(&servers) => Ok(()),
-            _ => self.settle(self.client.assign(server.id, role), has_role).await,
+        if has_role(&self.servers().await?) {
+            return Ok(());
         }
+        self.settle(self.limited_client().assign(server.id, role), has_role).await
     }
 
     /// Waits until a server knows the newest list of servers, which follows all older data.
     async fn wait_for_data(&self, server: &Server) -> Result<(), String> {
         let (begun, limit, mut is_told) = (Instant::now(), self.arguments.cluster.timeout(), false);
         while begun.elapsed() < limit {
-            let servers = self.client.servers().await.map_err(|error| reason(&error))?;
+            let servers = self.servers().await.map_err(|error| reason(&error))?;
             let view = self.client.view_of(&server.address).await.map_err(|error| reason(&error))?;
             if view.servers == servers {
                 return Ok(());
             }
             if begun.elapsed() > SILENCE_MAX && !is_told {
-                eprintln!("{} receives the data of the cluster.", server.address);
+                eprintln!("{} receives the data of the cluster.", printable(&server.address));
                 is_told = true;
             }
             sleep(LOOK_PERIOD).await;
@@ -171,7 +215,7 @@ impl Change<'_> {
         Err(format!(
             "it has not received the data of the cluster in {} s. A higher --timeout gives it more time. But \
              if its node was created with another id than {}, it never will",
-            limit.as_secs(),
+            limit.as_secs_f64(),
             server.id
         ))
     }
@@ -185,11 +229,14 @@ impl Change<'_> {
                 Ok(()) => return Ok(()),
                 Err(why) => problem = why,
             }
-            if let Ok(leader) = self.client.leader().await
+            if let Ok(leader) = self.limited_client().leader().await
                 && leader.id != from.id
             {
                 self.tell(format!("{} is the leader now.", leader.address));
                 return Ok(());
+            }
+            if self.is_late.get() {
+                break;
             }
         }
         Err(format!("{} still leads: {problem}", from.address))
@@ -197,8 +244,8 @@ impl Change<'_> {
 
     /// Makes a voter the leader.
     pub async fn lead(&mut self, server: &Server) -> Result<(), String> {
-        let transferred = self.client.transfer(Some(server.id)).await;
-        let why = match (self.client.leader().await, transferred) {
+        let transferred = self.noted(self.client.transfer(Some(server.id)).await);
+        let why = match (self.noted(self.limited_client().leader().await), transferred) {
             (Ok(leader), _) if leader.id == server.id => {
                 self.tell(format!("{} is the leader now.", server.address));
                 return Ok(());

@@ -8,8 +8,8 @@ use dqlite::{Client, Row};
 use crate::cluster::reports::{self, Report};
 
 /// Advice for a server with other data than a majority.
-const REPLACE: &str =
-    "Remove this server, empty its directory, and add it again: it then gets the right data";
+const REPLACE: &str = "Remove this server, stop it, rename its directory, and let it join with a new one: it \
+                       then gets the right data";
 
 /// Digest that a database had on one server from one log entry to another.
 struct Period {
@@ -114,7 +114,7 @@ impl Comparison {
         } else {
             format!(
                 "{} have different data in {database} at log entry {index}, and no majority agrees. Find out \
-                 which of them is right, and replace the others.",
+                 which of them is right, and replace the others. Keep their directories.",
                 wrong.join(" and ")
             )
         });

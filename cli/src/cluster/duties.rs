@@ -11,11 +11,11 @@ use crate::cluster::arguments::{role_name, runtime};
 use crate::cluster::change::{
     Change, ChangeArguments, for_role_management, has_majority, member, reason, run,
 };
-use crate::cluster::status::{member_json, voters};
+use crate::cluster::json::member_json;
+use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
-use crate::output::json::Json;
 use crate::output::table::aligned;
-use crate::output::{Outcome, failed};
+use crate::output::{Outcome, failed, print_json, printable};
 
 /// Time after which a leader that manages roles has looked at a change. It does so every second.
 pub const ROLE_PERIOD: Duration = Duration::from_millis(1500);
@@ -138,7 +138,7 @@ async fn promote_successor(change: &mut Change<'_>, survey: &Survey, server: &Se
                 return true;
             }
             // The next one may be able to.
-            Err(why) => eprintln!("{why}"),
+            Err(why) => eprintln!("{}", printable(&why)),
         }
     }
     false
@@ -158,6 +158,12 @@ async fn judge(change: &mut Change<'_>, server: &Server) -> Result<(), String> {
     }
     let (online, all) = voters(survey.members.iter());
     let others = online.saturating_sub(1);
+    if (online, all) == (2, 2) {
+        return Err(format!(
+            "do not stop {address} without a handover: the cluster needs both of its voters. `dqlite serve` \
+             gives up its vote by itself when it gets SIGTERM. For other programs, add a server first"
+        ));
+    }
     if others <= all / 2 {
         return Err(format!(
             "do not stop {address}: the cluster needs {} of its {all} voters, and without this one only \
@@ -177,7 +183,7 @@ impl Weight {
     pub fn run(&self) -> Outcome {
         run(&self.common, async |change| {
             let survey = change.survey_without_leader().await?;
-            let Member { server, answer } = member(&survey, &self.server)?;
+            let Member { server, answer, .. } = member(&survey, &self.server)?;
             let address = &server.address;
             if let Err(reason) = answer {
                 return Err(format!(
@@ -209,14 +215,14 @@ impl Describe {
         });
         let (server, view) = match found {
             Ok(found) => found,
-            Err(problem) => return failed(*json, &problem),
+            Err(problem) => return failed(*json, &printable(&problem)),
         };
         if *json {
-            println!("{}", Json::Object(member_json(&server, Ok(&view))));
+            print_json(&member_json(&server, Ok(&view)));
             return Outcome::Good;
         }
         let leader = view.leader.as_ref().map_or("none", |leader| &leader.address);
-        let text = |label: &str, value: String| vec![label.to_owned(), value];
+        let text = |label: &str, value: String| vec![label.to_owned(), printable(&value)];
         let servers =
             view.servers.iter().map(|other| text("", format!("{} {}", other.address, role_name(other.role))));
         print!(

@@ -1,5 +1,6 @@
 //! `dqlite add`, `remove`, `assign` and `reconfigure`: the servers of a cluster and their roles.
 
+use dqlite::data_directory::is_wildcard;
 use dqlite::role_management::{RoleChange, Targets, next_change};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
@@ -11,8 +12,8 @@ use crate::cluster::change::{
 use crate::cluster::duties::ROLE_PERIOD;
 use crate::cluster::status::{REMOVED, belongs_to, voters};
 use crate::cluster::survey::{Member, Survey, ask};
-use crate::output::Outcome;
 use crate::output::consent::{self, Consent};
+use crate::output::{Outcome, printable};
 
 /// Adds a server, whose node must run
 ///
@@ -97,6 +98,12 @@ impl Add {
 
     async fn add(&self, change: &mut Change<'_>) -> Result<(), String> {
         let Add { id, address, role, .. } = self;
+        if is_wildcard(address) {
+            return Err(format!(
+                "{address} means all interfaces of a machine, and other servers cannot connect to it. Name \
+                 the address at which they reach the node"
+            ));
+        }
         let (survey, _) = change.survey().await?;
         for Member { server, .. } in &survey.members {
             let known = format!("{} is in the cluster already, as server {}", server.address, server.id);
@@ -116,8 +123,8 @@ impl Add {
             |server: &Server| survey.members.iter().any(|member| member.server.address == server.address);
         if !view.servers.is_empty() && !view.servers.iter().any(is_member) {
             return Err(format!(
-                "{address} belongs to another cluster. {} To add it here, stop it, empty its directory, and \
-                 start it with an id other than 1",
+                "{address} belongs to another cluster. {} To add it here, stop it, rename its directory, \
+                 which may be the only copy of that data, and start it with a new one and an id other than 1",
                 belongs_to(&view)
             ));
         }
@@ -138,7 +145,7 @@ impl Add {
             return Ok(());
         };
         let removed = |servers: &[Server]| servers.iter().all(|server| server.id != *id);
-        match change.settle(change.client.remove(*id), removed).await {
+        match change.settle(change.limited_client().remove(*id), removed).await {
             Ok(()) => Err(format!("{why}. It was removed again")),
             Err(error) => {
                 let command = change.command("remove", &id.to_string());
@@ -209,7 +216,7 @@ impl Assign {
         }
         change.assign(server, role, !self.force).await?;
         // The program of the leader may manage roles, and take this one back. A silent server delays it.
-        sleep(2 * ROLE_PERIOD).await;
+        sleep(self.common.cluster.timeout().clamp(ROLE_PERIOD, 2 * ROLE_PERIOD)).await;
         let servers = change.client.servers().await.map_err(|error| reason(&error))?;
         if let Some(now) = servers.iter().find(|other| other.id == server.id && other.role != role) {
             return Err(format!(
@@ -286,7 +293,7 @@ async fn reconfigure(change: &mut Change<'_>, targets: Targets, consent: &Consen
         steps.iter().map(|(server, role)| format!("{} becomes a {}", server.address, role_name(*role)));
     let plan: Vec<String> = plan.collect();
     if !consent.json {
-        plan.iter().for_each(|step| println!("{step}"));
+        plan.iter().for_each(|step| println!("{}", printable(step)));
     }
     if !consent::is_given(consent, "Do this?") {
         return Err(format!("not done yet: {}", plan.join(", ")));

@@ -3,15 +3,18 @@
 use std::collections::HashMap;
 
 use dqlite::{Client, Row, Value};
+use serde::{Serialize, Serializer};
 
 use crate::cluster::arguments::explain_read;
-use crate::output::Outcome;
-use crate::output::json::Json;
 use crate::output::table::aligned;
+use crate::output::{Outcome, print_json, printable};
 
 /// Names of the tables as arguments, without the prefix that they have in SQL.
 pub const TABLES: [&str; 8] =
     ["status", "servers", "connections", "databases", "digests", "statements", "latency", "events"];
+
+/// Number of servers that are asked at the same time.
+const ASKED_AT_ONCE: usize = 16;
 
 /// Table of one server, or the reason why it does not send it.
 pub struct Report {
@@ -21,16 +24,32 @@ pub struct Report {
     pub rows: Result<Vec<Row>, String>,
 }
 
+/// Reason that a server gives why there is no leader.
+#[derive(Serialize)]
+pub struct Explanation {
+    /// Address of the server.
+    pub address: String,
+    /// Its sentences.
+    pub text: String,
+}
+
 /// Asks servers for one of [`TABLES`].
 pub async fn collect(client: &Client, addresses: Vec<String>, table: &str) -> Vec<Report> {
     let mut reports = Vec::new();
-    for address in addresses {
-        let rows = client.status_of(&address, &format!("dqlite_{table}")).await;
-        let rows = rows.map_err(|error| match error {
-            dqlite::Error::Sql(_) => "its release has no such table".into(),
-            error => explain_read(&error),
-        });
-        reports.push(Report { address, rows });
+    for some in addresses.chunks(ASKED_AT_ONCE) {
+        let ask = |address: &String| {
+            let (client, address, table) = (client.clone(), address.clone(), format!("dqlite_{table}"));
+            tokio::spawn(async move { client.status_of(&address, &table).await })
+        };
+        for (address, asked) in some.iter().zip(some.iter().map(ask).collect::<Vec<_>>()) {
+            let rows = match asked.await {
+                Ok(Ok(rows)) => Ok(rows),
+                Ok(Err(dqlite::Error::Sql(_))) => Err("its release has no such table".into()),
+                Ok(Err(error)) => Err(explain_read(&error)),
+                Err(error) => Err(format!("internal error: {error}")),
+            };
+            reports.push(Report { address: address.clone(), rows });
+        }
     }
     reports
 }
@@ -40,11 +59,17 @@ fn cells(row: &Row) -> impl Iterator<Item = (String, Value)> {
     row.columns().enumerate().map(move |(column, name)| (name.into_owned(), value(column)))
 }
 
+/// Returns the cells for people, who need each id only once.
+fn shown_cells(row: &Row) -> impl Iterator<Item = (String, String)> {
+    let cells = cells(row).filter(|(name, _)| !name.ends_with("id_text"));
+    cells.map(|(name, value)| (printable(&name), shown(&value)))
+}
+
 fn shown(value: &Value) -> String {
     match value {
         // Only ids can exceed the range of SQLite's integers.
         Value::Integer(number) => number.cast_unsigned().to_string(),
-        Value::Text(text) => text.clone(),
+        Value::Text(text) => printable(text),
         _ => "-".into(),
     }
 }
@@ -52,7 +77,7 @@ fn shown(value: &Value) -> String {
 /// Prints the tables. Fails if a server has sent none.
 pub fn print(reports: &[Report], is_json: bool) -> Outcome {
     match is_json {
-        true => println!("{}", json(reports)),
+        true => print_json(&reports.iter().map(json).collect::<Vec<_>>()),
         false => print!("{}", text(reports)),
     }
     if reports.iter().all(|report| report.rows.is_ok()) { Outcome::Good } else { Outcome::Bad }
@@ -75,14 +100,14 @@ pub fn lags(reports: &[Report]) -> HashMap<u64, u64> {
     reports.iter().filter_map(|report| report.rows.as_ref().ok()).flatten().filter_map(lag).collect()
 }
 
-/// Returns what servers say about their leader, by the tables `status`, with the addresses of the servers.
-pub fn explanations(reports: &[Report]) -> Vec<(String, String)> {
+/// Returns what servers say about their leader, by the tables `status`.
+pub fn explanations(reports: &[Report]) -> Vec<Explanation> {
     let explain = |Report { address, rows }: &Report| {
         let row = rows.as_ref().ok()?.first()?;
         let sentences =
             ["belief", "asked", "answers", "heard", "waits_for"].map(|name| row.get::<String>(name));
         let text = sentences.into_iter().flatten().collect::<Vec<_>>().join(" ");
-        (!text.is_empty()).then(|| (address.clone(), text))
+        (!text.is_empty()).then(|| Explanation { address: address.clone(), text })
     };
     reports.iter().filter_map(explain).collect()
 }
@@ -90,16 +115,17 @@ pub fn explanations(reports: &[Report]) -> Vec<(String, String)> {
 /// Returns the tables as text. One with a single row has a line for each column.
 fn text(reports: &[Report]) -> String {
     let one = |Report { address, rows }: &Report| {
+        let address = printable(address);
         let rows = match rows {
             Ok(rows) => rows,
-            Err(reason) => return format!("{address} does not answer: {reason}\n"),
+            Err(reason) => return format!("{address} does not answer: {}\n", printable(reason)),
         };
         let lines = match &rows[..] {
             [] => return format!("{address}: nothing\n"),
-            [row] => aligned(cells(row).map(|(name, value)| vec![format!("  {name}"), shown(&value)])),
+            [row] => aligned(shown_cells(row).map(|(name, value)| vec![format!("  {name}"), value])),
             [first, ..] => {
-                let heading = cells(first).map(|(name, _)| name.to_uppercase()).collect();
-                let rows = rows.iter().map(|row| cells(row).map(|(_, value)| shown(&value)).collect());
+                let heading = shown_cells(first).map(|(name, _)| name.to_uppercase()).collect();
+                let rows = rows.iter().map(|row| shown_cells(row).map(|(_, value)| value).collect());
                 let lines = aligned([heading].into_iter().chain(rows));
                 lines.lines().map(|line| format!("  {line}\n")).collect()
             }
@@ -109,22 +135,28 @@ fn text(reports: &[Report]) -> String {
     reports.iter().map(one).collect::<Vec<_>>().join("\n")
 }
 
-/// Returns the tables as JSON.
-fn json(reports: &[Report]) -> Json {
-    let value = |value| match value {
-        Value::Integer(number) => Json::Number(number.cast_unsigned()),
-        Value::Text(text) => Json::Text(text),
-        _ => Json::Null,
-    };
-    let row = |row| Json::Row(cells(row).map(|(name, cell)| (name, value(cell))).collect());
-    let reports = reports.iter().map(|Report { address, rows }| {
-        let error = rows.as_ref().err().cloned();
-        let rows = rows.as_ref().ok().map(|rows| Json::List(rows.iter().map(row).collect()));
-        Json::Object(vec![
-            ("address", address.clone().into()),
-            ("error", error.into()),
-            ("rows", rows.unwrap_or(Json::Null)),
-        ])
-    });
-    Json::List(reports.collect())
+#[derive(Serialize)]
+struct ReportJson<'a> {
+    address: &'a str,
+    error: Option<&'a String>,
+    rows: Option<Vec<RowJson<'a>>>,
+}
+
+/// Row as an object whose members are the columns of the server, in their order.
+struct RowJson<'a>(&'a Row);
+
+impl Serialize for RowJson<'_> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let value = |value| match value {
+            Value::Integer(number) => number.cast_unsigned().into(),
+            Value::Text(text) => text.into(),
+            _ => serde_json::Value::Null,
+        };
+        serializer.collect_map(cells(self.0).map(|(name, cell)| (name, value(cell))))
+    }
+}
+
+fn json(Report { address, rows }: &Report) -> ReportJson<'_> {
+    let error = rows.as_ref().err();
+    ReportJson { address, error, rows: rows.as_ref().ok().map(|rows| rows.iter().map(RowJson).collect()) }
 }

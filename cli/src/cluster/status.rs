@@ -3,19 +3,21 @@
 use std::collections::HashMap;
 
 use dqlite::{Client, Role, Server, ServerView};
+use serde::Serialize;
 
-use crate::cluster::arguments::{ClusterArguments, list_json, role_name, runtime};
+use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::digests::{self, Comparison};
-use crate::cluster::reports;
+use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
+use crate::cluster::reports::{self, Explanation, Report};
 use crate::cluster::survey::{Member, Survey};
-use crate::output::Outcome;
-use crate::output::json::Json;
 use crate::output::table::aligned;
+use crate::output::{Outcome, failed, print_json, printable};
 
 /// Shows all servers, whom each believes to be the leader, and what is wrong
 ///
 /// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
-/// no leader, a server does not answer, or servers disagree.
+/// no leader, a server does not answer, or servers disagree. If they belong to two clusters, the
+/// first line says so.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -34,8 +36,8 @@ struct Details {
     versions: HashMap<String, String>,
     /// Number of entries that a server lacks, by its id.
     lags: HashMap<u64, u64>,
-    /// Reasons why there is no leader, each with the address of the server that gives it.
-    explanations: Vec<(String, String)>,
+    /// Reasons why there is no leader.
+    explanations: Vec<Explanation>,
     /// Whether the servers have the same data.
     comparison: Comparison,
 }
@@ -43,7 +45,7 @@ struct Details {
 /// Executes the command.
 pub fn run(arguments: &Arguments) -> Outcome {
     let done = arguments.cluster.client().and_then(|client| runtime()?.block_on(report(arguments, &client)));
-    done.unwrap_or_else(|problem| crate::output::failed(arguments.json, &problem))
+    done.unwrap_or_else(|problem| failed(arguments.json, &printable(&problem)))
 }
 
 async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, String> {
@@ -55,8 +57,9 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
         members.map(|member| member.server.address.clone()).chain(unlisted.clone().cloned()).collect()
     };
     if let Some(table) = &arguments.table {
-        let tables = reports::collect(client, addresses(&mut survey.members.iter()), table).await;
-        return Ok(reports::print(&tables, arguments.json));
+        let answering = addresses(&mut survey.members.iter().filter(|member| member.answer.is_ok()));
+        let tables = reports::collect(client, answering, table).await;
+        return Ok(print_tables(&survey, tables, arguments.json));
     }
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
     let tables = reports::collect(client, addresses(&mut online), "status").await;
@@ -74,16 +77,35 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let mut problems = problems(&survey);
     problems.append(&mut details.comparison.problems);
     if arguments.json {
-        println!("{}", as_json(&survey, &problems, &details));
+        print_json(&as_json(&survey, &problems, &details));
     } else {
         print(&survey, &problems, &details);
     }
     Ok(if problems.is_empty() { Outcome::Good } else { Outcome::Bad })
 }
 
+/// Prints the tables of the servers that answer. The others have used up their time in the survey.
+fn print_tables(survey: &Survey, mut tables: Vec<Report>, is_json: bool) -> Outcome {
+    for (position, Member { server, answer, .. }) in survey.members.iter().enumerate() {
+        if let Err(reason) = answer {
+            tables.insert(position, Report { address: server.address.clone(), rows: Err(reason.clone()) });
+        }
+    }
+    match survey.split() {
+        Some(split) if is_json => eprintln!("{}", printable(&split)),
+        Some(split) => println!("{}\n", printable(&split)),
+        None => return reports::print(&tables, is_json),
+    }
+    reports::print(&tables, is_json);
+    Outcome::Bad
+}
+
 fn print(survey: &Survey, problems: &[String], details: &Details) {
+    if let Some(split) = survey.split() {
+        println!("{} The table shows the first one.", printable(&split));
+    }
     let (online, voters) = voters(survey.members.iter());
-    let leader = survey.leader.as_ref().map_or("none", |leader| &leader.address);
+    let leader = printable(survey.leader.as_ref().map_or("none", |leader| &leader.address));
     println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.\n", voters / 2 + 1);
     let heading =
         ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
@@ -91,11 +113,13 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
     if !problems.is_empty() {
         println!("\nProblems:");
-        problems.iter().for_each(|problem| println!("  {problem}"));
+        problems.iter().for_each(|problem| println!("  {}", printable(problem)));
     }
     if !details.explanations.is_empty() {
         println!("\nWhat the servers say:");
-        details.explanations.iter().for_each(|(address, text)| println!("  {address}: {text}"));
+        for Explanation { address, text } in &details.explanations {
+            println!("  {}: {}", printable(address), printable(text));
+        }
     }
 }
 
@@ -113,8 +137,8 @@ fn row(member: &Member, details: &Details) -> Vec<String> {
         None => "-",
     };
     let version = details.versions.get(address).map_or("-", String::as_str);
-    let [role, leader, data, version] = [role_name(*role), leader, data, version].map(str::to_owned);
-    vec![address.clone(), id.to_string(), role, answer, leader, lag, data, version]
+    let [role, leader, data, version] = [role_name(*role), leader, data, version].map(printable);
+    vec![printable(address), id.to_string(), role, answer, leader, lag, data, version]
 }
 
 /// Returns the number of voters that answer, and of all voters.
@@ -125,7 +149,8 @@ pub fn voters<'a>(members: impl Iterator<Item = &'a Member>) -> (usize, usize) {
 
 /// Returns everything that is wrong, in sentences.
 fn problems(survey: &Survey) -> Vec<String> {
-    let mut problems = Vec::new();
+    let mut problems =
+        Vec::from_iter(survey.split().map(|split| format!("{split} {}", split_advice(survey))));
     let (online, voters) = voters(survey.members.iter());
     let needed = voters / 2 + 1;
     if survey.leader.is_none() && online < needed {
@@ -146,7 +171,8 @@ fn problems(survey: &Survey) -> Vec<String> {
         problems.extend(problem(member, survey.leader.as_ref(), &list));
     }
     for (address, view) in &survey.strangers {
-        let is_member = |server: &Server| list.iter().any(|member| member.id == server.id);
+        let is_member =
+            |server: &Server| list.iter().any(|own| own.id == server.id && own.address == server.address);
         problems.push(if view.servers.iter().any(is_member) {
             format!("{address} was removed from this cluster. {REMOVED}")
         } else {
@@ -156,12 +182,26 @@ fn problems(survey: &Survey) -> Vec<String> {
     problems
 }
 
+/// Says what follows from several clusters, and what to do.
+fn split_advice(survey: &Survey) -> String {
+    let followed = if survey.is_tie() { "neither" } else { "the first one" };
+    format!(
+        "What is written to one is not in the other. Clients that name these servers follow {followed}. If \
+         both are wanted, name the servers of only one. Otherwise save the databases of the unwanted one \
+         with `{} backup`, stop its nodes, rename their directories, and let them join with new ones.",
+        crate::output::program_name()
+    )
+}
+
 fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<String> {
     let Server { id, address, role } = &member.server;
     let view = match &member.answer {
         Ok((view, _)) => view,
         Err(reason) => return Some(format!("{address} does not answer: {reason}")),
     };
+    if member.is_foreign {
+        return Some(format!("{address} is listed in this cluster, but runs another one."));
+    }
     // The leader sends nothing to spares.
     if *role == Role::Spare {
         return None;
@@ -204,7 +244,8 @@ fn differences(found: &[Server], expected: &[Server]) -> String {
 }
 
 /// Advice for a node whose server was removed.
-pub const REMOVED: &str = "Stop its node, and empty its directory before it joins again.";
+pub const REMOVED: &str =
+    "Stop its node. To let it join again, rename its directory and start it with a new one.";
 
 /// Says to which cluster a server belongs.
 pub fn belongs_to(view: &ServerView) -> String {
@@ -214,41 +255,52 @@ pub fn belongs_to(view: &ServerView) -> String {
     }
 }
 
-/// Converts a server and what it knows to JSON.
-pub fn member_json(server: &Server, view: Result<&ServerView, &str>) -> Vec<(&'static str, Json)> {
-    let known = view.ok();
-    vec![
-        ("id", server.id.into()),
-        ("address", server.address.clone().into()),
-        ("role", role_name(server.role).into()),
-        ("error", view.err().into()),
-        ("leader", known.and_then(|view| view.leader.as_ref()).map(|leader| leader.address.clone()).into()),
-        ("servers", known.map(|view| list_json(&view.servers)).into()),
-        ("failure_domain", known.map(|view| view.metadata.failure_domain).into()),
-        ("weight", known.map(|view| view.metadata.weight).into()),
-    ]
+#[derive(Serialize)]
+struct StatusJson<'a> {
+    result: &'static str,
+    leader: Option<&'a str>,
+    servers: Vec<RowJson<'a>>,
+    problems: &'a [String],
+    explanations: &'a [Explanation],
+    two_clusters: bool,
+    clusters: Vec<ClusterJson<'a>>,
 }
 
-fn as_json(survey: &Survey, problems: &[String], details: &Details) -> Json {
-    let explanations = details.explanations.iter().map(|(address, text)| {
-        Json::Object(vec![("address", address.clone().into()), ("text", text.clone().into())])
+#[derive(Serialize)]
+struct RowJson<'a> {
+    #[serde(flatten)]
+    member: MemberJson<'a>,
+    lag: Option<u64>,
+    same_data: Option<bool>,
+    version: Option<&'a String>,
+}
+
+#[derive(Serialize)]
+struct ClusterJson<'a> {
+    leader: Option<&'a str>,
+    servers: Vec<ServerJson<'a>>,
+}
+
+fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details) -> StatusJson<'a> {
+    let servers = survey.members.iter().map(|Member { server, answer, .. }| RowJson {
+        member: member_json(server, answer.as_ref().map(|(view, _)| view).map_err(String::as_str)),
+        lag: details.lags.get(&server.id).copied(),
+        same_data: details.comparison.is_same.get(&server.address).copied(),
+        version: details.versions.get(&server.address),
     });
-    let members = survey.members.iter().map(|Member { server, answer }| {
-        let view = answer.as_ref().map(|(view, _)| view);
-        let mut members = member_json(server, view.map_err(|reason| reason.as_str()));
-        members.push(("lag", details.lags.get(&server.id).copied().into()));
-        let is_same = details.comparison.is_same.get(&server.address);
-        members.push(("same_data", is_same.map_or(Json::Null, |is_same| (*is_same).into())));
-        members.push(("version", details.versions.get(&server.address).cloned().into()));
-        Json::Object(members)
+    let clusters = survey.clusters.iter().map(|cluster| ClusterJson {
+        leader: cluster.leader.as_deref(),
+        servers: list_json(&cluster.servers),
     });
-    Json::Object(vec![
-        ("result", if problems.is_empty() { "sound" } else { "problems" }.into()),
-        ("leader", survey.leader.as_ref().map(|leader| leader.address.clone()).into()),
-        ("servers", Json::List(members.collect())),
-        ("problems", problems.to_vec().into()),
-        ("explanations", Json::List(explanations.collect())),
-    ])
+    StatusJson {
+        result: if problems.is_empty() { "sound" } else { "problems" },
+        leader: survey.leader.as_ref().map(|leader| &*leader.address),
+        servers: servers.collect(),
+        problems,
+        explanations: &details.explanations,
+        two_clusters: survey.clusters.len() > 1,
+        clusters: clusters.collect(),
+    }
 }
 
 #[cfg(test)]
@@ -266,7 +318,11 @@ mod tests {
         let leader = leader.map(|id| server(id, Role::Voter));
         let metadata = Metadata { failure_domain: 0, weight: 0 };
         let view = ServerView { leader, servers: servers.to_vec(), metadata };
-        Member { server: server(id, role), answer: Ok((view, Duration::ZERO)) }
+        Member { server: server(id, role), answer: Ok((view, Duration::ZERO)), is_foreign: false }
+    }
+
+    fn survey(leader: Option<Server>, members: Vec<Member>) -> Survey {
+        Survey { leader, members, strangers: Vec::new(), unlisted: Vec::new(), clusters: Vec::new() }
     }
 
     #[test]
@@ -286,8 +342,7 @@ mod tests {
             healthy(4, Role::Standby, None),
             member(5, Role::Spare, None, &[]),
         ];
-        let mut survey =
-            Survey { leader: Some(list[0].clone()), members, strangers: Vec::new(), unlisted: Vec::new() };
+        let mut survey = survey(Some(list[0].clone()), members);
         assert_eq!(problems(&survey), Vec::<String>::new());
         survey.members[1] = healthy(2, Role::Voter, Some(2));
         survey.members[2] = member(3, Role::Voter, Some(1), &other);
@@ -309,7 +364,7 @@ mod tests {
     fn a_cluster_without_a_leader_has_a_reason() {
         let list = [server(1, Role::Voter), server(2, Role::Voter)];
         let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
-        let mut survey = Survey { leader: None, members, strangers: Vec::new(), unlisted: Vec::new() };
+        let mut survey = survey(None, members);
         assert!(problems(&survey)[0].contains("although enough voters answer"));
         survey.members[1].answer = Err("refused".into());
         assert!(problems(&survey)[0].contains("1 of 2 voters answer, and 2 are needed"));

@@ -1,9 +1,11 @@
 //! Survey of a cluster: every server is asked what it knows. Needs no leader, and finds servers that cannot
 //! be reached or that disagree.
 
+use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use dqlite::census::{self, Claim, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
@@ -21,6 +23,20 @@ pub struct Member {
     pub server: Server,
     /// Knowledge of the server itself, or the reason why it does not answer.
     pub answer: Answer,
+    /// Whether it answers for another cluster, and so is of no use to this one.
+    pub is_foreign: bool,
+}
+
+/// One of several clusters that the servers belong to.
+pub struct Cluster {
+    /// Address of its leader.
+    pub leader: Option<String>,
+    /// Its list of servers.
+    pub servers: Vec<Server>,
+    /// Number of the named addresses that belong to it.
+    pub named: usize,
+    /// Leader and servers, as a part of a sentence.
+    pub description: String,
 }
 
 /// Result of a survey.
@@ -34,12 +50,33 @@ pub struct Survey {
     /// Addresses that were named and answer, but are not in the cluster: those of strangers, other names of
     /// members, and the new addresses of members that have moved.
     pub unlisted: Vec<String>,
+    /// Clusters that have a leader or can elect one. The other fields are about the first, to which most of
+    /// the named addresses belong.
+    pub clusters: Vec<Cluster>,
+}
+
+impl Survey {
+    /// Returns a sentence that names the clusters, if there are several.
+    pub fn split(&self) -> Option<String> {
+        let count = match self.clusters.len() {
+            0 | 1 => return None,
+            2 => "two",
+            _ => "more than two",
+        };
+        let all: Vec<&str> = self.clusters.iter().map(|cluster| &*cluster.description).collect();
+        Some(format!("There are {count} clusters: {}.", all.join(", and ")))
+    }
+
+    /// Whether two clusters have the same number of the named addresses, so that clients follow neither.
+    pub fn is_tie(&self) -> bool {
+        matches!(&self.clusters[..], [first, second, ..] if first.named == second.named)
+    }
 }
 
 impl Member {
-    /// Returns what the server knows, if it answers.
+    /// Returns what the server knows, if it answers for this cluster.
     pub fn view(&self) -> Option<&ServerView> {
-        self.answer.as_ref().ok().map(|(view, _)| view)
+        self.answer.as_ref().ok().map(|(view, _)| view).filter(|_| !self.is_foreign)
     }
 
     /// Whether the server votes.
@@ -50,23 +87,21 @@ impl Member {
 
 /// Asks the servers with these addresses, and all that they name. The time limit of the client is that of
 /// each answer.
-pub async fn survey(client: &Client, addresses: Vec<String>) -> Result<Survey, String> {
-    let answers = ask_all(client, addresses).await;
-    let views = || answers.iter().filter_map(|(address, answer)| Some((address, &answer.as_ref().ok()?.0)));
-    let claims =
-        views().filter_map(|(address, view)| view.leader.as_ref().filter(|own| own.address == *address));
-    // A leader that was cut off does not know for a moment that it was replaced.
-    let followers =
-        |leader: &Server| views().filter(|(_, view)| view.leader.as_ref() == Some(leader)).count();
-    let leader = claims.max_by_key(|leader| followers(leader)).cloned();
-    let lists = || views().map(|(_, view)| &view.servers).filter(|servers| !servers.is_empty());
-    let list = match &leader {
-        Some(leader) => {
-            views().find(|(address, _)| **address == leader.address).map(|(_, view)| &view.servers)
-        }
-        None => lists().max_by_key(|list| lists().filter(|other| other == list).count()),
+pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Survey, String> {
+    let (mut answers, claims) = ask_all(client, addresses.clone()).await;
+    addresses.sort();
+    addresses.dedup();
+    let (clusters, foreign) = sort_into_clusters(&claims, &addresses);
+    let views = || {
+        let own = answers.iter().filter(|(address, _)| !foreign.contains(address));
+        own.filter_map(|(address, answer)| Some((address, &answer.as_ref().ok()?.0)))
     };
-    let Some(list) = list.cloned() else {
+    let leading = clusters.first().and_then(|cluster| cluster.leader.as_ref());
+    let leading = views().find(|(address, _)| Some(*address) == leading).map(|(_, view)| view);
+    let leader = leading.and_then(|view| view.leader.clone());
+    let lists = || views().map(|(_, view)| &view.servers).filter(|servers| !servers.is_empty());
+    let usual = || lists().max_by_key(|list| lists().filter(|other| other == list).count());
+    let Some(list) = leading.map(|view| &view.servers).or_else(usual).cloned() else {
         let reasons = answers.iter().map(|(address, answer)| match answer {
             Ok(_) => format!("{address} belongs to no cluster yet"),
             Err(reason) => format!("{address} does not answer: {reason}"),
@@ -75,12 +110,15 @@ pub async fn survey(client: &Client, addresses: Vec<String>) -> Result<Survey, S
         return Err(format!("{reasons}. Start a server of the cluster, or name another one after -s"));
     };
     let (mut members, mut strangers) = (Vec::new(), Vec::new());
-    let mut answers = answers;
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
         let answer = answer.unwrap_or_else(|| Err("too many servers were named to ask all of them".into()));
-        members.push(Member { server: server.clone(), answer });
+        members.push(Member {
+            server: server.clone(),
+            answer,
+            is_foreign: foreign.contains(&server.address),
+        });
     }
     let unlisted = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(address, _)| address.clone());
     let unlisted = unlisted.collect();
@@ -88,14 +126,45 @@ pub async fn survey(client: &Client, addresses: Vec<String>) -> Result<Survey, S
         // A server may have several names, and then has the same list.
         if let Ok((view, _)) = answer
             && view.servers != list
+            && !foreign.contains(&address)
         {
             strangers.push((address, view));
         }
     }
-    Ok(Survey { leader, members, strangers, unlisted })
+    Ok(Survey { leader, members, strangers, unlisted, clusters })
 }
 
-async fn ask_all(client: &Client, addresses: Vec<String>) -> Vec<(String, Answer)> {
+/// Returns the clusters that are alive, and the addresses that answer for another than the first.
+fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<String>) {
+    let all = census::clusters(claims);
+    let alive = all.iter().enumerate().filter(|(_, cluster)| cluster.is_alive());
+    let mut alive: Vec<_> = alive.map(|(at, cluster)| (census::weight(&all, at, named), cluster)).collect();
+    alive.sort_by_key(|(named, cluster)| Reverse((*named, cluster.servers().len())));
+    let foreign = alive.iter().skip(1).flat_map(|(_, cluster)| &cluster.claims);
+    let foreign = foreign.map(|claim| claim.address.clone()).collect();
+    let clusters = alive.into_iter().map(|(named, cluster)| Cluster {
+        leader: cluster.leader().map(|leader| leader.address.clone()),
+        servers: cluster.servers().to_vec(),
+        named,
+        description: cluster.describe(),
+    });
+    (clusters.collect(), foreign)
+}
+
+/// Returns what a server says about its cluster. The leader sends nothing to a spare, whose table has what it
+/// has found out by itself.
+async fn claim(client: &Client, address: &str, view: &ServerView) -> Claim {
+    let leader = view.leader.as_ref().map(|leader| leader.address.clone());
+    let rows = match leader {
+        Some(_) => Vec::new(),
+        None => client.status_of(address, "dqlite_servers").await.unwrap_or_default(),
+    };
+    let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
+    let servers = if learned.is_empty() { view.servers.clone() } else { learned };
+    Claim { address: address.into(), leader, servers }
+}
+
+async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<Claim>) {
     let mut known = Vec::new();
     let mut waiting: VecDeque<String> = VecDeque::new();
     let mut learn = |addresses: Vec<String>, waiting: &mut VecDeque<String>| {
@@ -107,19 +176,27 @@ async fn ask_all(client: &Client, addresses: Vec<String>) -> Vec<(String, Answer
         }
     };
     learn(addresses, &mut waiting);
-    let (mut asked, mut answers) = (JoinSet::new(), Vec::new());
+    let (mut asked, mut answers, mut claims) = (JoinSet::new(), Vec::new(), Vec::new());
     loop {
         while asked.len() < ASKED_AT_ONCE
             && let Some(address) = waiting.pop_front()
         {
             let client = client.clone();
-            asked.spawn(async move { (address.clone(), ask(&client, &address).await) });
+            asked.spawn(async move {
+                let answer = ask(&client, &address).await;
+                let claim = match &answer {
+                    Ok((view, _)) => Some(claim(&client, &address, view).await),
+                    Err(_) => None,
+                };
+                (address, answer, claim)
+            });
         }
-        let Some(done) = asked.join_next().await else { return answers };
-        let Ok((address, answer)) = done else { continue };
-        if let Ok((view, _)) = &answer {
-            let named = view.servers.iter().chain(&view.leader).map(|server| server.address.clone());
+        let Some(done) = asked.join_next().await else { return (answers, claims) };
+        let Ok((address, answer, claim)) = done else { continue };
+        if let Some(claim) = claim {
+            let named = claim.servers.iter().map(|server| server.address.clone()).chain(claim.leader.clone());
             learn(named.collect(), &mut waiting);
+            claims.push(claim);
         }
         answers.push((address, answer));
     }

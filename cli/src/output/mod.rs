@@ -32,6 +32,15 @@ pub fn program_name() -> String {
     name.unwrap_or("dqlite").into()
 }
 
+/// Returns a text that others have chosen, such as a name or an address, for one line of a terminal.
+/// Characters that a terminal executes, or that break or reorder the line, become escapes such as `\n` and
+/// `\u{1b}`.
+pub fn printable(text: &str) -> String {
+    let is_active =
+        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().map(|c| if is_active(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
 /// Prints a value as JSON in one line.
 pub fn print_json(value: &impl Serialize) {
     println!("{}", json_text(value));
