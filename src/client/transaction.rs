@@ -143,8 +143,8 @@ impl Transaction {
         Ok(RowStream::new(Holder::Borrowed(&mut self.lease), pages, self.timeout))
     }
 
-    /// Executes a text of any number of statements, and drops their rows. If one fails, those before it stay in
-    /// the transaction.
+    /// Executes a text of any number of statements, and drops their rows. If one fails, those before it stay
+    /// in the transaction.
     ///
     /// # Errors
     /// As for [`Transaction::execute`].

@@ -193,11 +193,11 @@ pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, mi
 ///
 /// A text with its own BEGIN or COMMIT among other statements runs as a script of sqlite3 does. Statements
 /// that cannot act in a transaction, such as "PRAGMA foreign_keys" and VACUUM, run outside of one: in the
-/// middle of a text, they commit what is before them. In both cases, what was committed before an error stays,
-/// and the text of the error says so.
+/// middle of a text, they commit what is before them. In both cases, what was committed before an error
+/// stays, and the text of the error says so.
 ///
-/// As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED" takes
-/// it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
+/// As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED"
+/// takes it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_exec(client: *mut ClientHandle, sql: *const c_char) -> c_int {
     call(client, |session, interruption| {

@@ -1,6 +1,7 @@
-//! Random sessions through the C client, through the Rust client and through plain SQLite, whose rows, errors,
-//! row ids and counts must be the same. A proxy cuts the sockets now and then, and hides OPTIONS from the node
-//! in half of the sessions. `SESSION_SEEDS` sets the number of sessions, and `SESSION_SEED` repeats one.
+//! Random sessions through the C client, through the Rust client and through plain SQLite, whose rows,
+//! errors, row ids and counts must be the same. A proxy cuts the sockets now and then, and hides OPTIONS from
+//! the node in half of the sessions. `SESSION_SEEDS` sets the number of sessions, and `SESSION_SEED` repeats
+//! one.
 
 // Every pointer below comes from a live value of the test, which is the contract of all exports.
 #![allow(clippy::undocumented_unsafe_blocks)]

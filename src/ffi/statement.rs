@@ -138,9 +138,9 @@ pub unsafe extern "C" fn dqlite_client_bind_blob(
 /// Executes a statement, or continues to its next row.
 ///
 /// Outside of a transaction, the first step of a statement that writes also commits it. The rows of a SELECT
-/// arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB, if
-/// the statement writes, and if another statement runs before their end while the client has a transaction or
-/// temporary tables.
+/// arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB,
+/// if the statement writes, and if another statement runs before their end while the client has a transaction
+/// or temporary tables.
 ///
 /// Returns DQLITE_CLIENT_ROW if there is a row, whose values the column functions return; DQLITE_CLIENT_DONE
 /// after the last row; or the code of an error. After DQLITE_CLIENT_DONE and after an error, the statement
