@@ -206,7 +206,8 @@ static void several_statements_are_open_on_one_connection(void)
     begin_with("open");
     CHECK(dqlite_client_exec(db, "PRAGMA recursive_triggers = ON; INSERT INTO t VALUES (7, 0)"), DQLITE_OK);
     /* A result without an end keeps its socket, and the client continues on another. */
-    outer = prepare(db, "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i, zeroblob(4000) FROM n");
+    outer = prepare(db, "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) "
+                        "SELECT i, zeroblob(4000) FROM n");
     read_numbers(outer, 1, 2);
     CHECK(number(db, "SELECT last_insert_rowid() + recursive_triggers FROM pragma_recursive_triggers"), 8);
     read_numbers(outer, 3, 1000);
@@ -241,7 +242,8 @@ static void values_are_not_changed_on_their_way(void)
 {
     dqlite_client_stmt *stmt;
     begin_with("exact");
-    CHECK(dqlite_client_exec(db, "CREATE TABLE v (a BOOLEAN, b DATE); INSERT INTO v VALUES (NULL, '')"), DQLITE_OK);
+    CHECK(dqlite_client_exec(db, "CREATE TABLE v (a BOOLEAN, b DATE)"), DQLITE_OK);
+    CHECK(dqlite_client_exec(db, "INSERT INTO v VALUES (NULL, '')"), DQLITE_OK);
     stmt = prepare(db, "SELECT a, b, 'a' || char(0) || 'b', 'inf' FROM v");
     CHECK(dqlite_client_step(stmt), DQLITE_CLIENT_ROW);
     CHECK(dqlite_client_column_type(stmt, 0), SQLITE_NULL);

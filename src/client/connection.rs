@@ -54,7 +54,7 @@ pub(crate) struct Connection {
     is_interrupting: bool,
     /// Whether a FAILURE has arrived since the last statement was sent.
     has_failed: bool,
-    /// Time at which the last request was sent.
+    /// Time at which the last response was complete.
     pub(crate) used_at: Instant,
     /// Extensions of the protocol that the server has granted.
     options: Options,
@@ -69,6 +69,9 @@ pub(crate) struct Connection {
     /// Whether the server may have state of this connection that the next user must not see: a transaction, a
     /// setting or a temporary table.
     pub(crate) keeps_state: bool,
+    /// Whether the client's latest change of rows in this database was made on this connection, so that
+    /// `last_insert_rowid()` and `changes()` are about it.
+    pub(crate) has_latest_change: bool,
     /// Prepared statements with their texts. The first one was used last.
     statements: Vec<(Box<str>, Prepared)>,
     /// Statements that the server can forget. This is sent with the next PREPARE.
@@ -129,6 +132,7 @@ impl Connection {
             has_sent_statement: false,
             has_applied_log: false,
             keeps_state: false,
+            has_latest_change: false,
             statements: Vec::new(),
             unneeded: Vec::new(),
             columns: Arc::default(),
@@ -485,7 +489,6 @@ impl Connection {
         self.is_busy = true;
         self.has_sent_statement = false;
         self.has_failed &= !executes_sql;
-        self.used_at = Instant::now();
         // Requests whose sending is cancelled must not be sent with the next one.
         let mut out = std::mem::take(&mut self.out);
         self.stream.write_all(&out).await.map_err(|error| match lost(&error) {
@@ -517,6 +520,9 @@ impl Connection {
         };
         self.is_sending_rows = matches!(&response, Response::Rows(rows) if rows.end() == Some(RowsEnd::Part));
         self.is_busy = self.is_sending_rows;
+        if !self.is_busy {
+            self.used_at = Instant::now();
+        }
         match response {
             Response::Failure { code, message } => {
                 let error = SqlError::new(code, &message);

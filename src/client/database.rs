@@ -42,9 +42,10 @@ impl From<ExecResult> for Executed {
 /// A future may be dropped at any time, which ends the call.
 ///
 /// Each call may use another connection. So a statement that would change its connection is refused: a PRAGMA
-/// that changes a setting, CREATE TEMP and ATTACH. Use [`Database::connection`] for these and for the SQL
-/// functions `last_insert_rowid()` and `changes()`, or [`ClientBuilder::setup`](super::ClientBuilder::setup)
-/// for settings of all connections.
+/// that changes a setting, CREATE TEMP and ATTACH. Use [`Database::connection`] for these, or
+/// [`ClientBuilder::setup`](super::ClientBuilder::setup) for settings of all connections. The SQL functions
+/// `last_insert_rowid()` and `changes()` are refused unless the call gets the connection of the latest
+/// change.
 #[derive(Clone)]
 pub struct Database {
     pub(crate) pool: Arc<Pool>,
@@ -152,7 +153,13 @@ impl Database {
     /// Returns a connection of the pool for one statement.
     async fn lease_for(&self, step: &Step<'_>, deadline: Instant) -> Result<Lease, Error> {
         let mut lease = self.pool.lease(&self.name, deadline).await.map_err(CallError::for_read)?;
-        if !step.outline.only_reads {
+        if (step.outline.reads_row_id || step.outline.reads_changes) && !lease.has_latest_change() {
+            let text = "last_insert_rowid() and changes() would be those of another connection: use the \
+                result of `execute`, a transaction or `connection()`";
+            return Err(Error::Misuse(text.into()));
+        }
+        lease.note(&step.outline);
+        if !step.outline.only_reads && lease.is_long_idle() {
             lease.check_idle(deadline).await.map_err(CallError::for_read)?;
         }
         lease.set_keeps_state(step.outline.keeps_state);

@@ -49,6 +49,8 @@ struct State {
     /// Statements that were executed, each with the server.
     executed: Vec<String>,
     dialed: usize,
+    /// Number of times that the servers have forgotten their connections without closing them.
+    reboots: usize,
     /// Connections that the client has not closed.
     open: usize,
 }
@@ -87,10 +89,13 @@ impl Cluster {
 
     async fn serve(&self, own: usize, mut stream: impl Transport) -> io::Result<()> {
         assert_eq!(stream.read_u64_le().await?, 1, "protocol version");
-        let mut statements = Vec::<String>::new();
+        let (mut statements, reboots) = (Vec::<String>::new(), self.0.lock().reboots);
         loop {
             let mut header = [0; HEADER_SIZE];
             stream.read_exact(&mut header).await?;
+            if self.0.lock().reboots != reboots {
+                return Ok(());
+            }
             let header = Header::decode(header);
             let mut body = vec![0; header.body_size() as usize];
             stream.read_exact(&mut body).await?;
@@ -340,6 +345,45 @@ fn a_blocking_call_uses_no_connection_that_was_closed_since_the_last_one() {
         }
         std::thread::sleep(Duration::from_millis(2 * crate::config::CONNECTION_CHECK_MS));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_is_not_sent_on_a_connection_that_has_died_in_silence() {
+    let cluster = Cluster::default();
+    let db = cluster.client().database("app");
+    let mut connection = db.connection();
+    for _ in 0..2 {
+        db.execute("DELETE FROM t", params![]).await.unwrap();
+        connection.execute("DELETE FROM u", params![]).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(60)).await;
+        cluster.0.lock().reboots += 1;
+    }
+    assert_eq!(cluster.executed().len(), 4);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_lost_transaction_of_a_batch_is_repeated_with_the_settings_of_its_beginning() {
+    use Reaction::{Close, Execute};
+    let cluster = Cluster::default();
+    let db = cluster.client().database("app");
+    let (off, on) = ("PRAGMA foreign_keys = 0;", "PRAGMA recursive_triggers = 1;");
+    cluster.will([Execute, Execute, Execute, Execute, Close]);
+    db.execute_batch(&format!("{off}DELETE FROM t;{on}DELETE FROM u")).await.unwrap();
+    let attempt = [off, "BEGIN IMMEDIATE", "DELETE FROM t;", on, "DELETE FROM u"];
+    let expected: Vec<_> = [&attempt[..], &attempt, &["COMMIT"]].concat();
+    assert_eq!(cluster.executed(), expected.iter().map(|sql| format!("a: {sql}")).collect::<Vec<_>>());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_batch_has_one_time_limit_and_is_not_repeatable_once_a_part_is_committed() {
+    let cluster = Cluster::default();
+    let (limit, begun) = (Duration::from_secs(1), tokio::time::Instant::now());
+    let db = cluster.client().database("app").with_timeout(limit);
+    cluster.will([Reaction::Fail(failure::DATABASE_LOCKED); 5]);
+    cluster.will([Reaction::Execute, Reaction::Execute, Reaction::Hang]);
+    let error = db.execute_batch("DELETE FROM t; BEGIN; DELETE FROM u; COMMIT").await.unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)), "{error}");
+    assert!(begun.elapsed() < limit + limit / 2, "{:?}", begun.elapsed());
 }
 
 #[tokio::test(start_paused = true)]

@@ -15,7 +15,7 @@ use super::connection::Connection;
 use super::directory::{Directory, confirm_leader};
 use super::error::{CallError, Cause};
 use super::row::{Page, Pages, Row};
-use super::sql::outline;
+use super::sql::{Outline, outline};
 use super::step::{Step, Want};
 use super::value::Value;
 use crate::config::{CONNECTION_CHECK_MS, LEADER_DOUBT_MS};
@@ -58,6 +58,8 @@ pub(crate) struct Lease {
     pool: Arc<Pool>,
     /// Place in the pool, which a dedicated connection does not have.
     slot: Option<OwnedSemaphorePermit>,
+    /// Whether an INSERT, UPDATE or DELETE was sent.
+    changes_rows: bool,
 }
 
 impl Pool {
@@ -103,7 +105,7 @@ impl Pool {
         slot: Option<OwnedSemaphorePermit>,
     ) -> Lease {
         let (address, database, pool) = (connection.address.clone(), database.clone(), self.clone());
-        Lease { connection: Some(connection), address, database, pool, slot }
+        Lease { connection: Some(connection), address, database, pool, slot, changes_rows: false }
     }
 
     /// Returns an idle connection that the server has not closed.
@@ -261,7 +263,7 @@ impl Lease {
     pub(crate) fn take(&mut self) -> Lease {
         let (connection, slot) = (self.connection.take(), self.slot.take());
         let (address, database, pool) = (self.address.clone(), self.database.clone(), self.pool.clone());
-        Lease { connection, address, database, pool, slot }
+        Lease { connection, address, database, pool, slot, changes_rows: self.changes_rows }
     }
 
     /// Whether only rows are missing, so that [`Lease::interrupt`] makes the connection ready.
@@ -294,12 +296,17 @@ impl Lease {
         self.view().last_result
     }
 
+    /// Whether the connection was idle for so long that only a request shows whether it still works.
+    pub(crate) fn is_long_idle(&self) -> bool {
+        self.view().used_at.elapsed() >= PROOF_OF_LIFE
+    }
+
     /// Checks that the server is still there, before a request whose loss would leave doubt about a commit.
     pub(crate) async fn check_idle(&mut self, deadline: Instant) -> Result<(), CallError> {
-        let (pool, address, connection) = self.parts();
-        if connection.used_at.elapsed() < PROOF_OF_LIFE && is_open(connection).await {
+        if !self.is_long_idle() && is_open(self.connection()).await {
             return Ok(());
         }
+        let (pool, address, connection) = self.parts();
         // This also gets the reason if the server has ended a transaction.
         let asking = Box::pin(pool.supervise(address, deadline, connection.call(&Request::Leader)));
         asking.await.map(drop).map_err(CallError::before_execution)
@@ -320,6 +327,16 @@ impl Lease {
     /// Notes whether the server has state of this connection that the next user must not see.
     pub(crate) fn set_keeps_state(&mut self, keeps_state: bool) {
         self.connection().keeps_state = keeps_state;
+    }
+
+    /// Notes a text that is executed next.
+    pub(crate) fn note(&mut self, outline: &Outline) {
+        self.changes_rows |= outline.changes_rows;
+    }
+
+    /// Whether the counters of the connection are about the latest change of rows through the pool.
+    pub(crate) fn has_latest_change(&self) -> bool {
+        self.view().has_latest_change
     }
 
     /// Returns the number of parameters of a statement.
@@ -430,9 +447,14 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        let Some(connection) = self.connection.take() else { return };
-        if self.slot.is_some() && connection.is_reusable() {
-            let mut idle = self.pool.idle.lock();
+        let Some(mut connection) = self.connection.take().filter(|_| self.slot.is_some()) else { return };
+        let mut idle = self.pool.idle.lock();
+        if self.changes_rows {
+            let others = idle.iter_mut().filter(|idle| idle.database == self.database);
+            others.for_each(|other| other.connection.has_latest_change = false);
+            connection.has_latest_change = true;
+        }
+        if connection.is_reusable() {
             if idle.len() >= self.pool.size {
                 idle.remove(0);
             }

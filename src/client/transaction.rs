@@ -211,6 +211,7 @@ impl Transaction {
             self.check_is_open(deadline).await?;
         }
         self.keeps_state |= outline.keeps_state;
+        self.lease.note(outline);
         Ok(deadline)
     }
 

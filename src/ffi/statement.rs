@@ -174,7 +174,11 @@ pub unsafe extern "C" fn dqlite_client_reset(stmt: *mut StatementHandle) -> c_in
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_finalize(stmt: *mut StatementHandle) {
     guarded(|| {
-        // This fails if the client was closed or is in use. The connection of unread rows is then closed.
+        if objects::statement(stmt).is_none() {
+            // The handle may be that of a client, which must stay.
+            return Ok(());
+        }
+        // This fails if the client was closed or is in use. Its next call then stops the statement.
         let _ = with(stmt, |session, execution, interruption| {
             session.reset(&mut execution.statement, interruption);
             Ok(())

@@ -281,6 +281,7 @@ impl<'a> Call<'a> {
         }
         self.connection.is_changed |= step.outline.keeps_state;
         let lease = self.connection.lease.as_mut().expect("it is connected");
+        lease.note(&step.outline);
         let checked = if can_commit { lease.check_idle(deadline).await } else { Ok(()) };
         self.can_commit = can_commit && checked.is_ok();
         let result = match checked {
@@ -343,9 +344,10 @@ impl<'a> Call<'a> {
         }
         let on_server = lease.state().map_or(ExecResult::default(), |state| state.counters);
         if *user == User::Pool && !self.has_committed {
-            memory.counters = on_server;
+            memory.adopt(on_server);
+        } else {
+            memory.connected(on_server);
         }
-        memory.connected(on_server);
         Ok(lease)
     }
 

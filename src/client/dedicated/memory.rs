@@ -28,8 +28,13 @@ pub(super) struct Memory {
 impl Memory {
     /// Notes that there is a new socket with these counters.
     pub(super) fn connected(&mut self, on_server: ExecResult) {
+        self.lacks_changes |= self.on_server.rows_affected != on_server.rows_affected;
         self.on_server = on_server;
-        self.lacks_changes = self.counters.rows_affected != on_server.rows_affected;
+    }
+
+    /// Begins with the counters of a socket that others have used before.
+    pub(super) fn adopt(&mut self, on_server: ExecResult) {
+        (self.counters, self.on_server) = (on_server, on_server);
     }
 
     /// Takes over the counters that a statement has changed.
