@@ -65,7 +65,6 @@ pub struct Connection {
     /// Whether a statement may have changed the connection, so that the pool must not get it back.
     is_changed: bool,
     /// Whether the last call has committed something, or was dropped while it may have done so.
-    #[cfg_attr(not(feature = "node"), allow(dead_code))]
     may_have_committed: bool,
 }
 
@@ -75,7 +74,6 @@ pub(crate) enum User {
     /// A program that can ask whether its transaction is still open.
     Rust,
     /// A program that cannot ask. It must end a transaction that SQLite has rolled back.
-    #[cfg_attr(not(feature = "node"), allow(dead_code))]
     C,
     /// One call of [`Database`], with a socket of the pool.
     Pool,

@@ -3,6 +3,7 @@
 use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -40,6 +41,8 @@ pub(crate) struct Pool {
     size: usize,
     /// SQL text that each new connection executes first.
     setup: Option<String>,
+    /// Number of leases that have changed rows and ended.
+    writers: AtomicUsize,
 }
 
 /// Connection that nobody uses.
@@ -60,12 +63,14 @@ pub(crate) struct Lease {
     slot: Option<OwnedSemaphorePermit>,
     /// Whether an INSERT, UPDATE or DELETE was sent.
     changes_rows: bool,
+    /// Value of [`Pool::writers`] at the beginning of the lease.
+    writers: usize,
 }
 
 impl Pool {
     pub(crate) fn new(directory: Directory, size: usize, setup: Option<String>) -> Pool {
         let slots = Arc::new(Semaphore::new(size));
-        Pool { directory, idle: Mutex::default(), slots, size, setup }
+        Pool { directory, idle: Mutex::default(), slots, size, setup, writers: AtomicUsize::new(0) }
     }
 
     /// Returns a connection to the leader on which the database is open.
@@ -105,7 +110,8 @@ impl Pool {
         slot: Option<OwnedSemaphorePermit>,
     ) -> Lease {
         let (address, database, pool) = (connection.address.clone(), database.clone(), self.clone());
-        Lease { connection: Some(connection), address, database, pool, slot, changes_rows: false }
+        let (changes_rows, writers) = (false, self.writers.load(Ordering::Relaxed));
+        Lease { connection: Some(connection), address, database, pool, slot, changes_rows, writers }
     }
 
     /// Returns an idle connection that the server has not closed.
@@ -263,7 +269,8 @@ impl Lease {
     pub(crate) fn take(&mut self) -> Lease {
         let (connection, slot) = (self.connection.take(), self.slot.take());
         let (address, database, pool) = (self.address.clone(), self.database.clone(), self.pool.clone());
-        Lease { connection, address, database, pool, slot, changes_rows: self.changes_rows }
+        let Lease { changes_rows, writers, .. } = *self;
+        Lease { connection, address, database, pool, slot, changes_rows, writers }
     }
 
     /// Whether only rows are missing, so that [`Lease::interrupt`] makes the connection ready.
@@ -453,6 +460,9 @@ impl Drop for Lease {
             let others = idle.iter_mut().filter(|idle| idle.database == self.database);
             others.for_each(|other| other.connection.has_latest_change = false);
             connection.has_latest_change = true;
+            self.pool.writers.fetch_add(1, Ordering::Relaxed);
+        } else {
+            connection.has_latest_change &= self.pool.writers.load(Ordering::Relaxed) == self.writers;
         }
         if connection.is_reusable() {
             if idle.len() >= self.pool.size {

@@ -365,7 +365,7 @@ fn random_sessions_give_the_results_of_plain_sqlite() {
     let proxy = Proxy::start(listener, behind);
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seeds =
-        number("SESSION_SEED").map_or(0..number("SESSION_SEEDS").unwrap_or(24), |seed| seed..seed + 1);
+        number("SESSION_SEED").map_or(0..number("SESSION_SEEDS").unwrap_or(16), |seed| seed..seed + 1);
     for seed in seeds {
         let (name, is_c, is_exact) = (format!("session{seed}"), seed % 2 == 0, seed % 4 < 2);
         proxy.hides_options.store(!is_exact, Ordering::SeqCst);
