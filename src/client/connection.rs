@@ -56,6 +56,8 @@ pub(crate) struct Connection {
     has_failed: bool,
     /// Time at which the last response was complete.
     pub(crate) used_at: Instant,
+    /// Time at which the last statement was sent.
+    pub(crate) sent_at: Instant,
     /// Extensions of the protocol that the server has granted.
     options: Options,
     /// State that the server has reported last.
@@ -126,6 +128,7 @@ impl Connection {
             is_interrupting: false,
             has_failed: false,
             used_at: Instant::now(),
+            sent_at: Instant::now(),
             options: Options::default(),
             state: ConnectionState::default(),
             last_result: ExecResult::default(),
@@ -488,7 +491,9 @@ impl Connection {
     async fn send(&mut self, executes_sql: bool) -> Result<(), CallError> {
         self.is_busy = true;
         self.has_sent_statement = false;
-        self.has_failed &= !executes_sql;
+        if executes_sql {
+            (self.has_failed, self.sent_at) = (false, Instant::now());
+        }
         // Requests whose sending is cancelled must not be sent with the next one.
         let mut out = std::mem::take(&mut self.out);
         self.stream.write_all(&out).await.map_err(|error| match lost(&error) {

@@ -254,7 +254,7 @@ impl Lease {
     /// Returns the error for a statement that was given up. It may have been given up before it was sent, or
     /// while it waited for another client.
     async fn judge(&mut self, error: CallError) -> CallError {
-        let (is_sent, sent) = (self.has_sent_statement(), self.view().used_at);
+        let (is_sent, sent) = (self.has_sent_statement(), self.view().sent_at);
         match error {
             CallError::Lost(cause) if !is_sent => CallError::NotSent(cause),
             CallError::Lost(Cause::Timeout) => {
