@@ -68,6 +68,7 @@ int dqlite_server_set_auto_join(S, const char *const *, unsigned);
 int dqlite_server_set_bind_address(S, T);
 int dqlite_server_set_connect_func(S, dqlite_connect_func, void *);
 int dqlite_server_enable_role_management(S);
+int dqlite_server_set_cluster(S, const char *const *, unsigned);
 int dqlite_server_start(S);
 dqlite_node_id dqlite_server_get_id(S);
 int dqlite_server_handover(S);
@@ -111,7 +112,7 @@ static const function functions[] = {
     F(node_set_target_voters), F(node_set_target_standbys), F(node_enable_role_management), F(node_handover),
     F(node_set_auto_recovery), F(node_set_snapshot_compression), F(node_set_pool_thread_count),
     F(node_describe_last_entry), F(node_set_snapshot_params_v2), F(node_set_busy_timeout),
-    F(node_set_transaction_timeout), F(node_set_slow_requests), F(node_set_metrics_address), F(node_set_tls), F(node_set_tls_access), F(server_create), F(server_set_address), F(server_set_auto_bootstrap), F(server_set_auto_join), F(server_set_bind_address),
+    F(node_set_transaction_timeout), F(node_set_slow_requests), F(node_set_metrics_address), F(node_set_tls), F(node_set_tls_access), F(server_create), F(server_set_address), F(server_set_auto_bootstrap), F(server_set_auto_join), F(server_set_cluster), F(server_set_bind_address),
     F(server_set_connect_func), F(server_start), F(server_get_id), F(server_handover), F(server_stop),
     F(server_destroy), F(server_enable_role_management), F(set_log_func), F(node_set_memory_budget),
 };

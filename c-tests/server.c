@@ -82,6 +82,8 @@ static void null_arguments_are_misuse(void)
     CHECK(dqlite_server_set_bind_address(server, NULL), DQLITE_MISUSE);
     CHECK(dqlite_server_set_auto_join(server, NULL, 1), DQLITE_MISUSE);
     CHECK(dqlite_server_set_auto_join(server, NULL, 0), DQLITE_OK);
+    CHECK(dqlite_server_set_cluster(NULL, &address, 1), DQLITE_MISUSE);
+    CHECK(dqlite_server_set_cluster(server, NULL, 1), DQLITE_MISUSE);
     dqlite_server_destroy(server);
 }
 
@@ -201,6 +203,35 @@ static void one_of_several_threads_stops_it(void)
     dqlite_server_destroy(server);
 }
 
+static void *start(void *server)
+{
+    return dqlite_server_start(server) == DQLITE_OK ? server : NULL;
+}
+
+static void servers_with_one_list_found_their_cluster_together(void)
+{
+    const char *all[] = {address, other_address};
+    const char *named = "localhost:9001";
+    dqlite_server *first = create("listed-1", address), *second = create("listed-2", other_address);
+    pthread_t thread;
+    void *result = NULL;
+    CHECK(dqlite_server_set_cluster(first, &named, 1), DQLITE_OK);
+    CHECK(dqlite_server_start(first), DQLITE_ERROR); /* the C API looks up no names */
+    CHECK(dqlite_server_set_cluster(first, all, 2), DQLITE_OK);
+    CHECK(dqlite_server_set_cluster(second, all, 2), DQLITE_OK);
+    CHECK(dqlite_server_set_auto_bootstrap(first, true), DQLITE_OK);
+    CHECK(dqlite_server_start(first), DQLITE_ERROR);
+    CHECK(dqlite_server_set_auto_bootstrap(first, false), DQLITE_OK);
+    CHECK(pthread_create(&thread, NULL, start, second), 0);
+    CHECK(dqlite_server_start(first), DQLITE_OK);
+    pthread_join(thread, &result);
+    CHECK(result == second, 1);
+    CHECK(strstr(content("listed-1", "node-store"), other_address) != NULL, 1);
+    CHECK(strstr(content("listed-2", "node-store"), "spare") == NULL, 1);
+    dqlite_server_destroy(first);
+    dqlite_server_destroy(second);
+}
+
 int main(int argc, char **argv)
 {
     checks_begin(argc, argv);
@@ -208,6 +239,7 @@ int main(int argc, char **argv)
     RUN(wrong_orders_are_refused);
     RUN(damaged_files_are_refused);
     RUN(servers_found_join_and_come_back);
+    RUN(servers_with_one_list_found_their_cluster_together);
     RUN(the_connect_function_gets_its_argument);
     RUN(one_of_several_threads_stops_it);
     return checks_end();

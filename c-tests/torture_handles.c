@@ -655,6 +655,8 @@ static void set_up_server_wrongly(dqlite_server *server)
         break;
     case 1:
         CODE(MISUSE, dqlite_server_set_auto_join, (server, NULL, 1));
+        CODE(MISUSE, dqlite_server_set_cluster, (server, NULL, 1));
+        CODE(OK, dqlite_server_set_cluster, (server, NULL, 0));
         break;
     case 2:
         CODE(MISUSE, dqlite_server_set_auto_join, (server, addresses, 2));
@@ -783,6 +785,7 @@ static void call_with_null(void)
     CODE(MISUSE, dqlite_server_set_bind_address, (NULL, address));
     CODE(MISUSE, dqlite_server_set_connect_func, (NULL, NULL, NULL));
     CODE(MISUSE, dqlite_server_enable_role_management, (NULL));
+    CODE(MISUSE, dqlite_server_set_cluster, (NULL, &address, 1));
     CODE(MISUSE, dqlite_server_start, (NULL));
     CODE(MISUSE, dqlite_server_stop, (NULL));
     CODE(MISUSE, dqlite_server_handover, (NULL));

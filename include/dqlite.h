@@ -56,18 +56,18 @@
  * How to build a cluster from servers: a dqlite_server creates or joins a cluster by itself, and
  * remembers the other servers. These functions are experimental, as in C.
  *
- *     const char *others[] = {"10.0.0.1:9001"};
+ *     const char *all[] = {"10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"};
  *     dqlite_server *server;
  *     dqlite_server_create("/var/lib/myapp", &server);
  *     dqlite_server_set_address(server, "10.0.0.2:9001");
- *     dqlite_server_set_auto_join(server, others, 1);
+ *     dqlite_server_set_cluster(server, all, 3);
  *     dqlite_server_enable_role_management(server);
  *     dqlite_server_start(server);
  *
- * The first server calls dqlite_server_set_auto_bootstrap(server, true) instead of
- * dqlite_server_set_auto_join. Without dqlite_server_enable_role_management the other servers stay
- * spares, and the cluster stops when the first server is lost. To end a server, call
- * dqlite_server_handover, dqlite_server_stop and dqlite_server_destroy.
+ * All servers have the same list. The C library lacks that call: there, the first server calls
+ * dqlite_server_set_auto_bootstrap and the others dqlite_server_set_auto_join, which works here too.
+ * Without dqlite_server_enable_role_management, servers that join later stay spares. To end a server,
+ * call dqlite_server_handover, dqlite_server_stop and dqlite_server_destroy.
  *
  * Rules for all functions:
  *
@@ -931,6 +931,29 @@ DQLITE_API DQLITE_EXPERIMENTAL
 int dqlite_server_set_auto_join(struct dqlite_server *server,
                                 const char *const *addrs,
                                 unsigned int n);
+
+/**
+ * Names all `n` servers of the cluster. Each of them gets the same list at every start, and they may start
+ * in any order. The own address may be left out. This replaces dqlite_server_set_auto_bootstrap and
+ * dqlite_server_set_auto_join, and cannot be combined with them.
+ *
+ * The first start asks all listed servers. If they have a cluster, the server joins it: it takes the id and
+ * the role of the server that had its address before, or is added as a spare. If every one answers that it
+ * has none, they found it together, with up to 3 voters, or 5 or 7 if that many are listed; the others stand
+ * by. So a server that has lost its directory never founds a second cluster.
+ *
+ * dqlite_server_start waits for the others for at most 30 seconds, and may be repeated. A program that
+ * starts several servers of a new cluster needs a thread for each.
+ *
+ * A further call replaces the list. The function copies the array and its strings. `addrs` may be NULL if
+ * `n` is 0, which turns the setting off.
+ *
+ * Not in C.
+ */
+DQLITE_API DQLITE_EXPERIMENTAL
+int dqlite_server_set_cluster(struct dqlite_server *server,
+                              const char *const *addrs,
+                              unsigned int n);
 
 /**
  * Sets the address on which the server listens, in the form of dqlite_node_set_bind_address. It is needed

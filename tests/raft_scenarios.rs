@@ -27,6 +27,7 @@
 //! from 2 install t5 7/t4 change@1 1@one/voter
 //! from 2 timeout-now t5 7/t4
 //! unreachable 2 / connection-lost 2 / contact 2
+//! founded / claimed                                    claimed: by another cluster
 //! read 9 / transfer 9 2                                token, and to whom
 //! change 9 add 2 two / change 9 assign 2 voter / change 9 remove 2
 //! snapshot-sent 2 ok / snapshot-installed 7 ok         or failed
@@ -207,6 +208,8 @@ fn parse_input(words: &[&str], details: &[&str]) -> Result<Input, String> {
     Ok(match words[0] {
         "start" => Input::Start(parse_start(&words[1..], details)?),
         "tick" => Input::Tick,
+        "founded" => Input::Founded,
+        "claimed" => Input::ClaimedByOtherCluster,
         "propose" => Input::Propose {
             token: token()?,
             commands: words[2..].iter().map(|word| command(word)).collect(),

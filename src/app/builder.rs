@@ -5,22 +5,28 @@ use std::iter;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use super::files::{Files, Identity, ServerList};
+use super::joining::Others;
 use super::{Node, NodeError, Running, on_thread};
 use crate::client::{Client, Dialer};
 use crate::config::{
-    NODE_BUSY_TIMEOUT_MS, NODE_JOIN_TIMEOUT_MS, NODE_STANDBYS, NODE_VOTERS, SERVER_REFRESH_PERIOD_MS,
-    SLOW_REQUEST_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
+    NODE_BUSY_TIMEOUT_MS, NODE_JOIN_TIMEOUT_MS, NODE_STANDBYS, SERVER_REFRESH_PERIOD_MS, SLOW_REQUEST_MS,
+    SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
-use crate::node::{Access, Observer, RawNode, TrailingStrategy};
+use crate::node::{Access, RawNode, TrailingStrategy};
 use crate::server::contact::Contact;
 use crate::server::files::ServerInfo;
+use crate::server::founding;
+
+/// Time limit that stands for none. A longer one could not be added to the clock.
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// Settings of a node, from [`Node::builder`]. The defaults suit most programs.
 #[derive(Clone)]
@@ -29,12 +35,13 @@ pub struct NodeBuilder {
     directory: PathBuf,
     address: String,
     bind_address: Option<String>,
-    join: Vec<String>,
-    join_timeout: Duration,
+    others: Others,
     connect: Connect,
     tls: Option<[PathBuf; 2]>,
     access: Vec<(String, Access)>,
-    roles: Option<Roles>,
+    manages_roles: bool,
+    voters: Option<u32>,
+    standbys: u32,
     failure_domain: u64,
     weight: u64,
     network_latency: Option<Duration>,
@@ -50,13 +57,17 @@ pub struct NodeBuilder {
     slow_requests: Duration,
     shows_sql: bool,
     metrics_address: Option<String>,
+    setup: Option<String>,
 }
 
-/// Numbers of servers that role management aims at.
-#[derive(Clone, Copy)]
-struct Roles {
-    voters: u32,
-    standbys: u32,
+/// Sets a flag when it is dropped.
+#[derive(Default)]
+struct Canceller(Arc<AtomicBool>);
+
+impl Drop for Canceller {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 impl NodeBuilder {
@@ -65,12 +76,17 @@ impl NodeBuilder {
             directory: directory.to_owned(),
             address,
             bind_address: None,
-            join: Vec::new(),
-            join_timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
+            others: Others {
+                join: Vec::new(),
+                cluster: Vec::new(),
+                timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
+            },
             connect: Connect::TcpWithNames,
             tls: None,
             access: Vec::new(),
-            roles: Some(Roles { voters: NODE_VOTERS, standbys: NODE_STANDBYS }),
+            manages_roles: true,
+            voters: None,
+            standbys: NODE_STANDBYS,
             failure_domain: 0,
             weight: 0,
             network_latency: None,
@@ -86,27 +102,53 @@ impl NodeBuilder {
             slow_requests: Duration::from_millis(SLOW_REQUEST_MS.into()),
             shows_sql: true,
             metrics_address: None,
+            setup: None,
         }
+    }
+
+    /// Names all servers of the cluster, as `HOST:PORT`. Each of them gets the same list at every start, and
+    /// they may start in any order. The own address may be left out.
+    ///
+    /// A node with a new directory asks all of them. If they have a cluster, it joins that, and takes the
+    /// place of the server that had its address before. If every one answers that it has none, they found it
+    /// together. Until then the start waits, at most for [`NodeBuilder::join_timeout`]. So a server that has
+    /// lost its disk never founds a second cluster.
+    ///
+    /// With 5 or 7 servers in the list, that many vote unless [`NodeBuilder::roles`] says otherwise.
+    ///
+    /// ```no_run
+    /// # async fn example() -> Result<(), dqlite::NodeError> {
+    /// let servers = ["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"];
+    /// let node = dqlite::Node::builder("/var/lib/myapp", servers[1]).cluster(servers).start().await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn cluster<A: ToString>(mut self, addresses: impl IntoIterator<Item = A>) -> NodeBuilder {
+        self.others.cluster.extend(addresses.into_iter().map(|address| address.to_string()));
+        self
     }
 
     /// Names servers of the cluster that this one joins, as `HOST:PORT`. One that runs is enough. The own
     /// address is ignored.
     ///
     /// Exactly one server of a cluster must start without this: it creates the cluster. Later starts find the
-    /// cluster by themselves, so it does not matter whether the list is given again.
+    /// cluster by themselves, so it does not matter whether the list is given again. Prefer
+    /// [`NodeBuilder::cluster`]: if that one server loses its disk while the others are down, it creates a
+    /// second cluster.
     pub fn join<A: ToString>(mut self, addresses: impl IntoIterator<Item = A>) -> NodeBuilder {
-        self.join.extend(addresses.into_iter().map(|address| address.to_string()));
+        self.others.join.extend(addresses.into_iter().map(|address| address.to_string()));
         self
     }
 
-    /// Sets how long the first start tries to join the cluster. The default is 30 s.
+    /// Sets how long the first start tries to found or join the cluster. The default is 30 s.
     pub fn join_timeout(mut self, timeout: Duration) -> NodeBuilder {
-        self.join_timeout = timeout;
+        self.others.timeout = timeout.min(LONGEST_TIMEOUT);
         self
     }
 
-    /// Sets the address on which the node listens, if others reach it at another one. With the name of a host,
-    /// here or in its own address, the node listens on one address of that name. 0.0.0.0 means all interfaces.
+    /// Sets the address on which the node listens, if others reach it at another one. With the name of a
+    /// host, here or in its own address, the node listens on one address of that name. 0.0.0.0 means all
+    /// interfaces.
     pub fn listen_on(mut self, address: impl ToString) -> NodeBuilder {
         self.bind_address = Some(address.to_string());
         self
@@ -156,14 +198,20 @@ impl NodeBuilder {
     /// All others are spares without data. The default is 3 and 3, as in go-dqlite. The number of voters
     /// should be odd. All servers of a cluster must have the same setting.
     pub fn roles(mut self, voters: u32, standbys: u32) -> NodeBuilder {
-        self.roles = Some(Roles { voters, standbys });
+        (self.manages_roles, self.voters, self.standbys) = (true, Some(voters), standbys);
+        self
+    }
+
+    /// Sets how many servers stand by, as [`NodeBuilder::roles`] does, and leaves the number of voters alone.
+    pub fn standbys(mut self, standbys: u32) -> NodeBuilder {
+        self.standbys = standbys;
         self
     }
 
     /// Leaves the roles of all servers to somebody else. A server that joins then remains a spare until a
     /// client gives it another role.
     pub fn without_role_management(mut self) -> NodeBuilder {
-        self.roles = None;
+        self.manages_roles = false;
         self
     }
 
@@ -266,6 +314,14 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets SQL text that each new connection of [`Node::database`] executes first, as
+    /// [`ClientBuilder::setup`](crate::ClientBuilder::setup) does. Other clients of the node are not
+    /// affected.
+    pub fn setup(mut self, sql: &str) -> NodeBuilder {
+        self.setup = Some(sql.to_owned());
+        self
+    }
+
     /// Starts the node. The first start also creates the cluster or joins one. The cluster may have no leader
     /// yet when this returns; requests wait for it.
     ///
@@ -274,19 +330,29 @@ impl NodeBuilder {
     /// # Errors
     /// See [`NodeError`]. Nothing runs after an error, and the start may be repeated.
     pub async fn start(self) -> Result<Node, NodeError> {
-        on_thread("dqlite/start", move || self.start_blocking()).await?
+        let canceller = Canceller::default();
+        let is_cancelled = canceller.0.clone();
+        on_thread("dqlite/start", move || self.start_unless(&is_cancelled)).await?
     }
 
     /// Does the same as [`NodeBuilder::start`] and blocks the calling thread.
     pub fn start_blocking(self) -> Result<Node, NodeError> {
+        self.start_unless(&AtomicBool::new(false))
+    }
+
+    fn start_unless(self, is_cancelled: &AtomicBool) -> Result<Node, NodeError> {
+        let join = self.others.addresses(&self.address, !self.connect.is_built_in())?;
         let files = Files::create(&self.directory)?;
-        let join: Vec<String> = self.join.iter().filter(|other| **other != self.address).cloned().collect();
         let identity = files.identity(&self.address, &join)?;
-        let node = self.create_node(identity.own.id, files.directory())?;
+        let mut node = self.create_node(identity.own.id, files.directory())?;
+        let identity = self.others.find_place(&mut node, &files, identity, self.voters, is_cancelled)?;
+        let has_others = identity.known.iter().any(|server| server.address != self.address);
+        founding::set_bootstrap(&node, files.directory(), has_others)?;
         node.start()?;
+        founding::note_started(files.directory())?;
         files.note_started(&identity.own)?;
         let not_running = || NodeError::Node("the node has stopped by itself".into());
-        let mut observer = node.observe().ok_or_else(not_running)?;
+        let observer = node.observe().ok_or_else(not_running)?;
         // If anything fails from here on, the node is dropped, which stops it.
         if identity.is_new {
             if let Some(warning) = node.warnings().into_iter().find(|warning| warning.is_urgent) {
@@ -294,7 +360,7 @@ impl NodeBuilder {
             }
             files.write_identity(&identity, &join)?;
         } else {
-            check_cluster(&identity, &join, &mut observer)?;
+            self.others.check_directory(&node, &observer, &join)?;
         }
         let Identity { own, known, must_join, .. } = identity;
         let own = ServerInfo { id: own.id, address: own.address };
@@ -307,10 +373,10 @@ impl NodeBuilder {
             own: own.clone(),
             store: Box::new(move |servers| list.replace(servers)),
             hints: node.hints(),
-            join_timeout: must_join.then_some(self.join_timeout),
+            join_timeout: must_join.then_some(self.others.timeout),
             known: addresses,
             join,
-            voters: self.roles.map(|roles| roles.voters),
+            voters: self.manages_roles.then(|| self.voters()),
             refresh_period: Duration::from_millis(SERVER_REFRESH_PERIOD_MS),
         };
         let contact = contact.start().map_err(NodeError::Join)?;
@@ -333,7 +399,15 @@ impl NodeBuilder {
     fn client(&self, node: &RawNode, own: &str, join: &[String], servers: &ServerList) -> Client {
         let dialer = Dialer::of_node(node.connect(), own.to_owned(), node.bind_address(), Ok);
         let addresses = iter::once(own).chain(join.iter().map(String::as_str));
-        Client::builder(addresses).dialer(dialer).store(servers.clone()).build()
+        let client = Client::builder(addresses).dialer(dialer).store(servers.clone());
+        match &self.setup {
+            Some(sql) => client.setup(sql).build(),
+            None => client.build(),
+        }
+    }
+
+    fn voters(&self) -> u32 {
+        self.voters.unwrap_or_else(|| founding::default_voters(&self.address, &self.others.cluster))
     }
 
     /// Returns the numeric address on which the node listens.
@@ -358,9 +432,9 @@ impl NodeBuilder {
         for (name, access) in &self.access {
             node.set_tls_access(name, *access)?;
         }
-        if let Some(Roles { voters, standbys }) = self.roles {
-            node.set_target_voters(i32::try_from(voters).unwrap_or(i32::MAX))?;
-            node.set_target_standbys(i32::try_from(standbys).unwrap_or(i32::MAX))?;
+        if self.manages_roles {
+            node.set_target_voters(i32::try_from(self.voters()).unwrap_or(i32::MAX))?;
+            node.set_target_standbys(i32::try_from(self.standbys).unwrap_or(i32::MAX))?;
             node.enable_role_management()?;
         }
         node.set_failure_domain(self.failure_domain)?;
@@ -392,20 +466,6 @@ impl NodeBuilder {
 /// Returns whole milliseconds, rounded up so that a short time does not become zero, which means no limit.
 fn whole_ms(duration: Duration) -> u32 {
     u32::try_from(duration.as_nanos().div_ceil(1_000_000)).unwrap_or(u32::MAX)
-}
-
-/// Refuses to join servers from a directory that has a cluster of its own with a single server: the program
-/// was probably started without [`NodeBuilder::join`] before, and would now wait for the others in vain.
-fn check_cluster(identity: &Identity, join: &[String], observer: &mut Observer) -> Result<(), NodeError> {
-    let servers = observer.status().servers;
-    let is_alone = matches!(servers.as_slice(), [server] if server.id.0 == identity.own.id);
-    match join.first() {
-        Some(other) if is_alone && !identity.must_join => Err(NodeError::Setting(format!(
-            "this server has created a cluster of its own at an earlier start, and cannot join {other}: to \
-             join, start it with an empty directory; to keep its data, start it without `join`"
-        ))),
-        _ => Ok(()),
-    }
 }
 
 #[cfg(test)]

@@ -132,6 +132,15 @@ impl Files {
         self.write_servers(&addresses.iter().map(server).collect::<Vec<_>>())
     }
 
+    /// Writes the identity and the list that the other servers have named, before the node starts. The file
+    /// `join` exists until both are written, so that a start after a crash asks the others again.
+    pub fn write_place(&self, identity: &Identity) -> Result<(), FileError> {
+        files::replace(&self.path(JOIN), "", 0o600)?;
+        yaml::write_server(&self.path(INFO), &identity.own)?;
+        self.write_servers(&identity.known)?;
+        if identity.must_join { Ok(()) } else { self.note_joined() }
+    }
+
     /// Notes that the cluster has accepted this server.
     pub fn note_joined(&self) -> Result<(), FileError> {
         match fs::remove_file(self.path(JOIN)) {

@@ -15,6 +15,7 @@
 mod builder;
 mod events;
 mod files;
+mod joining;
 
 use std::path::Path;
 use std::sync::Arc;
@@ -39,7 +40,8 @@ use files::ServerList;
 /// use dqlite::{Node, params};
 ///
 /// # async fn example(name: &str) -> Result<(), Box<dyn std::error::Error>> {
-/// let node = Node::builder("/var/lib/myapp", "10.0.0.1:9001").join(["10.0.0.2:9001"]).start().await?;
+/// let servers = ["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"];
+/// let node = Node::builder("/var/lib/myapp", servers[0]).cluster(servers).start().await?;
 /// let db = node.database("app");
 /// db.execute("INSERT INTO visits(at, who) VALUES (datetime(), ?)", params![name]).await?;
 /// node.stop().await?;
@@ -67,8 +69,8 @@ pub enum NodeError {
     /// A file in the directory cannot be used, or the directory belongs to another server.
     #[error("{0}")]
     Directory(String),
-    /// The cluster could not be reached in time, or refuses this server. The next start tries again, with the
-    /// same id.
+    /// The cluster could not be reached or founded in time, or refuses this server. The next start tries
+    /// again.
     #[error("cannot join the cluster: {0}")]
     Join(String),
     /// The node could not start, had stopped working before, or did not end in time.

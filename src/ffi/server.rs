@@ -150,21 +150,62 @@ pub unsafe extern "C" fn dqlite_server_set_auto_join(
     n: c_uint,
 ) -> c_int {
     let body = |server: &Server| {
-        if addrs.is_null() && n > 0 {
-            return Err(Failure::misuse("addrs is NULL"));
-        }
-        let mut addresses = Vec::new();
-        for position in 0..n as usize {
-            // SAFETY: the position is below the count, so the array has this element.
-            let address = unsafe { addrs.add(position).read() };
-            // SAFETY: the module's contract for texts.
-            addresses.push(unsafe { text(address, "address") }?.to_owned());
-        }
-        server.add_auto_join(addresses);
+        // SAFETY: the module's contract for arrays and texts.
+        server.add_auto_join(unsafe { addresses(addrs, n) }?);
         Ok(())
     };
     // SAFETY: the module's contract for handles.
     unsafe { call(server, body) }
+}
+
+/// Names all `n` servers of the cluster. Each of them gets the same list at every start, and they may start
+/// in any order. The own address may be left out. This replaces dqlite_server_set_auto_bootstrap and
+/// dqlite_server_set_auto_join, and cannot be combined with them.
+///
+/// The first start asks all listed servers. If they have a cluster, the server joins it: it takes the id and
+/// the role of the server that had its address before, or is added as a spare. If every one answers that it
+/// has none, they found it together, with up to 3 voters, or 5 or 7 if that many are listed; the others stand
+/// by. So a server that has lost its directory never founds a second cluster.
+///
+/// dqlite_server_start waits for the others for at most 30 seconds, and may be repeated. A program that
+/// starts several servers of a new cluster needs a thread for each.
+///
+/// A further call replaces the list. The function copies the array and its strings. `addrs` may be NULL if
+/// `n` is 0, which turns the setting off.
+///
+/// Not in C.
+/// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_set_cluster(
+    server: *mut ServerHandle,
+    addrs: *const *const c_char,
+    n: c_uint,
+) -> c_int {
+    let body = |server: &Server| {
+        // SAFETY: the module's contract for arrays and texts.
+        server.set_cluster(unsafe { addresses(addrs, n) }?);
+        Ok(())
+    };
+    // SAFETY: the module's contract for handles.
+    unsafe { call(server, body) }
+}
+
+/// Copies an array of addresses.
+///
+/// # Safety
+/// `addrs` must be NULL or have `n` elements, which follow the module's contract for texts.
+unsafe fn addresses(addrs: *const *const c_char, n: c_uint) -> Result<Vec<String>, Failure> {
+    if addrs.is_null() && n > 0 {
+        return Err(Failure::misuse("addrs is NULL"));
+    }
+    let mut addresses = Vec::new();
+    for position in 0..n as usize {
+        // SAFETY: the position is below the count, so the array has this element.
+        let address = unsafe { addrs.add(position).read() };
+        // SAFETY: guaranteed by the caller.
+        addresses.push(unsafe { text(address, "address") }?.to_owned());
+    }
+    Ok(addresses)
 }
 
 /// Sets the address on which the server listens, in the form of dqlite_node_set_bind_address. It is needed

@@ -20,6 +20,10 @@
 //! the longest delay. The server is probably stopping, and a proxy in front of it (for TLS, or an HTTP server
 //! that passes connections on) may still accept connections. A process with go-dqlite panics in this case.
 //!
+//! One connection can be *kept*: it is opened without a message, and again within [`KEPT_RECONNECT`] after
+//! its server has begun to listen. So a founder that has lost its directory hears of its cluster before it
+//! serves clients.
+//!
 //! Messages on one connection stay in order. When a connection fails, messages may be lost, and some may
 //! arrive after those on the next connection. Raft permits both.
 
@@ -34,7 +38,7 @@ use std::time::{Duration, Instant};
 use bytes::{BufMut, Bytes, BytesMut};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tracing::debug;
 
@@ -51,6 +55,10 @@ use crate::raft::types::ServerId;
 use crate::wire::handshake::{NEEDS_TLS, Protocol, TLS_ALERT};
 use crate::wire::raft::{Encoded, encode};
 use crate::wire::request::{Request, Server};
+
+/// Delay between attempts to open the kept connection while nothing listens at its address. A founder waits
+/// several times as long at its start.
+const KEPT_RECONNECT: Duration = Duration::from_millis(50);
 
 /// Event for the Raft core about messages to other servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +106,8 @@ struct Shared {
     /// Runtime in which connections are opened.
     connecting: Handle,
     events: Events,
+    /// Server whose connection is kept.
+    kept: watch::Sender<Option<Peer>>,
 }
 
 /// Reason why there is no connection to a server, for operators.
@@ -151,8 +161,8 @@ impl Peers {
     /// send their responses. Connections are opened and used in `runtime`, until [`Peers::run_on`] sets
     /// another runtime for using them.
     pub fn new(own: &Peer, connect: Connect, runtime: Handle, events: Events) -> Peers {
-        let shared =
-            Arc::new(Shared { greeting: greeting(own), connect, connecting: runtime.clone(), events });
+        let (greeting, connecting, kept) = (greeting(own), runtime.clone(), watch::Sender::default());
+        let shared = Arc::new(Shared { greeting, connect, connecting, events, kept });
         Peers { links: BTreeMap::new(), members: BTreeSet::new(), shared, runtime, sends: 0 }
     }
 
@@ -205,10 +215,24 @@ impl Peers {
         self.members = members;
     }
 
+    /// Keeps a connection to this server even if there is nothing to send, and to no other one.
+    pub fn keep(&mut self, server: Option<Peer>) {
+        self.shared.kept.send_replace(server);
+        self.open_kept();
+    }
+
+    fn open_kept(&mut self) {
+        let kept = self.shared.kept.borrow().clone();
+        if let Some(Peer { id, address }) = kept.filter(|kept| !self.links.contains_key(&kept.id)) {
+            self.link(id, &address);
+        }
+    }
+
     /// Closes the connections on which a long message is on its way. Must be called when this server leads
     /// no more: each part of such a message would keep its receiver from electing another leader.
     pub fn abandon_long_messages(&mut self) {
         self.links.retain(|_, link| !link.outbox.is_stalled.load(Ordering::Relaxed));
+        self.open_kept();
     }
 
     fn link(&mut self, to: ServerId, address: &str) -> &mut Link {
@@ -305,7 +329,8 @@ impl Task {
         let shortest = Duration::from_millis(PEER_RECONNECT_MIN_MS);
         let mut delay = shortest;
         loop {
-            self.outbox.wanted(Duration::from_millis(PEER_RECENT_MS)).await;
+            self.wanted().await;
+            let begin = Instant::now();
             let (connected, error) = match self.open().await {
                 Ok(stream) => {
                     *self.problem.lock() = None;
@@ -323,11 +348,43 @@ impl Task {
             if self.outbox.clear() || connected {
                 (self.shared.events)(PeerEvent::Unreachable { id: self.to });
             }
+            let is_kept = self.is(&self.shared.kept.borrow());
+            if let Some(pause) = self.pause_if_kept(&error, begin.elapsed()).filter(|_| is_kept) {
+                tokio::time::sleep(pause.min(longest)).await;
+                delay = shortest;
+                continue;
+            }
             tokio::time::sleep(delay).await;
             delay = longest.min(delay * 2);
-            if matches!(error, LinkError::Closed) {
+            // No proxy is in front of a server that plain TCP reaches.
+            let is_plain = matches!(self.shared.connect, Connect::Tcp | Connect::TcpWithNames);
+            if matches!(error, LinkError::Closed) && !(is_kept && is_plain) {
                 let _ = tokio::time::timeout(longest, self.heard.notified()).await;
             }
+        }
+    }
+
+    fn is(&self, server: &Option<Peer>) -> bool {
+        server.as_ref().is_some_and(|server| server.id == self.to)
+    }
+
+    /// Waits until there is something to send, or this connection is the kept one.
+    async fn wanted(&self) {
+        let mut kept = self.shared.kept.subscribe();
+        tokio::select! {
+            () = self.outbox.wanted(Duration::from_millis(PEER_RECENT_MS)) => {}
+            _ = async { kept.wait_for(|kept| self.is(kept)).await.is_ok() } => {}
+        }
+    }
+
+    /// Returns the delay after an attempt to open the kept connection, if it is not the usual one. A function
+    /// of the application does not tell why it failed, so the delay grows with the time that it took.
+    fn pause_if_kept(&self, error: &LinkError, took: Duration) -> Option<Duration> {
+        let LinkError::Connect(ConnectError::Io(error)) = error else { return None };
+        match error.kind() {
+            io::ErrorKind::ConnectionRefused => Some(KEPT_RECONNECT),
+            _ if self.shared.connect.is_built_in() => None,
+            _ => Some(KEPT_RECONNECT.max(took * 10)),
         }
     }
 

@@ -3,6 +3,7 @@
 
 use super::applier::{Applier, ReplyTo};
 use super::fault::Fence;
+use super::founder::{Claim, FounderCheck};
 use super::inbound::{Inbound, Received, Receivers};
 use super::log_reader::{LogSource, Question};
 use super::orders::Order;
@@ -11,14 +12,13 @@ use super::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::config::APPLY_RETRY_MS;
 use crate::db::{Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
-use crate::raft::{Raft, Start, Time};
+use crate::raft::{Index, Raft, Start, Time};
 use crate::store;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 /// Parts of a driver.
@@ -45,6 +45,8 @@ pub struct Parts {
     pub applier: Applier,
     /// Fence that records a fault.
     pub fence: Arc<Fence>,
+    /// Check whether another cluster counts this server as a member.
+    pub founder: FounderCheck,
 }
 
 /// Driver of a replica: the state of the Raft thread.
@@ -67,6 +69,7 @@ struct Sources {
     stop: oneshot::Receiver<()>,
     /// Connections of other servers, which deliver their messages.
     receivers: Receivers,
+    founder: FounderCheck,
 }
 
 /// Reason why the Raft thread has stopped waiting.
@@ -75,6 +78,7 @@ enum Woken {
     Inbound(Inbound),
     Received(Received),
     Question(Question),
+    Claim(Claim),
     /// The state must be published.
     View,
     Stop,
@@ -92,6 +96,7 @@ impl Driver {
             log: parts.log,
             stop: parts.stop,
             receivers: Receivers::new(parts.ports.membership.clone()),
+            founder: parts.founder,
         };
         Driver {
             replica: Replica::new(parts.core, parts.applier),
@@ -108,10 +113,32 @@ impl Driver {
         self.replica.start(&mut self.ports, now, start, snapshot)
     }
 
+    /// Completes the start: begins the probation of a founder that is alone, or the first election of a
+    /// cluster that `is_founded` at this moment. Fails if another cluster has claimed the founder before.
+    pub fn begin(&mut self, is_founded: bool) -> Result<(), Fault> {
+        if self.replica.core().is_lone_founder() {
+            self.sources.founder.check_mark().map_err(Fault)?;
+        }
+        if self.is_lone_founder() {
+            let has_written = self.has_written();
+            self.ports.membership.set_started_alone();
+            self.sources.founder.begin(has_written);
+        }
+        if is_founded { self.handle(Event::Founded) } else { Ok(()) }
+    }
+
+    /// Whether this server leads a cluster that never had another server.
+    fn is_lone_founder(&self) -> bool {
+        self.replica.core().is_lone_founder() && !self.replica.core().has_amnesia()
+    }
+
+    fn has_written(&self) -> bool {
+        self.replica.core().status().last_index > Index(1)
+    }
+
     /// Runs until the node is stopped or has a fault, then closes the log. Must be called on the Raft thread,
-    /// in a runtime that supports sockets.
-    pub async fn run(mut self) {
-        self.ports.peers.run_on(Handle::current());
+    /// in the runtime of the connections to other servers.
+    pub async fn run(self) {
         // The loop runs in a task, because waking a task is cheap: to wake the future of `block_on`, the
         // runtime makes a system call, even from its own thread.
         match tokio::spawn(self.run_as_task()).await {
@@ -136,6 +163,7 @@ impl Driver {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
                     if is_following { self.handle(Event::LogFollowed) } else { Ok(()) }
                 }
+                Woken::Claim(claim) => self.on_claim(&claim),
                 Woken::View => Ok(()),
             };
             if let Err(fault) = happened {
@@ -155,6 +183,8 @@ impl Driver {
     fn disconnect(&mut self) {
         self.ports.stopped.store(true, Ordering::Relaxed);
         self.replica.end();
+        self.ports.membership.set_probation(false);
+        self.ports.peers.keep(None);
         self.ports.peers.set_members(BTreeSet::new());
         self.sources.receivers.abort();
     }
@@ -182,6 +212,7 @@ impl Driver {
         let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
         let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
         let sources = &mut self.sources;
+        let is_checking = sources.founder.is_active();
         Woken::Event(tokio::select! {
             biased;
             _ = &mut sources.stop => return Woken::Stop,
@@ -197,6 +228,7 @@ impl Driver {
                 PeerEvent::SnapshotSent { to, ok } => Event::SnapshotSent { to, ok },
             },
             Some(event) = sources.reads.recv() => event,
+            claim = sources.founder.next(), if is_checking => return Woken::Claim(claim),
             received = sources.receivers.next(), if messages => return Woken::Received(received),
             Some(inbound) = sources.inbound.recv() => return Woken::Inbound(inbound),
             Some(Order { kind, done }) = sources.orders.recv() => Event::Order(kind, ReplyTo::Order(done)),
@@ -219,7 +251,22 @@ impl Driver {
     fn on_inbound(&mut self, inbound: Inbound) {
         self.ports.peers.note_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
+        if self.is_lone_founder() {
+            self.sources.founder.ask(&inbound.peer.address);
+        }
         self.sources.receivers.add(inbound);
+    }
+
+    /// Lets a founder rejoin the cluster that counts it as a member, or stops it if that is impossible.
+    fn on_claim(&mut self, claim: &Claim) -> Result<(), Fault> {
+        let core = self.replica.core();
+        let has_other_id = core.is_lone_founder() && claim.id != core.id();
+        if !has_other_id && !(self.is_lone_founder() && self.has_written()) {
+            return self.handle(Event::ClaimedByOtherCluster);
+        }
+        self.ports.membership.set_leader(None);
+        self.disconnect();
+        Err(Fault(self.sources.founder.record(claim)))
     }
 
     fn on_received(&mut self, received: Received) -> Result<(), Fault> {

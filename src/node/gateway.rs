@@ -482,6 +482,7 @@ impl Session {
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
+        self.gateway.membership.probation_ended().await;
         self.require_leadership()?;
         if self.connection.is_some() {
             return Err(failure::ALREADY_OPEN.into());
@@ -685,6 +686,7 @@ impl Session {
 
     /// Sends an order to the Raft thread and waits for its result.
     async fn order(&mut self, kind: OrderKind) -> Result<Result<(), Refusal>, Failure> {
+        self.gateway.membership.probation_ended().await;
         self.require_leadership()?;
         match self.gateway.orders.execute(kind).await {
             Ok(()) => Ok(Ok(())),

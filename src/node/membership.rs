@@ -15,6 +15,8 @@ use tokio::sync::watch;
 pub struct Membership {
     own: Peer,
     view: watch::Sender<View>,
+    /// Whether clients wait because this server may belong to another cluster: see [`super::founder`].
+    is_on_probation: watch::Sender<bool>,
 }
 
 /// Configuration and leader, as the Raft thread has published them.
@@ -24,6 +26,8 @@ pub struct View {
     pub configuration: Configuration,
     /// Leader with its current address, if this server knows one.
     pub leader: Option<Peer>,
+    /// Whether the start has found a cluster that never had another server than this one.
+    pub has_started_alone: bool,
 }
 
 impl View {
@@ -42,7 +46,7 @@ impl View {
 impl Membership {
     /// Creates the state for the server that was started as `own`. The configuration is empty at first.
     pub fn new(own: Peer) -> Membership {
-        Membership { own, view: watch::Sender::default() }
+        Membership { own, view: watch::Sender::default(), is_on_probation: watch::Sender::default() }
     }
 
     /// Returns the id of this server.
@@ -126,6 +130,23 @@ impl Membership {
     /// Publishes a new leader, or that there is none.
     pub fn set_leader(&self, leader: Option<Peer>) {
         self.view.send_modify(|view| view.leader = leader);
+    }
+
+    /// Publishes that the start has found a cluster that never had another server.
+    pub fn set_started_alone(&self) {
+        self.view.send_modify(|view| view.has_started_alone = true);
+    }
+
+    /// Begins or ends the probation of a founder.
+    pub fn set_probation(&self, is_on_probation: bool) {
+        self.is_on_probation.send_replace(is_on_probation);
+    }
+
+    /// Waits for the end of the probation of a founder, which has a time limit. Returns at once on all other
+    /// servers.
+    pub async fn probation_ended(&self) {
+        // This fails only if the sender was dropped, which lives as long as `self`.
+        let _ = self.is_on_probation.subscribe().wait_for(|is_on_probation| !is_on_probation).await;
     }
 
     /// Returns a receiver that is notified of every change.

@@ -13,6 +13,7 @@ mod client;
 mod driver;
 mod exposure;
 mod fault;
+mod founder;
 mod gateway;
 mod handover;
 mod id;
@@ -41,6 +42,7 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
 pub use lookout::Hints;
+pub use settings::Bootstrap;
 pub use status::{Observer, Status};
 
 use crate::config;
@@ -248,6 +250,36 @@ impl RawNode {
             bound.map_err(|e| Error::failed(format!("cannot bind to '{address}' for metrics: {e}")))?;
         lifecycle.metrics = Some(bound);
         Ok(())
+    }
+
+    /// Returns the id of this server.
+    pub fn id(&self) -> u64 {
+        self.id.0
+    }
+
+    /// Replaces the id. Takes effect at the start.
+    pub fn set_id(&mut self, id: u64) {
+        self.id = ServerId(id);
+    }
+
+    /// Sets what a start does if the directory has no log. Must be called before the start.
+    pub fn set_bootstrap(&self, bootstrap: Bootstrap) -> Result<(), Error> {
+        self.before_start(|settings| {
+            settings.bootstrap = bootstrap;
+            Ok(())
+        })
+    }
+
+    /// Lends the socket and the certificate to `work`, while the directory is locked. Connections that it
+    /// does not accept wait for the start.
+    pub fn before_start_with_socket<T>(
+        &self,
+        work: impl FnOnce(&BoundSocket, Option<Arc<Tls>>) -> T,
+    ) -> Result<T, Error> {
+        let lifecycle = self.lifecycle.lock();
+        let Stage::Created(Some(socket)) = &lifecycle.stage else { return Err(not_before_start()) };
+        let _locked = self.directory.lock()?;
+        Ok(work(socket, lifecycle.settings.tls.clone()))
     }
 
     /// Returns the address of this server in its cluster.

@@ -2,6 +2,7 @@
 //! They make no decisions, and no method blocks.
 
 use super::applier::{Applier, ReplyTo};
+use super::founder;
 use super::membership::Membership;
 use super::replica::{
     Event, Fault, HeldMessages, Ports, Replica, ReplicaRequest, SnapshotOpened, SnapshotRead,
@@ -216,6 +217,7 @@ impl Ports<Applier> for NodePorts {
             }
             Output::ConfigurationChanged { configuration } => {
                 self.peers.set_members(configuration.servers.iter().map(|server| server.id).collect());
+                self.peers.keep(founder::to_keep(configuration, self.membership.own_id()));
                 self.membership.set_configuration(configuration.clone());
             }
             _ => {}

@@ -13,6 +13,7 @@ use super::client::{Client, RequestMemory};
 use super::driver::{Driver, Parts};
 use super::exposure;
 use super::fault::Fence;
+use super::founder::FounderCheck;
 use super::gateway::{self, Gateway};
 use super::handover::{Handover, Outcome, Report};
 use super::inbound::Inbound;
@@ -26,7 +27,7 @@ use super::ports::{Held, NodePorts};
 use super::replica::HeldMessages;
 use super::report::{self, Journal, Monitor, Records, Watcher};
 use super::role_management::RoleManagement;
-use super::settings::Settings;
+use super::settings::{Bootstrap, Settings};
 use super::spools::NodeSpools;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown};
@@ -39,7 +40,7 @@ use crate::net::http;
 use crate::net::listen::{BoundSocket, Handshake, Handshakes, Listener, Room};
 use crate::net::peer::{PeerEvent, Peers};
 use crate::net::tls::Tls;
-use crate::raft::{Configuration, Options, Peer, Raft, Role, Server, Start};
+use crate::raft::{Options, Peer, Raft, Start};
 use crate::store::{self, Loaded, LockedDirectory, Store};
 use crate::vfs::{self, Vfs};
 use std::sync::Arc;
@@ -70,12 +71,7 @@ impl Running {
         connect: Connect,
     ) -> Result<Running, Error> {
         check_threads(settings)?;
-        let mut directory = node.directory.lock()?;
-        directory.check_system_calls()?;
-        if config::BOOTSTRAP_IDS.contains(&node.id.0) {
-            let own = Server { id: node.id, address: node.address.clone(), role: Role::Voter };
-            directory.bootstrap(&Configuration { servers: vec![own] })?;
-        }
+        let mut directory = prepare_directory(node, settings)?;
         let clients = client_runtime(settings.client_threads)
             .map_err(|e| Error::failed(format!("cannot start the client threads: {e}")))?;
         let spare_thread = occupy_thread(&clients);
@@ -93,11 +89,10 @@ impl Running {
         answer_http(&clients, metrics, monitor)?;
         let ((orders, orders_in), (log, log_in)) = (Orders::new(), LogReader::new());
         let (inbound, inbound_in) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
-        let (peer_reports, peer_events) = mpsc::unbounded_channel();
-        // Sending fails only after the Raft thread has ended, when the events have no effect.
-        let report = Arc::new(move |event| peer_reports.send(event).unwrap_or(()));
-        let peers = Peers::new(&own, connect.clone(), clients.handle().clone(), report);
+        let (peers, peer_events) = peers(&own, &connect, &clients);
+        let runtime = clients.handle().clone();
         let wiring = Wiring {
+            founder: FounderCheck::new(own, directory.path(), connect.clone(), runtime, membership.clone()),
             applier: Applier::new(&resources),
             membership: membership.clone(),
             fence: fence.clone(),
@@ -167,6 +162,24 @@ fn check_threads(settings: &Settings) -> Result<(), Error> {
         let advice = "raise the limit of the user (ulimit -u) or of the service (TasksMax)";
         Error::failed(format!("cannot start the {threads} threads of the node: {e}: {advice}"))
     })
+}
+
+/// Locks the directory, and writes the first configuration if this server founds a cluster.
+fn prepare_directory(node: &RawNode, settings: &Settings) -> Result<LockedDirectory, Error> {
+    let mut directory = node.directory.lock()?;
+    directory.check_system_calls()?;
+    if let Some(first) = settings.bootstrap.configuration(node.id, &node.address) {
+        directory.bootstrap(&first)?;
+    }
+    Ok(directory)
+}
+
+/// Creates the connections to other servers, and the queue of their events.
+fn peers(own: &Peer, connect: &Connect, clients: &Runtime) -> (Peers, mpsc::UnboundedReceiver<PeerEvent>) {
+    let (reports, events) = mpsc::unbounded_channel();
+    // Sending fails only after the Raft thread has ended, when the events have no effect.
+    let report = Arc::new(move |event| reports.send(event).unwrap_or(()));
+    (Peers::new(own, connect.clone(), clients.handle().clone(), report), events)
 }
 
 fn listen(clients: &Runtime, socket: &BoundSocket) -> Result<Listener, Error> {
@@ -323,6 +336,7 @@ fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &G
 
 /// Connections between the Raft thread and the rest of the node.
 struct Wiring {
+    founder: FounderCheck,
     applier: Applier,
     membership: Arc<Membership>,
     fence: Arc<Fence>,
@@ -389,28 +403,32 @@ fn start_raft(
         stop,
         applier: wiring.applier,
         fence: wiring.fence,
+        founder: wiring.founder,
     };
     let (ready, started) = oneshot::channel();
+    let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
     let thread = std::thread::Builder::new().name("dqlite/raft".into()).spawn(move || {
-        guard.guard("dqlite/raft", move || raft_thread(parts, loaded, ready));
+        guard.guard("dqlite/raft", move || raft_thread(parts, loaded, is_founded, ready));
         // Clients must not wait for a thread that has ended, for whatever reason.
         leadership.end();
     });
     let thread = thread.map_err(|e| Error::failed(format!("cannot start the raft thread: {e}")))?;
     match started.blocking_recv() {
         Ok(Ok(())) => Ok((thread, stop_raft, spools)),
-        Ok(Err(error)) => {
+        failure => {
             let _ = thread.join();
-            Err(error)
-        }
-        Err(_) => {
-            let _ = thread.join();
-            Err(Error::failed(fence.reason().unwrap_or_else(|| "the raft thread ended".into())))
+            let fault = || Error::failed(fence.reason().unwrap_or_else(|| "the raft thread ended".into()));
+            Err(failure.ok().and_then(Result::err).unwrap_or_else(fault))
         }
     }
 }
 
-fn raft_thread(parts: Parts, loaded: Loaded<Snapshot>, ready: oneshot::Sender<Result<(), Error>>) {
+fn raft_thread(
+    mut parts: Parts,
+    loaded: Loaded<Snapshot>,
+    is_founded: bool,
+    ready: oneshot::Sender<Result<(), Error>>,
+) {
     let runtime = match raft_runtime() {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -418,6 +436,7 @@ fn raft_thread(parts: Parts, loaded: Loaded<Snapshot>, ready: oneshot::Sender<Re
             return;
         }
     };
+    parts.ports.peers.run_on(runtime.handle().clone());
     let mut driver = Driver::new(parts);
     let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
     let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
@@ -430,9 +449,11 @@ fn raft_thread(parts: Parts, loaded: Loaded<Snapshot>, ready: oneshot::Sender<Re
         has_amnesia: loaded.has_amnesia,
         has_losses: loaded.has_losses,
     };
-    if let Err(fault) = driver.start(start, content) {
+    let started =
+        driver.start(start, content).map_err(|fault| Error::failed(format!("raft_start(): {fault}")));
+    if let Err(error) = started.and_then(|()| driver.begin(is_founded).map_err(Error::failed)) {
         driver.close();
-        let _ = ready.send(Err(Error::failed(format!("raft_start(): {fault}"))));
+        let _ = ready.send(Err(error));
         return;
     }
     if ready.send(Ok(())).is_ok() {

@@ -3,9 +3,44 @@
 use super::{Error, TrailingStrategy};
 use crate::config;
 use crate::net::tls::Tls;
+use crate::raft::{Configuration, Server, ServerId};
 use crate::store::AutoRecovery;
+use crate::wire::role::Role;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Rule for the first configuration of a node whose directory has no log.
+#[derive(Debug, Clone, Default)]
+pub enum Bootstrap {
+    /// A node with a bootstrap id founds a cluster alone, as in C. Others wait for a leader.
+    #[default]
+    ById,
+    /// The node waits for a leader, whatever its id.
+    Never,
+    /// The node founds a cluster with this configuration. It must never have voted under its id.
+    With(Configuration),
+}
+
+impl Bootstrap {
+    /// Returns [`Bootstrap::With`] for the ids, addresses and roles of some servers.
+    pub fn with(servers: impl Iterator<Item = (u64, String, Role)>) -> Bootstrap {
+        let servers =
+            servers.map(|(id, address, role)| Server { id: ServerId(id), address, role: role.into() });
+        Bootstrap::With(Configuration { servers: servers.collect() })
+    }
+
+    /// Returns the first configuration of the server with this id and address, if it has one.
+    pub(super) fn configuration(&self, id: ServerId, address: &str) -> Option<Configuration> {
+        match self {
+            Bootstrap::ById if config::BOOTSTRAP_IDS.contains(&id.0) => {
+                let own = Server { id, address: address.to_owned(), role: Role::Voter.into() };
+                Some(Configuration { servers: vec![own] })
+            }
+            Bootstrap::ById | Bootstrap::Never => None,
+            Bootstrap::With(configuration) => Some(configuration.clone()),
+        }
+    }
+}
 
 /// Settings that take effect when the node starts.
 #[derive(Clone)]
@@ -34,6 +69,8 @@ pub struct Settings {
     pub memory_budget: Option<u64>,
     /// Certificate of the node; `None` if it does not encrypt.
     pub tls: Option<Arc<Tls>>,
+    /// Rule for the first configuration.
+    pub bootstrap: Bootstrap,
 }
 
 impl Default for Settings {
@@ -51,6 +88,7 @@ impl Default for Settings {
             disk_mode: false,
             memory_budget: None,
             tls: None,
+            bootstrap: Bootstrap::default(),
         }
     }
 }

@@ -42,13 +42,18 @@ impl Observer {
 
     /// Returns the current state. After the node has stopped, this is its last state.
     pub fn status(&mut self) -> Status {
-        let View { configuration, leader } = self.cluster.borrow_and_update().clone();
+        let View { configuration, leader, .. } = self.cluster.borrow_and_update().clone();
         Status {
             leader,
             servers: configuration.servers,
             is_space_low: *self.is_space_low.borrow_and_update(),
             fault: self.fault.borrow_and_update().clone(),
         }
+    }
+
+    /// Whether the start has found a cluster that never had another server than this one.
+    pub fn has_started_alone(&self) -> bool {
+        self.cluster.borrow().has_started_alone
     }
 
     /// Waits for a change since the last call of [`Observer::status`]. Returns false if the node has stopped.

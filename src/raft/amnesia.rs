@@ -25,8 +25,8 @@
 //! 2. The server's log matches L's up to e, and L and the server are the only voters there: in a cluster of
 //!    two voters, or when a sole voter gets its first companion. This must be true of the configuration at e,
 //!    and if that is not committed, also of the one before it.
-//! 3. L is a C server, the server's log matches L's up to e, and the configuration there is committed and
-//!    does not make the server a voter.
+//! 3. L knows nothing of amnesia, the server's log matches L's up to e, and the configuration there is
+//!    committed and does not make the server a voter. C servers and our first release are such leaders.
 //!
 //! *Condition 1 is sufficient.* Let w be the server, E the entry after e, and Q the voters that stored E in
 //! term T so that it was committed. Q does not contain w, whose acknowledgements did not count. Let X be a
@@ -61,7 +61,13 @@
 //! even if no client writes. A C leader regards the question as a pre-vote and refuses it, without any other
 //! effect. This answer shows that it is a C leader. All messages of a C leader reach to the end of its log.
 //! The first message that arrives was sent after the start, because a restart closes all connections, so its
-//! end is e. Leaders of our own earlier releases give neither answer; the server waits for another leader.
+//! end is e.
+//!
+//! A leader of our first release also refuses the question as a pre-vote. The late refusal of a real pre-vote
+//! looks the same, so the server asks again with a term that contains its nonce. That release returns the
+//! term of a pre-vote, and later ones ignore this question. Its first message need not reach the end of its
+//! log, but its end or its commit index is behind all that the server has acknowledged. The higher of the two
+//! is e. This keeps all entries; for votes the same case remains as with a C leader.
 //!
 //! **Old copies of a directory.** The leader notices when a server has fewer entries than it had
 //! acknowledged, and tells it ([`RequestVoteResult::log_lost`]). From then on the server has amnesia. Two
@@ -79,7 +85,8 @@
 //! leader's entry by entry, from the first one on, or replaced by a snapshot. If it has written more entries
 //! by itself, it follows no leader and reports the difference: two histories are never merged, and no foreign
 //! leader can overwrite the data of a single server. A founder with an old copy of its directory, from the
-//! time when it was alone, is treated in the same way.
+//! time when it was alone, is treated in the same way. The owner of the core may learn of the other cluster
+//! before a leader sends anything, and passes [`Input::ClaimedByOtherCluster`](super::Input) then.
 //!
 //! *A sole voter that has lost the end of its log* may have lost the configuration that added others. The
 //! store looks for it in the damaged segments, and marks the server with amnesia if it finds other voters. So
@@ -136,8 +143,8 @@ pub struct Amnesia {
 #[derive(Debug, Clone, Copy)]
 struct LogEnd {
     index: Index,
-    /// Whether the leader is a C server.
-    of_c_server: bool,
+    /// Whether the leader knows nothing of amnesia, so that it appends no barrier and may promote the server.
+    of_unaware_leader: bool,
 }
 
 /// Result of comparing a founder's log with the leader's.
@@ -201,7 +208,7 @@ impl Raft {
 
     /// Whether this server is the only one in its cluster, and always was: the bootstrap configuration is its
     /// only one. Then no other server can lead or campaign in that cluster.
-    pub(super) fn is_lone_founder(&self) -> bool {
+    pub fn is_lone_founder(&self) -> bool {
         let configuration = self.configurations.current();
         configuration.servers.len() == 1
             && configuration.is_sole_voter(self.options.id)
@@ -223,6 +230,15 @@ impl Raft {
         true
     }
 
+    /// Gives up the cluster of a lone founder that has written nothing, because another cluster counts it as
+    /// a member. The server then waits for the leader of that cluster.
+    pub(super) fn yield_to_other_cluster(&mut self, out: &mut Outputs) {
+        if self.is_lone_founder() && self.log.last_index() <= Index(1) {
+            self.become_amnesiac(out);
+            self.step_down(out);
+        }
+    }
+
     /// Reports different histories, once, although the leader goes on sending.
     fn report_difference(&mut self, leader: &Peer, index: Index, out: &mut Outputs) {
         if !std::mem::replace(&mut self.difference_reported, true) {
@@ -237,8 +253,8 @@ impl Raft {
 
     // ---- following ----
 
-    /// Asks the leader where its log ends, after a message from it. `end` is the last index of that message
-    /// if it was an AppendEntries.
+    /// Asks the leader where its log ends, after a message from it. If that was an AppendEntries, `end` is
+    /// its last index or its commit index, whichever is higher.
     pub(super) fn ask_for_log_end(&mut self, leader: &Peer, end: Option<Index>, out: &mut Outputs) {
         let (now, term) = (self.now, self.term);
         let Some(amnesia) = &mut self.amnesia else { return };
@@ -255,13 +271,13 @@ impl Raft {
         }
         amnesia.asked = Some(now);
         let nonce = amnesia.nonce;
-        self.send_log_end_question(leader, nonce, out);
+        self.send_log_end_question(leader, term.next(), nonce, out);
     }
 
-    fn send_log_end_question(&self, leader: &Peer, nonce: Nonce, out: &mut Outputs) {
+    fn send_log_end_question(&self, leader: &Peer, term: Term, nonce: Nonce, out: &mut Outputs) {
         let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
         let question = RequestVote {
-            term: self.term.next(),
+            term,
             candidate: self.options.id,
             last_index,
             last_term,
@@ -294,17 +310,22 @@ impl Raft {
             && amnesia.term == term
             && amnesia.asked.is_some()
         {
+            let (nonce, is_refusal) = (amnesia.nonce, !result.granted && result.log_end.is_none());
+            let returned_term = Term(term.0 + 2 + u64::from(nonce.0));
             amnesia.end = match result.log_end {
                 // An earlier end is sufficient and is reached sooner.
                 _ if amnesia.end.is_some() => amnesia.end,
                 Some((nonce, index)) if nonce == amnesia.nonce && result.term == term => {
-                    Some(LogEnd { index, of_c_server: false })
+                    Some(LogEnd { index, of_unaware_leader: false })
                 }
-                None if !result.supports_lease && !result.granted => {
-                    amnesia.first_end.map(|index| LogEnd { index, of_c_server: true })
+                _ if is_refusal && (!result.supports_lease || result.term == returned_term) => {
+                    amnesia.first_end.map(|index| LogEnd { index, of_unaware_leader: true })
                 }
                 _ => None,
             };
+            if amnesia.end.is_none() && is_refusal && result.supports_lease && result.term == term.next() {
+                self.send_log_end_question(from, returned_term, nonce, out);
+            }
             self.end_amnesia_if_safe(Index(0), out);
         }
         true
@@ -329,7 +350,7 @@ impl Raft {
         }
         if !refusals.by_c_leader {
             let nonce = Nonce(self.rng.below(Nonce::COUNT) as u16);
-            self.send_log_end_question(leader, nonce, out);
+            self.send_log_end_question(leader, self.term.next(), nonce, out);
             return;
         }
         // The leader must handle an ordinary refusal between these two, because in the state that follows it
@@ -383,7 +404,7 @@ impl Raft {
         let older = self.configurations.at(Index(position.0.saturating_sub(1)));
         let older_is_of_two = older.is_some_and(|(_, configuration)| is_of_two(configuration));
         let of_two = is_of_two(configuration) && (is_committed || older_is_of_two);
-        of_two || end.of_c_server && is_committed && !configuration.is_voter(own_id)
+        of_two || end.of_unaware_leader && is_committed && !configuration.is_voter(own_id)
     }
 
     /// Returns the index that may be acknowledged instead of `index`. With amnesia it is at most the commit

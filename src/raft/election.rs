@@ -154,13 +154,26 @@ impl Raft {
             return;
         }
         follower.connection_lost = true;
+        self.bring_campaign_forward();
+        if self.has(RaftDefect::ConnectionLostIsDeath) {
+            self.timer.fires_at = self.now;
+        }
+    }
+
+    /// Campaigns as after the loss of the leader's connection, because a new cluster has no leader to wait
+    /// for.
+    pub(super) fn founded(&mut self) {
+        if let StateData::Follower(Follower { leader: None, connection_lost, .. }) = &mut self.state {
+            *connection_lost = true;
+            self.bring_campaign_forward();
+        }
+    }
+
+    fn bring_campaign_forward(&mut self) {
         // The random delay avoids split votes between servers that lost the leader at the same time.
         let window_end = self.vote_window_end().max(self.now);
         let delay_ms = self.rng.below(self.options.lease_ms() / 2 + 1);
         self.timer.fires_at = self.timer.fires_at.min(Time(window_end.0 + delay_ms));
-        if self.has(RaftDefect::ConnectionLostIsDeath) {
-            self.timer.fires_at = self.now;
-        }
     }
 
     pub(super) fn election_tick(&mut self, out: &mut Outputs) {

@@ -51,7 +51,8 @@ impl Raft {
             return;
         }
         self.follow(message.term, from.clone(), out);
-        self.ask_for_log_end(&from, Some(Index(prev_index.0 + message.entries.len() as u64)), out);
+        let end = Index(prev_index.0 + message.entries.len() as u64);
+        self.ask_for_log_end(&from, Some(end.max(message.leader_commit)), out);
         if self.installation.is_some() && !self.has(RaftDefect::AppendDuringInstallation) {
             // The log cannot be compared while it is being replaced. Heartbeats are answered with a success
             // at index 0, where all logs match.
@@ -71,7 +72,7 @@ impl Raft {
         if let StateData::Follower(follower) = &mut self.state {
             follower.refusals.count = 0;
         }
-        let mut last_new = Index(prev_index.0 + message.entries.len() as u64);
+        let mut last_new = end;
         let leader_commit = message.leader_commit;
         let first_missing = match self.compare_tail(&message) {
             TailComparison::Missing(first) | TailComparison::Differs(_, first)

@@ -104,6 +104,12 @@ pub enum Input {
         /// Server at the other end. Ignored unless it is the current leader.
         leader: ServerId,
     },
+    /// Reports that the servers of the configuration have just founded their cluster, so that the first
+    /// election need not wait for a timeout.
+    Founded,
+    /// Reports that another cluster counts this server as a member. Ignored unless it is a founder that is
+    /// alone and has written nothing: see [`amnesia`](super::amnesia).
+    ClaimedByOtherCluster,
     /// Reports that all disk requests up to `seq` are durable.
     Persisted {
         /// Highest durable request.

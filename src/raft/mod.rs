@@ -224,6 +224,8 @@ impl Raft {
             Input::PeerUnreachable { id } => self.peer_unreachable(id),
             Input::Contact { id } => self.contact(id),
             Input::ConnectionLost { leader } => self.connection_lost(leader),
+            Input::Founded => self.founded(),
+            Input::ClaimedByOtherCluster => self.yield_to_other_cluster(out),
             Input::Persisted { seq } => self.persisted(seq, out)?,
             Input::DiskFailed { seq } => self.disk_failed(seq, out)?,
             Input::DiskFull { seq, stored } => self.disk_full(seq, stored, out)?,

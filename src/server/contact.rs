@@ -196,9 +196,25 @@ impl Contact {
             match client.add(self.own.id, &self.own.address).await {
                 // The next list shows whether the server was added.
                 Ok(()) | Err(client::Error::Unknown(_)) => {}
+                Err(client::Error::Sql(mut error)) => {
+                    error.message.extend(self.former_self(&servers));
+                    return Err(client::Error::Sql(error));
+                }
                 Err(error) => return Err(error),
             }
         }
+    }
+
+    /// Returns the remedy if the cluster has another server at the address of this one.
+    fn former_self(&self, servers: &[Server]) -> Option<String> {
+        let Server { id, address, .. } = servers.iter().find(|server| server.address == self.own.address)?;
+        let all: Vec<&str> = servers.iter().map(|server| server.address.as_str()).collect();
+        Some(format!(
+            ": the cluster has server {id} at {address}. If that was this server before its directory was \
+             lost, give it the list of all servers to take its place ('dqlite serve --cluster {0}'), or run \
+             'dqlite remove -s {0} {id}' first",
+            all.join(",")
+        ))
     }
 
     /// Stores the list of servers. If the file cannot be written, logs a warning: the server works without
@@ -211,6 +227,7 @@ impl Contact {
     }
 }
 
-fn runtime() -> io::Result<Runtime> {
+/// Creates the runtime of the thread `dqlite/server`.
+pub(super) fn runtime() -> io::Result<Runtime> {
     runtime::Builder::new_current_thread().thread_name("dqlite/connect").enable_io().enable_time().build()
 }

@@ -148,7 +148,8 @@ pub fn settle(directory: &Path, form: Form, own: u64) -> Result<(), FileError> {
     remove(&directory.join(RECOVERED))
 }
 
-fn remove(path: &Path) -> Result<(), FileError> {
+/// Removes a file if it exists.
+pub(super) fn remove(path: &Path) -> Result<(), FileError> {
     match fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::Io { path: path.to_owned(), error })

@@ -7,25 +7,31 @@
 //! ```
 //!
 //! Each start creates a new [`RawNode`]. The first start determines address and id and stores them in
-//! [`files`]; later starts ignore these settings. [`contact`] joins the cluster and updates the list.
+//! [`files`]; later starts ignore these settings. With the list of all servers, [`founding`] determines the
+//! id. [`contact`] joins the cluster and updates the list.
 
 pub mod contact;
 pub mod files;
+pub mod founding;
 pub mod identity;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
 use crate::client::files::FileError;
-use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS, STOP_TIMEOUT_MS};
+use crate::config::{
+    BOOTSTRAP_IDS, NODE_JOIN_TIMEOUT_MS, SERVER_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS, STOP_TIMEOUT_MS,
+};
+use crate::net::addr::BindAddress;
 use crate::net::connect::Connect;
 use crate::node::{self, ConnectFunc, RawNode, connect_with, generate_node_id};
 use contact::{Contact, RunningContact};
 use files::{Files, ServerInfo, is_line};
+use founding::Founding;
 
 /// Server of a cluster. All methods may be called in any thread.
 pub struct Server {
@@ -45,6 +51,7 @@ struct Settings {
     bind_address: Option<String>,
     auto_bootstrap: bool,
     auto_join: Vec<String>,
+    cluster: Vec<String>,
     connect: Connect,
     manages_roles: bool,
     refresh_period: Duration,
@@ -96,6 +103,16 @@ pub enum Error {
     /// The cluster cannot be reached, or refuses this server.
     #[error("cannot join the cluster: {0}")]
     Join(String),
+    /// The server has neither founded nor found its cluster.
+    #[error("cannot found or join the cluster: {0}")]
+    Founding(#[from] founding::Error),
+    /// The server has a cluster of its own, and this listed server has another one.
+    #[error(
+        "this server has created a cluster of its own at an earlier start, and cannot join that of {0}. Its \
+         directory has the only copy of its data. To join, rename the directory and keep it, and start with \
+         a new one; to serve its data, start it without the list of servers"
+    )]
+    OtherCluster(String),
 }
 
 impl Server {
@@ -106,6 +123,7 @@ impl Server {
             bind_address: None,
             auto_bootstrap: false,
             auto_join: Vec::new(),
+            cluster: Vec::new(),
             connect: Connect::Tcp,
             manages_roles: false,
             refresh_period: Duration::from_millis(SERVER_REFRESH_PERIOD_MS),
@@ -146,6 +164,12 @@ impl Server {
         self.settings.lock().auto_join.extend(addresses);
     }
 
+    /// Sets the list of all servers, with which the first start founds the cluster or joins it. An empty list
+    /// turns this off.
+    pub fn set_cluster(&self, addresses: Vec<String>) {
+        self.settings.lock().cluster = addresses;
+    }
+
     /// Replaces the built-in function for TCP connections. `None` restores it.
     pub fn set_connect_func(&self, connect: Option<ConnectFunc>) {
         self.settings.lock().connect = connect_with(connect);
@@ -176,21 +200,27 @@ impl Server {
             return Err(Error::Running);
         }
         let settings = self.settings.lock().clone();
-        if settings.auto_bootstrap && !settings.auto_join.is_empty() {
-            return Err(Error::Settings("auto-bootstrap and auto-join exclude each other"));
-        }
+        settings.check()?;
         let files = Files::new(&self.path);
         let (stored, known) = identity::of_server(&self.path, settings.address.as_deref())?;
-        let own = match &stored {
+        let mut own = match &stored {
             Some(own) => own.clone(),
             None if known.is_some() => return Err(Error::OwnInfoLost { path: self.path.clone() }),
             None => new_server(&settings)?,
         };
-        self.id.store(own.id, Ordering::Relaxed);
+        let must_find_place = stored.is_none() && !settings.cluster.is_empty();
+        self.id.store(if must_find_place { 0 } else { own.id }, Ordering::Relaxed);
         if settings.address.as_ref().is_some_and(|address| *address != own.address) {
             tracing::warn!(address = own.address, "a server keeps the address of its first start");
         }
-        let node = self.start_node(&own, &settings)?;
+        let mut known: Vec<String> = known.into_iter().flatten().map(|server| server.address).collect();
+        let mut node = self.create_node(&own, &settings)?;
+        if must_find_place {
+            known = self.find_place(&mut node, &mut own, &settings)?;
+            self.id.store(own.id, Ordering::Relaxed);
+        }
+        known.extend(settings.cluster.iter().cloned());
+        self.start_node(&node, &known, &settings)?;
         identity::settle(&self.path, identity::Form::Lines, own.id)?;
         if stored.is_none() {
             // The directory contains the data of another node. To continue would mix two clusters.
@@ -205,7 +235,7 @@ impl Server {
             store: Box::new(move |servers| files.write_node_store(servers)),
             hints: node.hints(),
             join_timeout: Some(Duration::from_millis(SERVER_JOIN_TIMEOUT_MS)),
-            known: known.into_iter().flatten().map(|server| server.address).collect(),
+            known,
             join: settings.auto_join,
             voters: None,
             refresh_period: settings.refresh_period,
@@ -217,15 +247,52 @@ impl Server {
         Ok(())
     }
 
-    fn start_node(&self, own: &ServerInfo, settings: &Settings) -> Result<RawNode, node::Error> {
+    fn create_node(&self, own: &ServerInfo, settings: &Settings) -> Result<RawNode, node::Error> {
         let node = RawNode::create(own.id, &own.address, &self.path)?;
         node.set_connect(settings.connect.clone())?;
         node.set_bind_address(settings.bind_address.as_ref().unwrap_or(&own.address))?;
         if settings.manages_roles {
+            node.set_target_voters(founding::default_voters(&own.address, &settings.cluster).cast_signed())?;
             node.enable_role_management()?;
         }
-        node.start()?;
         Ok(node)
+    }
+
+    /// Determines the id of a new server with the listed ones, and stores it. Returns the addresses of the
+    /// servers of its cluster.
+    fn find_place(
+        &self,
+        node: &mut RawNode,
+        own: &mut ServerInfo,
+        settings: &Settings,
+    ) -> Result<Vec<String>, Error> {
+        let founding = Founding {
+            directory: &self.path,
+            listed: &settings.cluster,
+            voters: None,
+            earlier_id: None,
+            timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
+            is_cancelled: &AtomicBool::new(false),
+        };
+        let (place, files) = (founding.find_place(node)?, Files::new(&self.path));
+        own.id = place.id;
+        files.write_server_info(own)?;
+        files.write_node_store(&place.servers)?;
+        Ok(place.servers.into_iter().map(|server| server.address).collect())
+    }
+
+    /// Starts the node of a server that knows of the servers at these addresses.
+    fn start_node(&self, node: &RawNode, known: &[String], settings: &Settings) -> Result<(), Error> {
+        founding::set_bootstrap(node, &self.path, known.iter().any(|address| address != node.address()))?;
+        node.start()?;
+        founding::note_started(&self.path)?;
+        if !settings.cluster.is_empty()
+            && node.observe().is_some_and(|observer| observer.has_started_alone())
+            && let Some(other) = founding::find_other_cluster(node, &settings.cluster)?
+        {
+            return Err(Error::OtherCluster(other));
+        }
+        Ok(())
     }
 
     /// See [`RawNode::handover`].
@@ -256,6 +323,26 @@ impl Server {
     }
 }
 
+impl Settings {
+    /// Refuses more than one way to get a cluster, and listed addresses that can never answer.
+    fn check(&self) -> Result<(), Error> {
+        if self.auto_bootstrap && !self.auto_join.is_empty() {
+            return Err(Error::Settings("auto-bootstrap and auto-join exclude each other"));
+        }
+        if !self.cluster.is_empty() && (self.auto_bootstrap || !self.auto_join.is_empty()) {
+            return Err(Error::Settings("dqlite_server_set_cluster excludes auto-bootstrap and auto-join"));
+        }
+        let is_numeric = |address: &String| matches!(address.parse(), Ok(BindAddress::Tcp(_)));
+        if self.connect.is_built_in() && !self.cluster.iter().all(is_numeric) {
+            return Err(Error::Settings(
+                "without a connect function, dqlite_server_set_cluster needs numeric addresses: IPV4:PORT or \
+                 [IPV6]:PORT",
+            ));
+        }
+        Ok(())
+    }
+}
+
 impl Drop for Server {
     fn drop(&mut self) {
         if self.check_process().is_err() {
@@ -272,10 +359,10 @@ impl Drop for Server {
 fn new_server(settings: &Settings) -> Result<ServerInfo, Error> {
     let address = settings.address.as_ref().filter(|address| is_line(address));
     let address = address.ok_or(Error::Settings("no address set: call dqlite_server_set_address first"))?;
-    if !settings.auto_bootstrap && settings.auto_join.is_empty() {
+    if !settings.auto_bootstrap && settings.auto_join.is_empty() && settings.cluster.is_empty() {
         return Err(Error::Settings(
-            "the first start needs a cluster: call dqlite_server_set_auto_bootstrap to found one, or \
-             dqlite_server_set_auto_join to join one",
+            "the first start needs a cluster: call dqlite_server_set_cluster with all its servers, or \
+             dqlite_server_set_auto_bootstrap to found one, or dqlite_server_set_auto_join to join one",
         ));
     }
     let [_, bootstrap_id] = BOOTSTRAP_IDS;

@@ -148,6 +148,21 @@ def wipe(_, victims):
 
 
 @contextlib.contextmanager
+def found_again(cluster, victims):
+    """The founder returns without its directory, and at once a client writes to it. It must not acknowledge that
+    as a cluster of its own. Nodes with the C library find it too late."""
+    [founder] = victims
+    with wipe(cluster, victims):
+        yield
+    if all(member.library != OURS for member in cluster.members if member is not founder):
+        return
+    with contextlib.suppress(OSError, Refused), Client(founder.address, 5.0) as client:
+        client.open("second.db")
+        client.exec("CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1)")
+        assert len(client.servers()) > 1, "the founder has acknowledged a write as a second cluster"
+
+
+@contextlib.contextmanager
 def roll_back(_, victims):
     [victim] = victims
     copy = victim.directory + ".copy"
@@ -295,6 +310,7 @@ KINDS = {
     "pause, then wake alone": Kind(wake_alone, (LEADER,)),
     "jumping clocks of": Kind(jump_clock, (LEADER, FOLLOWER, ALL)),
     "wipe": Kind(wipe, (LEADER, FOLLOWER, FOUNDER), restarts=True, ours_only=True, forgets=True),
+    "wipe, then write to": Kind(found_again, (FOUNDER,), restarts=True, ours_only=True, forgets=True),
     "roll back": Kind(roll_back, (FOLLOWER,), restarts=True, ours_only=True, forgets=True, needs_leader=True),
     "fill the disk of": Kind(fill_disk, (LEADER, FOLLOWER, ALL), writable=False, ours_only=True),
     "turn read-only the disk of": Kind(fail_disk(LoopDisk.turn_read_only), (LEADER, FOLLOWER), restarts=True, ours_only=True),

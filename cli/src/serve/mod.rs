@@ -37,13 +37,19 @@ pub struct Arguments {
     /// same at every start. With the name of a host, the node listens on the address of that name
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     address: String,
-    /// Servers of the cluster that this node joins. Exactly one node starts without them: it creates the
-    /// cluster
+    /// All servers of the cluster: the same list for every node and every start. They found the cluster when
+    /// all of them run. A node with a new directory joins it, and takes the place of its former self
     #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    cluster: Vec<String>,
+    /// Servers of an existing cluster that this node joins. Without --cluster and --join, a node with a new
+    /// directory creates a cluster alone
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    #[arg(conflicts_with = "cluster")]
     join: Vec<String>,
-    /// Time limit for joining at the first start. A number alone is seconds
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = positive_duration)]
-    join_timeout: Duration,
+    /// Time limit for founding or joining at the first start. A number alone is seconds. The default is 30s
+    /// with --join, and no limit with --cluster
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    join_timeout: Option<Duration>,
     /// Address on which the node listens, if it is another one. 0.0.0.0:PORT means all interfaces
     #[arg(long, value_name = "ADDRESS", value_parser = address)]
     listen: Option<String>,
@@ -53,9 +59,10 @@ pub struct Arguments {
     /// read-write, read-only or dump. May be repeated
     #[arg(long, value_name = "NAME=RIGHTS", requires = "certificate", value_parser = rights)]
     allow: Vec<(String, Access)>,
-    /// Number of voters that the cluster should have. The same for all servers
-    #[arg(long, value_name = "NUMBER", default_value_t = 3, value_parser = positive())]
-    voters: u64,
+    /// Number of voters that the cluster should have. The same for all servers. The default is 3, or 5 or 7
+    /// if --cluster has that many servers
+    #[arg(long, value_name = "NUMBER", value_parser = positive())]
+    voters: Option<u64>,
     /// Number of stand-bys that the cluster should have. The same for all servers
     #[arg(long, value_name = "NUMBER", default_value_t = 3)]
     standbys: u64,
@@ -83,8 +90,8 @@ pub struct Arguments {
     /// default, 0, is no limit
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     transaction_timeout: Option<Duration>,
-    /// Time after which a request is reported as slow in the log. A number alone is milliseconds. 0 turns this
-    /// off
+    /// Time after which a request is reported as slow in the log. A number alone is milliseconds. 0 turns
+    /// this off
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = milliseconds)]
     slow_requests: Duration,
     /// Keep the text of SQL out of the log and of the tables about this node
@@ -136,14 +143,21 @@ fn rights(argument: &str) -> Result<(String, Access), String> {
 impl Arguments {
     fn node(&self) -> NodeBuilder {
         let mut node = Node::builder(&self.dir, &self.address)
+            .cluster(&self.cluster)
             .join(&self.join)
-            .join_timeout(self.join_timeout)
-            .roles(number(self.voters), number(self.standbys))
+            .standbys(number(self.standbys))
             .failure_domain(self.failure_domain)
             .weight(self.weight)
             .memory_budget(self.memory_budget)
             .disk_mode(self.disk_mode)
             .slow_requests(self.slow_requests);
+        // The machines of a new cluster may be set up hours apart.
+        if let Some(timeout) = self.join_timeout.or((!self.cluster.is_empty()).then_some(Duration::MAX)) {
+            node = node.join_timeout(timeout);
+        }
+        if let Some(voters) = self.voters {
+            node = node.roles(number(voters), number(self.standbys));
+        }
         if let Some(address) = &self.metrics {
             node = node.metrics_on(address);
         }
@@ -193,13 +207,17 @@ impl Arguments {
             return format!("a running node uses {dir}. Each node needs a directory of its own");
         }
         match error {
+            NodeError::Join(_) if self.join.is_empty() || text.contains("--cluster") => text,
             NodeError::Join(_) => format!(
                 "{text}. Check the addresses after --join, and whether that cluster has a leader: {} status \
                  -s {}. The next start tries again",
                 crate::output::program_name(),
                 self.join.join(",")
             ),
-            _ => text.replace("`join`", "--join").replace("`listen_on`", "--listen"),
+            _ => text
+                .replace("`join`", "--join")
+                .replace("`cluster`", "--cluster")
+                .replace("`listen_on`", "--listen"),
         }
     }
 }
@@ -252,6 +270,9 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     if !arguments.join.is_empty() {
         notify(&format!("STATUS=Joining {}", arguments.join.join(", ")));
     }
+    if !arguments.cluster.is_empty() {
+        notify(&format!("STATUS=Looking for the cluster of {}", arguments.cluster.join(", ")));
+    }
     let node = tokio::select! {
         started = arguments.node().start() => started.map_err(|error| arguments.explain(&error))?,
         _ = stops.changed() => {
@@ -272,6 +293,8 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
     arguments.tell("stopping", "Stopping: leadership and vote go to another server, if there is one.");
     let stopped = node.stop().await.map_err(|error| error.to_string());
     match fault {
+        // This text has its remedy.
+        Some(fault) if fault.starts_with("two clusters") => Err(fault),
         Some(fault) => Err(format!("{fault}. Start the node again when this is mended")),
         None => stopped,
     }

@@ -172,6 +172,10 @@ pub enum Event<M: StateMachine, S> {
         /// Server at the other end. Ignored unless it is the current leader.
         leader: ServerId,
     },
+    /// The servers of the configuration have just founded their cluster.
+    Founded,
+    /// Another cluster counts this server as a member.
+    ClaimedByOtherCluster,
     /// Messages to a server may be lost: its connection failed, or its queue was full.
     Unreachable {
         /// The server.

@@ -211,6 +211,8 @@ impl<M: StateMachine> Replica<M> {
             Event::Received { from, message } => Input::Receive { from, message },
             Event::Contact { id } => Input::Contact { id },
             Event::ConnectionLost { leader } => Input::ConnectionLost { leader },
+            Event::Founded => Input::Founded,
+            Event::ClaimedByOtherCluster => Input::ClaimedByOtherCluster,
             Event::Unreachable { id } => Input::PeerUnreachable { id },
             Event::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
             Event::SnapshotDamaged => Input::RetrySnapshot,

@@ -8,6 +8,7 @@ use crate::net::peer::{PeerEvent, Peers};
 use crate::node::applier::Applier;
 use crate::node::driver::Parts;
 use crate::node::fault::Fence;
+use crate::node::founder::FounderCheck;
 use crate::node::inbound::Inbound;
 use crate::node::log_reader::LogReader;
 use crate::node::membership::Membership;
@@ -84,7 +85,9 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         trailing: 0,
         watcher: Default::default(),
     };
+    let membership = ports.membership.clone();
     let parts = Parts {
+        founder: FounderCheck::new(peer(1), path, Connect::Tcp, Handle::current(), membership),
         core: Raft::new(core_options(), 1),
         ports,
         store_events: store_events_in,

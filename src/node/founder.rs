@@ -1,0 +1,235 @@
+//! Protection against two clusters under one name. A founder whose directory was lost founds its cluster
+//! again, because nothing in an empty directory names the others. So the others must find it:
+//!
+//! * Every voter keeps a connection to the server with a bootstrap id, and opens it again as soon as that
+//!   server listens ([`to_keep`]).
+//! * A founder that never had another server is on *probation* for a moment after each start: clients wait
+//!   before they open a database or change the cluster.
+//! * Whenever a server connects to it, the founder asks that server for its configuration, as a client does.
+//!   A message alone proves nothing, because anybody can send one.
+//!
+//! If that configuration contains the founder, it serves no more. With nothing written it rejoins, see
+//! [`amnesia`](crate::raft::amnesia). Otherwise the node is fenced, and the file [`CLAIM_MARK`] refuses
+//! further starts: a service manager would start it again, perhaps while the others cannot reach it.
+//!
+//! This relies on time and on servers that run. `server::founding` relies on neither.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::membership::Membership;
+use crate::config::{BOOTSTRAP_IDS, LEADER_ANSWER_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
+use crate::net::caller::{CallError, Caller};
+use crate::net::connect::Connect;
+use crate::raft::{Configuration, Peer, ServerId};
+use crate::trace;
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+
+/// File that says why a founder has stopped. The C library ignores it.
+const CLAIM_MARK: &str = "other-cluster";
+
+/// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
+/// pays this once.
+const PROBATION: Duration = Duration::from_millis(400);
+/// Probation of a founder with data. It is shorter, because a single server pays it at every start.
+const SHORT_PROBATION: Duration = Duration::from_millis(150);
+/// Longest time by which unanswered questions prolong the probation.
+const PROLONGATION_MAX: Duration = Duration::from_secs(3);
+
+/// Number of servers that are asked at the same time. Strangers can name any number of addresses.
+const QUESTIONS_MAX: usize = 8;
+/// Number of attempts to ask one server, which may be starting, and the delay between them.
+const ATTEMPTS: u32 = 3;
+const ATTEMPT_DELAY: Duration = Duration::from_millis(100);
+/// Number of addresses that a text names at most.
+const ADDRESSES_NAMED_MAX: usize = 16;
+
+/// Returns the server to which the server `own` keeps a connection: the founder, if `own` is another voter.
+/// Other servers may have an old configuration, whose founder has left long ago.
+pub fn to_keep(configuration: &Configuration, own: ServerId) -> Option<Peer> {
+    let mut others = configuration.servers.iter().filter(|server| server.id != own);
+    let founder = others.find(|server| BOOTSTRAP_IDS.contains(&server.id.0))?;
+    configuration.is_voter(own).then(|| Peer { id: founder.id, address: founder.address.clone() })
+}
+
+/// Another cluster that counts this server as a member.
+#[derive(Debug)]
+pub struct Claim {
+    /// Id of this server in that cluster.
+    pub id: ServerId,
+    /// Addresses of the servers of that cluster.
+    addresses: Vec<String>,
+}
+
+/// Probation of a founder, and its questions to the servers that connect. Belongs to the Raft thread.
+pub struct FounderCheck {
+    own: Peer,
+    directory: PathBuf,
+    connect: Connect,
+    /// Runtime of the questions. A connect function of the application may block for long.
+    runtime: Handle,
+    membership: Arc<Membership>,
+    probation_end: Option<Instant>,
+    questions: JoinSet<Option<Claim>>,
+}
+
+impl FounderCheck {
+    /// Creates the check of the server `own`, which does nothing yet.
+    pub fn new(
+        own: Peer,
+        directory: &Path,
+        connect: Connect,
+        runtime: Handle,
+        membership: Arc<Membership>,
+    ) -> FounderCheck {
+        let (directory, questions) = (directory.to_owned(), JoinSet::new());
+        FounderCheck { own, directory, connect, runtime, membership, probation_end: None, questions }
+    }
+
+    /// Fails with the reason if another cluster has claimed this server before.
+    pub fn check_mark(&self) -> Result<(), String> {
+        fs::read_to_string(self.directory.join(CLAIM_MARK)).map_or(Ok(()), |text| Err(text.trim_end().into()))
+    }
+
+    /// Begins the probation.
+    pub fn begin(&mut self, has_written: bool) {
+        // No other machine reaches an abstract socket, or a placeholder such as the "1" of LXD.
+        if self.own.address.starts_with('@') || !self.own.address.contains([':', '.']) {
+            return;
+        }
+        let duration = match self.connect {
+            _ if has_written => SHORT_PROBATION,
+            // After an encrypted connection was closed, the others wait before they connect again.
+            Connect::Tls(..) => PROBATION + Duration::from_millis(PEER_RECONNECT_MAX_MS),
+            _ => PROBATION,
+        };
+        self.probation_end = Some(Instant::now() + duration);
+        self.membership.set_probation(true);
+    }
+
+    /// Asks the server at this address, which has connected, whether its cluster has this server.
+    pub fn ask(&mut self, address: &str) {
+        if self.questions.len() < QUESTIONS_MAX && address != self.own.address {
+            let question = ask(self.connect.clone(), address.to_owned(), self.own.clone());
+            self.questions.spawn_on(question, &self.runtime);
+        }
+    }
+
+    /// Whether [`FounderCheck::next`] has anything to wait for.
+    pub fn is_active(&self) -> bool {
+        self.probation_end.is_some() || !self.questions.is_empty()
+    }
+
+    /// Waits for the next claim, and ends the probation when it is due. So the probation lasts until the
+    /// caller has handled the claim. May be cancelled.
+    pub async fn next(&mut self) -> Claim {
+        loop {
+            let prolongation = if self.questions.is_empty() { Duration::ZERO } else { PROLONGATION_MAX };
+            let end = self.probation_end.unwrap_or_else(Instant::now) + prolongation;
+            tokio::select! {
+                biased;
+                Some(answer) = self.questions.join_next() => {
+                    if let Ok(Some(claim)) = answer {
+                        return claim;
+                    }
+                }
+                () = sleep_until(end), if self.probation_end.is_some() => {
+                    self.probation_end = None;
+                    self.membership.set_probation(false);
+                }
+                else => std::future::pending().await,
+            }
+        }
+    }
+
+    /// Writes the file that refuses further starts, and returns its text. Waits for the disk, so the node
+    /// must have stopped serving.
+    pub fn record(&self, claim: &Claim) -> String {
+        let (directory, mark) = (self.directory.display(), self.directory.join(CLAIM_MARK));
+        let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
+        let addresses: Vec<String> = addresses.map(|address| address.escape_debug().to_string()).collect();
+        let text = format!(
+            "two clusters: another cluster counts this server as a member, but this server has founded one \
+             of its own, probably after its directory was lost. It serves no clients. What it has \
+             acknowledged since is in {directory} and nowhere else. To rejoin, rename that directory and \
+             keep it, and start the server with a new one and the id {} ('dqlite serve --cluster {}' finds \
+             the id). To read the old data, give the renamed directory an unused address with 'dqlite \
+             recover --from DIR --server {}@ADDRESS', and serve it there. If the other cluster has added \
+             this server by mistake, remove it there, and then the marker file {}",
+            claim.id,
+            addresses.join(","),
+            self.own.id,
+            mark.display()
+        );
+        if let Err(error) = write_durably(&mark, &self.directory, &text) {
+            tracing::error!(%error, "cannot write {}", mark.display());
+        }
+        // Most programs of the C API keep no log, and would learn the reason only when they stop the node.
+        if !tracing::enabled!(tracing::Level::ERROR) {
+            trace::tell(&text);
+        }
+        text
+    }
+}
+
+/// A start needs the whole text, so the file gets its name last.
+fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
+    let temporary = path.with_extension("new");
+    let mut file = File::create(&temporary)?;
+    writeln!(file, "{text}")?;
+    file.sync_all()?;
+    fs::rename(&temporary, path)?;
+    File::open(directory)?.sync_all()
+}
+
+/// Returns the claim of the cluster of the server at `address`, if it has the address or the id of `own`.
+async fn ask(connect: Connect, address: String, own: Peer) -> Option<Claim> {
+    for _ in 0..ATTEMPTS {
+        match members(&connect, &address).await {
+            Ok(members) => {
+                let by_address = members.iter().find(|member| member.address == own.address);
+                let id = by_address.or_else(|| members.iter().find(|member| member.id == own.id))?.id;
+                let addresses: Vec<String> = members.into_iter().map(|member| member.address).collect();
+                // The address may lead to this server itself, or to another founder that is alone.
+                return (addresses.len() > 1).then_some(Claim { id, addresses });
+            }
+            Err(error) => tracing::debug!(address, %error, "a server that has connected does not answer"),
+        }
+        sleep(ATTEMPT_DELAY).await;
+    }
+    None
+}
+
+async fn members(connect: &Connect, address: &str) -> Result<Vec<Peer>, CallError> {
+    let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+    let mut caller = Caller::connect(connect, address, deadline).await?;
+    let Response::Servers(entries) = caller.call(&Request::Cluster { format: 1 }).await? else {
+        return Err(CallError::Unexpected);
+    };
+    let peer =
+        |id, address: &[u8]| Peer { id: ServerId(id), address: String::from_utf8_lossy(address).into() };
+    Ok(entries.iter().map(|entry| peer(entry.id, &entry.address)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::testing::{configuration, peer};
+    use crate::raft::Role::{Spare, Standby, Voter};
+
+    #[test]
+    fn only_other_voters_keep_a_connection_to_the_founder_whatever_its_role() {
+        let kept = |roles, own| to_keep(&configuration(roles), ServerId(own));
+        assert_eq!(kept(&[Spare, Voter, Standby], 2), Some(peer(1)));
+        assert_eq!(kept(&[Spare, Voter, Standby], 3), None);
+        assert_eq!(kept(&[Voter, Voter], 1), None);
+    }
+}

@@ -1,0 +1,85 @@
+//! Questions of a waiting server to the others: do they wait too, or which cluster do they have?
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use super::answers::{FOUNDING_FORMAT, WAITS, Waiting};
+use crate::client::{Role, Server};
+use crate::config::LEADER_ANSWER_TIMEOUT_MS;
+use crate::net::caller::{CallError, Caller};
+use crate::net::connect::Connect;
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+
+/// Number of servers that a survey asks beyond the given ones.
+const FURTHER_SERVERS_MAX: usize = 32;
+
+/// Answer of one server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Answer {
+    /// The server waits for its cluster.
+    Waits(Waiting),
+    /// The node of the server runs.
+    Runs {
+        /// Its configuration. It is empty if no leader has sent it anything, as to a spare.
+        servers: Vec<Server>,
+        /// Address of the leader that it knows.
+        leader: Option<String>,
+    },
+    /// The server gives no answer, for this reason.
+    None(String),
+}
+
+/// Asks the servers at these addresses, and those that they name: the leader, or without one all members.
+pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String, Answer> {
+    let (mut asked, mut questions, mut answers) = (BTreeSet::new(), JoinSet::new(), BTreeMap::new());
+    let mut next = addresses.to_vec();
+    loop {
+        for address in next.drain(..) {
+            if asked.len() < addresses.len() + FURTHER_SERVERS_MAX && asked.insert(address.clone()) {
+                let connect = connect.clone();
+                questions.spawn(async move { (ask(&connect, &address).await, address) });
+            }
+        }
+        let Some(ended) = questions.join_next().await else { return answers };
+        // After a panic the address has no answer, which prevents a founding like any other failure.
+        let Ok((answer, address)) = ended else { continue };
+        match &answer {
+            Ok(Answer::Runs { leader: Some(leader), .. }) => next.push(leader.clone()),
+            Ok(Answer::Runs { servers, .. }) => next.extend(servers.iter().map(|s| s.address.clone())),
+            _ => {}
+        }
+        answers.insert(address, answer.unwrap_or_else(|error| Answer::None(error.to_string())));
+    }
+}
+
+async fn ask(connect: &Connect, address: &str) -> Result<Answer, CallError> {
+    let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+    let mut caller = Caller::connect(connect, address, deadline).await?;
+    let leader = match caller.call(&Request::Leader).await {
+        Ok(Response::Server { id: 0, .. }) => None,
+        Ok(Response::Server { address, .. }) => Some(String::from_utf8_lossy(&address).into_owned()),
+        Ok(_) => return Err(CallError::Unexpected),
+        Err(CallError::Refused { message, .. }) if message == WAITS => {
+            let mut plan = list(&mut caller, FOUNDING_FORMAT).await?.into_iter();
+            let Server { id: nonce, address, .. } = plan.next().ok_or(CallError::Unexpected)?;
+            return Ok(Answer::Waits(Waiting { nonce, address, plan: plan.collect() }));
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(Answer::Runs { servers: list(&mut caller, 1).await?, leader })
+}
+
+async fn list(caller: &mut Caller, format: u64) -> Result<Vec<Server>, CallError> {
+    let Response::Servers(entries) = caller.call(&Request::Cluster { format }).await? else {
+        return Err(CallError::Unexpected);
+    };
+    let servers = entries.iter().map(|entry| {
+        let address = String::from_utf8(entry.address.to_vec()).ok()?;
+        Some(Server { id: entry.id, address, role: Role::from_u64(entry.role)? })
+    });
+    servers.collect::<Option<_>>().ok_or(CallError::Unexpected)
+}
