@@ -249,3 +249,7 @@ pub(super) fn explained(error: io::Error) -> io::Error {
 #[cfg(test)]
 #[path = "tls_test.rs"]
 mod tests;
+
+#[cfg(test)]
+#[path = "tls/kinds_test.rs"]
+mod kinds_tests;

@@ -29,18 +29,18 @@ fn tls(names: &[&str]) -> Tls {
     Tls::load(&certificate, &key).unwrap()
 }
 
-async fn soon<F: Future>(future: F) -> F::Output {
+pub(super) async fn soon<F: Future>(future: F) -> F::Output {
     timeout(PATIENCE, future).await.expect("nothing happened")
 }
 
-async fn socket_pair() -> (TcpStream, TcpStream) {
+pub(super) async fn socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     (near, listener.accept().await.unwrap().0)
 }
 
 /// Reads until something arrives or the connection ends.
-async fn read(stream: &Stream) -> io::Result<Vec<u8>> {
+pub(super) async fn read(stream: &Stream) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     loop {
         stream.readable().await?;
@@ -53,7 +53,7 @@ async fn read(stream: &Stream) -> io::Result<Vec<u8>> {
 
 /// Connects a client to a server. Returns the rights of the client, or the errors of server and client
 /// without their remedies.
-async fn connect(server: &Tls, client: &Tls) -> Result<Access, [String; 2]> {
+pub(super) async fn connect(server: &Tls, client: &Tls) -> Result<Access, [String; 2]> {
     let (near, far) = socket_pair().await;
     let dialed = async {
         // The client learns only from its first read whether its certificate was accepted.

@@ -305,7 +305,8 @@ impl Plan<'_> {
         }
         if self.candidates.iter().all(|candidate| candidate.identity.own.is_some()) {
             for server in &self.configuration.servers {
-                if server.role == Role::Voter && self.old_directory(server).is_none() {
+                let is_own = |candidate: &Candidate| candidate.owner(&self.configuration) == Some(server);
+                if server.role == Role::Voter && !self.candidates.iter().any(is_own) {
                     warnings.push(format!(
                         "no directory of the voter {} at {} was given. If that server is lost, leave it out: \
                          a leader needs more than half of the voters",
@@ -319,11 +320,10 @@ impl Plan<'_> {
 
     /// Returns the directory that a server of the new list had, or the kept one if that becomes its own.
     fn old_directory(&self, server: &Server) -> Option<&Path> {
-        if self.kept.heir(&self.configuration) == Some(server) {
-            return Some(&self.kept.directory);
-        }
-        let is_own = |candidate: &&Candidate| candidate.owner(&self.configuration) == Some(server);
-        self.candidates.iter().find(is_own).map(|candidate| &*candidate.directory)
+        let (kept, new) = (self.kept, &self.configuration);
+        let owned = [kept].into_iter().chain(self.candidates).find(|other| other.owner(new) == Some(server));
+        let inherited = (kept.heir(new) == Some(server)).then_some(kept);
+        owned.or(inherited).map(|candidate| &*candidate.directory)
     }
 
     fn places(&self) -> Vec<Place> {

@@ -14,6 +14,9 @@ mod support;
 mod tables;
 
 mod environment;
+mod recovery;
+mod served;
+mod serving;
 mod status;
 
 use dqlite::internals::config::FORCED_TERM_STEP;

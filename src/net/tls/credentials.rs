@@ -213,11 +213,10 @@ pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64)
         _ if now_s < begin.unix_s => {
             Some(format!("the certificate is not valid before {}: compare the clocks", begin.text))
         }
-        left_s if left_s <= notice_s => Some(format!(
-            "{which} expires on {}, in {} day(s) at most: {remedy}",
-            end.text,
-            left_s / DAY_S + 1
-        )),
+        0..DAY_S => Some(format!("{which} expires on {}, within a day: {remedy}", end.text)),
+        left_s if left_s < notice_s => {
+            Some(format!("{which} expires on {}, within {} days: {remedy}", end.text, left_s / DAY_S + 1))
+        }
         _ => None,
     }
 }

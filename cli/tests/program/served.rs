@@ -1,0 +1,79 @@
+//! Processes of `dqlite serve`, which are killed when they are dropped.
+
+use crate::support::{PATIENCE, free_address};
+use crate::{code, run, shown, text};
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+use tempfile::NamedTempFile;
+
+/// Node with its command line, which stays the same at each start, as in a service.
+pub struct Served {
+    pub directory: PathBuf,
+    pub address: String,
+    pub options: Vec<String>,
+    /// Commands of a shell that run before the program.
+    pub prelude: &'static str,
+    process: Option<Child>,
+    log: NamedTempFile,
+}
+
+/// Waits until something holds.
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    let begin = Instant::now();
+    while !holds() {
+        assert!(begin.elapsed() < PATIENCE, "{what}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// Executes SQL in the database `app`, and returns the output.
+pub fn sql(address: &str, sql: &str) -> String {
+    let output = run(&["-s", address, "app", sql]);
+    assert_eq!(code(&output), 0, "{sql}: {}", text(&output));
+    text(&output).trim().to_owned()
+}
+
+impl Served {
+    /// Prepares a node with a free address.
+    pub fn new(directory: impl AsRef<Path>, options: &[&str]) -> Served {
+        Served {
+            directory: directory.as_ref().to_owned(),
+            address: free_address().to_string(),
+            options: options.iter().map(|option| (*option).to_owned()).collect(),
+            prelude: ":",
+            process: None,
+            log: NamedTempFile::new().unwrap(),
+        }
+    }
+
+    /// Starts the node. Returns its output when it is ready, or as an error when it has ended.
+    pub fn start(&mut self) -> Result<String, String> {
+        self.kill();
+        let log = File::create(self.log.path()).unwrap();
+        let mut command = Command::new("sh");
+        command.args(["-c", &format!("{}; exec \"$0\" \"$@\"", self.prelude), env!("CARGO_BIN_EXE_dqlite")]);
+        command.args(["serve", "--dir", &shown(&self.directory), "--address", &self.address]);
+        command.args(&self.options).stdout(log.try_clone().unwrap()).stderr(log);
+        let process = self.process.insert(command.spawn().unwrap());
+        let output = || fs::read_to_string(self.log.path()).unwrap();
+        wait_until("a start", || process.try_wait().unwrap().is_some() || output().contains("is ready at"));
+        if output().contains("is ready at") { Ok(output()) } else { Err(output()) }
+    }
+
+    /// Kills the process if it runs.
+    pub fn kill(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            // It may have ended by itself.
+            let _ = process.kill();
+            process.wait().unwrap();
+        }
+    }
+}
+
+impl Drop for Served {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
