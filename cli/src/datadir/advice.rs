@@ -66,5 +66,6 @@ pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
         let (from, to) = (path_word(&real(directory)), path_word(&beside(directory, "damaged")));
         print_command(&format!("{} remove -s {others} {} && mv -T {from} {to}", program_name(), word(own)));
     }
-    println!("     Then let it join with a new directory; dqlite serve needs --join {}", harmless(&others));
+    println!("     Then let it join with a new directory;");
+    println!("     dqlite serve needs --join {} (or these in --cluster)", harmless(&others));
 }

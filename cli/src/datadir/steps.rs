@@ -79,7 +79,7 @@ pub fn print(places: &[Place], configuration: &Configuration, has_identity: bool
     }
     let addresses: Vec<String> = places.iter().map(|place| harmless(&place.address)).collect();
     println!("  4. To bring another server back: rename its directory, and let it join with a new one;");
-    println!("     dqlite serve needs --join {}", addresses.join(","));
+    println!("     dqlite serve needs --join {} (or these in --cluster)", addresses.join(","));
     println!("Keep the renamed directories until you have checked the data. Never start a server with one:");
     println!("it could bring back dropped transactions, or form a second cluster.");
 }
