@@ -203,11 +203,13 @@ pub(super) fn explained(error: io::Error) -> io::Error {
                  neither that one nor the one of its authority"
             }
             CertificateError::NotValidForName => {
-                "its certificate is that of a client, or of another host: it has neither the first DNS name of \
-                 the certificate of this side, nor the host of its address, nor a name with the rights admin"
+                "its certificate is that of a client, or of another host: it has neither the first DNS \
+                 name of the certificate of this side, nor the host of its address, nor a name with the \
+                 rights admin"
             }
             CertificateError::InvalidPurpose => {
-                "the extended key usage of its certificate forbids this: a node needs serverAuth and clientAuth"
+                "the extended key usage of its certificate forbids this: a node needs serverAuth and \
+                 clientAuth"
             }
             CertificateError::Other(cause) => return io::Error::other(cause.to_string()),
             CertificateError::ApplicationVerificationFailure => NO_RIGHTS,
@@ -220,11 +222,12 @@ pub(super) fn explained(error: io::Error) -> io::Error {
             AlertDescription::UnknownCA => "it refuses the certificate of this side, which it does not know",
             AlertDescription::AccessDenied => {
                 "it gives no rights to the certificate of this side: it must allow a DNS name in it (--allow \
-                 NAME=admin for a server), unless the certificates of all servers have the same first DNS name"
+                 NAME=admin for a server), unless the certificates of all servers have the same first DNS \
+                 name"
             }
             AlertDescription::UnsupportedCertificate => {
-                "it refuses the extended key usage of the certificate of this side: a node needs serverAuth and \
-                 clientAuth, a client clientAuth"
+                "it refuses the extended key usage of the certificate of this side: a node needs \
+                 serverAuth and clientAuth, a client clientAuth"
             }
             AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
                 "it refuses the certificate of this side, and says why in its own errors or log"
@@ -251,5 +254,5 @@ pub(super) fn explained(error: io::Error) -> io::Error {
 mod tests;
 
 #[cfg(test)]
-#[path = "tls/kinds_test.rs"]
+#[path = "tls_kinds_test.rs"]
 mod kinds_tests;

@@ -273,7 +273,8 @@ impl Plan<'_> {
                 println!("belong to different voters and were not changed since these stopped.");
             } else {
                 println!(
-                    "LOSS IS POSSIBLE: {given} of {voters} voters are given, {enough} are needed to be sure of every"
+                    "LOSS IS POSSIBLE: {given} of {voters} voters are given, {enough} are needed to be sure \
+                     of every"
                 );
                 println!("acknowledged transaction. Add more directories if you have them.");
             }

@@ -79,8 +79,8 @@ pub fn read(certificate: &Path, key: &Path, provider: &CryptoProvider) -> Result
     let own =
         own.ok_or_else(|| about(key, &format!("not the key of a certificate in {}", certificate.display())))?;
     if !facts[own].is_version_3 {
-        let cause = "the certificate has X.509 version 1, and version 3 is needed: make it again with a DNS name \
-                     (openssl req -addext subjectAltName=DNS:NAME, or openssl x509 -extfile)";
+        let cause = "the certificate has X.509 version 1, and version 3 is needed: make it again with a \
+                     DNS name (openssl req -addext subjectAltName=DNS:NAME, or openssl x509 -extfile)";
         return Err(about(certificate, cause));
     }
     chain[..=own].rotate_right(1);

@@ -69,7 +69,7 @@ impl<'a> Element<'a> {
 pub struct Moment {
     /// Seconds since 1970.
     pub unix_s: i64,
-    /// The same as in "2030-01-31 12:00 UTC".
+    /// Text as in "2030-01-31 12:00 UTC".
     pub text: String,
 }
 

@@ -135,13 +135,15 @@ async fn nodes_with_certificates_of_their_own_need_a_common_name_or_rights() {
     let made = Made::by(
         r"own ca; signed one subjectAltName=DNS:db.test,DNS:one; signed two subjectAltName=DNS:DB.test,DNS:two
           signed other subjectAltName=DNS:other; signed host subjectAltName=DNS:host,IP:127.0.0.1
-          signed wild 'subjectAltName=DNS:*.x.test,IP:127.0.0.1'; signed x subjectAltName=DNS:a.x.test,IP:127.0.0.1
-          signed client 'subjectAltName=DNS:db.test\nextendedKeyUsage=clientAuth'; signed same subjectAltName=DNS:ca",
+          signed wild 'subjectAltName=DNS:*.x.test,IP:127.0.0.1'
+          signed x subjectAltName=DNS:a.x.test,IP:127.0.0.1
+          signed client 'subjectAltName=DNS:db.test\nextendedKeyUsage=clientAuth'
+          signed same subjectAltName=DNS:ca",
     );
     let [one, two, other, host] = ["one", "two", "other", "host"].map(|name| made.tls(name));
     assert_eq!(connect(&one, &two).await, Ok(Access::Admin));
     assert_eq!(connect(&two, &one).await, Ok(Access::Admin));
-    // Neither a client with that name, nor a wildcard, nor what the certificate of a whole cluster has signed.
+    // Neither a client with that name, nor a wildcard, nor what the certificate of a cluster has signed.
     for (server, client) in [("one", "client"), ("x", "wild"), ("ca", "same")] {
         assert_eq!(
             connect(&made.tls(server), &made.tls(client)).await.unwrap_err()[0],
