@@ -149,11 +149,13 @@ pub fn positive() -> impl TypedValueParser<Value = u64> {
     clap::value_parser!(u64).range(1..)
 }
 
-/// Returns the runtime for calls of the client.
-pub fn runtime() -> Result<Runtime, String> {
+/// Returns the runtime for calls of the client. It is never dropped, because that would wait beyond the time
+/// limit for the lookup of a host name.
+pub fn runtime() -> Result<&'static Runtime, String> {
     // A thread of its own notices connections that are closed while the shell waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();
-    runtime.map_err(|error| format!("cannot start a thread: {error}"))
+    let runtime = runtime.map_err(|error| format!("cannot start a thread: {error}"))?;
+    Ok(Box::leak(Box::new(runtime)))
 }
 
 /// Returns the text of an error, with what to do next if the error does not say it.

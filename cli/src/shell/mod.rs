@@ -63,7 +63,7 @@ pub struct Arguments {
 /// Shell between two inputs.
 struct Session<'a> {
     cluster: &'a ClusterArguments,
-    runtime: Runtime,
+    runtime: &'static Runtime,
     shell: Shell,
     /// Changes at each Ctrl-C, if the shell survives it.
     interrupts: Option<watch::Receiver<()>>,
@@ -145,7 +145,7 @@ fn report(failure: &Failure) -> Outcome {
 
 impl Session<'_> {
     fn find_leader(&mut self) -> Result<String, Failure> {
-        let client = self.shell.client.with_timeout(CONTACT_TIMEOUT);
+        let client = self.shell.client.with_timeout(CONTACT_TIMEOUT.min(self.cluster.timeout()));
         let _searching = Progress::new("looking for the leader", true);
         let leader = self.runtime.block_on(client.leader()).map_err(|error| explain_read(&error))?;
         Ok(leader.address)
@@ -175,7 +175,7 @@ impl Session<'_> {
         if !is_missing || connection.is_in_transaction() {
             return failure;
         }
-        let database = connection.database().with_timeout(CONTACT_TIMEOUT);
+        let database = connection.database().with_timeout(CONTACT_TIMEOUT.min(self.cluster.timeout()));
         let count = database.query_as("SELECT count(*) FROM sqlite_master", params![]);
         match self.runtime.block_on(count).as_deref() {
             Ok([0]) => {

@@ -1,5 +1,7 @@
 //! `dqlite status` with nodes of this process, whose memory a test can damage.
 
+mod clusters;
+
 use crate::cluster::{Cluster, Member, VOTER};
 use crate::support::{Client, PATIENCE, TestNode};
 use crate::tables::{shown, table, wait_for, wait_for_explanation};

@@ -18,7 +18,7 @@ pub fn note_output(journal: &Journal, output: &Output) {
         Output::HistoriesDiffer { leader, index } => journal.error(format!(
             "server {leader} leads a cluster with this one in it, but this one has founded its own and \
              written to it up to entry {index}: if its directory was lost, stop it, save what was written \
-             since, empty the directory and start it again"
+             since, rename the directory and start it with a new one"
         )),
         Output::LogLost { id, acknowledged, stored } => journal.warn(format!(
             "server {id} has lost entries that it had acknowledged: it had {acknowledged} and has {stored}. \
