@@ -608,11 +608,10 @@ int dqlite_node_set_snapshot_compression(struct dqlite_node *n,
  *
  * Some waiting takes place even with 0:
  *
- * - An open transaction is waited for up to 100 ms while its client stays active. After
+ * - An open transaction is waited for up to 15 s while its client stays active. After
  *   a pause of 5 ms, a statement with a timeout of 0 gets SQLITE_BUSY.
- * - A single statement is waited for up to 400 ms, and 20 ms longer for each writer that has had its turn
- *   meanwhile.
- * - While 16 MiB or 4096 transactions of the database wait for their commit, the limit is 400 ms in total.
+ * - Each statement that is executing, or whose rows are being read, is waited for up to 15 s.
+ * - A backlog of commits is waited for until none has been committed for 15 s.
  *
  * Allowed in every state and from every thread; takes effect at the next statement. Returns DQLITE_OK.
  *

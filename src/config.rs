@@ -107,20 +107,8 @@ pub const GROUP_BYTES_MAX: usize = 256 << 10;
 /// millisecond.
 pub const GROUP_WAIT_MS: u64 = 1;
 
-/// Time without a request after which an open transaction counts as idle, in milliseconds. A client on
-/// another host with a busy processor needs less for its next request.
-pub const TRANSACTION_PAUSE_MS: u64 = 5;
-/// Time that a writer without a busy timeout waits for active transactions of other clients, in milliseconds.
-/// It is enough for fifty to a hundred transactions, and too short to be noticed as a hang.
-pub const LANE_PATIENCE_MS: u64 = 100;
-/// Time that such a writer waits for running statements of other clients, in milliseconds. Together with all
-/// other steps, a write is then answered within half a second.
-pub const LANE_STATEMENT_PATIENCE_MS: u64 = 400;
-/// Time added to these waits for each session that got the write lane meanwhile, in milliseconds. Ordinary
-/// statements take far less, so a writer waits for any number of them.
-pub const LANE_PASS_MS: u64 = 20;
 /// Time that a request with many statements may keep the write lane while others wait, in milliseconds. After
-/// that the request waits for the commit of its finished statements. It is less than [`LANE_PASS_MS`].
+/// that the request waits for the commit of its finished statements.
 pub const LANE_SHARE_MS: u64 = 5;
 
 /// Largest body of a client request in bytes. A connection with a larger one is closed before the body is
@@ -187,25 +175,9 @@ pub const ACCEPT_RETRY_MAX_MS: u64 = 1000;
 /// SQLite resolves before it calls the authorizer. Unused stack takes address space but no memory.
 pub const STATEMENT_STACK_SIZE: usize = if SHORT_ADDRESSES { 32 << 20 } else { 64 << 20 };
 /// Free stack required for compiling each subquery, view and trigger, in bytes. With less, the statement
-/// fails. Measured with SQLite 3.40: 9 MB for the longest chain of views that [`VIEWS_TEXT_MAX`] allows, 9 MB
-/// for common table expressions, 13 MB for generated columns, and less than 4 MB for everything else (3 MB
-/// for a `LIKE` pattern of 50,000 bytes).
+/// fails. It is for the chains of definitions that `sqlite/nesting.rs` allows. Everything else needs less
+/// than 4 MB (3 MB for a `LIKE` pattern of 50,000 bytes).
 pub const STATEMENT_STACK_RESERVE: usize = STATEMENT_STACK_SIZE / 2;
-/// Longest statement with more than [`NESTING_MAX`] common table expressions, in bytes. A chain of them takes
-/// up to 35 bytes of stack for each byte of text.
-pub const NESTED_TEXT_MAX: usize = 256 << 10;
-/// Longest definition of a table with more than [`NESTING_MAX`] generated columns, in bytes. A chain of them
-/// takes up to 390 bytes of stack for each byte of text.
-pub const NESTED_GENERATED_TEXT_MAX: usize = 32 << 10;
-/// Number of definitions that may refer to each other in a statement of any length. Each of these levels has
-/// at most 1000 expressions.
-pub const NESTING_MAX: usize = 16;
-/// Largest number of COLLATE operators in a statement. They can be nested, at 31 bytes of stack each, and
-/// SQLite has no limit.
-pub const COLLATIONS_MAX: usize = 100_000;
-/// Largest total length of the definitions of all views of a database, in bytes. They can form one chain,
-/// which takes up to 35 bytes of stack for each byte of text.
-pub const VIEWS_TEXT_MAX: usize = 256 << 10;
 /// Largest number of path steps that a JSON function may create, at 125 bytes of stack each. SQLite has no
 /// limit; the value is that of its limit for `LIKE` patterns.
 pub const JSON_PATH_STEPS_MAX: usize = 50_000;
@@ -552,8 +524,8 @@ pub const ROWS_CHUNK_SIZE: usize = 64 << 10;
 /// Number of bytes of rows that a writing statement holds back until its commit. Larger results are sent
 /// before the commit.
 pub const HELD_ROWS_SIZE_MAX: usize = 16 << 20;
-/// Time limit for sending such rows before the commit, in milliseconds, in total for one statement. Other
-/// writers wait meanwhile. A client on a fast network reads 100 MB in this time.
+/// Time for sending such rows in milliseconds, in total for one statement. After it, the statement is undone
+/// as soon as another writer has waited for it in vain. A client on a fast network reads 100 MB in this time.
 pub const HELD_ROWS_PATIENCE_MS: u64 = 1000;
 /// Number of pages in one write of a DUMP response.
 pub const DUMP_CHUNK_PAGES: usize = 64;

@@ -8,7 +8,7 @@
 //! response depends is committed.
 
 use super::budget::{Budget, ClientWatch};
-use super::lane::{Claim, LaneGuard};
+use super::lane::LaneGuard;
 use super::progress::{Progress, Stage, shortened};
 use super::query::Query;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
@@ -19,6 +19,7 @@ use super::{CANTOPEN, Failure, INTERRUPT, Proposal, Refused, SessionRequest, com
 use crate::config::LANE_SHARE_MS;
 use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
+use crate::wire::access::Access;
 use crate::wire::failure;
 use crate::wire::response::ExecResult;
 use crate::wire::tuple::{Params, Value};
@@ -29,6 +30,7 @@ use tokio::sync::oneshot;
 
 mod compilation;
 mod state;
+mod waiting;
 
 /// Response to PREPARE.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -149,20 +151,27 @@ impl DatabaseConnection {
         Ok(connection)
     }
 
-    /// Sets whether all statements that write fail, and with them all pragmas that set something.
-    pub fn set_read_only(&mut self, is_read_only: bool) {
-        self.is_read_only = is_read_only;
+    /// Sets the rights of the client. A new connection has those of [`Access::ReadWrite`].
+    pub fn set_access(&mut self, access: Access) -> Result<(), Failure> {
+        self.is_read_only = access < Access::ReadWrite;
+        Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
     }
 
     /// Must be called when no statement runs until the next request, or until the client has read its rows.
     pub fn suspend(&self) {
         self.progress.enter(Stage::Client);
         self.budget.suspend();
+        if let Some(lane) = &self.lane {
+            lane.wait_for_reader();
+        }
     }
 
     /// Must be called when a query continues after [`DatabaseConnection::suspend`].
     pub fn continue_query(&self) {
         self.progress.enter(Stage::Execution);
+        if let Some(lane) = &self.lane {
+            lane.resume();
+        }
     }
 
     /// Must be called when the answer to a request is complete.
@@ -321,9 +330,9 @@ impl DatabaseConnection {
     }
 
     fn begin_undo_point(&self, query: &mut Query) -> Result<(), Failure> {
-        if query.writes && query.statement.column_count() > 0 {
+        if UndoPoint::is_needed(&query.statement) {
             let sqlite = self.sqlite()?;
-            query.undo_point = Some(self.budget.call(|| UndoPoint::begin(sqlite))??);
+            query.undo_point = Some(self.budget.call(|| UndoPoint::begin(sqlite, &query.statement))??);
         }
         Ok(())
     }
@@ -365,14 +374,13 @@ impl DatabaseConnection {
 
     /// Ends the savepoint of a statement that was reset.
     fn end_undo_point(&mut self, undo_point: UndoPoint, ending: Ending) -> Result<(), Failure> {
-        let (sqlite, commits) = (self.sqlite()?, undo_point.commits);
-        let ended = self.budget.end_call(|| undo_point.end(sqlite, ending));
-        if commits && !sqlite.autocommit() {
-            // Not even a rollback was possible, for lack of memory. The client does not know about this
-            // transaction, and would block all other writers.
-            self.close_sqlite();
-        }
-        Ok(ended?)
+        let sqlite = self.sqlite()?;
+        self.budget.end_call(|| undo_point.end(sqlite, ending)).map_err(|failed| {
+            if failed.is_fatal {
+                self.close_sqlite();
+            }
+            failed.error.into()
+        })
     }
 
     /// Returns a prepared statement to its slot, which is gone if the connection had to be closed meanwhile.
@@ -424,10 +432,9 @@ impl DatabaseConnection {
         params: &mut Params,
     ) -> Result<(), Failure> {
         bind(statement, params)?;
-        let writes = statement.writes();
-        self.enter(writes).await?;
-        let outcome = match writes && statement.column_count() > 0 {
-            true => self.step_undoing_rows(statement),
+        self.enter(statement.writes()).await?;
+        let outcome = match UndoPoint::is_needed(statement) {
+            true => self.step_with_undo_point(statement),
             false => self.step_to_done(statement),
         };
         statement.clear_bindings();
@@ -435,11 +442,11 @@ impl DatabaseConnection {
         outcome
     }
 
-    /// Executes a statement that writes and may return rows. EXEC fails because of a row, and then changes
+    /// Executes a statement that may have to be undone. EXEC fails because of a row, and then changes
     /// nothing.
-    fn step_undoing_rows(&mut self, statement: &mut Statement) -> Result<(), Failure> {
+    fn step_with_undo_point(&mut self, statement: &mut Statement) -> Result<(), Failure> {
         let sqlite = self.sqlite()?;
-        let undo_point = self.budget.call(|| UndoPoint::begin(sqlite))??;
+        let undo_point = self.budget.call(|| UndoPoint::begin(sqlite, statement))??;
         let outcome = self.step_to_done(statement);
         let ending = match &outcome {
             Ok(()) => Ending::Keep,
@@ -458,6 +465,8 @@ impl DatabaseConnection {
         })?;
         match stepped? {
             Step::Done => Ok(()),
+            // Many programs begin with this statement, and most drivers discard its row.
+            Step::Row if statement.asks_for_wal() => Ok(()),
             Step::Row => Err(failure::ROWS_YIELDED.into()),
         }
     }
@@ -466,7 +475,7 @@ impl DatabaseConnection {
     /// speculative view, unless an open transaction of this connection has done this already.
     async fn enter(&mut self, writes: bool) -> Result<(), Failure> {
         if let Some(lane) = &self.lane {
-            lane.resume_transaction();
+            lane.resume();
             return Ok(());
         }
         if !writes {
@@ -475,14 +484,7 @@ impl DatabaseConnection {
         self.budget.suspend();
         self.progress.enter(Stage::Lane);
         let database = self.database.clone();
-        database.wait_for_memory().await?;
-        let claim = if self.has_released_lane { Claim::Continued } else { Claim::First };
-        let lane = database.lane.acquire(self.resources.timeouts.busy(), claim).await;
-        let lane = lane.map_err(|_| failure::DATABASE_LOCKED)?;
-        if self.budget.leadership_ended() {
-            // This node may be the leader again, but the session must begin anew: see `node/gateway.rs`.
-            return Err(Refused::NotLeader.into());
-        }
+        let lane = self.wait_for_lane().await?;
         if self.resources.disk_space.is_low() {
             return Err(failure::DISK_FULL.into());
         }
@@ -492,18 +494,16 @@ impl DatabaseConnection {
         self.void_count = database.begin_writing()?;
         let base = database.proposed();
         let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
-        let has_backlog = database.has_backlog();
-        if upgrade || has_backlog {
-            self.resources.group.end();
-        }
-        if has_backlog {
-            let end = database.wait_published(self.void_count, |_| !database.has_backlog());
-            // The box keeps the timer out of the future of every statement.
-            let ended = Box::pin(lane.wait_for_backlog(self.resources.timeouts.busy(), end)).await;
-            ended.map_err(|_| failure::DATABASE_LOCKED)??;
-        }
         // A transaction that has read the committed view may write only if the speculative view is the same.
-        database.wait_published(self.void_count, |published| !upgrade || published == base).await?;
+        let may_write = || !database.has_backlog() && (!upgrade || database.published() == base);
+        if !may_write() {
+            // The box keeps the timer out of the future of every statement.
+            Box::pin(self.wait_for_commits(&lane, may_write)).await?;
+        }
+        if database.void_count() != self.void_count {
+            return Err(Refused::NotLeader.into());
+        }
+        lane.resume();
         (self.lane, self.lane_since) = (Some(lane), Instant::now());
         self.progress.enter(Stage::Execution);
         self.budget.restart();

@@ -1,6 +1,7 @@
 use super::*;
-use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, LANE_STATEMENT_PATIENCE_MS, PIPELINE_BYTES_MAX};
+use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, PIPELINE_BYTES_MAX};
 use crate::db::Verdict;
+use crate::db::lane::Claim;
 use crate::db::leadership::Leadership;
 use crate::db::query::Fill;
 use crate::vfs::Vfs;
@@ -503,8 +504,8 @@ async fn a_write_waits_for_the_commit_of_a_large_transaction_as_long_as_for_a_st
 
     let (small, begin) = ("INSERT INTO t VALUES (1)", tokio::time::Instant::now());
     let refused = tokio::time::timeout(Duration::from_secs(60), one.exec_sql(small.into(), Params::none()));
-    assert_eq!(refused.await.unwrap().unwrap_err(), failure::DATABASE_LOCKED.into());
-    assert_eq!(begin.elapsed().as_millis(), LANE_STATEMENT_PATIENCE_MS.into());
+    assert_eq!(refused.await.unwrap().unwrap_err(), failure::LOCKED_BY_BACKLOG.into());
+    assert_eq!(begin.elapsed().as_millis(), crate::db::lane::STALL_MS.into());
 
     let mut again = pin!(one.exec_sql(small.into(), Params::none()));
     assert!(poll(again.as_mut()).is_pending());

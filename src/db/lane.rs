@@ -1,24 +1,15 @@
 //! Write lane of a database. Only the session that holds it executes statements that write.
 //!
-//! Sessions get the lane in the order of their requests. Even with a busy timeout of 0, a session waits for
-//! *statements* of others: for [`LANE_STATEMENT_PATIENCE_MS`], plus [`LANE_PASS_MS`] for each session that
-//! gets the lane meanwhile. So a session waits for any number of ordinary statements. If one statement does
-//! not end, or many take long, the session fails with "database is locked".
+//! Sessions get the lane in the order of their requests. Even with a busy timeout of 0, a session waits as
+//! long as there is *progress*: the lane passes to the next session, or an earlier transaction is committed
+//! while the holder waits for a *backlog* of commits. It fails after [`STALL_MS`] without progress, or after
+//! its busy timeout if that is longer. [`Busy`] says what it has waited for.
 //!
-//! The exception is a *backlog*: so much waits for its commit that the holder of the lane must wait, too. If
-//! that lasts for more than [`LANE_PASS_MS`], the holder and the waiting sessions get no additional time.
-//! Requests that continue (see below) are exempt, because a part of their statements is committed already.
-//!
-//! An *open transaction* ends when its client ends it. A session that waits for this fails when both
-//! conditions hold:
-//!
-//! * Its busy timeout has passed.
-//! * The client of the transaction pauses between two requests, or the session has waited for
-//!   [`LANE_PATIENCE_MS`].
-//!
-//! A transaction whose client sends one request after the other ends soon. Waiting for it costs less than
-//! repeated refusals, and lets transactions run one after the other. A request that has arrived ends the
-//! pause, even if a busy machine has not read it yet.
+//! An *open transaction* ends when its client ends it. A transaction whose client sends one request after the
+//! other ends soon. Waiting for it costs less than repeated refusals, and lets transactions run one after the
+//! other. But if the client pauses between two requests, sessions wait only for their busy timeout: the same
+//! thread of the application may be behind both. A request that has arrived ends the pause, even if a busy
+//! machine has not read it yet.
 //!
 //! A request with many statements gives the lane back from time to time, and then *continues*. Of the waiting
 //! sessions that continue, only one has a place in the queue, and the others get it one after the other. So a
@@ -27,7 +18,6 @@
 //! The lane is held while SQL is executed, and not while Raft commits: see docs/ARCHITECTURE.md, section 6a.
 
 use super::budget::ClientWatch;
-use crate::config::{LANE_PASS_MS, LANE_PATIENCE_MS, LANE_STATEMENT_PATIENCE_MS, TRANSACTION_PAUSE_MS};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,17 +25,40 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// Another session held the lane for too long.
+/// Time without progress after which a waiting session fails, in milliseconds. It is long enough for large
+/// updates and indexes, and less than the 20 seconds after which a client gives up by default.
+pub const STALL_MS: u64 = 15_000;
+/// Time without a request after which an open transaction counts as idle, in milliseconds. A client on
+/// another host with a busy processor needs less for its next request.
+const TRANSACTION_PAUSE_MS: u64 = 5;
+/// Time that a session waits for a request of an idle transaction that has arrived but is not read, in
+/// milliseconds. It may be incomplete.
+const UNREAD_REQUEST_MS: u64 = 100;
+
+/// What a session has waited for in vain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Busy;
+pub enum Busy {
+    /// Statement that is executing.
+    Statement,
+    /// Rows that a client does not read, or not fast enough.
+    Rows,
+    /// Commits of earlier transactions.
+    Backlog,
+    /// Open transaction whose client pauses.
+    Transaction,
+    /// Open transaction whose client sends request after request.
+    LongTransaction,
+}
 
 /// Activity of the session that holds the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holder {
-    /// Executes a statement outside a transaction, and releases the lane when it ends.
+    /// Executes a statement.
     Statement,
-    /// Executes a statement in a transaction that the client must end.
-    Transaction,
+    /// Waits until its client has read rows.
+    Rows,
+    /// Waits for the commit of an earlier transaction.
+    Backlog,
     /// Waits for the next request in a transaction, since this time.
     Idle(Instant),
 }
@@ -81,25 +94,20 @@ struct LaneState {
     /// Other sessions that continue.
     later: VecDeque<Waiter>,
     arrivals: u64,
-    /// Number of times that a session got the lane.
-    passes: u64,
-    /// Value of `passes` at the last backlog.
-    backlog_pass: u64,
-}
-
-/// Start and limits of a wait.
-struct Arrival {
-    at: Instant,
-    /// Value of [`LaneState::passes`] when the wait began.
-    passes: u64,
-    busy_timeout: Duration,
-    claim: Claim,
+    /// Time of the last progress while sessions waited.
+    progress_at: Option<Instant>,
+    /// End of the holder's last request, if its transaction has stayed open.
+    request_ended_at: Option<Instant>,
+    /// Whether a session has failed because of the rows of the holder.
+    refused_for_rows: bool,
 }
 
 /// Write lane of a database. Each client connection waits at most once, so their number limits the queue.
 #[derive(Default)]
 pub struct Lane {
     state: Mutex<LaneState>,
+    /// Notification that [`LaneState::refused_for_rows`] was set.
+    refusal: Notify,
 }
 
 /// Right to hold the lane, or place in its queue. When it is dropped, the session that has waited for longest
@@ -114,7 +122,7 @@ pub struct LaneGuard {
 /// Decision about a waiting session.
 enum Decision {
     Granted,
-    GiveUp,
+    GiveUp(Busy),
     /// The session must wait until it is notified, at most until this time.
     Wait(Instant),
 }
@@ -122,7 +130,7 @@ enum Decision {
 impl Lane {
     /// Waits for the lane. The module documentation explains when this fails.
     pub async fn acquire(self: &Arc<Lane>, busy_timeout: Duration, claim: Claim) -> Result<LaneGuard, Busy> {
-        let (guard, signal, arrival) = {
+        let (guard, signal) = {
             let mut state = self.state.lock();
             state.arrivals += 1;
             let number = state.arrivals;
@@ -140,20 +148,18 @@ impl Lane {
                     state.let_one_continue();
                 }
             }
-            let arrival = Arrival { at: guard.requested_at, passes: state.passes, busy_timeout, claim };
-            (guard, signal, arrival)
+            (guard, signal)
         };
         loop {
-            let decision = self.state.lock().decide(guard.number, &arrival);
+            let decision = self.state.lock().decide(&guard, busy_timeout);
             match decision {
                 Decision::Granted => return Ok(guard),
-                Decision::GiveUp => {
-                    let client = self.state.lock().client.clone();
-                    let is_patient = arrival.at.elapsed() < Duration::from_millis(LANE_PATIENCE_MS);
-                    if !is_patient || !client.is_some_and(|client| client.has_input()) {
-                        return Err(Busy);
-                    }
+                Decision::GiveUp(Busy::Transaction) if self.has_unread_request(&guard) => {
                     tokio::time::sleep(Duration::from_millis(1)).await;
+                }
+                Decision::GiveUp(busy) => {
+                    self.refusal.notify_waiters();
+                    return Err(busy);
                 }
                 Decision::Wait(until) => {
                     tokio::select! {
@@ -163,6 +169,29 @@ impl Lane {
                     }
                 }
             }
+        }
+    }
+
+    /// Whether the idle holder is about to continue, or has continued since it was found idle.
+    fn has_unread_request(&self, waiting: &LaneGuard) -> bool {
+        let state = self.state.lock();
+        let (Some(Holder::Idle(since)), Some(client)) = (state.holder, state.client.clone()) else {
+            return true;
+        };
+        drop(state);
+        let waited = since.max(waiting.requested_at).elapsed();
+        waited < Duration::from_millis(UNREAD_REQUEST_MS) && client.has_input()
+    }
+
+    /// Waits until a session has failed because of the rows of the current holder.
+    pub async fn refused_for_rows(&self) {
+        loop {
+            // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+            let refusal = self.refusal.notified();
+            if self.state.lock().refused_for_rows {
+                return;
+            }
+            refusal.await;
         }
     }
 
@@ -177,17 +206,22 @@ impl LaneState {
     fn give_to(&mut self, number: u64) {
         self.holder = Some(Holder::Statement);
         self.holder_number = number;
-        self.passes += 1;
-    }
-
-    fn note_backlog(&mut self) {
-        self.backlog_pass = self.passes;
+        (self.request_ended_at, self.refused_for_rows) = (None, false);
     }
 
     fn release(&mut self) {
+        // A holder that ends because it has stalled must not prolong the wait of the others.
+        let has_backlog = self.holder == Some(Holder::Backlog);
+        let is_progress = !has_backlog && !self.refused_for_rows;
         (self.holder, self.client) = (None, None);
         if let Some(waiter) = self.queue.pop_front() {
+            if is_progress {
+                self.progress_at = Some(Instant::now());
+            }
             self.give_to(waiter.number);
+            if has_backlog {
+                self.holder = Some(Holder::Backlog);
+            }
             waiter.signal.notify_one();
             self.let_one_continue();
         }
@@ -208,28 +242,35 @@ impl LaneState {
         self.queue.iter_mut().chain(&mut self.later)
     }
 
-    fn decide(&mut self, number: u64, arrival: &Arrival) -> Decision {
-        if self.holder_number == number {
+    /// Returns the time at which a session has waited too long for progress.
+    fn stalls_at(&self, waiting: &LaneGuard) -> Instant {
+        let since = self.progress_at.map_or(waiting.requested_at, |at| at.max(waiting.requested_at));
+        since + Duration::from_millis(STALL_MS)
+    }
+
+    fn decide(&mut self, waiting: &LaneGuard, busy_timeout: Duration) -> Decision {
+        if self.holder_number == waiting.number {
             return Decision::Granted;
         }
-        let after = |patience_ms| arrival.at + Duration::from_millis(patience_ms);
-        let until = match self.holder {
-            Some(Holder::Transaction) => after(LANE_PATIENCE_MS),
-            Some(Holder::Idle(since)) => {
-                after(LANE_PATIENCE_MS).min(since + Duration::from_millis(TRANSACTION_PAUSE_MS))
+        let (now, stalls_at) = (Instant::now(), self.stalls_at(waiting));
+        let has_many_requests = self.request_ended_at.is_some_and(|at| at > waiting.requested_at);
+        let (until, busy) = match self.holder {
+            Some(Holder::Idle(since)) if now < stalls_at => {
+                (since + Duration::from_millis(TRANSACTION_PAUSE_MS), Busy::Transaction)
             }
-            Some(Holder::Statement) | None => {
-                let met_backlog = arrival.claim == Claim::First && self.backlog_pass >= arrival.passes;
-                let passes = if met_backlog { 0 } else { self.passes - arrival.passes };
-                after(LANE_STATEMENT_PATIENCE_MS + passes * LANE_PASS_MS)
-            }
+            Some(Holder::Idle(_)) => (stalls_at, Busy::LongTransaction),
+            Some(Holder::Backlog) => (stalls_at, Busy::Backlog),
+            Some(Holder::Rows) => (stalls_at, Busy::Rows),
+            _ if has_many_requests => (stalls_at, Busy::LongTransaction),
+            Some(Holder::Statement) | None => (stalls_at, Busy::Statement),
         };
-        let until = until.max(arrival.at + arrival.busy_timeout);
-        if until <= Instant::now() {
-            return Decision::GiveUp;
+        let until = until.max(waiting.requested_at + busy_timeout);
+        if until <= now {
+            self.refused_for_rows |= busy == Busy::Rows;
+            return Decision::GiveUp(busy);
         }
         let is_idle = matches!(self.holder, Some(Holder::Idle(_)));
-        if let Some(waiter) = self.waiters().find(|waiter| waiter.number == number) {
+        if let Some(waiter) = self.waiters().find(|waiter| waiter.number == waiting.number) {
             waiter.notify_when_idle = !is_idle;
         }
         Decision::Wait(until)
@@ -237,38 +278,49 @@ impl LaneState {
 }
 
 impl LaneGuard {
-    /// Waits for `end`, the end of a backlog. The time for which the session has waited for the lane counts
-    /// against the limit.
-    pub async fn wait_for_backlog<T>(
+    /// Waits for `commit`, the next commit of an earlier transaction. The time for which the session has
+    /// waited for the lane without progress counts against the limit. A request that continues has no limit,
+    /// because a part of its statements is committed already.
+    pub async fn wait_for_commit<T>(
         &self,
         busy_timeout: Duration,
-        end: impl Future<Output = T>,
+        commit: impl Future<Output = T>,
     ) -> Result<T, Busy> {
-        tokio::pin!(end);
-        if let Ok(ended) = tokio::time::timeout(Duration::from_millis(LANE_PASS_MS), &mut end).await {
-            return Ok(ended);
-        }
-        self.lane.state.lock().note_backlog();
-        if self.claim == Claim::Continued {
-            return Ok(end.await);
-        }
-        let limit = busy_timeout.max(Duration::from_millis(LANE_STATEMENT_PATIENCE_MS));
-        tokio::time::timeout_at(self.requested_at + limit, end).await.map_err(|_| Busy)
+        let until = {
+            let mut state = self.lane.state.lock();
+            state.holder = Some(Holder::Backlog);
+            state.stalls_at(self).max(self.requested_at + busy_timeout)
+        };
+        let committed = match self.claim {
+            Claim::Continued => commit.await,
+            Claim::First => tokio::time::timeout_at(until, commit).await.map_err(|_| Busy::Backlog)?,
+        };
+        let mut state = self.lane.state.lock();
+        (state.holder, state.progress_at) = (Some(Holder::Statement), Some(Instant::now()));
+        Ok(committed)
     }
 
-    /// Must be called when the next request of an open transaction begins.
-    pub fn resume_transaction(&self) {
+    /// Must be called before the holder waits for its client to take a response.
+    pub fn wait_for_reader(&self) {
         let mut state = self.lane.state.lock();
-        if let Some(Holder::Idle(_)) = state.holder {
-            (state.holder, state.client) = (Some(Holder::Transaction), None);
+        if state.holder == Some(Holder::Statement) {
+            state.holder = Some(Holder::Rows);
         }
+    }
+
+    /// Must be called when the holder begins or continues to execute a statement.
+    pub fn resume(&self) {
+        let mut state = self.lane.state.lock();
+        (state.holder, state.client) = (Some(Holder::Statement), None);
     }
 
     /// Must be called when a request of this client ends and its transaction stays open.
     pub fn keep_for_transaction(&self, client: ClientWatch) {
         let mut state = self.lane.state.lock();
         debug_assert_eq!(state.holder_number, self.number, "only the holder keeps the lane");
-        (state.holder, state.client) = (Some(Holder::Idle(Instant::now())), Some(client));
+        let now = Instant::now();
+        (state.holder, state.client) = (Some(Holder::Idle(now)), Some(client));
+        state.request_ended_at = Some(now);
         for waiter in state.waiters().filter(|waiter| waiter.notify_when_idle) {
             waiter.notify_when_idle = false;
             waiter.signal.notify_one();
@@ -290,288 +342,5 @@ impl Drop for LaneGuard {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::db::{Verdict, WatchedClient};
-    use tokio::task::JoinHandle;
-
-    const FOREVER: Duration = Duration::from_secs(3600);
-
-    fn silent() -> ClientWatch {
-        Arc::new(|| Verdict::Waiting)
-    }
-
-    fn waiter(lane: &Arc<Lane>, timeout: Duration) -> JoinHandle<Result<LaneGuard, Busy>> {
-        let lane = lane.clone();
-        tokio::spawn(async move { lane.acquire(timeout, Claim::First).await })
-    }
-
-    async fn settle() {
-        for _ in 0..10 {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_lane_passes_in_order_of_arrival() {
-        let lane = Arc::new(Lane::default());
-        let first = lane.acquire(FOREVER, Claim::First).await.unwrap();
-        let mut waiting = Vec::new();
-        for _ in 0..3 {
-            waiting.push(waiter(&lane, FOREVER));
-            settle().await;
-        }
-        drop(first);
-        for next in waiting {
-            drop(next.await.unwrap().unwrap());
-        }
-        assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_ok());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_new_request_waits_for_one_that_continues_and_not_for_all() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(FOREVER, Claim::First).await.unwrap();
-        let order = Arc::new(Mutex::new(Vec::new()));
-        let mut waiting = Vec::new();
-        for (name, claim) in [
-            ("a", Claim::Continued),
-            ("b", Claim::Continued),
-            ("c", Claim::Continued),
-            ("new", Claim::First),
-            ("given up", Claim::Continued),
-            ("newer", Claim::First),
-        ] {
-            let (lane, order) = (lane.clone(), order.clone());
-            waiting.push(tokio::spawn(async move {
-                let _guard = lane.acquire(FOREVER, claim).await.unwrap();
-                order.lock().push(name);
-            }));
-            settle().await;
-        }
-        waiting.remove(4).abort();
-        settle().await;
-        assert_eq!(lane.waiting(), 5);
-        drop(holder);
-        for next in waiting {
-            next.await.unwrap();
-        }
-        assert_eq!(*order.lock(), ["a", "new", "newer", "b", "c"]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_running_statement_is_waited_out_even_without_a_timeout() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        let waiting = waiter(&lane, Duration::ZERO);
-        settle().await;
-        assert!(!waiting.is_finished());
-        drop(holder);
-        assert!(waiting.await.unwrap().is_ok());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_statement_that_does_not_end_turns_away_those_whose_timeout_has_passed() {
-        let lane = Arc::new(Lane::default());
-        let _holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        let begin = Instant::now();
-        let patient = waiter(&lane, Duration::from_millis(3 * LANE_STATEMENT_PATIENCE_MS));
-        assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
-        assert_eq!(begin.elapsed().as_millis(), LANE_STATEMENT_PATIENCE_MS.into());
-        assert!(matches!(patient.await.unwrap(), Err(Busy)));
-        assert_eq!(begin.elapsed().as_millis(), u128::from(3 * LANE_STATEMENT_PATIENCE_MS));
-    }
-
-    /// Runs sessions that request the lane at the same time. Each holds it for `statement_ms`.
-    async fn crowd(lane: &Arc<Lane>, sessions: u64, statement_ms: u64) -> Vec<JoinHandle<Result<(), Busy>>> {
-        let session = |_| {
-            let lane = lane.clone();
-            tokio::spawn(async move {
-                let _guard = lane.acquire(Duration::ZERO, Claim::First).await?;
-                tokio::time::sleep(Duration::from_millis(statement_ms)).await;
-                Ok(())
-            })
-        };
-        let sessions = (0..sessions).map(session).collect();
-        settle().await;
-        sessions
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn any_number_of_statements_is_waited_for_while_the_lane_moves() {
-        let lane = Arc::new(Lane::default());
-        for session in crowd(&lane, 1000, LANE_PASS_MS - 1).await {
-            session.await.unwrap().unwrap();
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn behind_many_statements_that_take_long_one_is_answered_soon() {
-        let lane = Arc::new(Lane::default());
-        let _crowd = crowd(&lane, 64, 8 * LANE_PASS_MS).await;
-        let begin = Instant::now();
-        assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
-        let waited = begin.elapsed().as_millis();
-        assert!(waited <= u128::from(LANE_STATEMENT_PATIENCE_MS + 2 * LANE_PASS_MS), "{waited} ms");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn sessions_that_wait_during_a_long_backlog_get_no_additional_time() {
-        for (backlog_ms, is_served) in [(LANE_PASS_MS - 1, true), (LANE_PASS_MS + 1, false)] {
-            let lane = Arc::new(Lane::default());
-            let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-            let _crowd = crowd(&lane, 100, LANE_PASS_MS - 1).await;
-            let (begin, last) = (Instant::now(), waiter(&lane, Duration::ZERO));
-            let backlog = tokio::time::sleep(Duration::from_millis(backlog_ms));
-            holder.wait_for_backlog(Duration::ZERO, backlog).await.unwrap();
-            drop(holder);
-            assert_eq!(last.await.unwrap().is_ok(), is_served);
-            assert_eq!(begin.elapsed().as_millis() > LANE_STATEMENT_PATIENCE_MS.into(), is_served);
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn only_a_request_that_continues_waits_for_every_backlog() {
-        for (claim, outcome) in [(Claim::First, Err(Busy)), (Claim::Continued, Ok(()))] {
-            let holder = Arc::new(Lane::default()).acquire(Duration::ZERO, claim).await.unwrap();
-            let backlog = tokio::time::sleep(Duration::from_secs(60));
-            assert_eq!(holder.wait_for_backlog(Duration::ZERO, backlog).await, outcome);
-        }
-    }
-
-    /// Client whose next request has arrived, but is not read.
-    struct Asking;
-
-    impl WatchedClient for Asking {
-        fn verdict(&self) -> Verdict {
-            Verdict::Waiting
-        }
-
-        fn has_input(&self) -> bool {
-            true
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_request_that_a_busy_machine_has_not_read_ends_a_pause() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        holder.keep_for_transaction(Arc::new(Asking));
-        tokio::time::sleep(Duration::from_millis(10 * TRANSACTION_PAUSE_MS)).await;
-        let patient = waiter(&lane, Duration::ZERO);
-        tokio::time::sleep(Duration::from_millis(LANE_PATIENCE_MS / 2)).await;
-        drop(holder);
-        let holder = patient.await.unwrap().unwrap();
-        holder.keep_for_transaction(Arc::new(Asking));
-        let begin = Instant::now();
-        assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
-        assert_eq!(begin.elapsed().as_millis(), LANE_PATIENCE_MS.into());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_transaction_that_pauses_turns_away_those_whose_timeout_has_passed() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        let impatient = waiter(&lane, Duration::ZERO);
-        let patient = waiter(&lane, Duration::from_millis(500));
-        settle().await;
-        let begin = Instant::now();
-        holder.keep_for_transaction(silent());
-        assert!(matches!(impatient.await.unwrap(), Err(Busy)));
-        assert_eq!(begin.elapsed().as_millis(), TRANSACTION_PAUSE_MS.into());
-        assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
-        assert_eq!(begin.elapsed().as_millis(), TRANSACTION_PAUSE_MS.into(), "refused at once");
-        assert!(matches!(patient.await.unwrap(), Err(Busy)));
-        assert_eq!(begin.elapsed().as_millis(), 500);
-        assert_eq!(lane.waiting(), 0);
-    }
-
-    /// Executes requests of one millisecond, with pauses slightly shorter than [`TRANSACTION_PAUSE_MS`].
-    async fn go_on(holder: &LaneGuard, requests: u64) {
-        for _ in 0..requests {
-            holder.resume_transaction();
-            tokio::time::sleep(Duration::from_millis(1)).await;
-            holder.keep_for_transaction(silent());
-            tokio::time::sleep(Duration::from_millis(TRANSACTION_PAUSE_MS - 1)).await;
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_transaction_that_moves_is_waited_for_even_without_a_timeout() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        let early = waiter(&lane, Duration::ZERO);
-        settle().await;
-        holder.keep_for_transaction(silent());
-        go_on(&holder, 5).await;
-        let late = waiter(&lane, Duration::ZERO);
-        go_on(&holder, 5).await;
-        assert!(!early.is_finished() && !late.is_finished());
-        drop(holder);
-        drop(early.await.unwrap().unwrap());
-        drop(late.await.unwrap().unwrap());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn nobody_waits_beyond_timeout_and_patience_for_a_transaction_that_goes_on_and_on() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        holder.keep_for_transaction(silent());
-        let begin = Instant::now();
-        let impatient = waiter(&lane, Duration::ZERO);
-        let patient = waiter(&lane, Duration::from_millis(3 * LANE_PATIENCE_MS));
-        settle().await;
-        go_on(&holder, LANE_PATIENCE_MS / TRANSACTION_PAUSE_MS - 1).await;
-        assert!(!impatient.is_finished());
-        go_on(&holder, 2).await;
-        assert!(matches!(impatient.await.unwrap(), Err(Busy)));
-        // A single long statement is part of the transaction, too.
-        holder.resume_transaction();
-        assert!(matches!(patient.await.unwrap(), Err(Busy)));
-        assert_eq!(u128::from(3 * LANE_PATIENCE_MS), begin.elapsed().as_millis());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn who_came_during_a_statement_of_a_transaction_is_refused_once_its_client_pauses() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        holder.keep_for_transaction(silent());
-        holder.resume_transaction();
-        let impatient = waiter(&lane, Duration::ZERO);
-        settle().await;
-        tokio::time::sleep(Duration::from_millis(20)).await;
-        let begin = Instant::now();
-        holder.keep_for_transaction(silent());
-        assert!(matches!(impatient.await.unwrap(), Err(Busy)));
-        assert_eq!(begin.elapsed().as_millis(), TRANSACTION_PAUSE_MS.into());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_transaction_that_ends_in_time_lets_the_waiter_in() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        holder.keep_for_transaction(silent());
-        let patient = waiter(&lane, Duration::from_millis(500));
-        settle().await;
-        tokio::time::advance(Duration::from_millis(499)).await;
-        drop(holder);
-        assert!(patient.await.unwrap().is_ok());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_waiter_that_goes_away_never_keeps_the_lane() {
-        let lane = Arc::new(Lane::default());
-        let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
-        let queued = waiter(&lane, FOREVER);
-        let granted = waiter(&lane, FOREVER);
-        settle().await;
-        queued.abort();
-        let _ = queued.await;
-        assert_eq!(lane.waiting(), 1);
-        drop(holder);
-        // The session has got the lane, but its task ends before it runs again.
-        granted.abort();
-        let _ = granted.await;
-        assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_ok());
-    }
-}
+#[path = "lane_test.rs"]
+mod tests;

@@ -144,7 +144,8 @@ impl From<sqlite::Error> for Failure {
         if error.code == STATE_DROPPED {
             return failure::NOT_LEADER.into();
         }
-        Failure { code: u64::from(error.code.unsigned_abs()), text: Cow::Owned(error.message) }
+        let code = u64::from(error.code.unsigned_abs());
+        Failure { code, text: Cow::Owned(failure::with_required_words(code, error.message)) }
     }
 }
 

@@ -84,7 +84,7 @@ pub struct Query {
     pub writes: bool,
     /// Whether the client has asked for exact values.
     pub is_exact: bool,
-    /// Savepoint of a statement that writes and returns rows.
+    /// Savepoint of a statement that may have to be undone.
     pub(super) undo_point: Option<UndoPoint>,
     names: Vec<Vec<u8>>,
     declared: Vec<Declared>,

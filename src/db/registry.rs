@@ -99,6 +99,11 @@ impl ReplicatedDatabase {
         self.proposed.load(Ordering::Acquire)
     }
 
+    /// Returns the number of the newest published transaction.
+    pub fn published(&self) -> u64 {
+        self.published.load(Ordering::Acquire)
+    }
+
     /// Must be called by the session that holds the lane when it sends a transaction to the Raft thread.
     pub fn note_proposed(&self, transaction: TransactionId) {
         self.proposed.store(transaction.number(), Ordering::Release);
@@ -191,7 +196,7 @@ impl ReplicatedDatabase {
             }
             tokio::time::sleep(Duration::from_millis(SCRATCH_CHECK_MS)).await;
         }
-        Err(failure::DATABASE_LOCKED.into())
+        Err(failure::LOCKED_BY_DISK.into())
     }
 
     /// Whether so much waits for its commit that no further transaction may begin.
@@ -215,7 +220,7 @@ impl ReplicatedDatabase {
             if self.void_count() != void_count {
                 return Err(Refused::NotLeader);
             }
-            if done(self.published.load(Ordering::Acquire)) {
+            if done(self.published()) {
                 return Ok(());
             }
             progress.await;

@@ -4,8 +4,11 @@
 //! ends, for whatever reason. But a client that gets an error instead of the rows must be able to repeat the
 //! statement. With the savepoint, the changes can be undone until the end, also in a transaction of the
 //! client.
+//!
+//! A statement that may make the schema too deep for the stack has such a savepoint, too. Its result is
+//! checked before the savepoint ends.
 
-use crate::sqlite::{self, Connection};
+use crate::sqlite::{self, Connection, Statement};
 
 /// Savepoint that must be ended with [`UndoPoint::end`].
 #[derive(Debug)]
@@ -14,6 +17,8 @@ pub struct UndoPoint {
     pub commits: bool,
     /// Number of rows that the connection had changed before.
     changes: u64,
+    /// Whether the schema must be checked unless the statement is undone.
+    checks_schema: bool,
 }
 
 /// Decision about the changes of a statement.
@@ -27,16 +32,31 @@ pub enum Ending {
     Failed,
 }
 
+/// Failure at the end of a savepoint.
+#[derive(Debug)]
+pub struct EndError {
+    /// Error for the client.
+    pub error: sqlite::Error,
+    /// Whether the connection must be closed, because a rollback has failed, for instance for lack of memory.
+    /// It has a transaction that its client does not know, or a schema that must not be used.
+    pub is_fatal: bool,
+}
+
 impl UndoPoint {
+    /// Whether a statement needs a savepoint.
+    pub fn is_needed(statement: &Statement) -> bool {
+        statement.deepens_schema() || statement.writes() && statement.column_count() > 0
+    }
+
     /// Begins the savepoint. Must be called before the first step of the statement.
-    pub fn begin(connection: &Connection) -> Result<UndoPoint, sqlite::Error> {
+    pub fn begin(connection: &Connection, statement: &Statement) -> Result<UndoPoint, sqlite::Error> {
         let (commits, changes) = (connection.autocommit(), connection.total_changes());
         connection.execute(b"SAVEPOINT dqlite_rows")?;
-        Ok(UndoPoint { commits, changes })
+        Ok(UndoPoint { commits, changes, checks_schema: statement.deepens_schema() })
     }
 
     /// Ends the savepoint after the statement was reset.
-    pub fn end(self, connection: &Connection, ending: Ending) -> Result<(), sqlite::Error> {
+    pub fn end(self, connection: &Connection, ending: Ending) -> Result<(), EndError> {
         if connection.autocommit() {
             // An error has already rolled the whole transaction back.
             return Ok(());
@@ -47,6 +67,15 @@ impl UndoPoint {
             // A commit would write pages that are the same as before, and the error would wait for the log.
             Ending::Failed => self.commits && connection.total_changes() == self.changes,
         };
+        let checked = if self.checks_schema && !undoes { connection.check_schemas() } else { Ok(()) };
+        let undoes = undoes || checked.is_err();
+        let ended = self.release(connection, undoes);
+        let leaves_danger = ended.is_err() && (self.commits || self.checks_schema && undoes);
+        let is_fatal = leaves_danger && !connection.autocommit();
+        checked.and(ended).map_err(|error| EndError { error, is_fatal })
+    }
+
+    fn release(&self, connection: &Connection, undoes: bool) -> Result<(), sqlite::Error> {
         if undoes && self.commits {
             return connection.execute(b"ROLLBACK");
         }

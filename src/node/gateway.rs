@@ -26,7 +26,6 @@ use crate::memory_budget::Charge;
 use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
 use crate::raft::{MembershipChange, Peer, Refusal, Role, ServerId};
-use crate::wire::access::Access;
 use crate::wire::changes::Position;
 use crate::wire::failure;
 use crate::wire::frame::Header;
@@ -246,9 +245,9 @@ impl Session {
     ///
     /// If leadership ends meanwhile, closes the database connection with the query: locks of a client that
     /// does not read must not prevent this node from following the next leader. If the query writes outside
-    /// of a transaction, it blocks other writers. Then it is rolled back after `patience`, which is reduced
-    /// by the time that sending has taken. A transaction of the client is rolled back if the client
-    /// accepts nothing for as long as the transaction timeout.
+    /// of a transaction, it blocks other writers. Then it is rolled back when one of them has failed and
+    /// `patience` is over, which is reduced by the time that sending has taken. A transaction of the client
+    /// is rolled back if the client accepts nothing for as long as the transaction timeout.
     async fn send_rows(
         &mut self,
         query: Option<Query>,
@@ -258,6 +257,8 @@ impl Session {
         let blocks_writers = self.connection.is_some() && query.as_ref().is_some_and(Query::blocks_writers);
         let (begin, limit) = (blocks_writers.then(Instant::now), *patience);
         let transaction_timeout = if blocks_writers { None } else { self.transaction_timeout() };
+        let refusal =
+            self.connection.as_ref().filter(|_| blocks_writers).map(|own| own.writer_refused(limit));
         let sending = self.client.send(&mut self.out);
         tokio::pin!(sending);
         let failure = tokio::select! {
@@ -278,7 +279,7 @@ impl Session {
                 self.has_timed_out = true;
                 failure::TRANSACTION_ENDED.into()
             }
-            () = async { tokio::time::sleep(limit).await }, if blocks_writers => {
+            Some(()) = async { Some(refusal?.await) } => {
                 let Some((connection, query)) = self.connection.as_mut().zip(query) else {
                     return Err(Closed);
                 };
@@ -488,7 +489,7 @@ impl Session {
             return Err(failure::ALREADY_OPEN.into());
         }
         let mut connection = DatabaseConnection::open(&self.gateway.resources, name, self.client.clone())?;
-        connection.set_read_only(self.client.access < Access::ReadWrite);
+        connection.set_access(self.client.access)?;
         self.activity.open_database(name, connection.progress());
         self.connection = Some(connection);
         response::db(&mut self.out, 0);
@@ -539,8 +540,8 @@ impl Session {
 
     /// Sends the rows of a query in chunks, and continues the query when the client has accepted a chunk. So
     /// a slow client keeps a statement open, but occupies no thread. If the statement writes, up to
-    /// [`HELD_ROWS_SIZE_MAX`] bytes are buffered until its commit. With more rows, the client must read them
-    /// within [`HELD_ROWS_PATIENCE_MS`], because it blocks all other writers.
+    /// [`HELD_ROWS_SIZE_MAX`] bytes are buffered until its commit. With more rows, the client blocks all
+    /// other writers while it reads: see [`HELD_ROWS_PATIENCE_MS`].
     async fn stream(&mut self, mut query: Query) -> Result<Result<(), Failure>, Closed> {
         let mut patience = Duration::from_millis(HELD_ROWS_PATIENCE_MS);
         let failed = loop {

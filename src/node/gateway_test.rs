@@ -3,6 +3,7 @@ use crate::config::CLIENT_DEAD_AFTER_MS;
 use crate::node::orders::Order;
 use crate::node::testing::{NodeWithoutRaft, PATIENCE, TestClient, open, pass, peer, text};
 use crate::raft::Role;
+use crate::wire::access::Access;
 use crate::wire::request::{STATUS_FORMAT, Server, Statement};
 use crate::wire::response::Response;
 use crate::wire::rows::{RowsEnd, RowsStep};
@@ -92,6 +93,8 @@ async fn a_client_that_may_only_read_cannot_write_whatever_it_sends() {
         "REINDEX",
         "ANALYZE",
         "PRAGMA user_version = 2",
+        "PRAGMA schema_version(2)",
+        "PRAGMA incremental_vacuum(1)",
         "PRAGMA writable_schema = ON",
         "PRAGMA delete_database",
         "PRAGMA optimize",
@@ -106,6 +109,25 @@ async fn a_client_that_may_only_read_cannot_write_whatever_it_sends() {
                 "{name}: {failure:?}"
             );
         }
+    }
+    for sql in [
+        "PRAGMA table_info(t)",
+        "PRAGMA main.index_list = t",
+        "PRAGMA index_xinfo(i)",
+        "PRAGMA foreign_key_check(t)",
+        "PRAGMA quick_check(5)",
+        "PRAGMA journal_mode",
+        "PRAGMA journal_mode = WAL",
+        "PRAGMA foreign_keys = ON",
+        "SELECT * FROM pragma_table_info('t'), pragma_journal_mode",
+        "EXPLAIN QUERY PLAN DELETE FROM t WHERE n = 1",
+    ] {
+        writer.exec("BEGIN IMMEDIATE").await.unwrap();
+        reader
+            .call(Request::QuerySql(text(sql)))
+            .await
+            .unwrap_or_else(|failure| panic!("{sql}: {failure:?}"));
+        writer.exec("ROLLBACK").await.unwrap();
     }
     assert_eq!(reader.exec("BEGIN; DELETE FROM t").await.unwrap_err(), MAY_ONLY_READ.into());
     reader.exec("COMMIT").await.unwrap();
@@ -332,6 +354,38 @@ async fn receive_rows(client: &mut TestClient) -> usize {
             return count;
         }
     }
+}
+
+#[tokio::test]
+async fn an_update_whose_rows_nobody_reads_is_undone_only_after_a_writer_has_waited_in_vain() {
+    let node = NodeWithoutRaft::new(&VOTERS);
+    node.set_leader(1);
+    let (mut lazy, mut other) = (node.open().await, node.open().await);
+    let rows = "WITH s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 20) \
+                INSERT INTO t SELECT 0, zeroblob(1000000) FROM s";
+    other.exec("CREATE TABLE t (n, x)").await.unwrap();
+    other.exec(rows).await.unwrap();
+    let update = || [Request::QuerySql(text("UPDATE t SET n = n + 1 RETURNING x"))];
+    lazy.send(update()).await;
+    assert!(matches!(lazy.receive().await, Some(Ok(Response::Rows(_)))));
+    pass(Duration::from_secs(60)).await;
+    assert_eq!(receive_rows(&mut lazy).await, 19, "it has held up nobody");
+
+    lazy.send(update()).await;
+    assert!(matches!(lazy.receive().await, Some(Ok(Response::Rows(_)))));
+    other.send([Request::ExecSql(text("DELETE FROM t"))]).await;
+    pass(Duration::from_secs(1)).await;
+    pass(Duration::from_secs(15)).await;
+    assert_eq!(other.receive().await.unwrap().unwrap_err(), failure::LOCKED_BY_ROWS.into());
+    // The rows that were changed twice would violate this.
+    other.exec("CREATE UNIQUE INDEX once ON t (n) WHERE n <> 1").await.unwrap();
+    let undone = loop {
+        if let Err(failure) = lazy.receive().await.unwrap() {
+            break failure;
+        }
+    };
+    assert_eq!(undone, failure::ROWS_NOT_TAKEN.into());
+    lazy.exec("DELETE FROM t").await.expect("the connection goes on");
 }
 
 /// The response to the last row comes from a statement that has ended, which cannot be undone any more.

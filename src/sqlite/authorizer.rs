@@ -14,38 +14,19 @@ use libsqlite3_sys as ffi;
 use parking_lot::Mutex;
 
 use super::conn::{Activity, Inner};
-use super::stack;
+use super::pragma::Pragma;
+use super::{Error, stack};
 use crate::config::{CHECKED_AUTHORIZATIONS, STATEMENT_STACK_RESERVE};
-
-/// Pragmas that clients may read but not set.
-const READ_ONLY_PRAGMAS: [&[u8]; 6] = [
-    b"journal_mode",
-    b"page_size",
-    b"wal_autocheckpoint",
-    b"synchronous",
-    // These limits apply to the whole process. One client could leave all others without memory.
-    b"hard_heap_limit",
-    b"soft_heap_limit",
-];
-/// Pragmas that clients can neither read nor set. The last three set variables of the whole process.
-const DENIED_PRAGMAS: [&[u8]; 7] = [
-    b"wal_checkpoint",
-    b"busy_timeout",
-    b"read_uncommitted",
-    b"locking_mode",
-    b"temp_store_directory",
-    b"data_store_directory",
-    b"lock_proxy_file",
-];
-
-/// Pragma that is ignored when it is set, because it would make every statement that sorts start threads.
-const IGNORED_PRAGMA: &[u8] = b"threads";
 
 /// Table-valued function that executes `PRAGMA optimize` when it is read.
 const OPTIMIZE_TABLE: &[u8] = b"pragma_optimize";
 
-/// Pragma of the VFS that deletes a database.
-const DELETE_DATABASE: &[u8] = b"delete_database";
+/// Virtual table of some builds of SQLite through which pages can be written. The VFS relies on their format.
+pub(super) const PAGE_TABLE: &[u8] = b"sqlite_dbpage";
+/// Names of the tables that contain the schemas.
+const SCHEMA_TABLES: [&[u8]; 4] =
+    [b"sqlite_master", b"sqlite_schema", b"sqlite_temp_master", b"sqlite_temp_schema"];
+
 /// Error message that the VFS returns, too, after other statements in the transaction. The VFS does not
 /// notice savepoints, and a rollback to one would not undo the deletion.
 const DELETE_MUST_BE_ALONE: &str =
@@ -53,36 +34,39 @@ const DELETE_MUST_BE_ALONE: &str =
 
 const TOO_DEEP: &str =
     "statement is nested too deeply: use fewer subqueries, views or triggers in each other";
-
-/// Statement that extends definitions which later statements resolve recursively.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Growth {
-    /// Creates a view in this schema.
-    View(String),
-    /// Alters this table. Contains schema and table.
-    Table(String, String),
-}
+const OF_PROCESS: &str = "not authorized: this setting would apply to the whole process of the node";
+const NEEDS_ADMIN: &str = "not authorized: only a client with the right admin may set writable_schema or \
+                           schema_version";
+const SCHEMA_IN_TRIGGER: &str = "not authorized: a trigger may not write to sqlite_schema";
 
 /// Properties of a statement that the authorizer finds while SQLite compiles it.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Properties {
+    /// Kind of the statement if it is a pragma or reads `pragma_optimize`.
+    pub(super) pragma: Option<Pragma>,
+    pub(super) begins_savepoint: bool,
+    pub(super) creates_temporary_table: bool,
+    /// Whether the statement creates a view or a virtual table, or alters a table.
+    pub(super) defines: bool,
+    /// Whether the statement inserts or updates rows of a schema table, which every CREATE does, too.
+    pub(super) writes_schema_table: bool,
+}
+
+/// State of the authorizer of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Noticed {
-    /// Whether the statement contains `PRAGMA optimize`. SQLite reports it as read-only, but it executes
-    /// ANALYZE.
-    optimize: AtomicBool,
-    /// Specific error message for a refused statement.
-    refusal: Mutex<Option<&'static str>>,
-    growth: Mutex<Option<Growth>>,
+    /// Whether the client may change the schema table. This lasts for the connection.
+    may_write_schema: AtomicBool,
+    /// Whether the library itself executes the statement, so that nothing is refused.
+    is_own: AtomicBool,
+    properties: Mutex<Properties>,
+    /// Code and message for a refused statement, if there are specific ones.
+    refusal: Mutex<Option<(c_int, &'static str)>>,
     /// Whether the statement is compiled only to examine it. Pragmas take effect during compilation, so they
     /// are suppressed in this case.
     is_dry_run: AtomicBool,
-    /// Whether the statement is a pragma that takes effect during compilation.
-    acts: AtomicBool,
-    /// Whether the statement begins a savepoint.
-    savepoint: AtomicBool,
     /// Whether a savepoint was begun in the current transaction.
     savepoint_used: AtomicBool,
-    /// Whether the statement creates a temporary table.
-    temporary_table: AtomicBool,
     /// Whether a statement of this connection has created temporary views, triggers or generated columns.
     temporary_definitions: AtomicBool,
     /// Number of calls of the authorizer.
@@ -95,37 +79,30 @@ impl Noticed {
     /// Resets the properties of the previous statement. `is_dry_run` is true if the next one is compiled only
     /// to examine it.
     pub(super) fn begin(&self, is_dry_run: bool) {
-        self.optimize.store(false, Ordering::Relaxed);
         self.is_dry_run.store(is_dry_run, Ordering::Relaxed);
-        self.acts.store(false, Ordering::Relaxed);
-        self.savepoint.store(false, Ordering::Relaxed);
-        self.temporary_table.store(false, Ordering::Relaxed);
         self.interrupted.store(false, Ordering::Relaxed);
         *self.refusal.lock() = None;
-        *self.growth.lock() = None;
-    }
-
-    /// Whether the statement contains `PRAGMA optimize`.
-    pub(super) fn optimize(&self) -> bool {
-        self.optimize.load(Ordering::Relaxed)
+        *self.properties.lock() = Properties::default();
     }
 
     /// Ends the compilation. Must be called before the next statement runs, because SQLite compiles further
-    /// statements while it executes one. Returns whether the statement is a pragma that takes effect during
-    /// compilation.
-    pub(super) fn end(&self) -> bool {
+    /// statements while it executes one.
+    pub(super) fn end(&self) -> Properties {
         self.is_dry_run.store(false, Ordering::Relaxed);
-        self.acts.load(Ordering::Relaxed)
+        *self.properties.lock()
     }
 
-    /// Whether the statement begins a savepoint.
-    pub(super) fn savepoint(&self) -> bool {
-        self.savepoint.load(Ordering::Relaxed)
+    /// Sets whether the client may change the schema table.
+    pub(super) fn set_may_write_schema(&self, may_write_schema: bool) {
+        self.may_write_schema.store(may_write_schema, Ordering::Relaxed);
     }
 
-    /// Whether the statement creates a temporary table.
-    pub(super) fn temporary_table(&self) -> bool {
-        self.temporary_table.load(Ordering::Relaxed)
+    /// Calls `execute`, whose statements are neither refused nor interrupted while they are compiled.
+    pub(super) fn as_library<T>(&self, execute: impl FnOnce() -> T) -> T {
+        self.is_own.store(true, Ordering::Relaxed);
+        let result = execute();
+        self.is_own.store(false, Ordering::Relaxed);
+        result
     }
 
     /// Records that the statement creates a temporary definition.
@@ -153,9 +130,9 @@ impl Noticed {
         self.savepoint_used.store(false, Ordering::Relaxed);
     }
 
-    /// Returns the specific error message if the statement was refused.
-    pub(super) fn refusal(&self) -> Option<&'static str> {
-        *self.refusal.lock()
+    /// Returns the specific error if the statement was refused.
+    pub(super) fn refusal(&self) -> Option<Error> {
+        self.refusal.lock().map(|(code, text)| Error::new(code, text))
     }
 
     /// Whether the progress hook has interrupted the compilation.
@@ -175,29 +152,46 @@ impl Noticed {
         calls.is_multiple_of(CHECKED_AUTHORIZATIONS)
     }
 
-    /// Returns the definition that the statement extends, if any.
-    pub(super) fn growth(&self) -> Option<Growth> {
-        self.growth.lock().take()
+    fn note(&self, change: impl FnOnce(&mut Properties)) -> c_int {
+        change(&mut self.properties.lock());
+        ffi::SQLITE_OK
     }
 
-    fn judge_pragma(&self, name: &[u8], sets: bool) -> c_int {
-        let verdict = may_run_pragma(name, sets);
-        let deletes = name.eq_ignore_ascii_case(DELETE_DATABASE);
-        if verdict != ffi::SQLITE_OK || !(sets || deletes) {
-            return verdict;
+    fn judge_pragma(&self, pragma: Pragma) -> c_int {
+        // Virtual tables execute pragmas while a statement that uses them is compiled.
+        if pragma != Pragma::Plain {
+            self.note(|found| found.pragma = Some(pragma));
         }
-        self.acts.store(true, Ordering::Relaxed);
-        if self.is_dry_run.load(Ordering::Relaxed) {
-            ffi::SQLITE_IGNORE
-        } else if deletes && self.savepoint_used() {
-            self.refuse(DELETE_MUST_BE_ALONE)
-        } else {
+        match pragma {
+            Pragma::Denied => ffi::SQLITE_DENY,
+            Pragma::ProcessSetting => self.refuse(ffi::SQLITE_AUTH, OF_PROCESS),
+            Pragma::SchemaAccess if !self.may_write_schema.load(Ordering::Relaxed) => {
+                self.refuse(ffi::SQLITE_AUTH, NEEDS_ADMIN)
+            }
+            _ if pragma.acts() && self.is_dry_run.load(Ordering::Relaxed) => ffi::SQLITE_IGNORE,
+            Pragma::DeleteDatabase if self.savepoint_used() => {
+                self.refuse(ffi::SQLITE_ERROR, DELETE_MUST_BE_ALONE)
+            }
+            _ => ffi::SQLITE_OK,
+        }
+    }
+
+    /// Decides about an INSERT or UPDATE. SQLite compiles triggers anew in the first step if they have
+    /// changed, when it is too late to prepare the check of the schema.
+    fn judge_write(&self, table: &[u8], is_in_trigger: bool) -> c_int {
+        if table.eq_ignore_ascii_case(PAGE_TABLE) {
+            ffi::SQLITE_DENY
+        } else if !SCHEMA_TABLES.iter().any(|name| table.eq_ignore_ascii_case(name)) {
             ffi::SQLITE_OK
+        } else if is_in_trigger {
+            self.refuse(ffi::SQLITE_AUTH, SCHEMA_IN_TRIGGER)
+        } else {
+            self.note(|found| found.writes_schema_table = true)
         }
     }
 
-    fn refuse(&self, text: &'static str) -> c_int {
-        *self.refusal.lock() = Some(text);
+    fn refuse(&self, code: c_int, text: &'static str) -> c_int {
+        *self.refusal.lock() = Some((code, text));
         ffi::SQLITE_DENY
     }
 }
@@ -211,14 +205,17 @@ pub(super) unsafe extern "C" fn authorize(
     action: c_int,
     first: *const c_char,
     second: *const c_char,
-    schema: *const c_char,
-    _trigger: *const c_char,
+    _schema: *const c_char,
+    trigger: *const c_char,
 ) -> c_int {
     // SAFETY: registered together with this callback. The connection that compiles the statement owns it.
     let inner = unsafe { &*inner.cast::<Inner>() };
     let noticed = inner.noticed();
+    if noticed.is_own.load(Ordering::Relaxed) {
+        return ffi::SQLITE_OK;
+    }
     if !stack::has_left(STATEMENT_STACK_RESERVE) {
-        return noticed.refuse(TOO_DEEP);
+        return noticed.refuse(ffi::SQLITE_ERROR, TOO_DEEP);
     }
     if noticed.is_hook_due() && inner.run_progress_hook(Activity::Compiling) {
         noticed.interrupted.store(true, Ordering::Relaxed);
@@ -230,40 +227,25 @@ pub(super) unsafe extern "C" fn authorize(
     let second = unsafe { bytes(second) };
     match action {
         ffi::SQLITE_ATTACH if !may_attach(first) => ffi::SQLITE_DENY,
-        ffi::SQLITE_PRAGMA => {
-            let name = first.unwrap_or_default();
-            if name.eq_ignore_ascii_case(b"optimize") {
-                noticed.optimize.store(true, Ordering::Relaxed);
-            }
-            noticed.judge_pragma(name, second.is_some())
-        }
+        ffi::SQLITE_PRAGMA => noticed.judge_pragma(Pragma::of(first.unwrap_or_default(), second)),
         ffi::SQLITE_READ if first.is_some_and(|table| table.eq_ignore_ascii_case(OPTIMIZE_TABLE)) => {
-            noticed.optimize.store(true, Ordering::Relaxed);
-            ffi::SQLITE_OK
+            noticed.note(|found| found.pragma = Some(Pragma::Optimize))
         }
-        ffi::SQLITE_SAVEPOINT => {
-            noticed.savepoint.store(first == Some(b"BEGIN"), Ordering::Relaxed);
-            ffi::SQLITE_OK
+        ffi::SQLITE_INSERT | ffi::SQLITE_UPDATE => {
+            noticed.judge_write(first.unwrap_or_default(), !trigger.is_null())
         }
+        ffi::SQLITE_SAVEPOINT => noticed.note(|found| found.begins_savepoint = first == Some(b"BEGIN")),
         ffi::SQLITE_CREATE_TEMP_TRIGGER => {
             noticed.add_temporary_definition();
             ffi::SQLITE_OK
         }
-        ffi::SQLITE_CREATE_TEMP_TABLE => {
-            noticed.temporary_table.store(true, Ordering::Relaxed);
-            ffi::SQLITE_OK
+        ffi::SQLITE_CREATE_TEMP_TABLE => noticed.note(|found| found.creates_temporary_table = true),
+        ffi::SQLITE_CREATE_TEMP_VIEW => {
+            noticed.add_temporary_definition();
+            noticed.note(|found| found.defines = true)
         }
-        ffi::SQLITE_CREATE_VIEW | ffi::SQLITE_CREATE_TEMP_VIEW => {
-            if action == ffi::SQLITE_CREATE_TEMP_VIEW {
-                noticed.add_temporary_definition();
-            }
-            // SAFETY: see `first`.
-            *noticed.growth.lock() = Some(Growth::View(name(unsafe { bytes(schema) })));
-            ffi::SQLITE_OK
-        }
-        ffi::SQLITE_ALTER_TABLE => {
-            *noticed.growth.lock() = Some(Growth::Table(name(first), name(second)));
-            ffi::SQLITE_OK
+        ffi::SQLITE_CREATE_VIEW | ffi::SQLITE_CREATE_VTABLE | ffi::SQLITE_ALTER_TABLE => {
+            noticed.note(|found| found.defines = true)
         }
         _ => ffi::SQLITE_OK,
     }
@@ -276,23 +258,8 @@ unsafe fn bytes<'a>(text: *const c_char) -> Option<&'a [u8]> {
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_bytes())
 }
 
-fn name(text: Option<&[u8]>) -> String {
-    String::from_utf8_lossy(text.unwrap_or_default()).into_owned()
-}
-
 /// Whether this file may be attached. Only the empty name is allowed, which creates a private temporary
 /// database. `None` is a name that is not a literal, and so not known here.
 fn may_attach(file: Option<&[u8]>) -> bool {
     file == Some(b"")
-}
-
-fn may_run_pragma(name: &[u8], sets: bool) -> c_int {
-    let is = |other: &&[u8]| name.eq_ignore_ascii_case(other);
-    if DENIED_PRAGMAS.iter().any(is) || (sets && READ_ONLY_PRAGMAS.iter().any(is)) {
-        ffi::SQLITE_DENY
-    } else if sets && is(&IGNORED_PRAGMA) {
-        ffi::SQLITE_IGNORE
-    } else {
-        ffi::SQLITE_OK
-    }
 }

@@ -1,7 +1,7 @@
 //! SQLite connection with the settings that a replicated database needs.
 
 use std::any::Any;
-use std::ffi::{CStr, c_int, c_void};
+use std::ffi::{CStr, CString, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::ptr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -11,17 +11,27 @@ use libsqlite3_sys as ffi;
 use parking_lot::{Mutex, ReentrantMutex};
 
 use super::authorizer::{self, Noticed};
-use super::{Error, Guard, Prepared, Statement, Step, connection_guard, copy_text, initialize, json};
+use super::schema_check::Checked;
+use super::{Error, Guard, Prepared, Statement, Step};
+use super::{connection_guard, copy_text, initialize, json, version_number};
 use crate::config::{COMPOUND_TERMS_MAX, EXPRESSION_DEPTH_MAX, LIKE_PATTERN_MAX, TRIGGER_DEPTH_MAX};
 use crate::lock_order::{CONNECTION, Ordered};
 
 /// `SQLITE_OPEN_EXRESCODE`, which the bindings do not contain yet. Older versions of SQLite ignore it.
 const OPEN_EXRESCODE: c_int = 0x0200_0000;
 
+/// First version of SQLite that knows `PRAGMA writable_schema=RESET`. Older ones take the word for OFF.
+const RESET_VERSION_NUMBER: u32 = 3_037_000;
+/// Length of a file name that is too long for every VFS.
+const IMPOSSIBLE_NAME_LEN: usize = 8192;
+/// Number of databases that a client may attach with an older version: one less than SQLite's default, so
+/// that [`Inner::fail_to_attach`] has room.
+const OLD_ATTACHED_MAX: c_int = 9;
+
 /// Settings of a connection. As in C, it does not checkpoint when it is closed, and checks foreign keys. The
 /// other settings protect the process against clients: no extensions, no FTS3 tokenizers at addresses that
 /// clients choose, and, with `DEFENSIVE`, no changes of the schema table and of the tables of virtual tables,
-/// whose content SQLite trusts.
+/// whose content SQLite trusts: see [`Connection::set_may_write_schema`].
 const OPTIONS: [(c_int, c_int); 5] = [
     (ffi::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1),
     (ffi::SQLITE_DBCONFIG_ENABLE_FKEY, 1),
@@ -43,6 +53,7 @@ const LIMITS: [(c_int, c_int); 4] = [
 #[derive(Debug)]
 pub struct Connection {
     pub(super) inner: Arc<Inner>,
+    pub(super) checked: Mutex<Checked>,
 }
 
 /// Kind of transaction that is open on the main database.
@@ -157,10 +168,7 @@ impl Inner {
     /// one.
     pub(super) fn compile_error(&self) -> Error {
         let error = self.last_error();
-        match self.noticed.refusal() {
-            Some(text) if error.primary_code() == ffi::SQLITE_AUTH => Error::new(ffi::SQLITE_ERROR, text),
-            _ => error,
-        }
+        self.noticed.refusal().filter(|_| error.primary_code() == ffi::SQLITE_AUTH).unwrap_or(error)
     }
 
     pub(super) fn check(&self, code: c_int) -> Result<(), Error> {
@@ -176,13 +184,53 @@ impl Inner {
         if unsafe { ffi::sqlite3_txn_state(self.handle, c"main".as_ptr()) } != ffi::SQLITE_TXN_NONE {
             return Ok(());
         }
-        let current = epoch.current.load(Ordering::Acquire);
-        let reset = c"PRAGMA writable_schema=RESET".as_ptr();
-        // SAFETY: the handle is open and locked. Callback and message may be NULL.
-        let code = unsafe { ffi::sqlite3_exec(self.handle, reset, None, ptr::null_mut(), ptr::null_mut()) };
-        self.check(code)?;
-        epoch.parsed.store(current, Ordering::Release);
-        Ok(())
+        // The VFS refuses its locks while the epoch is stale, and some versions of ATTACH read the schema.
+        let stale = epoch.parsed.swap(epoch.current.load(Ordering::Acquire), Ordering::AcqRel);
+        self.forget_schema().inspect_err(|_| epoch.parsed.store(stale, Ordering::Release))
+    }
+
+    /// Discards the cached schema, so that the next statement reads it. The caller must hold the lock.
+    pub(super) fn forget_schema(&self) -> Result<(), Error> {
+        if version_number() < RESET_VERSION_NUMBER {
+            return self.fail_to_attach();
+        }
+        // RESET also turns the setting off.
+        let is_writable = self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, -1)?;
+        self.check(self.execute_own(c"PRAGMA writable_schema=RESET"))?;
+        self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, is_writable).map(drop)
+    }
+
+    /// Attaches a file that cannot be opened, after which SQLite discards all cached schemas. Before 3.37
+    /// this is the only way that needs no write, and keeps temporary tables and an open transaction.
+    fn fail_to_attach(&self) -> Result<(), Error> {
+        let name = "x".repeat(IMPOSSIBLE_NAME_LEN);
+        let attach = CString::new(format!("ATTACH '{name}' AS {name}")).expect("the text has no NUL");
+        self.set_limit(ffi::SQLITE_LIMIT_ATTACHED, OLD_ATTACHED_MAX + 1);
+        let code = self.execute_own(&attach);
+        self.set_limit(ffi::SQLITE_LIMIT_ATTACHED, OLD_ATTACHED_MAX);
+        if code & 0xff == ffi::SQLITE_CANTOPEN { Ok(()) } else { Err(self.last_error()) }
+    }
+
+    /// Executes a statement that clients may not execute. The caller must hold the lock.
+    fn execute_own(&self, sql: &CStr) -> c_int {
+        self.noticed.as_library(|| {
+            // SAFETY: the handle is open and locked. Callback and message may be NULL.
+            unsafe { ffi::sqlite3_exec(self.handle, sql.as_ptr(), None, ptr::null_mut(), ptr::null_mut()) }
+        })
+    }
+
+    /// Turns an option on (1) or off (0), or leaves it (-1). Returns its value. The caller must hold the
+    /// lock.
+    fn option(&self, option: c_int, mut value: c_int) -> Result<c_int, Error> {
+        // SAFETY: the handle is open and locked. The options of this file take an int and a pointer to int.
+        self.check(unsafe { ffi::sqlite3_db_config(self.handle, option, value, &raw mut value) })?;
+        Ok(value)
+    }
+
+    /// Sets a limit. The caller must hold the lock.
+    fn set_limit(&self, limit: c_int, value: c_int) {
+        // SAFETY: the handle is open and locked. SQLite ignores unknown limits.
+        unsafe { ffi::sqlite3_limit(self.handle, limit, value) };
     }
 
     /// Calls the progress hook. Returns whether the statement must be interrupted.
@@ -243,6 +291,7 @@ impl Connection {
                 schema_epoch: OnceLock::new(),
                 _keep_alive: keep_alive,
             }),
+            checked: Mutex::default(),
         };
         connection.inner.check(code)?;
         connection.configure()?;
@@ -254,26 +303,51 @@ impl Connection {
         let handle = self.inner.handle;
         // SAFETY: the handle is open and locked.
         unsafe { ffi::sqlite3_extended_result_codes(handle, 1) };
-        self.execute(b"PRAGMA synchronous=OFF")?;
-        // `PRAGMA wal_autocheckpoint` keeps SQLite's default, which clients see in C, too. It has no effect,
-        // because the VFS refuses the lock for checkpoints.
-        let unused = ptr::null_mut::<c_int>();
-        for (option, on) in OPTIONS {
-            // SAFETY: these options take an int and a pointer to int, which may be NULL.
-            let code = unsafe { ffi::sqlite3_db_config(handle, option, on, unused) };
-            self.inner.check(code)?;
+        if version_number() < RESET_VERSION_NUMBER {
+            self.inner.set_limit(ffi::SQLITE_LIMIT_ATTACHED, OLD_ATTACHED_MAX);
         }
         for (limit, value) in LIMITS {
-            // SAFETY: the handle is open and locked. SQLite ignores unknown limits.
-            unsafe { ffi::sqlite3_limit(handle, limit, value) };
+            self.inner.set_limit(limit, value);
+        }
+        let is_malformed = self.turn_syncs_off()?;
+        // `PRAGMA wal_autocheckpoint` keeps SQLite's default, which clients see in C, too. It has no effect,
+        // because the VFS refuses the lock for checkpoints.
+        for (option, on) in OPTIONS {
+            self.inner.option(option, on)?;
         }
         self.remove_fts3_tokenizer()?;
         // SAFETY: the handle is open and locked.
         self.inner.check(unsafe { json::bound_paths(handle) })?;
+        if is_malformed {
+            self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)?;
+            self.inner.forget_schema()?;
+        }
         let inner = Arc::as_ptr(&self.inner).cast_mut();
         // SAFETY: the `Arc` outlives the handle.
         let code = unsafe { ffi::sqlite3_set_authorizer(handle, Some(authorizer::authorize), inner.cast()) };
         self.inner.check(code)
+    }
+
+    /// Turns syncs off, for which SQLite reads the schema. If that is malformed, reads it with
+    /// `writable_schema` and returns true. Such a database must open, so that a client can repair it.
+    fn turn_syncs_off(&self) -> Result<bool, Error> {
+        let execute = || self.execute(b"PRAGMA synchronous=OFF");
+        match execute() {
+            Err(error) if error.primary_code() == ffi::SQLITE_CORRUPT => {
+                self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)?;
+                execute().map(|()| true)
+            }
+            executed => executed.map(|()| false),
+        }
+    }
+
+    /// Sets whether the client may set `writable_schema` and `schema_version`, and write to the tables behind
+    /// virtual tables. Such a client can corrupt its database, as with plain SQLite.
+    pub fn set_may_write_schema(&self, may_write_schema: bool) -> Result<(), Error> {
+        let _guard = self.inner.enter();
+        self.inner.option(ffi::SQLITE_DBCONFIG_DEFENSIVE, c_int::from(!may_write_schema))?;
+        self.inner.noticed.set_may_write_schema(may_write_schema);
+        Ok(())
     }
 
     /// Removes the function that returns the address of a tokenizer and installs tokenizers at any address.
@@ -336,6 +410,14 @@ impl Connection {
             ffi::SQLITE_TXN_READ => TransactionState::Read,
             _ => TransactionState::None,
         }
+    }
+
+    /// Whether a write transaction is open on the database with this name in the connection.
+    pub(super) fn writes_to(&self, schema: &[u8]) -> bool {
+        let Ok(schema) = CString::new(schema) else { return false };
+        let _guard = self.inner.enter();
+        // SAFETY: the handle is open and locked, and the name ends with a NUL.
+        unsafe { ffi::sqlite3_txn_state(self.inner.handle, schema.as_ptr()) == ffi::SQLITE_TXN_WRITE }
     }
 
     /// Whether the connection may have temporary views, triggers or generated columns.

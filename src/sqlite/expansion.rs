@@ -5,11 +5,10 @@
 //! copies, and SQLite cannot be interrupted while it makes them. So the size is estimated before. The
 //! estimate counts every occurrence of a name, also that of a column, so it can be too high.
 
-use super::nesting::{Token, Tokens};
+use super::tokens::{Token, Tokens, name_hash};
 use super::{Connection, Error, Step, Value};
 use crate::config::{EXPANSION_PASSES, LONG_COMPILATION_SIZE};
 use std::collections::{HashMap, HashSet};
-use std::hash::{BuildHasher, RandomState};
 
 /// Largest size that is distinguished.
 const SIZE_MAX: usize = 1 << 28;
@@ -21,7 +20,6 @@ const SCHEMA: &[u8] = b"SELECT type, tbl_name, sql FROM main.sqlite_schema \
 /// Definitions in the schema of a database that make statements much longer.
 #[derive(Debug, Default)]
 pub struct Definitions {
-    hasher: RandomState,
     sizes: Sizes,
 }
 
@@ -67,8 +65,8 @@ impl Definitions {
             let (Value::Text(kind), Value::Text(table), Value::Text(sql)) = (kind, table, sql) else {
                 continue;
             };
-            let mut parts = definitions.parts(sql, Extent::Definition);
-            let name = definitions.key(table);
+            let mut parts = Definitions::parts(sql, Extent::Definition);
+            let name = name_hash(table);
             if kind == b"table" {
                 // A statement can use every column.
                 parts[0].uses = parts[1..].iter().map(|column| column.name).collect();
@@ -114,7 +112,7 @@ impl Definitions {
     pub fn size_with(&self, sql: &[u8]) -> usize {
         match self.sizes.is_empty() && is_short_without_definitions(sql) {
             true => 0,
-            false => self.size_of(&self.parts(sql, Extent::Statement)),
+            false => self.size_of(&Definitions::parts(sql, Extent::Statement)),
         }
     }
 
@@ -128,7 +126,7 @@ impl Definitions {
     }
 
     /// Divides a text into its parts. The first part is outside of all definitions.
-    fn parts(&self, sql: &[u8], extent: Extent) -> Vec<Part> {
+    fn parts(sql: &[u8], extent: Extent) -> Vec<Part> {
         let mut parts = vec![Part::default()];
         let mut levels = vec![Level { part: 0, first: None }];
         let (mut last, mut len, mut tokens) = (Token::Other, 0, Tokens::of(sql));
@@ -155,11 +153,11 @@ impl Definitions {
                     levels.push(Level { part, first: None });
                 }
                 Token::Close if is_inner => drop(levels.pop()),
-                _ if text == b"," => level.first = None,
+                Token::Comma => level.first = None,
                 _ if text.eq_ignore_ascii_case(b"WITH") => level.first = None,
                 _ if text.eq_ignore_ascii_case(b"RECURSIVE") => level.first = None,
                 _ if text.len() > 1 || !text[0].is_ascii_punctuation() => {
-                    let name = self.key(text);
+                    let name = name_hash(text);
                     level.first.get_or_insert(name);
                     parts[level.part].uses.push(name);
                 }
@@ -168,14 +166,6 @@ impl Definitions {
             last = token;
         }
         parts
-    }
-
-    /// Returns the hash of a name. Of a name with quotes in it, only the part before them counts, because
-    /// [`Tokens`] divides it there.
-    fn key(&self, name: &[u8]) -> u64 {
-        let mut pieces = name.split(|byte| matches!(byte, b'\'' | b'"' | b'`' | b'[' | b']'));
-        let name = pieces.find(|piece| !piece.is_empty()).unwrap_or_default();
-        self.hasher.hash_one(name.to_ascii_lowercase())
     }
 }
 

@@ -1,5 +1,5 @@
 //! Safe interface to SQLite's C API: connections, statements, errors. This module executes no SQL except the
-//! settings of a connection, and knows nothing of replication.
+//! settings of a connection and queries of its schema, and knows nothing of replication.
 //!
 //! **Threads.** Connections are opened with `SQLITE_OPEN_NOMUTEX`. Every call for a connection or one of its
 //! statements takes the lock of that connection, so all types can be moved between threads and shared. The
@@ -8,24 +8,28 @@
 //! replaces the locks of the connections.
 
 mod authorizer;
+mod chain;
 mod complete;
 mod conn;
 mod expansion;
 mod heap;
 mod json;
 mod nesting;
+mod pragma;
+mod schema_check;
 mod stack;
 mod stmt;
 mod table;
+mod tokens;
 
 pub use complete::is_complete;
 pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
 pub use expansion::Definitions;
 pub use heap::{available_memory, limit_heap};
-pub use nesting::has_statement;
 pub use stack::thread_begins;
 pub use stmt::{Prepared, Run, Statement, Step, Value};
 pub use table::{Cell, Rows, Table};
+pub use tokens::has_statement;
 
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::OnceLock;

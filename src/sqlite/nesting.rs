@@ -1,242 +1,334 @@
-//! Limits for nested statements, so that SQLite does not exhaust the stack of a client thread.
+//! Estimate of the stack that SQLite needs for a statement, so that it does not exhaust that of a client
+//! thread.
 //!
-//! SQLite resolves chains of common table expressions, views and generated columns recursively, and calls the
-//! authorizer only afterwards. The length of the text limits the depth of the recursion. The stack per byte
-//! of text was measured, see [`NESTED_TEXT_MAX`]. Texts with little nesting may have any length.
+//! SQLite has no limit for chains of common table expressions, views and generated columns, for subqueries in
+//! FROM and for COLLATE, and resolves them recursively without calling the authorizer. It also inserts their
+//! expressions into each other, beyond its limit for the depth of an expression. Only depth counts here:
+//! lists, and definitions beside each other, may have any length.
+//!
+//! The sizes are the largest that were measured with SQLite 3.34, 3.40 and 3.54 on x86-64, rounded up.
 
-use crate::config::{COLLATIONS_MAX, NESTED_GENERATED_TEXT_MAX, NESTED_TEXT_MAX, NESTING_MAX};
+use super::chain::{self, Link};
+use super::tokens::{Token, Tokens, name_hash};
+use crate::config::{EXPRESSION_DEPTH_MAX, STATEMENT_STACK_RESERVE};
 
-/// Nesting in the first statement of a text.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Nesting {
-    /// Length of the statement in bytes.
-    len: usize,
-    /// Number of common table expressions and generated columns: `AS (`, with or without MATERIALIZED.
-    definitions: usize,
-    /// Highest number of parentheses that are open at the same time.
-    depth: usize,
-    /// Number of COLLATE operators. Each is a level of nesting that SQLite does not count in the depth of an
-    /// expression.
-    collations: usize,
-    /// Whether the statement creates or alters a table.
-    is_table: bool,
-}
+/// Stack in bytes that each of four parts of one compilation may need: the statement, the temporary views,
+/// the other views, and the generated columns of a table.
+pub(super) const STACK_MAX: usize = STATEMENT_STACK_RESERVE / 4;
 
-/// Whether the stack is sufficient for the first statement of `sql`, however it is nested.
+/// Stack for a subquery, a definition, a function or a CASE, in bytes.
+const LEVEL_STACK: usize = 128 * size_of::<usize>();
+/// Stack for an operator in bytes.
+const OPERATOR_STACK: usize = 88 * size_of::<usize>();
+/// Stack for a COLLATE, and for a column by which tables are joined, in bytes.
+const TERM_STACK: usize = 16 * size_of::<usize>();
+/// Largest number of operators in each other that SQLite accepts. It counts anew after each COLLATE.
+const OPERATORS_MAX: usize = EXPRESSION_DEPTH_MAX as usize;
+/// Largest number of definitions, and of names in them, that are kept for one text. Further names make the
+/// estimate higher, and further definitions do not fit.
+const NAMES_MAX: usize = 1 << 20;
+
+/// Whether the stack is sufficient for the first statement of `sql`.
 pub(super) fn fits(sql: &[u8]) -> bool {
-    sql.len() <= NESTED_GENERATED_TEXT_MAX || count(sql).fits()
+    // No byte needs more than a level.
+    sql.len() <= STACK_MAX / LEVEL_STACK || Nesting::of(sql, false).stack() <= STACK_MAX
 }
 
 /// Whether the first statement contains common table expressions or generated columns.
 pub(super) fn has_definitions(sql: &[u8]) -> bool {
-    count(sql).definitions > 0
+    Nesting::of(sql, false).parts.len() > 1
 }
 
-/// Whether a table's definition may grow by `by` bytes.
-pub(super) fn table_may_grow(definition: &[u8], by: usize) -> bool {
-    let mut nesting = count(definition);
-    nesting.len += by;
-    nesting.fits()
+/// Returns name, stack and used names of a statement in a schema.
+pub(super) fn link(sql: &[u8]) -> Link {
+    let nesting = Nesting::of(sql, true);
+    let mut link = Link { name: nesting.parts[0].name, stack: nesting.stack(), ..Link::default() };
+    for part in nesting.parts {
+        link.uses.extend(part.uses);
+        link.may_use_all |= part.may_use_all;
+    }
+    link.uses.sort_unstable();
+    link.uses.dedup();
+    link.uses.shrink_to_fit();
+    link
 }
 
-impl Nesting {
-    fn fits(self) -> bool {
-        let len_max = if self.is_table { NESTED_GENERATED_TEXT_MAX } else { NESTED_TEXT_MAX };
-        let nests_little = self.definitions <= NESTING_MAX && self.depth <= NESTING_DEPTH_MAX;
-        self.collations <= COLLATIONS_MAX && (self.len <= len_max || nests_little)
+/// Reason why a level was opened.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    #[default]
+    Plain,
+    Case,
+    /// Common table expression or generated column.
+    Definition,
+    /// Columns of a table.
+    Columns,
+    /// Columns by which tables are joined.
+    Using,
+}
+
+/// The statement itself, a pair of parentheses, or a CASE.
+#[derive(Debug, Default)]
+struct Level<'a> {
+    kind: Kind,
+    /// Number of the part to which the level belongs.
+    part: usize,
+    /// Name of the definition that may follow: the first name of a column, or the last name before AS.
+    name: Option<&'a [u8]>,
+    /// Whether the last tokens were `AS`, or `AS [NOT] MATERIALIZED`.
+    is_after_as: bool,
+    /// Operators of the current item of a list.
+    operators: usize,
+    collations: usize,
+    /// Greatest stack for the operators of an earlier item.
+    item_stack: usize,
+    /// Stack for the conditions of joins that SQLite makes itself.
+    join_stack: usize,
+    /// Stack of the two deepest levels in this one.
+    inner: [usize; 2],
+    is_query: bool,
+}
+
+impl Level<'_> {
+    fn end_item(&mut self) {
+        let operators = self.operators.min(OPERATORS_MAX.saturating_mul(self.collations + 1));
+        let stack = operators.saturating_mul(OPERATOR_STACK);
+        let stack = stack.saturating_add(self.collations.saturating_mul(TERM_STACK));
+        self.item_stack = self.item_stack.max(stack);
+        (self.operators, self.collations, self.name) = (0, 0, None);
+        if self.kind == Kind::Using {
+            self.join_stack = self.join_stack.saturating_add(TERM_STACK);
+        }
+    }
+
+    fn stack(&mut self) -> usize {
+        self.end_item();
+        // The expressions of a subquery in FROM are inserted into those of the query.
+        let second = if self.is_query { self.inner[1] } else { 0 };
+        let all = [self.item_stack, self.join_stack, self.inner[0], second];
+        all.into_iter().fold(LEVEL_STACK, usize::saturating_add)
     }
 }
 
-/// Depth of parentheses that needs a few megabytes of stack at most. It was the limit of SQLite's parser
-/// until 3.46.
-const NESTING_DEPTH_MAX: usize = 100;
+/// Nesting in the first statement of a text.
+struct Nesting<'a> {
+    /// The statement without its definitions, followed by these.
+    parts: Vec<Link>,
+    /// Innermost open level.
+    level: Level<'a>,
+    /// Levels around it.
+    outer: Vec<Level<'a>>,
+    /// Number of names in `parts`.
+    names: usize,
+    /// Whether the names outside of definitions are kept, too.
+    keeps_all_names: bool,
+    /// Whether the name of what the statement creates is known.
+    is_named: bool,
+    /// Whether the next parenthesis begins the columns of a table.
+    expects_columns: bool,
+}
 
-fn count(sql: &[u8]) -> Nesting {
-    let mut nesting = Nesting::default();
-    let (mut open, mut words, mut creates, mut is_trigger) = (0usize, 0, false, false);
-    // The last two tokens identify definitions and the end of a trigger.
-    let (mut before, mut last) = (Token::Other, Token::Other);
-    let mut rest = Tokens::of(sql);
-    while let Some(token) = rest.next() {
-        match token {
-            Token::Open => {
-                open += 1;
-                nesting.depth = nesting.depth.max(open);
-                let defines = last == Token::As || (last == Token::Materialized && before != Token::Other);
-                nesting.definitions += usize::from(defines);
+impl<'a> Nesting<'a> {
+    fn of(sql: &'a [u8], keeps_all_names: bool) -> Nesting<'a> {
+        let mut nesting = Nesting {
+            parts: vec![Link::default()],
+            level: Level::default(),
+            outer: Vec::new(),
+            names: 0,
+            keeps_all_names,
+            is_named: false,
+            expects_columns: false,
+        };
+        let (mut tokens, mut words, mut is_trigger) = (Tokens::of(sql), 0, false);
+        let (mut before, mut last) = (Token::Other, Token::Other);
+        while let Some(token) = tokens.next() {
+            if token == Token::Semicolon {
+                nesting.close_cases();
+                // A trigger contains statements. It ends with an END after a semicolon.
+                let ends = !is_trigger || (before, last) == (Token::Semicolon, Token::End);
+                match words {
+                    0 => continue,
+                    _ if ends && nesting.outer.is_empty() => break,
+                    _ => {}
+                }
             }
-            Token::Close => open = open.saturating_sub(1),
-            // A trigger contains statements. It ends with an END after a semicolon.
-            Token::Semicolon if !is_trigger || last == Token::TriggerEnd => break,
-            Token::Collate => nesting.collations += 1,
-            Token::Create | Token::Alter if words == 0 => creates = true,
-            Token::Table if creates && words <= 2 => nesting.is_table = true,
-            Token::Trigger if creates && words <= 2 => is_trigger = true,
+            // The longest beginning is EXPLAIN QUERY PLAN CREATE TEMP TRIGGER.
+            is_trigger |= words < 6 && tokens.last().eq_ignore_ascii_case(b"TRIGGER");
+            nesting.add(token, last, tokens.last_name());
+            if nesting.outer.len() > STACK_MAX / LEVEL_STACK || nesting.parts.len() > NAMES_MAX {
+                nesting.level.item_stack = usize::MAX;
+                break;
+            }
+            (before, last, words) = (last, token, words + 1);
+        }
+        while nesting.close() {}
+        nesting.parts[0].stack = nesting.level.stack();
+        nesting
+    }
+
+    /// Returns the stack in bytes that the statement needs at most.
+    fn stack(&self) -> usize {
+        self.parts[0].stack.saturating_add(chain::deepest(self.parts[1..].iter(), STACK_MAX / 64))
+    }
+
+    fn add(&mut self, token: Token, last: Token, name: Option<&'a [u8]>) {
+        if !self.is_named && matches!(token, Token::As | Token::Open | Token::Using) {
+            (self.parts[0].name, self.is_named) = (name_hash(self.level.name.unwrap_or_default()), true);
+        }
+        let is_after_as = self.level.is_after_as;
+        self.level.is_after_as =
+            token == Token::As || is_after_as && matches!(token, Token::Not | Token::Materialized);
+        // A name after AS is an alias or a type.
+        if let Some(name) = name.filter(|_| !is_after_as && token != Token::As) {
+            self.note_name(name);
+        }
+        let is_case = self.level.kind == Kind::Case;
+        // END is the name of a column where an operand must follow.
+        let follows_operand = matches!(last, Token::Other | Token::Close | Token::End);
+        match token {
+            Token::Open if is_after_as && self.level.name.is_some() => self.open(Kind::Definition),
+            Token::Open if last == Token::Using => self.open(Kind::Using),
+            Token::Open if self.expects_columns => self.open(Kind::Columns),
+            Token::Open => self.open(Kind::Plain),
+            Token::Case => self.open(Kind::Case),
+            Token::End if is_case && follows_operand => drop(self.close()),
+            Token::Close => {
+                self.close_cases();
+                self.close();
+            }
+            Token::Comma | Token::Semicolon => {
+                self.close_cases();
+                self.level.end_item();
+            }
+            Token::Branch if is_case => self.level.end_item(),
+            Token::Operator | Token::Not => self.level.operators += 1,
+            Token::Collate => self.level.collations += 1,
+            Token::Natural => self.level.join_stack = self.level.join_stack.max(OPERATORS_MAX * TERM_STACK),
+            Token::Select => self.level.is_query = true,
+            Token::Table => self.expects_columns = true,
+            Token::As => self.expects_columns = false,
             _ => {}
         }
-        let after_semicolon = last == Token::Semicolon && token == Token::End;
-        words += 1;
-        (before, last) = (last, if after_semicolon { Token::TriggerEnd } else { token });
-    }
-    nesting.len = rest.offset;
-    nesting
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Token {
-    Open,
-    Close,
-    Semicolon,
-    As,
-    Collate,
-    Not,
-    Materialized,
-    Create,
-    Alter,
-    Table,
-    Trigger,
-    End,
-    /// END after a semicolon.
-    TriggerEnd,
-    Other,
-}
-
-/// Tokens of SQL, as far as they matter for nesting. Blanks and comments are not tokens.
-pub(super) struct Tokens<'a> {
-    sql: &'a [u8],
-    /// Offset of the last token.
-    start: usize,
-    /// Offset after the last token.
-    offset: usize,
-}
-
-impl<'a> Tokens<'a> {
-    /// Returns the tokens of a text.
-    pub(super) fn of(sql: &'a [u8]) -> Tokens<'a> {
-        Tokens { sql, start: 0, offset: 0 }
     }
 
-    /// Returns the text of the last token.
-    pub(super) fn last(&self) -> &'a [u8] {
-        &self.sql[self.start..self.offset]
-    }
-
-    pub(super) fn next(&mut self) -> Option<Token> {
-        loop {
-            let rest = &self.sql[self.offset..];
-            let (len, token) = match rest {
-                [] | [0, ..] => return None,
-                [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => (1, None),
-                [b'-', b'-', ..] => (length_until(rest, 2, b"\n"), None),
-                [b'/', b'*', ..] => (length_until(rest, 2, b"*/"), None),
-                [b'(', ..] => (1, Some(Token::Open)),
-                [b')', ..] => (1, Some(Token::Close)),
-                [b';', ..] => (1, Some(Token::Semicolon)),
-                [b'[', ..] => (length_until(rest, 1, b"]"), Some(Token::Other)),
-                // A doubled quote is treated as the beginning of another text, which gives the same result.
-                [quote @ (b'\'' | b'"' | b'`'), ..] => (length_until(rest, 1, &[*quote]), Some(Token::Other)),
-                [first, ..] if is_word(*first) => {
-                    let len = rest.iter().position(|b| !is_word(*b)).unwrap_or(rest.len());
-                    (len, Some(word(&rest[..len])))
-                }
-                _ => (1, Some(Token::Other)),
-            };
-            self.start = self.offset;
-            self.offset += len;
-            if token.is_some() {
-                return token;
-            }
+    fn note_name(&mut self, name: &'a [u8]) {
+        if self.level.kind != Kind::Columns || self.level.name.is_none() {
+            self.level.name = Some(name);
+        }
+        if self.level.part > 0 || self.keeps_all_names {
+            let part = &mut self.parts[self.level.part];
+            self.names += 1;
+            if self.names <= NAMES_MAX { part.uses.push(name_hash(name)) } else { part.may_use_all = true }
         }
     }
-}
 
-/// Whether a text contains more than blanks, comments and semicolons.
-pub fn has_statement(sql: &[u8]) -> bool {
-    let mut tokens = Tokens::of(sql);
-    std::iter::from_fn(|| tokens.next()).any(|token| token != Token::Semicolon)
-}
+    fn open(&mut self, kind: Kind) {
+        let mut part = self.level.part;
+        if kind == Kind::Definition {
+            part = self.parts.len();
+            self.parts.push(Link { name: name_hash(self.level.name.unwrap_or_default()), ..Link::default() });
+        }
+        self.expects_columns = false;
+        self.outer.push(std::mem::replace(&mut self.level, Level { kind, part, ..Level::default() }));
+    }
 
-/// Returns the length of `text` up to the first `end` at or after `start`, including `end`. Returns the whole
-/// length if there is none.
-fn length_until(text: &[u8], start: usize, end: &[u8]) -> usize {
-    let found = text[start..].windows(end.len()).position(|window| window == end);
-    found.map_or(text.len(), |position| start + position + end.len())
-}
+    /// Closes the innermost level. Returns false if that is the statement itself.
+    fn close(&mut self) -> bool {
+        let Some(outer) = self.outer.pop() else { return false };
+        let mut closed = std::mem::replace(&mut self.level, outer);
+        let (stack, inner) = (closed.stack(), self.level.inner);
+        match closed.kind {
+            Kind::Definition => self.parts[closed.part].stack = stack,
+            Kind::Using => self.level.join_stack = self.level.join_stack.saturating_add(closed.join_stack),
+            _ => self.level.inner = [inner[0].max(stack), inner[1].max(inner[0].min(stack))],
+        }
+        true
+    }
 
-fn is_word(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
-}
-
-fn word(text: &[u8]) -> Token {
-    const WORDS: [(&[u8], Token); 9] = [
-        (b"AS", Token::As),
-        (b"COLLATE", Token::Collate),
-        (b"NOT", Token::Not),
-        (b"MATERIALIZED", Token::Materialized),
-        (b"CREATE", Token::Create),
-        (b"ALTER", Token::Alter),
-        (b"TABLE", Token::Table),
-        (b"TRIGGER", Token::Trigger),
-        (b"END", Token::End),
-    ];
-    let found = WORDS.iter().find(|(known, _)| text.eq_ignore_ascii_case(known));
-    found.map_or(Token::Other, |(_, token)| *token)
+    /// Closes each CASE whose END was taken for a name.
+    fn close_cases(&mut self) {
+        while self.level.kind == Kind::Case && self.close() {}
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn definitions(sql: &str) -> usize {
-        count(sql.as_bytes()).definitions
+    fn definitions(sql: &str) -> Vec<u64> {
+        Nesting::of(sql.as_bytes(), false).parts[1..].iter().map(|part| part.name).collect()
     }
 
-    #[test]
-    fn what_nests_is_counted_and_what_looks_like_it_is_not() {
-        assert_eq!(definitions("WITH a AS (SELECT 1), b AS MATERIALIZED (SELECT 2) SELECT 1"), 2);
-        assert_eq!(definitions("with a(x) as not materialized(values(1)), b as/**/(select 1) select 1"), 2);
-        assert_eq!(definitions("CREATE TABLE t(a, b AS (a), c INT GENERATED ALWAYS AS(b+1) STORED)"), 2);
-        assert_eq!(definitions("SELECT ' AS (', \"AS (\", [AS (], `AS (` -- AS (\n /* AS ( */, 1 AS x"), 0);
-        assert_eq!(definitions("SELECT 1; WITH a AS (SELECT 1) SELECT 2"), 0, "the first statement only");
-        assert_eq!(definitions("SELECT 'it''s; AS (' || (1) AS x"), 0);
-        assert_eq!(count(b"SELECT ((1)), (SELECT (2))").depth, 2);
+    fn list(count: usize, item: impl Fn(usize) -> String) -> String {
+        (1..=count).map(item).collect::<Vec<_>>().join(", ")
     }
 
-    #[test]
-    fn a_statement_ends_where_sqlite_ends_it() {
-        let length = |sql: &str| count(sql.as_bytes()).len;
-        assert_eq!(length("SELECT ';' ; SELECT 2"), 12);
-        let trigger = "CREATE TEMP TRIGGER g AFTER INSERT ON t BEGIN SELECT CASE 1 WHEN 1 THEN 2 END; \
-                       DELETE FROM t; END;";
-        assert_eq!(length(&format!("{trigger} SELECT 1")), trigger.len());
-        assert_eq!(length("SELECT 1\0; SELECT 2"), 8);
-    }
+    /// Number of levels that no stack has room for.
+    const MANY: usize = STACK_MAX / LEVEL_STACK + 1;
 
     #[test]
-    fn only_long_texts_that_nest_are_refused() {
-        let chain = |count: usize| -> String {
-            let parts = (1..count).map(|i| format!(", a{i} AS (SELECT x FROM a{})", i - 1));
-            format!("WITH a0(x) AS (SELECT 1){} SELECT 1", parts.collect::<String>())
-        };
-        let long = format!("INSERT INTO t VALUES {}(1)", "('AS (('),".repeat(100_000));
-        assert!(fits(long.as_bytes()) && fits(chain(5000).as_bytes()));
-        assert!(!fits(chain(20_000).as_bytes()));
-        let nested = format!("SELECT * FROM {}t{}", "(SELECT*FROM ".repeat(30_000), ")".repeat(30_000));
-        assert!(!fits(nested.as_bytes()));
-        assert!(!fits(format!("SELECT 1{}", " COLLATE a".repeat(200_000)).as_bytes()));
-        let column = |i: usize| format!(", c{i} AS (c{}{})", i - 1, "+1".repeat(900));
-        let table = |count| format!("CREATE TABLE t(c0{})", (1..count).map(column).collect::<String>());
-        assert!(fits(table(10).as_bytes()) && !fits(table(30).as_bytes()));
-        assert!(!table_may_grow(table(18).as_bytes(), 4096) && table_may_grow(b"CREATE TABLE t(a)", 1 << 20));
-    }
-
-    #[test]
-    fn a_tail_of_blanks_and_comments_is_no_statement() {
-        for empty in ["", " ;\n; ", "-- SELECT 1", "/* SELECT 1", "/* a */ ; -- b\n", "\0SELECT 1"] {
-            assert!(!has_statement(empty.as_bytes()), "{empty:?}");
+    fn definitions_are_found_with_their_names_and_what_looks_like_them_is_not() {
+        let both = [name_hash(b"a"), name_hash(b"with")];
+        for sql in [
+            "WITH a AS (SELECT 1), with AS MATERIALIZED (SELECT 2) SELECT 1",
+            "with recursive [A](x) as not materialized(values(1)), 'with' as/**/(select 1) select 1",
+            "CREATE TABLE t(b, a AS (b), with INT(1, 2) GENERATED ALWAYS AS(a + 1) STORED)",
+            "CREATE TABLE t AS SELECT (WITH a AS (SELECT 1), with(x) AS (SELECT 1) SELECT 1)",
+        ] {
+            assert_eq!(definitions(sql), both, "{sql}");
         }
-        for full in ["SELECT 1", ";;x", "/**/'", "-", "*/"] {
-            assert!(has_statement(full.as_bytes()), "{full:?}");
+        assert_eq!(definitions("SELECT ' AS (', \"AS (\", [AS (], `AS (` -- AS (\n /* AS ( */, 1 AS x"), []);
+        assert_eq!(link(b"CREATE VIEW IF NOT EXISTS \"V\"(a) AS SELECT 1").name, name_hash(b"v"));
+        assert_eq!(link(b"CREATE VIRTUAL TABLE v USING fts5(a)").name, name_hash(b"v"));
+    }
+
+    #[test]
+    fn only_the_first_statement_counts_and_it_ends_where_sqlite_ends_it() {
+        let deep = format!("SELECT {}1{}", "(".repeat(MANY), ")".repeat(MANY));
+        let trigger = "CREATE TEMP TRIGGER g AFTER INSERT ON t BEGIN SELECT CASE 1 WHEN 1 THEN 2 END;";
+        for before in ["SELECT 1;", "SELECT 1\0", &format!("{trigger} END;")] {
+            assert!(fits(format!("{before} {deep}").as_bytes()), "{before}");
+        }
+        let explained = format!("EXPLAIN QUERY PLAN {trigger}");
+        for before in
+            [";", "SELECT ';' UNION", "SELECT $a(;) UNION", "SELECT @a(') UNION", trigger, &explained]
+        {
+            assert!(!fits(format!("{before} {deep}").as_bytes()), "{before}");
+        }
+    }
+
+    #[test]
+    fn long_statements_fit_if_they_are_not_deep() {
+        let ids = list(50_000, |n| n.to_string());
+        let branches = "WHEN a = 1 AND b THEN c || d ".repeat(5000);
+        for sql in [
+            format!("INSERT INTO t VALUES {}", list(100_000, |n| format!("('AS ((', -{n})"))),
+            format!("WITH {} SELECT 1 IN ({ids})", list(MANY, |n| format!("c{n} AS (SELECT a + 1 FROM t)"))),
+            format!(
+                "WITH c0 AS (SELECT 1), {} SELECT 1",
+                list(5000, |n| format!("c{n} AS (FROM c{})", n - 1))
+            ),
+            format!("WITH {} SELECT 1", list(30, |n| format!("c{n} AS (CASE {branches} END c{})", n - 1))),
+            format!("CREATE TABLE t(j, {})", list(1999, |n| format!("g{n} AS (j{})", " + 1".repeat(20)))),
+            format!("SELECT {}", list(MANY, |_| "CASE WHEN a THEN b ISNULL END COLLATE nocase".into())),
+        ] {
+            assert!(fits(sql.as_bytes()), "{}", &sql[..80]);
+        }
+    }
+
+    #[test]
+    fn deep_statements_do_not_fit() {
+        let sum = "+1".repeat(900);
+        for sql in [
+            format!("WITH {} SELECT 1", list(MANY, |n| format!("c{n} AS (SELECT x FROM 'C{}')", n + 1))),
+            format!("WITH {} SELECT 1", list(20, |n| format!("c{n} AS (SELECT x{sum} x FROM c{})", n - 1))),
+            format!("SELECT * FROM {}t{}", "(SELECT*FROM ".repeat(MANY), ")".repeat(MANY)),
+            format!("SELECT * FROM {}t{}", format!("(SELECT (x{sum}) x, 1 FROM ").repeat(20), ")".repeat(20)),
+            format!("SELECT 1{}", " COLLATE a".repeat(200_000)),
+            format!("SELECT 1{}", format!("{} COLLATE a", " ISNULL".repeat(900)).repeat(20)),
+            format!("CREATE TABLE t(c0, {})", list(20, |n| format!("c{n} INT AS (c{}{sum})", n - 1))),
+        ] {
+            assert!(!fits(sql.as_bytes()), "{}", &sql[..80]);
         }
     }
 }

@@ -175,7 +175,6 @@ fn pragmas_and_attach_cannot_change_what_replication_depends_on() {
         "PRAGMA hard_heap_limit = 100000".into(),
         "PRAGMA main.Soft_Heap_Limit(1)".into(),
         "PRAGMA temp_store_directory = '/'".into(),
-        "PRAGMA temp_store_directory".into(),
         "PRAGMA data_store_directory = '/'".into(),
     ];
     for sql in &denied {
@@ -186,8 +185,8 @@ fn pragmas_and_attach_cannot_change_what_replication_depends_on() {
     {
         connection.execute(sql.as_bytes()).unwrap();
     }
-    connection.execute(b"PRAGMA threads = 8").unwrap();
-    assert_eq!(first(&connection, "PRAGMA threads"), 0);
+    connection.execute(b"PRAGMA threads = 2; PRAGMA temp_store_directory").unwrap();
+    assert_eq!(first(&connection, "PRAGMA threads"), 2);
     connection.execute(b"ATTACH '' AS x; CREATE TABLE x.t(a); DETACH x; VACUUM").unwrap();
     assert_eq!(first(&connection, "PRAGMA synchronous"), 0);
 }
@@ -250,7 +249,7 @@ fn a_statement_keeps_its_connection_open_and_moves_between_threads() {
 }
 
 #[test]
-fn tokenizers_have_no_address_and_the_schema_table_cannot_be_written() {
+fn tokenizers_have_no_address_and_the_schema_table_is_written_only_with_a_permission() {
     let (_directory, connection) = connection();
     for sql in ["SELECT fts3_tokenizer('simple')", "SELECT fts3_tokenizer(?)", "SELECT fts3_tokenizer(?, ?)"]
     {
@@ -260,11 +259,21 @@ fn tokenizers_have_no_address_and_the_schema_table_cannot_be_written() {
     connection
         .execute(b"CREATE VIRTUAL TABLE f USING fts4(x, tokenize=porter); INSERT INTO f VALUES('a')")
         .unwrap();
-    connection.execute(b"PRAGMA writable_schema = ON").unwrap();
+    for sql in ["PRAGMA writable_schema = ON", "PRAGMA main.Writable_Schema(2)", "PRAGMA schema_version = 7"]
+    {
+        let error = connection.execute(sql.as_bytes()).unwrap_err();
+        assert!(error.code == ffi::SQLITE_AUTH && error.message.contains("admin"), "{sql}: {error}");
+    }
+    connection.execute(b"PRAGMA writable_schema = OFF; PRAGMA schema_version").unwrap();
     for sql in ["DELETE FROM sqlite_schema", "DELETE FROM f_content", "SELECT load_extension('x')"] {
         assert!(connection.execute(sql.as_bytes()).is_err(), "{sql}");
     }
     assert_eq!(first(&connection, "SELECT count(*) FROM f WHERE f MATCH 'a'"), 1);
+    connection.set_may_write_schema(true).unwrap();
+    connection
+        .execute(b"DELETE FROM f_content; PRAGMA writable_schema = ON; DELETE FROM sqlite_schema")
+        .unwrap();
+    assert!(connection.execute(b"SELECT fts3_tokenizer('simple')").is_err());
 }
 
 #[test]
@@ -305,23 +314,24 @@ fn json_functions_create_what_sqlite_creates_up_to_a_bound() {
 }
 
 #[test]
-fn views_and_generated_columns_cannot_outgrow_the_stack() {
-    let (_directory, connection) = connection();
-    let view = |name: &str, size: usize| {
-        let text = "x".repeat(size);
-        connection.execute(format!("CREATE VIEW {name} AS SELECT '{text}' AS a").as_bytes())
-    };
-    view("small", 1000).unwrap();
-    let mut prepared = prepare(&connection, "CREATE VIEW late AS SELECT 1 AS a");
-    view("large", 200_000).unwrap();
-    let error = view("more", 70_000).unwrap_err();
-    assert!(error.message.contains("all views together"), "{error}");
-    assert_eq!(prepared.step().unwrap(), Step::Done);
-    connection.execute(b"DROP VIEW large").unwrap();
-    view("more", 70_000).unwrap();
-    connection.execute(b"CREATE TABLE t(c0)").unwrap();
-    let column = |i: usize| format!("ALTER TABLE t ADD COLUMN c{i} AS (c{}{})", i - 1, "+1".repeat(900));
-    let failed = (1..40).find_map(|i| connection.execute(column(i).as_bytes()).err()).unwrap();
-    assert!(failed.message.contains("a table with generated columns"), "{failed}");
-    connection.execute(b"DROP TABLE t").unwrap();
+fn a_forgotten_schema_is_read_again_and_all_other_state_of_the_connection_stays() {
+    for (setting, value) in [("writable_schema", 1), ("query_only", 1), ("foreign_keys", 0)] {
+        let (_directory, connection) = connection();
+        connection.set_may_write_schema(true).unwrap();
+        let attach: String = (0..9).map(|number| format!("ATTACH '' AS a{number};")).collect();
+        let script = format!(
+            "CREATE TABLE t(old); CREATE TEMP TABLE kept AS SELECT 7; {attach} PRAGMA writable_schema = ON;
+             UPDATE sqlite_master SET sql = 'CREATE TABLE t(new)'; PRAGMA {setting} = {value}; BEGIN"
+        );
+        connection.execute(script.as_bytes()).unwrap();
+        // Old versions must keep the last place free.
+        let _ = connection.execute(b"ATTACH '' AS last");
+        let mut old = prepare(&connection, "SELECT old FROM t");
+        connection.inner.forget_schema().unwrap();
+        assert_eq!(old.step().unwrap_err().message, "no such column: old");
+        assert_eq!(first(&connection, "SELECT count(new) FROM t"), 0);
+        assert_eq!(first(&connection, "SELECT * FROM kept"), 7);
+        assert_eq!(first(&connection, &format!("PRAGMA {setting}")), value);
+        assert!(!connection.autocommit());
+    }
 }

@@ -7,15 +7,13 @@ use std::sync::Arc;
 
 use libsqlite3_sys as ffi;
 
-use super::authorizer::Growth;
+use super::authorizer::Properties;
 use super::conn::Inner;
-use super::{Error, Guard, nesting};
-use crate::config::VIEWS_TEXT_MAX;
+use super::pragma::Pragma;
+use super::{Error, Guard, nesting, tokens};
 
-const TOO_NESTED: &str = "statement too long for the common table expressions, generated columns or \
-                          subqueries that it nests: split it, or create temporary tables";
-const TOO_LONG: &str = "the definitions of all views together, or of a table with generated columns, would \
-                        become too long: drop some of them";
+const TOO_NESTED: &str = "statement is nested too deeply: use fewer common table expressions, generated \
+                          columns or subqueries in each other";
 
 /// End of SQLite's message for tables that belong to itself or to a module.
 const MAY_NOT_BE_DROPPED: &str = "may not be dropped";
@@ -26,9 +24,8 @@ pub struct Statement {
     raw: *mut ffi::sqlite3_stmt,
     inner: Arc<Inner>,
     writes: bool,
-    growth: Option<Growth>,
-    /// Whether this is a pragma that takes effect during compilation. False for EXPLAIN.
-    acts: bool,
+    deepens_schema: bool,
+    pragma: Option<Pragma>,
     begins_savepoint: bool,
 }
 
@@ -97,7 +94,7 @@ impl Statement {
             // none of this name, and the statement must do nothing. This flag hides such tables.
             code = compile(ffi::SQLITE_PREPARE_NO_VTAB);
         }
-        let acts = inner.noticed().end();
+        let found = inner.noticed().end();
         inner.resume_hook_panic();
         if code != ffi::SQLITE_OK {
             return Err(inner.compile_error());
@@ -106,18 +103,23 @@ impl Statement {
         if raw.is_null() {
             return Ok(Prepared { statement: None, tail_offset });
         }
-        if inner.noticed().temporary_table() && nesting::has_definitions(sql) {
+        if found.creates_temporary_table && nesting::has_definitions(sql) {
             inner.noticed().add_temporary_definition();
         }
         // SAFETY: `raw` was compiled above.
-        let readonly = unsafe { ffi::sqlite3_stmt_readonly(raw) } != 0;
-        let writes = !readonly || inner.noticed().optimize();
-        let growth = inner.noticed().growth();
-        let begins_savepoint = inner.noticed().savepoint();
+        let is_explained = unsafe { ffi::sqlite3_stmt_isexplain(raw) } != 0;
         // SAFETY: `raw` was compiled above.
-        let acts = acts && unsafe { ffi::sqlite3_stmt_isexplain(raw) } == 0;
-        let inner = Arc::clone(inner);
-        let statement = Statement { raw, inner, writes, growth, acts, begins_savepoint };
+        let readonly = unsafe { ffi::sqlite3_stmt_readonly(raw) } != 0;
+        // EXPLAIN executes nothing of its statement.
+        let found = if is_explained { Properties::default() } else { found };
+        let writes = match found.pragma {
+            Some(Pragma::Optimize) => true,
+            Some(Pragma::JournalMode | Pragma::JournalModeWal) => false,
+            _ => !readonly && !is_explained,
+        };
+        let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows(sql));
+        let (inner, Properties { pragma, begins_savepoint, .. }) = (Arc::clone(inner), found);
+        let statement = Statement { raw, inner, writes, deepens_schema, pragma, begins_savepoint };
         Ok(Prepared { statement: Some(statement), tail_offset })
     }
 
@@ -127,15 +129,32 @@ impl Statement {
         self.writes
     }
 
+    /// Whether a client that must not change a database may execute this statement. Unlike
+    /// [`Statement::writes`], this is also right for a pragma that has not taken effect.
+    pub fn only_reads(&self) -> bool {
+        !self.writes && !self.pragma.is_some_and(Pragma::may_change_database)
+    }
+
+    /// Whether this statement can lengthen a chain of definitions, so that
+    /// [`Connection::check_schemas`](super::Connection::check_schemas) must follow it.
+    pub fn deepens_schema(&self) -> bool {
+        self.deepens_schema
+    }
+
+    /// Whether this is `PRAGMA journal_mode = WAL`, which has no effect and always returns the same row.
+    pub fn asks_for_wal(&self) -> bool {
+        self.pragma == Some(Pragma::JournalModeWal)
+    }
+
     /// Whether this is a pragma that takes effect during compilation.
     pub fn acts(&self) -> bool {
-        self.acts
+        self.pragma.is_some_and(Pragma::acts)
     }
 
     /// Compiles a pragma again, which now takes effect. The result must be executed instead of this
     /// statement. Returns `None` for other statements.
     pub fn acting(&self) -> Result<Option<Statement>, Error> {
-        if !self.acts {
+        if !self.acts() {
             return Ok(None);
         }
         Ok(Statement::prepare(&self.inner, &self.sql()?, false)?.statement)
@@ -251,9 +270,6 @@ impl Statement {
     /// Executes one step. The caller must hold the lock of the connection.
     fn make_step(&self) -> Result<Step, Error> {
         self.inner.refresh_schema()?;
-        if let Some(growth) = &self.growth {
-            self.check_growth(growth)?;
-        }
         // SAFETY: the statement exists as long as `self`, and the caller holds the lock.
         let code = unsafe { ffi::sqlite3_step(self.raw) };
         self.inner.resume_hook_panic();
@@ -267,39 +283,6 @@ impl Statement {
             }
             _ => Err(self.inner.last_error()),
         }
-    }
-
-    /// Refuses a statement that would make definitions too long which others resolve recursively.
-    #[cold]
-    fn check_growth(&self, growth: &Growth) -> Result<(), Error> {
-        // SAFETY: the statement exists as long as `self`.
-        let text = unsafe { ffi::sqlite3_sql(self.raw) };
-        // SAFETY: the text is NULL, or valid as long as the statement.
-        let own = if text.is_null() { 0 } else { unsafe { CStr::from_ptr(text) }.count_bytes() };
-        let quoted = |name: &str| format!("\"{}\"", name.replace('"', "\"\""));
-        let (sql, name) = match growth {
-            Growth::View(schema) => {
-                let views = format!("SELECT total(length(sql)) FROM {}.sqlite_schema", quoted(schema));
-                (format!("{views} WHERE type = 'view' AND ?1 IS ?1"), "")
-            }
-            Growth::Table(schema, table) => {
-                let tables = format!("SELECT sql FROM {}.sqlite_schema", quoted(schema));
-                (format!("{tables} WHERE type = 'table' AND name = ?1 COLLATE NOCASE"), table.as_str())
-            }
-        };
-        let Some(mut query) = Statement::prepare(&self.inner, sql.as_bytes(), false)?.statement else {
-            return Ok(());
-        };
-        query.bind(1, Value::Text(name.as_bytes()))?;
-        if query.make_step()? == Step::Done {
-            return Ok(());
-        }
-        let fits = match query.read_column(0)? {
-            Value::Real(views) => views as usize + own <= VIEWS_TEXT_MAX,
-            Value::Text(definition) => nesting::table_may_grow(definition, own),
-            _ => true,
-        };
-        if fits { Ok(()) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_LONG)) }
     }
 
     /// Reads a column. The caller must hold the lock of the connection, which the functions for
@@ -372,6 +355,12 @@ impl Drop for Statement {
         // SAFETY: no other code uses the statement.
         unsafe { ffi::sqlite3_finalize(self.raw) };
     }
+}
+
+/// Whether the first statement of a text inserts or updates rows, and is no CREATE or DROP.
+fn changes_rows(sql: &[u8]) -> bool {
+    let first = tokens::first_word(sql);
+    ["INSERT", "REPLACE", "UPDATE", "WITH"].iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 /// Converts the number of a column for SQLite. A number that is too large becomes -1, for which SQLite

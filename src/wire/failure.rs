@@ -1,5 +1,9 @@
 //! Failures that the server itself returns, each with its code and its exact text, because clients compare
 //! both. Failures from SQLite carry SQLite's extended code and message and are not listed here.
+//!
+//! Juju, LXD and Incus repeat a transaction only if the text of its failure contains "database is locked". So
+//! the text of every failure with `SQLITE_BUSY` begins with these words. The compiler checks the list, and
+//! [`with_required_words`] adds them to the texts of SQLite.
 
 /// Code for a database that DUMP does not find. It is not a code of SQLite.
 pub const CODE_NOT_FOUND: u64 = 1002;
@@ -35,12 +39,31 @@ pub struct Failure {
     pub text: &'static str,
 }
 
+/// Words with which the text of `SQLITE_BUSY` and of its extended codes begins.
+const LOCKED: &str = "database is locked";
+
+const fn has_required_words(code: u64, text: &str) -> bool {
+    let (text, words, mut same) = (text.as_bytes(), LOCKED.as_bytes(), 0);
+    while same < text.len() && same < words.len() && text[same] == words[same] {
+        same += 1;
+    }
+    code & 0xff != BUSY || same == words.len()
+}
+
+/// Returns the text of an error of SQLite with the words that clients expect for its code.
+#[cfg(feature = "node")]
+pub fn with_required_words(code: u64, text: String) -> String {
+    if has_required_words(code, &text) { text } else { format!("{LOCKED}: {text}") }
+}
+
 // The list is complete, although only C returns some of these failures: clients may know all of them.
 macro_rules! failures {
     ($($(#[doc = $doc:literal])+ $name:ident = $code:expr, $text:literal;)*) => {
         $($(#[doc = $doc])+
         #[allow(dead_code)]
         pub const $name: Failure = Failure { code: $code, text: $text };)*
+
+        $(const _: () = assert!(has_required_words($code, $text), $text);)*
 
         /// Every failure of this list.
         #[cfg(feature = "internals")]
@@ -63,24 +86,41 @@ failures! {
     /// TRANSFER after which this node is still the leader.
     TRANSFER_FAILED = ERROR, "leadership transfer failed";
     /// OPEN on a connection that has already opened a database.
-    ALREADY_OPEN = BUSY, "a database for this connection is already open";
+    ALREADY_OPEN = BUSY, "database is locked: a database for this connection is already open";
     /// Statement that ran into a checkpoint.
-    CHECKPOINT_IN_PROGRESS = BUSY, "checkpoint in progress";
+    CHECKPOINT_IN_PROGRESS = BUSY, "database is locked: checkpoint in progress";
     /// QUERY or QUERY_SQL with a statement that writes outside a transaction, whose client did not read the
-    /// rows in time. The statement was rolled back, because other clients could not write meanwhile.
+    /// rows in time. The statement was rolled back, because another writer had waited for it in vain.
     ROWS_NOT_TAKEN = ABORT, "statement undone: its rows were not read in time, and others could not write; \
         read them as they come, or write within a transaction";
     /// Statement beyond the limit of long statements that may run at the same time. The client may try again.
-    TOO_MANY_STATEMENTS = BUSY, "too many statements run for long at the same time: try again later";
-    /// Writer that waited longer than its busy timeout for the transaction or statement of another client.
+    TOO_MANY_STATEMENTS = BUSY, "database is locked: too many statements run for long at the same time: \
+        try again later";
+    /// Writer without a busy timeout that met the open transaction of another client.
     DATABASE_LOCKED = BUSY, "database is locked";
+    /// Writer that waited in vain for the open transaction of another client.
+    LOCKED_BY_TRANSACTION = BUSY, "database is locked: the write has waited for the open transaction of \
+        another client: try again when that has ended; the table dqlite_connections shows the client";
+    /// Writer that waited in vain for a statement of another client.
+    LOCKED_BY_STATEMENT = BUSY, "database is locked: the write has waited for a statement that another \
+        client is executing: try again when that has ended; the table dqlite_statements shows it";
+    /// Writer that waited in vain for a client that reads the rows of a write, or rows in its transaction.
+    LOCKED_BY_ROWS = BUSY, "database is locked: the write has waited for another client to read the rows of \
+        its statement: try again; the table dqlite_connections shows the client";
+    /// Writer that waited for the backlog of commits, which made no progress.
+    LOCKED_BY_BACKLOG = BUSY, "database is locked: the write has waited for a backlog of commits that does \
+        not move: check disks and network of the servers with `dqlite status`";
+    /// Writer that waited in vain for the scratch file of disk mode to take pages.
+    LOCKED_BY_DISK = BUSY, "database is locked: the write has waited for the disk of the node to take the \
+        pages of earlier transactions: try again later";
     /// Read transaction during which so much was written that its snapshot was discarded.
-    VIEW_LOST = BUSY_SNAPSHOT, "too much was written since this read began: end the transaction, repeat it";
+    VIEW_LOST = BUSY_SNAPSHOT, "database is locked: too much was written since this read began: \
+        end the transaction, repeat it";
     /// First request after a client was silent in a transaction for too long. The connection is closed
     /// afterwards.
     TRANSACTION_ENDED = ABORT_ROLLBACK, "the transaction was rolled back: its client was silent for too long";
     /// ADD, ASSIGN or REMOVE while another configuration change is uncommitted.
-    CHANGE_IN_PROGRESS = BUSY, "a configuration change is already in progress";
+    CHANGE_IN_PROGRESS = BUSY, "database is locked: a configuration change is already in progress";
     /// PREPARE without memory for another statement.
     STATEMENT_NOT_ADDED = NOMEM, "stmt registry add failed";
     /// Request or response for which there is not enough memory.
@@ -197,8 +237,8 @@ mod tests {
             (NONEMPTY_TAIL, 1, "nonempty statement tail"),
             (BIND_PARAMETERS, 1, "bind parameters"),
             (ROWS_YIELDED, 1, "rows yielded when none expected for EXEC request"),
-            (ALREADY_OPEN, 5, "a database for this connection is already open"),
-            (CHECKPOINT_IN_PROGRESS, 5, "checkpoint in progress"),
+            (ALREADY_OPEN, 5, "database is locked: a database for this connection is already open"),
+            (CHECKPOINT_IN_PROGRESS, 5, "database is locked: checkpoint in progress"),
             (DATABASE_LOCKED, 5, "database is locked"),
             (NO_DATABASE, 12, "no database opened"),
             (NO_STATEMENT, 12, "no statement with the given id"),
@@ -209,6 +249,17 @@ mod tests {
         ] {
             assert_eq!(failure, Failure { code, text });
         }
+    }
+
+    #[test]
+    fn every_busy_text_of_sqlite_gets_the_words_for_which_programs_repeat_a_transaction() {
+        let sent = |code, text: &str| with_required_words(code, text.to_owned());
+        for code in [5, 261, 517] {
+            assert_eq!(sent(code, "cannot open savepoint"), "database is locked: cannot open savepoint");
+            assert_eq!(sent(code, "database"), "database is locked: database");
+            assert_eq!(sent(code, "database is locked"), "database is locked");
+        }
+        assert_eq!(sent(6, "database table is locked"), "database table is locked");
     }
 
     #[test]

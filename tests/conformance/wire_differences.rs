@@ -194,6 +194,33 @@ pub const DIFFERENCES: &[Difference] = &[
         why: "R 12: INTERRUPT stops a running query, and how far it got by then is a matter of timing",
     },
     Difference {
+        case: "open-twice",
+        step: 4,
+        instead: Instead::Frame(|_| {
+            failure(5, "database is locked: a database for this connection is already open")
+        }),
+        why: "every text of SQLITE_BUSY has the words for which programs repeat a transaction",
+    },
+    Difference {
+        case: "busy-timeout",
+        step: 11,
+        instead: Instead::Frame(|_| {
+            let text = "database is locked: the write has waited for the open transaction of another client: \
+                        try again when that has ended; the table dqlite_connections shows the client";
+            failure(5, text)
+        }),
+        why: "a write that has waited says for what",
+    },
+    Difference {
+        case: "pragmas",
+        step: 8,
+        instead: Instead::Frame(|_| {
+            let (name, types) = (b"journal_mode\0\0\0\0", 3u64.to_le_bytes());
+            frame(7, &[&1u64.to_le_bytes(), name, &types, b"wal\0\0\0\0\0", &[0xff; 8]])
+        }),
+        why: "many programs begin with PRAGMA journal_mode=wal, which changes nothing",
+    },
+    Difference {
         case: "dump",
         step: 8,
         // Offset 32 is where the first page begins.

@@ -24,30 +24,9 @@ fn exec(sql: &str) -> Request {
 fn writes(client: &mut Client) -> bool {
     match client.exec("INSERT INTO other VALUES (1)") {
         Ok(_) => true,
-        Err(Failure { code: 5, message }) if message == "database is locked" => false,
+        Err(Failure { code: 5, message }) if message.starts_with("database is locked") => false,
         Err(failure) => panic!("{failure:?}"),
     }
-}
-
-#[test]
-fn an_update_whose_rows_nobody_reads_is_undone_and_says_so() {
-    let (_directory, node) = node();
-    let (mut lazy, mut other) = (open(&node), open(&node));
-    other.exec("CREATE TABLE t (n INTEGER, x); CREATE TABLE other (n INTEGER)").unwrap();
-    let rows = "WITH RECURSIVE s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 40) \
-                INSERT INTO t SELECT i, randomblob(1000000) FROM s";
-    other.exec(rows).unwrap();
-    lazy.send(Request::QuerySql(text("UPDATE t SET n = 0 RETURNING x", &[]))).unwrap();
-    std::thread::sleep(Duration::from_millis(300));
-    while !writes(&mut other) {}
-    assert_eq!(other.integer("SELECT count(*) FROM t WHERE n > 0"), 40);
-    let refused = lazy.receive_rows().unwrap_err();
-    assert_eq!(refused.code, 4);
-    assert!(refused.message.starts_with("statement undone"), "{}", refused.message);
-    assert_eq!(lazy.integer("SELECT count(*) FROM t WHERE n > 0"), 40, "the connection goes on");
-    // A client that reads them gets them all.
-    assert_eq!(lazy.query("UPDATE t SET n = 0 WHERE n <= 10 RETURNING x").unwrap().len(), 10);
-    assert_eq!(other.integer("SELECT count(*) FROM t WHERE n = 0"), 10);
 }
 
 #[test]
@@ -67,18 +46,22 @@ fn rows_that_nobody_reads_leave_an_open_transaction_as_it_was() {
 }
 
 #[test]
-fn a_write_beside_a_statement_that_never_ends_is_told_that_the_database_is_locked() {
-    let (_directory, node) = node();
-    let (mut endless, mut other) = (open(&node), open(&node));
-    other.exec("CREATE TABLE other (n)").unwrap();
-    let insert = "INSERT INTO other SELECT sum(n) FROM (WITH RECURSIVE q(n) AS \
-                  (SELECT 1 UNION ALL SELECT n + 1 FROM q) SELECT n FROM q)";
-    endless.send(exec(insert)).unwrap();
-    std::thread::sleep(Duration::from_millis(300));
-    assert!(!writes(&mut other));
-    assert_eq!(other.integer("SELECT count(*) FROM other"), 0);
-    endless.send(Request::Interrupt { db: 0 }).unwrap();
-    while !writes(&mut other) {}
+fn a_write_waits_for_a_long_statement_and_reads_do_not() {
+    for begin in ["", "BEGIN IMMEDIATE"] {
+        let work = Uninterruptible::new();
+        let (_directory, node) = node();
+        let (mut slow, mut writer, mut reader) = (open(&node), open(&node), open(&node));
+        slow.exec(&format!("CREATE TABLE other (n); {begin}")).unwrap();
+        let end = if begin.is_empty() { "" } else { "COMMIT" };
+        slow.send(exec(&format!("INSERT INTO other SELECT {}; {end}", work.expression()))).unwrap();
+        work.wait_until_begun(1);
+        writer.send(exec("INSERT INTO other VALUES (1)")).unwrap();
+        std::thread::sleep(Duration::from_millis(700));
+        assert_eq!(reader.integer("SELECT count(*) FROM other"), 0);
+        work.end();
+        assert!(matches!(writer.receive(), Ok(Response::Result(_))), "{begin}");
+        assert_eq!(reader.integer("SELECT count(*) FROM other"), 2);
+    }
 }
 
 #[test]

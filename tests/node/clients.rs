@@ -107,8 +107,8 @@ fn node_with_pages() -> (tempfile::TempDir, TestNode, Client) {
 }
 
 fn lost_view() -> Failure {
-    let message = "too much was written since this read began: end the transaction, repeat it".into();
-    Failure { code: 517, message }
+    let cause = "too much was written since this read began: end the transaction, repeat it";
+    Failure { code: 517, message: format!("database is locked: {cause}") }
 }
 
 #[test]

@@ -18,6 +18,7 @@ mod metrics;
 mod replication;
 mod roles;
 mod rust_client;
+mod schema;
 mod server;
 mod single_node;
 mod sqllogictest;

@@ -158,7 +158,9 @@ fn a_writer_waits_for_an_open_transaction_up_to_the_busy_timeout() {
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
     a.exec("BEGIN IMMEDIATE").unwrap();
     let begin = Instant::now();
-    assert_eq!(b.exec("INSERT INTO t VALUES (2)"), Err(failure(5, "database is locked")));
+    let Failure { code, message } = b.exec("INSERT INTO t VALUES (2)").unwrap_err();
+    assert!(code == 5 && message.starts_with("database is locked: "), "{message}");
+    assert!(message.contains("open transaction of another client"), "{message}");
     assert!(begin.elapsed() >= Duration::from_millis(300));
     node.node.set_busy_timeout(30_000).unwrap();
     b.send(Request::ExecSql(text("INSERT INTO t VALUES (3)", &[]))).unwrap();

@@ -100,7 +100,7 @@ impl DatabaseConnection {
             let prepared = prepared.map_err(|error| self.explain(error.into()))?;
             let tail = offset + prepared.tail_offset;
             match prepared.statement {
-                Some(statement) if self.is_read_only && (statement.writes() || statement.acts()) => {
+                Some(statement) if self.is_read_only && !statement.only_reads() => {
                     return Err(failure::MAY_ONLY_READ.into());
                 }
                 Some(statement) => return Ok((Some(statement), tail)),
