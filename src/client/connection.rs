@@ -60,6 +60,8 @@ pub(crate) struct Connection {
     pub(crate) sent_at: Instant,
     /// Extensions of the protocol that the server has granted.
     options: Options,
+    /// Limit for waits that was sent last.
+    patience: Option<Duration>,
     /// State that the server has reported last.
     state: ConnectionState,
     /// Last response to EXEC or EXEC_SQL.
@@ -86,6 +88,12 @@ pub(crate) struct Connection {
 struct Prepared {
     id: u32,
     params: u64,
+}
+
+/// Returns the last part of a time limit, which is left for the way of a refusal from the server: a tenth, but
+/// enough for a busy machine, and no more than any network needs.
+pub(crate) fn answer_margin(limit: Duration) -> Duration {
+    (limit / 10).clamp(Duration::from_millis(50).min(limit / 2), Duration::from_secs(1))
 }
 
 pub(crate) fn unexpected(response: &Response) -> CallError {
@@ -130,6 +138,7 @@ impl Connection {
             used_at: Instant::now(),
             sent_at: Instant::now(),
             options: Options::default(),
+            patience: None,
             state: ConnectionState::default(),
             last_result: ExecResult::default(),
             has_sent_statement: false,
@@ -184,7 +193,7 @@ impl Connection {
     /// them also takes over the row id of the last INSERT.
     pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        let options = Options { exact_values: true, reports_state: true };
+        let options = Options { exact_values: true, reports_state: true, limits_waits: true };
         self.push(&Request::Open { name, flags: 0, vfs: Bytes::new() })?;
         let opened = self.call(&Request::Options { options, last_insert_id }).await;
         // The response to OPTIONS follows.
@@ -199,6 +208,19 @@ impl Connection {
                 Ok(())
             }
             answer => only_from_c(answer),
+        }
+    }
+
+    /// Lets the next statement wait for other writers only so long that its refusal arrives before the
+    /// deadline. That names the cause, and a timeout would leave open whether the statement is committed.
+    pub(crate) fn limit_wait(&mut self, deadline: Instant) {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let margin = answer_margin(remaining);
+        let patience = remaining.saturating_sub(margin);
+        if self.options.limits_waits && self.patience.is_none_or(|sent| sent.abs_diff(patience) > margin / 4)
+        {
+            let wait_ms = patience.as_millis().try_into().unwrap_or(u32::MAX);
+            self.patience = self.push(&Request::Patience { wait_ms }).ok().map(|()| patience);
         }
     }
 
@@ -334,7 +356,8 @@ impl Connection {
         database: &str,
     ) -> Result<(Option<Position>, FilesDecoder), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        let with_position = Request::Changes { after: Position::NONE, wait_ms: 0, name: name.clone() };
+        // With a wait, the server confirms that it is the leader and has the newest state.
+        let with_position = Request::Changes { after: Position::NONE, wait_ms: 1, name: name.clone() };
         let Some(mut files) = self.files(&with_position).await? else {
             let files = self.files(&Request::Dump { name }).await?;
             return Ok((None, files.ok_or_else(|| invalid("there are no files"))?));

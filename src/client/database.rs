@@ -6,6 +6,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 
+use super::connection::answer_margin;
 use super::dedicated::{Call, Connection, User};
 use super::error::{CallError, Cause, Error};
 use super::pool::{Lease, Pool};
@@ -57,6 +58,8 @@ pub struct Database {
 pub(crate) struct Repetition {
     pub(crate) deadline: Instant,
     pause: Duration,
+    /// Time before the deadline in which a write that was refused for other writers is not repeated.
+    margin: Duration,
     /// Error of the previous attempt, which says more than that the time is over.
     previous: Option<Cause>,
 }
@@ -66,7 +69,8 @@ impl Repetition {
         let now = Instant::now();
         // A time limit beyond the range of the clock means none.
         let deadline = now.checked_add(timeout).unwrap_or(now + Duration::from_secs(u32::MAX.into()));
-        Repetition { deadline, pause: Duration::from_millis(REPEAT_MIN_MS), previous: None }
+        let (pause, margin) = (Duration::from_millis(REPEAT_MIN_MS), answer_margin(timeout));
+        Repetition { deadline, pause, margin, previous: None }
     }
 
     /// Waits before the next attempt. Returns the error if a repetition is not safe, or useless, or too late.
@@ -77,7 +81,10 @@ impl Repetition {
             (Cause::Timeout, Some(previous)) => previous,
             (cause, _) => cause,
         };
-        if !self.pause().await {
+        // The answer to another attempt might come too late, and its outcome would then be unknown.
+        let is_late = matches!(&cause, Cause::Refused(error) if error.is_busy())
+            && Instant::now() + self.pause + self.margin >= self.deadline;
+        if is_late || !self.pause().await {
             return Err(Error::NotCommitted(cause));
         }
         self.previous = Some(cause);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::database::{Database, Repetition};
 use super::error::{CallError, Error, SqlError};
@@ -58,15 +59,7 @@ impl Database {
         let mut repetition = Repetition::new(self.timeout);
         loop {
             let attempt = async {
-                let mut lease = self.pool.lease(&self.name, repetition.deadline).await?;
-                // Any server would send its copy, which may be old. The read proves that this one is the
-                // leader and has all transactions.
-                let sql = "SELECT 1 FROM sqlite_master LIMIT 1";
-                if lease.collect(sql, &[], repetition.deadline).await?.is_empty() {
-                    let failure::Failure { code, .. } = failure::NO_SUCH_DATABASE;
-                    let text = "the database does not exist, or has no tables";
-                    return Err(CallError::Refused(SqlError::new(code, text.as_bytes())));
-                }
+                let mut lease = self.lease_to_copy(repetition.deadline).await?;
                 let (position, files) = lease.dump(repetition.deadline).await?;
                 Ok(Dump { lease, files, position, begun: 0, timeout: self.timeout })
             };
@@ -75,6 +68,23 @@ impl Database {
                 Err(error) => repetition.after(CallError::for_read(error)).await?,
             }
         }
+    }
+
+    /// Returns a connection to a server that has all transactions. A server of C dqlite would send its copy
+    /// even if that is old, so a read proves that it is the leader. Only nodes of this library refuse that
+    /// read, to a client with the right `dump`. They confirm their leadership before they copy.
+    async fn lease_to_copy(&self, deadline: Instant) -> Result<Lease, CallError> {
+        let mut lease = match self.pool.lease(&self.name, deadline).await {
+            Err(CallError::Refused(error)) if error.is_not_permitted() => {
+                return self.pool.dedicate_to_copy(&self.name, deadline).await;
+            }
+            lease => lease?,
+        };
+        if lease.collect("SELECT 1 FROM sqlite_master LIMIT 1", &[], deadline).await?.is_empty() {
+            let text = "the database does not exist, or has no tables";
+            return Err(CallError::Refused(SqlError::new(failure::NO_SUCH_DATABASE.code, text.as_bytes())));
+        }
+        Ok(lease)
     }
 }
 

@@ -171,6 +171,11 @@ impl SqlError {
         self.says(failure::TRANSACTION_ENDED)
     }
 
+    /// Whether the certificate of the client lacks the right for the request.
+    pub(crate) fn is_not_permitted(&self) -> bool {
+        self.says(failure::NOT_PERMITTED)
+    }
+
     fn says(&self, failure: failure::Failure) -> bool {
         self.code as u64 == failure.code && self.message == failure.text
     }

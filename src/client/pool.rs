@@ -103,6 +103,16 @@ impl Pool {
         Ok(self.lend(self.connect(database, last_insert_id, deadline).await?, database, None))
     }
 
+    /// Returns a new connection to the leader that never joins the pool. It can copy the database, which is
+    /// not open on it.
+    pub(crate) async fn dedicate_to_copy(
+        self: &Arc<Pool>,
+        database: &Arc<str>,
+        deadline: Instant,
+    ) -> Result<Lease, CallError> {
+        Ok(self.lend(self.connect_without_database(deadline).await?, database, None))
+    }
+
     fn lend(
         self: &Arc<Pool>,
         connection: Connection,
@@ -363,6 +373,7 @@ impl Lease {
         let (pool, address, connection) = self.parts();
         let executing = async {
             pool.directory.refresh_servers(connection).await?;
+            connection.limit_wait(deadline);
             connection.execute(sql, params).await
         };
         match pool.supervise(address, deadline, executing).await {
@@ -376,6 +387,7 @@ impl Lease {
         let (pool, address, connection) = self.parts();
         let running = async {
             pool.directory.refresh_servers(connection).await?;
+            connection.limit_wait(deadline);
             connection.run(step).await
         };
         match pool.supervise(address, deadline, running).await {
@@ -387,6 +399,7 @@ impl Lease {
     /// Executes a text of any number of statements in a transaction, and drops their rows.
     pub(crate) async fn run_text(&mut self, sql: &str, deadline: Instant) -> Result<(), CallError> {
         let (pool, address, connection) = self.parts();
+        connection.limit_wait(deadline);
         pool.supervise(address, deadline, connection.run_text(sql)).await
     }
 

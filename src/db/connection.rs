@@ -94,6 +94,8 @@ pub struct DatabaseConnection {
     has_released_lane: bool,
     /// Whether the client must not write.
     is_read_only: bool,
+    /// Longest wait for other writers that the client has asked for.
+    patience: Option<Duration>,
 }
 
 impl Drop for DatabaseConnection {
@@ -138,6 +140,7 @@ impl DatabaseConnection {
             committed: false,
             has_released_lane: false,
             is_read_only: false,
+            patience: None,
         };
         // If a later step fails, `connection` is dropped, which also closes the database in the registry.
         let sqlite = resources.registry.vfs().connect(name)?;
@@ -554,11 +557,7 @@ impl DatabaseConnection {
     async fn confirm(&mut self) -> Result<(), Failure> {
         self.budget.suspend();
         let stage = self.progress.enter(Stage::Leadership);
-        let place = self.resources.read_place().await;
-        let (done, confirmed) = oneshot::channel();
-        self.resources.send(SessionRequest::Read { done, place });
-        // No part of this request is in any log, whatever the reason.
-        confirmed.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)?;
+        self.resources.confirm_read().await?;
         self.confirmed = true;
         self.progress.enter(stage);
         self.budget.restart();

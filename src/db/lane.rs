@@ -77,6 +77,8 @@ struct Waiter {
 pub enum Claim {
     /// The request needs the lane for the first time.
     First,
+    /// The same for a client that does not want to wait for longer than this.
+    Within(Duration),
     /// The request has had the lane before.
     Continued,
 }
@@ -142,7 +144,7 @@ impl Lane {
             let signal = Arc::new(Notify::new());
             let waiter = Waiter { number, notify_when_idle: false, signal: signal.clone() };
             match claim {
-                Claim::First => state.queue.push_back(waiter),
+                Claim::First | Claim::Within(_) => state.queue.push_back(waiter),
                 Claim::Continued => {
                     state.later.push_back(waiter);
                     state.let_one_continue();
@@ -264,9 +266,9 @@ impl LaneState {
             _ if has_many_requests => (stalls_at, Busy::LongTransaction),
             Some(Holder::Statement) | None => (stalls_at, Busy::Statement),
         };
-        let until = until.max(waiting.requested_at + busy_timeout);
+        let until = waiting.gives_up_at(until, busy_timeout);
         if until <= now {
-            self.refused_for_rows |= busy == Busy::Rows;
+            self.refused_for_rows |= busy == Busy::Rows && stalls_at <= now;
             return Decision::GiveUp(busy);
         }
         let is_idle = matches!(self.holder, Some(Holder::Idle(_)));
@@ -278,6 +280,15 @@ impl LaneState {
 }
 
 impl LaneGuard {
+    /// Returns the end of a wait that would last `until` this time without the limits of node and client.
+    fn gives_up_at(&self, until: Instant, busy_timeout: Duration) -> Instant {
+        let until = until.max(self.requested_at + busy_timeout);
+        match self.claim {
+            Claim::Within(patience) => until.min(self.requested_at + patience),
+            Claim::First | Claim::Continued => until,
+        }
+    }
+
     /// Waits for `commit`, the next commit of an earlier transaction. The time for which the session has
     /// waited for the lane without progress counts against the limit. A request that continues has no limit,
     /// because a part of its statements is committed already.
@@ -289,11 +300,11 @@ impl LaneGuard {
         let until = {
             let mut state = self.lane.state.lock();
             state.holder = Some(Holder::Backlog);
-            state.stalls_at(self).max(self.requested_at + busy_timeout)
+            self.gives_up_at(state.stalls_at(self), busy_timeout)
         };
         let committed = match self.claim {
             Claim::Continued => commit.await,
-            Claim::First => tokio::time::timeout_at(until, commit).await.map_err(|_| Busy::Backlog)?,
+            _ => tokio::time::timeout_at(until, commit).await.map_err(|_| Busy::Backlog)?,
         };
         let mut state = self.lane.state.lock();
         (state.holder, state.progress_at) = (Some(Holder::Statement), Some(Instant::now()));

@@ -113,6 +113,19 @@ async fn a_holder_learns_that_its_rows_have_made_a_writer_fail_and_its_end_prolo
     assert!(tokio::time::timeout(FOREVER, lane.refused_for_rows()).await.is_err(), "another holder");
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_patience_of_a_client_ends_every_wait() {
+    let (lane, patience) = (Arc::new(Lane::default()), Duration::from_secs(2));
+    let holder = lane.acquire(FOREVER, Claim::Within(patience)).await.unwrap();
+    let begin = Instant::now();
+    assert_eq!(holder.wait_for_commit(FOREVER, tokio::time::sleep(STALL)).await, Err(Busy::Backlog));
+    holder.resume();
+    holder.wait_for_reader();
+    assert_eq!(lane.acquire(FOREVER, Claim::Within(patience)).await.err(), Some(Busy::Rows));
+    assert_eq!(begin.elapsed(), 2 * patience);
+    assert!(tokio::time::timeout(FOREVER, lane.refused_for_rows()).await.is_err(), "the reader goes on");
+}
+
 /// Runs sessions that request the lane at the same time. Each holds it for `statement_ms`.
 async fn crowd(lane: &Arc<Lane>, sessions: u64, statement_ms: u64) -> Vec<JoinHandle<Result<(), Busy>>> {
     let session = |_| {

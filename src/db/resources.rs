@@ -1,12 +1,12 @@
 //! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
 
 use super::proposal_group::ProposalGroup;
-use super::{Latency, Leadership, ReadPlace, Registry, SessionRequest, Timeouts, turns::Turns};
+use super::{Latency, Leadership, ReadPlace, Refused, Registry, SessionRequest, Timeouts, turns::Turns};
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
 use crate::vfs::Vfs;
 use std::sync::{Arc, OnceLock};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 /// Parts of a node that all its database connections use.
 pub struct Resources {
@@ -81,6 +81,15 @@ impl Resources {
     pub async fn read_place(&self) -> ReadPlace {
         let place = self.reads.clone().acquire_owned().await;
         place.expect("nobody closes the semaphore")
+    }
+
+    /// Confirms that this node is the leader and has applied everything that was committed before the call.
+    pub async fn confirm_read(&self) -> Result<(), Refused> {
+        let place = self.read_place().await;
+        let (done, confirmed) = oneshot::channel();
+        self.send(SessionRequest::Read { done, place });
+        // No part of the request is in any log, whatever the reason.
+        confirmed.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)
     }
 }
 

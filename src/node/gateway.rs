@@ -361,8 +361,8 @@ impl Session {
             Request::Query(_) | Request::QuerySql(_) => return self.answer_query(request).await,
             // The futures of these rare requests are large. Without a box, every request would copy them.
             Request::Dump { name } => return Box::pin(self.dump(&name, false)).await,
-            Request::Changes { after: Position::NONE, name, .. } => {
-                return Box::pin(self.dump(&name, true)).await;
+            Request::Changes { after: Position::NONE, wait_ms, name } => {
+                return Box::pin(self.copy(&name, wait_ms != 0)).await;
             }
             Request::Changes { after, wait_ms, name } => {
                 return Box::pin(self.changes(after, wait_ms, &name)).await;
@@ -378,6 +378,7 @@ impl Session {
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
             Request::Open { name, .. } => self.open(&name).await?,
             Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
+            Request::Patience { wait_ms } => self.set_patience(wait_ms),
             Request::Prepare { db, sql, schema } => {
                 let allow_tail = schema == Schema::V1;
                 let stmt = self.require_leadership()?.connection(db)?.prepare(&sql, allow_tail).await?;

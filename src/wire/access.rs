@@ -47,6 +47,7 @@ impl Access {
             | Request::Changes { .. }
             | Request::Digest { .. }
             | Request::Options { .. }
+            | Request::Patience { .. }
             | Request::Dump { .. } => Access::Dump,
             Request::Open { .. }
             | Request::Prepare { .. }

@@ -107,9 +107,9 @@ failures! {
     /// Writer that waited in vain for a client that reads the rows of a write, or rows in its transaction.
     LOCKED_BY_ROWS = BUSY, "database is locked: the write has waited for another client to read the rows of \
         its statement: try again; the table dqlite_connections shows the client";
-    /// Writer that waited for the backlog of commits, which made no progress.
-    LOCKED_BY_BACKLOG = BUSY, "database is locked: the write has waited for a backlog of commits that does \
-        not move: check disks and network of the servers with `dqlite status`";
+    /// Writer that waited in vain for the backlog of commits.
+    LOCKED_BY_BACKLOG = BUSY, "database is locked: the write has waited for the backlog of earlier commits: \
+        try again; if this lasts, check disks and network of the servers with `dqlite status`";
     /// Writer that waited in vain for the scratch file of disk mode to take pages.
     LOCKED_BY_DISK = BUSY, "database is locked: the write has waited for the disk of the node to take the \
         pages of earlier transactions: try again later";

@@ -6,7 +6,12 @@
 //! request 16     u64 "options\0", u64 flags, i64 last insert id
 //! 129 OPTIONS    u64 flags that are in force
 //! 130 STATE      i64 last insert id, u64 rows affected, u64 flags: 1 in a transaction
+//! request 16     u64 "patience", u64 milliseconds
 //! ```
+//!
+//! PATIENCE has no response, so that it can precede a statement at no cost. It limits how long each later
+//! request waits for other writers. The client then gets an error that names the cause before its own time is
+//! over, and knows that nothing was written. It may be sent only if [`Options::limits_waits`] is in force.
 //!
 //! Receivers ignore unknown flags and further words, so that a later release can add both.
 
@@ -17,9 +22,12 @@ use crate::codec::{Reader, Truncated};
 
 /// Format of CLUSTER that makes it the request OPTIONS: "options" in ASCII.
 pub const OPTIONS_FORMAT: u64 = 0x6f70_7469_6f6e_7300;
+/// Format of CLUSTER that makes it the request PATIENCE: "patience" in ASCII.
+pub const PATIENCE_FORMAT: u64 = 0x7061_7469_656e_6365;
 
 const EXACT_VALUES: u64 = 1;
 const REPORTS_STATE: u64 = 2;
+const LIMITS_WAITS: u64 = 4;
 const IN_TRANSACTION: u64 = 1;
 
 /// Extensions of the protocol on a connection.
@@ -30,17 +38,25 @@ pub struct Options {
     /// Whether STATE precedes the last frame of a response to EXEC, QUERY, EXEC_SQL or QUERY_SQL, also of a
     /// failure, if the state has changed. The state begins with the id in OPTIONS, and zeros.
     pub reports_state: bool,
+    /// Whether the server knows PATIENCE.
+    pub limits_waits: bool,
 }
 
 impl Options {
     /// Returns the flags.
     pub fn bits(self) -> u64 {
-        u64::from(self.exact_values) * EXACT_VALUES + u64::from(self.reports_state) * REPORTS_STATE
+        u64::from(self.exact_values) * EXACT_VALUES
+            + u64::from(self.reports_state) * REPORTS_STATE
+            + u64::from(self.limits_waits) * LIMITS_WAITS
     }
 
     /// Returns the known options among these flags.
     pub fn from_bits(flags: u64) -> Options {
-        Options { exact_values: flags & EXACT_VALUES != 0, reports_state: flags & REPORTS_STATE != 0 }
+        Options {
+            exact_values: flags & EXACT_VALUES != 0,
+            reports_state: flags & REPORTS_STATE != 0,
+            limits_waits: flags & LIMITS_WAITS != 0,
+        }
     }
 
     /// Appends the response to OPTIONS.

@@ -28,7 +28,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::Position;
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
-use super::options::{OPTIONS_FORMAT, Options};
+use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
 use super::tuple::{self, Params, Schema, TooManyParams, Value};
 use crate::codec::{Reader, Truncated, Writer};
 
@@ -254,6 +254,11 @@ pub enum Request {
         /// Row id of the client's last INSERT on an earlier connection, or 0.
         last_insert_id: i64,
     },
+    /// CLUSTER with [`PATIENCE_FORMAT`].
+    Patience {
+        /// Longest time for which a request may wait for other writers.
+        wait_ms: u32,
+    },
 }
 
 /// Body of EXEC and QUERY.
@@ -385,6 +390,7 @@ impl Request {
             Request::Cluster { .. }
             | Request::Changes { .. }
             | Request::Digest { .. }
+            | Request::Patience { .. }
             | Request::Options { .. } => RequestType::Cluster,
             Request::Transfer { .. } => RequestType::Transfer,
             Request::Describe { .. } => RequestType::Describe,
@@ -465,6 +471,10 @@ impl Request {
                 out.put_u64_le(*wait_ms);
                 out.put_text(name);
             }
+            Request::Patience { wait_ms } => {
+                out.put_u64_le(PATIENCE_FORMAT);
+                out.put_u64_le((*wait_ms).into());
+            }
             Request::Options { options, last_insert_id } => {
                 out.put_u64_le(OPTIONS_FORMAT);
                 out.put_u64_le(options.bits());
@@ -534,6 +544,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
                 Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
             }
             DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
+            PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
             OPTIONS_FORMAT => Request::Options {
                 options: Options::from_bits(body.u64()?),
                 last_insert_id: body.u64()? as i64,

@@ -77,6 +77,7 @@ fn samples() -> Vec<Request> {
         Request::Dump { name: "test.db".into() },
         Request::Cluster { format: 1 },
         Request::Changes { after: Position { index: 7, term: 2 }, wait_ms: 100, name: "test.db".into() },
+        Request::Patience { wait_ms: 19_000 },
         Request::Digest { index: 7, name: "test.db".into() },
         Request::Transfer { id: 0 },
         Request::Describe { format: 0 },

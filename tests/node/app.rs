@@ -261,6 +261,35 @@ async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
     node.stop().await.unwrap();
 }
 
+#[tokio::test]
+async fn the_right_dump_copies_and_follows_and_only_admin_writes_the_schema_table() {
+    for access in [Access::Dump, Access::ReadWrite] {
+        let (place, own) = (Place::new(), Place::new());
+        place.write_certificates(&[CERTIFICATE], KEY);
+        own.write_certificates(
+            &[include_str!("tls/client.crt"), CERTIFICATE],
+            include_str!("tls/client.key"),
+        );
+        let node = place.builder().tls().allow("client", access).start().await.unwrap();
+        node.database("app").execute_batch("CREATE VIRTUAL TABLE f USING fts5(a)").await.unwrap();
+        let dialer = Dialer::tls(own.directory.path()).unwrap();
+        let client = Client::builder([place.address.to_string()]).dialer(dialer).build();
+        let db = client.database("app");
+        let mut copy = db.dump().await.unwrap();
+        let mut changes = db.changes(copy.position().unwrap());
+        let Some(dqlite::DumpPiece::Database(first)) = copy.next().await.unwrap() else { panic!() };
+        assert!(first.starts_with(b"SQLite format 3"));
+        for sql in ["PRAGMA schema_version = 70", "INSERT INTO f_config VALUES ('pgsz', 4000)"] {
+            assert!(matches!(db.execute(sql, params![]).await, Err(dqlite::Error::Sql(_))), "{sql}");
+            node.database("app").execute(sql, params![]).await.unwrap();
+            assert!(changes.next().await.unwrap().is_some());
+        }
+        let missing = client.database("missing").dump().await;
+        assert!(matches!(missing, Err(dqlite::Error::Sql(error)) if error.code == 1002));
+        node.stop().await.unwrap();
+    }
+}
+
 #[test]
 fn a_program_without_a_runtime_has_blocking_functions_for_the_same() {
     let place = Place::new();

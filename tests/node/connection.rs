@@ -218,7 +218,7 @@ fn values_are_exact_for_this_client_and_those_of_c_for_others() {
 fn the_state_is_reported_before_the_response_and_only_when_it_has_changed() {
     let library = Library::start(1);
     let mut client = library.nodes[0].open("app");
-    let options = Options { exact_values: false, reports_state: true };
+    let options = Options { reports_state: true, ..Options::default() };
     let granted = client.call(Request::Options { options, last_insert_id: -4 }).unwrap();
     assert!(matches!(granted, Response::Options(granted) if granted == options));
     assert_eq!(client.integer("SELECT last_insert_rowid()"), -4);

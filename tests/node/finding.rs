@@ -3,10 +3,12 @@
 
 use crate::metrics::ask;
 use crate::support::{PATIENCE, TestNode, free_address};
-use dqlite::{Cause, Client, Error, Node, NodeBuilder, Role, blocking, params};
+use dqlite::internals::wire::options::{OPTIONS_FORMAT, Options};
+use dqlite::{Cause, Client, Dialer, Error, Node, NodeBuilder, Role, blocking, params};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 struct Place {
     directory: TempDir,
@@ -111,14 +113,35 @@ fn either_of_two_voters_stops_while_the_other_writes_and_gets_its_vote_back() {
     assert_eq!(rows.unwrap(), [4]);
 }
 
+/// Connects like a client whose node is of an earlier release, and does not limit waits for it.
+async fn dial_without_patience(address: String) -> std::io::Result<tokio::io::DuplexStream> {
+    let stream = tokio::net::TcpStream::connect(address).await?;
+    stream.set_nodelay(true)?;
+    let (mut from_node, mut to_node) = stream.into_split();
+    let (own, other) = tokio::io::duplex(4096);
+    let (mut from_client, mut to_client) = tokio::io::split(other);
+    tokio::spawn(async move { tokio::io::copy(&mut from_node, &mut to_client).await });
+    tokio::spawn(async move {
+        let mut is_flags = false;
+        while let Ok(word) = from_client.read_u64_le().await {
+            let without = Options { limits_waits: false, ..Options::from_bits(word) }.bits();
+            to_node.write_u64_le(if is_flags { without } else { word }).await?;
+            is_flags = word == OPTIONS_FORMAT;
+        }
+        std::io::Result::Ok(())
+    });
+    Ok(own)
+}
+
 #[tokio::test]
-async fn a_call_whose_time_ends_behind_a_transaction_says_so() {
+async fn a_call_whose_time_ends_behind_a_transaction_says_so_with_an_earlier_release_too() {
     let place = Place::new();
     let node = place.builder().busy_timeout(PATIENCE).start().await.unwrap();
     let db = node.database("app");
     db.execute("CREATE TABLE t (n)", params![]).await.unwrap();
     let _open = db.begin().await.unwrap();
-    let hasty = db.with_timeout(Duration::from_millis(500));
+    let client = Client::builder([place.address.to_string()]).dialer(Dialer::new(dial_without_patience));
+    let hasty = client.build().database("app").with_timeout(Duration::from_millis(500));
     let deadline = Instant::now() + PATIENCE;
     // On a busy machine, the node may not have the statement or the explanation in time.
     loop {

@@ -25,6 +25,25 @@ fn every_kind_of_statement_and_row_works_with_a_real_node() {
     with_database(work_with_visits);
 }
 
+#[test]
+fn a_write_whose_time_ends_behind_an_open_transaction_says_so_and_is_not_committed() {
+    for busy_timeout_ms in [0, 1000, 60_000] {
+        let directory = tempfile::tempdir().unwrap();
+        let node = TestNode::start(directory.path());
+        node.node.set_busy_timeout(busy_timeout_ms).unwrap();
+        let mut holder = node.open("app");
+        holder.exec("CREATE TABLE t (n); BEGIN IMMEDIATE").unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let db = Client::new([node.address.to_string()]).database("app");
+        let impatient = db.with_timeout(std::time::Duration::from_secs(3));
+        let error = runtime.block_on(impatient.execute("INSERT INTO t VALUES (1)", params![])).unwrap_err();
+        assert!(matches!(error, Error::NotCommitted(_)), "{busy_timeout_ms} ms: {error}");
+        assert!(error.to_string().contains("open transaction of another client"), "{error}");
+        holder.exec("COMMIT").unwrap();
+        assert_eq!(holder.integer("SELECT count(*) FROM t"), 0);
+    }
+}
+
 async fn work_with_visits(db: Database) {
     db.execute_batch("CREATE TABLE visits (at TEXT, who TEXT, photo BLOB); CREATE INDEX i ON visits (at)")
         .await

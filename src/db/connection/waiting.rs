@@ -7,10 +7,19 @@ use crate::wire::failure;
 use std::time::Duration;
 
 impl DatabaseConnection {
+    /// Limits how long each later request waits for other writers.
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.patience = Some(patience);
+    }
+
     /// Waits for the write lane.
     pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, Failure> {
         self.database.wait_for_memory().await?;
-        let claim = if self.has_released_lane { Claim::Continued } else { Claim::First };
+        let claim = match self.patience {
+            _ if self.has_released_lane => Claim::Continued,
+            Some(patience) => Claim::Within(patience),
+            None => Claim::First,
+        };
         let lane = self.database.lane.acquire(self.resources.timeouts.busy(), claim).await;
         if self.budget.leadership_ended() {
             // This node may be the leader again, but the session must begin anew: see `node/gateway.rs`.
@@ -53,8 +62,10 @@ impl DatabaseConnection {
 
     fn locked(&self, busy: Busy) -> Failure {
         match busy {
-            // The write has not waited, and gets the text of C.
-            Busy::Transaction if self.resources.timeouts.busy().is_zero() => failure::DATABASE_LOCKED,
+            // The write has not waited, and its client may know only the text of C.
+            Busy::Transaction if self.resources.timeouts.busy().is_zero() && self.patience.is_none() => {
+                failure::DATABASE_LOCKED
+            }
             Busy::Transaction | Busy::LongTransaction => failure::LOCKED_BY_TRANSACTION,
             Busy::Statement => failure::LOCKED_BY_STATEMENT,
             Busy::Rows => failure::LOCKED_BY_ROWS,

@@ -27,6 +27,28 @@ struct Transaction {
 }
 
 impl Session {
+    /// Answers with a copy of a database behind its position. A client that may not read with SQL has no other
+    /// way to get the newest state than to ask for it here.
+    pub(super) async fn copy(
+        &mut self,
+        name: &Bytes,
+        is_newest: bool,
+    ) -> Result<Result<(), Failure>, Closed> {
+        if is_newest {
+            let resources = &self.gateway.resources;
+            if !resources.leadership.has_lease()
+                && let Err(refused) = resources.confirm_read().await
+            {
+                return Ok(Err(refused.into()));
+            }
+            if resources.registry.get(name).is_some_and(|found| found.vfs.is_new() || found.vfs.is_deleted())
+            {
+                return Ok(Err(failure::NO_SUCH_DATABASE.into()));
+            }
+        }
+        self.dump(name, true).await
+    }
+
     /// Answers the request DIGEST.
     pub(super) fn past_digest(&mut self, index: u64, database: &Bytes) {
         let database = self.gateway.resources.registry.get(database);

@@ -1,5 +1,7 @@
 //! OPTIONS, and the reports of the connection's state for which it asks.
 
+use std::time::Duration;
+
 use bytes::BytesMut;
 
 use super::Session;
@@ -15,6 +17,13 @@ impl Session {
         (self.options, self.reported) = (options, ConnectionState::initial(last_insert_id));
         options.encode(&mut self.out);
         Ok(())
+    }
+
+    /// Executes PATIENCE. Without a database, the next statement fails anyway.
+    pub(super) fn set_patience(&mut self, wait_ms: u32) {
+        if let Some(connection) = &mut self.connection {
+            connection.set_patience(Duration::from_millis(wait_ms.into()));
+        }
     }
 
     /// Returns the state of the database connection if the client wants it and does not know it yet.
