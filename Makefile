@@ -17,7 +17,7 @@ LIBRARY_FILE := libdqlite.so.0.0.1
 STAGE        := $(CURDIR)/build/stage
 BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 
-.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library and the program, optimised
 	$(CARGO) build --release --lib --bin dqlite
@@ -129,6 +129,9 @@ compare: deps stage ## Measure size, memory and latency beside Debian's C librar
 
 compare-store: deps stage ## Measure start, snapshots and memory beside Debian's C library: 50 minutes (STORE_PARTS=, STORE_MB=)
 	@sh c-tests/compare/store.sh
+
+faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, FAULT_SEED=)
+	@FAULT_ROUNDS=$${FAULT_ROUNDS:-100} FAULT_STALLED_S=$${FAULT_STALLED_S:-60} sh tests/dropin/faults.sh
 
 chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=)
 	@CHAOS_MINUTES='$(or $(MINUTES),30)' CHAOS_STALLED_S=$${CHAOS_STALLED_S:-60} sh tests/dropin/chaos.sh

@@ -11,7 +11,7 @@ databases; and that descriptors and memory of the nodes do not grow.
 
 The seed sets the faults, their order, who is hit together, and for how long. CHAOS_ONLY, a regular
 expression, leaves out faults whose names it does not match. A run of LONG rounds fails if a branch of the
-generator was never taken.
+generator was never taken. CHAOS_COUNT ends the run after that many faults, half of them in each of two rounds.
 """
 
 import contextlib
@@ -38,6 +38,7 @@ LATENCY_MS, DURING_S = int(2 * WHOLE_S), 3 * WHOLE_S
 LONG = 2
 # Of a process, beyond what it had when clients had come to it and left for the first few times.
 WARM, DESCRIPTORS_GROWTH, MEMORY_GROWTH_MB = 6, 8, 32
+COUNT = int(os.environ.get("CHAOS_COUNT", "0"))
 
 
 def plan(source):
@@ -109,6 +110,10 @@ class Run:
                 member.disk = disk
             bank, workloads = Bank(cluster, self.reached), [each(self.reached) for each in WORKLOADS]
             faults, done = list(plan(self.source)), 0
+            if COUNT and faults:
+                while 2 * len(faults) < COUNT:
+                    faults += plan(self.source)
+                del faults[(COUNT + 1) // 2 :]
             while done < len(faults) and time.monotonic() < self.end:
                 print(f"{len(libraries)} nodes, {done + 1} of {len(faults)}: ", end="", flush=True)
                 self.episode(cluster, bank, workloads, *faults[done])
@@ -201,7 +206,7 @@ def main(directory, minutes, seed, *libraries):
     rounds = 0
     while run.round(libraries or [OURS] * (3, 5)[rounds % 2]):
         rounds += 1
-        if time.monotonic() > run.end:
+        if time.monotonic() > run.end or (COUNT and rounds == 2):
             break
     run.show()
     never = [branch for branch in BRANCHES if not run.reached.counts[branch]]
