@@ -137,6 +137,23 @@ fn abort_removes_every_speculative_transaction_from_every_connection() {
     assert_intact(&reader);
 }
 
+/// The second table gets the schema cookie and the root page of the first.
+#[test]
+fn a_table_whose_creation_was_aborted_takes_no_rows() {
+    for setting in ["", "PRAGMA query_only = ON", "CREATE TEMP TABLE own(a)"] {
+        let bench = Bench::new();
+        let (one, two) = (bench.connect(), bench.connect());
+        bench.commit(&one, "CREATE TABLE first(a)");
+        bench.write(&one, "CREATE TABLE notes(text)").unwrap();
+        one.execute(setting.as_bytes()).unwrap();
+        bench.abort();
+        bench.commit(&two, "CREATE TABLE accounts(balance)");
+        one.execute(b"PRAGMA query_only = OFF").unwrap();
+        assert!(bench.write(&one, "INSERT INTO notes VALUES ('a note')").is_err(), "{setting}");
+        assert_eq!(int(&one, "SELECT count(*) FROM accounts"), 0);
+    }
+}
+
 #[test]
 fn the_first_transaction_of_a_wal_can_be_aborted() {
     let bench = Bench::new();

@@ -414,7 +414,7 @@ const WITHOUT_EFFECT: [&str; 7] = [
     "CREATE INDEX IF NOT EXISTS i ON t(a)",
     "DROP TABLE IF EXISTS u",
     "DROP VIEW IF EXISTS v",
-    "PRAGMA optimize",
+    "PRAGMA optimize(0)",
     "CREATE TEMP TABLE u AS SELECT * FROM t",
     "INSERT INTO temp.s SELECT a FROM main.t",
 ];

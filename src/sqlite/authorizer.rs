@@ -8,6 +8,7 @@
 //! subquery, so it calls the progress hook, too.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use libsqlite3_sys as ffi;
@@ -15,7 +16,7 @@ use parking_lot::Mutex;
 
 use super::conn::{Activity, Inner};
 use super::pragma::Pragma;
-use super::{Error, stack};
+use super::{Error, Table, stack};
 use crate::config::{CHECKED_AUTHORIZATIONS, STATEMENT_STACK_RESERVE};
 
 /// Table-valued function that executes `PRAGMA optimize` when it is read.
@@ -50,6 +51,8 @@ pub(super) struct Properties {
     pub(super) defines: bool,
     /// Whether the statement inserts or updates rows of a schema table, which every CREATE does, too.
     pub(super) writes_schema_table: bool,
+    /// Whether the statement may drop a [`Table`] of the connection.
+    drops_added_table: bool,
 }
 
 /// State of the authorizer of a connection.
@@ -59,6 +62,8 @@ pub(super) struct Noticed {
     may_write_schema: AtomicBool,
     /// Whether the library itself executes the statement, so that nothing is refused.
     is_own: AtomicBool,
+    /// Tables that were added to the connection.
+    added_tables: Mutex<Vec<Arc<Table>>>,
     properties: Mutex<Properties>,
     /// Code and message for a refused statement, if there are specific ones.
     refusal: Mutex<Option<(c_int, &'static str)>>,
@@ -85,6 +90,11 @@ impl Noticed {
         *self.properties.lock() = Properties::default();
     }
 
+    /// Whether the statement that was compiled may drop a [`Table`] of the connection.
+    pub(super) fn drops_added_table(&self) -> bool {
+        self.properties.lock().drops_added_table
+    }
+
     /// Ends the compilation. Must be called before the next statement runs, because SQLite compiles further
     /// statements while it executes one.
     pub(super) fn end(&self) -> Properties {
@@ -95,6 +105,11 @@ impl Noticed {
     /// Sets whether the client may change the schema table.
     pub(super) fn set_may_write_schema(&self, may_write_schema: bool) {
         self.may_write_schema.store(may_write_schema, Ordering::Relaxed);
+    }
+
+    /// Records that a table was added to the connection.
+    pub(super) fn add_table(&self, table: &Arc<Table>) {
+        self.added_tables.lock().push(Arc::clone(table));
     }
 
     /// Calls `execute`, whose statements are neither refused nor interrupted while they are compiled.
@@ -190,6 +205,11 @@ impl Noticed {
         }
     }
 
+    fn note_drop(&self, name: &[u8]) -> c_int {
+        let is_added = self.added_tables.lock().iter().any(|table| table.has_name(name));
+        self.note(|found| found.drops_added_table |= is_added)
+    }
+
     fn refuse(&self, code: c_int, text: &'static str) -> c_int {
         *self.refusal.lock() = Some((code, text));
         ffi::SQLITE_DENY
@@ -234,6 +254,9 @@ pub(super) unsafe extern "C" fn authorize(
         ffi::SQLITE_INSERT | ffi::SQLITE_UPDATE => {
             noticed.judge_write(first.unwrap_or_default(), !trigger.is_null())
         }
+        ffi::SQLITE_DROP_VIEW => noticed.note_drop(first.unwrap_or_default()),
+        // The second argument is the module, whose name an added table has.
+        ffi::SQLITE_DROP_VTABLE => noticed.note_drop(second.unwrap_or_default()),
         ffi::SQLITE_SAVEPOINT => noticed.note(|found| found.begins_savepoint = first == Some(b"BEGIN")),
         ffi::SQLITE_CREATE_TEMP_TRIGGER => {
             noticed.add_temporary_definition();

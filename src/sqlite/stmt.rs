@@ -76,23 +76,27 @@ impl Statement {
         let _guard = inner.enter();
         inner.refresh_schema()?;
         inner.begin_compilation(is_dry_run);
-        let mut raw = ptr::null_mut();
         let mut tail: *const c_char = ptr::null();
         let start: *const c_char = sql.as_ptr().cast();
         let mut compile = |flags| {
+            let mut raw = ptr::null_mut();
             // SAFETY: the handle is open and locked, `len` bytes of the text are readable, and the results
             // are written to local variables.
-            unsafe { ffi::sqlite3_prepare_v3(inner.handle(), start, len, flags, &mut raw, &mut tail) }
+            let code =
+                unsafe { ffi::sqlite3_prepare_v3(inner.handle(), start, len, flags, &mut raw, &mut tail) };
+            (code, raw)
         };
-        let mut code = compile(0);
+        let (mut code, mut raw) = compile(0);
         let was_interrupted = inner.noticed().was_interrupted();
-        if code == ffi::SQLITE_ERROR
-            && !was_interrupted
-            && inner.last_error().message.ends_with(MAY_NOT_BE_DROPPED)
-        {
-            // If this is DROP TABLE IF EXISTS for a table that SQLite knows without CREATE, the database has
-            // none of this name, and the statement must do nothing. This flag hides such tables.
-            code = compile(ffi::SQLITE_PREPARE_NO_VTAB);
+        let is_refused =
+            || code == ffi::SQLITE_ERROR && inner.last_error().message.ends_with(MAY_NOT_BE_DROPPED);
+        if !was_interrupted && (inner.noticed().drops_added_table() || is_refused()) {
+            // If this drops a table that SQLite knows without CREATE, the database has none of this name, and
+            // with IF EXISTS the statement must do nothing. The flag hides such tables. Old versions of SQLite
+            // do not refuse to drop them.
+            // SAFETY: `raw` is NULL or was compiled above, and is replaced.
+            unsafe { ffi::sqlite3_finalize(raw) };
+            (code, raw) = compile(ffi::SQLITE_PREPARE_NO_VTAB);
         }
         let found = inner.noticed().end();
         inner.resume_hook_panic();
@@ -115,9 +119,13 @@ impl Statement {
         let writes = match found.pragma {
             Some(Pragma::Optimize) => true,
             Some(Pragma::JournalMode | Pragma::JournalModeWal) => false,
-            _ => !readonly && !is_explained,
+            _ if is_explained => false,
+            // These may have nothing to do now, and much when SQLite compiles them again in their first step.
+            // Old versions also report CREATE TABLE IF NOT EXISTS and DROP TABLE IF EXISTS as read-only then.
+            _ => !readonly || begins_with(sql, &["CREATE", "DROP", "REINDEX"]),
         };
-        let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows(sql));
+        let changes_rows = || begins_with(sql, &["INSERT", "REPLACE", "UPDATE", "WITH"]);
+        let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows());
         let (inner, Properties { pragma, begins_savepoint, .. }) = (Arc::clone(inner), found);
         let statement = Statement { raw, inner, writes, deepens_schema, pragma, begins_savepoint };
         Ok(Prepared { statement: Some(statement), tail_offset })
@@ -357,10 +365,10 @@ impl Drop for Statement {
     }
 }
 
-/// Whether the first statement of a text inserts or updates rows, and is no CREATE or DROP.
-fn changes_rows(sql: &[u8]) -> bool {
+/// Whether the first statement of a text begins with one of these keywords.
+fn begins_with(sql: &[u8], keywords: &[&str]) -> bool {
     let first = tokens::first_word(sql);
-    ["INSERT", "REPLACE", "UPDATE", "WITH"].iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
+    keywords.iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
 }
 
 /// Converts the number of a column for SQLite. A number that is too large becomes -1, for which SQLite

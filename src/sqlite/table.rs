@@ -94,6 +94,10 @@ impl Table {
         self.columns.iter().map(|(name, _)| *name)
     }
 
+    pub(super) fn has_name(&self, name: &[u8]) -> bool {
+        self.name.as_bytes().eq_ignore_ascii_case(name)
+    }
+
     /// Computes the rows.
     pub fn rows(&self) -> Rows {
         (self.compute)()
@@ -139,6 +143,7 @@ impl Connection {
     pub fn add_table(&self, table: &Arc<Table>) -> Result<(), Error> {
         let _guard = self.inner.enter();
         let (handle, name) = (self.inner.handle(), table.name.as_ptr());
+        self.inner.noticed().add_table(table);
         let data = Arc::into_raw(table.clone()).cast_mut().cast();
         // SAFETY: the handle is open and locked, and the module is static. SQLite calls `release` once for
         // `data`, even if this call fails.

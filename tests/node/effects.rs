@@ -27,6 +27,22 @@ fn integers(client: &mut Client, sql: &str) -> Vec<i64> {
 }
 
 #[test]
+fn a_prepared_statement_that_had_nothing_to_do_writes_when_it_has() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let (mut client, mut other) = (node.open("test.db"), node.open("test.db"));
+    let drop = prepare(&mut client, "DROP TABLE IF EXISTS t");
+    other.exec("CREATE TABLE t(a)").unwrap();
+    let (create, reindex) =
+        (prepare(&mut client, "CREATE TABLE IF NOT EXISTS t(a)"), prepare(&mut client, "REINDEX"));
+    other.exec("CREATE INDEX i ON t(a); INSERT INTO t VALUES (1)").unwrap();
+    for statement in [reindex, drop, create] {
+        exec_prepared(&mut client, statement).unwrap();
+    }
+    assert_eq!(other.integer("SELECT count(*) FROM t"), 0);
+}
+
+#[test]
 fn pragmas_act_when_they_are_executed_and_never_in_a_statement_that_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
