@@ -762,6 +762,9 @@ int dqlite_node_stop(struct dqlite_node *n);
  * or spare takes over the role of this node, which becomes a spare. The function also ends role management
  * on this node.
  *
+ * One of only two voters becomes a stand-by if nobody can take over its role, so that the other one can go
+ * on alone. It gets the vote back from role management, or from the program.
+ *
  * It blocks for at most 16 seconds. Any thread may call it; dqlite_node_stop interrupts it.
  *
  * Returns DQLITE_OK if the node has no duties any more. Returns DQLITE_ERROR if it kept one;
