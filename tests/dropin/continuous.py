@@ -2,7 +2,8 @@
 
     continuous.py DIRECTORY PROGRAM SECONDS RESTORES SEED [MINIO]
 
-With the program of the S3 server MinIO, the backup is in a bucket, and this server is killed, too.
+With the program of the S3 server MinIO, the backup is in a bucket, and this server is killed, too. Every copy is
+then large enough to be sent in parts. CONTINUOUS_PART_MIB sets their size.
 
 Meanwhile, the servers say which digests the database has at which indices. In the end, random ones of these states
 are restored, and must have the same digests.
@@ -12,6 +13,7 @@ import glob
 import json
 import os
 import random
+import signal
 import subprocess
 import sys
 import time
@@ -26,6 +28,7 @@ BACKUP_PATIENCE_S = 5 * PATIENCE_S
 WRITERS = 4
 # The log must outlast every interruption of the backup: with this pause, it has at least 40 seconds.
 WRITE_PAUSE_S, TRAILING = 0.005, 32768
+PART_MIB = int(os.environ.get("CONTINUOUS_PART_MIB", "5"))
 
 
 class Load:
@@ -80,7 +83,7 @@ class Directory:
 class Bucket:
     """A bucket for the backup, of a server with a certificate of its own. MinIO has a directory for each object."""
 
-    disturbances = ("backup", "storage")
+    disturbances = ("backup", "storage", "leader")
 
     def __init__(self, minio, directory):
         self.location, self.files = "s3://backups/a/test", os.path.join(directory, "s3/backups/a/test")
@@ -98,7 +101,7 @@ class Bucket:
         os.environ.update(
             AWS_ACCESS_KEY_ID="operator", AWS_SECRET_ACCESS_KEY="only for tests", AWS_ENDPOINT_URL=f"https://{address}",
             AWS_CA_BUNDLE=certificate, MINIO_ROOT_USER="operator", MINIO_ROOT_PASSWORD="only for tests",
-            MINIO_BROWSER="off")
+            MINIO_BROWSER="off", MINIO_UPDATE="off", AWS_EC2_METADATA_DISABLED="true")
         self.start()
 
     def start(self):
@@ -126,6 +129,7 @@ class Backup:
 
     def start(self):
         arguments = ["backup", "-s", self.servers, DATABASE, "--continuous", self.storage.location, "--copy-every", "1"]
+        arguments += ["--part-size", f"{PART_MIB}MiB"]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen([self.program, *arguments, "--json"], stdout=log, stderr=log)
 
@@ -133,6 +137,10 @@ class Backup:
         assert self.process.poll() is None, f"the backup has ended by itself, see {self.log}"
         self.process.kill()
         self.process.wait()
+
+    def stop(self):
+        self.process.terminate()
+        assert self.process.wait(BACKUP_PATIENCE_S) == -signal.SIGTERM, f"see {self.log}"
 
     def __enter__(self):
         return self
@@ -188,7 +196,8 @@ def compare(program, backup, states, directory):
     """Restores states. Each must have the digest that the servers had at this index."""
     restored = os.path.join(directory, "restored.db")
     for index, digest in states:
-        answer = json.loads(run(program, "restore", "--json", "--index", str(index), backup.storage.location, restored))
+        arguments = ["restore", "--json", "--yes", "--index", str(index), backup.storage.location, restored]
+        answer = json.loads(run(program, *arguments))
         assert answer["index"] <= index and answer["digest"] == digest, f"index {index}: {answer}, not {digest}"
 
 
@@ -206,10 +215,11 @@ def damage(program, backup, index, directory):
     answer = json.loads(run(program, "restore", "--json", "--index", str(index), backup.storage.location, file, code=1))
     assert os.path.basename(piece) in answer["error"] and "damaged" in answer["error"], answer
     assert not os.path.exists(file)
+    assert os.path.basename(piece) in run(program, "backup", "verify", backup.storage.location, code=1)
 
 
 def other_history(program, backup, directory):
-    """The backup takes no copy of a new cluster, and refuses to continue from then on."""
+    """The backup takes no copy of a new cluster, and its list says that it has met one."""
     copies = lambda: sorted(glob.glob(os.path.join(backup.storage.files, "copy-*")))
     before = copies()
     with Cluster(directory).form([OURS]) as cluster:
@@ -217,7 +227,7 @@ def other_history(program, backup, directory):
         arguments = ["backup", "--json", "-s", cluster.members[0].address, DATABASE, "--copy-every", "1"]
         arguments += ["--continuous", backup.storage.location]
         assert "another history" in run(program, *arguments, code=1)
-    assert "another history" in run(program, *arguments, code=1) and copies() == before
+    assert "another history" in run(program, "backup", "list", backup.storage.location) and copies() == before
 
 
 def refuse(program, storage, directory):
@@ -240,8 +250,12 @@ def main(directory, program, seconds, restores, seed, minio=None):
     with storage, Cluster(directory, threshold=1024, trailing=TRAILING).form([OURS] * 3) as cluster:
         for database in (DATABASE, OTHER):
             cluster.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER PRIMARY KEY, b BLOB)", database)
+        if minio:
+            cluster.exec("CREATE TABLE IF NOT EXISTS ballast (n INTEGER PRIMARY KEY, b BLOB)")
+            for number in range(PART_MIB + 1):
+                cluster.exec(f"INSERT OR REPLACE INTO ballast VALUES ({number}, randomblob(1 << 20))")
         with Backup(program, cluster, storage, os.path.join(directory, "backup.log")) as backup:
-            begin = wait_for("the first copy", backup.begin)
+            begin = wait_for("the first copy", backup.begin, BACKUP_PATIENCE_S)
             load, periods, done = Load(cluster), set(), []
             period = float(seconds) / int(restores)
             for number in range(int(restores)):
@@ -252,12 +266,16 @@ def main(directory, program, seconds, restores, seed, minio=None):
             load.finish()
             periods.update(digests(cluster))
             last = max(last for _, last, _ in periods)
-            wait_for(f"the backup to reach {last}", lambda: backup.end() >= last, BACKUP_PATIENCE_S)
+            backup.stop()
+            assert backup.end() >= last, f"SIGTERM has stored up to {backup.end()}, not {last}"
+        run(program, "backup", "verify", storage.location)
         periods = sorted(period for period in periods if period[0] > begin)
         chosen = random_numbers.sample(periods, int(restores) - 1) + [periods[-1]]
         states = [(random_numbers.randint(first, last), digest) for first, last, digest in chosen]
         compare(program, backup, states, directory)
         if minio:
+            copies = glob.glob(os.path.join(storage.files, "copy-*.lz4"))
+            assert all(glob.glob(os.path.join(copy, "*", "part.2")) for copy in copies), "each copy has two parts"
             refuse(program, storage, directory)
         else:
             damage(program, backup, periods[0][0], directory)

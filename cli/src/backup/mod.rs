@@ -1,7 +1,12 @@
 //! Backups: single copies of a database, and continuous backups with their places.
 
-pub mod archive;
-pub mod continuous;
-pub mod copy;
+mod archive;
+pub mod command;
+mod continuous;
+mod copy;
+mod inspect;
+mod partial;
+mod signals;
 pub mod state;
-pub mod storage;
+mod storage;
+mod time;

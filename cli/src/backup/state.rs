@@ -1,19 +1,24 @@
 //! `dqlite restore --at` and `--index`: writes a state of a continuous backup into a plain SQLite file.
 
+use std::io::{IsTerminal, stdin};
 use std::path::Path;
 
-use crate::backup::archive::{Archive, Restored, Target, parse_utc, utc};
-use crate::backup::copy::{self, JournalMode, Partial};
-use crate::output::consent::Consent;
-use crate::output::json::Json;
-use crate::output::{Outcome, failed};
+use serde::Serialize;
+
+use crate::backup::archive::{Archive, Restored, Target};
+use crate::backup::partial::{self, Partial};
+use crate::backup::signals;
+use crate::backup::time::{self, utc};
+use crate::output::consent::{self, Consent};
+use crate::output::{Outcome, failed, print_json};
 
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
 pub struct Moment {
     /// Write the state of a continuous backup at this time into a plain SQLite file, and change no cluster.
-    /// The time is in UTC, as in "2027-01-31 14:05:00", or "now" for the newest state.
-    #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = parse_utc)]
+    /// TIME is "now" for the newest state, "10 minutes ago", "2027-01-31 14:05:00" in UTC, or ISO 8601 with
+    /// an offset. `backup list` shows which times there are.
+    #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
     at: Option<u64>,
     /// Do the same for the state behind the transaction with this index.
     #[arg(long, value_name = "INDEX")]
@@ -27,39 +32,48 @@ impl Moment {
     }
 }
 
-/// Runs the command.
-pub fn run(location: &str, file: &Path, target: Target, consent: &Consent) -> Outcome {
-    match write_state(location, file, target, consent.json) {
-        Ok(()) => Outcome::Good,
-        Err(problem) => failed(consent.json, &problem),
-    }
+/// Result of the command.
+#[derive(Serialize)]
+struct Written {
+    file: String,
+    size: u64,
+    index: u64,
+    time: String,
+    known: String,
+    digest: String,
 }
 
-/// Writes a state of a continuous backup into a plain SQLite file.
-fn write_state(location: &str, file: &Path, target: Target, json: bool) -> Result<(), String> {
+/// Runs the command.
+pub fn run(location: &str, file: &Path, target: Target, consent: &Consent) -> Outcome {
+    write_state(location, file, target, consent).unwrap_or_else(|problem| failed(consent.json, &problem))
+}
+
+fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
     let archive = Archive::open(location)?;
+    let contents = archive.contents()?;
+    // Nobody is asked about a state that does not exist.
+    contents.plan(target)?;
+    // An empty file, as `mktemp` makes it, has nothing to lose.
+    if !consent.yes && std::fs::metadata(partial::resolve(file)?).is_ok_and(|found| found.len() > 0) {
+        if consent.json || !stdin().is_terminal() {
+            return Err(format!("{} exists. Name another file, or replace it with --yes", file.display()));
+        }
+        if !consent::is_given(consent, &format!("{} exists and will be replaced.", file.display())) {
+            return Ok(Outcome::Bad);
+        }
+    }
     let partial = Partial::create(file)?;
-    partial.clear().map_err(|error| format!("{}: {error}", file.display()))?;
-    let Restored { index, time_ms, digest, known_ms } = archive.restore(target, &partial.file)?;
-    let (size, _) = copy::complete(partial, file, JournalMode::Delete, false, !json)?;
-    if json {
-        let path = file.display().to_string();
-        let members = vec![
-            ("file", path.into()),
-            ("size", size.into()),
-            ("index", index.into()),
-            ("time", utc(time_ms).into()),
-            ("known", utc(known_ms).into()),
-            ("digest", format!("{digest:016x}").into()),
-        ];
-        println!("{}", Json::Object(members));
-        return Ok(());
+    signals::remove_at_the_end(partial.path.clone())?;
+    let Restored { index, time_ms, digest, known_ms } = archive.restore(&contents, target, &partial.file)?;
+    let (size, _) = partial.complete(false, !consent.json)?;
+    let (file, time, known) = (file.display().to_string(), utc(time_ms), utc(known_ms));
+    if consent.json {
+        print_json(&Written { file, size, index, time, known, digest: format!("{digest:016x}") });
+        return Ok(Outcome::Good);
     }
-    println!("{} has the state of index {index}, committed at {} UTC", file.display(), utc(time_ms));
-    if let Target::Time(wanted_ms) = target
-        && wanted_ms > known_ms
-    {
-        println!("The backup knows nothing of the time between {} UTC and the wanted one", utc(known_ms));
+    println!("{file} has the state of index {index}, committed at {time} UTC");
+    if matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
+        println!("The backup knows nothing of the time between {known} UTC and the wanted one");
     }
-    Ok(())
+    Ok(Outcome::Good)
 }

@@ -13,6 +13,7 @@ mod support;
 #[path = "../../../tests/node/tables.rs"]
 mod tables;
 
+mod backup;
 mod environment;
 mod recovery;
 mod served;

@@ -1,0 +1,257 @@
+//! States that a continuous backup can restore, and its gaps, as far as the names of its files tell.
+
+use std::fmt;
+
+use dqlite::Position;
+
+use crate::backup::storage::Entry;
+use crate::backup::time::utc;
+
+/// Position that the backup has, and the time at which it was the newest one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Point {
+    pub position: Position,
+    /// Milliseconds since 1970.
+    pub time_ms: u64,
+}
+
+/// File with changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Piece {
+    /// Index behind which it begins.
+    pub after: u64,
+    pub end: Point,
+}
+
+/// State of a database that somebody wants back.
+#[derive(Debug, Clone, Copy)]
+pub enum Target {
+    /// State behind the transaction with this index.
+    Index(u64),
+    /// State at this time, in milliseconds since 1970.
+    Time(u64),
+}
+
+/// Range in which every state can be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Stretch {
+    pub first: Point,
+    pub last: Point,
+}
+
+/// Range without states, between two points that the backup has reached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Gap {
+    /// Last state before it.
+    pub after: Point,
+    /// First state behind it. Without one, the newest point of the changes that no copy leads to.
+    pub before: Point,
+    /// Whether no state follows.
+    pub is_open: bool,
+}
+
+/// Files of a backup, oldest first.
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// Positions of the copies.
+    pub copies: Vec<Point>,
+    pub pieces: Vec<Piece>,
+    /// All copies and pieces, with their sizes.
+    pub files: Vec<Entry>,
+}
+
+/// Files that lead to a state.
+pub struct Plan {
+    pub copy: Point,
+    pub pieces: Vec<Piece>,
+    /// Point up to which these files know the history.
+    pub end: Point,
+}
+
+impl Point {
+    /// Returns the point with these numbers.
+    pub fn new(index: u64, term: u64, time_ms: u64) -> Point {
+        Point { position: Position { index, term }, time_ms }
+    }
+
+    /// Returns the index of the position.
+    pub fn index(self) -> u64 {
+        self.position.index
+    }
+
+    /// Returns the name of the copy at this point.
+    pub fn copy_name(self) -> String {
+        format!("copy-{}.db.lz4", self.in_name())
+    }
+
+    fn in_name(self) -> String {
+        format!("{:012}-{}-{}", self.index(), self.position.term, self.time_ms)
+    }
+
+    /// Returns the key by which points are sorted.
+    pub fn order(&self) -> (u64, u64) {
+        (self.index(), self.time_ms)
+    }
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "index {} at {} UTC", self.index(), utc(self.time_ms))
+    }
+}
+
+impl fmt::Display for Gap {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Gap { after, before, is_open } = self;
+        match is_open {
+            true => write!(
+                f,
+                "a gap behind {after}: a file is missing, and later changes up to {before} are of no use"
+            ),
+            false => write!(f, "a gap between {after} and {before}"),
+        }
+    }
+}
+
+impl Piece {
+    /// Returns the name of the file.
+    pub fn name(self) -> String {
+        format!("changes-{:012}-{}.lz4", self.after, self.end.in_name())
+    }
+}
+
+impl Target {
+    /// Whether a transaction with this index and time is a part of the state.
+    pub fn includes(self, index: u64, time_ms: u64) -> bool {
+        match self {
+            Target::Index(last) => index <= last,
+            Target::Time(last_ms) => time_ms <= last_ms,
+        }
+    }
+
+    /// Whether the state may have transactions behind a point.
+    fn is_behind(self, point: Point) -> bool {
+        self.includes(point.index().saturating_add(1), point.time_ms)
+    }
+}
+
+/// Parses the numbers in a name, which have hyphens between them.
+fn numbers_of<const N: usize>(name: &str, begin: &str, end: &str) -> Option<[u64; N]> {
+    let text = name.strip_prefix(begin)?.strip_suffix(end)?;
+    let numbers: Vec<u64> = text.split('-').map(str::parse).collect::<Result<_, _>>().ok()?;
+    numbers.try_into().ok()
+}
+
+impl Contents {
+    /// Sorts the files of a place. Ignores those with other names.
+    pub fn of(entries: Vec<Entry>) -> Contents {
+        let mut contents = Contents::default();
+        for entry in entries {
+            if let Some([index, term, time_ms]) = numbers_of(&entry.name, "copy-", ".db.lz4") {
+                contents.copies.push(Point::new(index, term, time_ms));
+            } else if let Some([after, index, term, time_ms]) = numbers_of(&entry.name, "changes-", ".lz4") {
+                contents.pieces.push(Piece { after, end: Point::new(index, term, time_ms) });
+            } else {
+                continue;
+            }
+            contents.files.push(entry);
+        }
+        contents.copies.sort_by_key(Point::order);
+        contents.pieces.sort_by_key(|piece| (piece.after, piece.end.order()));
+        contents
+    }
+
+    /// Returns the newest point of any file.
+    pub fn newest(&self) -> Option<Point> {
+        self.pieces.iter().map(|piece| piece.end).chain(self.copies.iter().copied()).max_by_key(Point::order)
+    }
+
+    /// Follows the pieces from a copy towards a state, as far as they have no gap.
+    pub fn follow(&self, copy: Point, target: Target) -> Plan {
+        let (mut pieces, mut end) = (Vec::new(), copy);
+        for piece in &self.pieces {
+            if piece.after > end.index() {
+                break;
+            }
+            if piece.end.index() == end.index() {
+                // It knows how long nothing followed.
+                end.time_ms = end.time_ms.max(piece.end.time_ms);
+            } else if piece.end.index() > end.index() {
+                if !target.is_behind(end) {
+                    break;
+                }
+                pieces.push(*piece);
+                end = Point { time_ms: end.time_ms.max(piece.end.time_ms), ..piece.end };
+            }
+        }
+        Plan { copy, pieces, end }
+    }
+
+    /// Returns the ranges that can be restored, oldest first.
+    pub fn stretches(&self) -> Vec<Stretch> {
+        let mut stretches: Vec<Stretch> = Vec::new();
+        for copy in &self.copies {
+            match stretches.last_mut().filter(|stretch| copy.index() <= stretch.last.index()) {
+                Some(stretch) => stretch.last.time_ms = stretch.last.time_ms.max(copy.time_ms),
+                None => stretches
+                    .push(Stretch { first: *copy, last: self.follow(*copy, Target::Index(u64::MAX)).end }),
+            }
+        }
+        stretches
+    }
+
+    /// Returns the gaps, oldest first.
+    pub fn gaps(&self) -> Vec<Gap> {
+        let stretches = self.stretches();
+        let between = |pair: &[Stretch]| Gap { after: pair[0].last, before: pair[1].first, is_open: false };
+        let last =
+            stretches.last().zip(self.newest()).filter(|(last, newest)| newest.index() > last.last.index());
+        let open = last.map(|(last, newest)| Gap { after: last.last, before: newest, is_open: true });
+        stretches.windows(2).map(between).chain(open).collect()
+    }
+
+    /// Returns the files that lead to a state, beginning with the newest copy before it. A time behind the
+    /// end of the backup gets the newest state. A state in a gap is an error.
+    pub fn plan(&self, target: Target) -> Result<Plan, String> {
+        let is_early = |copy: &&Point| target.includes(copy.index(), copy.time_ms);
+        let Some(copy) = self.copies.iter().rev().find(is_early) else {
+            return Err(match (self.copies.first(), self.pieces.is_empty()) {
+                (Some(oldest), _) => format!("the backup begins later, with {oldest}"),
+                (None, true) => "the backup has no complete copy yet".into(),
+                (None, false) => {
+                    "the backup has changes, but their copy is missing or not complete yet".into()
+                }
+            });
+        };
+        let plan = self.follow(*copy, target);
+        let end = plan.end;
+        let is_known = match target {
+            Target::Index(index) => index <= end.index(),
+            Target::Time(time_ms) => time_ms <= end.time_ms,
+        };
+        if is_known {
+            return Ok(plan);
+        }
+        match (self.gaps().into_iter().find(|gap| gap.after.index() == end.index()), target) {
+            (Some(gap), _) => Err(format!(
+                "the backup has {gap}. For the last state before the gap, use --index {}",
+                end.index()
+            )),
+            (None, Target::Index(index)) => {
+                Err(format!("the backup does not know index {index}: it ends with {end}"))
+            }
+            (None, Target::Time(_)) => Ok(plan),
+        }
+    }
+
+    /// Returns the names of the files that no state since this time needs. The copies come first: without
+    /// them the older pieces are of no use, but not the other way round.
+    pub fn outdated(&self, since_ms: u64) -> Vec<String> {
+        let Some(oldest) = self.copies.iter().rev().find(|copy| copy.time_ms <= since_ms) else {
+            return Vec::new();
+        };
+        let copies = self.copies.iter().filter(|copy| copy.order() < oldest.order());
+        let pieces = self.pieces.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
+        copies.map(|copy| copy.copy_name()).chain(pieces.map(|piece| piece.name())).collect()
+    }
+}

@@ -1,0 +1,39 @@
+//! Files of a continuous backup: copies of one database, and the changes behind them. docs/backup.md has the
+//! format for users.
+//!
+//! ```text
+//! format                                     version of the format, "2"; version 1 has no such file
+//! database                                   name of the database
+//! writer                                     lock or lease of the process that writes
+//! diverged                                   exists while the last cluster seen had another history
+//! closed                                     version 1: reason why the backup must not be continued
+//! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
+//! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed behind AFTER, up to INDEX
+//! *.partial                                  what is being written; on this machine, of no use after a crash
+//! ```
+//!
+//! INDEX and TERM are a position in the history of the cluster, and TIME is the number of milliseconds since
+//! 1970 at which it was the newest one. Each piece begins where the one before it ends. Copies and pieces are
+//! LZ4 frames with checksums. They get their names when they are on disk and were read back, and never change
+//! afterwards. A piece without changes is replaced by one that ends at the position that the backup has
+//! reached meanwhile. After a crash both may be there, so pieces may overlap.
+//!
+//! A backup of all databases has `format`, `writer`, the list `databases`, and a folder with the files above
+//! for each database.
+
+mod contents;
+mod digest;
+mod files;
+mod piece;
+mod place;
+mod replay;
+mod set;
+mod verify;
+
+pub use contents::{Contents, Gap, Piece, Point, Stretch, Target};
+pub use digest::{Digest, Step};
+pub use files::Archive;
+pub use piece::PieceWriter;
+pub use place::Access;
+pub use replay::{Restored, Unreadable};
+pub use set::{DatabaseSet, archives};

@@ -1,0 +1,198 @@
+//! Content of copies and pieces.
+//!
+//! ```text
+//! copy     LZ4 frame of an SQLite file
+//! piece    LZ4 frame of (change, ..., u64 zero), trailer
+//! change   u64 index, u64 time, u64 n, n x u64 page number, n x page        all little-endian
+//! trailer  u32 0x184d2a50, u32 8, u64 digest of the database at the end of the piece
+//! ```
+//!
+//! The trailer is a skippable frame of LZ4. Pieces of version 1 have none.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::path::PathBuf;
+
+use dqlite::Change;
+use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
+
+use super::contents::{Piece, Point};
+use super::digest::{PAGE_SIZE, Page};
+use crate::files::{create, remove};
+
+/// Largest number of pages in a change. Servers accept fewer.
+const PAGES_MAX: u64 = 1 << 20;
+/// Bytes of the trailer before the digest.
+const TRAILER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 8, 0, 0, 0];
+
+/// Returns a writer of an LZ4 frame with all checksums.
+pub fn encoder<W: Write>(out: W) -> FrameEncoder<BufWriter<W>> {
+    let info = FrameInfo::new().content_checksum(true).block_checksums(true);
+    FrameEncoder::with_frame_info(info, BufWriter::new(out))
+}
+
+type Decoder = BufReader<FrameDecoder<Uncut>>;
+
+fn decoder(file: File) -> Decoder {
+    BufReader::with_capacity(16 * PAGE_SIZE, FrameDecoder::new(Uncut(file)))
+}
+
+/// File whose end is an error. The decoder notices the end of a frame before it, and would take the end of a
+/// file that was cut off between two blocks for that of the frame.
+struct Uncut(File);
+
+impl Read for Uncut {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        match self.0.read(out)? {
+            0 if !out.is_empty() => Err(io::Error::other("it is cut off")),
+            size => Ok(size),
+        }
+    }
+}
+
+/// Copy that is being read.
+pub struct CopyReader {
+    from: Decoder,
+    is_empty: bool,
+}
+
+impl CopyReader {
+    /// Begins to read a file.
+    pub fn new(file: File) -> CopyReader {
+        CopyReader { from: decoder(file), is_empty: true }
+    }
+
+    /// Reads the next page. Returns false at the end, when the checksum was right.
+    pub fn page(&mut self, page: &mut Page) -> io::Result<bool> {
+        if self.from.fill_buf()?.is_empty() {
+            return if self.is_empty { Err(io::Error::other("it is empty")) } else { Ok(false) };
+        }
+        self.is_empty = false;
+        self.from.read_exact(page).map(|()| true)
+    }
+}
+
+/// Beginning of a change.
+pub struct Head {
+    pub index: u64,
+    /// Time by which it was committed.
+    pub time_ms: u64,
+    /// Numbers of the pages that follow.
+    pub numbers: Vec<u32>,
+}
+
+/// Piece that is being read.
+pub struct PieceReader {
+    from: Decoder,
+    /// Index of the last change, and of the end of the piece.
+    last: u64,
+    end: u64,
+}
+
+impl PieceReader {
+    /// Begins to read a file.
+    pub fn new(file: File, piece: Piece) -> PieceReader {
+        PieceReader { from: decoder(file), last: piece.after, end: piece.end.index() }
+    }
+
+    fn word(&mut self) -> io::Result<u64> {
+        let mut word = [0; 8];
+        self.from.read_exact(&mut word)?;
+        Ok(u64::from_le_bytes(word))
+    }
+
+    /// Reads the beginning of the next change. All its pages must be read then.
+    pub fn change(&mut self) -> io::Result<Option<Head>> {
+        let index = self.word()?;
+        if index == 0 {
+            return Ok(None);
+        }
+        let (time_ms, count) = (self.word()?, self.word()?);
+        if index <= self.last || index > self.end || count > PAGES_MAX {
+            return Err(io::Error::other(format!("it has change {index} behind {}", self.last)));
+        }
+        self.last = index;
+        let number = |_| {
+            let number = u32::try_from(self.word()?).ok().filter(|number| *number > 0);
+            number.ok_or_else(|| io::Error::other("it has an impossible page number"))
+        };
+        Ok(Some(Head { index, time_ms, numbers: (0..count).map(number).collect::<io::Result<_>>()? }))
+    }
+
+    /// Reads the next page of a change.
+    pub fn page(&mut self, page: &mut Page) -> io::Result<()> {
+        self.from.read_exact(page)
+    }
+
+    /// Checks what follows the last change. Returns the digest in the trailer, if there is one.
+    pub fn finish(mut self) -> io::Result<Option<u64>> {
+        // The checksum is behind the last byte.
+        let is_whole = self.from.fill_buf()?.is_empty();
+        let mut rest = Vec::new();
+        self.from.into_inner().into_inner().0.take(17).read_to_end(&mut rest)?;
+        match rest.strip_prefix(&TRAILER).map(<[u8; 8]>::try_from) {
+            None if is_whole && rest.is_empty() => Ok(None),
+            Some(Ok(digest)) if is_whole => Ok(Some(u64::from_le_bytes(digest))),
+            _ => Err(io::Error::other("its end is wrong")),
+        }
+    }
+
+    /// Reads everything, and so checks the checksums.
+    pub fn check(mut self) -> io::Result<()> {
+        let mut page = [0; PAGE_SIZE];
+        while let Some(head) = self.change()? {
+            head.numbers.iter().try_for_each(|_| self.page(&mut page))?;
+        }
+        self.finish().map(drop)
+    }
+}
+
+/// Piece that is being written. Its file is removed unless it was stored.
+pub struct PieceWriter {
+    pub path: PathBuf,
+    after: u64,
+    size: usize,
+    out: FrameEncoder<BufWriter<File>>,
+}
+
+impl PieceWriter {
+    /// Begins a piece behind this index.
+    pub fn create(path: PathBuf, after: u64) -> io::Result<PieceWriter> {
+        remove(&path);
+        Ok(PieceWriter { out: encoder(create(&path)?), path, after, size: 0 })
+    }
+
+    /// Returns the number of bytes so far, before their compression.
+    pub fn size(&self) -> usize {
+        self.size
+    }
+
+    /// Adds a change, which was committed by this time.
+    pub fn add(&mut self, change: &Change, time_ms: u64) -> Result<(), String> {
+        let numbers = change.pages.iter().map(|(number, _)| u64::from(*number));
+        let head = [change.position.index, time_ms, change.pages.len() as u64].into_iter().chain(numbers);
+        let head: Vec<u8> = head.flat_map(u64::to_le_bytes).collect();
+        let mut write = |bytes: &[u8]| {
+            self.size += bytes.len();
+            self.out.write_all(bytes).map_err(|error| format!("{}: {error}", self.path.display()))
+        };
+        write(&head)?;
+        change.pages.iter().try_for_each(|(_, content)| write(content))
+    }
+
+    /// Completes the file, which has everything up to this point. `digest` is that of the database there.
+    pub fn finish(&mut self, end: Point, digest: u64) -> io::Result<Piece> {
+        self.out.write_all(&[0; 8])?;
+        self.out.try_finish()?;
+        let file = self.out.get_mut();
+        file.write_all(&[TRAILER, digest.to_le_bytes()].concat())?;
+        file.flush()?;
+        Ok(Piece { after: self.after, end })
+    }
+}
+
+impl Drop for PieceWriter {
+    fn drop(&mut self) {
+        remove(&self.path);
+    }
+}

@@ -1,0 +1,215 @@
+//! Directory or prefix that belongs to a continuous backup: its version, its one writer, its small files.
+
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{Advice, FlockOperation, fadvise, flock};
+
+use crate::backup::storage::{self, Entry, LOCK, Lock, Storage};
+
+/// Version of the format that this program writes. It reads all up to this one.
+const VERSION: u32 = 2;
+/// File with the version.
+const FORMAT: &str = "format";
+/// File with the name of the database, in a backup of one.
+pub const DATABASE: &str = "database";
+/// File with the names of the databases, in a backup of all.
+pub const DATABASES: &str = "databases";
+/// Names that a place has besides copies, pieces and folders.
+pub const OWN_FILES: [&str; 4] = [FORMAT, LOCK, DATABASE, DATABASES];
+/// Number of bytes that are read of a small file.
+const TEXT_SIZE_MAX: u64 = 16 << 20;
+
+/// Settings for writing to a place.
+#[derive(Clone, Copy)]
+pub struct Access<'a> {
+    /// Size in bytes above which a bucket gets a file in parts.
+    pub part_size: u64,
+    /// Receiver of a sentence if it takes time to find out whether another writer is alive.
+    pub waiting: &'a dyn Fn(&str),
+}
+
+/// Place that is open.
+pub struct Place {
+    /// Name of the place for error messages.
+    pub location: String,
+    pub storage: Box<dyn Storage>,
+    /// Version of the format when the place was opened.
+    pub version: u32,
+    /// Names of the files then, without copies and pieces.
+    names: Vec<String>,
+    writer: Option<Writer>,
+}
+
+struct Writer {
+    /// Directory for incomplete files.
+    work: PathBuf,
+    lock: Box<dyn Lock>,
+    /// The open work directory, which is locked.
+    _work_lock: File,
+}
+
+/// Returns a problem with the name of the file that has it.
+pub fn at(place: impl Display) -> impl Fn(io::Error) -> String {
+    move |error| format!("{place}: {error}")
+}
+
+/// Whether a new place may have this file: file systems, tools for buckets and interrupted starts leave it.
+fn is_harmless(name: &str) -> bool {
+    [FORMAT, LOCK, "lost+found"].contains(&name)
+        || name.starts_with('.')
+        || name.ends_with("$folder$")
+        || name.strip_suffix(".partial").is_some_and(|name| OWN_FILES.contains(&name))
+}
+
+impl Place {
+    /// Opens a place to read it.
+    pub fn open(location: &str) -> Result<Place, String> {
+        let mut place = Place::at(location, storage::PART_SIZE)?;
+        place.look()?;
+        Ok(place)
+    }
+
+    fn at(location: &str, part_size: u64) -> Result<Place, String> {
+        let storage = storage::at(location, part_size).map_err(at(location))?;
+        Ok(Place { location: location.into(), storage, version: 1, names: Vec::new(), writer: None })
+    }
+
+    /// Opens a place as its only writer. Unless it is new it must have the file `kind`, which is [`DATABASE`]
+    /// or [`DATABASES`]. `check` may refuse it before anything is written, and again under the lock.
+    pub fn write(
+        location: &str,
+        kind: &str,
+        access: Access,
+        check: impl Fn(&Place) -> Result<(), String>,
+    ) -> Result<Place, String> {
+        let mut place = Place::at(location, access.part_size)?;
+        let work = place.storage.work_directory().map_err(at(location))?;
+        let work_lock = File::open(&work).map_err(at(work.display()))?;
+        if flock(&work_lock, FlockOperation::NonBlockingLockExclusive).is_err() {
+            return Err(format!("another backup is writing to {location}"));
+        }
+        place.check_kind(kind)?;
+        check(&place)?;
+        let lock = place.storage.lock(&work_lock, access.waiting).map_err(at(location))?;
+        place.writer = Some(Writer { work, lock, _work_lock: work_lock });
+        let begun = place.check_kind(kind).and_then(|()| check(&place)).and_then(|()| match place.version {
+            VERSION => Ok(()),
+            _ => place.add_text(FORMAT, &format!("{VERSION}\n")),
+        });
+        begun.inspect_err(|_| place.release())?;
+        Ok(place)
+    }
+
+    /// Reads the names and the version. Returns all files.
+    fn look(&mut self) -> Result<Vec<Entry>, String> {
+        let entries = self.list()?;
+        let names = entries.iter().map(|entry| &entry.name);
+        self.names = names.filter(|name| !name.ends_with(".lz4")).cloned().collect();
+        if let Some(text) = self.text(FORMAT)? {
+            let version = text.trim().parse().ok().filter(|version| (1..=VERSION).contains(version));
+            self.version = version.ok_or_else(|| {
+                let shown: String = text.trim().chars().take(40).collect();
+                format!(
+                    "{} has the format {shown:?}, and this program knows the versions 1 to {VERSION}. Use \
+                     the release that has written it",
+                    self.location
+                )
+            })?;
+        }
+        Ok(entries)
+    }
+
+    fn check_kind(&mut self, kind: &str) -> Result<(), String> {
+        let entries = self.look()?;
+        let location = &self.location;
+        match entries.iter().find(|entry| !is_harmless(&entry.name)) {
+            _ if self.has(kind) => Ok(()),
+            _ if self.has(DATABASE) => {
+                Err(format!("{location} has a backup of one database: use another place"))
+            }
+            _ if self.has(DATABASES) => {
+                Err(format!("{location} has a backup of all databases: continue it with --all"))
+            }
+            Some(other) => {
+                Err(format!("{location} has other files, such as {:?}: use a new directory", other.name))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Whether the place had this small file when it was opened.
+    pub fn has(&self, name: &str) -> bool {
+        self.names.iter().any(|found| found == name)
+    }
+
+    /// Reads a small file, if the place had it when it was opened.
+    pub fn text(&self, name: &str) -> Result<Option<String>, String> {
+        let read = || io::read_to_string(self.storage.open(name)?.take(TEXT_SIZE_MAX));
+        self.has(name).then(read).transpose().map_err(at(self.shown(name)))
+    }
+
+    /// Lists all files.
+    pub fn list(&self) -> Result<Vec<Entry>, String> {
+        self.storage.list().map_err(at(&self.location))
+    }
+
+    /// Returns the name of a complete file for error messages.
+    pub fn shown(&self, name: &str) -> String {
+        format!("{}/{name}", self.location.trim_end_matches('/'))
+    }
+
+    fn writer(&self) -> &Writer {
+        self.writer.as_ref().expect("only a place that was opened for writing is written")
+    }
+
+    /// Returns the path of an incomplete file.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.writer().work.join(name)
+    }
+
+    /// Stores a small file, or replaces it.
+    pub fn add_text(&self, name: &str, text: &str) -> Result<(), String> {
+        let partial = self.path(&format!("{name}.partial"));
+        fs::write(&partial, text).map_err(at(partial.display()))?;
+        self.add(&partial, name, |_| Ok(()))
+    }
+
+    /// Syncs a file, lets `check` read it back from the disk, and stores it under its name.
+    pub fn add<T>(
+        &self,
+        partial: &Path,
+        name: &str,
+        check: impl FnOnce(File) -> io::Result<T>,
+    ) -> Result<T, String> {
+        let checked = || {
+            let file = File::open(partial)?;
+            file.sync_all()?;
+            // Otherwise the check would see the memory of the system. It is allowed to ignore this.
+            let _ = fadvise(&file, 0, None, Advice::DontNeed);
+            check(file)
+        };
+        let found = checked().map_err(at(partial.display()))?;
+        self.confirm()?;
+        self.storage.add(partial, name).map_err(at(self.shown(name)))?;
+        Ok(found)
+    }
+
+    /// Removes a file if it exists.
+    pub fn remove(&self, name: &str) -> Result<(), String> {
+        self.confirm()?;
+        self.storage.remove(name).map_err(at(self.shown(name)))
+    }
+
+    /// Fails if another writer has taken over.
+    pub fn confirm(&self) -> Result<(), String> {
+        self.writer().lock.confirm().map_err(at(&self.location))
+    }
+
+    /// Lets the next writer begin without a wait.
+    pub fn release(&self) {
+        self.writer().lock.release();
+    }
+}

@@ -1,0 +1,277 @@
+use std::fs;
+use std::time::UNIX_EPOCH;
+
+use dqlite::{Change, Position};
+
+use super::*;
+use crate::backup::archive::place::Access;
+
+const DAY_MS: u64 = 24 * 3600 * 1000;
+const BEGIN_MS: u64 = 1_800_000_000_000;
+
+fn page(content: u8) -> [u8; PAGE_SIZE] {
+    [content; PAGE_SIZE]
+}
+
+/// Page 1 of a database with this number of pages.
+fn first_page(content: u8, size: u32) -> [u8; PAGE_SIZE] {
+    let mut page = page(content);
+    page[28..32].copy_from_slice(&size.to_be_bytes());
+    page
+}
+
+fn change(index: u64, pages: &[(u32, [u8; PAGE_SIZE])]) -> Change {
+    let pages = pages.iter().map(|(number, page)| (*number, page.to_vec().into())).collect();
+    Change { position: Position { index, term: 1 }, time: UNIX_EPOCH, pages }
+}
+
+fn at_index(index: u64) -> Point {
+    Point::new(index, 1, BEGIN_MS + index * 1000)
+}
+
+fn write(location: &str, database: &str) -> Result<Archive, String> {
+    Archive::write(location, database, Access { part_size: 0, waiting: &|_| () })
+}
+
+fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
+    let mut file = tempfile::tempfile().unwrap();
+    file.write_all(&pages.concat()).unwrap();
+    archive.add_copy(&file, at_index(index)).unwrap();
+}
+
+/// Adds a piece, at whose end the database has these pages.
+fn add_piece(
+    archive: &Archive,
+    after: u64,
+    changes: &[Change],
+    end: u64,
+    pages: &[[u8; PAGE_SIZE]],
+) -> Piece {
+    let (mut piece, mut digest) = (archive.begin_piece(after).unwrap(), Digest::default());
+    changes.iter().for_each(|change| piece.add(change, at_index(change.position.index).time_ms).unwrap());
+    pages.iter().for_each(|page| digest.push(page));
+    archive.add_piece(piece, at_index(end), digest.sum()).unwrap()
+}
+
+/// Returns the first byte of each page of a state, and its index.
+fn restore(archive: &Archive, target: Target) -> Result<(Vec<u8>, u64), String> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let restored = archive.restore(&archive.contents()?, target, file.as_file())?;
+    let content = fs::read(file.path()).unwrap();
+    let (pages, rest) = content.as_chunks();
+    let mut digest = Digest::default();
+    pages.iter().for_each(|page| digest.push(page));
+    assert_eq!((restored.digest, rest.len()), (digest.sum(), 0));
+    Ok((pages.iter().map(|page| page[0]).collect(), restored.index))
+}
+
+fn verify(archive: &Archive) -> Vec<String> {
+    archive.verify(&archive.contents().unwrap(), |_| ()).unwrap()
+}
+
+/// Returns the pages from index 15 to 17.
+fn middle() -> [[u8; PAGE_SIZE]; 3] {
+    [first_page(6, 3), page(4), page(5)]
+}
+
+/// Returns the pages from index 18 on.
+fn last() -> [[u8; PAGE_SIZE]; 1] {
+    [first_page(7, 1)]
+}
+
+/// A backup with a copy of index 10, changes 12, 15 and 18, and a copy of index 16.
+fn example() -> (tempfile::TempDir, Archive) {
+    let directory = tempfile::tempdir().unwrap();
+    let archive = write(directory.path().join("backup").to_str().unwrap(), "app").unwrap();
+    add_copy(&archive, 10, &[first_page(1, 2), page(2)]);
+    let changes =
+        [change(12, &[(2, page(3)), (2, page(4))]), change(15, &[(3, page(5)), (1, first_page(6, 3))])];
+    add_piece(&archive, 10, &changes, 17, &middle());
+    add_copy(&archive, 16, &middle());
+    add_piece(&archive, 17, &[change(18, &[(1, first_page(7, 1))])], 20, &last());
+    assert_eq!(verify(&archive), [""; 0]);
+    (directory, archive)
+}
+
+#[test]
+fn every_index_and_time_gives_the_state_of_that_moment() {
+    let (_directory, archive) = example();
+    let states = [
+        (10, vec![1, 2], 10),
+        (11, vec![1, 2], 10),
+        (12, vec![1, 4], 12),
+        (15, vec![6, 4, 5], 15),
+        (17, vec![6, 4, 5], 16),
+        (18, vec![7], 18),
+        (20, vec![7], 18),
+    ];
+    for (index, pages, last) in states {
+        let expected = Ok((pages, last));
+        assert_eq!(restore(&archive, Target::Index(index)), expected, "index {index}");
+        assert_eq!(
+            restore(&archive, Target::Time(at_index(index).time_ms + 999)),
+            expected,
+            "time of {index}"
+        );
+    }
+    assert_eq!(restore(&archive, Target::Time(u64::MAX)), Ok((vec![7], 18)));
+    assert!(restore(&archive, Target::Index(21)).unwrap_err().contains("it ends with index 20"));
+    assert!(restore(&archive, Target::Index(9)).unwrap_err().contains("begins later, with index 10"));
+}
+
+#[test]
+fn a_damaged_file_is_named_and_never_a_state() {
+    let (_directory, archive) = example();
+    let Contents { copies, pieces, .. } = archive.contents().unwrap();
+    let names = [(copies[0].copy_name(), 15), (pieces[0].name(), 12), (pieces[1].name(), 18)];
+    for (name, index) in names {
+        let path = archive.path(&name);
+        let sound = fs::read(&path).unwrap();
+        let step = (sound.len() / 97).max(1);
+        for place in (0..sound.len()).step_by(step) {
+            let mut flipped = sound.clone();
+            flipped[place] ^= 1;
+            // Without its trailer, a piece is a whole one of version 1.
+            let is_whole = name.starts_with("changes") && place == sound.len() - 16;
+            for damaged in [&flipped[..], &sound[..place - usize::from(is_whole)]] {
+                fs::write(&path, damaged).unwrap();
+                let problem = restore(&archive, Target::Index(index)).unwrap_err();
+                assert!(problem.contains(&name) && problem.contains("damaged"), "byte {place}: {problem}");
+                assert_eq!(verify(&archive), [problem]);
+            }
+        }
+        fs::write(&path, sound).unwrap();
+        restore(&archive, Target::Index(index)).unwrap();
+    }
+}
+
+#[test]
+fn an_older_copy_takes_the_place_of_a_damaged_one() {
+    let (_directory, archive) = example();
+    fs::write(archive.path(&at_index(16).copy_name()), "damaged").unwrap();
+    assert_eq!(restore(&archive, Target::Index(17)), Ok((vec![6, 4, 5], 15)));
+    assert_eq!(verify(&archive).len(), 1);
+}
+
+#[test]
+fn files_of_another_history_are_found_although_their_checksums_are_right() {
+    let (_directory, archive) = example();
+    let other = [first_page(9, 2), page(8)];
+    let piece = add_piece(&archive, 20, &[change(21, &[(1, first_page(9, 2))])], 21, &other);
+    let problem = restore(&archive, Target::Index(21)).unwrap_err();
+    assert!(problem.contains(&piece.name()) && problem.contains("does not continue"), "{problem}");
+    assert_eq!(verify(&archive), [problem]);
+    archive.remove_piece(piece).unwrap();
+    add_copy(&archive, 13, &other);
+    assert!(verify(&archive)[0].contains(&at_index(13).copy_name()));
+}
+
+#[test]
+fn pages_that_were_removed_come_back_as_zeros() {
+    let (_directory, archive) = example();
+    let pages = [first_page(8, 3), page(0), page(9)];
+    add_piece(&archive, 20, &[change(21, &[(1, pages[0]), (3, pages[2]), (5, page(1))])], 21, &pages);
+    assert_eq!(restore(&archive, Target::Index(21)), Ok((vec![8, 0, 9], 21)));
+}
+
+#[test]
+fn a_gap_is_never_skipped() {
+    let (_directory, archive) = example();
+    archive.remove_piece(archive.contents().unwrap().pieces[0]).unwrap();
+    let time_of = |index| Target::Time(at_index(index).time_ms);
+    let cases = [
+        (Target::Index(15), "a gap between index 10 "),
+        (time_of(12), "a gap between index 10 "),
+        (Target::Index(18), "a gap behind index 16 "),
+        (time_of(17), "a gap behind index 16 "),
+        (Target::Time(u64::MAX), "use --index 16"),
+    ];
+    for (target, text) in cases {
+        let problem = restore(&archive, target).unwrap_err();
+        assert!(problem.contains(text), "{problem}");
+    }
+    assert_eq!(restore(&archive, Target::Index(16)), Ok((vec![6, 4, 5], 16)));
+    assert_eq!(restore(&archive, time_of(10)), Ok((vec![1, 2], 10)));
+    add_copy(&archive, 19, &last());
+    assert_eq!(restore(&archive, Target::Time(u64::MAX)), Ok((vec![7], 19)));
+    let gaps = archive.contents().unwrap().gaps();
+    let gaps: Vec<_> = gaps.iter().map(|gap| (gap.after.index(), gap.before.index(), gap.is_open)).collect();
+    assert_eq!(gaps, [(10, 16, false), (16, 19, false)]);
+}
+
+#[test]
+fn pieces_may_overlap() {
+    let (_directory, archive) = example();
+    add_piece(&archive, 12, &[change(15, &[(3, page(5)), (1, first_page(6, 3))])], 16, &middle());
+    add_piece(&archive, 10, &[], 11, &[first_page(1, 2), page(2)]);
+    for (index, pages) in [(12, vec![1, 4]), (15, vec![6, 4, 5]), (20, vec![7])] {
+        assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages, "index {index}");
+    }
+    assert_eq!((verify(&archive), archive.contents().unwrap().gaps()), (vec![], vec![]));
+}
+
+#[test]
+fn a_piece_that_a_running_backup_replaces_is_found_under_its_new_name() {
+    let (_directory, archive) = example();
+    let quiet = add_piece(&archive, 20, &[], 25, &last());
+    let listed = archive.contents().unwrap();
+    add_piece(&archive, 20, &[], 30, &last());
+    archive.remove_piece(quiet).unwrap();
+    let file = tempfile::tempfile().unwrap();
+    assert_eq!(archive.restore(&listed, Target::Time(u64::MAX), &file).unwrap().index, 18);
+    assert_eq!(archive.verify(&listed, |_| ()), Ok(vec![]));
+}
+
+#[test]
+fn a_place_has_one_writer_one_database_and_a_known_version() {
+    let (directory, archive) = example();
+    let path = archive.location().to_owned();
+    let refusal = |path: &str, database| write(path, database).err().unwrap();
+    assert!(refusal(&path, "app").contains("another backup"));
+    let incomplete = archive.path("changes.partial");
+    fs::write(&incomplete, "left by a crash").unwrap();
+    drop(archive);
+    assert!(refusal(&path, "other").contains("\"app\""));
+    drop(write(&path, "app").unwrap());
+    assert!(!incomplete.exists());
+    assert!(refusal(directory.path().to_str().unwrap(), "app").contains("other files"));
+    assert_eq!(fs::read_dir(&directory).unwrap().count(), 1, "a refused place gets no file");
+    for version in ["3\n", "0", ""] {
+        fs::write(format!("{path}/format"), version).unwrap();
+        assert!(refusal(&path, "app").contains("knows the versions 1 to 2"));
+        assert!(Archive::open(&path).is_err_and(|problem| problem.contains("knows the versions 1 to 2")));
+    }
+}
+
+#[test]
+fn a_new_place_may_have_what_file_systems_and_failed_starts_leave() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().to_str().unwrap();
+    fs::create_dir(format!("{path}/lost+found")).unwrap();
+    [".keep", "database.partial"].iter().for_each(|name| fs::write(format!("{path}/{name}"), "").unwrap());
+    drop(write(path, "mistyped").unwrap());
+    drop(write(path, "app").unwrap());
+    assert_eq!(Archive::open(path).unwrap().database, "app");
+}
+
+#[test]
+fn only_what_no_kept_state_needs_is_removed() {
+    let (_directory, archive) = example();
+    assert_eq!(archive.prune(at_index(9).time_ms), Ok(0), "there is no older copy");
+    assert_eq!(archive.prune(at_index(15).time_ms), Ok(0), "the changes behind the first copy are needed");
+    assert_eq!(archive.prune(at_index(16).time_ms + DAY_MS), Ok(1), "the piece has a change behind the copy");
+    for (index, pages) in [(16, vec![6, 4, 5]), (18, vec![7])] {
+        assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages);
+    }
+    assert_eq!((verify(&archive), archive.contents().unwrap().gaps()), (vec![], vec![]));
+}
+
+#[test]
+fn a_closed_backup_is_restored_and_never_continued() {
+    let (_directory, archive) = example();
+    let location = archive.location().to_owned();
+    fs::write(archive.path("closed"), "another history").unwrap();
+    drop(archive);
+    assert_eq!(write(&location, "app").err().unwrap(), "another history");
+    assert_eq!(restore(&Archive::open(&location).unwrap(), Target::Index(18)), Ok((vec![7], 18)));
+}

@@ -1,0 +1,155 @@
+//! `dqlite backup`: its arguments, and which of its forms they mean.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+
+use crate::backup::continuous::{self, ANSWER_TIMEOUT, Settings};
+use crate::backup::copy;
+use crate::backup::inspect::{self, Depth};
+use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
+use crate::cluster::arguments::ClusterArguments;
+use crate::output::{Outcome, failed, program_name};
+use crate::units;
+
+const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
+       dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE|--all> --continuous <PLACE>
+       dqlite backup list [--json] <PLACE>
+       dqlite backup verify [--json] [--quick] <PLACE>";
+
+/// Copies a database into a plain SQLite file, or follows it with a continuous backup
+///
+/// A copy has the state after a committed transaction, and every transaction that was committed before the
+/// command began. Clients read and write meanwhile. The file is written under another name, checked, and then
+/// renamed: an existing FILE is replaced by a whole copy or not at all.
+///
+/// `backup list PLACE` shows which states a continuous backup has, and its gaps. `backup verify PLACE` reads
+/// all its files back, and fails if it finds damage or a gap. PLACE is a directory or s3://BUCKET/PREFIX.
+/// With -s and a FILE, "list" and "verify" are names of databases.
+#[derive(clap::Args)]
+#[command(override_usage = USAGE)]
+pub struct Arguments {
+    #[command(flatten)]
+    cluster: OptionalCluster,
+    /// Name of the database.
+    #[arg(required_unless_present = "all")]
+    database: Option<String>,
+    /// Name of the new file. FILE.partial is used meanwhile. A symbolic link is followed; pipes and devices
+    /// are refused.
+    #[arg(required_unless_present = "continuous")]
+    file: Option<PathBuf>,
+    /// Follow the database until the command is stopped, and store copies and all changes in this directory
+    /// or bucket. `restore --at` then brings back the database of any moment. SIGTERM stores what is
+    /// committed. The command may also be killed at any time, and continues where it has ended.
+    #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick"])]
+    continuous: Option<String>,
+    /// Follow all databases of the cluster, also those that are created later, each in a folder of its own.
+    #[arg(long, requires = "continuous", conflicts_with = "database")]
+    all: bool,
+    /// Time for which a continuous backup keeps all states, as in 36h. A number alone is days.
+    #[arg(long, value_name = "DURATION", default_value = "7d", requires = "continuous",
+        value_parser = |text: &str| positive(text, 24 * 3600))]
+    keep: Duration,
+    /// Time between two copies in a continuous backup. More copies make it larger, and the restore faster. A
+    /// number alone is minutes.
+    #[arg(long, value_name = "DURATION", default_value = "1d", requires = "continuous",
+        value_parser = |text: &str| positive(text, 60))]
+    copy_every: Duration,
+    /// Time after which a continuous backup stores a committed transaction. A number alone is seconds.
+    #[arg(long, value_name = "DURATION", default_value = "10s", requires = "continuous",
+        value_parser = |text: &str| positive(text, 1))]
+    store_every: Duration,
+    /// Size above which a file is sent to a bucket in parts of this size, from 5MiB to 5GiB.
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", requires = "continuous",
+        value_parser = part_size)]
+    part_size: u64,
+    /// Check the copy with PRAGMA quick_check instead of integrity_check. This is faster, and does not
+    /// compare indexes with their tables.
+    #[arg(long)]
+    quick: bool,
+    /// Print the result as JSON. A continuous backup prints a line for each event.
+    #[arg(long)]
+    json: bool,
+}
+
+fn positive(text: &str, unit_s: u64) -> Result<Duration, String> {
+    let duration = units::duration_in(text, Duration::from_secs(unit_s))?;
+    if duration.is_zero() { Err("it must be more than 0".into()) } else { Ok(duration) }
+}
+
+fn part_size(text: &str) -> Result<u64, String> {
+    let size = Some(units::size_in(text, 1)?).filter(|size| (PART_SIZE_MIN..=PART_SIZE_MAX).contains(size));
+    size.ok_or("S3 takes parts from 5MiB to 5GiB".into())
+}
+
+/// Arguments of a cluster, which `list` and `verify` do not need.
+struct OptionalCluster {
+    arguments: ClusterArguments,
+    /// Origin of the servers, if there are any.
+    source: Option<ValueSource>,
+}
+
+impl FromArgMatches for OptionalCluster {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<OptionalCluster, clap::Error> {
+        let arguments = ClusterArguments::from_arg_matches(matches)?;
+        Ok(OptionalCluster { arguments, source: matches.value_source("servers") })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        OptionalCluster::from_arg_matches(matches).map(|cluster| *self = cluster)
+    }
+}
+
+impl Args for OptionalCluster {
+    fn augment_args(command: Command) -> Command {
+        ClusterArguments::augment_args(command).mut_arg("servers", |servers| servers.required(false))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        OptionalCluster::augment_args(command)
+    }
+}
+
+impl Arguments {
+    /// Returns the place that `list` or `verify` names. A database may have one of these names: it is meant
+    /// if the command line has servers, and the other argument can be a file.
+    fn inspection(&self) -> Option<(&Path, Depth)> {
+        let depth = match self.database.as_deref()? {
+            "list" => Depth::List,
+            "verify" => Depth::Verify { is_quick: self.quick },
+            _ => return None,
+        };
+        let place = self.file.as_deref()?;
+        let is_place = place.is_dir() || place.to_string_lossy().starts_with("s3://");
+        (is_place || self.cluster.source != Some(ValueSource::CommandLine)).then_some((place, depth))
+    }
+}
+
+/// Runs the command.
+pub fn run(arguments: &Arguments) -> Outcome {
+    let Arguments { database, file, quick, json, .. } = arguments;
+    let cluster = &arguments.cluster.arguments;
+    let done = if let Some((place, depth)) = arguments.inspection() {
+        inspect::run(&place.to_string_lossy(), depth, *json)
+    } else if arguments.cluster.source.is_none() {
+        let program = program_name();
+        eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
+        Ok(Outcome::Unusable)
+    } else if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
+        let copied = cluster.client().and_then(|client| copy::run(&client, database, file, *quick, *json));
+        copied.map(|()| Outcome::Good)
+    } else {
+        let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;
+        let answer_timeout = cluster.timeout().min(ANSWER_TIMEOUT);
+        let settings =
+            Settings { keep, copy_every, store_every, answer_timeout, part_size, json, is_all: all };
+        let location = arguments.continuous.as_deref().unwrap_or_default();
+        let ended = cluster
+            .client()
+            .and_then(|client| continuous::run(&client, database.as_deref(), location, settings));
+        ended.map(|never| match never {})
+    };
+    done.unwrap_or_else(|problem| failed(*json, &problem))
+}

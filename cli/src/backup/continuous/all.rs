@@ -1,0 +1,172 @@
+//! Continuous backup of all databases of a cluster, also of those that are created later. Each has a thread
+//! and a backup of its own, so one that fails does not stop the others.
+
+use std::collections::BTreeMap;
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use dqlite::{Client, Error};
+use tokio::runtime::Handle;
+
+use super::context::Settings;
+use super::follower;
+use crate::backup::archive::{Access, DatabaseSet};
+use crate::backup::signals;
+use crate::cluster::arguments::explain_read;
+use crate::output::printable;
+
+/// Time between two looks for new databases.
+const PERIOD: Duration = Duration::from_secs(2);
+/// Pause between two looks for a signal.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Time after which the backup of a database that has failed is begun again.
+const RETRY: Duration = Duration::from_secs(60);
+/// Largest number of databases. Each has a connection, by which the leader reads its whole log.
+const DATABASES_MAX: usize = 256;
+
+/// State of the backup of one database.
+enum Task {
+    Running(JoinHandle<Result<(), String>>),
+    /// Failure with this text, at this time.
+    Failed(String, Instant),
+}
+
+struct All<'a> {
+    client: &'a Client,
+    runtime: &'a Handle,
+    settings: Settings,
+    set: DatabaseSet,
+    tasks: BTreeMap<String, Task>,
+    is_waiting: bool,
+}
+
+/// Follows all databases until a signal ends this, or until the backups of all have failed.
+pub fn run(client: &Client, runtime: &Handle, location: &str, settings: Settings) -> Result<(), String> {
+    let waiting = |text: &str| settings.tell(None, 0, "waiting", text);
+    let set = DatabaseSet::write(location, Access { part_size: settings.part_size, waiting: &waiting })?;
+    let mut all = All { client, runtime, settings, set, tasks: BTreeMap::new(), is_waiting: false };
+    let ended = all.follow();
+    all.set.release();
+    ended
+}
+
+/// Whether a name in a server's table is the real one. Bytes that are not UTF-8 are replaced there.
+fn is_exact(name: &str) -> bool {
+    !name.contains(char::REPLACEMENT_CHARACTER)
+}
+
+impl All<'_> {
+    fn follow(&mut self) -> Result<(), String> {
+        let mut next_look_at = Instant::now();
+        while !signals::is_stopping() {
+            if Instant::now() >= next_look_at {
+                self.set.confirm()?;
+                self.begin_new()?;
+                next_look_at = Instant::now() + PERIOD;
+            }
+            self.collect(JoinHandle::is_finished);
+            if self.tasks.values().all(|task| matches!(task, Task::Failed(..))) {
+                self.first_failure()?;
+            }
+            std::thread::sleep(PAUSE);
+        }
+        // A database that was created a moment ago has committed transactions, too.
+        let begun = if self.is_waiting { Ok(()) } else { self.begin_new() };
+        self.collect(|_| true);
+        begun.and(self.first_failure())
+    }
+
+    fn first_failure(&self) -> Result<(), String> {
+        self.tasks.iter().try_for_each(|(name, task)| match task {
+            Task::Failed(problem, _) => Err(format!("{}: {problem}", printable(name))),
+            Task::Running(_) => Ok(()),
+        })
+    }
+
+    /// Waits for the end of the selected threads, and reports their failures.
+    fn collect(&mut self, is_selected: impl Fn(&JoinHandle<Result<(), String>>) -> bool) {
+        let is_ending =
+            |_: &String, task: &mut Task| matches!(task, Task::Running(thread) if is_selected(thread));
+        for (name, task) in self.tasks.extract_if(.., is_ending).collect::<Vec<_>>() {
+            let Task::Running(thread) = task else { continue };
+            if let Err(problem) = thread.join().unwrap_or_else(|_| Err("its thread has ended".into())) {
+                self.settings.tell(Some(&name), 0, "failed", &format!("The backup has failed: {problem}"));
+                self.tasks.insert(name, Task::Failed(problem, Instant::now()));
+            }
+        }
+    }
+
+    /// Begins the backups of new databases, and of those that have failed a while ago.
+    fn begin_new(&mut self) -> Result<(), String> {
+        let names = match self.runtime.block_on(self.due()) {
+            Ok(names) => names,
+            Err(error @ Error::NotCommitted(_)) => {
+                if !std::mem::replace(&mut self.is_waiting, true) {
+                    self.settings.tell(
+                        None,
+                        0,
+                        "waiting",
+                        &format!("Waiting for the cluster: {}", explain_read(&error)),
+                    );
+                }
+                return Ok(());
+            }
+            Err(error) => {
+                let problem = explain_read(&error);
+                return Err(format!(
+                    "cannot list the databases, which needs servers of this library: {problem}"
+                ));
+            }
+        };
+        self.is_waiting = false;
+        for name in names {
+            let task = match self.obstacle(&name) {
+                None => self.begin(&name)?,
+                Some(problem) => {
+                    self.settings.tell(Some(&name), 0, "failed", &format!("It has no backup: {problem}"));
+                    Task::Failed(problem, Instant::now())
+                }
+            };
+            self.tasks.insert(name, task);
+        }
+        Ok(())
+    }
+
+    /// Returns the reason why a database cannot be followed, if there is one.
+    fn obstacle(&self, name: &str) -> Option<String> {
+        if !is_exact(name) {
+            return Some("its name is not UTF-8".into());
+        }
+        let is_too_many = self.tasks.len() >= DATABASES_MAX && !self.set.has(name);
+        is_too_many.then(|| format!("one command follows at most {DATABASES_MAX} databases"))
+    }
+
+    fn begin(&mut self, name: &str) -> Result<Task, String> {
+        let (location, name) = (self.set.add(name)?, name.to_owned());
+        let (client, runtime, settings) = (self.client.clone(), self.runtime.clone(), self.settings);
+        let follow = move || follower::run(&client, &runtime, &name, &location, settings);
+        let thread = std::thread::Builder::new().spawn(follow);
+        thread.map(Task::Running).map_err(|error| format!("cannot start a thread: {error}"))
+    }
+
+    /// Returns the databases whose backups should begin.
+    async fn due(&self) -> Result<Vec<String>, Error> {
+        let client = self.client.with_timeout(self.settings.answer_timeout);
+        let mut names = Vec::new();
+        for row in client.status_of(&client.leader().await?.address, "dqlite_databases").await? {
+            let name: String = row.get("name")?;
+            let is_due = match self.tasks.get(&name) {
+                Some(Task::Running(_)) => false,
+                Some(Task::Failed(_, failed_at)) => failed_at.elapsed() >= RETRY,
+                // Without tables there is no copy to begin with. Other errors are those of its backup.
+                None if is_exact(&name) && !self.set.has(&name) => {
+                    let copy = client.database(&name).dump().await;
+                    !matches!(copy, Err(Error::Sql(refusal)) if refusal.message.contains("no tables"))
+                }
+                None => true,
+            };
+            names.extend(is_due.then_some(name));
+        }
+        Ok(names)
+    }
+}

@@ -1,0 +1,80 @@
+//! Thread that adds a copy to a continuous backup. The log would not wait for the end of a large one.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::time::{Duration, SystemTime};
+
+use dqlite::{Database, Position};
+use parking_lot::Mutex;
+
+use super::context::Context;
+use crate::backup::archive::{Archive, Digest, Point};
+use crate::backup::copy::copy;
+use crate::backup::partial::{JournalMode, Partial};
+use crate::backup::time::milliseconds;
+
+/// Turn to copy. With all databases, copies at the same time would need space and bandwidth for all.
+static TURN: Mutex<()> = Mutex::new(());
+
+/// Report of the thread.
+pub enum Report {
+    /// The copy begins, which may happen several times.
+    Begun(Point),
+    /// The copy is on this machine. It is stored when the sender is used, and given up when that is dropped.
+    Received(Point, Sender<()>),
+    /// The copy is stored.
+    Stored(Stored),
+    /// The copy was not received.
+    NotReceived(String),
+    /// The storage has not taken the copy.
+    NotStored(String),
+}
+
+/// Complete copy.
+pub struct Stored {
+    pub point: Point,
+    pub digest: Digest,
+    /// Number of older files that were removed then.
+    pub removed: Result<usize, String>,
+}
+
+/// Begins a copy, after which files are removed that are not needed any more.
+pub fn begin(context: &Context) -> Result<Receiver<Report>, String> {
+    let (sender, reports) = channel();
+    let (db, archive, keep) = (context.db.clone(), Arc::clone(&context.archive), context.settings.keep);
+    let work = move || {
+        let _turn = TURN.lock();
+        let report = match receive(&db, &archive, &sender) {
+            Ok((partial, point)) => {
+                store(&archive, partial, point, keep).map_or_else(Report::NotStored, Report::Stored)
+            }
+            Err(problem) => Report::NotReceived(problem),
+        };
+        let _ = sender.send(report);
+    };
+    std::thread::Builder::new().spawn(work).map_err(|error| format!("cannot start a thread: {error}"))?;
+    Ok(reports)
+}
+
+fn receive(db: &Database, archive: &Archive, reports: &Sender<Report>) -> Result<(Partial, Point), String> {
+    let (partial, latest) = (Partial::create(&archive.path("copy.db"))?, Cell::new(None));
+    let begun = |position: Option<Position>| {
+        latest.set(position.map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) }));
+        latest.get().into_iter().for_each(|point| drop(reports.send(Report::Begun(point))));
+    };
+    copy(db, &partial, false, begun)?;
+    let point = latest.get().ok_or("this needs servers of this library, and the leader runs C dqlite")?;
+    partial.check(JournalMode::Wal, false).map_err(|problem| format!("the copy is damaged: {problem}"))?;
+    let (approval, approved) = channel();
+    let _ = reports.send(Report::Received(point, approval));
+    approved.recv().map_err(|_| "it was given up")?;
+    Ok((partial, point))
+}
+
+fn store(archive: &Archive, partial: Partial, point: Point, keep: Duration) -> Result<Stored, String> {
+    let digest = archive.add_copy(&partial.file, point)?;
+    drop(partial);
+    let since_ms = SystemTime::now().checked_sub(keep).map_or(0, milliseconds);
+    Ok(Stored { point, digest, removed: archive.prune(since_ms) })
+}

@@ -1,0 +1,374 @@
+//! Continuous backup of one database: decides from where changes are followed, and when a copy is made.
+//!
+//! Changes are received from the start, because the log does not wait. They are stored once the state before
+//! them is in the backup and its digest is known. For that, one thread reads an existing backup, or another
+//! one makes a copy.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
+use std::time::{Duration, SystemTime};
+
+use dqlite::Client;
+use tokio::runtime::Handle;
+
+use super::context::{Context, Settings};
+use super::copier::{self, Report, Stored};
+use super::history::Leader;
+use super::stream::{Fault, News, Stream};
+use crate::backup::archive::{Access, Archive, Digest, Point, Target, Unreadable};
+use crate::backup::signals;
+use crate::output::printable;
+use crate::output::progress::{counted, megabytes};
+
+/// Pause between two looks at a thread without which nothing can be done.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Time after which a failed copy is tried again.
+const COPY_RETRY: Duration = Duration::from_secs(60);
+
+struct Follower {
+    context: Context,
+    stream: Option<Stream>,
+    /// Newest point of the backup, apart from what the stream has stored.
+    newest: Option<Point>,
+    /// Digest at the end of an existing backup, while that is being read.
+    reading: Option<Receiver<Result<Digest, Unreadable>>>,
+    copy: Option<Copy>,
+    next_copy_at: SystemTime,
+    /// Whether the event `continued` is still to come.
+    is_continuing: bool,
+    /// Whether a cluster with another history was met. Then only a proof lets the backup go on, no gap.
+    has_diverged: bool,
+    is_waiting: bool,
+    /// Index that must be stored before the end, once a signal has asked for that. Is `Some(None)` if the
+    /// cluster does not tell.
+    goal: Option<Option<u64>>,
+}
+
+/// Copy that is being made.
+struct Copy {
+    reports: Receiver<Report>,
+    /// Point that it must not be before.
+    earliest: Option<Point>,
+    /// Its point once it is received, and the means to have it stored.
+    received: Option<(Point, Sender<()>)>,
+}
+
+/// Follows a database until a signal or an error ends this.
+pub fn run(
+    client: &Client,
+    runtime: &Handle,
+    database: &str,
+    location: &str,
+    settings: Settings,
+) -> Result<(), String> {
+    let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
+    let archive =
+        Archive::write(location, database, Access { part_size: settings.part_size, waiting: &waiting })?;
+    let archive = Arc::new(archive);
+    let (db, client) = (client.database(database), client.with_timeout(settings.answer_timeout));
+    let context = Context { settings, archive: Arc::clone(&archive), client, db, runtime: runtime.clone() };
+    let ended = Follower::new(context).and_then(Follower::run).map_err(|fault| match fault {
+        Fault::Failed(problem) => problem,
+        Fault::OtherHistory(sign) => {
+            let text = format!(
+                "the cluster has another history than {location}: {sign}. It is another cluster, or was \
+                 recovered from an older state. Check the addresses; or use a new directory, and keep this \
+                 one as long as you need it"
+            );
+            // Later its log may not reach back here any more, which would look like a mere gap.
+            archive
+                .set_diverged(Some(&text))
+                .err()
+                .map_or(text.clone(), |problem| format!("{text} ({problem})"))
+        }
+    });
+    archive.release();
+    ended
+}
+
+impl Follower {
+    fn new(context: Context) -> Result<Follower, Fault> {
+        let contents = context.archive.contents()?;
+        let mut follower = Follower {
+            stream: None,
+            newest: contents.newest(),
+            reading: None,
+            copy: None,
+            next_copy_at: SystemTime::UNIX_EPOCH,
+            is_continuing: false,
+            has_diverged: context.archive.has_diverged(),
+            is_waiting: false,
+            goal: None,
+            context,
+        };
+        let Some(newest) = follower.newest else { return Ok(follower) };
+        match contents.plan(Target::Index(newest.index())) {
+            Ok(plan) => {
+                let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.copy.time_ms);
+                follower.next_copy_at =
+                    copied_at.min(SystemTime::now()) + follower.context.settings.copy_every;
+                let ((sender, digest), archive) = (channel(), Arc::clone(&follower.context.archive));
+                let reader = std::thread::Builder::new().spawn(move || sender.send(archive.digest(&plan)));
+                reader.map_err(|error| format!("cannot start a thread: {error}"))?;
+                follower.stream = Some(Stream::new(&follower.context, newest));
+                (follower.reading, follower.is_continuing) = (Some(digest), true);
+            }
+            Err(_) => follower.begin_again("damaged", "A file is missing that the newest state needs")?,
+        }
+        Ok(follower)
+    }
+
+    fn run(mut self) -> Result<(), Fault> {
+        loop {
+            if signals::is_stopping() && self.goal.is_none() {
+                let leader = self.context.runtime.block_on(Leader::ask(&self.context.client));
+                self.goal = Some(leader.ok().map(|leader| leader.last_index));
+            }
+            self.attend_reading()?;
+            self.attend_copy()?;
+            let news = if self.is_at_goal() { None } else { self.attend_stream()? };
+            if self.goal.is_some() && self.stop(news)? {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Returns the point up to which the backup is stored.
+    fn stored(&self) -> Option<Point> {
+        let stream = self.stream.as_ref().filter(|stream| stream.history.digest().is_some());
+        stream.map(|stream| stream.stored).into_iter().chain(self.newest).max_by_key(Point::order)
+    }
+
+    fn tell(&self, event: &str, text: &str) {
+        let stored = self.stream.as_ref().map(|stream| stream.stored).or(self.newest);
+        self.context.settings.tell(Some(self.context.db.name()), stored.map_or(0, Point::index), event, text);
+    }
+
+    /// Whether the stream waits for the digest at its beginning.
+    fn lacks_beginning(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| stream.history.digest().is_none())
+    }
+
+    /// Whether a signal has come, and no further change is needed or can be had.
+    fn is_at_goal(&self) -> bool {
+        match (self.goal, &self.stream) {
+            (Some(Some(goal)), Some(stream)) => stream.is_proven() && stream.end.index() >= goal,
+            (goal, _) => goal == Some(None),
+        }
+    }
+
+    /// Stores the last changes after a signal. Returns false if the backup must go on for that.
+    fn stop(&mut self, news: Option<News>) -> Result<bool, Fault> {
+        let is_proven = self.stream.as_ref().is_some_and(Stream::is_proven);
+        let is_complete = is_proven
+            && self.goal != Some(None)
+            && (self.is_at_goal() || matches!(news, Some(News::Nothing)));
+        let is_stuck = self.goal == Some(None)
+            || matches!(news, Some(News::Silence(_)))
+            || self.stream.is_none() && self.copy.is_none() && SystemTime::now() < self.next_copy_at;
+        if self.lacks_beginning() {
+            // Without the beginning, the received changes would be lost.
+            let is_received = self.stream.as_ref().is_some_and(|stream| stream.end != stream.stored);
+            if !is_stuck || is_received || self.reading.is_none() {
+                std::thread::sleep(if news.is_none() { PAUSE } else { Duration::ZERO });
+                return Ok(false);
+            }
+        }
+        if !is_complete && !is_stuck {
+            return Ok(false);
+        }
+        self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
+        let index = self.stored().map_or(0, Point::index);
+        let rest = if is_complete { "" } else { ". The cluster does not answer, and may have more" };
+        self.tell("stopped", &format!("Stopped. Everything up to index {index} is stored{rest}"));
+        Ok(true)
+    }
+
+    /// Gives up the stream, and continues with a copy. Nothing proves then that the cluster is the same.
+    fn begin_again(&mut self, event: &str, reason: &str) -> Result<(), Fault> {
+        if self.has_diverged {
+            return Err(Fault::OtherHistory(
+                "an earlier run has found that, and nothing proves otherwise".into(),
+            ));
+        }
+        self.tell(event, &format!("{reason}. The backup continues with a copy"));
+        self.newest = self.stored();
+        (self.stream, self.is_continuing, self.next_copy_at) = (None, false, SystemTime::UNIX_EPOCH);
+        Ok(())
+    }
+
+    fn attend_reading(&mut self) -> Result<(), Fault> {
+        let read = match self.reading.as_ref().map(Receiver::try_recv) {
+            None | Some(Err(TryRecvError::Empty)) => return Ok(()),
+            Some(read) => read.map_err(|_| "the thread that reads the backup has ended".to_owned())?,
+        };
+        self.reading = None;
+        match (read, &mut self.stream) {
+            (Ok(digest), Some(stream)) => Ok(stream.history.begin_with(digest)?),
+            (Ok(_), None) => Ok(()),
+            (Err(Unreadable::Damaged(problem)), _) => self.begin_again("damaged", &problem),
+            (Err(Unreadable::Failed(problem)), _) => Err(problem.into()),
+        }
+    }
+
+    /// Receives a change, and stores what is due. Returns `None` without a stream.
+    fn attend_stream(&mut self) -> Result<Option<News>, Fault> {
+        let Some(stream) = &mut self.stream else { return Ok(None) };
+        let news = stream.receive(&self.context)?;
+        match &news {
+            News::Change | News::Nothing => self.note_answer()?,
+            News::Silence(reason) if !self.is_waiting => {
+                self.is_waiting = true;
+                self.tell("waiting", &format!("Waiting for the cluster: {reason}"));
+            }
+            News::Silence(_) => {}
+            News::Lost => self.note_loss()?,
+        }
+        self.stream.iter_mut().try_for_each(|stream| stream.store_if_due(&self.context))?;
+        Ok(Some(news))
+    }
+
+    /// Does what has waited for an answer of a cluster with this history.
+    fn note_answer(&mut self) -> Result<(), Fault> {
+        if std::mem::take(&mut self.is_waiting) {
+            self.tell("answering", "The cluster answers again");
+        }
+        let Some(stream) = self.stream.as_mut().filter(|stream| stream.is_proven()) else { return Ok(()) };
+        let is_passed = |(point, _): &mut (Point, _)| point.index() <= stream.end.index();
+        if let Some((_, approval)) = self.copy.as_mut().and_then(|copy| copy.received.take_if(is_passed)) {
+            // A copy that is newer than the last piece would leave a gap after a crash.
+            stream.store(&self.context)?;
+            let _ = approval.send(());
+        }
+        let index = stream.stored.index();
+        self.note_proof();
+        if std::mem::take(&mut self.is_continuing) {
+            self.tell(
+                "continued",
+                &format!("{} continues behind index {index}", self.context.archive.location()),
+            );
+        }
+        Ok(())
+    }
+
+    /// Decides what follows when the log does not have the position of the stream.
+    fn note_loss(&mut self) -> Result<(), Fault> {
+        let lacks_beginning = self.lacks_beginning();
+        let Some(stream) = self.stream.as_mut().filter(|_| !lacks_beginning) else {
+            std::thread::sleep(PAUSE);
+            return Ok(());
+        };
+        stream.store(&self.context)?;
+        let Some(is_same) = stream.explain_loss(&self.context)? else { return Ok(()) };
+        let reason = format!("The log does not have index {} any more", stream.end.index());
+        if is_same {
+            self.note_proof();
+        }
+        self.begin_again("gap", &reason)
+    }
+
+    /// Notes that the cluster has the history of the backup, whatever an earlier run has met.
+    fn note_proof(&mut self) {
+        if std::mem::take(&mut self.has_diverged)
+            && let Err(problem) = self.context.archive.set_diverged(None)
+        {
+            self.tell("prune_failed", &format!("Old files cannot be removed: {problem}"));
+        }
+    }
+
+    /// Begins a copy if it is time, and notices what a running one does. Without a stream, waits for that.
+    fn attend_copy(&mut self) -> Result<(), Fault> {
+        let patience = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
+        let needs_copy = self.stream.is_none() || self.lacks_beginning();
+        let Some(copy) = &mut self.copy else {
+            let may_copy =
+                self.stream.as_ref().is_none_or(|stream| stream.is_proven() && self.goal.is_none());
+            if may_copy && SystemTime::now() >= self.next_copy_at {
+                let earliest = self.stream.as_ref().map(|stream| stream.end).or(self.newest);
+                self.copy = Some(Copy { reports: copier::begin(&self.context)?, earliest, received: None });
+            } else {
+                std::thread::sleep(patience);
+            }
+            return Ok(());
+        };
+        if let Some((_, approval)) = copy.received.take_if(|_| needs_copy) {
+            let _ = approval.send(());
+        }
+        match copy.reports.recv_timeout(patience) {
+            Ok(Report::Begun(point)) => {
+                check_order(copy.earliest, point)?;
+                if needs_copy && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
+                    self.begin_at(point);
+                }
+            }
+            Ok(Report::Received(point, approval)) => copy.received = Some((point, approval)),
+            Ok(Report::Stored(stored)) => self.note_copy(stored)?,
+            // Without a copy nothing is stored, and only a cluster that has answered before is waited for.
+            Ok(Report::NotStored(problem)) if needs_copy => return Err(problem.into()),
+            Ok(Report::NotReceived(problem)) if needs_copy && self.newest.is_none() => {
+                return Err(problem.into());
+            }
+            Ok(Report::NotStored(problem) | Report::NotReceived(problem)) => {
+                self.tell(
+                    "copy_failed",
+                    &format!("A copy has failed and is tried again in a minute: {problem}"),
+                );
+                (self.copy, self.next_copy_at) = (None, SystemTime::now() + COPY_RETRY);
+                self.stream.take_if(|_| needs_copy);
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => {
+                return Err("the thread that copies the database has ended".to_owned().into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Follows the database from the position of a copy.
+    fn begin_at(&mut self, point: Point) {
+        self.stream = Some(Stream::new(&self.context, point));
+        self.tell(
+            "following",
+            &format!("following {} from index {}", printable(self.context.db.name()), point.index()),
+        );
+    }
+
+    fn note_copy(&mut self, Stored { point, digest, removed }: Stored) -> Result<(), Fault> {
+        self.copy = None;
+        if self.stream.is_none() && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
+            self.begin_at(point);
+        }
+        self.newest = self.newest.into_iter().chain([point]).max_by_key(Point::order);
+        self.tell("copied", &format!("copy of index {}: {} MB", point.index(), megabytes(digest.size())));
+        match removed {
+            Ok(0) => {}
+            Ok(count) => {
+                self.tell(
+                    "pruned",
+                    &format!("{} removed that are not needed any more", counted(count as u64, "file")),
+                );
+            }
+            Err(problem) => self.tell("prune_failed", &format!("Old files cannot be removed: {problem}")),
+        }
+        // Without a stream, only another copy has a newer position.
+        let Some(stream) = &mut self.stream else { return Ok(()) };
+        self.next_copy_at = SystemTime::now() + self.context.settings.copy_every;
+        if stream.history.digest().is_none() {
+            stream.history.begin_with(digest)?;
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a copy cannot be a later state of the history that has led to the point `earliest`.
+fn check_order(earliest: Option<Point>, copy: Point) -> Result<(), Fault> {
+    let Some(Point { position: earliest, .. }) = earliest else { return Ok(()) };
+    let (index, term) = (copy.index(), copy.position.term);
+    if copy.position == earliest || index > earliest.index && term >= earliest.term {
+        return Ok(());
+    }
+    Err(Fault::OtherHistory(format!(
+        "it is at index {index} in term {term}, and the backup at index {} in term {}",
+        earliest.index, earliest.term
+    )))
+}

@@ -1,0 +1,176 @@
+//! Proof that a cluster has the history of a backup.
+//!
+//! Index and term are no proof: a new cluster, or one that was started from an old copy, reaches the same
+//! pair again. So the backup computes the digest of its state, and each new connection must be to a leader
+//! that had the same digest there. A leader that has forgotten that digest is compared at the next index for
+//! which it knows one. Nothing that the connection has brought is stored before.
+
+use dqlite::{Client, Error, Row};
+
+use crate::backup::archive::{Digest, Step};
+
+/// Digest that a leader had behind a log entry; `None` if it did not have the database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Claim {
+    pub index: u64,
+    pub digest: Option<u64>,
+}
+
+/// Finding that the cluster had another digest behind the entry with this index.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Mismatch(pub u64);
+
+/// Digest of what a backup has received, and the claims that it has not reached.
+#[derive(Default)]
+pub struct History {
+    /// Digest behind the last change; `None` while the copy is received or the backup is read.
+    digest: Option<Digest>,
+    /// Changes that were received meanwhile, joined between two claims, each with the index of its first one.
+    pending: Vec<(u64, Step)>,
+    claims: Vec<Claim>,
+    /// Index up to which all changes were added.
+    reached: u64,
+}
+
+impl History {
+    /// Returns the digest if the cluster is known to have this history.
+    pub fn proven(&self) -> Option<&Digest> {
+        self.digest().filter(|_| self.claims.is_empty())
+    }
+
+    /// Returns the digest, once that of the beginning is known.
+    pub fn digest(&self) -> Option<&Digest> {
+        self.digest.as_ref()
+    }
+
+    /// Adds a claim, which must not be about an index before the reached one.
+    pub fn expect(&mut self, claim: Claim) {
+        self.claims.push(claim);
+    }
+
+    /// Sets the digest of the state before the first change.
+    pub fn begin_with(&mut self, digest: Digest) -> Result<(), Mismatch> {
+        let reached = self.reached;
+        self.digest = Some(digest);
+        for (first_index, step) in std::mem::take(&mut self.pending) {
+            self.reach(first_index - 1)?;
+            self.digest.iter_mut().for_each(|digest| digest.apply(&step));
+        }
+        self.reach(reached)
+    }
+
+    /// Adds the next change.
+    pub fn add(&mut self, step: Step) -> Result<(), Mismatch> {
+        self.reach(step.index - 1)?;
+        let is_between =
+            |last: &Step| self.claims.iter().any(|claim| (last.index..step.index).contains(&claim.index));
+        match (&mut self.digest, self.pending.last_mut()) {
+            (Some(digest), _) => digest.apply(&step),
+            (None, Some((_, last))) if !is_between(last) => last.append(step),
+            (None, _) => self.pending.push((step.index, step)),
+        }
+        Ok(())
+    }
+
+    /// Notes that all changes up to this index were added, and checks the claims up to there.
+    pub fn reach(&mut self, index: u64) -> Result<(), Mismatch> {
+        self.reached = index;
+        let Some(digest) = self.digest.as_ref().map(Digest::reported) else { return Ok(()) };
+        let mut due = self.claims.extract_if(.., |claim| claim.index <= index);
+        due.find(|claim| claim.digest != digest).map_or(Ok(()), |claim| Err(Mismatch(claim.index)))
+    }
+}
+
+/// Indices of the leader.
+pub struct Leader {
+    address: String,
+    pub applied_index: u64,
+    pub last_index: u64,
+    /// Index behind which its log is complete.
+    pub snapshot_index: u64,
+}
+
+impl Leader {
+    /// Asks the leader.
+    pub async fn ask(client: &Client) -> Result<Leader, Error> {
+        let address = client.leader().await?.address;
+        let rows = client.status_of(&address, "dqlite_status").await?;
+        let index = |name| rows.first().map_or(Ok(0), |row| row.get(name));
+        let (applied_index, last_index) = (index("applied_index")?, index("last_index")?);
+        Ok(Leader { address, applied_index, last_index, snapshot_index: index("snapshot_index")? })
+    }
+
+    /// Returns the leader's digest of a database at this index, or else at the first later one that it knows.
+    /// Returns `None` if it has not applied this index yet.
+    pub async fn claim(&self, client: &Client, database: &str, index: u64) -> Result<Option<Claim>, Error> {
+        if self.applied_index < index {
+            return Ok(None);
+        }
+        let period = |row: &Row| {
+            let (first, last): (u64, u64) = (row.get("first_index").ok()?, row.get("last_index").ok()?);
+            let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
+            let is_wanted = row.get::<String>("database").ok()? == database && last >= index;
+            is_wanted.then_some(Claim { index: first.max(index), digest: Some(digest) })
+        };
+        let rows = client.status_of(&self.address, "dqlite_digests").await?;
+        let Some(first) = rows.iter().filter_map(period).min_by_key(|claim| claim.index) else {
+            // The database is deleted, or was never there.
+            return Ok(Some(Claim {
+                index: Leader::ask(client).await?.applied_index.max(index),
+                digest: None,
+            }));
+        };
+        if first.index > index
+            && let Some(digest) = client.past_digest(&self.address, database, index).await?
+        {
+            return Ok(Some(Claim { index, digest: Some(digest) }));
+        }
+        Ok(Some(first))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns a database of two pages, the second of which is filled with this byte.
+    fn state(fill: u8) -> Digest {
+        let mut digest = Digest::default();
+        [0, fill].iter().for_each(|fill| digest.push(&[*fill; 4096]));
+        digest
+    }
+
+    /// Follows transactions 12, 15 and 18, which fill the second page with their index, from the state 10.
+    fn follow(claim: Claim, is_late: bool) -> Result<bool, Mismatch> {
+        let mut history = History::default();
+        if !is_late {
+            history.begin_with(state(10))?;
+        }
+        history.expect(claim);
+        for index in [12, 15, 18] {
+            let mut step = Step::new(index.into());
+            step.write(2, &[index; 4096]);
+            history.add(step)?;
+        }
+        history.reach(20)?;
+        if is_late {
+            assert!(history.proven().is_none());
+            history.begin_with(state(10))?;
+        }
+        Ok(history.proven().is_some_and(|digest| digest.sum() == state(18).sum()))
+    }
+
+    #[test]
+    fn a_claim_is_compared_with_the_state_at_its_index_also_if_the_beginning_is_known_later() {
+        for is_late in [false, true] {
+            for (index, right) in [(10, 10), (11, 10), (12, 12), (14, 12), (15, 15), (17, 15), (20, 18)] {
+                for fill in [10, 12, 15, 18] {
+                    let expected = if fill == right { Ok(true) } else { Err(Mismatch(index)) };
+                    let claim = Claim { index, digest: state(fill).reported() };
+                    assert_eq!(follow(claim, is_late), expected, "{index} {fill} {is_late}");
+                }
+            }
+            assert_eq!(follow(Claim { index: 21, digest: None }, is_late), Ok(false), "it is not reached");
+        }
+    }
+}

@@ -1,0 +1,220 @@
+//! Changes of a database from one position on, which are collected in pieces and stored.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use dqlite::{Changes, Error};
+
+use super::context::Context;
+use super::history::{History, Leader, Mismatch};
+use crate::backup::archive::{Piece, PieceWriter, Point, Step};
+use crate::backup::time::milliseconds;
+use crate::cluster::arguments::explain_read;
+
+/// Size of a piece above which it ends earlier.
+const PIECE_SIZE: usize = 64 << 20;
+/// Number of log entries above which a piece ends earlier: a quarter of those that servers keep. After a
+/// crash, the backup needs these entries again.
+const PIECE_ENTRIES: u64 = 2048;
+/// Shortest time between two files that only say that nothing was committed.
+const QUIET_TIME: Duration = Duration::from_secs(10);
+/// Pause before the next attempt to get a digest.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Reason why a backup cannot go on.
+pub enum Fault {
+    /// The cluster has another history. The text says how that shows.
+    OtherHistory(String),
+    Failed(String),
+}
+
+impl From<String> for Fault {
+    fn from(problem: String) -> Fault {
+        Fault::Failed(problem)
+    }
+}
+
+impl From<Mismatch> for Fault {
+    fn from(Mismatch(index): Mismatch) -> Fault {
+        Fault::OtherHistory(format!("its database has another content at index {index}"))
+    }
+}
+
+/// Result of one question to the cluster.
+pub enum News {
+    Change,
+    /// Nothing was committed for a while.
+    Nothing,
+    /// The cluster does not answer, for this reason.
+    Silence(String),
+    /// The log does not have the position.
+    Lost,
+}
+
+/// Stream of changes, with those that are not stored yet.
+pub struct Stream {
+    changes: Changes,
+    /// Number of the connection for which the history has a claim.
+    connection: u64,
+    pub history: History,
+    /// Point up to which changes were received.
+    pub end: Point,
+    /// Point up to which they are in complete pieces.
+    pub stored: Point,
+    /// Piece that is being written, and when it was begun.
+    piece: Option<(PieceWriter, Instant)>,
+    /// Newest piece, if it is complete and has no changes.
+    quiet: Option<Piece>,
+    stored_at: Instant,
+    /// Whether the storage has refused to remove a file, which is said once.
+    keeps_files: bool,
+}
+
+fn changes_behind(context: &Context, point: Point) -> Changes {
+    context.db.with_timeout(context.settings.answer_timeout).changes(point.position)
+}
+
+impl Stream {
+    /// Follows the database from a point. Nothing is stored until the history gets the digest at that point.
+    pub fn new(context: &Context, point: Point) -> Stream {
+        Stream {
+            changes: changes_behind(context, point),
+            connection: 0,
+            history: History::default(),
+            end: point,
+            stored: point,
+            piece: None,
+            quiet: None,
+            stored_at: Instant::now(),
+            keeps_files: false,
+        }
+    }
+
+    /// Whether a leader has answered, and is known to have the history of the backup.
+    pub fn is_proven(&self) -> bool {
+        self.connection > 0 && self.history.proven().is_some()
+    }
+
+    /// Waits for the next change, at most for some seconds.
+    pub fn receive(&mut self, context: &Context) -> Result<News, Fault> {
+        let change = match context.runtime.block_on(self.changes.next()) {
+            Ok(change) => change,
+            Err(error) if error.is_position_unknown() => return Ok(News::Lost),
+            Err(error) => return silence(&error),
+        };
+        if self.connection != self.changes.connections()
+            && let Some(news) = self.meet_leader(context)?
+        {
+            (self.changes, self.connection) = (changes_behind(context, self.end), 0);
+            std::thread::sleep(PAUSE);
+            return Ok(news);
+        }
+        let seen_at = change.as_ref().map_or(SystemTime::now(), |change| change.time);
+        // The clocks of two leaders may differ, but the times of a backup must have an order.
+        let time_ms = milliseconds(seen_at).max(self.end.time_ms);
+        if let Some(change) = &change {
+            self.history.add(Step::of(change))?;
+            let (piece, _) = match &mut self.piece {
+                Some(piece) => piece,
+                none => none.insert((context.archive.begin_piece(self.stored.index())?, Instant::now())),
+            };
+            piece.add(change, time_ms)?;
+        }
+        self.end = Point { position: self.changes.position(), time_ms };
+        self.history.reach(self.end.index())?;
+        Ok(if change.is_some() { News::Change } else { News::Nothing })
+    }
+
+    /// Gets the claim for a new connection. Returns the reason if there is none yet.
+    fn meet_leader(&mut self, context: &Context) -> Result<Option<News>, Fault> {
+        // What the earlier connection has brought must not depend on this one.
+        if self.piece.is_some() {
+            self.store(context)?;
+        }
+        let (client, index) = (&context.client, self.end.index());
+        let asking = async { Leader::ask(client).await?.claim(client, context.db.name(), index).await };
+        match context.runtime.block_on(asking) {
+            Ok(Some(claim)) => self.history.expect(claim),
+            Ok(None) => return Ok(Some(News::Silence(format!("the leader has not reached index {index}")))),
+            Err(error) => return silence(&error).map(Some),
+        }
+        self.connection = self.changes.connections();
+        Ok(None)
+    }
+
+    /// Stores what was received if it is old or large enough.
+    pub fn store_if_due(&mut self, context: &Context) -> Result<(), String> {
+        let period = context.settings.store_every;
+        let is_due = match &self.piece {
+            Some((piece, begun)) => begun.elapsed() >= period || piece.size() >= PIECE_SIZE,
+            None => self.stored_at.elapsed() >= period.max(QUIET_TIME),
+        };
+        let is_long = self.end.index() >= self.stored.index() + PIECE_ENTRIES;
+        if is_due || is_long { self.store(context) } else { Ok(()) }
+    }
+
+    /// Stores the current piece. Without one, notes that nothing was committed. Does nothing while the
+    /// history is not proven.
+    pub fn store(&mut self, context: &Context) -> Result<(), String> {
+        let Some(digest) = self.history.proven().map(|digest| digest.sum()) else { return Ok(()) };
+        let (archive, replaced) = (&context.archive, self.quiet);
+        match self.piece.take() {
+            Some((piece, _)) => {
+                archive.add_piece(piece, self.end, digest)?;
+                self.quiet = None;
+            }
+            None if self.end == self.stored => {}
+            None => {
+                let after = replaced.map_or(self.stored.index(), |quiet| quiet.after);
+                self.quiet = Some(archive.add_piece(archive.begin_piece(after)?, self.end, digest)?);
+                // A bucket may forbid it. The backup is right without.
+                if let Some(Err(problem)) = replaced.map(|quiet| archive.remove_piece(quiet))
+                    && !std::mem::replace(&mut self.keeps_files, true)
+                {
+                    let (name, text) = (context.db.name(), format!("Old files cannot be removed: {problem}"));
+                    context.settings.tell(Some(name), self.end.index(), "prune_failed", &text);
+                }
+            }
+        }
+        (self.stored, self.stored_at) = (self.end, Instant::now());
+        Ok(())
+    }
+
+    /// Finds out why the log does not have the position. Returns `None` if the stream should ask again, and
+    /// otherwise whether the leader has proven that it had the same state there.
+    pub fn explain_loss(&mut self, context: &Context) -> Result<Option<bool>, Fault> {
+        let (client, index) = (&context.client, self.end.index());
+        let asking = async {
+            let leader = Leader::ask(client).await?;
+            let claim = leader.claim(client, context.db.name(), index).await?;
+            // The first answer may have come from an earlier leader, with a shorter log.
+            let again = changes_behind(context, self.end).next().await;
+            Ok((leader, claim, again.is_err_and(|error| error.is_position_unknown())))
+        };
+        let (leader, claim) = match context.runtime.block_on(asking) {
+            Ok((leader, claim, true)) => (leader, claim),
+            Ok(_) => return Ok(None),
+            Err(error) => return silence(&error).map(|_| None),
+        };
+        if leader.last_index < index {
+            return Err(Fault::OtherHistory(format!("its log ends before index {index}")));
+        }
+        if leader.snapshot_index < index {
+            return Err(Fault::OtherHistory(format!("its log has another entry at index {index}")));
+        }
+        // A database that was deleted later says nothing about this index.
+        let claim = claim.filter(|claim| claim.index == index && claim.digest.is_some());
+        let Some((claim, digest)) = claim.zip(self.history.digest()) else { return Ok(Some(false)) };
+        if claim.digest != digest.reported() {
+            return Err(Mismatch(index).into());
+        }
+        Ok(Some(self.history.proven().is_some()))
+    }
+}
+
+/// Returns what an error of the cluster means.
+fn silence(error: &Error) -> Result<News, Fault> {
+    match error {
+        Error::NotCommitted(_) => Ok(News::Silence(explain_read(error))),
+        _ => Err(explain_read(error).into()),
+    }
+}

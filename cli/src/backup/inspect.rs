@@ -1,0 +1,226 @@
+//! `dqlite backup list` and `dqlite backup verify`: what a continuous backup can restore, and whether its
+//! files are sound. Both only read, and may run beside the backup.
+
+use std::collections::HashMap;
+
+use serde::Serialize;
+
+use crate::backup::archive::{self, Archive, Contents, Gap, Point, Stretch, Target};
+use crate::backup::partial::{JournalMode, Partial};
+use crate::backup::signals;
+use crate::backup::time::utc;
+use crate::output::progress::{Progress, counted, megabytes};
+use crate::output::table::aligned;
+use crate::output::{Outcome, print_json, printable};
+
+/// Depth to which a backup is examined.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Depth {
+    /// The names of its files are read.
+    List,
+    /// All files are read, and SQLite checks the newest state, with its quick check or its full one.
+    Verify { is_quick: bool },
+}
+
+/// Result of both commands.
+#[derive(Serialize)]
+struct Inspection<'a> {
+    location: &'a str,
+    /// `sound` or `problems`, after `verify`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    result: Option<&'static str>,
+    databases: Vec<Report>,
+}
+
+/// Findings about the backup of one database.
+#[derive(Serialize, Default)]
+struct Report {
+    database: String,
+    location: Option<String>,
+    format: Option<u32>,
+    /// Size of all copies and pieces in bytes.
+    size: u64,
+    /// Whether the last cluster that a writer has met had another history.
+    diverged: bool,
+    /// Ranges in which every state can be restored.
+    ranges: Vec<Range>,
+    gaps: Vec<Missing>,
+    copies: Vec<Copy>,
+    /// Number of files with changes.
+    pieces: usize,
+    problems: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct Moment {
+    index: u64,
+    time: String,
+}
+
+#[derive(Serialize)]
+struct Range {
+    first: Moment,
+    last: Moment,
+    /// Size of its files in bytes.
+    size: u64,
+}
+
+#[derive(Serialize)]
+struct Missing {
+    after: Moment,
+    /// First state behind the gap, if there is one.
+    before: Option<Moment>,
+    text: String,
+}
+
+#[derive(Serialize)]
+struct Copy {
+    #[serde(flatten)]
+    moment: Moment,
+    size: u64,
+    file: String,
+}
+
+impl From<Point> for Moment {
+    fn from(point: Point) -> Moment {
+        Moment { index: point.index(), time: utc(point.time_ms) }
+    }
+}
+
+/// Runs one of the commands. The outcome is bad if a backup is not readable, and for `verify` also if it has
+/// damage, a gap or no state at all.
+pub fn run(location: &str, depth: Depth, json: bool) -> Result<Outcome, String> {
+    let examine = |(database, archive): (String, Result<Archive, String>)| {
+        let report = archive.and_then(|archive| examine(&archive, depth, !json));
+        let report = report.unwrap_or_else(|problem| Report {
+            database,
+            problems: vec![problem],
+            ..Report::default()
+        });
+        if !json {
+            report.print();
+        }
+        report
+    };
+    let databases: Vec<Report> = archive::archives(location)?.into_iter().map(examine).collect();
+    let is_verified = depth != Depth::List;
+    let is_sound = |report: &Report| report.problems.is_empty() && (report.gaps.is_empty() || !is_verified);
+    let is_sound = databases.iter().all(is_sound) && !(is_verified && databases.is_empty());
+    if json {
+        let result = is_verified.then_some(if is_sound { "sound" } else { "problems" });
+        print_json(&Inspection { location, result, databases });
+    } else if databases.is_empty() {
+        println!("{location} has no database yet");
+    } else if is_verified {
+        let files = databases.iter().map(|report| (report.copies.len() + report.pieces) as u64).sum();
+        let verdict =
+            if is_sound { "Sound: every listed state can be restored" } else { "Not sound: see above" };
+        println!("{verdict} ({} read)", counted(files, "file"));
+    }
+    Ok(if is_sound { Outcome::Good } else { Outcome::Bad })
+}
+
+fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Report, String> {
+    let contents = archive.contents()?;
+    let sizes: HashMap<&str, u64> = contents.files.iter().map(|file| (&*file.name, file.size)).collect();
+    let size_of = |name: &str| sizes.get(name).copied().unwrap_or(0);
+    let range = |Stretch { first, last }| {
+        let is_inside = |point: Point| (first.index()..=last.index()).contains(&point.index());
+        let copies = contents.copies.iter().filter(|copy| is_inside(**copy)).map(|copy| copy.copy_name());
+        let pieces = contents.pieces.iter().filter(|piece| is_inside(piece.end)).map(|piece| piece.name());
+        Range {
+            first: first.into(),
+            last: last.into(),
+            size: copies.chain(pieces).map(|name| size_of(&name)).sum(),
+        }
+    };
+    let missing = |gap: Gap| Missing {
+        after: gap.after.into(),
+        before: (!gap.is_open).then(|| gap.before.into()),
+        text: format!("The backup has {gap}"),
+    };
+    let copy = |copy: &Point| Copy {
+        moment: (*copy).into(),
+        size: size_of(&copy.copy_name()),
+        file: copy.copy_name(),
+    };
+    let mut report = Report {
+        database: archive.database.clone(),
+        location: Some(archive.location().into()),
+        format: Some(archive.version()),
+        size: sizes.values().sum(),
+        diverged: archive.has_diverged(),
+        ranges: contents.stretches().into_iter().map(range).collect(),
+        gaps: contents.gaps().into_iter().map(missing).collect(),
+        copies: contents.copies.iter().map(copy).collect(),
+        pieces: contents.pieces.len(),
+        problems: Vec::new(),
+    };
+    if let Depth::Verify { is_quick } = depth {
+        let (mut progress, mut done) =
+            (Progress::new(&format!("reading {}", archive.location()), shows_progress), 0);
+        report.problems = archive.verify(&contents, |name| {
+            done += size_of(name);
+            progress.update(done, report.size);
+        })?;
+        if report.problems.is_empty() {
+            report.problems.extend(check_newest(archive, &contents, is_quick).err());
+        }
+    }
+    Ok(report)
+}
+
+/// Restores the newest state into a temporary file, and lets SQLite check it.
+fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<(), String> {
+    let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
+    let name = tempfile::Builder::new().prefix("dqlite-verify-").tempfile();
+    let name = name.map_err(|error| format!("cannot write a temporary file: {error}"))?.path().to_owned();
+    let partial = Partial::create(&name)?;
+    signals::remove_at_the_end(partial.path.clone())?;
+    archive.restore(contents, Target::Index(index), &partial.file)?;
+    let checked = partial.check(JournalMode::Delete, is_quick);
+    checked.map(drop).map_err(|problem| format!("the state of index {index} is damaged: {problem}"))
+}
+
+impl Report {
+    fn print(&self) {
+        let database = printable(&self.database);
+        match self.location.as_ref().zip(self.format) {
+            Some((location, format)) => {
+                let (size, pieces) = (megabytes(self.size), counted(self.pieces as u64, "piece"));
+                println!("{database} in {location}: format {format}, {size} MB, {pieces}");
+            }
+            None => println!("{database}"),
+        }
+        let time = |moment: &Moment| format!("{} UTC", moment.time);
+        let mut rows = vec![["", "FROM", "TO", "INDEX", "MB"].map(str::to_owned).to_vec()];
+        for Range { first, last, size } in &self.ranges {
+            let indices = format!("{}-{}", first.index, last.index);
+            rows.push(vec!["states".into(), time(first), time(last), indices, megabytes(*size)]);
+            for Copy { moment, size, .. } in &self.copies {
+                if (first.index..=last.index).contains(&moment.index) {
+                    rows.push(vec![
+                        "  copy".into(),
+                        time(moment),
+                        String::new(),
+                        moment.index.to_string(),
+                        megabytes(*size),
+                    ]);
+                }
+            }
+        }
+        match self.ranges.is_empty() {
+            true if self.location.is_some() => {
+                println!("No state can be restored: there is no complete copy")
+            }
+            true => {}
+            false => print!("{}", aligned(rows)),
+        }
+        self.gaps.iter().for_each(|gap| println!("{}", gap.text));
+        if self.diverged {
+            println!("The last cluster that was to continue this backup had another history");
+        }
+        self.problems.iter().for_each(|problem| println!("Problem: {problem}"));
+        println!();
+    }
+}

@@ -1,0 +1,166 @@
+//! SQLite file that is written beside its target. Only when it is complete, checked and on disk, it gets its
+//! name, so that an earlier file of this name is replaced by a whole one or not at all.
+
+use std::fs::{self, File, Metadata, OpenOptions};
+use std::io::{self, ErrorKind, Seek};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+
+use rusqlite::{Connection, OpenFlags};
+use rustix::fs::{FlockOperation, OFlags, flock, fstat};
+
+use crate::files::{beside, remove, remove_companions};
+use crate::output::progress::Progress;
+use crate::sqlite_file::{Verdict, check};
+
+/// Number of symbolic links that are followed, as in Linux.
+const LINKS_MAX: u32 = 40;
+
+/// Journal mode of a file that is complete.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum JournalMode {
+    /// The file needs no second one, and can be read where nobody may write.
+    Delete,
+    /// The file has the same bytes as the database on the servers.
+    Wal,
+}
+
+/// File that gets its name when it is complete. It is locked, and removed unless it was renamed.
+pub struct Partial {
+    pub path: PathBuf,
+    pub file: File,
+    /// File that it replaces in the end.
+    target: PathBuf,
+    is_kept: bool,
+}
+
+/// Returns the regular file that a name means, which need not exist. A symbolic link stays what it is, and
+/// the file behind it is replaced. Pipes and devices are refused: SQLite could not check what they get.
+pub fn resolve(name: &Path) -> Result<PathBuf, String> {
+    let shown = name.display();
+    let text = name.to_string_lossy();
+    let no_file = |what| {
+        Err(format!("{shown} is {what}, and a copy is checked before it is handed over: name a regular file"))
+    };
+    if text.starts_with("s3://") {
+        return Err(format!("{shown}: only a continuous backup is written to a bucket. Name a file"));
+    }
+    match fs::metadata(name) {
+        _ if text == "-" => return no_file("standard output"),
+        found
+            if found.as_ref().is_ok_and(Metadata::is_dir)
+                || text.ends_with('/')
+                || name.file_name().is_none() =>
+        {
+            return Err(format!("{shown} is a directory: add the name of a file"));
+        }
+        Ok(found) if !found.is_file() => return no_file("a pipe or a device"),
+        Ok(found) if is_output(&found) => return no_file("the output of this command"),
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(format!("{shown}: {error}")),
+        _ => {}
+    }
+    let mut path = name.to_owned();
+    for _ in 0..LINKS_MAX {
+        let Ok(next) = fs::read_link(&path) else { return Ok(path) };
+        path = path.parent().unwrap_or(Path::new("")).join(next);
+    }
+    Err(format!("{shown}: too many symbolic links"))
+}
+
+fn is_output(file: &Metadata) -> bool {
+    let outputs = [fstat(io::stdout()), fstat(io::stderr())];
+    // The types of the fields differ between processors.
+    #[allow(clippy::unnecessary_cast)]
+    outputs
+        .iter()
+        .flatten()
+        .any(|output| (output.st_dev as u64, output.st_ino as u64) == (file.dev(), file.ino()))
+}
+
+impl Partial {
+    /// Creates an empty file beside the one that it replaces in the end.
+    pub fn create(target: &Path) -> Result<Partial, String> {
+        let target = resolve(target)?;
+        for suffix in ["-wal", "-journal"] {
+            let other = beside(&target, suffix);
+            if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
+                let (other, target) = (other.display(), target.display());
+                return Err(format!("{other} belongs to the old {target}, which a program may use"));
+            }
+        }
+        let path = beside(&target, ".partial");
+        let failed = |error: io::Error| format!("{}: {error}", path.display());
+        let mut options = OpenOptions::new();
+        options.read(true).write(true).create(true).truncate(false).mode(0o600);
+        // A link with this name would make us overwrite another file.
+        let file = options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(&path).map_err(failed)?;
+        let found = file.metadata().map_err(failed)?;
+        if !found.is_file() || found.nlink() > 1 {
+            return Err(format!("{} is in the way: rename it", path.display()));
+        }
+        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
+            return Err(format!("another backup is writing {}", path.display()));
+        }
+        let partial = Partial { path: path.clone(), file, target, is_kept: false };
+        partial.clear().map_err(failed)?;
+        Ok(partial)
+    }
+
+    /// Removes what an earlier attempt has written.
+    pub fn clear(&self) -> io::Result<()> {
+        remove_companions(&self.path);
+        self.file.set_len(0)?;
+        (&self.file).rewind()
+    }
+
+    /// Merges the write-ahead log into the file, and lets SQLite check the result.
+    pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<Verdict, String> {
+        let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
+        // A relative path that begins with "file:" could be taken for a URI.
+        let path = Path::new(".").join(&self.path);
+        let db = Connection::open_with_flags(path, flags).map_err(|error| error.to_string())?;
+        let is_merged = match mode {
+            JournalMode::Delete => db.query_row("PRAGMA journal_mode = DELETE", [], |row| {
+                row.get(0).map(|mode: String| mode == "delete")
+            }),
+            JournalMode::Wal => db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| {
+                row.get(0).map(|is_busy: bool| !is_busy)
+            }),
+        };
+        if !is_merged.map_err(|error| error.to_string())? {
+            return Err("its write-ahead log stays separate".into());
+        }
+        check(&db, is_quick)
+    }
+
+    /// Checks the complete content, and gives the file its name. Returns its size and what SQLite says.
+    pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, Verdict), String> {
+        let progress = Progress::new(&format!("checking {}", self.path.display()), shows_progress);
+        let verdict = self.check(JournalMode::Delete, is_quick);
+        drop(progress);
+        let verdict = verdict.map_err(|problem| {
+            self.is_kept = true;
+            format!("the copy is damaged: {problem}. It stays in {}", self.path.display())
+        })?;
+        let size = self.rename().map_err(|error| format!("{}: {error}", self.target.display()))?;
+        Ok((size, verdict))
+    }
+
+    /// Gives the file its name. Returns its size.
+    fn rename(&mut self) -> io::Result<u64> {
+        self.file.sync_all()?;
+        fs::rename(&self.path, &self.target)?;
+        self.is_kept = true;
+        let directory = self.target.parent().filter(|directory| !directory.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()?;
+        Ok(self.file.metadata()?.len())
+    }
+}
+
+impl Drop for Partial {
+    fn drop(&mut self) {
+        if !self.is_kept {
+            remove(&self.path);
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Files of a continuous backup in a directory, which may be on a network file system.
+
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::{FlockOperation, flock};
+use rustix::io::Errno;
+
+use super::interface::{Entry, LOCK, Lock, Storage};
+use crate::files::create;
+
+/// Directory of a backup. It is also the work directory, so that a complete file only needs its name.
+pub struct Directory(pub PathBuf);
+
+/// Locked file. NFS passes the lock of a file on to its server, but not that of a directory.
+struct LockedFile {
+    _file: File,
+}
+
+impl Lock for LockedFile {
+    fn confirm(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Does nothing: the lock ends when the file is closed.
+    fn release(&self) {}
+}
+
+impl Storage for Directory {
+    fn work_directory(&self) -> io::Result<PathBuf> {
+        if fs::metadata(&self.0).is_ok_and(|found| !found.is_dir()) {
+            return Err(io::Error::other("it is no directory"));
+        }
+        fs::create_dir_all(&self.0)?;
+        Ok(self.0.clone())
+    }
+
+    fn lock(&self, _: &File, _: &dyn Fn(&str)) -> io::Result<Box<dyn Lock>> {
+        let file = create(&self.0.join(LOCK))?;
+        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => Ok(Box::new(LockedFile { _file: file })),
+            Err(Errno::WOULDBLOCK) => Err(io::Error::other("another backup is writing to it")),
+            Err(error) => Err(io::Error::other(format!("its file system cannot lock a file: {error}"))),
+        }
+    }
+
+    fn list(&self) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        for entry in fs::read_dir(&self.0)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            match entry.metadata() {
+                Ok(found) => entries.push(Entry { name, size: found.len() }),
+                // A running backup has replaced it.
+                Err(error) if error.kind() == ErrorKind::NotFound => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(entries)
+    }
+
+    fn open(&self, name: &str) -> io::Result<File> {
+        File::open(self.0.join(name))
+    }
+
+    fn add(&self, file: &Path, name: &str) -> io::Result<()> {
+        fs::rename(file, self.0.join(name))?;
+        File::open(&self.0)?.sync_all()
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match fs::remove_file(self.0.join(name)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

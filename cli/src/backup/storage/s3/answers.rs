@@ -1,0 +1,200 @@
+//! Answers of an S3 server in XML, and what its refusals mean.
+
+use std::io::{self, ErrorKind};
+
+use percent_encoding::percent_decode_str;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+
+use crate::backup::storage::interface::Entry;
+
+/// Number of characters that are shown of a server's text.
+const SHOWN_MAX: usize = 300;
+
+/// Reason why a request had no success.
+#[derive(Debug)]
+pub enum Failure {
+    /// Problem that may pass.
+    Transient(String),
+    /// Problem that stays. The kind is `NotFound` for a missing object, `AlreadyExists` for a condition that
+    /// does not hold, and `Unsupported` for a request that the server does not implement.
+    Permanent(io::Error),
+}
+
+impl From<io::Error> for Failure {
+    fn from(error: io::Error) -> Failure {
+        Failure::Permanent(error)
+    }
+}
+
+/// Parses a document with this root. Gateways answer with pages of their own, also with the status 200.
+pub fn document<T: DeserializeOwned>(root: &str, text: &str) -> Result<T, Failure> {
+    let parsed = text.contains(&format!("<{root}")).then(|| quick_xml::de::from_str(text).ok()).flatten();
+    parsed.ok_or_else(|| Failure::Transient(format!("the answer is no {root} of S3: {}", shown(text))))
+}
+
+/// Returns the beginning of a server's text in one line, without characters that a terminal would execute.
+pub fn shown(text: &str) -> String {
+    let words = text.split(|c: char| c.is_whitespace() || c.is_control()).filter(|word| !word.is_empty());
+    words.flat_map(|word| std::iter::once(' ').chain(word.chars())).skip(1).take(SHOWN_MAX).collect()
+}
+
+/// Page of the answer to ListObjectsV2.
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Listing {
+    contents: Vec<Object>,
+    is_truncated: Option<bool>,
+    next_continuation_token: String,
+    encoding_type: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Object {
+    key: String,
+    #[serde(default)]
+    size: u64,
+}
+
+impl Listing {
+    /// Parses a page.
+    pub fn parse(text: &str) -> Result<Listing, Failure> {
+        let page: Listing = document("ListBucketResult", text)?;
+        if page.is_truncated == Some(true) && page.next_continuation_token.is_empty() {
+            return Err(io::Error::other("the server lists only some files: it lacks ListObjectsV2").into());
+        }
+        Ok(page)
+    }
+
+    /// Returns the objects by their names without the prefix. The marker of the folder itself is left out.
+    pub fn entries(&self) -> impl Iterator<Item = Entry> {
+        self.contents.iter().filter_map(|Object { key, size }| {
+            let is_encoded = self.encoding_type == "url";
+            let key = if is_encoded { percent_decode_str(key).decode_utf8_lossy() } else { key.into() };
+            let name = key.rsplit('/').next().filter(|name| !name.is_empty())?;
+            Some(Entry { name: name.into(), size: *size })
+        })
+    }
+
+    /// Returns the token for the next page, if there is one.
+    pub fn next_token(self) -> Option<String> {
+        Some(self.next_continuation_token)
+            .filter(|token| !token.is_empty() && self.is_truncated != Some(false))
+    }
+}
+
+/// Answer that is no success.
+#[derive(Deserialize, Default)]
+#[serde(default, rename_all = "PascalCase")]
+pub struct Refusal {
+    pub code: String,
+    message: String,
+    /// Region of the bucket, if the request was signed for another one.
+    pub region: Option<String>,
+}
+
+impl Refusal {
+    /// Parses an answer. One that is not from S3 becomes the message as it is.
+    pub fn parse(text: &str) -> Refusal {
+        document("Error", text).unwrap_or_else(|_| Refusal { message: text.into(), ..Refusal::default() })
+    }
+
+    /// Whether newer credentials may be accepted.
+    pub fn is_about_credentials(&self) -> bool {
+        matches!(&*self.code, "ExpiredToken" | "InvalidToken" | "TokenRefreshRequired" | "InvalidAccessKeyId")
+    }
+
+    /// Returns the meaning, with the server's own text. `source` says where the credentials come from.
+    pub fn failure(&self, status: u16, source: &str) -> Failure {
+        let advice = match (status, &*self.code) {
+            (_, "ExpiredToken" | "TokenRefreshRequired") => {
+                format!(
+                    "The credentials from {source} have expired. Set new ones, and start this command again"
+                )
+            }
+            (_, "InvalidAccessKeyId" | "SignatureDoesNotMatch" | "InvalidToken") => {
+                format!("Check the credentials from {source}")
+            }
+            (_, "AccessDenied") => {
+                format!(
+                    "The credentials from {source} need the right to list, read, write and delete objects"
+                )
+            }
+            (_, "RequestTimeTooSkewed" | "RequestExpired") => "Set the clock of this machine".into(),
+            (_, "NoSuchBucket") => "Create the bucket first, or check AWS_ENDPOINT_URL".into(),
+            (_, "EntityTooLarge") | (413, _) => "A lower --part-size makes smaller requests".into(),
+            (300..400, _) => "A redirect is not followed: check AWS_ENDPOINT_URL and AWS_REGION".into(),
+            _ => String::new(),
+        };
+        let message = Some(shown(&self.message)).filter(|message| !message.is_empty());
+        let message = message.as_deref().unwrap_or("no reason given").trim_end_matches('.');
+        let answer = shown(&format!("{status} {}", self.code));
+        let text = format!("the server answers {answer}: {message}. {advice}");
+        let text = text.trim_end_matches([' ', '.']).to_owned();
+        let kind = match (status, &*self.code) {
+            (_, "NoSuchKey" | "NoSuchUpload") => ErrorKind::NotFound,
+            (412, _) => ErrorKind::AlreadyExists,
+            (501, _) | (_, "NotImplemented") => ErrorKind::Unsupported,
+            (301 | 308, _) => ErrorKind::Other,
+            // The content has changed on its way, or has met another request.
+            (_, "BadDigest" | "XAmzContentSHA256Mismatch" | "IncompleteBody" | "RequestTimeout")
+            | (_, "ConditionalRequestConflict" | "OperationAborted" | "InternalError" | "SlowDown")
+            | (300..400 | 408 | 429 | 500.., _) => return Failure::Transient(text),
+            _ => ErrorKind::Other,
+        };
+        Failure::Permanent(io::Error::new(kind, text))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_has_the_text_of_the_server_and_says_whether_to_try_again() {
+        let answer = |status, code: &str| {
+            let text = format!("<Error><Code>{code}</Code><Message>A &amp; B.</Message><Key>k</Key></Error>");
+            Refusal::parse(&text).failure(status, "the environment")
+        };
+        let permanent = |status, code| match answer(status, code) {
+            Failure::Permanent(error) => error,
+            Failure::Transient(text) => panic!("{text}"),
+        };
+        assert_eq!(
+            permanent(400, "ExpiredToken").to_string(),
+            "the server answers 400 ExpiredToken: A & B. The credentials from the environment have expired. \
+             Set new ones, and start this command again"
+        );
+        assert_eq!(permanent(404, "NoSuchBucket").kind(), ErrorKind::Other);
+        assert_eq!(permanent(404, "NoSuchKey").kind(), ErrorKind::NotFound);
+        assert_eq!(permanent(409, "Other").to_string(), "the server answers 409 Other: A & B");
+        for (status, code) in [(503, "SlowDown"), (400, "RequestTimeout"), (302, ""), (200, "InternalError")]
+        {
+            assert!(matches!(answer(status, code), Failure::Transient(_)), "{status} {code}");
+        }
+        let page = Refusal::parse("<html>No\n\x1b[2Jentry</html>").failure(404, "");
+        let Failure::Permanent(error) = page else { panic!("{page:?}") };
+        assert_eq!(error.to_string(), "the server answers 404: <html>No [2Jentry</html>");
+        assert_eq!(error.kind(), ErrorKind::Other, "only S3 knows that an object is missing");
+    }
+
+    #[test]
+    fn lists_are_unescaped_and_nothing_else_is_a_list() {
+        let list = |inner: &str| Listing::parse(&format!("<ListBucketResult>{inner}</ListBucketResult>"));
+        let names = |page: &Listing| page.entries().map(|entry| (entry.name, entry.size)).collect::<Vec<_>>();
+        let page = list(
+            "<Contents><Key>a&amp;b/</Key></Contents><CommonPrefixes><Prefix>p</Prefix></CommonPrefixes>\
+             <Contents><Key>a&amp;b/c&#39;%41</Key><Size>7</Size></Contents>\
+             <IsTruncated>true</IsTruncated><NextContinuationToken>a&amp;b/c</NextContinuationToken>",
+        );
+        let page = page.unwrap();
+        assert_eq!(names(&page), [("c'%41".to_owned(), 7)]);
+        assert_eq!(page.next_token().unwrap(), "a&b/c");
+        let page = list("<EncodingType>url</EncodingType><Contents><Key>a%2Fb%41</Key></Contents>").unwrap();
+        assert_eq!(names(&page), [("bA".to_owned(), 0)]);
+        assert!(list("<IsTruncated>true</IsTruncated>").is_err());
+        assert!(Listing::parse("<html>Back in a minute</html>").is_err());
+        assert!(Listing::parse("<ListBucketResult><Contents><Key>a</Key></Contents>").is_err(), "cut off");
+    }
+}

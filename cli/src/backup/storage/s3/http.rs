@@ -1,0 +1,205 @@
+//! HTTP and HTTPS by `ureq`, with the certificates of the system and the proxies of the environment.
+//! Redirects are never followed: a PUT would become a GET, whose success says nothing.
+
+use std::io::ErrorKind;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use reqsign_core::{Env, StaticEnv};
+use tokio_rustls::rustls::crypto::ring;
+use ureq::http::{Request, Response, Uri};
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::unversioned::resolver::DefaultResolver;
+use ureq::unversioned::transport::{
+    Buffers, ConnectProxyConnector, ConnectionDetails, Connector, NextTimeout, RustlsConnector, TcpConnector,
+    Transport,
+};
+use ureq::{Agent, AsSendBody, Body, Error, Proxy, ProxyProtocol};
+
+use super::answers::Failure;
+
+/// Client for any URL.
+#[derive(Debug, Clone)]
+pub struct Http {
+    direct: Agent,
+    /// Clients with the proxies for `http` and for `https`, or what is wrong with their settings.
+    proxied: [Option<Result<Agent, String>>; 2],
+    /// Hosts that are reached without a proxy, with commas between them.
+    no_proxy: String,
+}
+
+impl Http {
+    /// Returns a client that trusts the certificates in this file, or else those of the system. It gives up
+    /// when a server is silent for this time.
+    pub fn new(
+        env: &StaticEnv,
+        certificates: Option<PathBuf>,
+        silence_max: Duration,
+    ) -> Result<Http, String> {
+        let tls = tls(certificates)?;
+        let proxied = ["http_proxy", "https_proxy"].map(|name| {
+            let (name, url) = in_any_case(env, name).or_else(|| in_any_case(env, "all_proxy"))?;
+            let is_http =
+                |proxy: &Proxy| matches!(proxy.protocol(), ProxyProtocol::Http | ProxyProtocol::Https);
+            let proxy = Proxy::new(&url).ok().filter(is_http);
+            // The URL may have a password, and so is not shown.
+            let proxy = proxy.ok_or(format!("{name} names no HTTP proxy, as in http://HOST:PORT"));
+            Some(proxy.map(|proxy| agent(&tls, Some(proxy), silence_max)))
+        });
+        let no_proxy = in_any_case(env, "no_proxy").map(|(_, hosts)| hosts).unwrap_or_default();
+        Ok(Http { direct: agent(&tls, None, silence_max), proxied, no_proxy })
+    }
+
+    /// Sends a request, and returns the answer whatever its status.
+    pub fn send(&self, request: Request<impl AsSendBody>) -> Result<Response<Body>, Failure> {
+        let uri = request.uri();
+        let mut server = uri.authority().map(ToString::to_string).unwrap_or_default();
+        let agent = match &self.proxied[usize::from(uri.scheme_str() == Some("https"))] {
+            Some(agent) if !is_exempt(&self.no_proxy, uri) => {
+                server += ", through the proxy";
+                agent.as_ref().map_err(|problem| std::io::Error::other(problem.clone()))?
+            }
+            _ => &self.direct,
+        };
+        agent.run(request).map_err(|error| match format!("{server}: {error}") {
+            text if text.contains("invalid peer certificate") => {
+                let advice = "AWS_CA_BUNDLE names a file with the certificate of its authority";
+                std::io::Error::other(format!("{text}. {advice}")).into()
+            }
+            text => Failure::Transient(text),
+        })
+    }
+}
+
+/// Returns name and value of a variable that may be spelt in lower or upper case.
+fn in_any_case(env: &StaticEnv, name: &str) -> Option<(String, String)> {
+    [name.to_owned(), name.to_uppercase()].into_iter().find_map(|name| Some((name.clone(), env.var(&name)?)))
+}
+
+/// Whether a URL is in a list of domains, addresses and networks, as curl reads `no_proxy`.
+fn is_exempt(no_proxy: &str, uri: &Uri) -> bool {
+    let host = uri.host().unwrap_or_default().trim_matches(['[', ']']).to_lowercase();
+    let with_port = uri.port().map(|port| format!("{host}:{port}"));
+    no_proxy.to_lowercase().split([',', ' ']).filter(|entry| !entry.is_empty()).any(|entry| {
+        let domain = entry.trim_start_matches(['*', '.']);
+        let mut names = [Some(&host), with_port.as_ref()].into_iter().flatten();
+        entry == "*"
+            || names.any(|name| name == domain || name.ends_with(&format!(".{domain}")))
+            || is_in_network(&host, entry) == Some(true)
+    })
+}
+
+fn is_in_network(host: &str, network: &str) -> Option<bool> {
+    let (base, length) = network.split_once('/')?;
+    let common = match (host.parse().ok()?, base.parse().ok()?) {
+        (IpAddr::V4(host), IpAddr::V4(base)) => (host.to_bits() ^ base.to_bits()).leading_zeros(),
+        (IpAddr::V6(host), IpAddr::V6(base)) => (host.to_bits() ^ base.to_bits()).leading_zeros(),
+        _ => return None,
+    };
+    Some(common >= length.parse().ok()?)
+}
+
+fn tls(certificates: Option<PathBuf>) -> Result<TlsConfig, String> {
+    let mut roots = Vec::new();
+    if let Some(path) = certificates.or_else(|| openssl_probe::probe().cert_file) {
+        let pem = std::fs::read(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        for item in parse_pem(&pem) {
+            if let PemItem::Certificate(found) =
+                item.map_err(|error| format!("{}: {error}", path.display()))?
+            {
+                roots.push(found);
+            }
+        }
+    }
+    // The library has this provider anyway. See its `net::tls` for the reason.
+    #[allow(deprecated)]
+    let provider = Arc::new(ring::default_provider());
+    let tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider);
+    Ok(tls.root_certs(RootCerts::new_with_certs(&roots)).build())
+}
+
+fn agent(tls: &TlsConfig, proxy: Option<Proxy>, silence_max: Duration) -> Agent {
+    let config = Agent::config_builder()
+        .http_status_as_error(false)
+        .max_redirects(0)
+        .proxy(proxy)
+        .tls_config(tls.clone())
+        .user_agent(concat!("dqlite/", env!("CARGO_PKG_VERSION")))
+        .timeout_resolve(Some(silence_max))
+        .timeout_connect(Some(silence_max))
+        .timeout_per_read(Some(silence_max))
+        .timeout_per_write(Some(silence_max));
+    let socket = ().chain(ConnectProxyConnector::default()).chain(TcpConnector::default());
+    let connector = socket.chain(EarlyAnswers).chain(RustlsConnector::default());
+    Agent::with_parts(config.build(), connector, DefaultResolver::default())
+}
+
+/// Makes connections that read an answer although the server has closed them in the middle of the request.
+/// That is how S3 refuses a large upload, and `ureq` would report only the broken pipe.
+#[derive(Debug)]
+struct EarlyAnswers;
+
+/// Connection that drops the rest of a request once the server takes no more.
+#[derive(Debug)]
+struct Listening<T> {
+    inner: T,
+    is_closed: bool,
+}
+
+impl<In: Transport> Connector<In> for EarlyAnswers {
+    type Out = Listening<In>;
+
+    fn connect(&self, _: &ConnectionDetails, inner: Option<In>) -> Result<Option<Self::Out>, Error> {
+        Ok(inner.map(|inner| Listening { inner, is_closed: false }))
+    }
+}
+
+impl<T: Transport> Transport for Listening<T> {
+    fn buffers(&mut self) -> &mut dyn Buffers {
+        self.inner.buffers()
+    }
+
+    fn transmit_output(&mut self, amount: usize, timeout: NextTimeout) -> Result<(), Error> {
+        if !self.is_closed {
+            match self.inner.transmit_output(amount, timeout) {
+                Err(Error::Io(e))
+                    if matches!(e.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset) =>
+                {
+                    self.is_closed = true;
+                }
+                sent => return sent,
+            }
+        }
+        Ok(())
+    }
+
+    fn await_input(&mut self, timeout: NextTimeout) -> Result<bool, Error> {
+        self.inner.await_input(timeout)
+    }
+
+    fn is_open(&mut self) -> bool {
+        !self.is_closed && self.inner.is_open()
+    }
+
+    fn is_tls(&self) -> bool {
+        self.inner.is_tls()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn hosts_are_exempt_from_the_proxy_by_domain_address_or_network() {
+        let is_exempt = |list, url: &str| super::is_exempt(list, &url.parse().unwrap());
+        for list in ["*", "Example.com", "a, .example.com", "*.example.com", "s3.example.com:9000"] {
+            assert!(is_exempt(list, "https://s3.example.com:9000/b"), "{list}");
+        }
+        for list in ["", ",", "ample.com", "s3.example.com:9001", "10.0.0.0/8"] {
+            assert!(!is_exempt(list, "https://s3.example.com:9000/b"), "{list}");
+        }
+        assert!(is_exempt("10.0.0.0/8", "http://10.1.2.3/") && !is_exempt("10.0.0.0/16", "http://10.1.2.3/"));
+        assert!(is_exempt("::1", "http://[::1]:9000/"));
+    }
+}

@@ -1,0 +1,131 @@
+//! Files of a continuous backup in a bucket of S3, or of a server with its protocol, such as MinIO or Ceph.
+//! The server shows an object when all of it has arrived.
+
+mod answers;
+mod client;
+mod credentials;
+mod http;
+mod lease;
+mod settings;
+mod upload;
+
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, ErrorKind, Seek};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use ring::digest;
+use ureq::http::{Method, StatusCode};
+
+use super::interface::{Entry, Lock, Storage};
+use crate::files::remove;
+use answers::{Failure, Listing};
+use client::{Client, Request, header, persist, text};
+pub use upload::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
+
+/// Limit for the pages of a list, which have 1000 names each.
+const LIST_PAGES_MAX: u32 = 10_000;
+
+/// Objects of a bucket whose keys begin with a prefix.
+pub struct Bucket {
+    client: Arc<Client>,
+    /// Size in bytes above which a file is sent in parts.
+    part_size: u64,
+}
+
+impl Bucket {
+    /// Returns the objects of `BUCKET/PREFIX`, with the settings that other programs for S3 use, too.
+    pub fn from_environment(path: &str, part_size: u64) -> io::Result<Bucket> {
+        let client = Client::new(path, &credentials::environment()).map_err(io::Error::other)?;
+        Ok(Bucket { client: Arc::new(client), part_size })
+    }
+
+    /// Receives the part of an object that the file lacks.
+    fn receive_rest(&self, name: &str, file: &mut File) -> Result<(), Failure> {
+        let begin = file.stream_position()?;
+        let mut request = Request::new(Method::GET, name);
+        request.headers.extend((begin > 0).then(|| ("range", format!("bytes={begin}-"))));
+        let answer = self.client.send(&request)?;
+        let is_rest = header(&answer, "content-range")
+            .is_some_and(|range| range.starts_with(&format!("bytes {begin}-")));
+        if !is_rest {
+            // A server may ignore the range, and send everything.
+            file.set_len(0)?;
+            file.rewind()?;
+            if answer.status() == StatusCode::PARTIAL_CONTENT {
+                return Err(Failure::Transient(format!("the server sends a wrong part of {name}")));
+            }
+        }
+        match io::copy(&mut answer.into_body().into_reader(), file) {
+            Ok(_) => Ok(()),
+            Err(error) if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                Err(no_temporary_file(&error).into())
+            }
+            Err(error) => Err(Failure::Transient(format!("{name} is interrupted: {error}"))),
+        }
+    }
+}
+
+fn no_temporary_file(error: &io::Error) -> io::Error {
+    let directory = std::env::temp_dir();
+    io::Error::other(format!("cannot write to {}: {error}. TMPDIR names another place", directory.display()))
+}
+
+impl Storage for Bucket {
+    fn work_directory(&self) -> io::Result<PathBuf> {
+        let hash = digest::digest(&digest::SHA256, self.client.settings.identity().as_bytes());
+        let path = std::env::temp_dir().join(format!("dqlite-backup-{}", hex::encode(&hash.as_ref()[..8])));
+        match DirBuilder::new().mode(0o700).create(&path) {
+            Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(no_temporary_file(&error)),
+            _ => {}
+        }
+        // In a directory for all users, somebody else may have created it.
+        let found = fs::symlink_metadata(&path)?;
+        if !found.is_dir() || found.uid() != rustix::process::geteuid().as_raw() {
+            return Err(io::Error::other(format!("{} belongs to another user", path.display())));
+        }
+        Ok(path)
+    }
+
+    fn lock(&self, work: &File, waiting: &dyn Fn(&str)) -> io::Result<Box<dyn Lock>> {
+        Ok(Box::new(lease::acquire(Arc::clone(&self.client), work, waiting)?))
+    }
+
+    fn list(&self) -> io::Result<Vec<Entry>> {
+        let (mut entries, mut token) = (Vec::new(), None);
+        for _ in 0..LIST_PAGES_MAX {
+            let mut request = Request::new(Method::GET, "");
+            let prefix = self.client.settings.prefix.clone();
+            request.query = vec![("list-type", "2".into()), ("delimiter", "/".into()), ("prefix", prefix)];
+            request.query.extend(token.map(|token| ("continuation-token", token)));
+            let page = persist(|| Listing::parse(&text(self.client.send(&request)?)?))?;
+            entries.extend(page.entries());
+            match page.next_token() {
+                Some(next) => token = Some(next),
+                None => return Ok(entries),
+            }
+        }
+        Err(io::Error::other("it has too many files"))
+    }
+
+    fn open(&self, name: &str) -> io::Result<File> {
+        let mut file = tempfile::tempfile().map_err(|error| no_temporary_file(&error))?;
+        persist(|| self.receive_rest(name, &mut file))?;
+        file.rewind()?;
+        Ok(file)
+    }
+
+    fn add(&self, file: &Path, name: &str) -> io::Result<()> {
+        upload::upload(&self.client, &File::open(file)?, name, self.part_size)?;
+        remove(file);
+        Ok(())
+    }
+
+    fn remove(&self, name: &str) -> io::Result<()> {
+        match persist(|| self.client.send(&Request::new(Method::DELETE, name))) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+}

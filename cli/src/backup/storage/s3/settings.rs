@@ -1,0 +1,153 @@
+//! Address of a bucket, from its location, the environment and the profile.
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use reqsign_core::{Env, StaticEnv};
+use ureq::http::Uri;
+
+/// Characters that are escaped in the query of a URL, as the signature needs it.
+const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
+
+/// Settings for the objects of a bucket whose keys begin with a prefix.
+pub struct Settings {
+    bucket: String,
+    /// Beginning of all keys. Is empty or ends with a slash.
+    pub prefix: String,
+    /// Region that was configured. The server may name another one.
+    pub region: String,
+    /// Server, unless it is that of AWS for the region.
+    endpoint: Option<Uri>,
+    /// Whether the bucket is a part of the host's name instead of the path.
+    is_virtual_hosted: bool,
+}
+
+/// Whether a text can be the name of a region, and so a part of a host's name.
+pub fn is_region(text: &str) -> bool {
+    (1..64).contains(&text.len()) && text.bytes().all(|c| c.is_ascii_alphanumeric() || b"-_".contains(&c))
+}
+
+impl Settings {
+    /// Returns the settings for `BUCKET/PREFIX`. `profile` returns a setting of the selected profile.
+    pub fn new(
+        path: &str,
+        env: &StaticEnv,
+        profile: impl Fn(&str) -> Option<String>,
+    ) -> Result<Settings, String> {
+        let setting = |names: &[&str]| names.iter().find_map(|name| env.var(name));
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        if bucket.is_empty() {
+            return Err("it has no bucket: s3://BUCKET/PREFIX is needed".into());
+        }
+        let prefix = prefix.trim_matches('/');
+        let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
+        let region = setting(&["AWS_REGION", "AWS_DEFAULT_REGION"]).or_else(|| profile("region"));
+        let region = region.unwrap_or_else(|| "us-east-1".into());
+        if !is_region(&region) {
+            return Err(format!("{region:?} is no region: check AWS_REGION"));
+        }
+        let endpoint =
+            setting(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]).or_else(|| profile("endpoint_url"));
+        let endpoint = endpoint.as_deref().map(parse_endpoint).transpose()?;
+        let style =
+            setting(&["AWS_S3_ADDRESSING_STYLE"]).or_else(|| nested(&profile("s3")?, "addressing_style"));
+        // With a dot, the name would not match the certificate of AWS.
+        let is_label = bucket.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-');
+        let is_virtual_hosted = match style.as_deref() {
+            None | Some("auto") => endpoint.is_none() && is_label,
+            Some("virtual") => true,
+            Some("path") => false,
+            Some(other) => {
+                return Err(format!("the addressing style is {other:?}, not auto, path or virtual"));
+            }
+        };
+        Ok(Settings { bucket: bucket.into(), prefix, region, endpoint, is_virtual_hosted })
+    }
+
+    /// Whether the server is one of AWS.
+    pub fn is_aws(&self) -> bool {
+        let is_aws = |host: &str| {
+            [".amazonaws.com", ".amazonaws.com.cn", ".api.aws"].iter().any(|end| host.ends_with(end))
+        };
+        self.endpoint.as_ref().is_none_or(|endpoint| endpoint.host().is_some_and(is_aws))
+    }
+
+    /// Returns the scheme, and host and path of the server without a slash at the end.
+    fn server(&self, region: &str) -> (&str, String) {
+        let Some(endpoint) = &self.endpoint else {
+            let country = if region.starts_with("cn-") { ".cn" } else { "" };
+            return ("https", format!("s3.{region}.amazonaws.com{country}"));
+        };
+        let host = endpoint.authority().map_or("", |authority| authority.as_str());
+        (endpoint.scheme_str().unwrap_or("https"), format!("{host}{}", endpoint.path().trim_end_matches('/')))
+    }
+
+    /// Returns a text that differs for each place.
+    pub fn identity(&self) -> String {
+        format!("{}/{}/{}", self.server(&self.region).1, self.bucket, self.prefix)
+    }
+
+    /// Returns the URL of an object, or of the bucket if the name is empty.
+    pub fn url(&self, region: &str, name: &str, query: &[(&str, String)]) -> String {
+        let ((scheme, server), bucket) = (self.server(region), utf8_percent_encode(&self.bucket, IN_QUERY));
+        let mut url = match self.is_virtual_hosted {
+            true => format!("{scheme}://{bucket}.{server}/"),
+            false => format!("{scheme}://{server}/{bucket}/"),
+        };
+        if !name.is_empty() {
+            url.extend(utf8_percent_encode(&format!("{}{name}", self.prefix), IN_PATH));
+        }
+        for (number, (name, value)) in query.iter().enumerate() {
+            let separator = if number == 0 { '?' } else { '&' };
+            url += &format!("{separator}{name}={}", utf8_percent_encode(value, IN_QUERY));
+        }
+        url
+    }
+}
+
+fn parse_endpoint(text: &str) -> Result<Uri, String> {
+    if text.contains('@') {
+        return Err("AWS_ENDPOINT_URL must not contain a user or a password".into());
+    }
+    let is_whole = |uri: &Uri| {
+        matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some() && uri.query().is_none()
+    };
+    let uri = text.trim().parse().ok().filter(is_whole);
+    uri.ok_or_else(|| format!("AWS_ENDPOINT_URL is no URL, as in https://HOST:PORT: {text:?}"))
+}
+
+/// Returns a setting from the indented lines below another one.
+fn nested(lines: &str, wanted: &str) -> Option<String> {
+    let mut settings = lines.lines().filter_map(|line| line.split_once('='));
+    settings.find(|(name, _)| name.trim() == wanted).map(|(_, value)| value.trim().into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn url(path: &str, variables: &[(&str, &str)]) -> Result<String, String> {
+        let envs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
+        let settings = Settings::new(path, &StaticEnv { home_dir: None, envs }, |_| None)?;
+        Ok(settings.url(&settings.region, "x", &[]))
+    }
+
+    #[test]
+    fn aws_gets_virtual_hosted_addresses_and_other_servers_get_paths() {
+        let (endpoint, style) =
+            (("AWS_ENDPOINT_URL", "http://h:9/s3/"), ("AWS_S3_ADDRESSING_STYLE", "virtual"));
+        let cases: [(_, &[_], _); 5] = [
+            ("b/a b/ü+~/", &[], "https://b.s3.us-east-1.amazonaws.com/a%20b/%C3%BC%2B~/x"),
+            ("b.c", &[("AWS_REGION", "eu-west-1")], "https://s3.eu-west-1.amazonaws.com/b.c/x"),
+            ("b", &[("AWS_DEFAULT_REGION", "cn-north-1")], "https://b.s3.cn-north-1.amazonaws.com.cn/x"),
+            ("b/p", &[endpoint], "http://h:9/s3/b/p/x"),
+            ("b/p", &[endpoint, style], "http://b.h:9/s3/p/x"),
+        ];
+        for (path, variables, expected) in cases {
+            assert_eq!(url(path, variables).unwrap(), expected);
+        }
+        for wrong in [("AWS_ENDPOINT_URL", "h:9"), ("AWS_REGION", "a/b"), ("AWS_S3_ADDRESSING_STYLE", "x")] {
+            assert!(url("b", &[wrong]).is_err(), "{wrong:?}");
+        }
+        assert!(!url("b", &[("AWS_ENDPOINT_URL", "http://u:secret@h")]).unwrap_err().contains("secret"));
+    }
+}

@@ -1,0 +1,124 @@
+//! Times of a continuous backup: milliseconds since 1970, and their text in UTC.
+
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
+use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
+
+/// Time behind every state, whatever the clocks of the servers say.
+pub const NEWEST: u64 = u64::MAX;
+/// Julian day of the beginning of 1970, and of the end of 9999. SQLite takes such numbers for times.
+const JULIAN_DAYS: std::ops::Range<f64> = 2_440_587.5..5_373_484.5;
+const EXPECTED: &str = "expected a time as in \"2027-01-31 14:05:00\" (UTC) or 2027-01-31T15:05:00+01:00, \
+    \"10 minutes ago\", or \"now\"";
+
+/// Returns the time in milliseconds since 1970.
+pub fn milliseconds(time: SystemTime) -> u64 {
+    time.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Returns a time in a form that [`parse`] reads.
+pub fn utc(time_ms: u64) -> String {
+    match i64::try_from(time_ms).ok().and_then(|time_ms| Timestamp::from_millisecond(time_ms).ok()) {
+        Some(time) => time.strftime("%Y-%m-%d %H:%M:%S%.3f").to_string(),
+        None => format!("{time_ms} ms after 1970"),
+    }
+}
+
+/// Parses a time, which is in UTC unless it says otherwise. Returns milliseconds since 1970.
+pub fn parse(text: &str) -> Result<u64, String> {
+    parse_at(text, Timestamp::now())
+}
+
+fn parse_at(text: &str, now: Timestamp) -> Result<u64, String> {
+    let (text, lower) = (text.trim(), text.trim().to_lowercase());
+    let time = if lower == "now" {
+        return Ok(NEWEST);
+    } else if let Some(day) = text.parse::<f64>().ok().filter(|day| JULIAN_DAYS.contains(day)) {
+        return Ok(((day - JULIAN_DAYS.start) * 86_400_000.0).round() as u64);
+    } else if lower.ends_with("ago") {
+        let span = lower.parse::<Span>().map_err(|_| EXPECTED)?;
+        now.to_zoned_datetime(TimeZone::UTC).checked_add(span).map(|time| time.timestamp())
+    } else if let Some(seconds) = text.strip_prefix('@') {
+        Timestamp::from_second(seconds.parse().map_err(|_| EXPECTED)?)
+    } else {
+        absolute(text)
+    };
+    let time = time.map_err(|error| match error.to_string() {
+        reason if reason.contains("parameter 'day'") => "this day does not exist",
+        _ => EXPECTED,
+    });
+    u64::try_from(time?.as_millisecond()).map_err(|_| "the time is before 1970".into())
+}
+
+/// Parses ISO 8601, which may have spaces before the time of day and before the offset.
+fn absolute(text: &str) -> Result<Timestamp, jiff::Error> {
+    let mut words: Vec<&str> = text.split_whitespace().collect();
+    words.pop_if(|last| ["utc", "gmt"].contains(&&*last.to_lowercase()));
+    let mut text = String::new();
+    for (number, word) in words.into_iter().enumerate() {
+        if word.starts_with(|c: char| c.is_ascii_digit()) && number > 0 {
+            text.push('T');
+        }
+        text += word;
+    }
+    // The end of a day is the beginning of the next one.
+    let late = SignedDuration::from_hours(i64::from(text.contains("T24:00")));
+    let text = text.replace("T24:00", "T23:00");
+    let time = match text.parse::<Timestamp>() {
+        Ok(time) => time,
+        Err(_) if text.contains('[') => text.parse::<ZonedDateTime>()?.timestamp(),
+        Err(_) => TimeZone::UTC.to_timestamp(text.parse::<DateTime>()?)?,
+    };
+    time.checked_add(late)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIME_MS: u64 = 1_801_404_300_000;
+
+    fn parsed(text: &str) -> Result<u64, String> {
+        parse_at(text, "2027-01-31T14:15:00Z".parse().unwrap())
+    }
+
+    #[test]
+    fn times_are_read_as_they_are_written_and_as_people_type_them() {
+        assert_eq!(utc(TIME_MS), "2027-01-31 14:05:00.000");
+        assert_eq!(parsed(&format!("{} UTC", utc(TIME_MS + 7))), Ok(TIME_MS + 7));
+        let texts = [
+            "2027-01-31 14:05",
+            " 2027-01-31  14:05:00 utc ",
+            "2027-01-31T14:05:00Z",
+            "2027-01-31T15:05:00+01:00",
+            "2027-01-31 15:05:00 +0100",
+            "2027-01-31T09:05:00 -05:00",
+            "20270131T140500Z",
+            "@1801404300",
+            "10 minutes ago",
+            "10m ago",
+            "600 Seconds Ago",
+        ];
+        for text in texts {
+            assert_eq!(parsed(text), Ok(TIME_MS), "{text}");
+        }
+        assert_eq!(parsed("1 day 10 minutes ago"), parsed("2027-01-30 14:05"));
+        assert_eq!(parsed("2027-01-31 24:00:00"), parsed("2027-02-01"));
+        assert_eq!(parsed("2440588.0"), parsed("1970-01-01 12:00"));
+        assert_eq!(parsed("NOW"), Ok(NEWEST));
+    }
+
+    #[test]
+    fn what_is_no_time_or_is_ambiguous_is_refused() {
+        for text in ["2027-02-29 10:00", "2027-04-31", "2027-02-30T10:00:00+01:00"] {
+            assert_eq!(parsed(text), Err("this day does not exist".into()), "{text}");
+        }
+        let texts =
+            ["", "ago", "14:05", "2027", "1960-01-01", "2027-13-01", "2027-01-31 25:00", "10 minutes"];
+        for text in texts.into_iter().chain(["2027-01-31 14:05 CET", "31.01.2027", "2027-01-31 14:05 00"]) {
+            assert!(parsed(text).is_err(), "{text}");
+        }
+    }
+}

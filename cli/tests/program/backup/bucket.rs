@@ -1,0 +1,261 @@
+//! Continuous backups in a mock of S3 that behaves as real servers and their gateways do.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::sync::Arc;
+
+use rustix::process::Signal;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ServerConfig, crypto, version};
+
+use super::mock::{Answer, Mock, Request};
+use super::scene::{Scene, exec};
+use crate::support::{TestNode, free_address};
+
+const PLACE: &str = "s3://b/a&b <ü>+%41";
+
+fn without_keys(mock: &Mock) -> Scene {
+    let mut scene = Scene::new();
+    scene.variables.push(("AWS_ENDPOINT_URL", mock.url.clone()));
+    scene
+}
+
+fn machine(mock: &Mock) -> Scene {
+    let mut scene = without_keys(mock);
+    scene.variables.extend([("AWS_ACCESS_KEY_ID", "key".into()), ("AWS_SECRET_ACCESS_KEY", "secret".into())]);
+    scene
+}
+
+fn node_of(scene: &Scene, value: &str) -> TestNode {
+    let node = scene.node("node", free_address());
+    exec(&node, "app", &format!("CREATE TABLE t (v); INSERT INTO t VALUES ('{value}')"));
+    node
+}
+
+fn is_put(request: &Request, name: &str) -> bool {
+    request.method == "PUT" && request.path.contains(name)
+}
+
+/// Asks for the list of a place without a backup. Returns whether the bucket has answered, and the output.
+fn reaches(scene: &Scene) -> (bool, String) {
+    let (_, text) = scene.run(&["backup", "list", "s3://b/none"]);
+    (text.contains("is no continuous backup"), text)
+}
+
+#[test]
+fn no_answer_of_a_gateway_counts_as_stored_or_as_a_whole_file() {
+    let mock = Mock::start(None);
+    mock.state.lock().objects.insert(format!("{}/", &PLACE[7..]), Vec::new());
+    let scene = machine(&mock);
+    let node = node_of(&scene, "a");
+    let backup = scene.follow(&node, PLACE, &[]).after("copied");
+    let login = format!("{}/login", mock.url);
+    let mut pages = vec![Answer::new(200, "<html>Soon</html>"), Answer::new(302, "").with("location", login)];
+    mock.hook(move |request, _| pages.pop_if(|_| is_put(request, "changes-")));
+    exec(&node, "app", "INSERT INTO t VALUES ('b')");
+    assert_eq!(backup.stop().matches("Trying again").count(), 2);
+    assert_eq!(mock.count(|request| request.path == "/login"), 0);
+    // The download breaks off, and the server ignores the range in the next request.
+    let mut is_first = true;
+    mock.hook(move |request, objects| {
+        let is_cut = request.path.contains("copy-") && std::mem::take(&mut is_first);
+        is_cut.then(|| Answer { cut: Some(50), ..Answer::new(200, objects[&request.path[3..]].clone()) })
+    });
+    assert_eq!(scene.newest(PLACE), "a,b");
+    assert_eq!(mock.count(|request| request.header("range") == "bytes=50-"), 1);
+}
+
+#[test]
+fn a_large_copy_is_sent_in_parts_and_a_refusal_in_the_middle_of_one_is_shown() {
+    let mock = Mock::start(None);
+    let scene = machine(&mock);
+    let node = node_of(&scene, "a");
+    exec(&node, "app", "CREATE TABLE large AS SELECT randomblob(6000000) AS b");
+    mock.hook(|request, _| {
+        is_put(request, "copy-").then(|| Answer { cut: Some(999), ..Answer::error(400, "Quota") })
+    });
+    scene.follow(&node, PLACE, &["--part-size", "5MiB"]).fails("400 Quota: Text of Quota");
+    assert_eq!(mock.count(|request| request.method == "DELETE" && request.query.contains_key("uploadId")), 1);
+    // The last request may fail although its status is 200.
+    let mut errors = vec![Answer::error(200, "InternalError")];
+    mock.hook(move |request, _| {
+        errors.pop_if(|_| request.method == "POST" && request.query.contains_key("uploadId"))
+    });
+    assert!(
+        scene.follow(&node, PLACE, &["--part-size", "5MiB"]).after("copied").stop().contains("InternalError")
+    );
+    assert_eq!(mock.count(|request| request.query.get("partNumber").is_some_and(|number| number == "2")), 1);
+    assert_eq!(scene.newest(PLACE), "a");
+}
+
+#[test]
+fn writers_on_two_machines_exclude_each_other_and_one_that_was_replaced_stores_nothing() {
+    let mock = Mock::start(None);
+    let (first, second) = (machine(&mock), machine(&mock));
+    let node = node_of(&first, "a");
+    drop(first.follow(&node, PLACE, &[]).after("copied"));
+    let backup = first.follow(&node, PLACE, &[]).after("continued");
+    assert!(!backup.output().contains("last writer"), "its own machine knows that the last one is dead");
+    second.follow(&node, PLACE, &[]).fails("another backup is writing to it, process");
+    backup.signal(Signal::STOP);
+    let successor = second.follow(&node, PLACE, &[]).after("continued");
+    exec(&node, "app", "INSERT INTO t VALUES ('b')");
+    successor.stop();
+    let pieces = mock.count(|request| is_put(request, "changes-"));
+    backup.signal(Signal::CONT);
+    backup.fails("another backup has taken over");
+    assert_eq!(mock.count(|request| is_put(request, "changes-")), pieces);
+    assert!(
+        !first.follow(&node, PLACE, &[]).after("continued").stop().contains("last writer"),
+        "it was released"
+    );
+    assert_eq!(first.newest(PLACE), "a,b");
+    let is_blind = |request: &Request| {
+        request.header("if-match").is_empty() && request.header("if-none-match").is_empty()
+    };
+    assert_eq!(mock.count(|request| is_put(request, "/writer") && is_blind(request)), 0);
+}
+
+#[test]
+fn a_server_without_conditional_writes_gets_a_backup_and_a_warning() {
+    let mock = Mock::start(None);
+    mock.hook(|request, _| {
+        (!request.header("if-none-match").is_empty()).then(|| Answer::error(501, "NotImplemented"))
+    });
+    let scene = machine(&mock);
+    let node = node_of(&scene, "a");
+    assert!(scene.follow(&node, PLACE, &[]).after("copied").stop().contains("no conditional writes"));
+    assert_eq!(scene.newest(PLACE), "a");
+}
+
+#[test]
+fn a_server_with_only_tls_1_2_is_reached_if_its_certificate_is_trusted() {
+    let files = Scene::new();
+    let [key, certificate] = ["key", "certificate"].map(|name| crate::shown(files.path(name)));
+    let mut openssl = Command::new("openssl");
+    openssl.args("req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=s3".split(' '));
+    openssl.args(["-addext", "subjectAltName=IP:127.0.0.1", "-addext", "basicConstraints=critical,CA:FALSE"]);
+    assert!(openssl.args(["-keyout", &key, "-out", &certificate]).output().unwrap().status.success());
+    #[allow(deprecated)]
+    let tls = ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()));
+    let tls = tls.with_protocol_versions(&[&version::TLS12]).unwrap().with_no_client_auth();
+    let chain = vec![CertificateDer::from_pem_file(&certificate).unwrap()];
+    let mock =
+        Mock::start(Some(tls.with_single_cert(chain, PrivateKeyDer::from_pem_file(key).unwrap()).unwrap()));
+    let mut scene = machine(&mock);
+    assert!(reaches(&scene).1.contains("AWS_CA_BUNDLE"));
+    scene.variables.push(("AWS_CA_BUNDLE", certificate));
+    assert!(reaches(&scene).0);
+}
+
+#[test]
+fn the_region_that_the_server_names_is_used() {
+    let mock = Mock::start(None);
+    let header = || Answer::error(301, "PermanentRedirect").with("x-amz-bucket-region", "eu-west-3");
+    let element = || Answer::new(400, "<Error><Code>Wrong</Code><Region>eu-west-3</Region></Error>");
+    for refusal in [header, element] {
+        mock.hook(move |request, _| {
+            (!request.header("authorization").contains("/eu-west-3/s3/")).then(refusal)
+        });
+        assert!(reaches(&machine(&mock)).0);
+    }
+}
+
+#[test]
+fn only_the_proxy_of_the_scheme_is_used_and_it_gets_virtual_hosted_addresses() {
+    let (mock, proxy) = (Mock::start(None), Mock::start(None));
+    let connects = || proxy.count(|request| request.method == "CONNECT");
+    let mut scene = machine(&mock);
+    scene.variables.push(("HTTPS_PROXY", proxy.url.clone()));
+    assert!(reaches(&scene).0 && connects() == 0);
+    scene.variables.extend([("http_proxy", proxy.url.clone()), ("NO_PROXY", "a, 127.0.0.0/8".into())]);
+    assert!(reaches(&scene).0 && connects() == 0);
+    let endpoint = mock.url.replace("127.0.0.1", "localhost");
+    scene.variables.push(("AWS_ENDPOINT_URL_S3", endpoint.clone()));
+    fs::create_dir(scene.path(".aws")).unwrap();
+    fs::write(scene.path(".aws/config"), "[default]\ns3 =\n  addressing_style = virtual\n").unwrap();
+    assert!(reaches(&scene).0 && connects() == 1);
+    let host = endpoint.replace("http://", "b.");
+    assert_eq!(proxy.count(|request| request.path == "/" && request.header("host") == host), 1);
+}
+
+/// Returns a mock that is also the services with credentials. Each names its key after itself and a counter.
+fn with_services() -> Mock {
+    let (mock, mut count) = (Mock::start(None), 0);
+    mock.hook(move |request, _| {
+        let is_allowed = request.header("x-aws-ec2-metadata-token") == "ticket";
+        let mut key = |name| {
+            count += 1;
+            format!("{name}{count}")
+        };
+        let json = |key| {
+            let json = serde_json::json!({"Code": "Success", "AccessKeyId": key, "SecretAccessKey": "s",
+                "Token": "token", "Expiration": "2999-01-01T00:00:00Z"});
+            Answer::new(200, json.to_string())
+        };
+        Some(match &*request.path {
+            "/latest/api/token" => Answer::new(200, "ticket"),
+            "/latest/meta-data/iam/security-credentials/" if is_allowed => Answer::new(200, "role"),
+            "/latest/meta-data/iam/security-credentials/role" if is_allowed => json(key("instance")),
+            "/container" => json(key("container")),
+            "/sts/" => Answer::new(200, format!(
+                "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{}</AccessKeyId>\
+                 <SecretAccessKey>s</SecretAccessKey><SessionToken>token</SessionToken>\
+                 <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></R>",
+                key("web"),
+            )),
+            _ if request.header("authorization").contains("=instance1/") => Answer::error(400, "ExpiredToken"),
+            _ => return None,
+        })
+    });
+    mock
+}
+
+#[test]
+fn credentials_come_from_a_profile_a_web_identity_a_container_or_an_instance() {
+    let cases: [(&[(&'static str, &str)], &str); 7] = [
+        (&[("AWS_SHARED_CREDENTIALS_FILE", "keys")], "file/"),
+        (
+            &[("AWS_SHARED_CREDENTIALS_FILE", "keys"), ("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "p")],
+            "named/",
+        ),
+        (&[("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "process")], "process/"),
+        (&[("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "web")], "web1/"),
+        (&[("AWS_WEB_IDENTITY_TOKEN_FILE", "jwt"), ("AWS_ROLE_ARN", "arn:aws:iam::1:role/r")], "web1/"),
+        (&[("AWS_CONTAINER_CREDENTIALS_FULL_URI", "MOCK/container")], "container1/"),
+        // Its first key has expired, so that it is asked again.
+        (&[("AWS_EC2_METADATA_DISABLED", "false")], "instance2/"),
+    ];
+    let keys =
+        |name| format!("aws_access_key_id = {name}\naws_secret_access_key = s\naws_session_token = token\n");
+    let config = "[profile p]\nregion = eu-north-1\n[profile process]\ncredential_process = ./print\n\
+                  [profile web]\nrole_arn = arn:aws:iam::1:role/r\nweb_identity_token_file = jwt\n";
+    let print = r#"#!/bin/sh
+        echo '{"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "s", "SessionToken": "token"}'"#;
+    for (variables, key) in cases {
+        let mock = with_services();
+        let mut scene = without_keys(&mock);
+        let keys = format!("[default]\n{}[p]\n{}", keys("file"), keys("named"));
+        for (name, content) in [("keys", &*keys), ("config", config), ("jwt", "identity"), ("text", print)] {
+            fs::write(scene.path(name), content).unwrap();
+        }
+        // Another thread may fork while this one has a file open for writing, which then cannot be executed.
+        assert!(
+            Command::new("cp").args([scene.path("text"), scene.path("print")]).status().unwrap().success()
+        );
+        fs::set_permissions(scene.path("print"), fs::Permissions::from_mode(0o700)).unwrap();
+        let services = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", "MOCK"), ("AWS_ENDPOINT_URL_STS", "MOCK/sts")];
+        let with_url = |(name, value): &(&'static str, &str)| (*name, value.replace("MOCK", &mock.url));
+        scene.variables.extend(services.iter().map(with_url));
+        assert!(reaches(&scene).1.contains("there are no credentials") && mock.count(|_| true) == 0);
+        scene.variables.extend(variables.iter().map(with_url));
+        let (is_reached, text) = reaches(&scene);
+        assert!(is_reached, "{key}: {text}");
+        let last = mock.state.lock().seen.pop().unwrap();
+        assert!(last.header("authorization").contains(&format!("Credential={key}")), "{key}: {last:?}");
+        assert_eq!(last.header("authorization").contains("/eu-north-1/"), key == "named/");
+        assert_eq!(last.header("x-amz-security-token"), "token");
+    }
+}

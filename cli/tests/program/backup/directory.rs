@@ -1,0 +1,272 @@
+//! Continuous backups in directories, and the files that `backup` and `restore --at` write.
+
+use std::fs;
+use std::os::unix::fs::{FileTypeExt, symlink};
+use std::path::Path;
+use std::process::Command;
+
+use dqlite::internals::node::TrailingStrategy;
+use rustix::process::Signal;
+use serde_json::json;
+
+use super::scene::{Scene, exec, wait_until};
+use crate::support::{TestNode, free_address};
+
+/// Returns a node whose database `app` has the table `t` with one value.
+fn with_value(scene: &Scene, name: &str, address: std::net::SocketAddr, value: &str) -> TestNode {
+    let node = scene.node(name, address);
+    exec(&node, "app", &format!("CREATE TABLE t (v); INSERT INTO t VALUES ('{value}')"));
+    node
+}
+
+fn end(node: TestNode) {
+    node.node.stop().unwrap();
+}
+
+/// Returns the names of the files in a directory that begin with this text, in order.
+fn files(directory: &Path, beginning: &str) -> Vec<String> {
+    let names =
+        fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let mut names: Vec<_> =
+        names.filter(|name| name.starts_with(beginning) && name.ends_with(".lz4")).collect();
+    names.sort();
+    names
+}
+
+/// Returns a scene with the backup `old`, which the program of commit c65c5cb has written.
+fn with_version_1() -> Scene {
+    let scene = Scene::new();
+    let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-version-1");
+    assert!(Command::new("cp").args(["-r", fixture]).arg(scene.path("old")).status().unwrap().success());
+    scene
+}
+
+#[test]
+fn a_backup_of_version_1_restores_the_states_that_its_release_restored() {
+    let scene = with_version_1();
+    let states = [
+        ("5", 4, "2026-12-26 16:20:54.512", "d579828e820d89ca", "1,2"),
+        ("6", 6, "2026-12-26 16:20:56.057", "bf947f84a08640cf", "1,2,3"),
+        ("7", 7, "2026-12-26 16:21:08.088", "c7a180f87b0b16b2", "1,2"),
+        ("8", 8, "2026-12-26 16:21:08.089", "96c4e30ca789ef1e", "1,2"),
+    ];
+    for (wanted, index, time, digest, rows) in states {
+        for target in [["--index", wanted], ["--at", &format!("{time} UTC")]] {
+            let (code, state) = scene.json(&[&["restore", "old", "state.db", "--yes"], &target[..]].concat());
+            let found = (code, &state["index"], &state["time"], &state["digest"]);
+            assert_eq!(found, (0, &json!(index), &json!(time), &json!(digest)), "{target:?}");
+            assert_eq!(scene.query("state.db", "SELECT group_concat(n) FROM t"), rows);
+        }
+    }
+    let (code, found) = scene.json(&["backup", "verify", "old"]);
+    assert_eq!((code, &found["result"], &found["databases"][0]["format"]), (0, &json!("sound"), &json!(1)));
+}
+
+#[test]
+fn list_verify_and_restore_tell_of_a_missing_piece_and_verify_of_a_damaged_one() {
+    let scene = with_version_1();
+    let (code, listed) = scene.json(&["backup", "list", "old"]);
+    let expected = json!([{
+        "first": {"index": 3, "time": "2026-12-26 16:20:51.525"},
+        "last": {"index": 8, "time": "2026-12-26 16:21:28.176"},
+        "size": 1016,
+    }]);
+    assert_eq!((code, &listed["databases"][0]["ranges"]), (0, &expected));
+    let pieces = files(&scene.path("old"), "changes-");
+    fs::write(scene.path("old").join(&pieces[1]), "damaged").unwrap();
+    let (code, text) = scene.run(&["backup", "verify", "old"]);
+    assert!(code == 1 && text.contains(&format!("{} is damaged", pieces[1])), "{text}");
+    fs::remove_file(scene.path("old").join(&pieces[1])).unwrap();
+    let restore = ["restore", "old", "--at", "now", "state.db"];
+    for (arguments, expected) in
+        [(&["backup", "list", "old"][..], 0), (&["backup", "verify", "old"], 1), (&restore, 1)]
+    {
+        let (code, text) = scene.run(arguments);
+        assert!(code == expected && text.contains("a gap behind index 6 "), "{arguments:?}: {text}");
+    }
+    assert!(!scene.path("state.db").exists());
+}
+
+#[test]
+fn a_file_is_replaced_only_with_consent_and_a_link_stays_a_link() {
+    let scene = with_version_1();
+    let restore = |file, more: &[&str]| scene.run(&[&["restore", "old", "--at", "now", file], more].concat());
+    fs::write(scene.path("kept"), "precious").unwrap();
+    symlink("kept", scene.path("link")).unwrap();
+    for file in ["kept", "link"] {
+        let (code, text) = restore(file, &[]);
+        assert!(code == 1 && text.contains("--yes"), "{text}");
+    }
+    let [old, kept] = ["old", "kept"].map(|name| crate::shown(scene.path(name)));
+    let asked = crate::run_on_a_terminal(&["restore", &old, "--at", "now", &kept], "no\n");
+    assert!(crate::text(&asked).contains("will be replaced"), "{}", crate::text(&asked));
+    symlink("kept", scene.path("new.partial")).unwrap();
+    assert_eq!(restore("new", &[]).0, 1);
+    assert_eq!(fs::read_to_string(scene.path("kept")).unwrap(), "precious");
+    assert_eq!(restore("link", &["--yes"]).0, 0);
+    assert!(scene.path("link").is_symlink());
+    assert_eq!(scene.query("kept", "SELECT name FROM t"), "Köln");
+}
+
+#[test]
+fn pipes_are_refused_and_databases_may_be_called_list_or_verify() {
+    let scene = with_version_1();
+    let node = with_value(&scene, "node", free_address(), "a");
+    let address = node.address.to_string();
+    assert!(Command::new("mkfifo").arg(scene.path("pipe")).status().unwrap().success());
+    symlink("pipe", scene.path("link")).unwrap();
+    for file in ["-", "pipe", "link"] {
+        for command in [&["backup", "-s", &address, "app"][..], &["restore", "old", "--at", "now", "--yes"]] {
+            let (code, text) = scene.run(&[command, &[file]].concat());
+            assert!(code == 1 && text.contains("name a regular file"), "{command:?} {file}: {text}");
+        }
+    }
+    assert!(fs::metadata(scene.path("link")).unwrap().file_type().is_fifo() && !scene.path("-").exists());
+    for name in ["list", "verify"] {
+        exec(&node, name, &format!("CREATE TABLE t AS SELECT '{name}' AS v"));
+        assert_eq!(scene.run(&["backup", name, "copy.db", "-s", &address]).0, 0);
+        assert_eq!(scene.query("copy.db", "SELECT v FROM t"), name);
+        let output =
+            scene.command(&[]).env("DQLITE_SERVERS", &address).args(["backup", name, "typo"]).output();
+        assert!(crate::code(&output.unwrap()) == 1 && !scene.path("typo").exists());
+    }
+    assert_eq!(scene.run(&["backup", "app", "copy.db"]).0, 2, "the servers are missing");
+}
+
+#[test]
+fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
+    let scene = Scene::new();
+    let node = with_value(&scene, "node", free_address(), "a");
+    let arguments = ["app", "--continuous", "backup", "--store-every", "1h"];
+    let backup = scene.start(&["nohup"], node.address, &arguments).after("copied");
+    backup.signal(Signal::HUP);
+    // A stop takes a second at most, because that is how long the backup waits for changes.
+    std::thread::sleep(std::time::Duration::from_millis(1500));
+    exec(&node, "app", "INSERT INTO t VALUES ('b')");
+    assert!(backup.stop().contains("\"stopped\""));
+    assert_eq!(scene.newest("backup"), "a,b");
+    exec(&node, "app", "INSERT INTO t VALUES ('c')");
+    let backup = scene.start(&[], node.address, &arguments).after("continued");
+    scene.follow(&node, "backup", &[]).fails("another backup is writing");
+    exec(&node, "app", "INSERT INTO t VALUES ('d')");
+    backup.stop();
+    assert_eq!(scene.newest("backup"), "a,b,c,d");
+    assert_eq!(files(&scene.path("backup"), "copy-").len(), 1);
+}
+
+#[test]
+fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewritten_every_page() {
+    let (scene, address) = (Scene::new(), free_address());
+    let node = with_value(&scene, "right", address, "right");
+    let backup = scene.follow(&node, "backup", &["--store-every", "100ms"]).after("copied");
+    exec(&node, "app", "UPDATE t SET v = 'RIGHT'");
+    wait_until(|| "the change".into(), || scene.newest("backup") == "RIGHT");
+    backup.signal(Signal::STOP);
+    end(node);
+    let other = with_value(&scene, "other", address, "other");
+    for value in ["OTHER", "later", "LATER"] {
+        exec(&other, "app", &format!("UPDATE t SET v = '{value}'"));
+    }
+    backup.signal(Signal::CONT);
+    backup.fails("another content at index");
+    scene.follow(&other, "backup", &[]).fails("another content at index");
+    assert_eq!(scene.newest("backup"), "RIGHT");
+    end(other);
+    let node = scene.node("right", address);
+    exec(&node, "app", "UPDATE t SET v = 'again'");
+    scene.follow(&node, "backup", &[]).after("continued").stop();
+    assert_eq!(scene.newest("backup"), "again");
+    let (code, found) = scene.json(&["backup", "verify", "backup"]);
+    assert_eq!((code, &found["databases"][0]["diverged"]), (0, &json!(false)), "{found}");
+}
+
+/// Returns a node that keeps only the last few entries of its log.
+fn forgetful(scene: &Scene, name: &str) -> TestNode {
+    fs::create_dir(scene.path(name)).unwrap();
+    let node = TestNode::start_with(&scene.path(name), |node| {
+        node.set_snapshot_params(8, 8, TrailingStrategy::Static).unwrap();
+    });
+    exec(&node, "app", "CREATE TABLE t (v); INSERT INTO t VALUES (0)");
+    node
+}
+
+/// Counts up by 100, and waits for a snapshot behind the first half of that.
+fn outrun(node: &TestNode) {
+    (0..100).for_each(|_| exec(node, "app", "UPDATE t SET v = v + 1"));
+    let sql = "SELECT last_index - snapshot_index FROM dqlite_status";
+    wait_until(
+        || "a snapshot".into(),
+        || {
+            exec(node, "other", "CREATE TABLE IF NOT EXISTS t (v); INSERT INTO t VALUES (1)");
+            node.open("app").integer(sql) < 30
+        },
+    );
+}
+
+#[test]
+fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
+    let scene = Scene::new();
+    let node = forgetful(&scene, "node");
+    scene.follow(&node, "backup", &[]).after("copied").stop();
+    outrun(&node);
+    scene.follow(&node, "backup", &[]).after("gap").after("copied").stop();
+    assert_eq!(scene.newest("backup"), "100");
+    let (code, found) = scene.json(&["backup", "verify", "backup"]);
+    let found = &found["databases"][0];
+    assert_eq!((code, found["ranges"].as_array().unwrap().len(), &found["problems"]), (1, 2, &json!([])));
+    let inside = (found["gaps"][0]["after"]["index"].as_u64().unwrap() + 1).to_string();
+    assert!(scene.run(&["restore", "backup", "--index", &inside, "state.db"]).1.contains("a gap between"));
+    let other = forgetful(&scene, "other");
+    exec(&other, "app", "UPDATE t SET v = 1000");
+    scene.follow(&other, "backup", &[]).fails("its log ends before index");
+    (0..3).for_each(|_| outrun(&other));
+    scene.follow(&other, "backup", &[]).fails("another content at index");
+    // After a restart it knows neither that entry nor that digest.
+    let address = other.address;
+    end(other);
+    scene.follow(&scene.node("other", address), "backup", &[]).fails("an earlier run has found that");
+    assert_eq!(scene.newest("backup"), "100");
+}
+
+#[test]
+fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
+    let scene = Scene::new();
+    let node = with_value(&scene, "node", free_address(), "a");
+    scene.follow(&node, "backup", &[]).after("copied").stop();
+    fs::write(scene.path("backup").join(&files(&scene.path("backup"), "copy-")[0]), "damaged").unwrap();
+    let mut backup =
+        scene.follow(&node, "backup", &["--copy-every", "200ms"]).after("damaged").after("copied");
+    exec(&node, "app", "INSERT INTO t VALUES ('b')");
+    backup.says("\"copied\"", 3);
+    backup.stop();
+    assert_eq!(scene.newest("backup"), "a,b");
+    let (_, found) = scene.json(&["backup", "verify", "backup"]);
+    let found = &found["databases"][0];
+    assert_eq!((found["problems"].as_array().unwrap().len(), &found["gaps"]), (1, &json!([])), "{found}");
+}
+
+#[test]
+fn one_command_follows_all_databases_also_those_that_come_later() {
+    let scene = Scene::new();
+    let node = with_value(&scene, "node", free_address(), "a");
+    let _without_tables = node.open("empty");
+    let mut backup = scene.start(&[], node.address, &["--all", "--continuous", "all"]).after("copied");
+    exec(&node, "format", "CREATE TABLE t AS SELECT 'b' AS v");
+    backup.says("\"copied\"", 2);
+    exec(&node, "app", "INSERT INTO t VALUES ('c')");
+    exec(&node, "last one", "CREATE TABLE t AS SELECT 'd' AS v");
+    backup.stop();
+    let (code, found) = scene.json(&["backup", "verify", "all"]);
+    assert_eq!(code, 0, "{found}");
+    let newest = |found: &serde_json::Value| {
+        format!(
+            "{}: {}",
+            found["database"].as_str().unwrap(),
+            scene.newest(found["location"].as_str().unwrap())
+        )
+    };
+    let states: Vec<_> = found["databases"].as_array().unwrap().iter().map(newest).collect();
+    assert_eq!(states, ["app: a,c", "format: b", "last one: d"]);
+    assert!(scene.run(&["restore", "all", "--at", "now", "state.db"]).1.contains("Name the folder of one"));
+    scene.follow(&node, "all", &[]).fails("--all");
+}
