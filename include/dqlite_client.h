@@ -164,11 +164,11 @@ int dqlite_client_set_timeout(struct dqlite_client *client,
  *
  * A text with its own BEGIN or COMMIT among other statements runs as a script of sqlite3 does. Statements
  * that cannot act in a transaction, such as "PRAGMA foreign_keys" and VACUUM, run outside of one: in the
- * middle of a text, they commit what is before them. In both cases, what was committed before an error stays,
- * and the text of the error says so.
+ * middle of a text, they commit what is before them. In both cases, what was committed before an error
+ * stays, and the text of the error says so.
  *
- * As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED" takes
- * it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
+ * As a text of its own, "BEGIN" takes the write lock, unless the client may only read. "BEGIN DEFERRED"
+ * takes it at the first write. "COMMIT" and "ROLLBACK" end a transaction, also if they fail.
  */
 DQLITE_API
 int dqlite_client_exec(struct dqlite_client *client,
@@ -261,9 +261,9 @@ int dqlite_client_bind_blob(struct dqlite_client_stmt *stmt,
  * Executes a statement, or continues to its next row.
  *
  * Outside of a transaction, the first step of a statement that writes also commits it. The rows of a SELECT
- * arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB, if
- * the statement writes, and if another statement runs before their end while the client has a transaction or
- * temporary tables.
+ * arrive while the program reads them, so a result may have any size. Rows are kept in memory, up to 1 GiB,
+ * if the statement writes, and if another statement runs before their end while the client has a transaction
+ * or temporary tables.
  *
  * Returns DQLITE_CLIENT_ROW if there is a row, whose values the column functions return; DQLITE_CLIENT_DONE
  * after the last row; or the code of an error. After DQLITE_CLIENT_DONE and after an error, the statement
