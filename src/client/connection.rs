@@ -90,8 +90,8 @@ struct Prepared {
     params: u64,
 }
 
-/// Returns the last part of a time limit, which is left for the way of a refusal from the server: a tenth, but
-/// enough for a busy machine, and no more than any network needs.
+/// Returns the last part of a time limit, which is left for the way of a refusal from the server: a tenth,
+/// but enough for a busy machine, and no more than any network needs.
 pub(crate) fn answer_margin(limit: Duration) -> Duration {
     (limit / 10).clamp(Duration::from_millis(50).min(limit / 2), Duration::from_secs(1))
 }
@@ -293,7 +293,7 @@ impl Connection {
     /// Executes a step with the request that every server replicates, and returns the rows that are wanted.
     pub(crate) async fn run(&mut self, step: &Step<'_>) -> Result<Pages, CallError> {
         let Step { sql, outline, params, want, .. } = *step;
-        let avoids_query = want == Want::NoRows && outline.may_lack_columns && !self.options.reports_state;
+        let avoids_query = want == Want::Nothing && outline.may_lack_columns && !self.options.reports_state;
         if !outline.yields_rows || avoids_query {
             match step.is_piece {
                 true => self.execute_text(sql).await?,
@@ -303,7 +303,7 @@ impl Connection {
         }
         let mut pages = Pages::from(Page::new(self.query(sql, params).await?));
         for frame in 0_usize.. {
-            if want == Want::FirstRows || pages.is_complete() {
+            if want == Want::FirstFrame || pages.is_complete() {
                 break;
             }
             if frame % FRAMES_IN_A_ROW_MAX == 0 {
@@ -314,7 +314,7 @@ impl Connection {
                     "the result is too large for the memory: read it with `stream`".into(),
                 ));
             }
-            if want == Want::NoRows {
+            if want == Want::Nothing {
                 pages = Pages::default();
             }
             pages.push(Page::new(self.more_rows().await?));

@@ -137,7 +137,7 @@ impl Database {
     /// # Errors
     /// See [`Error`]. Statements that begin or end a transaction are refused: use [`Database::begin`].
     pub async fn execute(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::NoRows);
+        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::Nothing);
         if step.outline.returning {
             return Err(returns_rows());
         }
@@ -202,7 +202,7 @@ impl Database {
                     continue;
                 };
                 let sql = pragma.value_query();
-                let query = Step::implicit(&sql, Want::AllRows);
+                let query = Step::implicit(&sql, Want::Everything);
                 let value = |mut pages: Pages| pages.next().ok().flatten().and_then(|row| row.get(0).ok());
                 let before: Option<Value> = value(call.statement(&query).await?);
                 pages = call.statement(step).await?;
@@ -224,7 +224,7 @@ impl Database {
     /// See [`Error`]. A statement that only reads never fails because the leader changes, unless no leader
     /// responds within the time limit.
     pub async fn query(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::AllRows);
+        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::Everything);
         let pages = if step.outline.kind == Kind::Setting {
             self.confirm_settings(&[step]).await?
         } else if step.outline.returning && !step.outline.only_reads {
@@ -276,7 +276,7 @@ impl Database {
     /// # Errors
     /// See [`Error`]. The call is repeated only until the first rows have arrived.
     pub async fn stream(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'static>, Error> {
-        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::FirstRows);
+        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::FirstFrame);
         if !step.outline.only_reads {
             // A statement that writes commits at its end, which a stream may never reach.
             return Err(Error::Misuse("a stream cannot write: use `query`, or a transaction".into()));

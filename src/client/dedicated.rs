@@ -144,7 +144,7 @@ impl Connection {
     /// See [`Error`]. As in SQLite, a transaction stays open after most errors, also after a COMMIT that a
     /// deferred constraint refuses: see [`Connection::is_in_transaction`].
     pub async fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        self.statement(sql, params.as_ref(), Want::NoRows).await?;
+        self.statement(sql, params.as_ref(), Want::Nothing).await?;
         Ok(self.memory.counters.into())
     }
 
@@ -153,7 +153,7 @@ impl Connection {
     /// # Errors
     /// As for [`Connection::execute`].
     pub async fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let pages = self.statement(sql, params.as_ref(), Want::AllRows).await?;
+        let pages = self.statement(sql, params.as_ref(), Want::Everything).await?;
         pages.into_rows().map_err(CallError::for_write)
     }
 
@@ -176,7 +176,7 @@ impl Connection {
     /// # Errors
     /// As for [`Connection::execute`].
     pub async fn stream(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'_>, Error> {
-        let pages = self.statement(sql, params.as_ref(), Want::FirstRows).await?;
+        let pages = self.statement(sql, params.as_ref(), Want::FirstFrame).await?;
         let holder = self.lease.as_deref_mut().map_or(Holder::None, Holder::Borrowed);
         Ok(RowStream::new(holder, pages, self.database.timeout))
     }

@@ -461,7 +461,7 @@ impl Lease {
         params: &[Value],
         deadline: Instant,
     ) -> Result<Vec<Row>, CallError> {
-        self.run(&Step::new(sql, outline(sql), params, Want::AllRows), deadline).await?.into_rows()
+        self.run(&Step::new(sql, outline(sql), params, Want::Everything), deadline).await?.into_rows()
     }
 }
 

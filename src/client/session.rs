@@ -161,7 +161,7 @@ impl Session {
     pub(crate) fn execute(&mut self, sql: &str, interruption: Interruption<'_>) -> Result<(), Error> {
         let outline = outline(sql);
         if outline.statements == 1 {
-            return self.statement(Step::new(sql, outline, &[], Want::NoRows), interruption).map(drop);
+            return self.statement(Step::new(sql, outline, &[], Want::Nothing), interruption).map(drop);
         }
         let result = self.call(interruption, async |call| call.batch(sql).await);
         if outline.statements > 1 {
@@ -183,7 +183,7 @@ impl Session {
             Kind::Commit | Kind::Rollback if !is_open => {
                 return Err(Error::Misuse("no transaction is open: BEGIN begins one".into()));
             }
-            Kind::Begin if is_plain_begin(step.sql) => step = Step::implicit(BEGIN, Want::NoRows),
+            Kind::Begin if is_plain_begin(step.sql) => step = Step::implicit(BEGIN, Want::Nothing),
             _ => {}
         }
         let result = self.call(interruption, async |call| call.statement(&step).await);
@@ -231,7 +231,7 @@ impl Session {
         let Statement { sql, outline, parameters, rows } = statement;
         if let Rows::None = rows {
             let pages =
-                self.statement(Step::new(sql, *outline, parameters, Want::FirstRows), interruption)?;
+                self.statement(Step::new(sql, *outline, parameters, Want::FirstFrame), interruption)?;
             let ticket = (!pages.is_complete()).then(|| Arc::new(Ticket));
             if let Some(ticket) = &ticket {
                 self.streaming = Some(Arc::downgrade(ticket));

@@ -6,11 +6,11 @@ use super::value::Value;
 /// Rows that a call waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Want {
-    /// None: they are read and dropped.
-    NoRows,
+    /// No rows: they are read and dropped.
+    Nothing,
     /// The first frame. The caller reads the others or interrupts the statement.
-    FirstRows,
-    AllRows,
+    FirstFrame,
+    Everything,
 }
 
 /// One statement, or several that return no rows.
@@ -34,7 +34,7 @@ impl<'a> Step<'a> {
 
     /// Returns a piece of a batch.
     pub(crate) fn piece((sql, outline): (&'a str, Outline)) -> Step<'a> {
-        Step { is_piece: true, ..Step::new(sql, outline, &[], Want::NoRows) }
+        Step { is_piece: true, ..Step::new(sql, outline, &[], Want::Nothing) }
     }
 
     /// Returns a statement that the client adds.

@@ -101,7 +101,8 @@ impl Transaction {
             return Err(returns_rows());
         }
         let deadline = self.prepare(&outline).await?;
-        let result = execute(&mut self.lease, &Step::new(sql, outline, params, Want::NoRows), deadline).await;
+        let result =
+            execute(&mut self.lease, &Step::new(sql, outline, params, Want::Nothing), deadline).await;
         self.judge(result).map(Executed::from)
     }
 
@@ -110,7 +111,7 @@ impl Transaction {
     /// # Errors
     /// As for [`Transaction::execute`].
     pub async fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let step = Step::new(sql, outline(sql), params.as_ref(), Want::AllRows);
+        let step = Step::new(sql, outline(sql), params.as_ref(), Want::Everything);
         let deadline = self.prepare(&step.outline).await?;
         let rows = self.lease.run(&step, deadline).await.and_then(Pages::into_rows);
         self.judge(rows)
@@ -134,7 +135,7 @@ impl Transaction {
     /// # Errors
     /// As for [`Transaction::execute`].
     pub async fn stream(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'_>, Error> {
-        let step = Step::new(sql, outline(sql), params.as_ref(), Want::FirstRows);
+        let step = Step::new(sql, outline(sql), params.as_ref(), Want::FirstFrame);
         let deadline = self.prepare(&step.outline).await?;
         let pages = self.lease.run(&step, deadline).await;
         // The stream may fail later, without notice to the transaction.

@@ -139,6 +139,16 @@ fn the_pool_never_returns_the_row_id_of_an_older_insert() {
 }
 
 #[test]
+fn the_journal_mode_of_most_programs_is_accepted_everywhere() {
+    let Library { db, .. } = &Library::start(1);
+    let sql = "PRAGMA journal_mode=WAL";
+    db.execute(sql, []).unwrap();
+    db.execute_batch(&format!("{sql}; PRAGMA foreign_keys = ON; DELETE FROM book")).unwrap();
+    assert_eq!(db.query_as::<String>(sql, []).unwrap(), ["wal"]);
+    assert_eq!(db.connection().query_as::<String>(sql, []).unwrap(), ["wal"]);
+}
+
+#[test]
 fn settings_and_the_row_id_outlive_a_leader_and_other_losses_are_reported() {
     let library = Library::start(2);
     let mut connection = library.db.connection();

@@ -64,7 +64,7 @@ fn script<'a>(pieces: &[Step<'a>], mut is_in_transaction: bool) -> Vec<Step<'a>>
 
 /// Returns steps with a transaction around them.
 pub(super) fn atomically<'a>(steps: &[Step<'a>]) -> Vec<Step<'a>> {
-    [&[Step::implicit(BEGIN, Want::NoRows)], steps, &[Step::implicit("COMMIT", Want::NoRows)]].concat()
+    [&[Step::implicit(BEGIN, Want::Nothing)], steps, &[Step::implicit("COMMIT", Want::Nothing)]].concat()
 }
 
 /// Whether a statement is the one setting that can also write to the database.

@@ -63,8 +63,8 @@ impl<'a> Call<'a> {
     /// Executes one statement. The rows of one that writes are all received.
     pub(crate) async fn statement(&mut self, step: &Step<'_>) -> Result<Pages, Error> {
         self.begin().await;
-        let is_complete = step.want == Want::FirstRows && !step.outline.only_reads;
-        let step = Step { want: if is_complete { Want::AllRows } else { step.want }, ..*step };
+        let is_complete = step.want == Want::FirstFrame && !step.outline.only_reads;
+        let step = Step { want: if is_complete { Want::Everything } else { step.want }, ..*step };
         // C servers before 1.15.1 do not replicate what a query writes, but the transaction around it. It
         // also ensures that nothing is committed whose rows do not arrive.
         let result = if step.outline.returning && !step.outline.only_reads && self.owns_transaction {
@@ -161,7 +161,7 @@ impl<'a> Call<'a> {
                 if is_late { Err(Error::NotCommitted(Cause::Timeout)) } else { self.repeat(step).await };
             let error = match result {
                 Ok(pages) => {
-                    rows = if step.want == Want::NoRows { rows } else { pages };
+                    rows = if step.want == Want::Nothing { rows } else { pages };
                     next += 1;
                     continue;
                 }
@@ -215,7 +215,7 @@ impl<'a> Call<'a> {
     pub(crate) async fn roll_back(&mut self) {
         let was_running = std::mem::replace(&mut self.is_running, true);
         self.owns_transaction = true;
-        let rollback = Step::implicit("ROLLBACK", Want::NoRows);
+        let rollback = Step::implicit("ROLLBACK", Want::Nothing);
         if self.is_open() && self.attempt(&rollback).await.is_err() {
             self.connection.disconnect();
         }
@@ -258,7 +258,7 @@ impl<'a> Call<'a> {
             let refusal = error.sql();
             if step.is_implicit && step.sql == batch::BEGIN && refusal.is_some_and(SqlError::is_read_only) {
                 // The transaction may only read, for which it needs no lock.
-                step = Step::implicit("BEGIN", Want::NoRows);
+                step = Step::implicit("BEGIN", Want::Nothing);
                 continue;
             }
             let waits =
