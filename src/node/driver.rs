@@ -3,7 +3,7 @@
 
 use super::applier::{Applier, ReplyTo};
 use super::fault::Fence;
-use super::founder::{Claim, FounderCheck};
+use super::founder::{Finding, FounderCheck};
 use super::inbound::{Inbound, Received, Receivers};
 use super::log_reader::{LogSource, Question};
 use super::orders::Order;
@@ -78,7 +78,7 @@ enum Woken {
     Inbound(Inbound),
     Received(Received),
     Question(Question),
-    Claim(Claim),
+    Finding(Finding),
     /// The state must be published.
     View,
     Stop,
@@ -116,9 +116,7 @@ impl Driver {
     /// Completes the start: begins the probation of a founder that is alone, or the first election of a
     /// cluster that `is_founded` at this moment. Fails if another cluster has claimed the founder before.
     pub fn begin(&mut self, is_founded: bool) -> Result<(), Fault> {
-        if self.replica.core().is_lone_founder() {
-            self.sources.founder.check_mark().map_err(Fault)?;
-        }
+        self.sources.founder.check_mark().map_err(Fault)?;
         if self.is_lone_founder() {
             let has_written = self.has_written();
             self.ports.membership.set_started_alone();
@@ -163,7 +161,7 @@ impl Driver {
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
                     if is_following { self.handle(Event::LogFollowed) } else { Ok(()) }
                 }
-                Woken::Claim(claim) => self.on_claim(&claim),
+                Woken::Finding(finding) => self.on_finding(finding),
                 Woken::View => Ok(()),
             };
             if let Err(fault) = happened {
@@ -228,7 +226,7 @@ impl Driver {
                 PeerEvent::SnapshotSent { to, ok } => Event::SnapshotSent { to, ok },
             },
             Some(event) = sources.reads.recv() => event,
-            claim = sources.founder.next(), if is_checking => return Woken::Claim(claim),
+            finding = sources.founder.next(), if is_checking => return Woken::Finding(finding),
             received = sources.receivers.next(), if messages => return Woken::Received(received),
             Some(inbound) = sources.inbound.recv() => return Woken::Inbound(inbound),
             Some(Order { kind, done }) = sources.orders.recv() => Event::Order(kind, ReplyTo::Order(done)),
@@ -246,27 +244,39 @@ impl Driver {
         self.replica.handle(&mut self.ports, now, event)
     }
 
+    /// Handles a new connection of another server. The core keeps a founder that is alone from following
+    /// another history, so only the connection of an outsider waits for the answer of its server.
+    fn on_inbound(&mut self, inbound: Inbound) {
+        let free = match self.is_lone_founder() {
+            false if !self.replica.core().is_outsider(inbound.peer.id) => Some(inbound),
+            is_alone => self.sources.founder.ask(inbound, !is_alone),
+        };
+        free.into_iter().for_each(|inbound| self.add_inbound(inbound));
+    }
+
     /// Adds a connection of another server. Its messages are read on this thread, which avoids waking it from
     /// another one.
-    fn on_inbound(&mut self, inbound: Inbound) {
+    fn add_inbound(&mut self, inbound: Inbound) {
         self.ports.peers.note_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
-        if self.is_lone_founder() {
-            self.sources.founder.ask(&inbound.peer.address);
-        }
         self.sources.receivers.add(inbound);
     }
 
-    /// Lets a founder rejoin the cluster that counts it as a member, or stops it if that is impossible.
-    fn on_claim(&mut self, claim: &Claim) -> Result<(), Fault> {
+    /// Lets a founder rejoin a cluster that counts it as a member, or stops it if that is impossible.
+    fn on_finding(&mut self, Finding { claim, held }: Finding) -> Result<(), Fault> {
+        let Some(claim) = claim else {
+            held.into_iter().for_each(|inbound| self.add_inbound(inbound));
+            return Ok(());
+        };
         let core = self.replica.core();
         let has_other_id = core.is_lone_founder() && claim.id != core.id();
-        if !has_other_id && !(self.is_lone_founder() && self.has_written()) {
+        let has_own_history = held.is_some() || self.is_lone_founder() && self.has_written();
+        if !has_other_id && !has_own_history {
             return self.handle(Event::ClaimedByOtherCluster);
         }
         self.ports.membership.set_leader(None);
         self.disconnect();
-        Err(Fault(self.sources.founder.record(claim)))
+        Err(Fault(self.sources.founder.record(&claim)))
     }
 
     fn on_received(&mut self, received: Received) -> Result<(), Fault> {

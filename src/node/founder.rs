@@ -6,7 +6,8 @@
 //! * A founder that never had another server is on *probation* for a moment after each start: clients wait
 //!   before they open a database or change the cluster.
 //! * Whenever a server connects to it, the founder asks that server for its configuration, as a client does.
-//!   A message alone proves nothing, because anybody can send one.
+//!   A message alone proves nothing, because anybody can send one. A founder that others have joined asks
+//!   the servers that it knows to be outsiders, and reads their messages only afterwards.
 //!
 //! If that configuration contains the founder, it serves no more. With nothing written it rejoins, see
 //! [`amnesia`](crate::raft::amnesia). Otherwise the node is fenced, and the file [`CLAIM_MARK`] refuses
@@ -24,6 +25,7 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::inbound::Inbound;
 use super::membership::Membership;
 use crate::config::{BOOTSTRAP_IDS, LEADER_ANSWER_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
 use crate::net::caller::{CallError, Caller};
@@ -33,7 +35,8 @@ use crate::trace;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// File that says why a founder has stopped. The C library ignores it.
+/// File with the address that another cluster has claimed in its first line, and then the reason why no node
+/// starts with it. The C library ignores it.
 const CLAIM_MARK: &str = "other-cluster";
 
 /// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
@@ -69,6 +72,14 @@ pub struct Claim {
     addresses: Vec<String>,
 }
 
+/// Result of a question.
+pub struct Finding {
+    /// Claim of the cluster of the server that was asked.
+    pub claim: Option<Claim>,
+    /// Connection of that server, if it has waited for the result.
+    pub held: Option<Inbound>,
+}
+
 /// Probation of a founder, and its questions to the servers that connect. Belongs to the Raft thread.
 pub struct FounderCheck {
     own: Peer,
@@ -78,7 +89,7 @@ pub struct FounderCheck {
     runtime: Handle,
     membership: Arc<Membership>,
     probation_end: Option<Instant>,
-    questions: JoinSet<Option<Claim>>,
+    questions: JoinSet<Finding>,
 }
 
 impl FounderCheck {
@@ -94,9 +105,13 @@ impl FounderCheck {
         FounderCheck { own, directory, connect, runtime, membership, probation_end: None, questions }
     }
 
-    /// Fails with the reason if another cluster has claimed this server before.
+    /// Fails with the reason if another cluster has claimed this server at its present address.
     pub fn check_mark(&self) -> Result<(), String> {
-        fs::read_to_string(self.directory.join(CLAIM_MARK)).map_or(Ok(()), |text| Err(text.trim_end().into()))
+        let content = fs::read_to_string(self.directory.join(CLAIM_MARK)).unwrap_or_default();
+        match content.split_once('\n') {
+            Some((address, text)) if address == self.own.address => Err(text.trim_end().into()),
+            _ => Ok(()),
+        }
     }
 
     /// Begins the probation.
@@ -115,12 +130,16 @@ impl FounderCheck {
         self.membership.set_probation(true);
     }
 
-    /// Asks the server at this address, which has connected, whether its cluster has this server.
-    pub fn ask(&mut self, address: &str) {
-        if self.questions.len() < QUESTIONS_MAX && address != self.own.address {
-            let question = ask(self.connect.clone(), address.to_owned(), self.own.clone());
-            self.questions.spawn_on(question, &self.runtime);
+    /// Asks the server of a new connection whether its cluster has this server. Returns the connection,
+    /// unless it `must_wait` for the result.
+    pub fn ask(&mut self, inbound: Inbound, must_wait: bool) -> Option<Inbound> {
+        if self.questions.len() >= QUESTIONS_MAX || inbound.peer.address == self.own.address {
+            return Some(inbound);
         }
+        let question = ask(self.connect.clone(), inbound.peer.clone(), self.own.clone());
+        let (held, free) = if must_wait { (Some(inbound), None) } else { (None, Some(inbound)) };
+        self.questions.spawn_on(async move { Finding { claim: question.await, held } }, &self.runtime);
+        free
     }
 
     /// Whether [`FounderCheck::next`] has anything to wait for.
@@ -128,17 +147,17 @@ impl FounderCheck {
         self.probation_end.is_some() || !self.questions.is_empty()
     }
 
-    /// Waits for the next claim, and ends the probation when it is due. So the probation lasts until the
-    /// caller has handled the claim. May be cancelled.
-    pub async fn next(&mut self) -> Claim {
+    /// Waits for the next result, and ends the probation when it is due. So the probation lasts until the
+    /// caller has handled a claim. May be cancelled.
+    pub async fn next(&mut self) -> Finding {
         loop {
             let prolongation = if self.questions.is_empty() { Duration::ZERO } else { PROLONGATION_MAX };
             let end = self.probation_end.unwrap_or_else(Instant::now) + prolongation;
             tokio::select! {
                 biased;
                 Some(answer) = self.questions.join_next() => {
-                    if let Ok(Some(claim)) = answer {
-                        return claim;
+                    if let Ok(finding) = answer {
+                        return finding;
                     }
                 }
                 () = sleep_until(end), if self.probation_end.is_some() => {
@@ -156,12 +175,12 @@ impl FounderCheck {
         let (directory, mark) = (self.directory.display(), self.directory.join(CLAIM_MARK));
         let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
         let addresses: Vec<String> = addresses.map(|address| address.escape_debug().to_string()).collect();
-        let text = format!(
+        let mut text = format!(
             "two clusters: another cluster counts this server as a member, but this server has founded one \
              of its own, probably after its directory was lost. It serves no clients. What it has \
-             acknowledged since is in {directory} and nowhere else. To rejoin, rename that directory and \
-             keep it, and start the server with a new one and the id {} ('dqlite serve --cluster {}' finds \
-             the id). To read the old data, give the renamed directory an unused address with 'dqlite \
+             acknowledged since is in {directory} and not in that cluster. To rejoin, rename that directory \
+             and keep it, and start the server with a new one and the id {} ('dqlite serve --cluster {}' \
+             finds the id). To read the old data, give the renamed directory an unused address with 'dqlite \
              recover --from DIR --server {}@ADDRESS', and serve it there. If the other cluster has added \
              this server by mistake, remove it there, and then the marker file {}",
             claim.id,
@@ -169,7 +188,11 @@ impl FounderCheck {
             self.own.id,
             mark.display()
         );
-        if let Err(error) = write_durably(&mark, &self.directory, &text) {
+        for joined in self.membership.servers().iter().filter(|server| server.id != self.own.id) {
+            let address = joined.address.escape_debug();
+            text += &format!(". The server at {address} has joined this one: rename its directory, too");
+        }
+        if let Err(error) = write_durably(&mark, &self.directory, &format!("{}\n{text}", self.own.address)) {
             tracing::error!(%error, "cannot write {}", mark.display());
         }
         // Most programs of the C API keep no log, and would learn the reason only when they stop the node.
@@ -190,10 +213,13 @@ fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
     File::open(directory)?.sync_all()
 }
 
-/// Returns the claim of the cluster of the server at `address`, if it has the address or the id of `own`.
-async fn ask(connect: Connect, address: String, own: Peer) -> Option<Claim> {
+/// Returns the claim of the cluster of the server `other`, if it has the address or the id of `own`.
+async fn ask(connect: Connect, other: Peer, own: Peer) -> Option<Claim> {
+    let Peer { id: other, address } = other;
     for _ in 0..ATTEMPTS {
         match members(&connect, &address).await {
+            // A server that was added with a wrong id gets our own configuration, which lacks it.
+            Ok(members) if members.iter().all(|member| member.id != other) => return None,
             Ok(members) => {
                 let by_address = members.iter().find(|member| member.address == own.address);
                 let id = by_address.or_else(|| members.iter().find(|member| member.id == own.id))?.id;

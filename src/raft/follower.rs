@@ -4,6 +4,7 @@
 //! Messages that no correct leader sends are ignored.
 
 use super::Raft;
+use super::companions::Companions;
 use super::configuration::Configuration;
 use super::history::ConfigurationHistory;
 use super::input::{Peer, SnapshotPoint};
@@ -332,7 +333,7 @@ impl Raft {
         self.commit_index = index;
         self.applied_index = index;
         self.snapshots.restart_at(index, size_bytes);
-        self.configurations = ConfigurationHistory::default();
+        (self.configurations, self.companions) = (ConfigurationHistory::default(), Companions::default());
         self.adopt_configuration(configuration_index.min(index), configuration, out);
     }
 }

@@ -153,6 +153,7 @@ impl Raft {
             return;
         }
         out.push(Output::ConfigurationChanged { configuration: configuration.clone() });
+        self.companions.add(&configuration);
         self.configurations.push(index, configuration);
         let last_index = self.log.last_index();
         if let StateData::Leader(leader) = &mut self.state {

@@ -20,6 +20,7 @@ pub mod amnesia;
 mod answer_counter;
 mod barrier;
 mod commit;
+mod companions;
 pub mod configuration;
 mod disk_full;
 mod election;
@@ -63,6 +64,7 @@ pub use types::{Entry, EntryKind, Index, Role, Seq, ServerId, Term, Time, Token}
 
 use crate::config::{PEER_STEP_MAX, PEER_TERM_MAX};
 use amnesia::Amnesia;
+use companions::Companions;
 use election::{Candidate, ElectionTimer, Follower, TERM_MAX};
 use follower::Installation;
 use history::ConfigurationHistory;
@@ -102,6 +104,7 @@ pub struct Raft {
     log: Log,
     persistence: Persistence,
     configurations: ConfigurationHistory,
+    companions: Companions,
     commit_index: Index,
     applied_index: Index,
     snapshots: SnapshotSchedule,
@@ -179,6 +182,7 @@ impl Raft {
             log: Log::default(),
             persistence: Persistence::default(),
             configurations: ConfigurationHistory::default(),
+            companions: Companions::default(),
             commit_index: Index(0),
             applied_index: Index(0),
             snapshots: SnapshotSchedule::default(),

@@ -2,6 +2,7 @@
 
 use super::Raft;
 use super::amnesia::has_no_log;
+use super::companions::Companions;
 use super::configuration::Configuration;
 use super::error::StepError;
 use super::history::ConfigurationHistory;
@@ -20,6 +21,7 @@ impl Raft {
         }
         check(&start)?;
         self.configurations = configurations(&start)?;
+        self.companions = Companions::of(&start, self.options.id);
         let was_always_alone = was_always_alone(&start, self.options.id);
 
         let (had_amnesia, had_no_log) = (start.has_amnesia, has_no_log(&start));
