@@ -12,6 +12,8 @@ mod connection;
 mod edges;
 mod effects;
 mod finding;
+mod founder;
+mod founding;
 mod hostile;
 mod leadership;
 mod metrics;

@@ -15,6 +15,7 @@ mod tables;
 
 mod backup;
 mod environment;
+mod lost_disks;
 mod recovery;
 mod served;
 mod serving;
