@@ -6,7 +6,7 @@ use dqlite::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERE
 use dqlite::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPlan};
 use serde::Serialize;
 
-use super::identity::Identity;
+use super::identity::{CLAIM_MARK, Identity};
 use super::report::{ServerJson, reason, servers_json, step_texts};
 
 /// Result of a check.
@@ -170,6 +170,8 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
             (INFO | SERVER_INFO, 1..) => ("identity", "id and address of this server"),
             (CLUSTER | NODE_STORE, 1..) => ("server_list", "servers that were in the cluster last"),
             (RECOVERED, 1..) => ("recovery_list", "servers of a recovery, for the next start"),
+            (CLAIM_MARK, _) => ("other_cluster_mark", "another cluster has counted this founder as a member"),
+            ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
             (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
             _ => ("foreign", "not a file of dqlite, ignored"),
         },

@@ -1,15 +1,19 @@
 //! Files beside the data of a node that say which server it is: `info.yaml` and `cluster.yaml`, or
 //! `server-info` and `node-store`. A directory of the C API has none, because its program knows the server.
 
+use std::fs;
 use std::path::Path;
 
 use dqlite::Server;
 use dqlite::data_directory::identity::Form;
-use dqlite::data_directory::{Configuration, FileError, ServerId};
+use dqlite::data_directory::{Configuration, Contents, FileError, Index, ServerId};
 
 use super::advice::{print_command, real, write_command};
 use super::report::harmless;
 use super::servers::listed;
+
+/// File in which a founder has noted that another cluster counts it as a member.
+pub const CLAIM_MARK: &str = "other-cluster";
 
 /// Content of these files in one directory.
 #[derive(Default)]
@@ -22,6 +26,8 @@ pub struct Identity {
     pub known: Vec<Server>,
     /// Files that are damaged or missing.
     pub faults: Vec<Fault>,
+    /// Refusal to start of a founder that has found a second cluster.
+    pub claim: Option<String>,
 }
 
 /// File that is damaged or missing.
@@ -35,9 +41,12 @@ pub struct Fault {
 }
 
 impl Identity {
-    /// Reads the files of a directory.
-    pub fn of(directory: &Path) -> Identity {
-        let mut identity = Identity::default();
+    /// Reads the files of a directory, whose log has these `contents`.
+    pub fn of(directory: &Path, contents: Option<&Contents>) -> Identity {
+        // The mark counts only while the first configuration is in force.
+        let is_first = matches!(contents, Some(Contents { configuration: Some((Index(1), _)), .. }));
+        let claim = fs::read_to_string(directory.join(CLAIM_MARK)).ok().filter(|_| is_first);
+        let mut identity = Identity { claim: claim.map(|text| text.trim().into()), ..Identity::default() };
         for form in Form::ALL {
             let (own, list) = (form.read_identity(directory), form.read_list(directory));
             if matches!((&own, &list), (Ok(None), Ok(None))) {
@@ -74,7 +83,7 @@ impl Identity {
 
     /// Returns why a start would be refused.
     pub fn refusal(&self) -> Option<&str> {
-        self.faults.iter().find(|fault| fault.stops_start).map(|fault| &*fault.text)
+        self.faults.iter().find(|fault| fault.stops_start).map(|fault| &*fault.text).or(self.claim.as_deref())
     }
 
     /// Returns the addresses of the other servers, from the configuration and from the list.
@@ -109,6 +118,9 @@ impl Identity {
 
     /// Prints the faults, with the commands that write the files again.
     pub fn print_faults(&self, directory: &Path, configuration: Option<&Configuration>) {
+        if let Some(claim) = &self.claim {
+            println!("A start would refuse: {}.", harmless(claim));
+        }
         let servers = configuration.map_or_else(|| self.known.clone(), listed);
         for Fault { form, is_list, text, stops_start } in &self.faults {
             let heading = if *stops_start { "DAMAGED. A start would refuse" } else { "Note" };

@@ -126,6 +126,15 @@ fn choose<'a>(
     wanted: Option<&Path>,
     new: &Configuration,
 ) -> Result<&'a Candidate, String> {
+    if let [_, _, ..] = candidates
+        && let Some(second) = candidates.iter().find(|candidate| candidate.identity.claim.is_some())
+    {
+        return Err(format!(
+            "{} has a second cluster, whose log cannot be compared with the others. Leave it out, and keep \
+             it: what it has acknowledged is nowhere else",
+            second.directory.display()
+        ));
+    }
     let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
     let best = best.ok_or("none of the directories holds any data")?;
     let Some(wanted) = wanted else { return Ok(best) };
@@ -158,7 +167,8 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
     if contents.last_index == Index(0) {
         return Err(format!("{shown} holds no data"));
     }
-    let kept = Candidate { directory: directory.to_owned(), contents, identity: Identity::of(directory) };
+    let identity = Identity::of(directory, Some(&contents));
+    let kept = Candidate { directory: directory.to_owned(), contents, identity };
     servers::check_addresses(&configuration, kept.configuration()).map_err(in_list)?;
     write(&kept, &configuration)?;
     if let Some(own) = kept.identity.server() {
@@ -223,7 +233,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
         };
         let contents = intact(directory, found).map_err(|problem| refuse(options, &problem))?;
         if contents.last_index > Index(0) {
-            let identity = Identity::of(directory);
+            let identity = Identity::of(directory, Some(&contents));
             candidates.push(Candidate { directory: directory.clone(), contents, identity });
         }
     }

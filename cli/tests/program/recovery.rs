@@ -273,6 +273,18 @@ fn the_plan_counts_each_voter_once_and_warns_of_voters_without_a_directory() {
 }
 
 #[test]
+fn the_directory_of_a_second_cluster_is_recovered_only_by_itself() {
+    let (second, other) = (directory(1), directory(2));
+    fs::write(second.path().join("other-cluster"), "two clusters\n").unwrap();
+    let (second, other) = (shown(&second), shown(&other));
+    let (code, found) = json(&["check", &second]);
+    assert_eq!((code, &found["error"]), (1, &"two clusters".into()));
+    let alone = ["recover", "--yes", "--server", "1@a:1", "--from", &second];
+    assert_eq!(json(&[&alone[..], &["--from", &other]].concat()).1["result"], "refused");
+    assert_eq!((json(&alone).0, json(&["check", &second]).0), (0, 0));
+}
+
+#[test]
 fn each_file_has_a_code_that_never_changes() {
     let dir = directory(1);
     let named = [
@@ -282,6 +294,8 @@ fn each_file_has_a_code_that_never_changes() {
         ("node-store", "server_list"),
         ("recovered.yaml", "recovery_list"),
         ("join", "join_mark"),
+        ("other-cluster", "other_cluster_mark"),
+        ("founding.yaml", "founding_list"),
         ("tls-in-use", "tls_mark"),
         ("past-unknown", "amnesia_mark"),
         ("dqlite-lock", "lock"),
