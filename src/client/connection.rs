@@ -489,6 +489,10 @@ impl Connection {
 
     /// Adds a request to those that are sent next.
     fn push(&mut self, request: &Request) -> Result<(), CallError> {
+        if let Request::Prepare { sql, .. } | Request::ExecSql(Sql { sql, .. }) = request {
+            // Otherwise the NUL behind a long text would double the size of the buffer.
+            self.out.reserve(sql.len() + 4 * HEADER_SIZE);
+        }
         self.push_with(|out| request.encode(out))
     }
 

@@ -18,9 +18,8 @@ const IS_NOT_INTERNAL: &str = "name NOT LIKE 'sqlite\\_%' ESCAPE '\\'";
 /// for all.
 fn of_table() -> String {
     let is_named = "?1 COLLATE NOCASE IN (tbl_name, prefix || tbl_name)";
-    format!(
-        "(?1 IS NULL OR {is_named} OR tbl_name LIKE ?1 AND NOT EXISTS (SELECT 1 FROM {OBJECTS} WHERE {is_named}))"
-    )
+    let is_pattern = format!("NOT EXISTS (SELECT 1 FROM {OBJECTS} WHERE {is_named})");
+    format!("(?1 IS NULL OR {is_named} OR tbl_name LIKE ?1 AND {is_pattern})")
 }
 
 impl Shell {

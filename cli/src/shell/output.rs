@@ -283,7 +283,7 @@ fn json(field: &Field) -> String {
         Field::Value(Value::Float(number), _) => float(*number),
         Field::Value(Value::Text(text), _) => json_text(text),
         Field::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex(bytes)),
-        // JSON has no bytes. One that is not UTF-8 becomes a lone surrogate, as with Python's surrogateescape.
+        // JSON has no bytes. One that is not UTF-8 becomes a lone surrogate, as in Python.
         Field::Raw(text) => {
             let mut escaped = String::new();
             for chunk in text.utf8_chunks() {

@@ -47,7 +47,11 @@ impl Write for Destination {
 /// Returns a text in which control characters other than LF and tab, and bytes that are not UTF-8, are
 /// escapes such as `\x1b`.
 pub fn printable(bytes: &[u8]) -> Cow<'_, str> {
-    let is_escaped = |c: char| c.is_control() && c != '\n' && c != '\t';
+    let is_escaped = |c: char| {
+        // These two ranges break or reorder a line.
+        c.is_control() && c != '\n' && c != '\t'
+            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+    };
     if let Ok(text) = str::from_utf8(bytes)
         && !text.contains(is_escaped)
     {
@@ -88,6 +92,6 @@ mod tests {
     #[test]
     fn control_characters_and_invalid_bytes_become_text() {
         assert_eq!(printable(b"\x1b[2J\r\n\t\xc2\x9b\xff\xc3\xa9\0"), "\\x1b[2J\\x0d\n\t\\u{9b}\\xffé\\x00");
-        assert_eq!(one_line("a\nb\x07"), "a\\nb\\x07");
+        assert_eq!(one_line("a\nb\x07\u{202e}"), "a\\nb\\x07\\u{202e}");
     }
 }

@@ -149,7 +149,8 @@ impl Splitter {
     fn unfinished(&self, cause: &str) -> Problem {
         let text = match self.token {
             Token::Quoted(end) => format!(
-                "{cause}. A quote is never closed: the {} for the one in line {} is missing, or one before it",
+                "{cause}. A quote is never closed: the {} for the one in line {} is missing, or an earlier \
+                 one",
                 end as char, self.token_line
             ),
             _ => cause.to_owned(),
@@ -295,8 +296,8 @@ mod tests {
 
     #[test]
     fn statements_end_where_sqlite_says_so_about_the_whole_text() {
-        let parts = "a|;|;|;|'|\"|`|[|]|--|-|/*|*/|/|*| |é|CREATE |TEMP |TRIGGER |CREATE TRIGGER |; END|\n|\n|\
-                     EXPLAIN ";
+        let parts = "a|;|;|;|'|\"|`|[|]|--|-|/*|*/|/|*| |é|CREATE |TEMP |TRIGGER |CREATE TRIGGER |; END|\
+                     \n|\n|EXPLAIN ";
         let parts: Vec<&str> = parts.split('|').collect();
         let mut random = 1_u64;
         for _ in 0..20_000 {

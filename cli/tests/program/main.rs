@@ -14,11 +14,13 @@ mod support;
 mod tables;
 
 mod backup;
+mod csv_import;
 mod environment;
 mod lost_disks;
 mod recovery;
 mod served;
 mod serving;
+mod shell;
 mod status;
 
 use dqlite::internals::config::FORCED_TERM_STEP;

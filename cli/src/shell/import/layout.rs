@@ -189,7 +189,8 @@ impl Sample {
             _ => "If there is no title, use --no-title",
         };
         let text = format!(
-            "this line looks like a title above the header: it has {}, and line {} has {}. {remedy}. {otherwise}",
+            "this line looks like a title above the header: it has {}, and line {} has {}. {remedy}. \
+             {otherwise}",
             counted(filled as u64, "value"),
             row.line,
             row.filled()

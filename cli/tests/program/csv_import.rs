@@ -1,0 +1,139 @@
+//! `.import` with a node: files as people save them, and rows that the table refuses.
+
+use crate::shell::{Site, utf16};
+use crate::{code, text};
+
+const TABLE: &str = ".headers on\nSELECT * FROM t";
+
+#[test]
+fn a_file_has_the_same_rows_however_it_was_saved() {
+    let (site, expected) = (Site::new(), "name|price\nZoë|2,5\na;b|\n");
+    let mut forms = Vec::new();
+    for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r"), ("|", "\n")] {
+        let file = "name_price\nZoë_\"2,5\"\n\n\"a;b\"_\n".replace('_', separator).replace('\n', end);
+        forms.extend([utf16(&file, u16::to_le_bytes), utf16(&file, u16::to_be_bytes)]);
+        forms.push(format!("\u{feff}sep={separator}{end}{file}").into_bytes());
+        forms.push(
+            file.replace(end, &format!("{separator}{end}")).replace(&format!("{end}{separator}"), "").into(),
+        );
+        forms.push(file.trim_end_matches(end).into());
+    }
+    for (number, form) in forms.iter().enumerate() {
+        site.write("saved.csv", form);
+        let script =
+            format!(".import saved.csv t\n{TABLE}; DELETE FROM t;\n.import --skip 1 saved.csv t\n{TABLE}");
+        assert_eq!(site.rows(&format!("db{number}"), script), expected.repeat(2), "{number}");
+    }
+}
+
+#[test]
+fn an_ambiguous_file_imports_nothing_until_the_option_of_the_message_settles_it() {
+    let site = Site::new();
+    // More rows than one transaction has.
+    let rows = "1,a\n".repeat(6000);
+    for (number, (above, last, line, option, expected)) in [
+        ("", &b"2,K\xf6ln"[..], 6002, "--encoding windows-1252", "Köln"),
+        ("", b"2,\"open", 6002, "--quotes none", "\"open"),
+        ("", b"2,\"a \\\"b\\\"\"", 6002, "--quotes backslash", "a \"b\""),
+        ("Report\n\n", b"2,b", 1, "--skip 2", "b"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let database = format!("db{number}");
+        site.write("a.csv", [format!("{above}id,note\n{rows}").as_bytes(), last].concat());
+        let output = site.shell(&database, ".import a.csv t");
+        let has_cause = text(&output).contains(&format!("a.csv:{line}: ")) && text(&output).contains(option);
+        assert!(code(&output) == 1 && has_cause, "{}", text(&output));
+        let script = format!(".import {option} a.csv t\nSELECT count(*), max(id), note FROM t");
+        assert_eq!(site.rows(&database, script), format!("6001|2|{expected}\n"));
+    }
+}
+
+#[test]
+fn a_pipe_is_imported_up_to_its_first_problem() {
+    let site = Site::new();
+    let output = site.shell_behind(r"printf 'a\n1\n2\n\377\n3\n' |", "app", Some(".import /dev/stdin t"));
+    assert!(code(&output) == 1 && text(&output).contains("/dev/stdin:4: "), "{}", text(&output));
+    assert_eq!(site.rows("app", TABLE), "a\n1\n2\n");
+}
+
+#[test]
+fn empty_lines_count_as_in_sqlite3() {
+    let site = Site::new();
+    for (number, (file, before)) in [
+        ("note\na\n\nb\n\n", ".import --csv"),
+        ("Report\n\n\"the\nnote\",id\n1,a\n", ".import --csv --skip 2"),
+        ("Report\n\n\"the\nnote\",id\n1,a\n", "CREATE TABLE t (a, b);\n.import --csv --skip 3"),
+        ("a,b;c\n1,2;3\n", ".separator ;\n.import"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        site.write("a.csv", file);
+        site.assert_as_in_sqlite3(&format!("db{number}"), &format!("{before} a.csv t\n.mode quote\n{TABLE}"));
+    }
+}
+
+#[test]
+fn each_row_that_the_table_accepts_is_imported_once() {
+    let site = Site::new();
+    site.write(
+        "a.csv",
+        (1..=40).map(|id| format!("{id},{}\r\n", if id % 16 == 7 { 0 } else { id })).collect::<String>(),
+    );
+    let trigger = |time: &str, action: &str| {
+        format!(
+            "CREATE TABLE t (id, n); CREATE TRIGGER no {time} INSERT ON t WHEN new.n = '0' \
+             BEGIN SELECT raise({action}, 'zero'); END;"
+        )
+    };
+    let unique = |action| {
+        format!("CREATE TABLE t (id, n UNIQUE ON CONFLICT {action}); INSERT INTO t(n) VALUES ('0');")
+    };
+    for (number, (schema, count, state)) in [
+        (trigger("BEFORE", "FAIL"), 37, "not imported"),
+        (trigger("AFTER", "FAIL"), 40, "imported, but a trigger failed"),
+        (trigger("AFTER", "ABORT"), 37, "not imported"),
+        (trigger("AFTER", "ROLLBACK"), 37, "not imported"),
+        (unique("FAIL"), 37, "not imported"),
+        (unique("ROLLBACK"), 37, "not imported"),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let database = format!("db{number}");
+        let output = site.shell(&database, format!("{schema}\n.import a.csv t"));
+        let is_reported =
+            [7, 23, 39].iter().all(|line| text(&output).contains(&format!("a.csv:{line}: {state}: ")));
+        assert!(code(&output) == 1 && is_reported && text(&output).lines().count() == 4, "{}", text(&output));
+        let counts = site.rows(&database, "SELECT count(id), count(DISTINCT id) FROM t");
+        assert_eq!(counts, format!("{count}|{count}\n"), "{schema}");
+    }
+}
+
+#[test]
+fn a_deferred_foreign_key_may_refer_to_a_much_later_row() {
+    let site = Site::new();
+    site.rows(
+        "app",
+        "CREATE TABLE t (id INTEGER PRIMARY KEY, boss REFERENCES t DEFERRABLE INITIALLY DEFERRED)",
+    );
+    let file = |boss: u32| (1..=6000).map(|id| format!("{id},{boss}\n")).collect::<String>();
+    site.write("a.csv", file(6001));
+    let refusal = text(&site.shell("app", ".import a.csv t"));
+    assert!(refusal.contains("FOREIGN KEY") && refusal.contains("from line 1 on are missing"), "{refusal}");
+    site.write("a.csv", file(6000));
+    assert_eq!(site.rows("app", ".import a.csv t\nSELECT count(*) FROM t"), "6000\n");
+}
+
+#[test]
+fn rows_go_into_the_transaction_and_the_temporary_tables_of_the_user() {
+    let site = Site::new();
+    site.write("a.csv", "1,a\n2,b\n");
+    let script = "CREATE TEMP TABLE t (a, b);\n.import a.csv t\nBEGIN;\n.import a.csv t\n\
+                  SELECT count(*) FROM t;\nROLLBACK;\n.import --schema temp a.csv u\n\
+                  SELECT count(*) FROM t, temp.u;";
+    assert_eq!(site.rows("app", script), "4\n2\n");
+    assert_eq!(site.rows("app", ".tables"), "");
+}
