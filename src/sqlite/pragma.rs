@@ -48,7 +48,7 @@ const OF_CONNECTION: [&str; 22] = [
     "trusted_schema",
 ];
 /// Values of `writable_schema` that do not turn it on.
-const OFF: [&str; 5] = ["0", "off", "no", "false", "reset"];
+const OFF: [&str; 4] = ["0", "off", "no", "false"];
 
 /// What a pragma does, as far as rights and replication are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -63,6 +63,8 @@ pub(super) enum Pragma {
     JournalModeWal,
     /// Has an argument, and changes at most a setting of its connection.
     Harmless,
+    /// Turns `writable_schema` off, and lets the connection read its schema again.
+    ResetSchema,
     /// Has an argument, and may change the database.
     Setting,
     /// Lets the client change the schema behind SQLite's back.
@@ -89,6 +91,7 @@ impl Pragma {
             Some(mode) if is(&["journal_mode"]) && among(mode, &["wal"]) => Pragma::JournalModeWal,
             Some(_) if is(&FIXED) => Pragma::Denied,
             Some(_) if is(&OF_PROCESS) => Pragma::ProcessSetting,
+            Some(value) if is(&["writable_schema"]) && among(value, &["reset"]) => Pragma::ResetSchema,
             Some(value) if is(&["writable_schema"]) && among(value, &OFF) => Pragma::Harmless,
             Some(_) if is(&["writable_schema", "schema_version"]) => Pragma::SchemaAccess,
             Some(_) if is(&REPORTS) || is(&OF_CONNECTION) => Pragma::Harmless,
@@ -98,7 +101,7 @@ impl Pragma {
 
     /// Whether SQLite executes the pragma, or a part of it, while it compiles it.
     pub(super) fn acts(self) -> bool {
-        self == Pragma::Harmless || self.may_change_database()
+        matches!(self, Pragma::Harmless | Pragma::ResetSchema) || self.may_change_database()
     }
 
     /// Whether the pragma may write, which SQLite can tell only after it has taken effect.

@@ -107,12 +107,22 @@ impl Statement {
         if raw.is_null() {
             return Ok(Prepared { statement: None, tail_offset });
         }
+        let statement = Statement::new(inner, raw, sql, found);
+        if statement.pragma == Some(Pragma::ResetSchema) && !is_dry_run {
+            // Versions before 3.37 have only turned the setting off, and would say nothing.
+            inner.forget_schema()?;
+        }
+        Ok(Prepared { statement: Some(statement), tail_offset })
+    }
+
+    /// Takes over `raw`, which was just compiled from `sql`. The caller must hold the lock.
+    fn new(inner: &Arc<Inner>, raw: *mut ffi::sqlite3_stmt, sql: &[u8], found: Properties) -> Statement {
         if found.creates_temporary_table && nesting::has_definitions(sql) {
             inner.noticed().add_temporary_definition();
         }
-        // SAFETY: `raw` was compiled above.
+        // SAFETY: `raw` is a compiled statement, and its connection is locked.
         let is_explained = unsafe { ffi::sqlite3_stmt_isexplain(raw) } != 0;
-        // SAFETY: `raw` was compiled above.
+        // SAFETY: `raw` is a compiled statement, and its connection is locked.
         let readonly = unsafe { ffi::sqlite3_stmt_readonly(raw) } != 0;
         // EXPLAIN executes nothing of its statement.
         let found = if is_explained { Properties::default() } else { found };
@@ -127,8 +137,7 @@ impl Statement {
         let changes_rows = || begins_with(sql, &["INSERT", "REPLACE", "UPDATE", "WITH"]);
         let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows());
         let (inner, Properties { pragma, begins_savepoint, .. }) = (Arc::clone(inner), found);
-        let statement = Statement { raw, inner, writes, deepens_schema, pragma, begins_savepoint };
-        Ok(Prepared { statement: Some(statement), tail_offset })
+        Statement { raw, inner, writes, deepens_schema, pragma, begins_savepoint }
     }
 
     /// Whether this statement may write to a database. SQLite reports `PRAGMA optimize` as read-only, but it

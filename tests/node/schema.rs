@@ -77,6 +77,9 @@ fn a_column_is_changed_as_the_manual_of_alter_table_describes_it() {
     assert_eq!(other.integer("PRAGMA schema_version"), 77);
     other.exec("INSERT INTO t VALUES (NULL)").unwrap();
     client.exec("INSERT INTO t VALUES (NULL)").unwrap();
+    let rename = "PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE t(b)'";
+    client.exec(&format!("{rename}; PRAGMA writable_schema = RESET")).unwrap();
+    assert_eq!(client.integer("SELECT count(*) FROM t WHERE b IS NULL"), 2);
 }
 
 #[test]
