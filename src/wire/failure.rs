@@ -109,7 +109,7 @@ failures! {
         its statement: try again; the table dqlite_connections shows the client";
     /// Writer that waited in vain for the backlog of commits.
     LOCKED_BY_BACKLOG = BUSY, "database is locked: the write has waited for the backlog of earlier commits: \
-        try again; if this lasts, check disks and network of the servers with `dqlite status`";
+        try again; if this lasts, check disks and network of the servers";
     /// Writer that waited in vain for the scratch file of disk mode to take pages.
     LOCKED_BY_DISK = BUSY, "database is locked: the write has waited for the disk of the node to take the \
         pages of earlier transactions: try again later";
@@ -151,8 +151,7 @@ failures! {
     POSITION_UNKNOWN = NOTFOUND, "the log does not have this position any more: take a new copy";
     /// Request for which the certificate of the client has no rights.
     NOT_PERMITTED = AUTH, "the certificate of this client does not permit this request";
-    /// Statement that writes, or a pragma that sets something, from a client whose certificate permits only
-    /// reading.
+    /// Statement or pragma that may write, from a client whose certificate permits only reading.
     MAY_ONLY_READ = READONLY, "the certificate of this client permits only reading";
     /// Unknown request type. HEARTBEAT is one of them.
     UNKNOWN_TYPE = CODE_PARSE, "unrecognized request type";
