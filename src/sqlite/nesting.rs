@@ -39,7 +39,7 @@ pub(super) fn has_definitions(sql: &[u8]) -> bool {
     Nesting::of(sql, false).parts.len() > 1
 }
 
-/// Returns name, stack and used names of a statement in a schema.
+/// Returns name, stack and used names of a statement in a schema. These are sorted.
 pub(super) fn link(sql: &[u8]) -> Link {
     let nesting = Nesting::of(sql, true);
     let mut link = Link { name: nesting.parts[0].name, stack: nesting.stack(), ..Link::default() };

@@ -22,20 +22,24 @@ const RAW_PAGES: &str = "a schema may not contain a table of the module sqlite_d
 /// Number of definitions that a connection remembers beyond twice the size of its schemas.
 const SPARE_DEFINITIONS: usize = 1000;
 
-/// Definitions that a connection has checked, by the hash of their text. Only views and virtual tables are
-/// links of chains.
+/// Definitions by the hash of their text. Only views and virtual tables are links of chains.
+type Definitions = HashMap<u64, Option<Link>>;
+
+/// Definitions that a connection has checked.
 ///
 /// Definitions stay when their rows are gone: `writable_schema` can remove a row while SQLite keeps its view,
 /// and further views could continue that chain. They are forgotten together with SQLite's cached schema.
 #[derive(Debug)]
 pub(super) struct Checked {
     seed: u64,
-    definitions: HashMap<u64, Option<Link>>,
+    definitions: Definitions,
+    /// Stack in bytes that the deepest chain of these definitions needs at most.
+    stack: usize,
 }
 
 impl Default for Checked {
     fn default() -> Checked {
-        Checked { seed: RandomState::new().hash_one(0), definitions: HashMap::new() }
+        Checked { seed: RandomState::new().hash_one(0), definitions: HashMap::new(), stack: 0 }
     }
 }
 
@@ -45,7 +49,7 @@ impl Connection {
     /// before any other. If it fails, the statement must be undone.
     pub fn check_schemas(&self) -> Result<(), Error> {
         let _guard = self.enter();
-        let Checked { seed, definitions } = &mut *self.checked.lock();
+        let Checked { seed, definitions, stack } = &mut *self.checked.lock();
         let (mut present, mut new) = (Vec::new(), HashMap::new());
         for schema in self.written_schemas()? {
             let query = [b"SELECT CAST(sql AS TEXT) FROM \"", &*schema, b"\".sqlite_master"].concat();
@@ -58,9 +62,11 @@ impl Connection {
                 Ok(())
             })?;
         }
-        let is_bloated = definitions.len() > 2 * present.len() + SPARE_DEFINITIONS;
-        if is_bloated || !fits(definitions.values().chain(new.values())) {
-            if !fits(present.iter().filter_map(|hash| definitions.get(hash)).chain(new.values())) {
+        let mut deepest = stack_on_top(definitions, *stack, &new)
+            .unwrap_or_else(|| stack_of(definitions.values().chain(new.values())));
+        if deepest > STACK_MAX || definitions.len() > 2 * present.len() + SPARE_DEFINITIONS {
+            deepest = stack_of(present.iter().filter_map(|hash| definitions.get(hash)).chain(new.values()));
+            if deepest > STACK_MAX {
                 return Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP));
             }
             self.inner.forget_schema()?;
@@ -68,6 +74,7 @@ impl Connection {
             definitions.clear();
         }
         definitions.extend(new);
+        *stack = deepest;
         Ok(())
     }
 
@@ -101,8 +108,18 @@ impl Connection {
     }
 }
 
-fn fits<'a>(definitions: impl Iterator<Item = &'a Option<Link>> + Clone) -> bool {
-    chain::deepest(definitions.flatten(), STACK_MAX) <= STACK_MAX
+fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<Link>> + Clone) -> usize {
+    chain::deepest(definitions.flatten(), STACK_MAX / 64)
+}
+
+/// Returns a sufficient stack without a search, if that is possible. A new view that no other one uses can
+/// only begin a chain. This is the usual case, and a search after each of thousands of views would be slow.
+fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Option<usize> {
+    let mut links = new.values().flatten();
+    let Some(link) = links.next() else { return Some(old_stack) };
+    let uses_it = |other: &Link| other.may_use_all || other.uses.binary_search(&link.name).is_ok();
+    let is_on_top = links.next().is_none() && !old.values().flatten().any(uses_it);
+    old_stack.checked_add(link.stack).filter(|stack| is_on_top && *stack <= STACK_MAX)
 }
 
 /// Checks a statement of a schema by itself. Returns its link if it can be part of a chain. A virtual table
