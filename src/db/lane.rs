@@ -35,7 +35,7 @@ const TRANSACTION_PAUSE_MS: u64 = 5;
 /// milliseconds. It may be incomplete.
 const UNREAD_REQUEST_MS: u64 = 100;
 
-/// What a session has waited for in vain.
+/// Obstacle for which a session has waited in vain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Busy {
     /// Statement that is executing.
@@ -77,7 +77,7 @@ struct Waiter {
 pub enum Claim {
     /// The request needs the lane for the first time.
     First,
-    /// The same for a client that does not want to wait for longer than this.
+    /// The request needs the lane for the first time, and its client waits at most this long.
     Within(Duration),
     /// The request has had the lane before.
     Continued,

@@ -53,9 +53,9 @@ struct Node {
     depth: Option<usize>,
 }
 
-/// Returns the depth of a node. Names can form circles, also in valid SQL, if a column has the name of a view.
-/// A chain contains each definition at most once, so the nodes that lead to each other count with their sum.
-/// They are found by Tarjan's algorithm, without recursion.
+/// Returns the depth of a node. Names can form circles, also in valid SQL, if a column has the name of a
+/// view. A chain contains each definition at most once, so the nodes that lead to each other count with their
+/// sum. They are found by Tarjan's algorithm, without recursion.
 fn depth(nodes: &mut [Node], start: usize) -> usize {
     let (mut path, mut open) = (vec![start], Vec::new());
     while let Some(&current) = path.last() {

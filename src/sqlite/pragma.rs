@@ -50,7 +50,7 @@ const OF_CONNECTION: [&str; 22] = [
 /// Values of `writable_schema` that do not turn it on.
 const OFF: [&str; 4] = ["0", "off", "no", "false"];
 
-/// What a pragma does, as far as rights and replication are concerned.
+/// Kind of a pragma, as far as rights and replication are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pragma {
     /// Has no argument. Whether it writes, SQLite reports.

@@ -92,8 +92,8 @@ impl Statement {
             || code == ffi::SQLITE_ERROR && inner.last_error().message.ends_with(MAY_NOT_BE_DROPPED);
         if !was_interrupted && (inner.noticed().drops_added_table() || is_refused()) {
             // If this drops a table that SQLite knows without CREATE, the database has none of this name, and
-            // with IF EXISTS the statement must do nothing. The flag hides such tables. Old versions of SQLite
-            // do not refuse to drop them.
+            // with IF EXISTS the statement must do nothing. The flag hides such tables. Old versions of
+            // SQLite do not refuse to drop them.
             // SAFETY: `raw` is NULL or was compiled above, and is replaced.
             unsafe { ffi::sqlite3_finalize(raw) };
             (code, raw) = compile(ffi::SQLITE_PREPARE_NO_VTAB);

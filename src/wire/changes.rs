@@ -13,8 +13,8 @@
 //! ```
 //!
 //! With index 0, the client has nothing. The response is then FILES with a copy of the database, behind a
-//! file of 16 bytes that contains index and term. Any node sends the state that it has. But if the wait is not
-//! 0, only the leader answers, after it has confirmed that its state is the newest one.
+//! file of 16 bytes that contains index and term. Any node sends the state that it has. But if the wait is
+//! not 0, only the leader answers, after it has confirmed that its state is the newest one.
 //!
 //! Request DIGEST is another extension of CLUSTER. With it a client checks that what it has is a state of
 //! this history. The response is RESULT.

@@ -27,8 +27,8 @@ struct Transaction {
 }
 
 impl Session {
-    /// Answers with a copy of a database behind its position. A client that may not read with SQL has no other
-    /// way to get the newest state than to ask for it here.
+    /// Answers with a copy of a database behind its position. A client that may not read with SQL has no
+    /// other way to get the newest state than to ask for it here.
     pub(super) async fn copy(
         &mut self,
         name: &Bytes,
