@@ -279,7 +279,7 @@ impl Session {
                 self.has_timed_out = true;
                 failure::TRANSACTION_ENDED.into()
             }
-            Some(()) = async { Some(refusal?.await) } => {
+            Some(()) = async { refusal?.await; Some(()) } => {
                 let Some((connection, query)) = self.connection.as_mut().zip(query) else {
                     return Err(Closed);
                 };
