@@ -17,7 +17,7 @@ export CHAOS_SEED=1 CLIENT_SEED=1 CONTINUOUS_SEED=1 COPIES_SEED=1 KILL9_SEED=1 P
 # Settings of the steps that have a short and a long form. The script or test that reads one explains it.
 if [ -n "$ALL" ]; then
     PROFILE=""
-    CRASHES="CRASH_IMAGES=10000 FAULT_LIVES=2 REPAIR_SEEDS=4"
+    CRASHES="SESSION_SEEDS=300 CRASH_IMAGES=10000 FAULT_LIVES=2 REPAIR_SEEDS=4"
     SIM_BUILD=sim-build
     # The optimised simulators have these seeds, too.
     SKIPPED="--skip no_seed_breaks_a_promise"
@@ -159,6 +159,7 @@ steps() {
     step dropin-python-cluster 200 waits stage sh tests/dropin/python_cluster.sh
     long_step dropin-python-suites 600 waits stage sh tests/dropin/python_suites.sh
     step dropin-go-reconfigure 120 waits stage sh tests/dropin/go_reconfigure.sh
+    step dropin-go-recover 120 waits stage sh tests/dropin/go_recover.sh
     step abidiff 100 waits stage sh tests/packaging/abidiff.sh
     step go-app 600 waits stage env GO_SUITES= sh tests/dropin/go.sh
     # Some tests of go-dqlite give a commit 100 ms.

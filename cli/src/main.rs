@@ -21,7 +21,6 @@ mod quoting;
 mod serve;
 mod shell;
 mod sqlite_file;
-#[allow(dead_code)]
 mod units;
 
 use std::process::ExitCode;

@@ -5,6 +5,7 @@
 mod comments;
 mod documents;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -231,6 +232,37 @@ fn modules_use_only_the_layers_below_them() {
         }
     }
     report("Layers (docs/ARCHITECTURE.md, section 3)", &findings);
+}
+
+/// Returns the subject of a file of the program: its folder, or its own name beside `main.rs`.
+fn subject(source: &Source) -> Option<&str> {
+    let first = source.path.strip_prefix("cli/src").ok()?.components().next()?.as_os_str().to_str()?;
+    Some(first.trim_end_matches(".rs"))
+}
+
+#[test]
+fn the_subjects_of_the_program_import_each_other_without_circles() {
+    let sources = sources();
+    let mut imports = BTreeSet::new();
+    for (source, own) in sources.iter().filter_map(|source| Some((source, subject(source)?))) {
+        let code: String = source.code().map(|(_, line)| without_comment(line).to_owned() + "\n").collect();
+        for path in code.split("crate::").skip(1).flat_map(expand) {
+            // Whatever is no subject is an item of main.rs, which declares all subjects.
+            let other = sources.iter().filter_map(subject).find(|other| *other == name(&path));
+            imports.insert((own, other.unwrap_or("main")));
+        }
+        imports.insert(("main", own));
+    }
+    imports.retain(|(from, to)| from != to);
+    assert!(imports.contains(&("shell", "output")), "{imports:?}");
+    // Subjects that import nothing, or that nothing imports, are in no circle.
+    while let Some(&import) = imports.iter().find(|(from, to)| {
+        !imports.iter().any(|(next, _)| next == to) || !imports.iter().any(|(_, previous)| previous == from)
+    }) {
+        imports.remove(&import);
+    }
+    let findings: Vec<String> = imports.iter().map(|(from, to)| format!("{from} imports {to}")).collect();
+    report("Circles of imports in cli/src", &findings);
 }
 
 #[test]

@@ -5,13 +5,10 @@
 pub mod printing;
 
 pub mod consent;
-pub mod json;
 pub mod progress;
 pub mod table;
 
 use serde::Serialize;
-
-use json::Json;
 
 /// Result of a command. The numbers are the exit codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -72,19 +69,8 @@ pub fn failed(json: bool, problem: &str) -> Outcome {
     Outcome::Bad
 }
 
-/// Prints an event of a command that runs until it is stopped: a sentence, or a JSON object in one line.
-pub fn print_event(json: bool, event: &str, text: &str, details: Vec<(&'static str, Json)>) {
-    if json {
-        let members = [("event", event.into()), ("text", text.into())].into_iter().chain(details);
-        println!("{}", Json::Object(members.collect()));
-    } else {
-        println!("{text}");
-    }
-}
-
 /// Prints an event of a command that runs until it is stopped: a sentence, or a JSON object in one line,
 /// which also has the members of `details`.
-#[allow(dead_code)]
 pub fn announce(json: bool, event: &str, text: &str, details: &impl Serialize) {
     #[derive(Serialize)]
     struct Event<'a, T> {
