@@ -31,13 +31,10 @@ use crate::config::{BOOTSTRAP_IDS, LEADER_ANSWER_TIMEOUT_MS, PEER_RECONNECT_MAX_
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::Connect;
 use crate::raft::{Configuration, Peer, ServerId};
+use crate::store::CLAIM_MARK;
 use crate::trace;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
-
-/// File with the address that another cluster has claimed in its first line, and then the reason why no node
-/// starts with it. The C library ignores it.
-const CLAIM_MARK: &str = "other-cluster";
 
 /// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
 /// pays this once.
@@ -105,13 +102,9 @@ impl FounderCheck {
         FounderCheck { own, directory, connect, runtime, membership, probation_end: None, questions }
     }
 
-    /// Fails with the reason if another cluster has claimed this server at its present address.
+    /// Fails with the reason if another cluster has claimed this server since its last recovery.
     pub fn check_mark(&self) -> Result<(), String> {
-        let content = fs::read_to_string(self.directory.join(CLAIM_MARK)).unwrap_or_default();
-        match content.split_once('\n') {
-            Some((address, text)) if address == self.own.address => Err(text.trim_end().into()),
-            _ => Ok(()),
-        }
+        fs::read_to_string(self.directory.join(CLAIM_MARK)).map_or(Ok(()), |text| Err(text.trim_end().into()))
     }
 
     /// Begins the probation.
@@ -192,7 +185,7 @@ impl FounderCheck {
             let address = joined.address.escape_debug();
             text += &format!(". The server at {address} has joined this one: rename its directory, too");
         }
-        if let Err(error) = write_durably(&mark, &self.directory, &format!("{}\n{text}", self.own.address)) {
+        if let Err(error) = write_durably(&mark, &self.directory, &text) {
             tracing::error!(%error, "cannot write {}", mark.display());
         }
         // Most programs of the C API keep no log, and would learn the reason only when they stop the node.

@@ -23,6 +23,9 @@ use std::sync::Arc;
 pub(super) const LOCK_NAME: &str = "dqlite-lock";
 /// Empty file that marks a server with [`amnesia`](crate::raft::amnesia). The C library ignores it.
 pub(super) const AMNESIA_MARK: &str = "past-unknown";
+/// File with the reason why a founder must not start: another cluster counts it as a member. The C library
+/// ignores it.
+pub const CLAIM_MARK: &str = "other-cluster";
 /// Empty file that marks a node that has had TLS. The C library ignores it.
 pub(super) const ENCRYPTION_MARK: &str = "tls-in-use";
 /// Term of the bootstrap configuration.

@@ -17,7 +17,7 @@
 //!
 //! An empty directory gets term 1, as at a bootstrap.
 
-use super::directory::{Directory, LockedDirectory, set_amnesia_mark, write_closed};
+use super::directory::{CLAIM_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
 use super::error::{Error, describe};
 use super::inspect;
 use super::load::{self, AutoRecovery};
@@ -61,6 +61,12 @@ impl LockedDirectory {
             .map_err(|e| Error::Recover(describe("io: write a segment in", &self.path, &e)))?;
         // The server has neither voted nor acknowledged anything in the new term.
         set_amnesia_mark(&*self.fs, &self.path, false).map_err(|e| Error::Recover(format!("io: {e}")))?;
+        // The operator has decided which cluster this directory belongs to.
+        let claim = self.path.join(CLAIM_MARK);
+        if self.fs.size(&claim).is_ok() {
+            let removed = self.fs.remove(&claim).and_then(|()| self.fs.sync_dir(&self.path));
+            removed.map_err(|e| Error::Recover(describe("io: remove", &claim, &e)))?;
+        }
         Ok(Recovered { index, term })
     }
 }

@@ -166,7 +166,10 @@ fn it_also_stops_if_another_server_has_joined_it_meanwhile() {
     assert!(!is_written(&founder));
     let text = founder.node.stop().unwrap_err().message;
     assert!(text.contains(&format!("The server at {} has joined this one", joiner.address)), "{text}");
-    let moved = start(1, free_address(), loss.directory.path());
+    let elsewhere = free_address();
+    let own = Server { id: ServerId(1), address: elsewhere.to_string(), role: Role::Voter };
+    founder.node.recover(&Configuration { servers: vec![own] }).unwrap();
+    let moved = start(1, elsewhere, loss.directory.path());
     until("it leads", || leader_of(&moved) == 1);
     assert_eq!(moved.open("app").text("SELECT group_concat(v) FROM t"), "new");
 }

@@ -33,7 +33,7 @@ pub fn inspect(directory: &Path, json: bool) -> Outcome {
         Ok(found) => found,
         Err(error) => return unreadable(directory, &error, json),
     };
-    let identity = Identity::of(directory, found.contents.as_ref().ok());
+    let identity = Identity::of(directory);
     if json {
         print_json(&Report::of(directory, &found, &identity));
     } else {

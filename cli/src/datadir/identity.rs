@@ -6,7 +6,7 @@ use std::path::Path;
 
 use dqlite::Server;
 use dqlite::data_directory::identity::Form;
-use dqlite::data_directory::{Configuration, Contents, FileError, Index, ServerId};
+use dqlite::data_directory::{Configuration, FileError, ServerId};
 
 use super::advice::{print_command, real, write_command};
 use super::report::harmless;
@@ -41,11 +41,9 @@ pub struct Fault {
 }
 
 impl Identity {
-    /// Reads the files of a directory, whose log has these `contents`.
-    pub fn of(directory: &Path, contents: Option<&Contents>) -> Identity {
-        // The mark counts only while the first configuration is in force.
-        let is_first = matches!(contents, Some(Contents { configuration: Some((Index(1), _)), .. }));
-        let claim = fs::read_to_string(directory.join(CLAIM_MARK)).ok().filter(|_| is_first);
+    /// Reads the files of a directory.
+    pub fn of(directory: &Path) -> Identity {
+        let claim = fs::read_to_string(directory.join(CLAIM_MARK)).ok();
         let mut identity = Identity { claim: claim.map(|text| text.trim().into()), ..Identity::default() };
         for form in Form::ALL {
             let (own, list) = (form.read_identity(directory), form.read_list(directory));

@@ -167,7 +167,7 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
     if contents.last_index == Index(0) {
         return Err(format!("{shown} holds no data"));
     }
-    let identity = Identity::of(directory, Some(&contents));
+    let identity = Identity::of(directory);
     let kept = Candidate { directory: directory.to_owned(), contents, identity };
     servers::check_addresses(&configuration, kept.configuration()).map_err(in_list)?;
     write(&kept, &configuration)?;
@@ -233,7 +233,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
         };
         let contents = intact(directory, found).map_err(|problem| refuse(options, &problem))?;
         if contents.last_index > Index(0) {
-            let identity = Identity::of(directory, Some(&contents));
+            let identity = Identity::of(directory);
             candidates.push(Candidate { directory: directory.clone(), contents, identity });
         }
     }

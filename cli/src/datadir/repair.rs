@@ -61,7 +61,7 @@ impl Arguments {
 /// Prints the plan, asks, executes it, and checks the directory again.
 pub fn run(arguments: &Arguments) -> Outcome {
     let (directory, options) = (&arguments.directory, &arguments.consent);
-    let identity = Identity::of(directory, None);
+    let identity = Identity::of(directory);
     let plan = match RepairPlan::plan(directory) {
         Ok(plan) => plan,
         Err(error @ Error::Load(_)) => {
