@@ -8,7 +8,7 @@ use rusqlite::{Connection, params_from_iter};
 
 use super::fingerprint::{Fingerprint, row_hash};
 use super::reading::{self, each_row, one};
-use super::schema::{Column, HEADER, Object, key};
+use super::schema::{COLUMNS_MAX, Column, HEADER, Object, key};
 use super::source::{Source, Table, unreadable};
 use crate::failure::Failure;
 use crate::output::progress::counted;
@@ -165,6 +165,11 @@ pub async fn properties(reader: &mut Transaction, source: &Source) -> Result<Vec
     {
         notes.push(format!(
             "The table {name} is not carried over: ANALYZE computes it, if the servers use it"
+        ));
+    }
+    for Table { name, .. } in source.tables.iter().filter(|table| table.columns.len() >= COLUMNS_MAX) {
+        notes.push(format!(
+            "Only the columns of {name} are carried over: it has too many for a row id beside them"
         ));
     }
     Ok(notes)

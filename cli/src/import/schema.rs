@@ -42,7 +42,7 @@ pub const HEADER: [&str; 2] = ["user_version", "application_id"];
 /// Names by which SQL reaches the row id, unless a column has the same name.
 const ROWID_NAMES: [&str; 3] = ["rowid", "_rowid_", "oid"];
 /// Largest number of columns in a table, and also in a result.
-const COLUMNS_MAX: usize = 2000;
+pub const COLUMNS_MAX: usize = 2000;
 
 /// Table, index, view or trigger.
 pub struct Object {
@@ -98,7 +98,8 @@ impl From<(String, String, i64)> for Column {
 /// Returns a name for the row id of a table with these columns, if a query can return it beside them.
 pub fn rowid_name(columns: &[Column]) -> Option<&'static str> {
     let is_free = |name: &&str| !columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
-    ROWID_NAMES.into_iter().find(is_free).filter(|_| columns.len() < COLUMNS_MAX)
+    let written = columns.iter().filter(|column| column.hidden == 0).count();
+    ROWID_NAMES.into_iter().find(is_free).filter(|_| written < COLUMNS_MAX)
 }
 
 /// Virtual table, as the SQLite of this program knows it.
