@@ -8,7 +8,7 @@ use dqlite::{Database, Error, Transaction, params};
 use serde::Serialize;
 
 use super::rows::{Batch, Inserter};
-use super::schema::{SEQUENCES, key};
+use super::schema::{RELOAD, SEQUENCES, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, Method, about, begin, edit_schema};
 use super::{compare, reading};
@@ -262,7 +262,7 @@ async fn clear(transaction: &mut Transaction, method: Method) -> Result<(), Fail
             dropped.map_err(|error| about(&kind, &name, error))?;
         }
         // A leader may protect a table that is only named like the storage of a dropped one.
-        target::reload_schema(transaction).await?;
+        transaction.execute_batch(RELOAD).await?;
     }
     if method == Method::Storage {
         // SQLite drops this table only under another name.

@@ -36,6 +36,10 @@ pub const STATISTICS: &str = "sqlite_stat1";
 /// Statement that makes SQLite create [`STATISTICS`], and computes none.
 pub const CREATE_STATISTICS: &str = "ANALYZE sqlite_master;";
 
+/// Statements after which a connection reads the schema again. Unlike `PRAGMA writable_schema = RESET`, they
+/// work with SQLite before 3.37.
+pub const RELOAD: &str = "SAVEPOINT s; CREATE VIEW dqlite_reload AS SELECT 1; ROLLBACK TO s; RELEASE s;";
+
 /// Pragmas for the numbers in the header of a database that belong to the program.
 pub const HEADER: [&str; 2] = ["user_version", "application_id"];
 

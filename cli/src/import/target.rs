@@ -8,7 +8,9 @@ use dqlite::{Database, Error, Transaction, Value, params};
 
 use super::reading;
 use super::rows::to_value;
-use super::schema::{CREATE_SEQUENCES, CREATE_STATISTICS, HEADER, Object, SEQUENCES, VirtualRows, all, key};
+use super::schema::{
+    CREATE_SEQUENCES, CREATE_STATISTICS, HEADER, Object, RELOAD, SEQUENCES, VirtualRows, all, key,
+};
 use super::source::{Kind, Source, Table, unreadable};
 use crate::cluster::arguments::explain;
 use crate::failure::Failure;
@@ -82,14 +84,7 @@ pub async fn edit_schema(transaction: &mut Transaction, sql: &str) -> Result<(),
     let edited = transaction.execute(sql, params![]).await;
     transaction.execute_batch("PRAGMA writable_schema = OFF").await?;
     edited?;
-    reload_schema(transaction).await
-}
-
-/// Lets the connection read the schema again.
-pub async fn reload_schema(transaction: &mut Transaction) -> Result<(), Error> {
-    // The rollback of a change of the schema does this in every release of SQLite.
-    let reload = "SAVEPOINT s; CREATE VIEW dqlite_reload AS SELECT 1; ROLLBACK TO s; RELEASE s";
-    transaction.execute_batch(reload).await
+    transaction.execute_batch(RELOAD).await
 }
 
 /// Adds to a refusal of SQLite what was refused.

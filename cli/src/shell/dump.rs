@@ -9,7 +9,7 @@ use rusqlite::types::ValueRef;
 use crate::failure::Failure;
 use crate::import::reading::{self, Encoding, Reader, each_row, one, query};
 use crate::import::schema::{self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, Object};
-use crate::import::schema::{SEQUENCES, STATISTICS, key};
+use crate::import::schema::{RELOAD, SEQUENCES, STATISTICS, key};
 use crate::quoting::{identifier, real_literal, terminated, text};
 
 impl Reader for Connection {
@@ -34,7 +34,10 @@ pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[Stri
     // Their storage is among the tables above. To create them by their statements would create it again.
     for table in objects.iter().filter(|object| object.is_virtual) {
         let [view, update] = table.adoption();
-        writeln!(out, "{view};\nPRAGMA writable_schema=ON;\n{update};\nPRAGMA writable_schema=RESET;")?;
+        writeln!(
+            out,
+            "{view};\nPRAGMA writable_schema=ON;\n{update};\nPRAGMA writable_schema=OFF;\n{RELOAD}"
+        )?;
     }
     for object in objects.iter().filter(|object| object.kind != "table") {
         writeln!(out, "{}", terminated(&object.sql))?;
@@ -160,15 +163,21 @@ fn literal(value: ValueRef<'_>, encoding: Encoding) -> String {
         ValueRef::Text(bytes) => match str::from_utf8(bytes) {
             Ok(plain) if !plain.contains(is_awkward) => text(plain),
             // The meaning of a cast depends on the encoding of the database that reads the dump.
-            Ok(plain) if encoding != Encoding::Utf8 => {
-                let codes: Vec<String> =
-                    plain.chars().map(|character| u32::from(character).to_string()).collect();
-                let codes = codes.join(",");
-                format!("(SELECT group_concat(char(value),'') FROM json_each('[{codes}]'))")
-            }
+            Ok(plain) if encoding != Encoding::Utf8 => with_replacements(plain),
             _ => format!("CAST({} AS TEXT)", blob(bytes)),
         },
     }
+}
+
+/// Returns a text as SQL, in which other characters stand for NUL, carriage return and escape.
+fn with_replacements(plain: &str) -> String {
+    let used: HashSet<char> = plain.chars().collect();
+    let substitutes = ('\u{e000}'..='\u{10ffff}').filter(|free| !used.contains(free));
+    let pairs = ['\0', '\r', '\x1b'].into_iter().filter(|awkward| used.contains(awkward)).zip(substitutes);
+    pairs.fold(text(plain), |sql, (awkward, substitute)| {
+        let sql = sql.replace(awkward, substitute.encode_utf8(&mut [0; 4]));
+        format!("replace({sql},char({}),char({}))", u32::from(substitute), u32::from(awkward))
+    })
 }
 
 fn blob(bytes: &[u8]) -> String {

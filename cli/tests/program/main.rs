@@ -15,8 +15,10 @@ mod tables;
 
 mod backup;
 mod csv_import;
+mod copies;
 mod environment;
 mod lost_disks;
+mod random_database;
 mod recovery;
 mod served;
 mod serving;
