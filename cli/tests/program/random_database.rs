@@ -203,7 +203,9 @@ fn content(path: &Path) -> BTreeMap<String, Vec<String>> {
             |row: &rusqlite::Row<'_>| Ok(format!("\"{}\"", row.get::<_, String>(0)?.replace('"', "\"\"")));
         statement.query_map([], quoted).unwrap().map(Result::unwrap).collect()
     };
-    assert_eq!(rows("PRAGMA integrity_check").unwrap(), ["'ok'"], "{}", path.display());
+    // SQLite 3.40 reports wrong types in sound tables WITHOUT ROWID.
+    let problems = rows("PRAGMA integrity_check(1000000)").unwrap();
+    assert!(problems.iter().all(|line| line == "'ok'" || line.contains(" value in ")), "{problems:?}");
     // Only some builds of SQLite have `sqlite_stat4`, which is not copied.
     let mut found = BTreeMap::new();
     for sql in [
