@@ -97,10 +97,12 @@ mod tests {
     fn false_reports_about_a_table_without_rowid_are_dropped_and_hide_no_true_ones() {
         let directory = tempfile::tempdir().unwrap();
         let open = || Connection::open(directory.path().join("file")).unwrap();
-        let sql = "CREATE TABLE a (x); CREATE TABLE z (x); INSERT INTO a VALUES (NULL); INSERT INTO z VALUES (NULL);
+        let sql = "CREATE TABLE a (x); CREATE TABLE z (x);
+                   INSERT INTO a VALUES (NULL); INSERT INTO z VALUES (NULL);
                    CREATE TABLE t (a NOT NULL, b INT DEFAULT 'x', id PRIMARY KEY) WITHOUT ROWID;
                    CREATE TABLE u (a INT DEFAULT 'x', b, id PRIMARY KEY) WITHOUT ROWID;
-                   INSERT INTO t VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 4, 4); INSERT INTO u SELECT * FROM t";
+                   INSERT INTO t VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 4, 4);
+                   INSERT INTO u SELECT * FROM t";
         open().execute_batch(sql).unwrap();
         assert!(matches!(check(&open(), false), Ok(Verdict::Sound)));
         let sql =

@@ -211,19 +211,6 @@ def kill_a_restore(program, cluster, directory, kills):
     return replaced
 
 
-def has_load_ended(cluster):
-    """Whether a load was killed only after its last commit. Another run would then add the rows again."""
-
-    def tables(client):
-        # The write lock is free only when the last transaction of the load has ended.
-        client.exec("BEGIN IMMEDIATE")
-        names = client.query("SELECT name FROM sqlite_master WHERE name IN ('loaded', 'dqlite_load')")
-        client.exec("ROLLBACK")
-        return names
-
-    return cluster.on_leader(tables) == [("loaded",)]
-
-
 def load_in_spite_of_kills(program, cluster, bank, directory, kills, all_ours):
     """Every row is there once, whoever was killed, and the other clients go on."""
     file = os.path.join(directory, "rows.db")
@@ -242,7 +229,8 @@ def load_in_spite_of_kills(program, cluster, bank, directory, kills, all_ours):
         if victim is leader:
             assert process.returncode == 0, f"{output}{errors}"
             leader.start(leader.library)
-        elif process.returncode != 0 and not has_load_ended(cluster):
+        else:
+            # Also after a load that has ended.
             program.run("load", DATABASE, file)
         rows = cluster.query("SELECT count(*), count(DISTINCT a), sum(a), sum(length(b)) FROM loaded")
         assert rows == [(count, count, count * (count + 1) // 2, count * 2000)], rows

@@ -40,8 +40,8 @@ pub fn schema<'a>(wanted: impl IntoIterator<Item = &'a Object>, found: &[Object]
     wanted.into_iter().filter_map(difference).collect()
 }
 
-/// Whether a statement was `stored` as it was `given`. SQLite writes the first two words itself, which matters
-/// for a file whose schema was edited by hand.
+/// Whether a statement was `stored` as it was `given`. SQLite writes the first two words itself, which
+/// matters for a file whose schema was edited by hand.
 fn is_same_statement(given: &str, stored: &str) -> bool {
     let is_end = |character: char| character == ';' || character.is_ascii_whitespace();
     let rest = stored.splitn(3, ' ').last().unwrap_or_default();
@@ -156,7 +156,8 @@ pub async fn properties(reader: &mut Transaction, source: &Source) -> Result<Vec
         let wanted: String = source.db.query_row(&sql, [], |row| row.get(0)).map_err(unreadable)?;
         let found: String = one(reader, &sql, &[]).await?;
         if wanted != found {
-            notes.push(format!("The {what} is not carried over: PRAGMA {name} is {wanted} in the file, and {found} in the database"));
+            let values = format!("PRAGMA {name} is {wanted} in the file, and {found} in the database");
+            notes.push(format!("The {what} is not carried over: {values}"));
         }
     }
     let is_copied = |object: &Object| source.tables.iter().any(|table| table.name == object.name);

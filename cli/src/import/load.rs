@@ -1,8 +1,8 @@
 //! `dqlite load`: adds the tables and rows of a plain SQLite file to a database of a running cluster, in many
 //! short transactions.
 //!
-//! A load that was interrupted continues by its [`Plan`]. One that has ended leaves nothing but its rows, so a
-//! repeated one is recognised by them: no row of the file is added to a table that has an equal one.
+//! A load that was interrupted continues by its [`Plan`]. One that has ended leaves nothing but its rows, so
+//! a repeated one is recognised by them: no row of the file is added to a table that has an equal one.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -319,8 +319,8 @@ impl Load {
             transaction.rollback().await;
             return Err(match error {
                 Failure::Client(Error::Sql(refusal)) => Failure::Text(format!(
-                    "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. Run the command \
-                     again{}",
+                    "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. Run the \
+                     command again{}",
                     rows.start + 1,
                     rows.end,
                     refusal.message,

@@ -10,9 +10,9 @@
 //! rows     number of its rows in the file that are done
 //! ```
 //!
-//! One more row has the name `sqlite_master`. Its `is_new` says whether the database was empty, and its `rows`
-//! is 1 if rows are added although equal ones exist. The first release has a checksum of the file as its
-//! identity, and an empty name in this row.
+//! One more row has the name `sqlite_master`. Its `is_new` says whether the database was empty, and its
+//! `rows` is 1 if rows are added although equal ones exist. The first release has a checksum of the file as
+//! its identity, and an empty name in this row.
 
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
@@ -32,9 +32,9 @@ use crate::quoting::identifier;
 pub const TABLE: &str = "dqlite_load";
 /// Name in the row about the whole database.
 const DATABASE: &str = "sqlite_master";
-const OTHER_FILE: &str = "the load of another file has not ended, or this file has changed since its load began. \
-    Continue with the file as it was, or load into a new database. To give up, enter DROP TABLE dqlite_load: \
-    the rows so far stay, without the triggers, views and virtual tables of their file";
+const OTHER_FILE: &str = "the load of another file has not ended, or this file has changed since its load \
+    began. Continue with the file as it was, or load into a new database. To give up, enter DROP TABLE \
+    dqlite_load: the rows so far stay, without the triggers, views and virtual tables of their file";
 
 /// Decisions of a load, and its progress when this run began.
 pub struct Plan {
@@ -63,7 +63,7 @@ pub fn names(objects: &[Object]) -> HashSet<String> {
         .collect()
 }
 
-/// Returns the tables of the file whose rows are added to `existing` ones, and checks that those can take them.
+/// Returns the tables of the file whose rows are added to `existing` ones, which must be able to take them.
 pub async fn extended<'a>(
     reader: &mut Transaction,
     source: &'a Source,

@@ -11,7 +11,7 @@ use rusqlite::{Connection, OptionalExtension, Params, Row};
 
 use crate::quoting::{identifier, text};
 
-/// Query for the members of [`Object`], in the order of creation. Triggers fire in an order that depends on it.
+/// Query for the members of [`Object`], in the order of creation. The order of triggers depends on it.
 pub const OBJECTS: &str = "SELECT type, name, tbl_name, sql, type = 'table' AND ifnull(rootpage, 0) = 0 \
                            FROM main.sqlite_master WHERE sql IS NOT NULL ORDER BY rowid";
 

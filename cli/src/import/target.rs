@@ -17,8 +17,8 @@ use crate::failure::Failure;
 use crate::quoting::identifier;
 
 /// Remedy for a leader that does not let this client write the schema.
-pub const NEEDS_WRITABLE_SCHEMA: &str = "the leader does not let this client use PRAGMA writable_schema. Update \
-                                         the servers, or use a certificate with the right admin";
+pub const NEEDS_WRITABLE_SCHEMA: &str = "the leader does not let this client use PRAGMA writable_schema. \
+                                         Update the servers, or use a certificate with the right admin";
 
 /// Way in which virtual tables are copied.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,9 @@ impl Method {
     pub fn note(self, source: &Source) -> Option<String> {
         let is_built =
             self == Method::Rows && source.tables.iter().any(|table| matches!(table.kind, Kind::Storage(_)));
-        is_built.then(|| "Virtual tables were built again from their rows, because the leader refuses PRAGMA writable_schema".into())
+        let text =
+            "Virtual tables were built again from their rows: the leader refuses PRAGMA writable_schema";
+        is_built.then(|| text.into())
     }
 
     /// Returns the objects of the file that the copy must have. The leader decides about the storage that it

@@ -18,8 +18,8 @@ impl Reader for Connection {
     }
 }
 
-/// Writes the statements that create the database again, or only these tables and views with their indexes and
-/// triggers. A word that is no name is a pattern for LIKE.
+/// Writes the statements that create the database again, or only these tables and views with their indexes
+/// and triggers. A word that is no name is a pattern for LIKE.
 pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[String]) -> Result<(), Failure> {
     let all = reading::objects(reader).await?;
     let chosen = if tables.is_empty() { None } else { Some(choose(reader, &all, tables).await?) };
@@ -65,7 +65,8 @@ async fn choose(
 ) -> Result<HashSet<String>, Failure> {
     let mut chosen = HashSet::new();
     for word in words {
-        let sql = "SELECT name FROM main.sqlite_master WHERE type IN ('table', 'view') AND lower(name) LIKE lower(?)";
+        let sql = "SELECT name FROM main.sqlite_master WHERE type IN ('table', 'view') \
+                   AND lower(name) LIKE lower(?)";
         let mut names: Vec<String> = query(reader, sql, &params![word]).await?;
         if names.iter().any(|name| key(name) == key(word)) {
             names = vec![word.clone()];
@@ -121,7 +122,7 @@ fn has_autoincrement(objects: &[&Object]) -> bool {
     })
 }
 
-/// Writes the rows of a table that meet a condition. A row has its row id unless SQLite would choose the same.
+/// Writes the rows of a table that meet a condition, each with its row id unless SQLite would choose that.
 async fn write_rows(
     reader: &mut impl Reader,
     out: &mut impl Write,

@@ -11,20 +11,27 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 use crate::random_database::{self, differences};
-use crate::support::TestNode;
+use crate::served::Served;
 use crate::{code, shown, text};
 
 /// Node with a directory for files.
 struct Site {
-    node: TestNode,
+    node: Served,
     directory: TempDir,
+    /// Options of all clients.
+    options: Vec<&'static str>,
 }
 
 impl Site {
     fn new() -> Site {
+        Site::with(&[])
+    }
+
+    fn with(node_options: &[&str]) -> Site {
         let directory = tempfile::tempdir().unwrap();
-        fs::create_dir(directory.path().join("node")).unwrap();
-        Site { node: TestNode::start(&directory.path().join("node")), directory }
+        let mut node = Served::new(directory.path().join("node"), node_options);
+        node.start().unwrap();
+        Site { node, directory, options: Vec::new() }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -43,7 +50,8 @@ impl Site {
         command
             .current_dir(&self.directory)
             .args(verb)
-            .args(["-s", &self.node.address.to_string()])
+            .args(["-s", &self.node.address])
+            .args(&self.options)
             .args(arguments);
         command
     }
@@ -152,11 +160,12 @@ fn the_oracle_sees_a_dropped_trigger_and_one_bit_of_a_value() {
 #[test]
 fn a_copy_that_differs_from_the_file_is_an_error() {
     let site = Site::new();
-    // SQLite does not check that stored values have the affinity of their column, so INSERT converts this one.
+    // The value in `u` lacks the affinity of its column, so INSERT converts it.
     site.file(
         "file",
         "CREATE TABLE t (a); INSERT INTO t VALUES (1); CREATE TABLE u (a BLOB); INSERT INTO u VALUES (1.0);
-         PRAGMA writable_schema = ON; UPDATE sqlite_master SET sql = 'create table u (a INT)' WHERE name = 'u'",
+         PRAGMA writable_schema = ON;
+         UPDATE sqlite_master SET sql = 'create table u (a INT)' WHERE name = 'u'",
     );
     site.shell("app", "CREATE TABLE old (a)");
     let refusal = site.bring("restore", &["app", "file"], 1);
@@ -220,7 +229,8 @@ fn a_repeated_load_adds_no_row_twice() {
 /// Table whose load stops in the middle, at the row that [`STOP`] refuses.
 const LONG_TABLE: &str = "CREATE TABLE t (a, b); CREATE TABLE later (a); INSERT INTO later VALUES (1);
     CREATE TRIGGER r DELETE ON later BEGIN SELECT 1; END;
-    WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300) INSERT INTO t SELECT i, zeroblob(1000) FROM n";
+    WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)
+    INSERT INTO t SELECT i, zeroblob(1000) FROM n";
 const STOP: &str = "CREATE TABLE t (a, b);
     CREATE TRIGGER stop BEFORE INSERT ON t WHEN new.a = 200 BEGIN SELECT raise(ABORT, 'stop'); END";
 
@@ -283,7 +293,8 @@ fn a_sound_file_that_cannot_be_read_is_not_called_damaged() {
 #[test]
 fn a_dump_of_chosen_tables_has_their_storage_counters_and_triggers() {
     let site = Site::new();
-    let chosen = "CREATE TABLE a_1 (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO a_1 VALUES (9); DELETE FROM a_1;
+    let chosen = "CREATE TABLE a_1 (id INTEGER PRIMARY KEY AUTOINCREMENT);
+                  INSERT INTO a_1 VALUES (9); DELETE FROM a_1;
                   CREATE TRIGGER r DELETE ON A_1 BEGIN SELECT 1; END;";
     let index = "CREATE VIRTUAL TABLE f USING fts3 (a); INSERT INTO f VALUES ('red fox');";
     let others = "CREATE TABLE ab1 (id INTEGER PRIMARY KEY AUTOINCREMENT); INSERT INTO ab1 VALUES (5);
@@ -305,4 +316,30 @@ fn a_database_in_utf_16_is_dumped_exactly() {
     assert_eq!(site.shell("wide", "PRAGMA encoding"), "UTF-16be\n");
     let file = site.backup("wide");
     site.read_back("wide", ".dump").iter().for_each(|copy| assert_same(&file, copy));
+}
+
+#[test]
+fn a_client_that_may_not_write_the_schema_gets_virtual_tables_from_their_rows() {
+    let tls = |name: &str| format!("{}/../tests/node/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+    let mut site =
+        Site::with(&["-c", &tls("cluster.crt"), "-k", &tls("cluster.key"), "--allow", "client=read-write"]);
+    let read = |name| fs::read_to_string(tls(name)).unwrap();
+    fs::write(site.path("crt"), read("client.crt") + &read("cluster.crt")).unwrap();
+    fs::write(site.path("key"), read("client.key")).unwrap();
+    site.options = vec!["-c", "crt", "-k", "key"];
+    site.file(
+        "file",
+        "CREATE VIRTUAL TABLE f USING fts5 (a); INSERT INTO f (f, rank) VALUES ('pgsz', 64);
+         INSERT INTO f (rowid, a) VALUES (7, 'fox'); CREATE VIRTUAL TABLE words USING fts5vocab (f, row);
+         CREATE VIRTUAL TABLE l USING fts4 (a, languageid=lang); INSERT INTO l (a, lang) VALUES ('fox', 3);
+         CREATE VIRTUAL TABLE r USING rtree (id, low, high); INSERT INTO r VALUES (5, 0.1, 0.2)",
+    );
+    let sql =
+        "SELECT f.rowid, v, term, l.a, id FROM f('fox'), f_config, words, l, r WHERE k = 'pgsz' AND lang = 3";
+    for verb in ["restore", "load"] {
+        assert_says(&site.bring(verb, &[verb, "file"], 0), "built again from their rows");
+        assert_eq!(site.shell(verb, sql), "7|64|fox|fox|5\n");
+    }
+    site.file("file", "CREATE VIRTUAL TABLE bare USING fts5 (a, content = '')");
+    assert_says(&site.bring("restore", &["restore", "file"], 1), "bare can only be copied as it is");
 }

@@ -46,7 +46,8 @@ const VALUES: [&str; 17] = [
 const VIRTUAL_TABLES: [(&str, &str); 9] = [
     (
         r#"CREATE VIRTUAL TABLE "@" USING fts5 (body, tokenize = porter, prefix = 2);
-           INSERT INTO "@" ("@", rank) VALUES ('pgsz', 64); CREATE VIRTUAL TABLE "@ words" USING fts5vocab ("@", row)"#,
+           INSERT INTO "@" ("@", rank) VALUES ('pgsz', 64);
+           CREATE VIRTUAL TABLE "@ words" USING fts5vocab ("@", row)"#,
         TEXT_ROW,
     ),
     (r#"CREATE VIRTUAL TABLE "@" USING fts5 (body, content = '')"#, TEXT_ROW),
@@ -180,7 +181,7 @@ impl Maker {
     }
 }
 
-/// Returns the schema, the header, the rows of all tables with their row ids, and what full-text queries find.
+/// Returns the schema, the header, all rows with their row ids, and what full-text queries find.
 fn content(path: &Path) -> BTreeMap<String, Vec<String>> {
     let db = Connection::open(path).unwrap();
     let shown = |value: ValueRef<'_>| match value {
@@ -215,7 +216,8 @@ fn content(path: &Path) -> BTreeMap<String, Vec<String>> {
     ] {
         found.insert(sql.to_owned(), rows(sql).unwrap());
     }
-    for table in names("SELECT name FROM sqlite_master WHERE type IN ('table', 'view') AND name <> 'sqlite_stat4'") {
+    let sql = "SELECT name FROM sqlite_master WHERE type IN ('table', 'view') AND name <> 'sqlite_stat4'";
+    for table in names(sql) {
         let columns = names(&format!("SELECT name FROM pragma_table_xinfo({table}) WHERE hidden <> 1"));
         // `quote` ends at a NUL, so the value itself follows.
         let values: Vec<_> =
