@@ -169,6 +169,7 @@ async fn fill(
     source: &Source,
     progress: &mut Progress,
 ) -> Result<Vec<String>, Failure> {
+    keep_pages_readable(transaction).await?;
     let method = Method::of_leader(transaction).await?;
     clear(transaction, method).await?;
     let mut written = 0;
@@ -197,6 +198,15 @@ async fn fill(
     let mut notes = compare::properties(transaction, source).await?;
     notes.extend(method.note(source));
     Ok(notes)
+}
+
+/// Makes a leader in C keep all changed pages in SQLite's cache. Release 1.11 cannot read one again that has
+/// left it before the commit. Leaders of this library can, and would need twice the memory.
+async fn keep_pages_readable(transaction: &mut Transaction) -> Result<(), Error> {
+    match transaction.query("SELECT 1 FROM dqlite_status LIMIT 0", params![]).await {
+        Err(Error::Sql(_)) => transaction.execute_batch("PRAGMA cache_spill = 1000000").await,
+        ours => ours.map(drop),
+    }
 }
 
 /// Checks that the database has the content of the file, and nothing else.

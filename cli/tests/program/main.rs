@@ -14,8 +14,8 @@ mod support;
 mod tables;
 
 mod backup;
-mod csv_import;
 mod copies;
+mod csv_import;
 mod environment;
 mod lost_disks;
 mod random_database;
