@@ -320,8 +320,8 @@ static void a_server_is_promoted_and_takes_over_from_one_that_stops(void)
     CHECK(wire_connect(&client, other_address, 60000), WIRE_OK);
     CHECK(wire_wait_for_leader(&client, 60000), WIRE_OK);
 
-    /* Leadership goes to the other one; the role cannot, for that one is a voter, too. */
-    REFUSED(node, dqlite_node_handover(node), DQLITE_ERROR);
+    /* Leadership goes to the other one; this one gives up its vote, so that the other can go on alone. */
+    CHECK(dqlite_node_handover(node), DQLITE_OK);
     CHECK(wire_leader(&client, &leader), WIRE_OK);
     CHECK(leader == 2, 1);
     CHECK(wire_open(&client, "test"), WIRE_OK);

@@ -165,6 +165,7 @@ steps() {
     # Some tests of go-dqlite give a commit 100 ms.
     step go-dqlite 600 alone stage env GO_SUITES=3 GO_APP=0 sh tests/dropin/go.sh
 
+    long_step sqlite-versions 900 builds test-build sh tests/sqlite_versions.sh
     long_step doc-private 300 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps \
         --document-private-items
     long_step oldest-rust 600 builds - sh tests/toolchains.sh oldest

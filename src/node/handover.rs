@@ -10,10 +10,10 @@
 //! Leadership is transferred first, so that clients do not wait for the other steps. Without a successor, a
 //! server keeps its role, because it would not get it back after a restart.
 //!
-//! One of two voters is the exception, because the other one could commit nothing without it. It becomes a
-//! stand-by. From the start of its handover it refuses health checks, so that role management does not give
-//! the vote back before it has stopped. If both stop at the same time, each sees the other as offline, and
-//! both stay voters.
+//! One of two voters is the exception if roles are managed, because the other one could commit nothing
+//! without it. It becomes a stand-by. From the start of its handover it refuses health checks, so that role
+//! management does not give the vote back before it has stopped. If both stop at the same time, each sees the
+//! other as offline, and both stay voters.
 //!
 //! The handover is a task on the client runtime. As long as this server is the leader, it sends its changes
 //! to the Raft thread, and afterwards to the new leader, as a client does.
@@ -121,7 +121,7 @@ impl Handover {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
-        self.settings.disable();
+        let is_managed = self.settings.disable();
         let deadline = Instant::now() + Duration::from_millis(HANDOVER_TIMEOUT_MS);
         let leadership = &self.leadership;
         // A client may have asked for a transfer just before.
@@ -132,18 +132,18 @@ impl Handover {
             Some(own) if own.role == Role::Spare => return Ok(()),
             Some(_) => {}
         }
-        if let Some(partner) = self.partner(&servers) {
+        if let Some(partner) = self.partner(&servers).filter(|_| is_managed) {
             self.records.begin_leaving();
             self.check_partner(partner).await?;
         }
         if !leadership.is_leading() {
-            return self.give_up_role(deadline).await;
+            return self.give_up_role(is_managed, deadline).await;
         }
         let is_other_voter = |server: &Server| server.id != self.id && server.role == Role::Voter;
         if servers.iter().any(is_other_voter) {
             self.check_quorum(&servers).await?;
             self.transfer(None, deadline).await?;
-            let given_up = self.give_up_role(deadline).await;
+            let given_up = self.give_up_role(is_managed, deadline).await;
             return given_up.map_err(|e| format!("leadership was given up, but {e}"));
         }
         let successor = self.promote_successor(&servers, Role::Voter, deadline).await?;
@@ -201,7 +201,7 @@ impl Handover {
 
     /// Promotes another server to the role of this one, and makes this one a spare. This server must be a
     /// follower.
-    async fn give_up_role(&self, deadline: Instant) -> Result<(), String> {
+    async fn give_up_role(&self, is_managed: bool, deadline: Instant) -> Result<(), String> {
         // The configuration that this server knows may be old, because a server gets no log entries as a
         // spare.
         let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
@@ -214,7 +214,7 @@ impl Handover {
                     Ok(successor) => return self.become_spare(successor, deadline).await,
                     Err(kept) => kept,
                 };
-                if self.partner(&servers).is_none() {
+                if !is_managed || self.partner(&servers).is_none() {
                     return Err(kept);
                 }
                 self.records.begin_leaving();
@@ -349,9 +349,20 @@ mod tests {
     use crate::node::testing::Cluster;
     use Role::{Spare, Standby, Voter};
 
+    /// Runs [`hand_over_with`] for a server without role management.
+    async fn hand_over(
+        roles: &[Role],
+        leader: u64,
+        offline: u64,
+        refused: u64,
+    ) -> (Result<(), String>, Vec<String>) {
+        hand_over_with(Arc::default(), roles, leader, offline, refused).await
+    }
+
     /// Runs the handover of server 1, with the parameters of [`Cluster::new`]. Returns the result and the
     /// changes of the cluster.
-    async fn hand_over(
+    async fn hand_over_with(
+        settings: Arc<RoleSettings>,
         roles: &[Role],
         leader: u64,
         offline: u64,
@@ -360,7 +371,7 @@ mod tests {
         let cluster = Cluster::new(roles, leader, offline, refused);
         let handover = Handover {
             id: ServerId(1),
-            settings: Arc::default(),
+            settings,
             leadership: cluster.gateway.resources.leadership.clone(),
             membership: cluster.gateway.membership.clone(),
             orders: cluster.gateway.orders.clone(),
@@ -416,6 +427,13 @@ mod tests {
 
     #[tokio::test]
     async fn one_of_two_voters_gives_up_its_vote_unless_the_other_is_offline() {
+        let (outcome, steps) = hand_over(&[Voter, Voter], 2, 0, 0).await;
+        assert!(outcome.is_err() && steps.is_empty(), "nobody would give the vote back: {steps:?}");
+        let hand_over = |roles, leader, offline, refused| {
+            let settings = Arc::<RoleSettings>::default();
+            settings.enable();
+            hand_over_with(settings, roles, leader, offline, refused)
+        };
         let (outcome, steps) = hand_over(&[Voter, Voter], 1, 0, 0).await;
         assert_eq!(outcome, Ok(()));
         assert_eq!(steps, ["server 2 leads", "server 1: stand-by"]);

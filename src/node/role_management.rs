@@ -40,9 +40,9 @@ impl RoleSettings {
         self.enabled.send_replace(true);
     }
 
-    /// Disables role management, because this server is about to stop.
-    pub fn disable(&self) {
-        self.enabled.send_replace(false);
+    /// Disables role management, because this server is about to stop. Returns whether it was enabled.
+    pub fn disable(&self) -> bool {
+        self.enabled.send_replace(false)
     }
 
     /// Sets the number of voters to aim at.
