@@ -166,6 +166,11 @@ async fn round(seed: u64) {
     if !others_are_down && random.below(2) == 0 {
         writes.go_on().await;
     }
+    // In half of these rounds, the emptied servers have time to found a cluster and to acknowledge writes.
+    if others_are_down && seed % 8 >= 4 {
+        victims.iter().for_each(|&number| machines[number].start());
+        sleep(Duration::from_secs(2)).await;
+    }
     start_in_any_order(&mut machines, &mut random).await;
     writes.go_on().await;
     assert_eq!(whole(&machines, &client).await, ids, "a server has not taken its former place");
