@@ -181,6 +181,15 @@ fn only_the_proxy_of_the_scheme_is_used_and_it_gets_virtual_hosted_addresses() {
     assert_eq!(proxy.count(|request| request.path == "/" && request.header("host") == host), 1);
 }
 
+fn assumed_role(key: &str) -> Answer {
+    let result = format!(
+        "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{key}</AccessKeyId>\
+         <SecretAccessKey>s</SecretAccessKey><SessionToken>token</SessionToken>\
+         <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></R>"
+    );
+    Answer::new(200, result)
+}
+
 /// Returns a mock that is also the services with credentials. Each names its key after itself and a counter.
 fn with_services() -> Mock {
     let (mock, mut count) = (Mock::start(None), 0);
@@ -200,13 +209,10 @@ fn with_services() -> Mock {
             "/latest/meta-data/iam/security-credentials/" if is_allowed => Answer::new(200, "role"),
             "/latest/meta-data/iam/security-credentials/role" if is_allowed => json(key("instance")),
             "/container" => json(key("container")),
-            "/sts/" => Answer::new(200, format!(
-                "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{}</AccessKeyId>\
-                 <SecretAccessKey>s</SecretAccessKey><SessionToken>token</SessionToken>\
-                 <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></R>",
-                key("web"),
-            )),
-            _ if request.header("authorization").contains("=instance1/") => Answer::error(400, "ExpiredToken"),
+            "/sts/" => assumed_role(&key("web")),
+            _ if request.header("authorization").contains("=instance1/") => {
+                Answer::error(400, "ExpiredToken")
+            }
             _ => return None,
         })
     });

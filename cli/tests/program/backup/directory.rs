@@ -246,10 +246,27 @@ fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
 }
 
 #[test]
+fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
+    let scene = Scene::new();
+    let node = with_value(&scene, "node", free_address(), "a");
+    scene.follow(&node, "backup", &[]).after("copied").stop();
+    let steps = [
+        "INSERT INTO t VALUES (zeroblob(50000)); DELETE FROM t; VACUUM",
+        "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT",
+        "CREATE TABLE t AS SELECT 'b' AS v",
+    ];
+    for sql in steps {
+        exec(&node, "app", sql);
+        scene.follow(&node, "backup", &[]).after("continued").stop();
+    }
+    assert_eq!((scene.newest("backup"), scene.run(&["backup", "verify", "backup"]).0), ("b".into(), 0));
+}
+
+#[test]
 fn one_command_follows_all_databases_also_those_that_come_later() {
     let scene = Scene::new();
     let node = with_value(&scene, "node", free_address(), "a");
-    let _without_tables = node.open("empty");
+    exec(&node, "without tables", "CREATE TABLE t (v); DROP TABLE t");
     let mut backup = scene.start(&[], node.address, &["--all", "--continuous", "all"]).after("copied");
     exec(&node, "format", "CREATE TABLE t AS SELECT 'b' AS v");
     backup.says("\"copied\"", 2);

@@ -90,14 +90,14 @@ pub fn acquire(client: Arc<Client>, work: &File, waiting: &dyn Fn(&str)) -> io::
 }
 
 fn keep_renewing(holder: &Weak<Mutex<Holder>>) {
+    let mut pause = PAUSE;
     loop {
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(pause);
         let Some(holder) = holder.upgrade() else { return };
         let mut holder = holder.lock();
         // The next write to the backup repeats a renewal that has failed, and reports the error.
-        if holder.renewed_at.elapsed() >= RENEWAL && matches!(holder.renew(), Err(Failure::Permanent(_))) {
-            return;
-        }
+        let has_failed = holder.renewed_at.elapsed() >= RENEWAL && holder.renew().is_err();
+        pause = if has_failed { RENEWAL / 2 } else { PAUSE };
     }
 }
 
