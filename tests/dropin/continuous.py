@@ -85,7 +85,7 @@ class Bucket:
 
     disturbances = ("backup", "storage", "leader")
 
-    def __init__(self, minio, directory):
+    def __init__(self, minio, directory, network):
         self.location, self.files = "s3://backups/a/test", os.path.join(directory, "s3/backups/a/test")
         os.makedirs(os.path.join(directory, "s3/backups"))
         certificates, self.log = os.path.join(directory, "certificates"), os.path.join(directory, "minio.log")
@@ -95,7 +95,7 @@ class Bucket:
             ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes",
              "-keyout", key, "-out", certificate, "-subj", "/CN=minio", "-addext", "subjectAltName=IP:127.0.0.1",
              "-addext", "basicConstraints=critical,CA:FALSE"], check=True, capture_output=True)
-        address = Loopback().address("s3")
+        address = network.address("s3")
         data = os.path.join(directory, "s3")
         self.command = [minio, "server", "--address", address, "--certs-dir", certificates, data]
         os.environ.update(
@@ -246,8 +246,10 @@ def refuse(program, storage, directory):
 
 def main(directory, program, seconds, restores, seed, minio=None):
     random_numbers = random.Random(int(seed))
-    storage = Bucket(minio, directory) if minio else Directory(directory)
-    with storage, Cluster(directory, threshold=1024, trailing=TRAILING).form([OURS] * 3) as cluster:
+    # One source of ports, because a node could take that of MinIO before MinIO listens.
+    network = Loopback()
+    storage = Bucket(minio, directory, network) if minio else Directory(directory)
+    with storage, Cluster(directory, threshold=1024, trailing=TRAILING, network=network).form([OURS] * 3) as cluster:
         for database in (DATABASE, OTHER):
             cluster.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER PRIMARY KEY, b BLOB)", database)
         if minio:
