@@ -151,7 +151,7 @@ fn main() -> ExitCode {
 
 fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     if matches.subcommand_name().is_none() {
-        return Ok(shell::run(shell::Arguments::from_arg_matches(matches)?));
+        return Ok(shell::run(shell::Arguments::from_arg_matches(matches)?, Command::has_subcommand));
     }
     Ok(printing::judge(match Command::from_arg_matches(matches)? {
         // A node has done its work, whoever has read its output.

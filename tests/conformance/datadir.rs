@@ -84,7 +84,7 @@ fn table_hash(connection: &VfsConnection, table: &str) -> (u64, String) {
         hash.update(b"\n");
         count += 1;
     });
-    (count, format!("{:x}", hash.finalize()))
+    (count, hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect())
 }
 
 fn check_database(name: &str, registry: &Registry, database: &str, expected: &Json) {

@@ -72,7 +72,7 @@ struct Session<'a> {
 }
 
 /// Runs the shell.
-pub fn run(arguments: Arguments) -> Outcome {
+pub fn run(arguments: Arguments, is_command: fn(&str) -> bool) -> Outcome {
     let is_terminal = arguments.sql.is_none() && io::stdin().is_terminal();
     let mut session = match start(&arguments, is_terminal) {
         Ok(session) => session,
@@ -82,7 +82,7 @@ pub fn run(arguments: Arguments) -> Outcome {
         }
     };
     if arguments.sql.is_none() {
-        tell_command(&arguments);
+        tell_command(&arguments, is_command);
     }
     let result = match &arguments.sql {
         // The nodes are stopped then.
@@ -96,15 +96,15 @@ pub fn run(arguments: Arguments) -> Outcome {
     let outcome = result.map_or_else(|failure| report(&failure), |()| Outcome::Good);
     session.runtime.block_on(session.shell.close());
     if arguments.sql.is_some() && outcome != Outcome::Good {
-        tell_command(&arguments);
+        tell_command(&arguments, is_command);
     }
     outcome
 }
 
 /// Says how to call a command if the database has the name of one. `-s` before the name means the shell.
-fn tell_command(arguments: &Arguments) {
+fn tell_command(arguments: &Arguments, is_command: fn(&str) -> bool) {
     let name = &arguments.database;
-    if crate::definition().find_subcommand(name).is_some() {
+    if is_command(name) {
         let command = arguments.cluster.command(name, "...");
         eprintln!("This opens the database {name}. The command with this name is: {command}");
     }
