@@ -305,7 +305,13 @@ static void errors_say_what_happened(void)
     node = start_node(path("errors"), address);
     FAILS(db, dqlite_client_exec(db, "INSERT INTO t (x) VALUES (1)"), DQLITE_CLIENT_NOT_COMMITTED);
     FAILS(db, dqlite_client_exec(db, "INSERT INTO t (x) VALUES (2)"), DQLITE_CLIENT_NOT_COMMITTED);
-    CHECK(dqlite_client_exec(db, "ROLLBACK"), DQLITE_OK);
+    {
+        /* A prepared ROLLBACK ends it, as dqlite_client_exec would. */
+        dqlite_client_stmt *rollback = NULL;
+        CHECK(dqlite_client_prepare(db, "ROLLBACK", &rollback), DQLITE_OK);
+        CHECK(dqlite_client_step(rollback), DQLITE_CLIENT_DONE);
+        dqlite_client_finalize(rollback);
+    }
     CHECK(number(db, "SELECT count(*) FROM t"), 0);
     /* A connection that was closed while it was idle leaves no doubt about the next write. */
     stmt = prepare(db, "INSERT INTO t (x) VALUES (3)");

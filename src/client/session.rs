@@ -203,6 +203,9 @@ impl Session {
         let parameters = match outline.kind {
             // C servers would change the setting already, which then would not be restored.
             Kind::Setting => 0,
+            // They must also end a transaction that is lost, for which there is no server to ask.
+            Kind::Commit | Kind::Rollback if self.connection.is_in_transaction() => 0,
+            Kind::Begin if self.connection.is_transaction_aborted() => 0,
             _ => self.call(interruption, async |call| call.parameters(sql).await)?,
         };
         let parameters = vec![Value::Null; parameters];

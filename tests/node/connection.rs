@@ -177,6 +177,36 @@ fn settings_and_the_row_id_outlive_a_leader_and_other_losses_are_reported() {
 }
 
 #[test]
+fn a_lost_temporary_table_never_lets_a_statement_reach_the_table_that_it_hid() {
+    let library = Library::start(2);
+    let create = "CREATE TEMP TABLE book (a)";
+    let renamed = "CREATE TEMP TABLE other (a); ALTER TABLE other RENAME TO book";
+    for (before, after) in [
+        (renamed, &[][..]),
+        (create, &["BEGIN", create, "ROLLBACK"]),
+        (create, &["BEGIN", "DROP TABLE book", "ROLLBACK"]),
+        (create, &["BEGIN", "SAVEPOINT s", create, "ROLLBACK TO s", "COMMIT"]),
+        (create, &["BEGIN", create, "another leader", "ROLLBACK"]),
+    ] {
+        let mut connection = library.db.connection();
+        for sql in before.split(';') {
+            connection.execute(sql, []).unwrap();
+        }
+        library.change_leader();
+        assert_says(number(&mut connection, "SELECT 1"), "were lost with the connection");
+        for sql in after {
+            match *sql {
+                "another leader" => library.change_leader(),
+                sql => drop(connection.execute(sql, []).unwrap()),
+            }
+        }
+        assert_says(connection.execute("DELETE FROM book", []), "write main.book");
+        connection.execute_batch("CREATE TEMP TABLE book (a); DELETE FROM book; DROP TABLE book").unwrap();
+        assert_eq!(number(&mut connection, "SELECT count(*) FROM book").unwrap(), 3, "{after:?}");
+    }
+}
+
+#[test]
 fn a_dropped_stream_keeps_the_transaction_and_a_dropped_call_frees_its_lock() {
     let library = Library::start(1);
     library.runtime.block_on(async {

@@ -276,7 +276,8 @@ impl<'a> Call<'a> {
         let (deadline, can_commit) = (self.repetition.deadline, self.commits(step));
         self.connect().await?;
         self.connection.memory.check(step)?;
-        if let Verdict::Skip = self.connection.temporary.check(step)? {
+        let is_in_transaction = self.connection.is_in_transaction();
+        if let Verdict::Skip = self.connection.temporary.check(step, is_in_transaction)? {
             return Ok(Pages::default());
         }
         self.connection.is_changed |= step.outline.keeps_state;
@@ -369,7 +370,6 @@ impl<'a> Call<'a> {
         let had_committed = self.has_committed;
         self.has_committed |= can_commit;
         self.connection.memory.note(step, was_open);
-        self.connection.temporary.note(step);
         let is_open = match kind {
             Kind::Begin | Kind::Savepoint => Some(true),
             Kind::Commit | Kind::Rollback => Some(false),
@@ -387,6 +387,8 @@ impl<'a> Call<'a> {
             (Some(false), state) => *state = TransactionState::None,
             (None, _) => {}
         }
+        let is_in_transaction = self.connection.is_in_transaction();
+        self.connection.temporary.note(step, is_in_transaction);
         self.count(step).await;
         if self.connection.temporary.is_outdated() && !self.connection.is_in_transaction() {
             self.connection.temporary.assume_committed();

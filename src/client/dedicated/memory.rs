@@ -1,7 +1,7 @@
 //! State of a connection that the client remembers, to restore it on another socket or to report its loss.
 
 use crate::client::error::{Error, SqlError};
-use crate::client::sql::{Kind, Pragma, created_name, has_unqualified_name};
+use crate::client::sql::{Control, Kind, Outline, Pragma, created_name, has_unqualified_name};
 use crate::client::step::Step;
 use crate::wire::response::ExecResult;
 
@@ -93,6 +93,8 @@ pub(super) struct Temporary {
     hiding: Vec<String>,
     /// Such names whose objects were lost.
     lost: Vec<String>,
+    /// Lost names that the open transaction has created again or dropped. Without a commit they stay lost.
+    uncommitted: Vec<String>,
 }
 
 /// Decision about a statement that may name a lost temporary object.
@@ -115,16 +117,23 @@ impl Temporary {
         self.is_outdated
     }
 
-    /// Notes a statement that has succeeded.
-    pub(super) fn note(&mut self, step: &Step<'_>) {
-        match step.outline.kind {
+    /// Notes a statement that has succeeded, and whether a transaction is open after it.
+    pub(super) fn note(&mut self, step: &Step<'_>, is_in_transaction: bool) {
+        let Outline { kind, control, statements, .. } = step.outline;
+        match kind {
             Kind::CreateTemporary => {
                 self.is_outdated = true;
-                self.lost.retain(|name| !is_created(step, name));
+                self.uncommitted.extend(self.lost.extract_if(.., |name| is_created(step, name)));
             }
             Kind::Attach => self.exists = true,
-            Kind::Drop | Kind::Detach => self.is_outdated |= self.exists,
-            _ => {}
+            // ROLLBACK TO may have undone any of them.
+            Kind::Other if control == Control::Savepoint => self.lost.append(&mut self.uncommitted),
+            // A new or renamed table changes which names are hidden.
+            Kind::Drop | Kind::Detach | Kind::Other => self.is_outdated |= self.exists,
+            _ => self.is_outdated |= self.exists && statements > 1,
+        }
+        if !is_in_transaction && kind != Kind::Rollback {
+            self.uncommitted.clear();
         }
     }
 
@@ -136,6 +145,7 @@ impl Temporary {
     /// Takes over the rows of [`Temporary::OBJECTS`].
     pub(super) fn update(&mut self, objects: Vec<(String, bool)>, has_attached: bool) {
         (self.exists, self.is_outdated) = (has_attached || !objects.is_empty(), false);
+        self.lost.retain(|lost| !objects.iter().any(|(name, _)| name.eq_ignore_ascii_case(lost)));
         self.hiding = objects.into_iter().filter_map(|(name, hides)| hides.then_some(name)).collect();
     }
 
@@ -152,14 +162,18 @@ impl Temporary {
     }
 
     /// Checks that a statement does not reach an object of the database instead of a lost temporary one.
-    pub(super) fn check(&mut self, step: &Step<'_>) -> Result<Verdict, Error> {
+    pub(super) fn check(&mut self, step: &Step<'_>, is_in_transaction: bool) -> Result<Verdict, Error> {
+        if !is_in_transaction {
+            self.lost.append(&mut self.uncommitted);
+        }
         let Some(position) = self.lost.iter().position(|name| has_unqualified_name(step.sql, name)) else {
             return Ok(Verdict::Execute);
         };
         match step.outline.kind {
             Kind::CreateTemporary if is_created(step, &self.lost[position]) => Ok(Verdict::Execute),
             Kind::Drop => {
-                self.lost.remove(position);
+                let name = self.lost.remove(position);
+                self.uncommitted.extend(is_in_transaction.then_some(name));
                 Ok(Verdict::Skip)
             }
             _ => {
