@@ -17,7 +17,7 @@ export CHAOS_SEED=1 CLIENT_SEED=1 CONTINUOUS_SEED=1 COPIES_SEED=1 KILL9_SEED=1 P
 # Settings of the steps that have a short and a long form. The script or test that reads one explains it.
 if [ -n "$ALL" ]; then
     PROFILE=""
-    CRASHES="SESSION_SEEDS=300 CRASH_IMAGES=10000 FAULT_LIVES=2 REPAIR_SEEDS=4"
+    CRASHES="CRASH_IMAGES=10000 FAULT_LIVES=2 REPAIR_SEEDS=4 SESSION_SEEDS=300 COPIES_SEEDS=30 LOST_DISKS_ROUNDS=30"
     SIM_BUILD=sim-build
     # The optimised simulators have these seeds, too.
     SKIPPED="--skip no_seed_breaks_a_promise"
@@ -88,7 +88,8 @@ steps() {
         CARGO_PROFILE_RELEASE_LTO=off sh debian/build.sh
     long_step deb-contents 600 works deb sh tests/packaging/contents.sh
     long_step deb-swap 900 waits deb sh tests/packaging/swap.sh
-    step test 1200 works test-build env $CRASHES "$CARGO" test --no-fail-fast -- $SKIPPED
+    # Tests with nodes wait most of the time, so more of them run than there are processors.
+    step test 1800 works test-build env RUST_TEST_THREADS=4 $CRASHES "$CARGO" test --no-fail-fast -- $SKIPPED
     long_step rust-doc 600 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps
     step clippy 600 builds - "$CARGO" clippy --all-targets -- -D warnings
     # Only this build finds unused code: the tests open the inside of the library.
