@@ -87,7 +87,7 @@ pub use node::Access;
 pub mod data_directory {
     pub use crate::client::files::FileError;
     pub use crate::client::yaml::read_configuration;
-    pub use crate::config::COMPATIBLE_VERSION;
+    pub use crate::config::{BOOTSTRAP_IDS, COMPATIBLE_VERSION};
     pub use crate::net::advertised::{canonical, is_wildcard};
     pub use crate::raft::{Configuration, Index, Role, Server, ServerId, Term};
     pub use crate::store::{

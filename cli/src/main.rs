@@ -188,6 +188,9 @@ fn commands_by_distance(word: &str) -> Vec<(usize, &'static str)> {
 /// Returns the command from which a word differs by one typing error. Plurals such as "backups" are likely
 /// names of databases.
 fn mistyped_command(word: &str) -> Option<&'static str> {
+    if let Some(option) = ["--help", "--version"].into_iter().find(|option| option[2..] == *word) {
+        return Some(option);
+    }
     let (distance, name) = *commands_by_distance(word).first()?;
     (distance == 1 && word.strip_suffix('s') != Some(name)).then_some(name)
 }

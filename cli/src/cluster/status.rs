@@ -244,8 +244,8 @@ fn differences(found: &[Server], expected: &[Server]) -> String {
 }
 
 /// Advice for a node whose server was removed.
-pub const REMOVED: &str =
-    "Stop its node. To let it join again, rename its directory and start it with a new one.";
+pub const REMOVED: &str = "Stop its node. To let it join again, rename its directory, and start it with \
+    a new one and the other servers in --cluster or --join. Without them it may found a second cluster.";
 
 /// Says to which cluster a server belongs.
 pub fn belongs_to(view: &ServerView) -> String {

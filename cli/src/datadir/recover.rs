@@ -4,7 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use dqlite::data_directory::identity::mark_recovered;
-use dqlite::data_directory::{AutoRecovery, Contents, Directory, Inspection, Recovered, read_configuration};
+use dqlite::data_directory::{
+    AutoRecovery, BOOTSTRAP_IDS, Contents, Directory, Inspection, Recovered, read_configuration,
+};
 use dqlite::data_directory::{Configuration, Index, Role, Server, ServerId, Term};
 use serde::Serialize;
 
@@ -120,6 +122,13 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
+/// Whether two lists have a server in common. The founders of all clusters have the same id.
+fn are_related(one: &Configuration, other: &Configuration) -> bool {
+    let is_same =
+        |a: &Server, b: &Server| a.address == b.address || a.id == b.id && !BOOTSTRAP_IDS.contains(&a.id.0);
+    one.servers.iter().any(|a| other.servers.iter().any(|b| is_same(a, b)))
+}
+
 /// Returns the directory to keep. Among equally new ones, prefers that of a server which stays.
 fn choose<'a>(
     candidates: &'a [Candidate],
@@ -137,6 +146,18 @@ fn choose<'a>(
     }
     let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
     let best = best.ok_or("none of the directories holds any data")?;
+    let is_foreign = |other: &&Candidate| {
+        best.configuration().zip(other.configuration()).is_some_and(|(one, other)| !are_related(one, other))
+    };
+    if let Some(other) = candidates.iter().find(is_foreign) {
+        return Err(format!(
+            "{} and {} belong to different clusters: their lists have no server in common. Name only the \
+             directories of one cluster; '{} check DIR' shows the servers of each",
+            best.directory.display(),
+            other.directory.display(),
+            crate::output::program_name()
+        ));
+    }
     let Some(wanted) = wanted else { return Ok(best) };
     match candidates.iter().find(|candidate| real(&candidate.directory) == real(wanted)) {
         None => Err("the directory of --keep is not one of those after --from".into()),

@@ -45,6 +45,7 @@ fn a_mistyped_command_gets_a_suggestion_and_a_database_may_still_have_its_name()
     let servers = [("DQLITE_SERVERS", address.as_str())];
     for (variables, arguments, meant) in [
         (&servers[..], &["statsu"][..], "status"),
+        (&servers, &["help"], "--help"),
         (&[], &["Status"], "status"),
         (&[], &["bakup", "-s", &address, "app", "copy.db"], "backup"),
         (&[], &["serv", "--dir", "d"], "serve"),

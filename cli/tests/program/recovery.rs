@@ -257,6 +257,29 @@ fn a_list_with_a_mistake_changes_nothing() {
 }
 
 #[test]
+fn directories_of_two_clusters_are_refused_whichever_has_the_newer_log() {
+    let (ours, theirs) = (directory(2), tempfile::tempdir().unwrap());
+    let mut locked = dqlite::internals::store::Directory::open(theirs.path()).unwrap().lock().unwrap();
+    locked.bootstrap(&crate::configuration(&[7])).unwrap();
+    for _ in 0..3 {
+        locked.recover(&crate::configuration(&[7, 8]), dqlite::internals::store::AutoRecovery::On).unwrap();
+    }
+    drop(locked);
+    let before = [image(ours.path()), image(theirs.path())];
+    let done = run(&[
+        "recover",
+        "--from",
+        &shown(&ours),
+        "--from",
+        &shown(&theirs),
+        "--server=2@10.0.0.2:1",
+        "--yes",
+    ]);
+    assert!(code(&done) == 1 && text(&done).contains("no server in common"), "{}", text(&done));
+    assert_eq!([image(ours.path()), image(theirs.path())], before);
+}
+
+#[test]
 fn the_plan_counts_each_voter_once_and_warns_of_voters_without_a_directory() {
     let directories = [2, 2, 9].map(|id| {
         let dir = directory(2);

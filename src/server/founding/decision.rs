@@ -92,6 +92,12 @@ impl Knowledge<'_> {
         })
     }
 
+    /// Whether this server itself has answered at an address that is another spelling of its own.
+    fn is_own(&self, address: &str) -> bool {
+        let is_own = |other: &Waiting| other.nonce == self.own.nonce && address != self.own.address;
+        matches!(self.answers.get(address), Some(Answer::Waits(other)) if is_own(other))
+    }
+
     fn id_in(&self, servers: &[Server]) -> Option<u64> {
         servers.iter().find(|server| server.address == self.own.address).map(|server| server.id)
     }
@@ -125,6 +131,14 @@ impl Knowledge<'_> {
                  {running}' says what is missing"
             ));
         };
+        if let Some(former) = servers.iter().find(|server| self.is_own(&server.address)) {
+            // Joining would leave the former self behind as a voter that never votes.
+            return Step::Wait(format!(
+                "the cluster knows this server as {0}, not as {1}: start it with the address {0}, or remove \
+                 that server from the cluster first",
+                former.address, self.own.address
+            ));
+        }
         match self.clusters().find(|(_, others, _)| !is_same_cluster(servers, others)) {
             Some((other, ..)) => Step::Wait(format!(
                 "{leader} and {other} belong to two clusters: stop the server that is in the wrong one"

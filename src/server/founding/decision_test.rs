@@ -118,3 +118,11 @@ fn a_server_does_not_take_the_place_of_one_that_runs() {
     let double = Answer::Waits(Waiting { nonce: 1, ..waiting("a", &[]) });
     assert_waits(step(&waiting("a", &[]), &[("b", double)]), "another server answers");
 }
+
+#[test]
+fn a_server_that_the_cluster_knows_by_another_spelling_does_not_join_beside_its_former_self() {
+    let own = waiting("localhost:1", &[]);
+    let cluster = runs(&[(7, "127.0.0.1:1"), (8, "b")], Some("b"));
+    let step = step(&own, &[("127.0.0.1:1", Answer::Waits(own.clone())), ("b", cluster)]);
+    assert_waits(step, "start it with the address 127.0.0.1:1");
+}
