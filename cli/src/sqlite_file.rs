@@ -18,8 +18,9 @@ pub enum Verdict {
 }
 
 /// Checks a whole file. The quick check does not compare indexes with their tables. Returns the problems of a
-/// damaged file.
+/// damaged file. A row that violates a CHECK is no damage: SQLite stores it on request.
 pub fn check(db: &Connection, is_quick: bool) -> Result<Verdict, String> {
+    db.execute_batch("PRAGMA ignore_check_constraints = ON").map_err(|error| error.to_string())?;
     let kind = if is_quick { "quick_check" } else { "integrity_check" };
     let checked = match problems(db, kind) {
         Err(error) if error.to_string().contains("no such collation sequence") => {

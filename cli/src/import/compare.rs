@@ -6,6 +6,7 @@ use dqlite::Transaction;
 use rusqlite::types::{ToSqlOutput, ValueRef};
 use rusqlite::{Connection, params_from_iter};
 
+use super::existing::{self, RowIds};
 use super::fingerprint::{Fingerprint, row_hash};
 use super::reading::{self, each_row, one};
 use super::schema::{COLUMNS_MAX, Column, HEADER, Object, key};
@@ -89,10 +90,11 @@ pub async fn presence(
     if !one::<bool>(reader, &sql, &[]).await? {
         return Ok(vec![false; source.fingerprint(table)?.rows as usize]);
     }
-    let mut hashes = stored_hashes(source, table, &reading::columns(reader, &table.name).await?)?;
+    let with_rowid = table.is_virtual() && existing::row_ids(reader, table).await? == RowIds::Key;
+    let mut hashes = stored_hashes(source, table, with_rowid, &reading::columns(reader, &table.name).await?)?;
     hashes.sort_unstable();
     let mut is_present = vec![false; hashes.len()];
-    each_row(reader, &table.name, &table.column_names(false), "", |row| {
+    each_row(reader, &table.name, &table.column_names(with_rowid), "", |row| {
         let found = row_hash(row).to_le_bytes();
         // Equal rows are marked in their order, so that the marked ones come first.
         let next = hashes.partition_point(|(hash, at)| *hash < found || *hash == found && is_present[*at]);
@@ -110,6 +112,7 @@ pub async fn presence(
 fn stored_hashes(
     source: &Source,
     table: &Table,
+    with_rowid: bool,
     existing: &[Column],
 ) -> Result<Vec<([u8; 16], usize)>, Failure> {
     let other_type = |column: &Column| {
@@ -118,7 +121,8 @@ fn stored_hashes(
         let is_neutral = ["", "any", &key(&column.declared_type)].contains(&&*key(declared));
         (!is_neutral).then(|| identifier(declared))
     };
-    let types: Vec<Option<String>> = table.columns.iter().map(other_type).collect();
+    let types: Vec<Option<String>> =
+        with_rowid.then_some(None).into_iter().chain(table.columns.iter().map(other_type)).collect();
     let columns =
         types.iter().enumerate().map(|(at, name)| format!("c{at} {}", name.as_deref().unwrap_or("")));
     let scratch = Connection::open_in_memory().map_err(unreadable)?;
@@ -129,7 +133,7 @@ fn stored_hashes(
         prepare(&format!("INSERT INTO converted VALUES ({})", vec!["?"; types.len()].join(",")))?;
     let (mut select, mut delete) = (prepare("SELECT * FROM converted")?, prepare("DELETE FROM converted")?);
     let (converts, mut hashes) = (types.iter().any(Option::is_some), Vec::new());
-    source.each_row(table, false, |row| {
+    source.each_row(table, with_rowid, |row| {
         let hash = if converts {
             delete.execute([])?;
             insert.execute(params_from_iter(row.iter().map(|value| ToSqlOutput::Borrowed(*value))))?;

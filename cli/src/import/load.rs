@@ -4,14 +4,19 @@
 //! A load that was interrupted continues by its [`Plan`]. One that has ended leaves nothing but its rows, so
 //! a repeated one is recognised by them: no row of the file is added to a table that has an equal one.
 
+use std::borrow::Cow;
+use std::cell::Cell;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
 use dqlite::{Database, Error, Transaction, params};
+use rusqlite::ffi;
 use serde::Serialize;
 
+use super::existing::{self, RowIds};
+use super::full_text::{self, Changes};
 use super::plan::{self, Plan, Step};
 use super::rows::{Batch, CONSTRAINT, Inserter};
 use super::schema::{VirtualRows, key};
@@ -36,7 +41,8 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 /// This is not atomic: the rows are committed in many short transactions. Other clients see them appear, and
 /// other writers never wait for long. Tables that do not exist are created. Existing tables keep their rows
 /// and get those of the file in addition; they must have all columns of the file. If loaded rows violate a
-/// foreign key, the command says so, and the exit code is 1.
+/// foreign key, the command says so. The exit code is then 1, unless the database is only a copy of the file:
+/// it was empty, or has no other tables and has got no row.
 ///
 /// At the end, the schema and all rows are read back and compared with the file. The exit code is 1 if they
 /// differ, also if another client has changed a new table or a loaded row meanwhile.
@@ -144,6 +150,17 @@ struct Pace {
     shortest: Duration,
 }
 
+/// Way of the rows into one table.
+struct Route<'a> {
+    table: &'a Table,
+    inserter: Inserter,
+    row_ids: RowIds,
+    /// Whether rows are taken that violate a CHECK, as a new table does: it is a copy of that in the file.
+    ignores_checks: bool,
+    /// Whether rows have got other row ids than in the file.
+    is_renumbered: Cell<bool>,
+}
+
 /// Result of the comparison of the loaded rows with the file.
 #[derive(Default)]
 struct Compared {
@@ -163,6 +180,7 @@ impl Load {
             .into());
         }
         let identity = source.identity()?;
+        repeat(async |_| self.read(async |reader| self.check_nulls(reader).await).await).await?;
         if self.conflicts == Conflicts::Stop && !self.duplicates {
             repeat(async |_| self.read(async |reader| self.check_overlap(reader).await).await).await?;
         }
@@ -172,7 +190,12 @@ impl Load {
         let mut loaded = Loaded { database: self.db.name().into(), file, ..Loaded::default() };
         for table in &source.tables {
             if let Some(step) = plan.step(table) {
-                loaded.skipped += self.add_rows(&plan, table, step, &mut pace).await?;
+                let route = self.route(table, step).await?;
+                loaded.skipped += self.add_rows(&plan, &route, step, &mut pace).await?;
+                if route.is_renumbered.get() && source.tables.iter().any(Table::is_virtual) {
+                    let text = "have other row ids than in the file: check what refers to them";
+                    loaded.notes.push(format!("Loaded rows of {} {text}", table.name));
+                }
             }
         }
         drop(pace);
@@ -180,15 +203,21 @@ impl Load {
         // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
         let compared =
             repeat(async |_| self.read(async |reader| self.compare(reader, &plan).await).await).await?;
+        let is_copy =
+            repeat(async |_| self.read(async |reader| self.is_copy(reader, &plan).await).await).await?;
         let checked = self.check_references(&plan).await;
-        repeat(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
+        let stale = repeat(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
         if !compared.differences.is_empty() {
             let differences = compare::listed(&compared.differences);
-            let text = "A trigger, a constraint or another client has changed rows";
+            let text = "A trigger, a constraint or another client has changed rows. A repeated load \
+                        would add the changed rows again";
             return Err(format!(
                 "the load has ended, but the database differs from the file: {differences}. {text}"
             )
             .into());
+        }
+        if !stale.is_empty() {
+            return Err(format!("the rows were loaded, but {}", compare::listed(&stale)).into());
         }
         for table in source.user_tables() {
             loaded.tables += 1;
@@ -197,7 +226,32 @@ impl Load {
             }
         }
         loaded.skipped += compared.conflicts;
-        checked.map(|()| Loaded { notes: compared.notes, ..loaded })
+        loaded.notes.extend(compared.notes);
+        match checked {
+            Err(Failure::Text(text)) if is_copy => loaded.notes.push(format!("As in the file: {text}")),
+            checked => checked.map_err(|failure| format!("the rows were loaded, but {failure}"))?,
+        }
+        Ok(loaded)
+    }
+
+    /// Whether the database is only a copy of the file: it was empty, or the load is a repetition.
+    async fn is_copy(&self, reader: &mut Transaction, plan: &Plan) -> Result<bool, Failure> {
+        let known = plan::names(&self.source.objects);
+        let is_known =
+            |name: &String| name == plan::TABLE || name.starts_with("sqlite_") || known.contains(name);
+        Ok(plan.was_empty
+            || Plan::filled(reader).await?.is_empty()
+                && plan::names(&reading::objects(reader).await?).iter().all(is_known))
+    }
+
+    /// Refuses a file with NULL where an existing table cannot store it.
+    async fn check_nulls(&self, reader: &mut Transaction) -> Result<(), Failure> {
+        let names = plan::names(&reading::objects(reader).await?);
+        let tables = self.source.tables.iter().filter(|table| table.kind == Kind::Ordinary);
+        for table in tables.filter(|table| names.contains(&key(&table.name))) {
+            existing::check_nulls(reader, &self.source, table, self.conflicts == Conflicts::Skip).await?;
+        }
+        Ok(())
     }
 
     /// Does some work in a transaction that keeps no writer waiting.
@@ -242,31 +296,48 @@ impl Load {
     /// Creates the missing tables and a plan, or reads the plan of an earlier run.
     async fn prepare(&self, identity: &str, path: &Path) -> Result<Plan, Failure> {
         let mut transaction = begin(&self.db).await?;
-        if plan::names(&reading::objects(&mut transaction).await?).contains(plan::TABLE) {
-            let plan = Plan::read(&mut transaction, identity, path).await;
-            transaction.rollback().await;
-            return plan;
+        let existing = plan::names(&reading::objects(&mut transaction).await?);
+        if existing.contains(plan::TABLE) {
+            let mut plan = Plan::read(&mut transaction, identity, path).await?;
+            plan.replace_dropped(&mut transaction, &self.source, &existing).await?;
+            transaction.commit().await?;
+            return Ok(plan);
         }
         let plan = Plan::create(&mut transaction, &self.source, identity, self.duplicates).await?;
         transaction.commit().await?;
         Ok(plan)
     }
 
+    /// Decides how a table gets its rows.
+    async fn route<'a>(&self, table: &'a Table, step: Step) -> Result<Route<'a>, Failure> {
+        let find = async |reader: &mut Transaction| existing::row_ids(reader, table).await;
+        let row_ids =
+            if step.is_new { RowIds::Key } else { repeat(async |_| self.read(&find).await).await? };
+        let inserter = match row_ids {
+            RowIds::Kept | RowIds::Key if self.conflicts == Conflicts::Skip && !step.is_new => {
+                Inserter::of_free_row_ids(table)
+            }
+            _ => Inserter::new(self.conflicts.verb(), table, row_ids != RowIds::Omitted),
+        };
+        let ignores_checks = step.is_new && key(&table.sql).contains("check");
+        Ok(Route { table, inserter, row_ids, ignores_checks, is_renumbered: Cell::new(false) })
+    }
+
     /// Adds the remaining rows of a table. Returns the number of those for which it has an equal one.
     async fn add_rows(
         &self,
         plan: &Plan,
-        table: &Table,
+        route: &Route<'_>,
         step: Step,
         pace: &mut Pace,
     ) -> Result<u64, Failure> {
+        let Route { table, inserter, row_ids, .. } = route;
         let mut presence = Vec::new();
         if !step.is_new && !plan.duplicates && !self.duplicates {
             let find = async |reader: &mut Transaction| compare::presence(reader, &self.source, table).await;
             presence = repeat(async |_| self.read(&find).await).await?;
         }
-        let inserter = Inserter::new(self.conflicts.verb(), table, step.is_new);
-        let mut statement = self.source.rows(table, step.is_new, step.rows)?;
+        let mut statement = self.source.rows(table, *row_ids != RowIds::Omitted, step.rows)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
         let (mut next, mut size) = (step.rows, BATCH_SIZES.0);
         loop {
@@ -280,8 +351,7 @@ impl Load {
                 return Ok(count(presence.get(step.rows as usize..).unwrap_or_default(), true));
             }
             let rows = done as i64..next as i64;
-            let insert =
-                async |may_be_done| self.insert(plan, table, &inserter, &batch, &rows, may_be_done).await;
+            let insert = async |may_be_done| self.insert(plan, route, &batch, &rows, may_be_done).await;
             if let Some(held) = repeat(insert).await? {
                 pace.shortest = pace.shortest.min(held);
                 size = next_size(batch.size, held - pace.shortest);
@@ -296,14 +366,13 @@ impl Load {
     async fn insert(
         &self,
         plan: &Plan,
-        table: &Table,
-        inserter: &Inserter,
+        route: &Route<'_>,
         batch: &Batch,
         rows: &Range<i64>,
         may_be_done: bool,
     ) -> Result<Option<Duration>, Failure> {
         let mut transaction = begin(&self.db).await?;
-        let (begun, name) = (Instant::now(), &table.name);
+        let (begun, name) = (Instant::now(), &route.table.name);
         let sql = "UPDATE dqlite_load SET rows = ? WHERE file = ? AND name = ? AND rows = ?";
         let noted = transaction.execute(sql, params![rows.end, plan.file, name, rows.start]).await?;
         if noted.rows_affected == 0 {
@@ -315,20 +384,15 @@ impl Load {
             }
             return Err(Failure::Text("the same file is loaded by another command at this time".into()));
         }
-        if let Err(error) = inserter.insert(&mut transaction, batch).await {
+        if let Err(error) = route.insert(&mut transaction, batch).await {
             transaction.rollback().await;
             return Err(match error {
                 Failure::Client(Error::Sql(refusal)) => Failure::Text(format!(
-                    "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. Run the \
-                     command again{}",
+                    "{name}, between rows {} and {} of the file: {}. Earlier rows were loaded. {}",
                     rows.start + 1,
                     rows.end,
                     refusal.message,
-                    if refusal.code & 0xff == CONSTRAINT {
-                        " with --conflicts skip or replace"
-                    } else {
-                        " to continue"
-                    }
+                    remedy(refusal.code)
                 )),
                 failure => failure,
             });
@@ -343,6 +407,8 @@ impl Load {
         for table in &source.tables {
             match plan.step(table) {
                 None => {}
+                // Its rows are those of its content, which is compared itself.
+                Some(_) if table.kind == Kind::Virtual(VirtualRows::Indexed) && !plan.was_empty => {}
                 Some(Step { is_new: true, .. }) => {
                     let difference = compare::rows(reader, source, table).await;
                     compared
@@ -378,21 +444,14 @@ impl Load {
     }
 
     /// Checks the foreign keys of all loaded rows. This is done last, because a row may refer to a row that
-    /// is loaded later. A database that was empty is not checked: it is a copy of the file, with any
-    /// violations that the file has.
+    /// is loaded later.
     async fn check_references(&self, plan: &Plan) -> Result<(), Failure> {
-        if plan.was_empty {
-            return Ok(());
-        }
         let mut missing = Vec::new();
         for Table { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
             let sql = "SELECT parent, count(*) FROM pragma_foreign_key_check(?) GROUP BY parent";
             let found: Result<Vec<(String, i64)>, _> = self.db.query_as(sql, params![name]).await;
             let found = found.map_err(|error| {
-                format!(
-                    "the rows were loaded, but not the foreign keys of {name} checked: {}",
-                    explain(&error)
-                )
+                format!("the foreign keys of {name} cannot be checked: {}", explain(&error))
             })?;
             let tell = |(parent, rows)| format!("{rows} rows of {name} refer to missing rows of {parent}");
             missing.extend(found.into_iter().map(tell));
@@ -401,18 +460,20 @@ impl Load {
             return Ok(());
         }
         let missing = missing.join(", ");
-        Err(format!("the rows were loaded, but {missing}. To list them: PRAGMA foreign_key_check").into())
+        Err(format!("{missing}. To list them: PRAGMA foreign_key_check").into())
     }
 
-    /// Creates what needs no rows, compares the schema with that of the file, and removes the plan.
-    async fn finish(&self, plan: &Plan, may_be_done: bool) -> Result<(), Failure> {
+    /// Creates what needs no rows, compares the schema with that of the file, and removes the plan. Returns
+    /// a sentence for each full-text index that cannot be brought up to date.
+    async fn finish(&self, plan: &Plan, may_be_done: bool) -> Result<Vec<String>, Failure> {
         let (source, method) = (&self.source, plan.method(&self.source));
         let mut transaction = begin(&self.db).await?;
         let existing = plan::names(&reading::objects(&mut transaction).await?);
         if may_be_done && !existing.contains(plan::TABLE) {
             transaction.rollback().await;
-            return Ok(());
+            return Ok(Vec::new());
         }
+        let filled = Plan::filled(&mut transaction).await?;
         transaction.execute("DROP TABLE dqlite_load", params![]).await?;
         let is_new = |name: &str| plan.is_new(name, &existing);
         let remaining =
@@ -433,7 +494,44 @@ impl Load {
             )
             .into());
         }
-        Ok(transaction.commit().await?)
+        let shares_tables = source.user_tables().any(|table| !is_new(&table.name));
+        let changes = Changes { is_new: &is_new, filled: &filled, shares_tables };
+        let stale = full_text::rebuild(&mut transaction, &found, &changes).await?;
+        transaction.commit().await?;
+        Ok(stale)
+    }
+}
+
+impl Route<'_> {
+    async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
+        let batch = match self.row_ids {
+            RowIds::KeptIfFree => batch.fitted(transaction, self.table).await?,
+            _ => Cow::Borrowed(batch),
+        };
+        self.is_renumbered.set(self.is_renumbered.get() || matches!(batch, Cow::Owned(_)));
+        if !self.ignores_checks {
+            return self.inserter.insert(transaction, &batch).await;
+        }
+        transaction.execute_batch("PRAGMA ignore_check_constraints = ON").await?;
+        let inserted = self.inserter.insert(transaction, &batch).await;
+        let restored = transaction.execute_batch("PRAGMA ignore_check_constraints = OFF").await;
+        inserted.and(restored.map_err(Failure::from))
+    }
+}
+
+/// Returns the advice for rows that SQLite has refused with this extended code.
+fn remedy(code: i32) -> &'static str {
+    match code {
+        ffi::SQLITE_CONSTRAINT_CHECK | ffi::SQLITE_CONSTRAINT_NOTNULL => {
+            "To leave such rows out, run the command again with --conflicts skip. To keep them, load the \
+             file into a new database"
+        }
+        CONSTRAINT
+        | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
+        | ffi::SQLITE_CONSTRAINT_UNIQUE
+        | ffi::SQLITE_CONSTRAINT_ROWID
+        | ffi::SQLITE_CONSTRAINT_VTAB => "Run the command again with --conflicts skip or replace",
+        _ => "Remove the cause and run the command again to continue, or load the file into a new database",
     }
 }
 

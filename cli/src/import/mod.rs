@@ -4,7 +4,9 @@
 //! compared with the file.
 
 mod compare;
+mod existing;
 mod fingerprint;
+mod full_text;
 pub mod load;
 mod plan;
 pub mod reading;
@@ -13,3 +15,4 @@ pub mod rows;
 pub mod schema;
 pub mod source;
 mod target;
+mod tokens;

@@ -159,6 +159,43 @@ impl Plan {
         Ok(plan)
     }
 
+    /// Creates the tables again that were dropped since an earlier run, and lets their rows begin anew.
+    pub async fn replace_dropped(
+        &mut self,
+        transaction: &mut Transaction,
+        source: &Source,
+        existing: &HashSet<String>,
+    ) -> Result<(), Failure> {
+        let method = self.method(source);
+        for table in source.tables.iter().filter(|table| !existing.contains(&key(&table.name))) {
+            let name = key(&table.name);
+            let Some(step) = self.steps.get_mut(&name) else { continue };
+            if !method.creates(table) {
+                return Err(format!(
+                    "the load cannot continue, because the virtual table {} was dropped. Load the file into \
+                     a new database",
+                    table.name
+                )
+                .into());
+            }
+            target::create(transaction, source, table).await?;
+            let indexes =
+                source.objects.iter().filter(|object| object.kind == "index" && key(&object.table) == name);
+            target::create_objects(transaction, indexes, method).await?;
+            let sql = "UPDATE dqlite_load SET is_new = 1, rows = 0 WHERE name = ?";
+            transaction.execute(sql, params![table.name]).await?;
+            *step = Step { is_new: true, rows: 0 };
+        }
+        Ok(())
+    }
+
+    /// Returns the [`key`]s of the tables to which this run or an earlier one has sent rows.
+    pub async fn filled(transaction: &mut Transaction) -> Result<HashSet<String>, Error> {
+        let sql = "SELECT name FROM dqlite_load WHERE rows > 0 AND name <> ?";
+        let names: Vec<String> = transaction.query_as(sql, params![DATABASE]).await?;
+        Ok(names.iter().map(|name| key(name)).collect())
+    }
+
     /// Returns the step of a table, if rows are inserted into it.
     pub fn step(&self, table: &Table) -> Option<Step> {
         self.steps

@@ -49,7 +49,7 @@ pub struct Arguments {
     file: PathBuf,
     #[command(flatten)]
     moment: Moment,
-    /// Replace a database with tables, or with --at or --index an existing file, without a question.
+    /// Replace a database with tables or views, or with --at or --index an existing file, without a question.
     #[arg(long)]
     yes: bool,
     /// Print the result as JSON.
@@ -107,16 +107,24 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
             file.display()
         ));
     }
-    let db = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build().database(database);
+    // The rows are copied as they are, also those that were stored in spite of a constraint.
+    let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
+    let db = cluster.builder()?.setup(setup).build().database(database);
     let runtime = runtime()?;
-    let sql = "SELECT count(*) FROM sqlite_master WHERE type = 'table'";
-    let tables: Vec<u64> = runtime.block_on(db.query_as(sql, params![])).map_err(|error| explain(&error))?;
-    if tables[0] > 0 && source.objects.is_empty() {
+    let sql = "SELECT type FROM sqlite_master WHERE type IN ('table', 'view')";
+    let kinds: Vec<String> =
+        runtime.block_on(db.query_as(sql, params![])).map_err(|error| explain(&error))?;
+    if !kinds.is_empty() && source.objects.is_empty() {
         // A copy that lacks its write-ahead log can look like this.
         return Err(format!("{}: the file has no tables, and would only empty {database}", file.display()));
     }
-    let question = format!("All content of {database} will be replaced, {}.", counted(tables[0], "table"));
-    if tables[0] > 0 && !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
+    let counts = ["table", "view"].into_iter().filter_map(|kind| {
+        let count = kinds.iter().filter(|other| *other == kind).count() as u64;
+        (count > 0).then(|| counted(count, kind))
+    });
+    let question =
+        format!("All content of {database} will be replaced, {}.", counts.collect::<Vec<_>>().join(" and "));
+    if !kinds.is_empty() && !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
         return Ok(None);
     }
     let mut attempt = 1;

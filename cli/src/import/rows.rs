@@ -1,11 +1,13 @@
 //! Rows on their way into a cluster: many in one statement, so that they do not take a round trip each.
 
+use std::borrow::Cow;
 use std::ops::Range;
 
 use dqlite::{Error, Transaction, Value};
 use rusqlite::types::ValueRef;
 
 use crate::failure::Failure;
+use crate::import::reading::one;
 use crate::import::source::Table;
 use crate::quoting::identifier;
 
@@ -17,7 +19,7 @@ const MANY_PARAMETERS: usize = 4096;
 pub const CONSTRAINT: i32 = 19;
 
 /// Rows of a table.
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub struct Batch {
     values: Vec<Value>,
     /// Positions in `values` of texts that are sent as blobs.
@@ -46,6 +48,25 @@ impl Batch {
                     (0..columns).map(|column| row.get_ref(column)).collect::<Result<_, _>>()?;
                 batch.push(values.into_iter().map(to_value));
             }
+        }
+        Ok(batch)
+    }
+
+    /// Returns these rows, which begin with ascending row ids, as `table` can take them beside its own: with
+    /// NULL for the row ids, so that SQLite chooses them, unless all are above those that it has.
+    pub async fn fitted(
+        &self,
+        transaction: &mut Transaction,
+        table: &Table,
+    ) -> Result<Cow<'_, Batch>, Error> {
+        let (Some(rowid), Some(first)) = (table.rowid, self.values.get(..1)) else {
+            return Ok(Cow::Borrowed(self));
+        };
+        let sql = format!("SELECT EXISTS (SELECT 1 FROM {} WHERE {rowid} >= ?)", identifier(&table.name));
+        let mut batch = Cow::Borrowed(self);
+        if one(transaction, &sql, first).await? {
+            let columns = self.values.len() / self.count;
+            batch.to_mut().values.iter_mut().step_by(columns).for_each(|id| *id = Value::Null);
         }
         Ok(batch)
     }
@@ -97,6 +118,8 @@ async fn parameters_max(transaction: &mut Transaction) -> Result<usize, Error> {
 pub struct Inserter {
     /// Statement up to the values.
     head: String,
+    /// Statement behind the values.
+    tail: String,
     /// Number of values in each row.
     pub columns: usize,
     table: String,
@@ -108,7 +131,17 @@ impl Inserter {
         let names = table.column_names(with_rowid);
         let head = format!("{verb} INTO {}({}) VALUES", identifier(&table.name), names.join(","));
         let columns = names.len();
-        Inserter { head, columns, table: table.name.clone() }
+        Inserter { head, tail: String::new(), columns, table: table.name.clone() }
+    }
+
+    /// Returns a writer that leaves out the rows whose row id is taken. FTS5 of SQLite 3.40 fails for them in
+    /// spite of OR IGNORE.
+    pub fn of_free_row_ids(table: &Table) -> Inserter {
+        let (names, name) = (table.column_names(true), identifier(&table.name));
+        let head = format!("INSERT OR IGNORE INTO {name}({}) SELECT * FROM (VALUES", names.join(","));
+        let tail =
+            format!(") AS v WHERE NOT EXISTS (SELECT 1 FROM {name} AS t WHERE t.{} = v.column1)", names[0]);
+        Inserter { head, tail, columns: names.len(), table: table.name.clone() }
     }
 
     /// Inserts all rows.
@@ -162,6 +195,7 @@ impl Inserter {
             }
             sql.push(')');
         }
+        sql.push_str(&self.tail);
         let values = &batch.values[rows.start * self.columns..rows.end * self.columns];
         transaction.execute(&sql, values).await.map(drop)
     }

@@ -343,3 +343,123 @@ fn a_client_that_may_not_write_the_schema_gets_virtual_tables_from_their_rows() 
     site.file("file", "CREATE VIRTUAL TABLE bare USING fts5 (a, content = '')");
     assert_says(&site.bring("restore", &["restore", "file"], 1), "bare can only be copied as it is");
 }
+
+#[test]
+fn a_load_into_an_existing_schema_keeps_row_ids() {
+    let site = Site::new();
+    let schema =
+        "CREATE TABLE t (a); CREATE VIRTUAL TABLE f USING fts5 (a); CREATE VIRTUAL TABLE g USING fts4 (a);";
+    let each = |sql: &str| ["t", "f", "g"].map(|name| sql.replace('#', name)).concat();
+    site.file("file", &(schema.to_owned() + &each("INSERT INTO # (rowid, a) VALUES (2, 'x'), (3, 'y');")));
+    let rows = |database| site.shell(database, &each("SELECT group_concat(rowid || a) FROM #;"));
+    site.shell("empty", schema);
+    for _ in 0..2 {
+        site.bring("load", &["empty", "file"], 0);
+        assert_eq!(rows("empty"), "2x,3y\n".repeat(3));
+    }
+    site.shell("used", &(schema.to_owned() + &each("INSERT INTO # (rowid, a) VALUES (3, 'old');")));
+    assert_says(&site.bring("load", &["used", "file"], 1), "--conflicts skip or replace");
+    site.bring("load", &["used", "file", "--conflicts", "skip"], 0);
+    assert_eq!(rows("used"), "3old,4x,5y\n2x,3old\n2x,3old\n");
+    site.bring("load", &["used", "file", "--conflicts", "replace"], 0);
+    assert_eq!(rows("used"), "3old,4x,5y\n2x,3y\n2x,3y\n");
+    site.shell(
+        "fed",
+        &format!("{schema} CREATE TRIGGER r AFTER INSERT ON t BEGIN INSERT INTO f VALUES (new.a); END"),
+    );
+    site.bring("load", &["fed", "file"], 0);
+    assert_eq!(rows("fed"), "2x,3y\n1x,2y\n2x,3y\n");
+}
+
+#[test]
+fn an_index_of_another_table_finds_the_right_rows_after_a_load() {
+    let site = Site::new();
+    let (table, other) = ("CREATE TABLE docs (x);", "INSERT INTO docs VALUES ('pear');");
+    let trigger = "CREATE TRIGGER r AFTER INSERT ON docs
+                   BEGIN INSERT INTO f (rowid, x) VALUES (new.rowid, new.x); END;";
+    for module in ["fts4", "fts5"] {
+        let index = format!("CREATE VIRTUAL TABLE f USING {module} (x, content=docs);");
+        site.file(module, &format!("{table} {index} {trigger} INSERT INTO docs VALUES ('apple')"));
+        let schemas = [
+            format!("{table} {index}"),
+            format!("{table} {other}"),
+            format!("{table} {index} {trigger} {other}"),
+        ];
+        for (number, schema) in schemas.iter().enumerate() {
+            let name = format!("{module}-{number}");
+            site.shell(&name, schema);
+            site.bring("load", &[&name, module], 0);
+            let sql = "INSERT INTO f (f) VALUES ('integrity-check'); SELECT x FROM f WHERE f MATCH 'apple'";
+            assert_eq!(site.shell(&name, sql), "apple\n", "{name}");
+        }
+    }
+}
+
+#[test]
+fn null_that_the_table_would_replace_is_refused_before_anything_changes() {
+    let site = Site::new();
+    site.file("file", "CREATE TABLE t (a, b); INSERT INTO t VALUES (1, NULL), (2, 2)");
+    for (name, column) in [("default", "NOT NULL DEFAULT 4"), ("id", "INTEGER PRIMARY KEY")] {
+        site.shell(name, &format!("CREATE TABLE t (a, b {column})"));
+        assert_says(&site.bring("load", &[name, "file", "--conflicts", "replace"], 1), "NULL in t.b");
+        assert_eq!(site.shell(name, "SELECT * FROM t; SELECT name FROM sqlite_master"), "t\n");
+    }
+    site.bring("load", &["default", "file", "--conflicts", "skip"], 0);
+    assert_eq!(site.shell("default", "SELECT * FROM t"), "2|2\n");
+}
+
+#[test]
+fn a_row_that_violates_a_check_is_copied_but_not_added_to_an_existing_table() {
+    let site = Site::new();
+    let table = "CREATE TABLE t (a CHECK (a > 0));";
+    let first = "CREATE TABLE first (a CHECK (a)); INSERT INTO first VALUES (1);";
+    site.file(
+        "file",
+        &format!("{first} {table} PRAGMA ignore_check_constraints = 1; INSERT INTO t VALUES (-1), (1)"),
+    );
+    for verb in ["restore", "load"] {
+        site.bring(verb, &[verb, "file"], 0);
+        let copy = Connection::open(site.backup(verb)).unwrap();
+        assert_eq!(copy.query_row("SELECT min(a) FROM t", [], |row| row.get(0)), Ok(-1));
+    }
+    site.shell("app", table);
+    let refusal = site.bring("load", &["app", "file"], 1);
+    assert!(refusal.contains("--conflicts skip") && !refusal.contains("replace"), "{refusal}");
+    site.bring("load", &["app", "file", "--conflicts", "skip"], 0);
+    assert_eq!(site.shell("app", "SELECT a FROM t"), "1\n");
+}
+
+#[test]
+fn an_interrupted_load_creates_a_dropped_table_again() {
+    let site = Site::new();
+    let file = site.file("file", &format!("{LONG_TABLE}; CREATE INDEX i ON t (a)"));
+    site.shell("app", STOP);
+    assert_says(&site.bring("load", &["app", "file"], 1), "Remove the cause");
+    site.shell("app", "DROP TABLE t");
+    site.bring("load", &["app", "file"], 0);
+    assert_same(&file, &site.backup("app"));
+}
+
+#[test]
+fn restore_asks_before_it_replaces_views() {
+    let site = Site::new();
+    site.file("file", "CREATE TABLE t (a)");
+    site.shell("app", "CREATE VIEW v AS SELECT 7");
+    let output = site.command(&["restore"], &["app", "file"]).output().unwrap();
+    assert_eq!(code(&output), 1, "{}", text(&output));
+    assert_eq!(site.shell("app", "SELECT * FROM v"), "7\n");
+}
+
+#[test]
+fn a_violated_foreign_key_is_said_and_is_an_error_unless_the_database_is_a_copy() {
+    let site = Site::new();
+    site.file(
+        "file",
+        "PRAGMA foreign_keys = OFF; CREATE TABLE p (id INTEGER PRIMARY KEY); CREATE TABLE c (p REFERENCES p);
+         INSERT INTO c VALUES (1)",
+    );
+    site.shell("used", "CREATE TABLE other (a)");
+    for (name, expected) in [("copy", 0), ("copy", 0), ("used", 1), ("used", 1)] {
+        assert_says(&site.bring("load", &[name, "file"], expected), "refer to missing rows of p");
+    }
+}

@@ -137,3 +137,16 @@ fn rows_go_into_the_transaction_and_the_temporary_tables_of_the_user() {
     assert_eq!(site.rows("app", script), "4\n2\n");
     assert_eq!(site.rows("app", ".tables"), "");
 }
+
+#[test]
+fn a_space_before_a_quote_is_named_as_the_cause() {
+    let site = Site::new();
+    for file in ["a, b\n1, \"x, y\"\n", "a; b\n1; \"x \"\"z\"\"; y\"\n"] {
+        site.write("a.csv", file);
+        let output = site.shell("app", ".import a.csv t");
+        let has_cause = text(&output).contains("a.csv:2: a space stands before a quote");
+        assert!(code(&output) == 1 && has_cause, "{}", text(&output));
+    }
+    site.write("a.csv", "a,b,c\n1, \"x\",\"y, z\"\n");
+    assert_eq!(site.rows("app", ".import a.csv t\nSELECT * FROM t"), "1| \"x\"|y, z\n");
+}

@@ -135,7 +135,8 @@ impl Sample {
         let rows: Vec<_> = self.records[first..].iter().filter(|record| !record.is_blank()).collect();
         let usual = most_frequent(rows.iter().map(|row| row.fields.len()));
         let wanted = if columns > 0 { columns } else { rows.first()?.fields.len() };
-        let is_usual = |row: &&&Record| row.fields.len() == usual && row.flaw.is_none();
+        let is_usual =
+            |row: &&&Record| row.fields.len() == usual && (row.flaw.is_none() || row.has_space_before_quote);
         let percent = 100 * rows.iter().filter(is_usual).count() / rows.len().max(1);
         let is_even = rows.len() > 2 && rows[rows.len() / 2..].iter().all(|row| is_usual(&row));
         let fits = usual > 1 && usual == wanted;
@@ -163,6 +164,10 @@ impl Sample {
     fn check_title(&self, columns: &[String]) -> Result<(), Problem> {
         let rows: Vec<_> = self.rows().collect();
         let [(position, first), below @ ..] = &rows[..] else { return Ok(()) };
+        // The number of values in such a row means nothing. Its flaw is reported when the file is read.
+        if rows.iter().any(|(_, row)| row.has_space_before_quote) {
+            return Ok(());
+        }
         let (count, filled) = (first.fields.len(), first.filled());
         let usual = most_frequent(below.iter().map(|(_, row)| row.fields.len()));
         let width = most_frequent(below.iter().map(|(_, row)| row.width()));

@@ -35,6 +35,8 @@ pub struct Record {
     pub fields: Vec<Vec<u8>>,
     /// Quote whose meaning is not clear. The fields are a guess then.
     pub flaw: Option<Problem>,
+    /// Whether the flaw is a space before a quote, which says nothing against the separator.
+    pub has_space_before_quote: bool,
 }
 
 impl Record {
@@ -106,6 +108,8 @@ impl<'a> Records<'a> {
         }
         if self.quotes != Quotes::None && raw.contains(&b'"') {
             record.flaw = self.check_quotes(&raw, record.line).err();
+            record.has_space_before_quote =
+                record.flaw.as_ref().is_some_and(|flaw| flaw.text == SPACE_BEFORE_QUOTE);
         }
         drop(raw);
         let starts = [0].iter().chain(&self.ends);
@@ -169,6 +173,8 @@ impl<'a> Records<'a> {
                         _ => return problem(stray_quote(&raw[..position], line_of(open), line_of(position))),
                     }
                 }
+            } else if self.splits_quoted_value(&raw[open..]) {
+                return problem(SPACE_BEFORE_QUOTE.into());
             }
             match memchr::memchr(self.separator, &raw[position..]) {
                 Some(found) => position += found + 1,
@@ -176,8 +182,27 @@ impl<'a> Records<'a> {
             }
         }
     }
+
+    /// Whether `rest` begins with spaces and a value in quotes that has a separator. Behind a space, quotes
+    /// do not keep a value together.
+    fn splits_quoted_value(&self, rest: &[u8]) -> bool {
+        let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t') && **byte != self.separator;
+        let [b'"', value @ ..] = &rest[rest.iter().take_while(is_space).count()..] else { return false };
+        let mut quotes = memchr::memchr_iter(b'"', value);
+        while let Some(quote) = quotes.next() {
+            if value.get(quote + 1) != Some(&b'"') {
+                return value[..quote].contains(&self.separator);
+            }
+            // A doubled quote is a part of the value.
+            quotes.next();
+        }
+        false
+    }
 }
 
+const SPACE_BEFORE_QUOTE: &str = "a space stands before a quote, so the separator within the quotes would \
+    split the value. Remove the spaces before such quotes, or use --quotes none if quotes are characters \
+    like others in this file";
 const AS_TEXT: &str = "Correct the file, or use --quotes none if quotes are characters like others in it";
 
 fn too_long(record: &Record) -> Problem {
