@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use serde::Serialize;
 
-use crate::backup::archive::{self, Archive, Contents, Gap, Point, Stretch, Target};
+use crate::backup::archive::{self, Archive, Contents, Gap, Point, Stretch, Target, Untimed};
 use crate::backup::partial::{JournalMode, Partial};
 use crate::backup::signals;
 use crate::backup::time::utc;
@@ -45,6 +45,8 @@ struct Report {
     /// Ranges in which every state can be restored.
     ranges: Vec<Range>,
     gaps: Vec<Missing>,
+    /// Spans whose states can be restored only by index.
+    untimed: Vec<Span>,
     copies: Vec<Copy>,
     /// Number of files with changes.
     pieces: usize,
@@ -74,6 +76,13 @@ struct Missing {
 }
 
 #[derive(Serialize)]
+struct Span {
+    after: Moment,
+    last: Moment,
+    text: String,
+}
+
+#[derive(Serialize)]
 struct Copy {
     #[serde(flatten)]
     moment: Moment,
@@ -84,6 +93,12 @@ struct Copy {
 impl From<Point> for Moment {
     fn from(point: Point) -> Moment {
         Moment { index: point.index(), time: utc(point.time_ms) }
+    }
+}
+
+impl From<Untimed> for Span {
+    fn from(span: Untimed) -> Span {
+        Span { after: span.after.into(), last: span.last.into(), text: format!("The backup has {span}") }
     }
 }
 
@@ -152,6 +167,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         diverged: archive.has_diverged(),
         ranges: contents.stretches().into_iter().map(range).collect(),
         gaps: contents.gaps().into_iter().map(missing).collect(),
+        untimed: contents.untimed().into_iter().map(Span::from).collect(),
         copies: contents.copies.iter().map(copy).collect(),
         pieces: contents.pieces.len(),
         problems: Vec::new(),
@@ -217,6 +233,7 @@ impl Report {
             false => print!("{}", aligned(rows)),
         }
         self.gaps.iter().for_each(|gap| println!("{}", gap.text));
+        self.untimed.iter().for_each(|span| println!("{}", span.text));
         if self.diverged {
             println!("The last cluster that was to continue this backup had another history");
         }

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io::{self, ErrorKind, Seek};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use rusqlite::{Connection, OpenFlags};
@@ -77,6 +77,18 @@ fn is_output(file: &Metadata) -> bool {
         .any(|output| (output.st_dev as u64, output.st_ino as u64) == (file.dev(), file.ino()))
 }
 
+/// Whether a file has content that no interrupted command has left. That would be the beginning of a
+/// database, which only its owner can read.
+fn is_foreign(path: &Path) -> bool {
+    let Some(found) = fs::symlink_metadata(path).ok().filter(|found| found.is_file() && found.len() > 0)
+    else {
+        return false;
+    };
+    let mut magic = [0; 16];
+    let read = File::open(path).and_then(|file| file.read_exact_at(&mut magic, 0));
+    found.mode() & 0o077 != 0 || read.is_err() || magic != *b"SQLite format 3\0"
+}
+
 impl Partial {
     /// Creates an empty file beside the one that it replaces in the end.
     pub fn create(target: &Path) -> Result<Partial, String> {
@@ -88,7 +100,8 @@ impl Partial {
                 return Err(format!("{other} belongs to the old {target}, which a program may use"));
             }
         }
-        let path = beside(&target, ".partial");
+        let is_taken = is_foreign(&beside(&target, ".partial"));
+        let path = beside(&target, if is_taken { ".dqlite-partial" } else { ".partial" });
         let failed = |error: io::Error| format!("{}: {error}", path.display());
         let mut options = OpenOptions::new();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);

@@ -10,7 +10,7 @@ use crate::backup::partial::{self, Partial};
 use crate::backup::signals;
 use crate::backup::time::{self, utc};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, failed, print_json};
+use crate::output::{Outcome, failed, print_json, program_name};
 
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
@@ -49,7 +49,17 @@ pub fn run(location: &str, file: &Path, target: Target, consent: &Consent) -> Ou
 }
 
 fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
-    let archive = Archive::open(location)?;
+    let archive = Archive::open(location).map_err(|problem| {
+        if location.contains("://") || Path::new(location).is_dir() {
+            return problem;
+        }
+        let program = program_name();
+        format!(
+            "{problem}. With --at or --index, the command reads a continuous backup and writes a file: \
+             {program} restore PLACE --at TIME FILE. To bring that into a cluster: {program} restore -s \
+             ADDRESS DATABASE FILE"
+        )
+    })?;
     let contents = archive.contents()?;
     // Nobody is asked about a state that does not exist.
     contents.plan(target)?;

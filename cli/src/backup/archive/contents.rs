@@ -50,12 +50,23 @@ pub struct Gap {
     pub is_open: bool,
 }
 
+/// Span in which transactions were committed at unknown times. Its states can be restored only by index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Untimed {
+    /// Last point before it.
+    pub after: Point,
+    /// Its last transaction, with a time by which all were committed.
+    pub last: Point,
+}
+
 /// Files of a backup, oldest first.
 #[derive(Debug, Default)]
 pub struct Contents {
     /// Positions of the copies.
     pub copies: Vec<Point>,
     pub pieces: Vec<Piece>,
+    /// Spans as they were recorded, which may overlap.
+    untimed: Vec<Untimed>,
     /// All copies and pieces, with their sizes.
     pub files: Vec<Entry>,
 }
@@ -113,6 +124,37 @@ impl fmt::Display for Gap {
     }
 }
 
+impl fmt::Display for Untimed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Untimed { after, last } = self;
+        write!(
+            f,
+            "no times for the transactions between {} UTC and {} UTC, because the leader did not know \
+             them. Use --index {} for the state before them, --index {} for that behind them, or one in \
+             between",
+            utc(after.time_ms),
+            utc(last.time_ms),
+            after.index(),
+            last.index()
+        )
+    }
+}
+
+impl Untimed {
+    /// Returns the name of the file.
+    pub fn name(self) -> String {
+        format!("untimed-{}-{}", self.after.in_name(), self.last.in_name())
+    }
+
+    fn of(name: &str) -> Option<Untimed> {
+        let [after, after_term, after_ms, index, term, time_ms] = numbers_of(name, "untimed-", "")?;
+        Some(Untimed {
+            after: Point::new(after, after_term, after_ms),
+            last: Point::new(index, term, time_ms),
+        })
+    }
+}
+
 impl Piece {
     /// Returns the name of the file.
     pub fn name(self) -> String {
@@ -152,13 +194,29 @@ impl Contents {
             } else if let Some([after, index, term, time_ms]) = numbers_of(&entry.name, "changes-", ".lz4") {
                 contents.pieces.push(Piece { after, end: Point::new(index, term, time_ms) });
             } else {
+                contents.untimed.extend(Untimed::of(&entry.name));
                 continue;
             }
             contents.files.push(entry);
         }
         contents.copies.sort_by_key(Point::order);
         contents.pieces.sort_by_key(|piece| (piece.after, piece.end.order()));
+        contents.untimed.sort_by_key(|span| span.after.order());
         contents
+    }
+
+    /// Returns the spans without known times, oldest first. Those that touch are joined.
+    pub fn untimed(&self) -> Vec<Untimed> {
+        let mut spans = self.untimed.clone();
+        spans.dedup_by(|next, span| {
+            let is_joined = next.after.time_ms <= span.last.time_ms;
+            if is_joined {
+                let time_ms = span.last.time_ms.max(next.last.time_ms);
+                span.last = Point { time_ms, ..std::cmp::max_by_key(span.last, next.last, Point::order) };
+            }
+            is_joined
+        });
+        spans
     }
 
     /// Returns the newest point of any file.
@@ -211,7 +269,8 @@ impl Contents {
     }
 
     /// Returns the files that lead to a state, beginning with the newest copy before it. A time behind the
-    /// end of the backup gets the newest state. A state in a gap is an error.
+    /// end of the backup gets the newest state. A state in a gap is an error, and so is a time in a span
+    /// without known times.
     pub fn plan(&self, target: Target) -> Result<Plan, String> {
         let is_early = |copy: &&Point| target.includes(copy.index(), copy.time_ms);
         let Some(copy) = self.copies.iter().rev().find(is_early) else {
@@ -223,6 +282,12 @@ impl Contents {
                 }
             });
         };
+        if let Target::Time(time_ms) = target
+            && let Some(span) =
+                self.untimed().iter().find(|span| span.after.time_ms < time_ms && time_ms < span.last.time_ms)
+        {
+            return Err(format!("the backup has {span}"));
+        }
         let plan = self.follow(*copy, target);
         let end = plan.end;
         let is_known = match target {
@@ -252,6 +317,8 @@ impl Contents {
         };
         let copies = self.copies.iter().filter(|copy| copy.order() < oldest.order());
         let pieces = self.pieces.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
-        copies.map(|copy| copy.copy_name()).chain(pieces.map(|piece| piece.name())).collect()
+        let spans = self.untimed.iter().filter(|span| span.last.time_ms <= oldest.time_ms);
+        let names = copies.map(|copy| copy.copy_name()).chain(pieces.map(|piece| piece.name()));
+        names.chain(spans.map(|span| span.name())).collect()
     }
 }

@@ -4,7 +4,9 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::PathBuf;
 
-use super::contents::{Contents, Piece, Point};
+use lz4_flex::frame::BlockMode;
+
+use super::contents::{Contents, Piece, Point, Untimed};
 use super::digest::{Digest, PAGE_SIZE};
 use super::piece::{CopyReader, PieceReader, PieceWriter, encoder};
 use super::place::{Access, DATABASE, DATABASES, Place, at};
@@ -117,7 +119,7 @@ impl Archive {
         let mut written = || -> io::Result<()> {
             from.rewind()?;
             let to = create(&partial)?;
-            let mut encoder = encoder(&to);
+            let mut encoder = encoder(&to, BlockMode::Independent);
             while io::copy(&mut from.take(SYNC_SIZE), &mut encoder)? > 0 {
                 to.sync_data()?;
             }
@@ -147,6 +149,11 @@ impl Archive {
         let piece = writer.finish(end, digest).map_err(at(writer.path.display()))?;
         self.place.add(&writer.path, &piece.name(), |file| PieceReader::new(file, piece).check())?;
         Ok(piece)
+    }
+
+    /// Records a span without known times. Must be called before its transactions are stored.
+    pub fn add_untimed(&self, span: Untimed) -> Result<(), String> {
+        self.place.add_text(&span.name(), &format!("The backup has {span}\n"))
     }
 
     /// Removes a piece that another one covers.

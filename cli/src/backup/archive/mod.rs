@@ -9,6 +9,7 @@
 //! closed                                     version 1: reason why the backup must not be continued
 //! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
 //! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed behind AFTER, up to INDEX
+//! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME    the times of the transactions between two points are not known
 //! *.partial                                  what is being written; on this machine, of no use after a crash
 //! ```
 //!
@@ -30,7 +31,7 @@ mod replay;
 mod set;
 mod verify;
 
-pub use contents::{Contents, Gap, Piece, Point, Stretch, Target};
+pub use contents::{Contents, Gap, Piece, Point, Stretch, Target, Untimed};
 pub use digest::{Digest, Step};
 pub use files::Archive;
 pub use piece::PieceWriter;

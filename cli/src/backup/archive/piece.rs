@@ -7,14 +7,16 @@
 //! trailer  u32 0x184d2a50, u32 8, u64 digest of the database at the end of the piece
 //! ```
 //!
-//! The trailer is a skippable frame of LZ4. Pieces of version 1 have none.
+//! The trailer is a skippable frame of LZ4. Pieces of version 1 have none. A piece with linked blocks must
+//! have one: version 1 has independent blocks, so the header tells whether a trailer was cut off.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
 use dqlite::Change;
-use lz4_flex::frame::{FrameDecoder, FrameEncoder, FrameInfo};
+use lz4_flex::frame::{BlockMode, FrameDecoder, FrameEncoder, FrameInfo};
 
 use super::contents::{Piece, Point};
 use super::digest::{PAGE_SIZE, Page};
@@ -24,10 +26,13 @@ use crate::files::{create, remove};
 const PAGES_MAX: u64 = 1 << 20;
 /// Bytes of the trailer before the digest.
 const TRAILER: [u8; 8] = [0x50, 0x2a, 0x4d, 0x18, 8, 0, 0, 0];
+/// Offset of the flags in an LZ4 frame, and the flag for independent blocks.
+const FLAGS_OFFSET: u64 = 4;
+const INDEPENDENT_BLOCKS: u8 = 0x20;
 
 /// Returns a writer of an LZ4 frame with all checksums.
-pub fn encoder<W: Write>(out: W) -> FrameEncoder<BufWriter<W>> {
-    let info = FrameInfo::new().content_checksum(true).block_checksums(true);
+pub fn encoder<W: Write>(out: W, mode: BlockMode) -> FrameEncoder<BufWriter<W>> {
+    let info = FrameInfo::new().content_checksum(true).block_checksums(true).block_mode(mode);
     FrameEncoder::with_frame_info(info, BufWriter::new(out))
 }
 
@@ -128,10 +133,11 @@ impl PieceReader {
     pub fn finish(mut self) -> io::Result<Option<u64>> {
         // The checksum is behind the last byte.
         let is_whole = self.from.fill_buf()?.is_empty();
-        let mut rest = Vec::new();
-        self.from.into_inner().into_inner().0.take(17).read_to_end(&mut rest)?;
+        let (file, mut flags, mut rest) = (self.from.into_inner().into_inner().0, [0], Vec::new());
+        file.read_exact_at(&mut flags, FLAGS_OFFSET)?;
+        file.take(17).read_to_end(&mut rest)?;
         match rest.strip_prefix(&TRAILER).map(<[u8; 8]>::try_from) {
-            None if is_whole && rest.is_empty() => Ok(None),
+            None if is_whole && rest.is_empty() && flags[0] & INDEPENDENT_BLOCKS != 0 => Ok(None),
             Some(Ok(digest)) if is_whole => Ok(Some(u64::from_le_bytes(digest))),
             _ => Err(io::Error::other("its end is wrong")),
         }
@@ -159,7 +165,7 @@ impl PieceWriter {
     /// Begins a piece behind this index.
     pub fn create(path: PathBuf, after: u64) -> io::Result<PieceWriter> {
         remove(&path);
-        Ok(PieceWriter { out: encoder(create(&path)?), path, after, size: 0 })
+        Ok(PieceWriter { out: encoder(create(&path)?, BlockMode::Linked), path, after, size: 0 })
     }
 
     /// Returns the number of bytes so far, before their compression.

@@ -131,9 +131,7 @@ fn a_damaged_file_is_named_and_never_a_state() {
         for place in (0..sound.len()).step_by(step) {
             let mut flipped = sound.clone();
             flipped[place] ^= 1;
-            // Without its trailer, a piece is a whole one of version 1.
-            let is_whole = name.starts_with("changes") && place == sound.len() - 16;
-            for damaged in [&flipped[..], &sound[..place - usize::from(is_whole)]] {
+            for damaged in [&flipped[..], &sound[..place], &sound[..sound.len() - 16]] {
                 fs::write(&path, damaged).unwrap();
                 let problem = restore(&archive, Target::Index(index)).unwrap_err();
                 assert!(problem.contains(&name) && problem.contains("damaged"), "byte {place}: {problem}");

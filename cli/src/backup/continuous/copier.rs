@@ -39,13 +39,18 @@ pub struct Stored {
     pub removed: Result<usize, String>,
 }
 
-/// Begins a copy, after which files are removed that are not needed any more.
-pub fn begin(context: &Context) -> Result<Receiver<Report>, String> {
+/// Begins a copy, after which files are removed that are not needed any more. If `is_approved` accepts its
+/// point, it is stored without [`Report::Received`]: the answer to that takes seconds, for which the copies
+/// of all other databases would wait.
+pub fn begin(
+    context: &Context,
+    is_approved: impl Fn(Point) -> bool + Send + 'static,
+) -> Result<Receiver<Report>, String> {
     let (sender, reports) = channel();
     let (db, archive, keep) = (context.db.clone(), Arc::clone(&context.archive), context.settings.keep);
     let work = move || {
         let _turn = TURN.lock();
-        let report = match receive(&db, &archive, &sender) {
+        let report = match receive(&db, &archive, &sender, is_approved) {
             Ok((partial, point)) => {
                 store(&archive, partial, point, keep).map_or_else(Report::NotStored, Report::Stored)
             }
@@ -57,7 +62,12 @@ pub fn begin(context: &Context) -> Result<Receiver<Report>, String> {
     Ok(reports)
 }
 
-fn receive(db: &Database, archive: &Archive, reports: &Sender<Report>) -> Result<(Partial, Point), String> {
+fn receive(
+    db: &Database,
+    archive: &Archive,
+    reports: &Sender<Report>,
+    is_approved: impl Fn(Point) -> bool,
+) -> Result<(Partial, Point), String> {
     let (partial, latest) = (Partial::create(&archive.path("copy.db"))?, Cell::new(None));
     let begun = |position: Option<Position>| {
         latest.set(position.map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) }));
@@ -66,9 +76,11 @@ fn receive(db: &Database, archive: &Archive, reports: &Sender<Report>) -> Result
     copy(db, &partial, false, begun)?;
     let point = latest.get().ok_or("this needs servers of this library, and the leader runs C dqlite")?;
     partial.check(JournalMode::Wal, false).map_err(|problem| format!("the copy is damaged: {problem}"))?;
-    let (approval, approved) = channel();
-    let _ = reports.send(Report::Received(point, approval));
-    approved.recv().map_err(|_| "it was given up")?;
+    if !is_approved(point) {
+        let (approval, approved) = channel();
+        let _ = reports.send(Report::Received(point, approval));
+        approved.recv().map_err(|_| "it was given up")?;
+    }
     Ok((partial, point))
 }
 

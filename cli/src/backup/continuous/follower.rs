@@ -285,7 +285,12 @@ impl Follower {
                 self.stream.as_ref().is_none_or(|stream| stream.is_proven() && self.goal.is_none());
             if may_copy && SystemTime::now() >= self.next_copy_at {
                 let earliest = self.stream.as_ref().map(|stream| stream.end).or(self.newest);
-                self.copy = Some(Copy { reports: copier::begin(&self.context)?, earliest, received: None });
+                let is_approved = move |point| needs_copy && check_order(earliest, point).is_ok();
+                self.copy = Some(Copy {
+                    reports: copier::begin(&self.context, is_approved)?,
+                    earliest,
+                    received: None,
+                });
             } else {
                 std::thread::sleep(patience);
             }

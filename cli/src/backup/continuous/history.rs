@@ -5,9 +5,19 @@
 //! that had the same digest there. A leader that has forgotten that digest is compared at the next index for
 //! which it knows one. Nothing that the connection has brought is stored before.
 
-use dqlite::{Client, Error, Row};
+use std::time::SystemTime;
 
-use crate::backup::archive::{Digest, Step};
+use dqlite::{Change, Changes, Client, Error, Row};
+
+use crate::backup::archive::{Digest, Point, Step};
+use crate::backup::time::milliseconds;
+
+/// Time after its start within which a server is taken to have applied its log again.
+const REPLAY_MS: u64 = 60_000;
+/// Number of entries and time for which a server at least remembers when it has applied an entry. It keeps
+/// 4096 such times, and notes at most two in a second.
+const TIMED_ENTRIES: u64 = 4000;
+const TIMED_MS: u64 = 2_000_000;
 
 /// Digest that a leader had behind a log entry; `None` if it did not have the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -81,9 +91,13 @@ impl History {
     }
 }
 
-/// Indices of the leader.
+/// Status of the leader. It may be older than the state of its databases.
 pub struct Leader {
     address: String,
+    term: u64,
+    /// Times of its start and of this status, in milliseconds since 1970.
+    started_ms: u64,
+    asked_ms: u64,
     pub applied_index: u64,
     pub last_index: u64,
     /// Index behind which its log is complete.
@@ -97,11 +111,58 @@ impl Leader {
         let rows = client.status_of(&address, "dqlite_status").await?;
         let index = |name| rows.first().map_or(Ok(0), |row| row.get(name));
         let (applied_index, last_index) = (index("applied_index")?, index("last_index")?);
-        Ok(Leader { address, applied_index, last_index, snapshot_index: index("snapshot_index")? })
+        let (term, snapshot_index) = (index("term")?, index("snapshot_index")?);
+        let asked_ms = milliseconds(SystemTime::now());
+        let started_ms = asked_ms.saturating_sub(index("uptime_ms")?);
+        Ok(Leader { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
+    }
+
+    /// Whether the time that the leader tells for a transaction is that of the commit, which is known to be
+    /// behind `earliest_ms`. The log has no times: a server tells when it has applied an entry.
+    pub fn knows_time(&self, transaction: Point, earliest_ms: u64) -> bool {
+        let (index, time_ms) = (transaction.index(), transaction.time_ms);
+        // It may have applied the entry of another leader while it caught up.
+        let is_inherited = transaction.position.term < self.term;
+        // A server that was always alone keeps its term when it restarts.
+        let is_replayed = earliest_ms < self.started_ms
+            && time_ms < self.started_ms + REPLAY_MS
+            && index <= self.last_index;
+        let is_forgotten = index + TIMED_ENTRIES < self.last_index && time_ms + TIMED_MS < self.asked_ms;
+        !(is_inherited || is_replayed || is_forgotten)
+    }
+
+    /// Returns the claim that a stream from the position of `changes` must meet, or `None` if the leader has
+    /// not applied that yet. The status cannot tell since when a database is deleted, so the log is asked.
+    pub async fn exact_claim(
+        &self,
+        client: &Client,
+        database: &str,
+        mut changes: Changes,
+    ) -> Result<Option<Claim>, Error> {
+        let index = changes.position().index;
+        let mut claim = self.claim(client, database, index).await?;
+        while claim.is_some_and(|claim| claim.digest.is_none()) {
+            let (change, reached) = (changes.next().await?, changes.position().index);
+            match change {
+                Some(change) if is_deletion(&change) => {
+                    return Ok(Some(Claim { index: change.position.index, digest: None }));
+                }
+                // The database may have been created meanwhile.
+                Some(_) if reached > self.applied_index => {
+                    claim = self.claim(client, database, index).await?
+                }
+                None if reached >= self.applied_index => {
+                    return Ok(Some(Claim { index: reached, digest: None }));
+                }
+                _ => {}
+            }
+        }
+        Ok(claim)
     }
 
     /// Returns the leader's digest of a database at this index, or else at the first later one that it knows.
-    /// Returns `None` if it has not applied this index yet.
+    /// Returns `None` if it has not applied this index yet. The index of a claim without a digest may be too
+    /// early.
     pub async fn claim(&self, client: &Client, database: &str, index: u64) -> Result<Option<Claim>, Error> {
         if self.applied_index < index {
             return Ok(None);
@@ -115,10 +176,7 @@ impl Leader {
         let rows = client.status_of(&self.address, "dqlite_digests").await?;
         let Some(first) = rows.iter().filter_map(period).min_by_key(|claim| claim.index) else {
             // The database is deleted, or was never there.
-            return Ok(Some(Claim {
-                index: Leader::ask(client).await?.applied_index.max(index),
-                digest: None,
-            }));
+            return Ok(Some(Claim { index: self.applied_index, digest: None }));
         };
         if first.index > index
             && let Some(digest) = client.past_digest(&self.address, database, index).await?
@@ -127,6 +185,12 @@ impl Leader {
         }
         Ok(Some(first))
     }
+}
+
+/// Whether a transaction deletes its database, which then declares the size 0.
+fn is_deletion(change: &Change) -> bool {
+    let first_page = change.pages.iter().rfind(|(number, _)| *number == 1);
+    first_page.is_some_and(|(_, page)| page.get(28..32) == Some(&[0; 4]))
 }
 
 #[cfg(test)]
@@ -158,6 +222,31 @@ mod tests {
             history.begin_with(state(10))?;
         }
         Ok(history.proven().is_some_and(|digest| digest.sum() == state(18).sum()))
+    }
+
+    #[test]
+    fn a_leader_knows_the_times_of_its_own_recent_entries() {
+        let leader = Leader {
+            address: String::new(),
+            term: 3,
+            started_ms: 1_000_000,
+            asked_ms: 9_000_000,
+            applied_index: 9000,
+            last_index: 9000,
+            snapshot_index: 0,
+        };
+        let cases = [
+            ("its own", (8000, 3, 2_000_000), 500, true),
+            ("of an earlier leader", (8000, 2, 2_000_000), 1_500_000, false),
+            ("at its start", (8000, 3, 1_000_900), 500, false),
+            ("behind a point since its start", (8000, 3, 1_000_900), 1_000_100, true),
+            ("behind the status", (9001, 3, 1_000_900), 500, true),
+            ("old and far back", (100, 3, 2_000_000), 1_500_000, false),
+            ("recent and far back", (100, 3, 8_900_000), 1_500_000, true),
+        ];
+        for (name, (index, term, time_ms), earliest_ms, is_known) in cases {
+            assert_eq!(leader.knows_time(Point::new(index, term, time_ms), earliest_ms), is_known, "{name}");
+        }
     }
 
     #[test]

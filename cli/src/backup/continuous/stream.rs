@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::{Changes, Error};
+use dqlite::{Change, Changes, Error};
 
 use super::context::Context;
 use super::history::{History, Leader, Mismatch};
-use crate::backup::archive::{Piece, PieceWriter, Point, Step};
+use crate::backup::archive::{Piece, PieceWriter, Point, Step, Untimed};
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 
@@ -19,6 +19,8 @@ const PIECE_ENTRIES: u64 = 2048;
 const QUIET_TIME: Duration = Duration::from_secs(10);
 /// Pause before the next attempt to get a digest.
 const PAUSE: Duration = Duration::from_millis(200);
+/// Longest span without known times that is not recorded. Known times are not more exact.
+const UNTIMED_TOLERANCE_MS: u64 = 2000;
 
 /// Reason why a backup cannot go on.
 pub enum Fault {
@@ -55,6 +57,12 @@ pub struct Stream {
     changes: Changes,
     /// Number of the connection for which the history has a claim.
     connection: u64,
+    /// Leader of that connection.
+    leader: Option<Leader>,
+    /// Span up to the last change, if the time of that is not known.
+    untimed: Option<Untimed>,
+    /// Spans of the current piece, which are stored before it.
+    untimed_in_piece: Vec<Untimed>,
     pub history: History,
     /// Point up to which changes were received.
     pub end: Point,
@@ -79,6 +87,9 @@ impl Stream {
         Stream {
             changes: changes_behind(context, point),
             connection: 0,
+            leader: None,
+            untimed: None,
+            untimed_in_piece: Vec::new(),
             history: History::default(),
             end: point,
             stored: point,
@@ -111,6 +122,7 @@ impl Stream {
         let seen_at = change.as_ref().map_or(SystemTime::now(), |change| change.time);
         // The clocks of two leaders may differ, but the times of a backup must have an order.
         let time_ms = milliseconds(seen_at).max(self.end.time_ms);
+        self.note_timing(change.as_ref(), time_ms);
         if let Some(change) = &change {
             self.history.add(Step::of(change))?;
             let (piece, _) = match &mut self.piece {
@@ -124,6 +136,21 @@ impl Stream {
         Ok(if change.is_some() { News::Change } else { News::Nothing })
     }
 
+    /// Extends or ends the span of changes whose times are not known.
+    fn note_timing(&mut self, change: Option<&Change>, time_ms: u64) {
+        let after = self.untimed.map_or(self.end, |span| span.after);
+        let is_untimed = |last: &Point| {
+            self.leader.as_ref().is_some_and(|leader| !leader.knows_time(*last, after.time_ms))
+        };
+        let last = change.map(|change| Point { position: change.position, time_ms });
+        self.untimed = last.filter(is_untimed).map(|last| Untimed { after, last });
+        let Some(span) = self.untimed else { return };
+        if time_ms - after.time_ms > UNTIMED_TOLERANCE_MS {
+            self.untimed_in_piece.pop_if(|shorter| shorter.after == after);
+            self.untimed_in_piece.push(span);
+        }
+    }
+
     /// Gets the claim for a new connection. Returns the reason if there is none yet.
     fn meet_leader(&mut self, context: &Context) -> Result<Option<News>, Fault> {
         // What the earlier connection has brought must not depend on this one.
@@ -131,9 +158,18 @@ impl Stream {
             self.store(context)?;
         }
         let (client, index) = (&context.client, self.end.index());
-        let asking = async { Leader::ask(client).await?.claim(client, context.db.name(), index).await };
+        let asking = async {
+            let leader = Leader::ask(client).await?;
+            let claim =
+                leader.exact_claim(client, context.db.name(), changes_behind(context, self.end)).await?;
+            Ok::<_, Error>(claim.map(|claim| (leader, claim)))
+        };
         match context.runtime.block_on(asking) {
-            Ok(Some(claim)) => self.history.expect(claim),
+            Ok(Some((leader, claim))) => {
+                self.leader = Some(leader);
+                self.history.expect(claim);
+            }
+            Err(error) if error.is_position_unknown() => return Ok(Some(News::Lost)),
             Ok(None) => return Ok(Some(News::Silence(format!("the leader has not reached index {index}")))),
             Err(error) => return silence(&error).map(Some),
         }
@@ -159,6 +195,7 @@ impl Stream {
         let (archive, replaced) = (&context.archive, self.quiet);
         match self.piece.take() {
             Some((piece, _)) => {
+                self.untimed_in_piece.drain(..).try_for_each(|span| archive.add_untimed(span))?;
                 archive.add_piece(piece, self.end, digest)?;
                 self.quiet = None;
             }

@@ -14,6 +14,9 @@ pub use s3::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
 pub fn at(location: &str, part_size: u64) -> io::Result<Box<dyn Storage>> {
     match location.split_once("://") {
         Some(("s3", path)) => Ok(Box::new(s3::Bucket::from_environment(path, part_size)?)),
+        None if location.get(..3).is_some_and(|scheme| scheme.eq_ignore_ascii_case("s3:")) => {
+            Err(io::Error::other("a bucket is written s3://BUCKET/PREFIX. For a directory, begin with ./"))
+        }
         None if !["", "-"].contains(&location) => Ok(Box::new(directory::Directory(location.into()))),
         _ => Err(io::Error::other("a continuous backup can be in a directory, or in s3://BUCKET/PREFIX")),
     }

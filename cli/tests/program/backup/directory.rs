@@ -1,9 +1,10 @@
 //! Continuous backups in directories, and the files that `backup` and `restore --at` write.
 
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, symlink};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 use dqlite::internals::node::TrailingStrategy;
 use rustix::process::Signal;
@@ -141,7 +142,7 @@ fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
     let backup = scene.start(&["nohup"], node.address, &arguments).after("copied");
     backup.signal(Signal::HUP);
     // A stop takes a second at most, because that is how long the backup waits for changes.
-    std::thread::sleep(std::time::Duration::from_millis(1500));
+    std::thread::sleep(Duration::from_millis(1500));
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     assert!(backup.stop().contains("\"stopped\""));
     assert_eq!(scene.newest("backup"), "a,b");
@@ -260,6 +261,100 @@ fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
         scene.follow(&node, "backup", &[]).after("continued").stop();
     }
     assert_eq!((scene.newest("backup"), scene.run(&["backup", "verify", "backup"]).0), ("b".into(), 0));
+}
+
+#[test]
+fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused() {
+    let (scene, address) = (Scene::new(), free_address());
+    let now = || jiff::Timestamp::now().to_string();
+    let node = with_value(&scene, "node", address, "a");
+    scene.follow(&node, "backup", &[]).after("copied").stop();
+    exec(&node, "app", "INSERT INTO t VALUES ('b')");
+    std::thread::sleep(Duration::from_millis(2500));
+    let between = now();
+    exec(&node, "app", "DELETE FROM t");
+    // The node that has committed the transactions knows their times.
+    assert!(
+        Command::new("cp")
+            .arg("-r")
+            .args(["backup", "timed"].map(|name| scene.path(name)))
+            .status()
+            .unwrap()
+            .success()
+    );
+    scene.follow(&node, "timed", &[]).after("continued").stop();
+    assert_eq!(scene.run(&["restore", "timed", "--at", &between, "timed.db"]).0, 0);
+    assert_eq!(scene.query("timed.db", "SELECT group_concat(v) FROM t"), "a,b");
+    end(node);
+    let node = scene.node("node", address);
+    exec(&node, "app", "INSERT INTO t VALUES ('c')");
+    scene.follow(&node, "backup", &[]).after("continued").stop();
+    let (code, text) = scene.run(&["restore", "backup", "--at", &between, "state.db"]);
+    assert!(code == 1 && !scene.path("state.db").exists(), "{text}");
+    let (code, found) = scene.json(&["backup", "verify", "backup"]);
+    let span = &found["databases"][0]["untimed"][0];
+    assert_eq!(code, 0, "{found}");
+    assert!(scene.run(&["backup", "list", "backup"]).1.contains(span["text"].as_str().unwrap()));
+    let first = span["after"]["index"].as_u64().unwrap();
+    assert!(
+        text.contains(&format!("--index {first} "))
+            && text.contains(&format!("--index {} ", span["last"]["index"])),
+        "{text}"
+    );
+    assert_eq!(scene.run(&["restore", "backup", "--index", &(first + 1).to_string(), "state.db"]).0, 0);
+    assert_eq!(scene.query("state.db", "SELECT group_concat(v) FROM t"), "a,b");
+    assert_eq!(scene.newest("backup"), "c");
+}
+
+#[test]
+fn a_backup_that_connects_just_behind_a_deletion_keeps_its_history() {
+    let scene = Scene::new();
+    let node = with_value(&scene, "node", free_address(), "a");
+    let mut backup = scene.follow(&node, "backup", &[]).after("copied");
+    for _ in 0..3 {
+        backup.stop();
+        // The status of a node is older than its databases for a moment.
+        exec(&node, "app", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+        backup = scene.follow(&node, "backup", &[]).after("continued");
+        exec(&node, "app", "CREATE TABLE t AS SELECT 'b' AS v");
+    }
+    backup.stop();
+    assert_eq!(scene.newest("backup"), "b");
+}
+
+#[test]
+fn the_first_copies_of_many_databases_do_not_wait_for_each_other() {
+    const COUNT: usize = 40;
+    let scene = Scene::new();
+    let node = scene.node("node", free_address());
+    (0..COUNT).for_each(|number| exec(&node, &format!("app{number}"), "CREATE TABLE t (v)"));
+    let begun = Instant::now();
+    let mut backup = scene.start(&[], node.address, &["--all", "--continuous", "all"]);
+    backup.says("\"copied\"", COUNT);
+    // One wait for changes takes a second.
+    assert!(begun.elapsed() < Duration::from_secs(COUNT as u64), "{:?}", begun.elapsed());
+    backup.stop();
+    assert_eq!(scene.run(&["backup", "verify", "all"]).0, 0);
+}
+
+#[test]
+fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
+    let scene = with_version_1();
+    let node = with_value(&scene, "node", free_address(), "a");
+    let address = node.address.to_string();
+    scene.follow(&node, "s3:/bucket/x", &[]).fails("s3://BUCKET/PREFIX");
+    assert!(!scene.path("s3:").exists());
+    let (code, text) = scene.run(&["restore", "-s", &address, "app", "old", "--at", "now"]);
+    assert!(code == 1 && text.contains("restore PLACE --at TIME FILE"), "{text}");
+    let (partial, database) = (scene.path("z.db.partial"), "SQLite format 3\0 and more");
+    let files = [("a text that is precious", 0o600, true), (database, 0o644, true), (database, 0o600, false)];
+    for (content, mode, is_kept) in files {
+        fs::write(&partial, content).unwrap();
+        fs::set_permissions(&partial, fs::Permissions::from_mode(mode)).unwrap();
+        assert_eq!(scene.run(&["backup", "-s", &address, "app", "z.db"]).0, 0);
+        assert_eq!(fs::read_to_string(&partial).ok().as_deref(), is_kept.then_some(content));
+        assert_eq!(scene.query("z.db", "SELECT v FROM t"), "a");
+    }
 }
 
 #[test]
