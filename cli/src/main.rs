@@ -27,7 +27,7 @@ use std::process::ExitCode;
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, FromArgMatches, Subcommand};
+use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use dqlite::data_directory::COMPATIBLE_VERSION;
 
 use cluster::{duties, members, status};
@@ -94,7 +94,7 @@ fn definition() -> clap::Command {
         .max_term_width(100)
         .disable_help_subcommand(true)
         // Otherwise `dqlite check --version` would print the name "dqlite-check".
-        .mut_subcommands(|command| command.display_name("dqlite"))
+        .mut_subcommands(|command| command.display_name("dqlite").mut_args(allow_repeated_switch))
         // Without a cluster, it writes a state of a continuous backup into a file.
         .mut_subcommand("restore", |command| {
             command.mut_arg("servers", |servers| {
@@ -103,6 +103,12 @@ fn definition() -> clap::Command {
         });
     let help = help(&command);
     command.help_template(help)
+}
+
+/// Lets a switch be given twice, as scripts do that add `--json` or `--yes` to the arguments of their caller.
+fn allow_repeated_switch(option: Arg) -> Arg {
+    let id = option.get_id().clone();
+    if matches!(option.get_action(), ArgAction::SetTrue) { option.overrides_with(id) } else { option }
 }
 
 fn help(command: &clap::Command) -> String {

@@ -38,6 +38,14 @@ fn options_come_from_the_environment_and_the_command_line_wins() {
 }
 
 #[test]
+fn a_switch_may_be_given_twice() {
+    let directory = crate::directory(1);
+    let path = crate::shown(&directory);
+    assert_eq!(run(&[], &["check", "--json", &path, "--json"]), run(&[], &["check", "--json", &path]));
+    assert_eq!(run(&[], &["repair", "--yes", "--yes", &path]).0, 0);
+}
+
+#[test]
 fn a_mistyped_command_gets_a_suggestion_and_a_database_may_still_have_its_name() {
     let directory = TempDir::new().unwrap();
     let node = TestNode::start(directory.path());

@@ -21,7 +21,7 @@
 //! self begins with amnesia instead. No node starts before all plans are on disk, so a server that crashes
 //! meanwhile still returns as a founding member.
 //!
-//! [`survey`] asks the others, [`answers`] answers them, and [`decision`] has the rules.
+//! [`mod@survey`] asks the others, [`answers`] answers them, and [`decision`] has the rules.
 
 mod answers;
 mod decision;
