@@ -14,6 +14,10 @@ mkdir -p build/check
 # A run repeats the one before it. The long targets of the Makefile draw new seeds.
 export CHAOS_SEED=1 CLIENT_SEED=1 CONTINUOUS_SEED=1 COPIES_SEED=1 KILL9_SEED=1 PROPTEST_RNG_SEED=1
 
+# Clippy has a directory of its own. In the common one, it would hold the lock for minutes, for which `cargo test` and
+# the scripts that call cargo would wait.
+APART="--target-dir ${CARGO_TARGET_DIR:-target}/clippy"
+
 # Settings of the steps that have a short and a long form. The script or test that reads one explains it.
 if [ -n "$ALL" ]; then
     PROFILE=""
@@ -57,7 +61,7 @@ fi
 # step NAME SECONDS KIND NEEDS COMMAND...: runs the command, at most that long. NEEDS are the steps above it
 # that must have passed, with commas between them, or "-". KIND says what it does, and so what may run beside
 # it:
-#   builds  compiles in cargo's directory of the dev profile, which only one can use at a time
+#   builds  compiles with the dev profile; one at a time, because cargo locks its directory
 #   works   keeps a processor busy, or all of them
 #   waits   for timers, disks and other processes most of the time, and then needs a processor at once
 #   alone   has limits of time that only a quiet machine keeps: nothing runs beside it
@@ -91,11 +95,11 @@ steps() {
     # Tests with nodes wait most of the time, so more of them run than there are processors.
     step test 1800 works test-build env RUST_TEST_THREADS=4 $CRASHES "$CARGO" test --no-fail-fast -- $SKIPPED
     long_step rust-doc 600 builds - env RUSTDOCFLAGS="-D warnings" "$CARGO" doc --no-deps
-    step clippy 600 builds - "$CARGO" clippy --all-targets -- -D warnings
+    step clippy 600 builds - "$CARGO" clippy $APART --all-targets -- -D warnings
     # Only this build finds unused code: the tests open the inside of the library.
-    step unused 300 builds - "$CARGO" clippy -- -D warnings
-    step client-alone 300 builds - "$CARGO" clippy -p dqlite --no-default-features --features client -- -D warnings
-    long_step client-tls 300 builds - "$CARGO" clippy -p dqlite --no-default-features --features tls -- -D warnings
+    step unused 300 builds - "$CARGO" clippy $APART -- -D warnings
+    step client-alone 300 builds - "$CARGO" clippy $APART -p dqlite --no-default-features --features client -- -D warnings
+    long_step client-tls 300 builds - "$CARGO" clippy $APART -p dqlite --no-default-features --features tls -- -D warnings
     # Optimised, all of them twice, and every planted defect.
     long_step sim 1200 works sim-build env SIM_RUNS=1000 SIM_SECONDS=60 build/check/sim --nocapture \
         --skip databases::
