@@ -1,6 +1,6 @@
 //! Servers in the output for scripts.
 
-use dqlite::{Server, ServerView};
+use dqlite::{Role, Server, ServerView};
 use serde::Serialize;
 
 use crate::cluster::arguments::role_name;
@@ -13,6 +13,13 @@ pub struct ServerJson<'a> {
     id_text: String,
     address: &'a str,
     role: &'static str,
+}
+
+impl<'a> ServerJson<'a> {
+    /// Returns the server with this id, address and role.
+    pub fn new(id: u64, address: &'a str, role: Role) -> ServerJson<'a> {
+        ServerJson { id, id_text: id.to_string(), address, role: role_name(role) }
+    }
 }
 
 /// Server and what it knows, or why it does not answer.
@@ -28,8 +35,7 @@ pub struct MemberJson<'a> {
 }
 
 fn server_json(server: &Server) -> ServerJson<'_> {
-    let Server { id, address, role } = server;
-    ServerJson { id: *id, id_text: id.to_string(), address, role: role_name(*role) }
+    ServerJson::new(server.id, &server.address, server.role)
 }
 
 /// Converts the servers of a cluster.

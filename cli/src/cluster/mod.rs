@@ -4,7 +4,7 @@ pub mod arguments;
 pub mod change;
 pub mod digests;
 pub mod duties;
-mod json;
+pub mod json;
 pub mod members;
 pub mod reports;
 pub mod status;

@@ -7,7 +7,8 @@ use dqlite::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPl
 use serde::Serialize;
 
 use super::identity::{CLAIM_MARK, Identity};
-use super::report::{ServerJson, reason, servers_json, step_texts};
+use super::report::{reason, servers_json, step_texts};
+use crate::cluster::json::ServerJson;
 
 /// Result of a check.
 #[derive(Serialize)]

@@ -12,9 +12,10 @@ use serde::Serialize;
 
 use super::advice::{path_word, real};
 use super::identity::Identity;
-use super::report::{ServerJson, harmless, print_servers, reason, return_to_owner, servers_json, unreadable};
+use super::report::{harmless, print_servers, reason, return_to_owner, servers_json, unreadable};
 use super::servers;
 use super::steps::{self, Place};
+use crate::cluster::json::ServerJson;
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, print_json, program_name};
 

@@ -5,27 +5,13 @@ use std::path::Path;
 use dqlite::data_directory::{Configuration, Error, RepairPlan, RepairStep, give_to_owner};
 use serde::Serialize;
 
-use crate::cluster::arguments::role_name;
+use crate::cluster::json::ServerJson;
 use crate::output::{Outcome, print_json};
-
-/// Server in JSON. The id is also a text, for readers whose numbers have 53 bits.
-#[derive(Serialize)]
-pub struct ServerJson<'a> {
-    id: u64,
-    id_text: String,
-    address: &'a str,
-    role: &'static str,
-}
 
 /// Converts servers to JSON.
 pub fn servers_json(configuration: &Configuration) -> Vec<ServerJson<'_>> {
-    let servers = configuration.servers.iter().map(|server| ServerJson {
-        id: server.id.0,
-        id_text: server.id.0.to_string(),
-        address: &server.address,
-        role: role_name(server.role.into()),
-    });
-    servers.collect()
+    let servers = configuration.servers.iter();
+    servers.map(|server| ServerJson::new(server.id.0, &server.address, server.role.into())).collect()
 }
 
 /// Prints one server per line.

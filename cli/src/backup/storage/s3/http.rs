@@ -137,7 +137,7 @@ fn agent(tls: &TlsConfig, proxy: Option<Proxy>, silence_max: Duration) -> Agent 
 }
 
 /// Makes connections that read an answer although the server has closed them in the middle of the request.
-/// That is how S3 refuses a large upload, and `ureq` would report only the broken pipe.
+/// S3 refuses a large upload in this way, and `ureq` would report only the broken pipe.
 #[derive(Debug)]
 struct EarlyAnswers;
 
