@@ -23,6 +23,9 @@ go1.[0-9] | go1.[0-9].* | go1.1* )
 esac
 log=build/go/download.log
 mkdir -p build/go
+# Several tests call this script at the same time.
+exec 9> build/go/lock
+flock 9
 
 # Every package that the tests in a directory need, and nothing else of what their modules have.
 download() {
@@ -57,9 +60,12 @@ for major in "${@:-3}"; do
         echo "$module has the hash $(field Sum), expected $FIRST_HASH" >&2
         exit 1
     fi
-    field Version > "build/go/v$major.version"
-    rm -rf "build/go/v$major"
-    cp -r "$source" "build/go/v$major"
-    chmod -R u+w "build/go/v$major"
+    # A whole copy stays, because another test may be running in it.
+    if [ "$(cat "build/go/v$major.version" 2> /dev/null)" != "$(field Version)" ] || [ ! -d "build/go/v$major" ]; then
+        rm -rf "build/go/v$major" "build/go/v$major.version"
+        cp -r "$source" "build/go/v$major"
+        chmod -R u+w "build/go/v$major"
+        field Version > "build/go/v$major.version"
+    fi
     download "build/go/v$major"
 done
