@@ -32,8 +32,6 @@
 // The client uses only a part of the limits and of the protocol. A build with the node finds unused code.
 #![cfg_attr(not(feature = "node"), allow(dead_code))]
 
-#[cfg(feature = "node")]
-mod app;
 #[cfg(feature = "client")]
 mod client;
 mod codec;
@@ -48,6 +46,8 @@ mod histogram;
 #[cfg(feature = "node")]
 mod lock_order;
 #[cfg(feature = "node")]
+mod member;
+#[cfg(feature = "node")]
 mod memory_budget;
 mod net;
 #[cfg(feature = "node")]
@@ -55,12 +55,13 @@ mod node;
 #[cfg(feature = "node")]
 mod raft;
 #[cfg(feature = "node")]
-mod server;
-#[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod sqlite;
 #[cfg(feature = "node")]
 mod store;
+#[cfg(feature = "node")]
+#[doc(hidden)]
+pub mod tooling;
 #[cfg(feature = "node")]
 mod trace;
 #[cfg(feature = "node")]
@@ -68,8 +69,6 @@ mod trace;
 mod vfs;
 mod wire;
 
-#[cfg(feature = "node")]
-pub use app::{Event, Events, Node, NodeBuilder, NodeError};
 #[cfg(feature = "client")]
 pub use client::blocking;
 #[cfg(feature = "client")]
@@ -79,64 +78,9 @@ pub use client::{
     ServerView, SqlError, ToValue, Transaction, Transport, Value, YamlStore,
 };
 #[cfg(feature = "node")]
+pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};
+#[cfg(feature = "node")]
 pub use node::Access;
-
-/// Data directories, for the program `dqlite` of this package. Not a public API: it changes without notice.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod data_directory {
-    pub use crate::client::files::FileError;
-    pub use crate::client::yaml::read_configuration;
-    pub use crate::config::{BOOTSTRAP_IDS, COMPATIBLE_VERSION};
-    pub use crate::net::advertised::{canonical, is_wildcard};
-    pub use crate::raft::{Configuration, Index, Role, Server, ServerId, Term};
-    pub use crate::store::{
-        AutoRecovery, Contents, Directory, Error, FileKind, FoundFile, Inspection, Recovered, RepairPlan,
-        RepairStep, give_to_owner,
-    };
-
-    /// Files that say which server a directory belongs to.
-    pub mod identity {
-        pub use crate::server::identity::*;
-    }
-}
-
-/// Sorting of servers into clusters, for the program `dqlite`. Not a public API.
-#[cfg(feature = "client")]
-#[doc(hidden)]
-pub mod census {
-    pub use crate::client::census::{Claim, Cluster, clusters, weight};
-    pub use crate::client::search::server_in;
-}
-
-/// Digests of databases, for the program `dqlite` of this package. Not a public API.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod digests {
-    pub use crate::vfs::digest_part;
-}
-
-/// Log lines on standard error, for the program `dqlite` of this package. Not a public API.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod log_lines {
-    pub use crate::trace::install_for_program;
-}
-
-/// Rules of role management, for the program `dqlite` of this package. Not a public API.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod role_management {
-    pub use crate::node::roles::{Member, Metadata, RoleChange, Targets, next_change, successors};
-}
-
-/// Statements in typed text, for the shell of the program `dqlite`. Not a public API.
-#[cfg(feature = "node")]
-#[doc(hidden)]
-pub mod sql_text {
-    pub use crate::client::sql::{Outline, first_words, outline};
-    pub use crate::sqlite::is_complete;
-}
 
 /// Modules of the library, for the tests and measurements of this repository only.
 #[cfg(feature = "internals")]
@@ -149,5 +93,5 @@ pub mod internals {
         };
     }
 
-    open!(config db node raft server sqlite store vfs wire);
+    open!(config db member node raft sqlite store vfs wire);
 }

@@ -1,6 +1,6 @@
 //! Limit of the memory that all clients of a node can make it allocate for large requests, rows and
 //! transactions. Memory is charged before it is kept, and the request that exceeds the limit is refused.
-//! SQLite has a limit of its own (`sqlite/heap.rs`).
+//! SQLite has a limit of its own (`sqlite/guard/heap.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

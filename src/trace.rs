@@ -24,7 +24,9 @@ use tracing_subscriber::fmt::format::Writer;
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt};
 
-use crate::config::LOG_PIECE_SIZE;
+/// Largest part of a log line that is written at once, in bytes. If the kernel reports room in a pipe, a
+/// write of this size does not wait.
+const LOG_PIECE_SIZE: usize = 4096;
 
 /// Environment variable that switches log lines on.
 pub const VARIABLE: &str = "LIBDQLITE_TRACE";

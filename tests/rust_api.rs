@@ -33,14 +33,25 @@ fn exports(text: &str) -> Vec<(String, String)> {
     exports
 }
 
-/// Files of a module, without tests.
+/// File of a module.
+fn file_of(module: &str) -> String {
+    let stem = format!("src/{}", module.replace("::", "/"));
+    if path(&stem).is_dir() { format!("{stem}/mod.rs") } else { format!("{stem}.rs") }
+}
+
+/// Files of a module and of the modules inside it, without tests.
 fn files(module: &str) -> Vec<String> {
-    let entries = fs::read_dir(path("src").join(module)).unwrap();
+    let folder = module.replace("::", "/");
+    let entries = fs::read_dir(path("src").join(&folder)).unwrap();
     let mut names: Vec<String> =
         entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    names.retain(|name| name.ends_with(".rs") && !name.ends_with("_test.rs"));
+    names.retain(|name| !name.ends_with("_test.rs"));
     names.sort();
-    names.into_iter().map(|name| format!("src/{module}/{name}")).collect()
+    let expand = |name: String| match name.ends_with(".rs") {
+        true => vec![format!("src/{folder}/{name}")],
+        false => files(&format!("{folder}/{name}")),
+    };
+    names.into_iter().flat_map(expand).collect()
 }
 
 /// First words of the definition of an item.
@@ -101,19 +112,16 @@ fn listing() -> String {
             }
             continue;
         }
-        let inner =
-            exports(&read(&format!("src/{module}/mod.rs"))).into_iter().find(|(inner, _)| *inner == name);
-        let home = match inner {
-            Some((_, inner)) if inner.starts_with("crate::") => {
-                format!("src/{}.rs", inner["crate::".len()..].replace("::", "/"))
-            }
-            Some((_, inner)) => format!("src/{module}/{inner}.rs"),
-            None => format!("src/{module}/mod.rs"),
-        };
+        let inner = exports(&read(&file_of(&module))).into_iter().find(|(inner, _)| *inner == name);
+        let home = file_of(&match inner {
+            Some((_, inner)) if inner.starts_with("crate::") => inner["crate::".len()..].to_owned(),
+            Some((_, inner)) => format!("{module}::{inner}"),
+            None => module.clone(),
+        });
         let api = types.entry(name.clone()).or_default();
         collect(&read(&home), &name, true, api);
         // Types of the client have functions there, too.
-        let above = if module == "client" { files("app") } else { Vec::new() };
+        let above = if module == "client" { files("member::app") } else { Vec::new() };
         let mut files = files(&module);
         files.extend(above);
         for file in files.iter().filter(|file| **file != home && !file.ends_with("blocking.rs")) {

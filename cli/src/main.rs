@@ -28,7 +28,7 @@ use std::process::ExitCode;
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
-use dqlite::data_directory::COMPATIBLE_VERSION;
+use dqlite::tooling::data_directory::COMPATIBLE_VERSION;
 
 use cluster::{duties, members, status};
 use datadir::{check, recover, repair};

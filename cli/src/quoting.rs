@@ -1,6 +1,6 @@
 //! Names and values as SQL, quoted so that SQLite reads exactly them, whatever they contain.
 
-use dqlite::sql_text::outline;
+use dqlite::tooling::sql_text::outline;
 use rusqlite::Connection;
 
 /// Returns a name as SQL.

@@ -9,12 +9,15 @@ use tokio::time::timeout_at;
 use super::Client;
 use super::connection::Connection;
 use super::database::{Database, Repetition};
-use super::directory::confirm_leader;
 use super::error::{CallError, Cause, Error};
-use crate::config::CHANGES_WAIT_MS;
+use super::leader::locator::confirm_leader;
 use crate::wire::changes::{self, Change, Position};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
+
+/// Time for which the client lets a server wait for changes, in milliseconds. It is less than
+/// `LEADER_DOUBT_MS`, so that a silent server is one that has failed.
+const CHANGES_WAIT_MS: u64 = 1000;
 
 /// Committed changes of a database, in the order of their commit, see [`Database::changes`].
 pub struct Changes {
@@ -72,7 +75,7 @@ impl Client {
     pub async fn past_digest(&self, address: &str, database: &str, index: u64) -> Result<Option<u64>, Error> {
         let request = Request::Digest { index, name: Bytes::copy_from_slice(database.as_bytes()) };
         let asking = async {
-            match self.pool.directory.dial(address).await?.call(&request).await {
+            match self.pool.locator.dial(address).await?.call(&request).await {
                 Ok(Response::Result(result)) if result.rows_affected > 0 => {
                     Ok(Some(result.last_insert_id.cast_unsigned()))
                 }
@@ -142,7 +145,7 @@ impl Changes {
         let wait = (*timeout / 2).min(Duration::from_millis(CHANGES_WAIT_MS));
         let address = connection.address.clone();
         let receiving = async {
-            pool.directory.refresh_servers(&mut connection).await?;
+            pool.locator.refresh_servers(&mut connection).await?;
             let changes = connection.changes(name, self.end, wait).await?;
             if changes.changes.is_empty() {
                 // A former leader that is cut off from the others has no news for ever.

@@ -6,7 +6,7 @@ use tokio::time::timeout_at;
 use super::connection::unexpected;
 use super::database::Repetition;
 use super::error::{CallError, Cause, Error};
-use super::search::{servers, table_of, table_request};
+use super::leader::search::{servers, table_of, table_request};
 use super::{Client, Role, Row, Server};
 use crate::wire::request::{self, Request};
 use crate::wire::response::Response;
@@ -109,8 +109,8 @@ impl Client {
     /// See [Administration](Client#administration).
     pub async fn transfer(&self, to: Option<u64>) -> Result<(), Error> {
         let transferred = self.ask_leader(Request::Transfer { id: to.unwrap_or(0) }).await;
-        if let Some(leader) = self.pool.directory.leader() {
-            self.pool.directory.forget_leader(&leader);
+        if let Some(leader) = self.pool.locator.leader() {
+            self.pool.locator.forget_leader(&leader);
         }
         transferred.and_then(done)
     }
@@ -122,7 +122,7 @@ impl Client {
     /// [`Error::NotCommitted`] if the server does not respond.
     pub async fn view_of(&self, address: &str) -> Result<ServerView, Error> {
         let view = async {
-            let mut connection = self.pool.directory.dial(address).await?;
+            let mut connection = self.pool.locator.dial(address).await?;
             Ok(ServerView {
                 leader: leader(connection.call(&Request::Leader).await?)?,
                 servers: servers(connection.call(&Request::Cluster { format: 1 }).await?)?,
@@ -143,7 +143,7 @@ impl Client {
     /// respond.
     pub async fn status_of(&self, address: &str, table: &str) -> Result<Vec<Row>, Error> {
         table_request(table).map_err(CallError::for_read)?;
-        let reading = async { table_of(&mut self.pool.directory.dial(address).await?, table).await };
+        let reading = async { table_of(&mut self.pool.locator.dial(address).await?, table).await };
         let answer = timeout_at(Repetition::new(self.timeout).deadline, reading).await;
         answer.unwrap_or(Err(CallError::Lost(Cause::Timeout))).map_err(CallError::for_read)
     }
@@ -178,7 +178,7 @@ impl Client {
 
     async fn ask(&self, address: &str, request: Request) -> Result<Response, Error> {
         let deadline = Repetition::new(self.timeout).deadline;
-        let answer = timeout_at(deadline, self.pool.directory.ask(address, &request)).await;
+        let answer = timeout_at(deadline, self.pool.locator.ask(address, &request)).await;
         answer.unwrap_or(Err(CallError::Lost(Cause::Timeout))).map_err(CallError::for_write)
     }
 }

@@ -22,10 +22,7 @@ use super::sql::pieces;
 use super::step::{Step, Want};
 use super::value::{self, Value};
 use crate::codec::Reader;
-use crate::config::{
-    CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, DUMP_RECEIVE_SIZE, RECEIVE_SIZE,
-    REQUEST_SIZE_MAX, RESPONSE_SIZE_MAX,
-};
+use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX};
 use crate::wire::changes::{Changes, Position};
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{HEADER_SIZE, Header};
@@ -35,6 +32,13 @@ use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
 use crate::wire::rows::{Rows, RowsEnd};
 use crate::wire::tuple::{Params, Schema};
+
+/// Smallest free size of the buffer into which a client reads, in bytes.
+const RECEIVE_SIZE: usize = 16 << 10;
+/// Smallest free size of this buffer while a client receives a copy of a database, in bytes.
+const DUMP_RECEIVE_SIZE: usize = 256 << 10;
+/// Largest response that a client accepts, in bytes: a row of `ROW_SIZE_MAX` with its column names.
+const RESPONSE_SIZE_MAX: usize = crate::config::ROW_SIZE_MAX + (64 << 20);
 
 /// Number of frames of a result after which the caller can look at its deadline and for an interruption.
 /// Frames that are there already give no occasion for that.

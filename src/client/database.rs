@@ -16,9 +16,13 @@ use super::step::{Step, Want};
 use super::stream::{Holder, RowStream};
 use super::transaction::{Mode, Owner, Transaction};
 use super::value::Value;
-use crate::config::{REPEAT_MAX_MS, REPEAT_MIN_MS};
 use crate::wire::failure::ROWS_YIELDED;
 use crate::wire::response::ExecResult;
+
+/// Shortest delay before the client repeats a request, in milliseconds. It doubles each time.
+const REPEAT_MIN_MS: u64 = 2;
+/// Longest delay before the client repeats a request, in milliseconds.
+const REPEAT_MAX_MS: u64 = 200;
 
 /// Result of a statement that returns no rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

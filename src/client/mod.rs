@@ -5,7 +5,7 @@
 //! Database, Transaction     calls, repetitions, what is known after an error
 //! dedicated::Connection     the same for a user who keeps one connection, and for batches
 //!   Pool                    connections, deadlines
-//!     Directory             servers and leader
+//!     Locator             servers and leader
 //!       Search, census      which server leads, and in which cluster
 //!     Connection            one request at a time, prepared statements
 //!       Dialer              byte streams
@@ -14,32 +14,28 @@
 //! Of `net`, it uses only what knows neither Raft nor SQLite.
 
 pub mod blocking;
-pub mod census;
 mod changes;
 mod cluster;
 mod connection;
 mod database;
 mod dedicated;
 mod dial;
-mod directory;
 mod dump;
 mod error;
-pub mod files;
+pub mod leader;
 mod pool;
 mod row;
-pub mod search;
+pub mod server_list;
 #[cfg(feature = "node")]
 pub(crate) mod session;
 pub mod sql;
 mod step;
-mod store;
 mod stream;
 #[cfg(any(feature = "tls", feature = "node"))]
 mod tls;
 mod transaction;
 mod value;
 mod waiting;
-pub mod yaml;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +50,7 @@ pub use error::{Cause, Error, SqlError};
 #[cfg(feature = "node")]
 pub(crate) use row::Cell;
 pub use row::{ColumnIndex, Row};
-pub use store::{MemoryStore, ServerStore, YamlStore};
+pub use server_list::store::{MemoryStore, ServerStore, YamlStore};
 pub use stream::RowStream;
 pub use transaction::Transaction;
 pub use value::{ToValue, Value};
@@ -64,7 +60,7 @@ pub(crate) use waiting::WaitingStream;
 use crate::config::{CALL_TIMEOUT_MS, POOL_SIZE};
 pub use crate::wire::changes::{Change, Position};
 pub use crate::wire::role::Role;
-use directory::Directory;
+use leader::locator::Locator;
 use pool::Pool;
 
 /// Server of a cluster.
@@ -193,8 +189,8 @@ impl ClientBuilder {
 
     /// Returns the client.
     pub fn build(self) -> Client {
-        let directory = Directory::new(self.dialer, self.store, self.addresses);
-        let pool = Pool::new(directory, self.pool_size, self.setup);
+        let locator = Locator::new(self.dialer, self.store, self.addresses);
+        let pool = Pool::new(locator, self.pool_size, self.setup);
         Client { pool: Arc::new(pool), timeout: self.timeout }
     }
 }

@@ -13,18 +13,22 @@ use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::connection::Connection;
-use super::directory::{Directory, confirm_leader};
 use super::error::{CallError, Cause};
+use super::leader::locator::{Locator, confirm_leader};
 use super::row::{Page, Pages, Row};
 use super::sql::{Outline, outline};
 use super::step::{Step, Want};
 use super::value::Value;
-use crate::config::{CONNECTION_CHECK_MS, LEADER_DOUBT_MS};
+use crate::config::CONNECTION_CHECK_MS;
 use crate::wire::changes::Position;
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::options::ConnectionState;
 use crate::wire::request::Request;
 use crate::wire::response::{ExecResult, Response};
+
+/// Time without a response after which the client asks other servers whether the leader has changed, in
+/// milliseconds.
+const LEADER_DOUBT_MS: u64 = 2000;
 
 /// Idle time after which a connection must answer a request before it gets one that can commit. The server
 /// or a firewall may have forgotten it without notice, and the outcome of the commit would then be unknown.
@@ -34,7 +38,7 @@ const SQLITE_ERROR: i32 = 1;
 
 /// Connections of a client. Idle ones are reused; the number of all has a limit.
 pub(crate) struct Pool {
-    pub(crate) directory: Directory,
+    pub(crate) locator: Locator,
     /// Idle connections. The last one was used last.
     idle: Mutex<Vec<Idle>>,
     slots: Arc<Semaphore>,
@@ -68,9 +72,9 @@ pub(crate) struct Lease {
 }
 
 impl Pool {
-    pub(crate) fn new(directory: Directory, size: usize, setup: Option<String>) -> Pool {
+    pub(crate) fn new(locator: Locator, size: usize, setup: Option<String>) -> Pool {
         let slots = Arc::new(Semaphore::new(size));
-        Pool { directory, idle: Mutex::default(), slots, size, setup, writers: AtomicUsize::new(0) }
+        Pool { locator, idle: Mutex::default(), slots, size, setup, writers: AtomicUsize::new(0) }
     }
 
     /// Returns a connection to the leader on which the database is open.
@@ -135,7 +139,7 @@ impl Pool {
     }
 
     fn take_idle(&self, database: &Arc<str>) -> Option<Idle> {
-        let leader = self.directory.leader()?;
+        let leader = self.locator.leader()?;
         let mut all = self.idle.lock();
         // Connections to former leaders are useless.
         all.retain(|idle| idle.connection.address == leader);
@@ -163,7 +167,7 @@ impl Pool {
     }
 
     async fn connect_to_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
-        let connected = timeout_at(deadline, self.directory.connect(deadline)).await;
+        let connected = timeout_at(deadline, self.locator.connect(deadline)).await;
         connected.unwrap_or(Err(CallError::NotSent(Cause::Timeout)))
     }
 
@@ -194,7 +198,7 @@ impl Pool {
             CallError::NotSent(_) | CallError::Lost(_) => false,
         };
         if !may_lead {
-            self.directory.forget_leader(address);
+            self.locator.forget_leader(address);
         }
     }
 
@@ -216,7 +220,7 @@ impl Pool {
             if let Ok(outcome) = timeout_at(deadline.min(doubt), &mut work).await {
                 break outcome;
             }
-            let is_replaced = timeout_at(deadline, self.directory.has_other_leader(address));
+            let is_replaced = timeout_at(deadline, self.locator.has_other_leader(address));
             tokio::select! {
                 biased;
                 outcome = &mut work => break outcome,
@@ -268,7 +272,7 @@ impl Lease {
         match error {
             CallError::Lost(cause) if !is_sent => CallError::NotSent(cause),
             CallError::Lost(Cause::Timeout) => {
-                let explaining = self.pool.directory.explain_timeout(&self.address, &self.database, sent);
+                let explaining = self.pool.locator.explain_timeout(&self.address, &self.database, sent);
                 CallError::Lost(Box::pin(explaining).await)
             }
             error => error,
@@ -372,7 +376,7 @@ impl Lease {
     ) -> Result<ExecResult, CallError> {
         let (pool, address, connection) = self.parts();
         let executing = async {
-            pool.directory.refresh_servers(connection).await?;
+            pool.locator.refresh_servers(connection).await?;
             connection.limit_wait(deadline);
             connection.execute(sql, params).await
         };
@@ -386,7 +390,7 @@ impl Lease {
     pub(crate) async fn run(&mut self, step: &Step<'_>, deadline: Instant) -> Result<Pages, CallError> {
         let (pool, address, connection) = self.parts();
         let running = async {
-            pool.directory.refresh_servers(connection).await?;
+            pool.locator.refresh_servers(connection).await?;
             connection.limit_wait(deadline);
             connection.run(step).await
         };

@@ -27,7 +27,11 @@ use super::row::Pages;
 use super::sql::{Kind, Outline, is_plain_begin, outline};
 use super::step::{Step, Want};
 use super::{Cause, Client, Connection, Error, Executed, Row, Value};
-use crate::config::{CLOSE_TIMEOUT_MS, COLLECTED_SIZE_MAX};
+use crate::config::COLLECTED_SIZE_MAX;
+
+/// Longest time that closing a C client waits for a lookup of a host name or for a connect function, in
+/// milliseconds.
+const CLOSE_TIMEOUT_MS: u64 = 10_000;
 
 /// Size in bytes of unread rows, and time to receive them, beyond which a second socket is cheaper.
 const SET_ASIDE_SIZE: usize = 1 << 20;

@@ -18,8 +18,14 @@ use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{RecvFlags, SendFlags, Shutdown};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-use crate::config::{ANSWER_POLLING_US, DIRECT_WAIT_MS};
 use crate::net::stream::{NO_SIGNAL, Stream};
+
+/// Time for which a C client waits for an answer without looking at time limits and interruptions, in
+/// milliseconds. Longer than nearly all requests take.
+const DIRECT_WAIT_MS: u64 = 10;
+/// Time for which a C client polls for an answer if the last one took less, in microseconds. Writes and
+/// answers over a network take longer, so the client sleeps for them.
+const ANSWER_POLLING_US: u64 = 60;
 
 /// Size of most answers in bytes. The rest of a larger one is read next.
 const ANSWER_SIZE: usize = 4096;

@@ -17,7 +17,7 @@
 //!
 //! The lane is held while SQL is executed, and not while Raft commits: see docs/ARCHITECTURE.md, section 6a.
 
-use super::budget::ClientWatch;
+use super::fairness::budget::ClientWatch;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -5,37 +5,26 @@
 //! [`Proposal`], and responds to its client when the transaction was published: docs/ARCHITECTURE.md, section
 //! 6a.
 
-mod budget;
-mod command;
-mod confinement;
 mod connection;
-mod fsm;
+mod fairness;
 mod lane;
-mod leadership;
-mod progress;
-mod proposal_group;
-mod query;
 mod registry;
-mod reserve;
+mod replication;
 mod resources;
-mod snapshot;
-mod timeouts;
-mod turns;
-mod undo_point;
 
-pub use budget::{Verdict, WatchedClient};
-pub use command::{Command, Frames, check as check_command, decode as decode_command};
 pub use connection::DatabaseConnection;
-pub use fsm::{Error as FsmError, Fsm};
-pub use leadership::{Leadership, clock_ms};
-pub use progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
-pub use proposal_group::GroupedRequests;
-pub use query::{Fill, Query};
+pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
+pub use connection::query::{Fill, Query};
+pub use connection::timeouts::Timeouts;
+pub use fairness::budget::{Verdict, WatchedClient};
+pub use fairness::reserve::Reserve;
 pub use registry::{Registry, ReplicatedDatabase};
-pub use reserve::Reserve;
+pub use replication::command::{Command, Frames, check as check_command, decode as decode_command};
+pub use replication::fsm::{Error as FsmError, Fsm};
+pub use replication::leadership::{Leadership, clock_ms};
+pub use replication::proposal_group::GroupedRequests;
+pub use replication::snapshot::Snapshot;
 pub use resources::{DiskSpace, Resources};
-pub use snapshot::Snapshot;
-pub use timeouts::Timeouts;
 
 use crate::sqlite;
 use crate::vfs::{self, DatabaseDefect, TransactionId};

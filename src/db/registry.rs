@@ -12,7 +12,7 @@
 
 use super::lane::Lane;
 use super::{Failure, Refused};
-use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX, SCRATCH_CHECK_MS, SCRATCH_PATIENCE_MS};
+use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
 use crate::lock_order::{DATABASE, Ordered, REGISTRY};
 use crate::sqlite::{Definitions, TransactionState};
 use crate::vfs::{self, DatabaseDefect, Replacement, TransactionId, Vfs, VfsConnection, View};
@@ -24,6 +24,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
+
+/// Longest time for which a transaction waits until pages are moved, in milliseconds.
+const SCRATCH_PATIENCE_MS: u64 = 10_000;
+/// Pause between two checks of a waiting transaction, in milliseconds.
+const SCRATCH_CHECK_MS: u64 = 5;
 
 /// Database of a node.
 pub struct ReplicatedDatabase {

@@ -1,7 +1,8 @@
 //! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
 
-use super::proposal_group::ProposalGroup;
-use super::{Latency, Leadership, ReadPlace, Refused, Registry, SessionRequest, Timeouts, turns::Turns};
+use super::fairness::turns::Turns;
+use super::replication::proposal_group::ProposalGroup;
+use super::{Latency, Leadership, ReadPlace, Refused, Registry, SessionRequest, Timeouts};
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
 use crate::vfs::Vfs;

@@ -13,8 +13,10 @@ use tracing::Level;
 
 use super::client::block_signals;
 use super::{Failure, OK, guarded};
-use crate::config::LOG_LINES_QUEUED_MAX;
 use crate::trace::{self, LogLine};
+
+/// Largest number of log lines that wait for the log function of the application. Further ones are dropped.
+const LOG_LINES_QUEUED_MAX: usize = 4096;
 
 /// A function of the host program that gets a log line.
 ///

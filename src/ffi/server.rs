@@ -9,7 +9,7 @@ use super::node::{ConnectFunction, connect_func};
 use super::node_info::NodeId;
 use super::tracing::enable_if_asked;
 use super::{Failure, Handle, OK, bytes, catch, give, guarded, object, take, text};
-use crate::server::{self, Server};
+use crate::member::server::{self, Server};
 
 /// A server: a node that creates or joins its cluster by itself. It remembers the other servers in files of
 /// its own. Unlike a node it may be started again after a stop.

@@ -13,11 +13,14 @@ use tokio::time::{Instant, timeout_at};
 use super::connect::{Connect, ConnectError};
 use super::framed::{Frame, ReadBuffer, ReadOutcome};
 use super::stream::Stream;
-use crate::config::ANSWER_SIZE_MAX;
 use crate::wire::frame::TooLarge;
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::request::{EncodeError, Request};
 use crate::wire::response::{ClusterFormat, Response, ResponseError};
+
+/// Largest answer to such a request in bytes: a configuration of `CONFIGURATION_SIZE_MAX` in the longer
+/// encoding of the client protocol.
+const ANSWER_SIZE_MAX: u64 = 4 << 20;
 
 /// Connection on which this process sends requests.
 pub struct Caller {
@@ -138,7 +141,6 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
-    use crate::config::ANSWER_SIZE_MAX;
     use crate::wire::{failure, response};
 
     const DESCRIBE: Request = Request::Describe { format: 0 };

@@ -9,9 +9,15 @@ use std::io;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use memmap2::MmapMut;
 
-use crate::config::{LARGE_ALLOCATION, READ_AHEAD_MAX, READ_SIZE, READ_SIZE_MAX};
+use crate::config::{LARGE_ALLOCATION, READ_SIZE};
 use crate::wire::frame::{HEADER_SIZE, Header, TooLarge};
 use crate::wire::handshake;
+
+/// Number of bytes that a client may send ahead while its current request runs.
+const READ_AHEAD_MAX: usize = 64 << 10;
+/// Largest size of a read into a large request, in bytes. Valgrind checks the whole buffer before each read
+/// and stops all threads meanwhile, for more than a second if a client announces the largest request.
+const READ_SIZE_MAX: usize = 1 << 20;
 
 /// Request frame.
 #[derive(Debug, Clone, PartialEq, Eq)]

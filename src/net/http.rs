@@ -7,7 +7,6 @@
 
 use super::listen::{Listener, Room};
 use super::stream::Stream;
-use crate::config::{HTTP_CONNECTIONS_MAX, HTTP_PAUSE_MS, HTTP_REQUEST_SIZE_MAX, HTTP_TIMEOUT_MS};
 use bytes::BytesMut;
 use std::io;
 use std::sync::Arc;
@@ -15,6 +14,15 @@ use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
+
+/// Number of connections that may ask for metrics at the same time.
+const HTTP_CONNECTIONS_MAX: usize = 8;
+/// Shortest time between two of them, in milliseconds. It limits what strangers can make the node compute.
+const HTTP_PAUSE_MS: u64 = 50;
+/// Largest size of their requests in bytes.
+const HTTP_REQUEST_SIZE_MAX: usize = 8192;
+/// Longest time for a request and its answer together, in milliseconds.
+const HTTP_TIMEOUT_MS: u64 = 5000;
 
 /// Answer to a request.
 #[derive(Debug, Clone, PartialEq, Eq)]

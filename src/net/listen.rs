@@ -20,11 +20,15 @@ use tracing::{debug, info, warn};
 use super::addr::BindAddress;
 use super::stream::Stream;
 use super::tls::Tls;
-use crate::config::{
-    ACCEPT_RETRY_MAX_MS, ACCEPT_RETRY_MIN_MS, DESCRIPTORS_FOR_SERVERS, DESCRIPTORS_RESERVED, LISTEN_BACKLOG,
-    TLS_HANDSHAKES_MAX,
-};
+use crate::config::{DESCRIPTORS_FOR_SERVERS, DESCRIPTORS_RESERVED, TLS_HANDSHAKES_MAX};
 use crate::wire::access::Access;
+
+/// Backlog of the listening socket: connections that the kernel accepts in advance.
+const LISTEN_BACKLOG: i32 = 128;
+/// Shortest delay before accepting again after a lack of descriptors or memory, in milliseconds.
+const ACCEPT_RETRY_MIN_MS: u64 = 10;
+/// Longest such delay, in milliseconds.
+const ACCEPT_RETRY_MAX_MS: u64 = 1000;
 
 /// Socket that is bound to an address and does not listen yet.
 #[derive(Debug)]

@@ -18,10 +18,15 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::stream::Stream;
-use crate::config::{PEER_QUEUE_BYTES_MAX, PEER_QUEUE_MESSAGES_MAX, PEER_WRITE_PIECES, SNAPSHOT_PIECE_SIZE};
+use crate::config::{PEER_QUEUE_BYTES_MAX, SNAPSHOT_PIECE_SIZE};
 use crate::lock_order::{OUTBOX, Ordered};
 use crate::raft::message::SnapshotData;
 use crate::wire::raft::Encoded;
+
+/// Largest number of messages that wait to be sent to one server.
+const PEER_QUEUE_MESSAGES_MAX: usize = 8192;
+/// Largest number of buffers in one write to another server's socket. The kernel accepts at most 1024.
+const PEER_WRITE_PIECES: usize = 256;
 
 /// Observer of a snapshot in the queue. Dropped when the snapshot was written or cannot be sent.
 pub trait Ticket: Send {

@@ -46,15 +46,19 @@ use super::connect::{Connect, ConnectError};
 use super::framed::TryRead;
 use super::outbox::{Outbox, Pushed, Ticket, Writing};
 use super::stream::{Detached, Stream};
-use crate::config::{
-    CONTACT_PERIOD_MS, PEER_RECENT_MS, PEER_RECONNECT_MAX_MS, PEER_RECONNECT_MIN_MS, PEERS_MAX,
-};
+use crate::config::{CONTACT_PERIOD_MS, PEER_RECONNECT_MAX_MS, PEERS_MAX};
 use crate::raft::input::Peer;
 use crate::raft::message::{InstallSnapshot, Message};
 use crate::raft::types::ServerId;
 use crate::wire::handshake::{NEEDS_TLS, Protocol, TLS_ALERT};
 use crate::wire::raft::{Encoded, encode};
 use crate::wire::request::{Request, Server};
+
+/// Shortest delay between attempts to connect to another server, in milliseconds. C always waits 1000 ms.
+const PEER_RECONNECT_MIN_MS: u64 = 20;
+/// Time since the last message to a server for which a broken connection is restored without a new message,
+/// in milliseconds.
+const PEER_RECENT_MS: u64 = 5000;
 
 /// Delay between attempts to open the kept connection while nothing listens at its address. A founder waits
 /// several times as long at its start.

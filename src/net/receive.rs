@@ -18,13 +18,20 @@ use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use super::stream::Stream;
-use crate::config::{
-    CONTACT_PERIOD_MS, LARGE_ALLOCATION, SNAPSHOT_PIECE_SIZE, SNAPSHOT_SILENCE_MS, SNAPSHOT_WAIT_MS,
-    SNAPSHOT_WAIT_STEP_MS,
-};
+use crate::config::{CONTACT_PERIOD_MS, LARGE_ALLOCATION, SNAPSHOT_PIECE_SIZE};
 use crate::raft::message::{Message, SnapshotData};
 use crate::wire::raft::{Head, MessageError};
 use crate::wire::raft_decoder::{Decoded, MessageDecoder};
+
+/// Time for which a snapshot may wait until another one is received and installed, in milliseconds. Then its
+/// connection is closed, and the leader sends it again. It is longer than [`SNAPSHOT_SILENCE_MS`], so that an
+/// interrupted transfer does not block others.
+const SNAPSHOT_WAIT_MS: u64 = 15_000;
+/// Interval at which a waiting snapshot checks whether it can begin, in milliseconds.
+const SNAPSHOT_WAIT_STEP_MS: u64 = 50;
+/// Time without data after which the transfer of a snapshot is aborted, in milliseconds, because it blocks
+/// all others.
+const SNAPSHOT_SILENCE_MS: u64 = 10_000;
 
 /// Reason why no more messages arrive.
 #[derive(Debug, thiserror::Error)]

@@ -20,10 +20,19 @@ use tokio::net::{TcpStream, UnixStream};
 #[cfg(feature = "tls")]
 use super::encrypted::Encrypted;
 use super::framed::TryRead;
-use crate::config::{
-    CLIENT_DEAD_AFTER_MS, CLIENT_KEEPALIVE_IDLE_MS, CLIENT_KEEPALIVE_INTERVAL_MS, PEER_DEAD_AFTER_MS,
-    PEER_KEEPALIVE_IDLE_MS, PEER_KEEPALIVE_INTERVAL_MS, READ_SIZE,
-};
+use crate::config::{CLIENT_DEAD_AFTER_MS, READ_SIZE};
+
+/// Idle time after which TCP keepalive probes are sent to a client, in milliseconds.
+const CLIENT_KEEPALIVE_IDLE_MS: u64 = 10_000;
+/// Interval of keepalive probes to a client, in milliseconds.
+const CLIENT_KEEPALIVE_INTERVAL_MS: u64 = 2000;
+/// Idle time after which TCP keepalive probes are sent to another server, in milliseconds.
+const PEER_KEEPALIVE_IDLE_MS: u64 = 5000;
+/// Interval of keepalive probes to another server, in milliseconds.
+const PEER_KEEPALIVE_INTERVAL_MS: u64 = 1000;
+/// Time without an acknowledgement of data or probes after which the connection to another server is closed,
+/// in milliseconds.
+const PEER_DEAD_AFTER_MS: u64 = 10_000;
 
 /// Connected stream socket.
 #[derive(Debug)]

@@ -25,8 +25,8 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::inbound::Inbound;
 use super::membership::Membership;
+use super::raft_thread::inbound::Inbound;
 use crate::config::{BOOTSTRAP_IDS, LEADER_ANSWER_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::Connect;

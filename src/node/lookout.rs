@@ -6,8 +6,8 @@
 //! answers to LEADER and CLUSTER are those of C. This is a task on the client runtime.
 
 use super::membership::Membership;
-use super::poll::server;
 use super::report::{Records, Sighting};
+use super::roles::health::server;
 use crate::config::{LEADER_ANSWER_TIMEOUT_MS, POLLED_SERVERS_MAX};
 use crate::db::clock_ms;
 use crate::net::caller::Caller;

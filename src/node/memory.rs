@@ -3,15 +3,26 @@
 //! on the Raft thread.
 
 use super::fault::Fence;
-use crate::config::{
-    DATABASES_CHECK_MS, DISK_FULL_RETRY_MS, IDLE_CHECKPOINT_FRAMES, LAST_RETURN_PERIODS, PAGE_SIZE,
-    RETURN_MEMORY_PERIOD_MS, RETURN_PAUSE_PERIODS_MAX, RETURNED_BYTES_MIN, RETURNED_SESSIONS_MIN,
-};
+use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, RETURN_MEMORY_PERIOD_MS, RETURNED_BYTES_MIN};
 use crate::db::Reserve;
 use crate::vfs::Vfs;
 use crate::{sqlite, vfs};
 use std::sync::Arc;
 use std::time::Duration;
+
+/// Number of committed WAL frames at which an idle node checkpoints a database, to free old versions of
+/// pages.
+const IDLE_CHECKPOINT_FRAMES: u32 = 64;
+/// Number of sessions that must have ended, more than have begun, for the same. An idle one takes 5 KiB.
+const RETURNED_SESSIONS_MIN: usize = 256;
+/// Longest pause between attempts of an idle process to return memory, if they do not help, in intervals of
+/// [`RETURN_MEMORY_PERIOD_MS`].
+const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
+/// Number of such intervals without a statement after which memory is returned in any case. Extra threads end
+/// after ten idle seconds, and free their memory only then.
+const LAST_RETURN_PERIODS: u32 = 15;
+/// Interval at which the size of all databases is compared with the memory, in milliseconds.
+const DATABASES_CHECK_MS: u64 = 10_000;
 
 /// Returns memory to the system whenever much of it was freed. Runs until the node stops.
 pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Arc<Fence>) {

@@ -7,31 +7,20 @@
 //! A node can be started once. A start that fails, for example because another process has locked the
 //! directory, changes nothing and can be repeated.
 
-pub mod applier;
-mod busy_polling;
-mod client;
-mod driver;
 mod exposure;
 mod fault;
 mod founder;
-mod gateway;
-mod handover;
 mod id;
-mod inbound;
-mod log_reader;
 mod lookout;
 mod membership;
 mod memory;
-mod orders;
-mod poll;
-mod ports;
+pub mod raft_thread;
 pub mod replica;
 mod report;
-mod role_management;
 pub mod roles;
 mod running;
+mod session;
 mod settings;
-mod spools;
 mod status;
 mod stopping;
 #[cfg(test)]
@@ -56,8 +45,8 @@ use crate::sqlite;
 use crate::store::{self, AutoRecovery, Directory};
 use crate::vfs::{self, Vfs};
 use parking_lot::Mutex;
-use role_management::RoleSettings;
-use roles::Metadata;
+use roles::manager::RoleSettings;
+use roles::rules::Metadata;
 use running::Running;
 use settings::Settings;
 use std::io;

@@ -7,28 +7,28 @@
 //! dqlite/restore   installation of a leader's snapshot
 //! ```
 
-use super::applier::Applier;
-use super::busy_polling::RequestCounter;
-use super::client::{Client, RequestMemory};
-use super::driver::{Driver, Parts};
 use super::exposure;
 use super::fault::Fence;
 use super::founder::FounderCheck;
-use super::gateway::{self, Gateway};
-use super::handover::{Handover, Outcome, Report};
-use super::inbound::Inbound;
-use super::log_reader::{LogReader, LogSource};
 use super::lookout::Lookout;
 use super::membership::Membership;
 use super::memory;
-use super::orders::{Order, Orders};
-use super::poll::Poller;
-use super::ports::{Held, NodePorts};
+use super::raft_thread::applier::Applier;
+use super::raft_thread::driver::{Driver, Parts};
+use super::raft_thread::inbound::Inbound;
+use super::raft_thread::orders::{Order, Orders};
+use super::raft_thread::ports::{Held, NodePorts};
+use super::raft_thread::spools::NodeSpools;
 use super::replica::HeldMessages;
 use super::report::{self, Journal, Monitor, Records, Watcher};
-use super::role_management::RoleManagement;
+use super::roles::handover::{Handover, Outcome, Report};
+use super::roles::health::Poller;
+use super::roles::manager::RoleManagement;
+use super::session::busy_polling::RequestCounter;
+use super::session::gateway::{self, Gateway};
+use super::session::log_reader::{LogReader, LogSource};
+use super::session::socket::{Client, RequestMemory};
 use super::settings::{Bootstrap, Settings};
-use super::spools::NodeSpools;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown};
 use super::threads;
@@ -50,6 +50,17 @@ use std::time::{Duration, Instant};
 use tokio::runtime::{self, Runtime};
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
+
+/// Number of threads of a node that serve no clients: `disk`, `segments`, `snap`, `read`, `raft`, `restore`,
+/// one that stops the node, the client worker in reserve, and the thread that the client runtime always has
+/// beside its workers.
+const OWN_THREADS: usize = 9;
+/// Time after which the Raft thread's runtime ends an idle blocking thread, in seconds: practically never. If
+/// the system refuses a new thread, work can wait for an existing one; without any, the runtime would panic.
+const RESTORE_THREAD_KEPT_S: u64 = u32::MAX as u64;
+/// Number of additional threads for blocking work: receiving snapshots, and connect functions of the host
+/// program.
+const BLOCKING_THREADS_MAX: usize = if crate::config::SHORT_ADDRESSES { 8 } else { 64 };
 
 /// Threads of a running node. Must be stopped with [`Running::stop`] before it is dropped.
 pub struct Running {
@@ -157,7 +168,7 @@ impl Running {
 
 /// Checks that the system allows the threads of a node.
 fn check_threads(settings: &Settings) -> Result<(), Error> {
-    let threads = settings.client_threads.clamp(1, CLIENT_THREADS_MAX) as usize + config::OWN_THREADS;
+    let threads = settings.client_threads.clamp(1, CLIENT_THREADS_MAX) as usize + OWN_THREADS;
     threads::check_available(threads).map_err(|e| {
         let advice = "raise the limit of the user (ulimit -u) or of the service (TasksMax)";
         Error::failed(format!("cannot start the {threads} threads of the node: {e}: {advice}"))
@@ -462,12 +473,12 @@ fn raft_thread(
 }
 
 /// Creates the runtime of the Raft thread, and the thread that installs snapshots. The runtime keeps this
-/// second thread even when it is idle: see [`config::RESTORE_THREAD_KEPT_S`].
+/// second thread even when it is idle: see [`RESTORE_THREAD_KEPT_S`].
 fn raft_runtime() -> std::io::Result<Runtime> {
     let runtime = runtime::Builder::new_current_thread()
         .enable_all()
         .thread_name("dqlite/restore")
-        .thread_keep_alive(Duration::from_secs(config::RESTORE_THREAD_KEPT_S))
+        .thread_keep_alive(Duration::from_secs(RESTORE_THREAD_KEPT_S))
         .build()?;
     runtime.spawn_blocking(|| {});
     Ok(runtime)
@@ -500,7 +511,7 @@ fn client_runtime(threads: u32) -> std::io::Result<Runtime> {
     let number = AtomicUsize::new(0);
     runtime::Builder::new_multi_thread()
         .worker_threads(threads.clamp(1, CLIENT_THREADS_MAX) as usize + 1)
-        .max_blocking_threads(config::LONG_STATEMENTS_MAX + config::BLOCKING_THREADS_MAX)
+        .max_blocking_threads(config::LONG_STATEMENTS_MAX + BLOCKING_THREADS_MAX)
         .thread_stack_size(config::STATEMENT_STACK_SIZE)
         .on_thread_start(|| crate::sqlite::thread_begins(config::STATEMENT_STACK_SIZE))
         .thread_name_fn(move || format!("dqlite/client-{}", number.fetch_add(1, Ordering::Relaxed)))

@@ -1,12 +1,16 @@
 //! Threads, which the system may refuse because of a limit for the user, the container or the memory.
 
-use crate::config::{THREAD_EXIT_CHECK_MS, THREAD_EXIT_CHECKS};
 use parking_lot::{Condvar, Mutex};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io, thread};
+
+/// Number of checks whether ended threads have left the process. The kernel needs microseconds.
+const THREAD_EXIT_CHECKS: u32 = 100;
+/// Interval of these checks in milliseconds.
+const THREAD_EXIT_CHECK_MS: u64 = 1;
 
 /// Checks that `count` more threads can run at the same time, by starting them. Must be called before an
 /// async runtime is created: without a thread, a runtime panics, or hangs when it is dropped.

@@ -28,8 +28,10 @@ use super::message::{Message, RequestVote, RequestVoteResult, TimeoutNow};
 use super::output::{Output, Outputs, Refusal, ServerState};
 use super::planted::RaftDefect;
 use super::types::{Index, Seq, ServerId, Term, Time};
-use crate::config::FAST_CAMPAIGNS_MAX;
 use std::collections::BTreeSet;
+
+/// Number of consecutive campaigns with a short timeout after the connection to the leader has ended.
+const FAST_CAMPAIGNS_MAX: u8 = 4;
 
 /// Highest term of a server. It is far above that of real clusters and keeps arithmetic on terms from
 /// overflowing.

@@ -10,7 +10,12 @@ use super::planted::RaftDefect;
 use super::progress::Mode;
 use super::types::{Entry, EntryKind, Index, Role, ServerId, Time, Token};
 use super::{Raft, StateData, StepError};
-use crate::config::{CATCH_UP_ROUND_MS_MAX, CATCH_UP_ROUNDS_MAX, CONFIGURATION_SIZE_MAX};
+use crate::config::CONFIGURATION_SIZE_MAX;
+
+/// Largest number of rounds in which a new voter may catch up before its promotion fails.
+const CATCH_UP_ROUNDS_MAX: u32 = 100;
+/// Longest such round in milliseconds.
+const CATCH_UP_ROUND_MS_MAX: u64 = 50_000;
 
 /// Promotion of a server to voter, which must catch up first. This takes several rounds. Each replicates the
 /// entries that the log had at its start; the last one is shorter than an election timeout (dissertation

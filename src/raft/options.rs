@@ -1,8 +1,13 @@
 //! Settings of a server, passed to the core when it is created.
 
 use super::types::ServerId;
-use crate::config::{LEASE_MS_MAX, SNAPSHOT_DISTANCE_FACTOR};
+use crate::config::LEASE_MS_MAX;
 use std::ops::RangeInclusive;
+
+/// Largest number of log entries between two snapshots, as a multiple of the number that is kept before one.
+/// With the defaults the log has at most 40,960 entries. A C server needs about a millisecond for each at its
+/// start, and must remain able to start with this log.
+const SNAPSHOT_DISTANCE_FACTOR: u64 = 4;
 
 /// Rule for the number of entries that stay in the log before the index of a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]

@@ -18,11 +18,20 @@
 
 use super::answer_counter::AnswerCounter;
 use super::types::{Entry, Index, Stamp, Time};
-use crate::config::{
-    CATCH_UP_SILENCE_MS_MAX, INFLIGHT_BYTES_MAX, INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS,
-    READ_BACK_ATTEMPTS_MAX, SNAPSHOT_DOUBLINGS_MAX,
-};
+use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
 use std::collections::VecDeque;
+
+/// Number of unacknowledged bytes above which no further entries are sent to a follower.
+const INFLIGHT_BYTES_MAX: usize = 8 << 20;
+/// Number of consecutive failures to read entries from the disk after which a follower gets the snapshot
+/// instead. The delay between attempts doubles, up to 16 heartbeat intervals.
+const READ_BACK_ATTEMPTS_MAX: u32 = 4;
+/// Number of times that the shortest delay between two snapshots for one server doubles after failures: to 16
+/// seconds with the default heartbeat interval.
+const SNAPSHOT_DOUBLINGS_MAX: u32 = 5;
+/// Time without any contact after which the leader no longer keeps the log for such a follower, in
+/// milliseconds. The next start would load that log, which can be as large as the snapshot.
+const CATCH_UP_SILENCE_MS_MAX: u64 = 60_000;
 
 /// Ways of sending entries to a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -10,9 +10,10 @@ use super::planted::RaftDefect;
 use super::progress::{LossNotice, Mode, Progress};
 use super::types::{Entry, Index, Role, ServerId, Stamp, Term, Time};
 use super::{Raft, StateData};
-use crate::config::{
-    APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, CONTACT_CHECKS_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS, LOSS_NOTICES_MAX,
-};
+use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, CONTACT_CHECKS_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
+
+/// Number of times that a leader tells a server that it has lost entries. Ten outlast a few lost messages.
+const LOSS_NOTICES_MAX: u32 = 10;
 
 impl Raft {
     /// Sends new entries to every server that replicates.

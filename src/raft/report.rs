@@ -5,7 +5,10 @@ use super::message::RequestVote;
 use super::progress::Mode;
 use super::types::{Index, ServerId, Term};
 use super::{Raft, StateData};
-use crate::config::LAG_ENTRIES_MAX;
+
+/// Largest number of entries whose size is added up for the lag of a server. The Raft thread does this ten
+/// times a second. With the default settings the log has fewer entries.
+const LAG_ENTRIES_MAX: u64 = 65_536;
 
 /// Way in which a server that is far behind gets what it lacks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

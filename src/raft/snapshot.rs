@@ -16,7 +16,10 @@ use super::output::{Output, Outputs};
 use super::planted::RaftDefect;
 use super::types::{Index, Term};
 use super::{Raft, StateData};
-use crate::config::CATCH_UP_LOG_BYTES_MIN;
+
+/// Size of the log that a leader keeps in any case for a follower that gets a snapshot, in bytes. A larger
+/// log is kept if the snapshot is larger.
+const CATCH_UP_LOG_BYTES_MIN: u64 = 64 << 20;
 
 /// The snapshot in progress, and the position from which the next one is counted.
 #[derive(Debug, Clone, Default)]

@@ -10,10 +10,11 @@ use std::sync::{Arc, OnceLock};
 use libsqlite3_sys as ffi;
 use parking_lot::{Mutex, ReentrantMutex};
 
-use super::authorizer::{self, Noticed};
-use super::schema_check::Checked;
+use super::guard::authorizer::{self, Noticed};
+use super::guard::json_paths;
+use super::guard::schema_check::Checked;
 use super::{Error, Guard, Prepared, Statement, Step};
-use super::{connection_guard, copy_text, initialize, json, version_number};
+use super::{connection_guard, copy_text, initialize, version_number};
 use crate::config::{COMPOUND_TERMS_MAX, EXPRESSION_DEPTH_MAX, LIKE_PATTERN_MAX, TRIGGER_DEPTH_MAX};
 use crate::lock_order::{CONNECTION, Ordered};
 
@@ -317,7 +318,7 @@ impl Connection {
         }
         self.remove_fts3_tokenizer()?;
         // SAFETY: the handle is open and locked.
-        self.inner.check(unsafe { json::bound_paths(handle) })?;
+        self.inner.check(unsafe { json_paths::bound_paths(handle) })?;
         if is_malformed {
             self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)?;
             self.inner.forget_schema()?;

@@ -7,26 +7,18 @@
 //! not be used at the same time. [`initialize`] detects this mode, and one lock for the whole process then
 //! replaces the locks of the connections.
 
-mod authorizer;
-mod chain;
 mod complete;
 mod conn;
-mod expansion;
-mod heap;
-mod json;
-mod nesting;
-mod pragma;
-mod schema_check;
-mod stack;
+mod guard;
 mod stmt;
 mod table;
 mod tokens;
 
 pub use complete::is_complete;
 pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
-pub use expansion::Definitions;
-pub use heap::{available_memory, limit_heap};
-pub use stack::thread_begins;
+pub use guard::expansion::Definitions;
+pub use guard::heap::{available_memory, limit_heap};
+pub use guard::stack::thread_begins;
 pub use stmt::{Prepared, Run, Statement, Step, Value};
 pub use table::{Cell, Rows, Table};
 pub use tokens::has_statement;
@@ -34,10 +26,12 @@ pub use tokens::has_statement;
 use std::ffi::{CStr, c_char, c_int};
 use std::sync::OnceLock;
 
-use crate::config::ERROR_TEXT_MAX;
 use crate::lock_order::{self, CONNECTION, Ordered};
 use libsqlite3_sys as ffi;
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
+
+/// Longest error text of SQLite that is sent to a client, in bytes. It may quote the statement.
+const ERROR_TEXT_MAX: usize = 64 << 10;
 
 /// Oldest supported version of SQLite, in the format of `sqlite3_libversion_number`. It has all functions
 /// that this module calls; the newest one is `sqlite3_txn_state`.
@@ -154,7 +148,7 @@ fn detect_threading() -> Result<Threading, Error> {
     if code != ffi::SQLITE_OK {
         return Err(Error::from_code(code));
     }
-    heap::limit();
+    guard::heap::limit();
     if has_mutexes() {
         return Ok(Threading::PerConnection);
     }

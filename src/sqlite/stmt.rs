@@ -7,10 +7,11 @@ use std::sync::Arc;
 
 use libsqlite3_sys as ffi;
 
-use super::authorizer::Properties;
 use super::conn::Inner;
-use super::pragma::Pragma;
-use super::{Error, Guard, nesting, tokens};
+use super::guard::authorizer::Properties;
+use super::guard::nesting;
+use super::guard::pragma::Pragma;
+use super::{Error, Guard, tokens};
 
 const TOO_NESTED: &str = "statement is nested too deeply: use fewer common table expressions, generated \
                           columns or subqueries in each other";

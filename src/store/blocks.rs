@@ -4,10 +4,13 @@
 //! A buffer that grows large asks for huge pages. The disk then gets one piece of memory instead of one for
 //! each block. On a virtual disk, a durable write of 132 KiB took 310 instead of 500 us.
 
-use crate::config::{HUGE_BUFFER_BYTES_MIN, HUGE_PAGE_SIZE};
+use crate::config::HUGE_PAGE_SIZE;
 use memmap2::{Advice, MmapMut};
 use std::io;
 use std::ops::Range;
+
+/// Size from which a buffer for the log asks for huge pages, in bytes. Smaller writes gain nothing.
+const HUGE_BUFFER_BYTES_MIN: usize = 64 << 10;
 
 /// Unit of direct I/O in bytes. Disks have blocks of 512 or 4096 bytes.
 pub(super) const BLOCK_SIZE: usize = 4096;

@@ -13,8 +13,13 @@
 //! tried less often after each failure. There is no wait after a single entry if no other one is queued. A
 //! follower behaves in the same way, because its entries arrive in the same rhythm.
 
-use crate::config::{RETURN_PAUSE_WRITES_MAX, RETURN_WAIT_US_MAX};
 use std::time::Duration;
+
+/// Longest wait of the disk thread for the clients of its last write, in microseconds.
+const RETURN_WAIT_US_MAX: u64 = 2000;
+/// Largest number of writes between two such waits if they fail. Fewer than one write in a hundred is then
+/// delayed in vain.
+const RETURN_PAUSE_WRITES_MAX: u32 = 256;
 
 /// Wait for the clients whose entries were written last.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,7 +21,7 @@ use super::list::{ClosedName, Listing};
 use super::queue::{DiskRequest, Queue};
 use super::segment::{FORMAT, Segment, entry_size};
 use crate::codec::Reader as Words;
-use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX, READ_BACK_KEEP_MS, READ_BACK_SEGMENTS_MAX};
+use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX};
 use crate::raft::{Entry, Index};
 use bytes::Bytes;
 use std::io;
@@ -31,6 +31,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::Duration;
+
+/// Time for which a segment that was read for a follower is cached for its next message, in milliseconds.
+const READ_BACK_KEEP_MS: u64 = 1000;
+/// Largest number of cached segments: one for each follower in a cluster of five.
+const READ_BACK_SEGMENTS_MAX: usize = 4;
 
 /// Callback for entries that were read. It runs on the read thread and must not wait for the store.
 pub type OnEntries = Box<dyn FnOnce(Result<Vec<Entry>, Error>) + Send>;

@@ -33,10 +33,7 @@ use super::list::{ClosedName, Listing, OpenName};
 use super::queue::Queue;
 use super::segment::{FORMAT, HEADER_SIZE};
 use super::{Event, OnEvent};
-use crate::config::{
-    DISK_FULL_RETRY_MS, FILL_AHEAD_BYTES, FILL_PIECE_BYTES, LARGE_BATCH_BYTES, SNAPSHOT_SPACE_LEFT,
-    SPARE_FILL_BYTES, SPARE_SEGMENTS,
-};
+use crate::config::{DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_LEFT};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
 use std::io;
@@ -47,6 +44,20 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+/// Number of spare open segments that are kept ready, as in C.
+const SPARE_SEGMENTS: usize = 2;
+/// Average size of the writes to the log from which segments are not filled with zeros first, in bytes. A
+/// disk with 250 MB/s writes that many zeros in the time that they save an append.
+const LARGE_BATCH_BYTES: usize = 32 << 10;
+/// Size of a write of zeros between large batches, in bytes. Only file systems that cannot reserve space need
+/// these zeros.
+const SPARE_FILL_BYTES: usize = 1 << 20;
+/// Size of a write of zeros between small batches, in bytes. One in a hundred writes of a single client waits
+/// for such a write.
+const FILL_AHEAD_BYTES: usize = 128 << 10;
+/// Largest write of zeros ahead of an entry that is larger than a segment, in bytes. Each takes a sync.
+const FILL_PIECE_BYTES: usize = 16 << 20;
 
 /// Open segment without entries.
 pub(super) struct SpareSegment {

@@ -21,9 +21,7 @@ use super::list::{Listing, SnapshotName};
 use super::snapshot::{self, Compression, SnapshotContent, StoredSnapshot};
 use super::spool::FileToRemove;
 use super::{Event, OnEvent};
-use crate::config::{
-    DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_CHECK_MS, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES, SNAPSHOTS_KEPT,
-};
+use crate::config::{DISK_FULL_RETRY_MS, SNAPSHOT_SPACE_LEFT, SNAPSHOT_SYNC_BYTES, SNAPSHOTS_KEPT};
 use crate::raft::{Index, SnapshotPoint};
 use parking_lot::Mutex;
 use std::cell::Cell;
@@ -34,6 +32,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
+
+/// Interval at which free space is checked after a snapshot failed for lack of it, in milliseconds.
+const SNAPSHOT_SPACE_CHECK_MS: u64 = 1000;
 
 /// Largest number of steps in which a snapshot is freed. Each takes a sync, and other jobs wait meanwhile.
 const FREE_STEPS_MAX: u64 = 128;

@@ -26,8 +26,13 @@ use rustix::fs::MemfdFlags;
 use rustix::io;
 use rustix::mm::{Advice, MapFlags, MremapFlags, ProtFlags};
 
-use crate::config::{INDEX_SLOTS_IN_CHUNK, INDEX_SLOTS_KEPT};
 use crate::lock_order::{ARENA, Ordered};
+
+/// Number of WAL-indexes in one shared memory segment of 2.3 MiB (with memory pages of 4 KiB). The segment is
+/// small enough for systems that do not overcommit memory (`vm.overcommit_memory = 2`).
+const INDEX_SLOTS_IN_CHUNK: usize = 64;
+/// Number of WAL-indexes of closed databases whose memory is kept for reuse, 36 KiB each.
+const INDEX_SLOTS_KEPT: usize = 16;
 
 #[cfg(test)]
 thread_local! {

@@ -4,7 +4,7 @@ use std::io::{self, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use crate::config::{DUMP_PINNED_FACTOR, PAGE_SIZE};
+use crate::config::PAGE_SIZE;
 
 use super::database::{DatabaseState, VfsDatabase, random_word};
 use super::locks::ALL;
@@ -12,6 +12,10 @@ use super::page_table::PageTable;
 use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages};
 use super::scratch::Page;
 use super::{DatabaseDefect, Error, View, shm::Header};
+
+/// Multiple of `PINNED_PAGES_MAX` that may be written during a DUMP, unless the database itself is larger:
+/// 1 GiB. The old images of all these pages stay in memory until the response is sent.
+const DUMP_PINNED_FACTOR: u32 = 8;
 
 /// Committed state of a database: all its pages, page 1 first.
 #[derive(Debug, Clone)]

@@ -12,7 +12,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::config::{CHECKPOINT_GATE_MS, CHECKPOINT_GATE_PERIOD_MS, CHECKPOINT_OVERDUE_FACTOR};
+use crate::config::CHECKPOINT_OVERDUE_FACTOR;
 
 use super::database::{DatabaseState, VfsDatabase, random_word};
 use super::locks::{ALL, WRITE};
@@ -20,6 +20,12 @@ use super::pages::note_freed_pages;
 use super::scratch::Page;
 use super::shm::Header;
 use super::{DatabaseDefect, View};
+
+/// Longest delay of new readers for a checkpoint, in milliseconds. If older readers are still active then,
+/// the attempt has failed.
+const CHECKPOINT_GATE_MS: u64 = 5;
+/// Interval between the starts of two such attempts, in milliseconds.
+const CHECKPOINT_GATE_PERIOD_MS: u64 = 100;
 
 /// Schedule for delays of new readers.
 #[derive(Debug, Default)]

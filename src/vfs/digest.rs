@@ -14,13 +14,19 @@ use std::collections::VecDeque;
 
 use twox_hash::XxHash3_64;
 
-use crate::config::{DIGEST_PERIOD_ENTRIES, DIGESTS_KEPT, PAGE_SIZE};
+use crate::config::PAGE_SIZE;
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::page_table::PageTable;
 use super::pages::{PageNumber, zeros};
 #[cfg(feature = "internals")]
 use super::{capture::Image, pages::PageRef, scratch::Content};
+
+/// Number of log entries from which a database keeps one earlier digest for the table `dqlite_digests`.
+const DIGEST_PERIOD_ENTRIES: u64 = 4096;
+/// Largest number of earlier digests of a database. At 16,000 transactions a second they reach back for eight
+/// seconds. Servers are compared by them that are asked one after the other.
+const DIGESTS_KEPT: usize = 32;
 
 /// Number of log entries for which a database keeps the digest behind each of its transactions. A backup asks
 /// for the one at its position, from which it can continue only while the log reaches back there: twice the

@@ -8,10 +8,14 @@ use std::collections::TryReserveError;
 use std::ops::Index;
 use std::sync::Arc;
 
-use crate::config::PAGE_TABLE_PART_PAGES as PART;
+use PAGE_TABLE_PART_PAGES as PART;
 
 use super::pages::zeros;
 use super::scratch::Page;
+
+/// Number of pages in one part of a page table. A copy of the table of 1 GB takes 8192 references, and the
+/// first checkpoint after it at most 32,000.
+const PAGE_TABLE_PART_PAGES: usize = 32;
 
 /// Sequence of pages. Page 1 has position 0.
 #[derive(Debug, Clone, Default)]

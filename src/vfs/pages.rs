@@ -18,6 +18,14 @@ use crate::config::{PAGE_SIZE, RETURNED_BYTES_MIN};
 
 use super::scratch::Page;
 
+/// Free memory that glibc may keep at the end of each of its heaps, in bytes (`M_TRIM_THRESHOLD`).
+#[cfg(target_env = "gnu")]
+const HEAP_END_BYTES_MAX: i32 = 256 << 10;
+/// Size from which glibc gives an allocation a mapping of its own, in bytes (`M_MMAP_THRESHOLD`). On 32-bit
+/// processors it accepts no more than 512 KiB.
+#[cfg(target_env = "gnu")]
+const OWN_MAPPING_BYTES_MIN: i32 = if crate::config::SHORT_ADDRESSES { 512 << 10 } else { 4 << 20 };
+
 /// Page image, shared by reference between main files, WAL frames, commands and snapshots. Shared pages are
 /// never modified; a change creates a new page.
 pub type PageRef = Arc<[u8; PAGE_SIZE]>;
@@ -86,9 +94,9 @@ pub fn limit_free_memory() {
         }
         // SAFETY: the function takes numbers, and locks the allocator. It does not change allocated memory.
         ONCE.call_once(|| unsafe {
-            libc::mallopt(libc::M_TRIM_THRESHOLD, crate::config::HEAP_END_BYTES_MAX);
+            libc::mallopt(libc::M_TRIM_THRESHOLD, HEAP_END_BYTES_MAX);
             // The first call also stops the growth of this threshold, which begins at 128 KiB.
-            libc::mallopt(libc::M_MMAP_THRESHOLD, crate::config::OWN_MAPPING_BYTES_MIN);
+            libc::mallopt(libc::M_MMAP_THRESHOLD, OWN_MAPPING_BYTES_MIN);
         });
     }
 }

@@ -29,14 +29,20 @@ use rustix::fs::FallocateFlags;
 use tokio::sync::Notify;
 
 use crate::config::{
-    CHECKPOINT_OVERDUE_FACTOR, MOVED_PAGES_MAX, PAGE_SIZE, SCRATCH_PAGES_FREE, SCRATCH_PAGES_KEPT,
-    SCRATCH_PAGES_WAITING_MAX, SNAPSHOT_SPACE_LEFT,
+    CHECKPOINT_OVERDUE_FACTOR, MOVED_PAGES_MAX, PAGE_SIZE, SCRATCH_PAGES_FREE, SNAPSHOT_SPACE_LEFT,
 };
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::hash;
 use super::pages::{PageNumber, PageRef};
 use super::{Fault, Vfs};
+
+/// Number of pages that checkpoints leave in memory in disk mode, for all databases together: 16 MiB. Pages
+/// that are written often stay there for a while, and are not written to the disk each time.
+const SCRATCH_PAGES_KEPT: usize = 4096;
+/// Number of pages that may wait for the scratch file before transactions must wait: 64 MiB. One transaction
+/// may add more.
+const SCRATCH_PAGES_WAITING_MAX: usize = 16_384;
 
 /// Page of a main file, of a WAL or of an image. Copies refer to the same content, which never changes.
 #[derive(Debug, Clone)]

@@ -10,7 +10,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::config::{COMMAND_HEAD_MAX, MEMORY_LOOK_PAGES, MEMORY_SPARE, PAGE_SIZE};
+use crate::config::PAGE_SIZE;
 use crate::memory_budget::{Charge, MemoryBudget};
 
 use super::database::{DatabaseState, VfsDatabase};
@@ -19,6 +19,15 @@ use super::pages::{PageNumber, PageRef, declared_size, deleted_database};
 use super::scratch::Page;
 use super::shm::Header;
 use super::{DatabaseDefect, Error, View};
+
+/// Largest size of a command without its pages, in bytes: the name of a database and some fields.
+const COMMAND_HEAD_MAX: usize = 1024;
+/// Number of pages that a transaction writes between two checks for free memory: 1 MiB.
+const MEMORY_LOOK_PAGES: u32 = 256;
+/// Memory that must be free at such a check besides that for the command, in bytes. It is for allocations
+/// that cannot fail, in all threads that handle the command. `malloc` returns a block of this size to the
+/// system at once, so the check itself uses no memory.
+const MEMORY_SPARE: usize = 64 << 20;
 
 /// Open write transaction of the connection that holds the WRITE lock.
 #[derive(Debug, Clone, Copy)]

@@ -16,8 +16,11 @@ use bytes::buf::Limit;
 use bytes::{Buf, BufMut, BytesMut};
 
 use super::raft::{Head, MessageError, PREAMBLE_SIZE, Preamble};
-use crate::config::{APPEND_BYTES_MAX, PEER_READ_SIZE};
+use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::Message;
+
+/// Smallest size of a read from another server's socket in bytes, and the buffer size of an idle connection.
+const PEER_READ_SIZE: usize = 16 << 10;
 
 /// Decoder of one connection.
 #[derive(Debug, Default)]

@@ -21,7 +21,7 @@
 //! type since then.
 //!
 //! The checks have the same order as in C: type, schema, body, header of the parameters. Checks that need
-//! state (leadership, database, statement, formats) are made in `node/gateway.rs`.
+//! state (leadership, database, statement, formats) are made in `node/session/gateway/mod.rs`.
 
 use bytes::{BufMut, Bytes, BytesMut};
 

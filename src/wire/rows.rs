@@ -19,7 +19,11 @@ use super::frame::{self, HEADER_SIZE};
 use super::response::ResponseType;
 use super::tuple::{self, RowEncoder, Unfit, Value, ValueError};
 use crate::codec::{Reader, Truncated, Writer, pad8};
-use crate::config::{LARGE_ALLOCATION, ROWS_FRAME_SIZE};
+use crate::config::LARGE_ALLOCATION;
+
+/// Size at which a ROWS frame is complete, in bytes with its header. The row that reaches it is the last.
+/// Clients rely on it, so it must not change.
+const ROWS_FRAME_SIZE: usize = 4096;
 
 const DONE: u64 = 0xffff_ffff_ffff_ffff;
 const PART: u64 = 0xeeee_eeee_eeee_eeee;

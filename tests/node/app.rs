@@ -365,7 +365,7 @@ async fn nodes_of_the_c_api_start_fail_and_stop_inside_a_runtime_of_the_host() {
     damaged.set_bind_address(&node.address.to_string()).unwrap();
     damaged.set_auto_recovery(false).unwrap();
     assert!(damaged.start().is_err());
-    let server = dqlite::internals::server::Server::new(second.directory.path());
+    let server = dqlite::internals::member::server::Server::new(second.directory.path());
     server.set_address(&second.address.to_string());
     server.set_auto_bootstrap(true);
     server.start().unwrap();

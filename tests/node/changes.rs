@@ -237,7 +237,7 @@ fn a_server_knows_the_digest_behind_each_recent_transaction() {
         let newest = copies.pop().unwrap().position.index;
         for Copy { position, pages } in copies {
             let part = |(number, page): (u32, &Vec<u8>)| {
-                dqlite::digests::digest_part(number, page[..].try_into().unwrap())
+                dqlite::tooling::digests::digest_part(number, page[..].try_into().unwrap())
             };
             let digest = (1..).zip(&pages).map(part).fold(0, u64::wrapping_add);
             assert_eq!(client.past_digest(&address, "app", position.index).await.unwrap(), Some(digest));

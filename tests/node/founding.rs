@@ -1,7 +1,7 @@
 //! Servers that all have the same list: they found one cluster, and find it again after the loss of a disk.
 
 use crate::support::{PATIENCE, free_address};
-use dqlite::internals::server::Server;
+use dqlite::internals::member::server::Server;
 use dqlite::{Client, Node, NodeBuilder, NodeError, Role, params};
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 //! `dqlite_server`: servers that found, join, leave and find their cluster again by themselves.
 
 use crate::support::{Client, PATIENCE, TestNode, free_address};
-use dqlite::internals::server::{Error, Server};
+use dqlite::internals::member::server::{Error, Server};
 use dqlite::internals::wire::request::Request;
 use dqlite::internals::wire::response::Response;
 use std::fs;

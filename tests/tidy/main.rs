@@ -16,7 +16,7 @@ const FUNCTION_LINES_MAX: usize = 70;
 const SAFETY_DISTANCE_MAX: usize = 5;
 
 /// Which modules a module may name, beside itself. `a::b` allows only that part of `a`.
-const LAYERS: [(&str, &[&str]); 18] = [
+const LAYERS: &[(&str, &[&str])] = &[
     ("codec", &[]),
     ("config", &[]),
     ("histogram", &[]),
@@ -49,9 +49,9 @@ const LAYERS: [(&str, &[&str]); 18] = [
         ],
     ),
     ("client", &["codec", "config", "wire", "net"]),
-    ("server", &["codec", "config", "wire", "net", "node", "client"]),
-    ("app", &["config", "raft", "wire", "net", "node", "client", "server"]),
-    ("ffi", &["codec", "config", "trace", "raft", "sqlite", "wire::role", "node", "client", "server"]),
+    ("member", &["codec", "config", "raft", "wire", "net", "node", "client"]),
+    ("ffi", &["codec", "config", "trace", "raft", "sqlite", "wire::role", "node", "client", "member"]),
+    ("tooling", &["config", "trace", "raft", "sqlite", "store", "vfs", "net", "node", "client", "member"]),
 ];
 
 /// Items of the Raft core that only `node` may use. The other modules know its plain data only.

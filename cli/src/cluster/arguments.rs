@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
-use dqlite::data_directory::canonical;
+use dqlite::tooling::data_directory::canonical;
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 

@@ -5,7 +5,8 @@ use std::cell::Cell;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use dqlite::{Cause, Client, Error, Role, Server, role_management as roles};
+use dqlite::tooling::role_management as roles;
+use dqlite::{Cause, Client, Error, Role, Server};
 use serde::Serialize;
 use tokio::time::sleep;
 
@@ -284,7 +285,7 @@ pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member, String
 /// Returns the members as the rules of role management see them.
 pub fn for_role_management(survey: &Survey) -> Vec<roles::Member> {
     let member = |member: &Member| roles::Member {
-        id: dqlite::data_directory::ServerId(member.server.id),
+        id: dqlite::tooling::data_directory::ServerId(member.server.id),
         role: member.server.role.into(),
         online: member.view().map(|view| roles::Metadata {
             failure_domain: view.metadata.failure_domain,

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use dqlite::data_directory::ServerId;
-use dqlite::role_management::successors;
+use dqlite::tooling::data_directory::ServerId;
+use dqlite::tooling::role_management::successors;
 use dqlite::{Role, Server};
 use tokio::time::sleep;
 

@@ -1,7 +1,7 @@
 //! `dqlite add`, `remove`, `assign` and `reconfigure`: the servers of a cluster and their roles.
 
-use dqlite::data_directory::is_wildcard;
-use dqlite::role_management::{RoleChange, Targets, next_change};
+use dqlite::tooling::data_directory::is_wildcard;
+use dqlite::tooling::role_management::{RoleChange, Targets, next_change};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
 
@@ -272,7 +272,7 @@ impl Reconfigure {
 
 async fn reconfigure(change: &mut Change<'_>, targets: Targets, consent: &Consent) -> Result<(), String> {
     let (survey, leader) = change.survey().await?;
-    let leader = dqlite::data_directory::ServerId(leader.id);
+    let leader = dqlite::tooling::data_directory::ServerId(leader.id);
     let mut members = for_role_management(&survey);
     let mut plan = Vec::new();
     // Each server changes its role once, or twice on the way.

@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use dqlite::census::{self, Claim, server_in};
+use dqlite::tooling::census::{self, Claim, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 

@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use dqlite::data_directory::{Configuration, Contents, FileKind, Inspection, RepairPlan};
+use dqlite::tooling::data_directory::{Configuration, Contents, FileKind, Inspection, RepairPlan};
 
 use super::advice::{path_word, print_rejoin};
 use super::check_json::{Report, kind};

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use dqlite::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERED, SERVER_INFO};
-use dqlite::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPlan};
+use dqlite::tooling::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERED, SERVER_INFO};
+use dqlite::tooling::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPlan};
 use serde::Serialize;
 
 use super::identity::{CLAIM_MARK, Identity};

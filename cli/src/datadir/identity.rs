@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 
 use dqlite::Server;
-use dqlite::data_directory::identity::Form;
-use dqlite::data_directory::{Configuration, FileError, ServerId};
+use dqlite::tooling::data_directory::identity::Form;
+use dqlite::tooling::data_directory::{Configuration, FileError, ServerId};
 
 use super::advice::{print_command, real, write_command};
 use super::report::harmless;

@@ -3,11 +3,11 @@
 
 use std::path::{Path, PathBuf};
 
-use dqlite::data_directory::identity::mark_recovered;
-use dqlite::data_directory::{
+use dqlite::tooling::data_directory::identity::mark_recovered;
+use dqlite::tooling::data_directory::{
     AutoRecovery, BOOTSTRAP_IDS, Contents, Directory, Inspection, Recovered, read_configuration,
 };
-use dqlite::data_directory::{Configuration, Index, Role, Server, ServerId, Term};
+use dqlite::tooling::data_directory::{Configuration, Index, Role, Server, ServerId, Term};
 use serde::Serialize;
 
 use super::advice::{path_word, real};

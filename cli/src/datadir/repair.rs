@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use dqlite::data_directory::{Error, Inspection, RepairPlan};
+use dqlite::tooling::data_directory::{Error, Inspection, RepairPlan};
 use serde::Serialize;
 
 use super::advice::print_rejoin;

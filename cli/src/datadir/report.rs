@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use dqlite::data_directory::{Configuration, Error, RepairPlan, RepairStep, give_to_owner};
+use dqlite::tooling::data_directory::{Configuration, Error, RepairPlan, RepairStep, give_to_owner};
 use serde::Serialize;
 
 use crate::cluster::json::ServerJson;

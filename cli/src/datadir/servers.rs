@@ -1,7 +1,7 @@
 //! Lists of servers that operators write for a recovery, and their checks. With an invalid list, the cluster
 //! would never elect a leader.
 
-use dqlite::data_directory::{Configuration, Role, Server, ServerId, canonical, is_wildcard};
+use dqlite::tooling::data_directory::{Configuration, Role, Server, ServerId, canonical, is_wildcard};
 
 /// Parses `ID@ADDRESS` or `ID@ADDRESS:ROLE`.
 pub fn parse(text: &str) -> Result<Server, String> {

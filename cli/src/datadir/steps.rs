@@ -3,8 +3,8 @@
 
 use std::path::Path;
 
-use dqlite::data_directory::identity::Form;
-use dqlite::data_directory::{Configuration, Server};
+use dqlite::tooling::data_directory::identity::Form;
+use dqlite::tooling::data_directory::{Configuration, Server};
 use serde::Serialize;
 
 use super::advice::{beside, path_word, print_command, real, write_command};

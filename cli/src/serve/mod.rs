@@ -224,7 +224,7 @@ impl Arguments {
 
 /// Executes the command.
 pub fn run(arguments: &Arguments) -> Outcome {
-    dqlite::log_lines::install_for_program(arguments.json);
+    dqlite::tooling::log_lines::install_for_program(arguments.json);
     raise_descriptor_limit();
     let prepared = stop_signals().and_then(|stops| Ok((stops, runtime()?)));
     let (mut stops, runtime) = match prepared {

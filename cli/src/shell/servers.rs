@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::path::Path;
 
-use dqlite::data_directory::is_wildcard;
+use dqlite::tooling::data_directory::is_wildcard;
 use dqlite::{Role, Server};
 
 use super::output::Mode;

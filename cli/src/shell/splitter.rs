@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 
-use dqlite::sql_text::{first_words, is_complete};
+use dqlite::tooling::sql_text::{first_words, is_complete};
 
 use super::output::hex;
 use super::text::{BYTE_ORDER_MARK, Problem};

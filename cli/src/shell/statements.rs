@@ -3,7 +3,7 @@
 use std::io::Write;
 use std::time::Instant;
 
-use dqlite::sql_text::{first_words, outline};
+use dqlite::tooling::sql_text::{first_words, outline};
 use dqlite::{Client, Connection, Error, Value, params};
 
 use super::output::{Format, Printer};

@@ -3,7 +3,7 @@
 use crate::served::{Served, sql, wait_until};
 use crate::support::free_address;
 use crate::{code, directory, image, json, run, shown, text, unpack};
-use dqlite::internals::server::Server;
+use dqlite::internals::member::server::Server;
 use std::fs;
 use std::path::Path;
 use std::process::Command;

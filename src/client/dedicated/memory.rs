@@ -82,7 +82,7 @@ impl Memory {
     }
 }
 
-/// Knowledge about state that cannot be restored: temporary objects and attached databases.
+/// Locator about state that cannot be restored: temporary objects and attached databases.
 #[derive(Default)]
 pub(super) struct Temporary {
     /// Whether there are any that no rollback removes.

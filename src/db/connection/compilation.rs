@@ -2,11 +2,16 @@
 //! while it compiles, and many compilations at once would delay all other statements.
 
 use super::{DatabaseConnection, interrupted};
-use crate::config::{LONG_COMPILATION_SIZE, VERY_LONG_COMPILATION_SIZE};
+use crate::config::LONG_COMPILATION_SIZE;
 use crate::db::Failure;
-use crate::db::turns::{CompilationPlace, Stopped};
+use crate::db::fairness::turns::{CompilationPlace, Stopped};
 use crate::sqlite::Statement;
 use crate::wire::failure;
+
+/// Such a size above which a session hands the others of its thread over before the compilation, in bytes. A
+/// request with several statements then also releases the write lane, which costs it a wait for the commit of
+/// its earlier statements.
+const VERY_LONG_COMPILATION_SIZE: usize = 16 * LONG_COMPILATION_SIZE;
 
 impl DatabaseConnection {
     /// Takes a prepared statement for its execution. A pragma takes effect now, and not when it was prepared.

@@ -22,7 +22,8 @@ impl DatabaseConnection {
         };
         let lane = self.database.lane.acquire(self.resources.timeouts.busy(), claim).await;
         if self.budget.leadership_ended() {
-            // This node may be the leader again, but the session must begin anew: see `node/gateway.rs`.
+            // This node may be the leader again, but the session must begin anew: see
+            // `node/session/gateway/mod.rs`.
             return Err(Refused::NotLeader.into());
         }
         if self.budget.must_end() {

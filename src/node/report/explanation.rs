@@ -3,8 +3,11 @@
 
 use super::View;
 use super::elections::{Answer, Campaign};
-use crate::config::{HEARD_LATELY_MS, SERVERS_NAMED_MAX};
+use crate::config::SERVERS_NAMED_MAX;
 use crate::raft::{CampaignObstacle, Role, Server, ServerId, ServerState, Time, VoteObstacle};
+
+/// Time after the last message of a server for which its network counts as working, in milliseconds.
+const HEARD_LATELY_MS: u64 = 5000;
 
 /// Knowledge of a node from which it explains its state.
 pub struct Facts<'a> {

@@ -1,12 +1,18 @@
 //! Latest events of a node, for the table `dqlite_events`. Every event is also a line of the log. The table
 //! has them even if nobody keeps the log.
 
-use crate::config::{EVENTS_KEPT, REPEATED_EVENT_LINES_MAX, REPEATED_EVENT_MS};
 use crate::trace;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// Number of events that a node keeps for the table `dqlite_events`.
+const EVENTS_KEPT: usize = 256;
+/// Time in which an event replaces the same one in this table, in milliseconds.
+const REPEATED_EVENT_MS: u64 = 60_000;
+/// Number of lines that the log has of such an event, until it does not happen for [`REPEATED_EVENT_MS`].
+const REPEATED_EVENT_LINES_MAX: u32 = 5;
 
 /// Event of a node.
 #[derive(Debug)]

@@ -7,7 +7,7 @@
 use super::names::distinct;
 use super::tables::stages;
 use super::{Sighting, Sources, View};
-use crate::config::{METRICS_ROWS_MAX, READY_LAG_MAX, READY_SILENCE_MS};
+use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
 use crate::db::clock_ms;
 use crate::net::http::Answer;
 use crate::raft::Time;
@@ -37,6 +37,9 @@ enum Value {
     IsSet(&'static str),
 }
 use Value::{Count, IsSet, LongestSeconds, Names, Number, Seconds, Sum, Total};
+
+/// Number of servers or databases that have metrics of their own, which limits the size of an answer.
+const METRICS_ROWS_MAX: usize = 1000;
 
 /// Metrics of a table: its name, the columns that are labels of values for each row, and the metrics with
 /// their descriptions. Names never change, because dashboards and alarms use them.

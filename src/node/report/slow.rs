@@ -1,11 +1,13 @@
 //! Reports of slow requests in the log and in the table `dqlite_events`.
 
 use super::Records;
-use crate::config::SLOW_REQUEST_REPORT_MS;
 use crate::db::{RunningRequest, Stage};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+/// Shortest time between two such reports, in milliseconds.
+const SLOW_REQUEST_REPORT_MS: u64 = 10_000;
 
 /// Reporter of slow requests. It reports the first one, and then at most one in [`SLOW_REQUEST_REPORT_MS`]:
 /// if the disk is slow, all requests are, and would drive every other event out of the table.

@@ -6,12 +6,9 @@
 
 use super::explanation::Facts;
 use super::{Records, View, events};
-use crate::config::{
-    LEADERLESS_LOGGED_MS, PAUSE_NOTED_MS, PEERS_MAX, PROBLEM_SIZE_MAX, SLOW_DISK_REPORT_MS, VIEW_DELAY_MS,
-    VIEW_INTERVAL_MS,
-};
+use crate::config::{PEERS_MAX, PROBLEM_SIZE_MAX};
 use crate::net::peer::Peers;
-use crate::node::log_reader::LogSource;
+use crate::node::session::log_reader::LogSource;
 use crate::raft::message::Message;
 use crate::raft::{Output, Peer, Raft, Replication, Server, ServerId, Time};
 use crate::store;
@@ -19,6 +16,18 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Sleep;
+
+/// Shortest time between two publications of the Raft thread's state for operators, in milliseconds.
+const VIEW_INTERVAL_MS: u64 = 100;
+/// Longest delay of such a publication after an event, in milliseconds. It is long, so that an idle server is
+/// seldom woken for it.
+const VIEW_DELAY_MS: u64 = 500;
+/// Time without a leader after which a server logs the reasons, in milliseconds. Elections take less.
+const LEADERLESS_LOGGED_MS: u64 = 10_000;
+/// Delay of the Raft thread that is reported as a pause of the process, in milliseconds.
+const PAUSE_NOTED_MS: u64 = 2000;
+/// Shortest time between two such reports, in milliseconds.
+const SLOW_DISK_REPORT_MS: u64 = 60_000;
 
 /// State of the Raft thread that the core does not have, and the publication of both.
 #[derive(Default)]

@@ -7,12 +7,12 @@ mod raft_thread;
 pub use cluster::Cluster;
 pub use raft_thread::{Controls, core_options, raft_thread};
 
-use super::client::{Client, RequestMemory};
-use super::gateway::{self, Gateway};
-use super::inbound::Inbound;
-use super::log_reader::LogReader;
 use super::membership::Membership;
-use super::orders::{Order, Orders};
+use super::raft_thread::inbound::Inbound;
+use super::raft_thread::orders::{Order, Orders};
+use super::session::gateway::{self, Gateway};
+use super::session::log_reader::LogReader;
+use super::session::socket::{Client, RequestMemory};
 use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
 use crate::db::{self, Failure, Resources};
 use crate::net::framed::{ReadBuffer, ReadOutcome};

@@ -2,7 +2,7 @@
 
 use crc_fast::{CrcAlgorithm, Digest};
 use dqlite::internals::db::Snapshot;
-use dqlite::internals::server::files::Files;
+use dqlite::internals::member::server::files::Files;
 use dqlite::internals::store::{AutoRecovery, Directory, Inspection, Loaded, RepairPlan};
 use dqlite::{ServerStore, YamlStore};
 use std::path::Path;

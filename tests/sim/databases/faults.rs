@@ -3,7 +3,7 @@
 use super::{Event, World, trace};
 use crate::disk::no_space;
 use crate::settings::id_of;
-use dqlite::internals::node::applier::ReplyTo;
+use dqlite::internals::node::raft_thread::applier::ReplyTo;
 use dqlite::internals::node::replica::{self, OrderKind};
 use dqlite::internals::raft::ServerState;
 use dqlite::internals::store;

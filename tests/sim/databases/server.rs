@@ -10,7 +10,7 @@ use crate::settings::{address_of, id_of, node_of};
 use bytes::Bytes;
 use dqlite::internals::config::APPLY_RETRY_MS;
 use dqlite::internals::db::{Resources, SessionRequest, Snapshot};
-use dqlite::internals::node::applier::{Applier, ReplyTo};
+use dqlite::internals::node::raft_thread::applier::{Applier, ReplyTo};
 use dqlite::internals::node::replica::{
     self, Fault, HeldMessages, Ports, Replica, SnapshotOpened, SnapshotRead,
 };

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use dqlite::Change;
-use dqlite::digests::digest_part;
+use dqlite::tooling::digests::digest_part;
 
 pub const PAGE_SIZE: usize = 4096;
 pub type Page = [u8; PAGE_SIZE];

@@ -1,0 +1,293 @@
+//! Census of servers: sorts them into clusters by what each of them says, and finds the cluster that a client
+//! follows.
+//!
+//! The protocol has no id of a cluster, and every founder has the same id. So clusters are told apart by
+//! their lists of servers. Two lists of one cluster differ by the latest changes and share the rest. A
+//! founder that has lost its disk shares only itself with its former cluster.
+
+use std::cmp::Reverse;
+
+use crate::client::{Role, Server};
+
+/// Knowledge of one server about its cluster.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Claim {
+    /// Address at which the server was asked.
+    pub address: String,
+    /// Address of the leader that it names.
+    pub leader: Option<String>,
+    /// Servers of its cluster. Empty if it knows none.
+    pub servers: Vec<Server>,
+}
+
+/// Servers that belong together.
+#[derive(Debug)]
+pub struct Cluster<'a> {
+    /// Claims of the servers that answer. If any of them leads, the first one is that with the most
+    /// followers.
+    pub claims: Vec<&'a Claim>,
+}
+
+/// Result of a census for a client.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Verdict<'a> {
+    /// This server leads the cluster of the client.
+    Leader(&'a Claim),
+    /// The cluster of the client has no leader. The text names another cluster that has one.
+    NoLeader(Option<String>),
+    /// Clusters have the same number of the client's servers.
+    Tie {
+        text: String,
+        /// Whether they have no server in common. Otherwise one leader may be about to step down.
+        is_lasting: bool,
+    },
+}
+
+impl Claim {
+    /// Whether the server names itself as the leader.
+    pub fn leads(&self) -> bool {
+        self.leader.as_ref() == Some(&self.address)
+    }
+
+    /// Whether the list of the server has this address.
+    pub fn lists(&self, address: &str) -> bool {
+        lists(&self.servers, address)
+    }
+
+    fn is_related_to(&self, other: &Claim) -> bool {
+        let needed = self.servers.len().max(other.servers.len()).min(2);
+        self.servers.iter().filter(|server| has(&other.servers, server)).take(needed).count() == needed
+    }
+
+    /// Whether more than half of the voters in the list of this server make a claim with this property.
+    fn has_majority(&self, claims: &[&Claim], agrees: impl Fn(&Claim) -> bool) -> bool {
+        let voters = self.servers.iter().filter(|server| server.role == Role::Voter);
+        let is_agreed = |voter: &&Server| claims.iter().any(|c| c.address == voter.address && agrees(c));
+        2 * voters.clone().filter(is_agreed).count() > voters.count()
+    }
+
+    fn follows(&self, leader: &Claim) -> bool {
+        self.leader.as_ref() == Some(&leader.address) && self.is_related_to(leader)
+    }
+}
+
+/// Whether a list has a server with this id and address, in any role.
+pub fn has(servers: &[Server], wanted: &Server) -> bool {
+    servers.iter().any(|server| server.id == wanted.id && server.address == wanted.address)
+}
+
+fn lists(servers: &[Server], address: &str) -> bool {
+    servers.iter().any(|server| server.address == address)
+}
+
+fn overlap(one: &[Server], other: &[Server]) -> bool {
+    one.iter().any(|server| lists(other, &server.address))
+}
+
+impl<'a> Cluster<'a> {
+    /// Returns the claim of the leader, if it answers.
+    pub fn leader(&self) -> Option<&'a Claim> {
+        Some(self.claims[0]).filter(|claim| claim.leads())
+    }
+
+    /// Returns the list of servers, which is that of the leader if there is one.
+    pub fn servers(&self) -> &'a [Server] {
+        &self.claims[0].servers
+    }
+
+    /// Whether the server with this address has answered as a member.
+    pub fn has_answer_of(&self, address: &str) -> bool {
+        self.claims.iter().any(|claim| claim.address == address)
+    }
+
+    /// Whether the cluster has a leader or can elect one. Servers that were removed cannot: a list is
+    /// replaced only if a majority of its voters gets the next one.
+    pub fn is_alive(&self) -> bool {
+        let can_elect = |claim: &&Claim| claim.has_majority(&self.claims, |c| c.servers == claim.servers);
+        self.leader().is_some() || self.claims.iter().any(can_elect)
+    }
+
+    /// Describes the cluster, as a part of a sentence.
+    pub fn describe(&self) -> String {
+        let addresses = addresses(self.servers());
+        match self.leader() {
+            Some(leader) => format!("{} leads {addresses}", leader.address),
+            None => format!("{addresses} have no leader"),
+        }
+    }
+}
+
+fn addresses(servers: &[Server]) -> String {
+    let addresses: Vec<&str> = servers.iter().map(|server| &*server.address).collect();
+    format!("[{}]", addresses.join(", "))
+}
+
+/// Sorts servers into clusters. Omits those that know no servers.
+pub fn clusters(claims: &[Claim]) -> Vec<Cluster<'_>> {
+    let all: Vec<&Claim> = claims.iter().filter(|claim| !claim.servers.is_empty()).collect();
+    let is_elected = |claim: &Claim| claim.leads() && claim.has_majority(&all, |c| c.follows(claim));
+    let followers = |claim: &Claim| claim.leads().then(|| all.iter().filter(|c| c.follows(claim)).count());
+    let mut sorted = all.clone();
+    sorted.sort_by_cached_key(|claim| Reverse((is_elected(claim), followers(claim))));
+    let mut clusters = Vec::<Cluster<'_>>::new();
+    for claim in sorted {
+        // A leader that was replaced has lost its majority. Two that have one lead two clusters, as after a
+        // recovery whose lost servers have returned.
+        let is_own = |cluster: &Cluster<'_>| claim.is_related_to(cluster.claims[0]) && !is_elected(claim);
+        let followed = clusters.iter().position(|c| is_own(c) && claim.follows(c.claims[0]));
+        match followed.or_else(|| clusters.iter().position(is_own)) {
+            Some(position) => clusters[position].claims.push(claim),
+            None => clusters.push(Cluster { claims: vec![claim] }),
+        }
+    }
+    clusters
+}
+
+/// Returns how many of these addresses belong to the cluster with this position. A server that has answered
+/// for no cluster that is alive belongs to all that list it.
+pub fn weight(clusters: &[Cluster<'_>], position: usize, addresses: &[String]) -> usize {
+    let cluster = &clusters[position];
+    let belongs = |address: &&String| {
+        let is_elsewhere = || clusters.iter().any(|other| other.has_answer_of(address) && other.is_alive());
+        cluster.has_answer_of(address) || lists(cluster.servers(), address) && !is_elsewhere()
+    };
+    addresses.iter().filter(belongs).count()
+}
+
+/// Servers of a client, which decide between clusters.
+#[derive(Debug, Default)]
+pub struct Electorate {
+    /// Addresses that the application has named, each once.
+    pub named: Vec<String>,
+    /// Those addresses, and the ones of the voters and stand-bys that the client has learned.
+    pub all: Vec<String>,
+    /// Servers of the cluster that the client has followed so far.
+    pub followed: Vec<Server>,
+}
+
+impl Electorate {
+    /// Decides which server the client follows.
+    pub fn verdict<'a>(&self, clusters: &[Cluster<'a>]) -> Verdict<'a> {
+        let alive = (0..clusters.len()).filter(|position| clusters[*position].is_alive());
+        let mut ranked: Vec<_> = alive.map(|at| (weight(clusters, at, &self.all), at)).collect();
+        ranked.sort_by_key(|(weight, at)| (Reverse(*weight), *at));
+        let Some(led) = clusters.iter().find(|cluster| cluster.leader().is_some()) else {
+            return Verdict::NoLeader(None);
+        };
+        let outvoted = |loser: &Cluster<'_>, winner: &[Server]| {
+            let (loser, winner) = (loser.describe(), addresses(winner));
+            let text = format!("there are two clusters: {loser}, but most of the servers belong to {winner}");
+            Verdict::NoLeader(Some(text))
+        };
+        let (most, position) = ranked[0];
+        let best = &clusters[position];
+        if let Some((_, other)) = ranked.get(1).filter(|(weight, _)| *weight == most) {
+            let other = &clusters[*other];
+            let text = format!("{}, and {}", best.describe(), other.describe());
+            return Verdict::Tie { text, is_lasting: !overlap(best.servers(), other.servers()) };
+        }
+        let Some(leader) = best.leader() else { return outvoted(led, best.servers()) };
+        // A cluster that is down is still that of the client.
+        let down = clusters.iter().filter(|cluster| !cluster.is_alive()).map(Cluster::servers);
+        let named = weight(clusters, position, &self.named);
+        let has_more = |servers: &&[Server]| {
+            !overlap(servers, best.servers())
+                && self.named.iter().filter(|address| lists(servers, address)).count() > named
+        };
+        match down.chain([&self.followed[..]]).find(has_more) {
+            Some(servers) => outvoted(best, servers),
+            None => Verdict::Leader(leader),
+        }
+    }
+
+    /// Whether more than half of the servers have answered for the cluster of this leader and name no other
+    /// one, so that further answers cannot change the verdict.
+    pub fn confirms(&self, clusters: &[Cluster<'_>], leader: &Claim) -> bool {
+        let own = clusters.iter().filter(|cluster| cluster.leader() == Some(leader));
+        let agrees = |claim: &&&Claim| claim.leader.is_none() || claim.leader == leader.leader;
+        let agreed = own.flat_map(|cluster| &cluster.claims).filter(agrees);
+        2 * agreed.filter(|claim| self.all.contains(&claim.address)).count() > self.all.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses claims such as "b>a:abc", where b names the leader a and the voters a, b and c.
+    fn claims(text: &str) -> Vec<Claim> {
+        let claim = |word: &str| {
+            let (head, list) = word.split_once(':').unwrap();
+            let (address, leader) = head.split_once('>').unwrap();
+            let leader = (!leader.is_empty()).then(|| leader.into());
+            Claim { address: address.into(), leader, servers: voters(list) }
+        };
+        text.split(' ').map(claim).collect()
+    }
+
+    /// The founders a and x have the same id.
+    fn voters(list: &str) -> Vec<Server> {
+        let id = |name| if name == 'x' { 'a' } else { name } as u64;
+        list.chars().map(|name| Server { id: id(name), address: name.into(), role: Role::Voter }).collect()
+    }
+
+    fn verdict(named: &str, followed: &str, text: &str) -> String {
+        let named: Vec<String> = named.chars().map(String::from).collect();
+        let electorate = Electorate { all: named.clone(), named, followed: voters(followed) };
+        let mut claims = claims(text);
+        let mut found = Vec::new();
+        for _ in 0..claims.len() {
+            claims.rotate_left(1);
+            found.push(match electorate.verdict(&clusters(&claims)) {
+                Verdict::Leader(leader) => leader.address.clone(),
+                Verdict::NoLeader(_) => "none".into(),
+                Verdict::Tie { is_lasting, .. } => if is_lasting { "tie" } else { "doubt" }.into(),
+            });
+        }
+        found.dedup();
+        found.join(" or ")
+    }
+
+    #[test]
+    fn the_cluster_with_most_of_the_named_servers_is_followed() {
+        for (named, answers, expected) in [
+            ("abc", "a>a:a b>b:abc c>b:abc", "b"),
+            ("xbc", "x>x:x b>b:abc c>b:abc", "b"),
+            // A silent server belongs to the cluster that lists it.
+            ("abc", "a>a:a b>b:abc", "b"),
+            // The size of a cluster does not count.
+            ("xya", "x>x:xy y>x:xy a>a:abcde b>a:abcde c>a:abcde", "x"),
+            ("xa", "x>x:x a>a:a", "tie"),
+            ("xb", "x>x:x a>a:abc b>a:abc c>a:abc", "tie"),
+            ("ab", "a>a:a b>b:abc c>b:abc", "doubt"),
+            // The lost servers of a recovery have returned.
+            ("abcde", "a>a:ab b>a:ab c>c:abcde d>c:abcde e>c:abcde", "c"),
+        ] {
+            assert_eq!(verdict(named, "", answers), expected, "{named}: {answers}");
+        }
+    }
+
+    #[test]
+    fn a_cluster_without_a_leader_is_not_left_for_another_one() {
+        // The others have not noticed yet that their leader has lost its disk, or they elect the next one.
+        assert_eq!(verdict("abc", "", "a>a:a b>a:abc c>a:abc"), "none");
+        assert_eq!(verdict("abc", "", "a>a:a b>:abc c>:abc"), "none");
+        assert_eq!(verdict("xbc", "", "x>x:x b>:abc"), "none");
+        assert_eq!(verdict("xbc", "abc", "x>x:x"), "none");
+    }
+
+    #[test]
+    fn former_leaders_and_former_members_are_no_second_cluster() {
+        for (named, followed, answers, expected) in [
+            ("ab", "", "a>a:abc b>b:abc c>b:abc", "b"),
+            ("ad", "", "a>a:abc b>d:bcd d>d:bcd", "d"),
+            // The cluster was reduced to one server, and the others still run.
+            ("abcde", "abcde", "a>a:a b>:ab c>:abc d>:abcd e>:abcde", "a"),
+            // It was recovered from one server, at the same address or at a new one.
+            ("abc", "abc", "a>a:a b>:abc", "a"),
+            ("ax", "a", "x>x:x", "x"),
+        ] {
+            assert_eq!(verdict(named, followed, answers), expected, "{named}: {answers}");
+        }
+    }
+}

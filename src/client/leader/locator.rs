@@ -1,0 +1,302 @@
+//! Knowledge of a client about the servers of its cluster and their leader.
+//!
+//! The list of servers must be current at the moment when the leader fails. So the client asks for it on each
+//! new connection, between its statements, and from a task while it is idle. That task needs a runtime that
+//! runs between the calls, which a C client and a blocking client do not have.
+
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::census::{Electorate, has};
+use super::search::{ANSWER_TIMEOUT, Found, Search, servers_of, table_of};
+use crate::client::connection::{Connection, unexpected};
+use crate::client::dial::Dialer;
+use crate::client::error::{CallError, Cause, SqlError};
+use crate::client::row::Row;
+use crate::client::server_list::store::ServerStore;
+use crate::client::{Role, Server};
+use crate::config::SERVER_REFRESH_PERIOD_MS;
+use crate::wire::failure::{self, Failure};
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+
+/// Age of the list at which a client asks for it before a statement. This costs one round trip.
+const BUSY_REFRESH_PERIOD: Duration = Duration::from_secs(2);
+/// Age of the list at which an idle client connects to ask for it.
+const IDLE_REFRESH_PERIOD: Duration = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
+/// Longest time by which a call exceeds its limit to find out what it has waited for.
+const EXPLANATION_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// Servers of a cluster, as far as the client knows them.
+pub(crate) struct Locator {
+    shared: Arc<Shared>,
+    /// Task that refreshes the list of an idle client.
+    refresher: OnceLock<AbortHandle>,
+}
+
+struct Shared {
+    dialer: Dialer,
+    /// Storage outside of this object. Without one, the client starts no thread to keep the list.
+    store: Option<Arc<dyn ServerStore>>,
+    /// Addresses that the application has named.
+    named: Vec<String>,
+    known: Mutex<Known>,
+    /// Held during a search, so that many callers cause only one.
+    search: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct Known {
+    leader: Option<Arc<str>>,
+    /// Servers of the last list, or `None` before the store was read.
+    servers: Option<Vec<Server>>,
+    /// Time of the last list from the leader.
+    updated: Option<Instant>,
+}
+
+impl Known {
+    fn is_older_than(&self, age: Duration) -> bool {
+        self.updated.is_none_or(|updated| updated.elapsed() >= age)
+    }
+}
+
+impl Locator {
+    pub(crate) fn new(dialer: Dialer, store: Option<Arc<dyn ServerStore>>, named: Vec<String>) -> Locator {
+        let (known, search) = (Mutex::default(), tokio::sync::Mutex::default());
+        let shared = Shared { dialer, store, named: distinct(named), known, search };
+        Locator { shared: Arc::new(shared), refresher: OnceLock::new() }
+    }
+
+    /// Returns the address of the leader, if it is known.
+    pub(crate) fn leader(&self) -> Option<Arc<str>> {
+        self.shared.leader()
+    }
+
+    /// Forgets the leader if it has this address, so that the next connection begins with a search.
+    pub(crate) fn forget_leader(&self, address: &str) {
+        self.shared.forget_leader(address);
+    }
+
+    /// Connects to the leader. Searches for it if it is unknown or cannot be reached. The caller must give up
+    /// at `deadline`.
+    pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection, CallError> {
+        let connection = Box::pin(self.shared.connect(deadline)).await?;
+        let start = || tokio::spawn(refresh_while_idle(Arc::downgrade(&self.shared))).abort_handle();
+        self.refresher.get_or_init(start);
+        Ok(connection)
+    }
+
+    /// Sends a request to the server with this address.
+    pub(crate) async fn ask(&self, address: &str, request: &Request) -> Result<Response, CallError> {
+        self.dial(address).await?.call(request).await
+    }
+
+    /// Connects to the server with this address.
+    pub(crate) async fn dial(&self, address: &str) -> Result<Connection, CallError> {
+        let failed =
+            |error| CallError::NotSent(Cause::Connection(format!("cannot connect to {address}: {error}")));
+        Connection::dial(&self.shared.dialer, address.into()).await.map_err(failed)
+    }
+
+    /// Whether the cluster has another leader than the server with this address.
+    pub(crate) async fn has_other_leader(&self, address: &str) -> bool {
+        let _turn = self.shared.search.lock().await;
+        if self.leader().is_some_and(|leader| *leader != *address) {
+            return true;
+        }
+        let found = Box::pin(self.shared.find_leader(Instant::now() + ANSWER_TIMEOUT)).await;
+        found.is_ok_and(|connection| *connection.address != *address)
+    }
+
+    /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
+    pub(crate) async fn refresh_servers(&self, connection: &mut Connection) -> Result<(), CallError> {
+        {
+            let mut known = self.shared.known.lock();
+            let is_replaced = || known.leader.as_ref().is_some_and(|leader| *leader != connection.address);
+            if !known.is_older_than(BUSY_REFRESH_PERIOD) || is_replaced() {
+                return Ok(());
+            }
+            // Other connections need not ask meanwhile.
+            known.updated = Some(Instant::now());
+        }
+        let refreshing = async {
+            match servers_of(connection).await {
+                Ok(servers) => self.shared.update_servers(servers).await,
+                Err(CallError::Refused(error)) if error.is_unknown_format() => {}
+                // This may be the news that the server has ended a transaction.
+                Err(error) => return Err(error.before_execution()),
+            }
+            Ok(())
+        };
+        Box::pin(refreshing).await
+    }
+
+    /// Returns the cause for a statement that has no answer at its deadline, and was sent at `sent`. Asks the
+    /// server what it waits for, so its connection must still be open.
+    pub(crate) async fn explain_timeout(&self, address: &str, database: &str, sent: Instant) -> Cause {
+        let asking = async { table_of(&mut self.dial(address).await?, "dqlite_statements").await };
+        let Ok(Ok(rows)) = timeout(EXPLANATION_TIMEOUT, asking).await else { return Cause::Timeout };
+        // A client does not know the number of its connection, and recognises its statement by the age.
+        let distance = |row: &Row| {
+            let running = Duration::from_millis(row.get("running_ms").ok()?);
+            (row.get::<String>("database").ok()? == database).then(|| running.abs_diff(sent.elapsed()))
+        };
+        let own = rows.iter().filter_map(|row| Some((distance(row)?, row))).min_by_key(|(by, _)| *by);
+        match own.and_then(|(_, row)| row.get::<String>("waits_for").ok()).as_deref() {
+            Some("lane") => Cause::Locked,
+            _ => Cause::Timeout,
+        }
+    }
+}
+
+impl Drop for Locator {
+    fn drop(&mut self) {
+        self.refresher.get().inspect(|task| task.abort());
+    }
+}
+
+async fn refresh_while_idle(shared: Weak<Shared>) {
+    loop {
+        sleep(IDLE_REFRESH_PERIOD).await;
+        let Some(shared) = shared.upgrade() else { return };
+        if shared.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2) {
+            // Each connection gets the list. After a failure, the next call or the next round searches.
+            let _ = shared.connect(Instant::now() + ANSWER_TIMEOUT).await;
+        }
+    }
+}
+
+impl Shared {
+    fn leader(&self) -> Option<Arc<str>> {
+        self.known.lock().leader.clone()
+    }
+
+    fn forget_leader(&self, address: &str) {
+        self.known.lock().leader.take_if(|leader| **leader == *address);
+    }
+
+    async fn connect(&self, deadline: Instant) -> Result<Connection, CallError> {
+        if let Some(connection) = self.connect_to_known().await {
+            return Ok(connection);
+        }
+        let _turn = self.search.lock().await;
+        // Another caller may have found it meanwhile.
+        match self.connect_to_known().await {
+            Some(connection) => Ok(connection),
+            None => self.find_leader(deadline).await,
+        }
+    }
+
+    /// Connects to the known leader if it still has all known servers. Otherwise another cluster may have its
+    /// address by now, which only a search finds out.
+    async fn connect_to_known(&self) -> Option<Connection> {
+        let address = self.leader()?;
+        let is_old = self.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2);
+        let connecting = async {
+            let dialed = timeout(ANSWER_TIMEOUT, Connection::dial(&self.dialer, address.clone())).await;
+            let mut connection = dialed.ok()?.ok()?;
+            if is_old {
+                timeout(ANSWER_TIMEOUT, confirm_leader(&mut connection)).await.ok()?.ok()?;
+            }
+            let servers = timeout(ANSWER_TIMEOUT, servers_of(&mut connection)).await.ok()?.ok()?;
+            let has_all = self.known.lock().servers.iter().flatten().all(|known| has(&servers, known));
+            has_all.then_some((connection, servers))
+        };
+        // This also happens if the call ends first: a silent server must not use up the time of the next one.
+        let mut doubt = Doubt { shared: self, address: Some(&address) };
+        let (connection, servers) = connecting.await?;
+        doubt.address = None;
+        self.update_servers(servers).await;
+        Some(connection)
+    }
+
+    async fn find_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
+        let mut servers = self.servers().await;
+        let followed = if self.known.lock().updated.is_some() { servers.clone() } else { Vec::new() };
+        servers.sort_by_key(|server| server.role as u8);
+        let addresses = |is_wanted: fn(&&Server) -> bool| {
+            let learned = servers.iter().filter(is_wanted).map(|server| server.address.clone());
+            distinct(learned.chain(self.named.iter().cloned()))
+        };
+        let all = addresses(|server| server.role != Role::Spare);
+        let electorate = Electorate { named: self.named.clone(), all, followed };
+        let search = Search::new(&self.dialer, electorate, addresses(|_| true));
+        let Found { connection, servers } = search.run(deadline).await?;
+        self.known.lock().leader = Some(connection.address.clone());
+        self.update_servers(servers).await;
+        Ok(connection)
+    }
+
+    /// Returns the known servers, which are those of the store at first.
+    async fn servers(&self) -> Vec<Server> {
+        let known = self.known.lock().servers.clone();
+        match (known, self.store.clone()) {
+            (Some(servers), _) => servers,
+            (None, None) => Vec::new(),
+            (None, Some(store)) => {
+                let loaded = spawn_blocking(move || store.load()).await.map_err(std::io::Error::other);
+                let servers = loaded.and_then(|servers| servers).unwrap_or_else(|error| {
+                    tracing::warn!(%error, "cannot read the list of servers: using the given addresses");
+                    Vec::new()
+                });
+                self.known.lock().servers.get_or_insert(servers).clone()
+            }
+        }
+    }
+
+    /// Takes the list of the leader, and saves it if it has changed. A failure has no consequence: the list
+    /// is a help for later searches.
+    async fn update_servers(&self, servers: Vec<Server>) {
+        {
+            let mut known = self.known.lock();
+            known.updated = Some(Instant::now());
+            if known.servers.as_ref() == Some(&servers) || servers.is_empty() {
+                return;
+            }
+            known.servers = Some(servers.clone());
+        }
+        let Some(store) = self.store.clone() else { return };
+        if let Ok(Err(error)) = spawn_blocking(move || store.save(&servers)).await {
+            tracing::warn!(%error, "cannot save the list of servers");
+        }
+    }
+}
+
+/// Guard that forgets the leader with this address when it is dropped.
+struct Doubt<'a> {
+    shared: &'a Shared,
+    address: Option<&'a str>,
+}
+
+impl Drop for Doubt<'_> {
+    fn drop(&mut self) {
+        self.address.inspect(|address| self.shared.forget_leader(address));
+    }
+}
+
+/// Returns each address once, in their order.
+fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for address in addresses {
+        if !distinct.contains(&address) {
+            distinct.push(address);
+        }
+    }
+    distinct
+}
+
+/// Checks that a server is still the leader. It answers some requests although it is not, with old data.
+pub(crate) async fn confirm_leader(connection: &mut Connection) -> Result<(), CallError> {
+    match connection.call(&Request::Leader).await? {
+        Response::Server { address, .. } if address == connection.address.as_bytes() => Ok(()),
+        Response::Server { .. } => {
+            let Failure { code, text } = failure::NOT_LEADER;
+            Err(CallError::Refused(SqlError::new(code, text.as_bytes())))
+        }
+        other => Err(unexpected(&other)),
+    }
+}

@@ -1,0 +1,267 @@
+//! Search for the leader: asks the servers of a client, and those that they name.
+//!
+//! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
+//! names itself, and only if it leads the cluster that most servers of the client belong to
+//! ([`super::census`]). The search ends as soon as further answers cannot change that.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::census::{Claim, Electorate, Verdict, clusters};
+use crate::client::connection::{Connection, unexpected};
+use crate::client::dial::Dialer;
+use crate::client::error::{CallError, Cause};
+use crate::client::row::{Page, Row};
+use crate::client::{Role, Server};
+use crate::config::LEADER_ANSWER_TIMEOUT_MS;
+use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
+use crate::wire::response::{Response, ServerEntry};
+
+/// Number of servers that a client asks for the leader at the same time.
+const ASKED_SERVERS_MAX: usize = 10;
+
+/// Time limit for one answer of a server.
+pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+/// Longest wait for servers that the leader lists, unless most servers have confirmed it. They are down
+/// rather than in another cluster, and the time adds to a failover.
+const MEMBER_PATIENCE: Duration = Duration::from_millis(50);
+/// Longest wait for servers that the leader does not list. They may be the cluster of the client, or gone.
+const STRANGER_PATIENCE: Duration = Duration::from_millis(500);
+/// Number of servers that one search asks. A server may name any number of others.
+const SEARCHED_MAX: usize = 256;
+
+/// Leader that a search has found.
+pub struct Found {
+    pub connection: Connection,
+    pub servers: Vec<Server>,
+}
+
+type Answer = Result<(Claim, Connection), String>;
+
+/// Search while it runs.
+pub struct Search<'a> {
+    dialer: &'a Dialer,
+    electorate: Electorate,
+    /// All addresses that were asked or will be.
+    seen: Vec<String>,
+    waiting: VecDeque<String>,
+    /// Addresses without an answer or an error so far.
+    pending: Vec<String>,
+    answers: JoinSet<(String, Answer)>,
+    claims: Vec<Claim>,
+    /// Connections to the servers that name themselves.
+    leaders: Vec<Connection>,
+    problems: Vec<String>,
+}
+
+impl<'a> Search<'a> {
+    /// Prepares a search that begins with these addresses, in their order.
+    pub fn new(dialer: &'a Dialer, electorate: Electorate, addresses: Vec<String>) -> Search<'a> {
+        let mut search = Search {
+            dialer,
+            electorate,
+            seen: Vec::new(),
+            waiting: VecDeque::new(),
+            pending: Vec::new(),
+            answers: JoinSet::new(),
+            claims: Vec::new(),
+            leaders: Vec::new(),
+            problems: Vec::new(),
+        };
+        addresses.into_iter().for_each(|address| search.add(address));
+        search
+    }
+
+    /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
+    pub async fn run(mut self, deadline: Instant) -> Result<Found, CallError> {
+        let mut led_since = None;
+        loop {
+            let patience = self.patience();
+            while self.answers.len() < ASKED_SERVERS_MAX
+                && patience != Some(Duration::ZERO)
+                && let Some(address) = self.waiting.pop_front()
+            {
+                let dialer = self.dialer.clone();
+                self.answers.spawn(async move { (address.clone(), ask(&dialer, &address).await) });
+            }
+            let next = match patience {
+                Some(Duration::ZERO) => None,
+                Some(patience) => {
+                    let since = *led_since.get_or_insert_with(Instant::now);
+                    let end = since + patience.min(deadline.saturating_duration_since(since) / 2);
+                    timeout_at(end, self.answers.join_next()).await.unwrap_or(None)
+                }
+                None => self.answers.join_next().await,
+            };
+            match next {
+                Some(Ok((address, answer))) => self.note(&address, answer),
+                Some(Err(error)) => self.problems.push(format!("the connect function failed: {error}")),
+                None => return self.conclude(),
+            }
+        }
+    }
+
+    fn add(&mut self, address: String) {
+        if self.seen.len() < SEARCHED_MAX && !self.seen.contains(&address) {
+            self.seen.push(address.clone());
+            self.pending.push(address.clone());
+            self.waiting.push_back(address);
+        }
+    }
+
+    fn note(&mut self, address: &str, answer: Answer) {
+        self.pending.retain(|pending| pending != address);
+        match answer {
+            Ok((claim, connection)) => {
+                match &claim.leader {
+                    Some(_) if claim.leads() => self.leaders.push(connection),
+                    Some(leader) => self.add(leader.clone()),
+                    None if claim.servers.is_empty() => {
+                        self.problems.push(format!("{address} knows no leader and no other server"));
+                    }
+                    None => self.problems.push(format!("{address} knows no leader")),
+                }
+                self.claims.push(claim);
+            }
+            Err(problem) => self.problems.push(format!("{address}: {problem}")),
+        }
+        // Stand-bys and spares name no leader, and the leader of a follower may be gone.
+        let is_lost = self.pending.is_empty() || self.claims.iter().all(|claim| claim.leader.is_none());
+        if is_lost && self.leaders.is_empty() || clusters(&self.claims).len() > 1 {
+            let mut listed: Vec<&Server> = self.claims.iter().flat_map(|claim| &claim.servers).collect();
+            listed.sort_by_key(|server| server.role as u8);
+            let listed: Vec<String> = listed.into_iter().map(|server| server.address.clone()).collect();
+            listed.into_iter().for_each(|address| self.add(address));
+        }
+    }
+
+    /// Returns how long further answers are worth waiting for, or `None` if the search needs all of them.
+    fn patience(&self) -> Option<Duration> {
+        let clusters = clusters(&self.claims);
+        let leader = match self.electorate.verdict(&clusters) {
+            Verdict::Leader(leader) => leader,
+            Verdict::Tie { .. } => return Some(STRANGER_PATIENCE),
+            Verdict::NoLeader(_) => return None,
+        };
+        let mut deciding = self.pending.iter().filter(|address| self.electorate.all.contains(address));
+        Some(if self.electorate.confirms(&clusters, leader) {
+            Duration::ZERO
+        } else if clusters.len() == 1 && deciding.all(|address| leader.lists(address)) {
+            MEMBER_PATIENCE
+        } else {
+            STRANGER_PATIENCE
+        })
+    }
+
+    fn conclude(mut self) -> Result<Found, CallError> {
+        let cause = match self.electorate.verdict(&clusters(&self.claims)) {
+            Verdict::Leader(Claim { address, servers, .. }) => {
+                let connection = self.leaders.into_iter().find(|leader| *leader.address == **address);
+                let connection = connection.expect("the connection to each leader is kept");
+                return Ok(Found { connection, servers: servers.clone() });
+            }
+            Verdict::Tie { text, is_lasting: true } => Cause::TwoClusters(text),
+            Verdict::Tie { text, .. } => Cause::NoLeader(Cause::TwoClusters(text).to_string()),
+            Verdict::NoLeader(other) => {
+                self.problems.splice(..0, other);
+                Cause::NoLeader(self.problems.join("; "))
+            }
+        };
+        Err(CallError::NotSent(cause))
+    }
+}
+
+/// Asks a server for its leader and its list of servers.
+async fn ask(dialer: &Dialer, address: &str) -> Answer {
+    let asking = async {
+        let mut connection = Connection::dial(dialer, address.into()).await.map_err(|e| e.to_string())?;
+        let leader = match connection.call(&Request::Leader).await.map_err(|error| error.to_string())? {
+            Response::Server { id: 0, .. } => None,
+            Response::Server { id, address } => Some((id, String::from_utf8_lossy(&address).into_owned())),
+            other => return Err(unexpected(&other).to_string()),
+        };
+        Ok((connection, leader))
+    };
+    let (mut connection, leader) = timeout(ANSWER_TIMEOUT, asking).await.map_err(|_| "no answer")??;
+    let listing = async {
+        let listed = match servers_of(&mut connection).await {
+            Err(CallError::Refused(_)) => Vec::new(),
+            listed => listed?,
+        };
+        let is_informed = listed.iter().any(|own| own.address == address && own.role == Role::Standby);
+        if leader.is_some() || is_informed {
+            return Ok(listed);
+        }
+        // The leader sends nothing to a spare, whose table has what it has found out by itself.
+        let rows = table_of(&mut connection, "dqlite_servers").await.unwrap_or_default();
+        let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
+        Ok::<_, CallError>(if learned.is_empty() { listed } else { learned })
+    };
+    let servers = timeout(ANSWER_TIMEOUT, listing).await.map_err(|_| "no answer")?;
+    let mut servers = servers.map_err(|error| error.to_string())?;
+    if let Some((id, address)) = leader.clone().filter(|(_, leader)| servers.is_empty() && leader == address)
+    {
+        servers.push(Server { id, address, role: Role::Voter });
+    }
+    Ok((Claim { address: address.into(), leader: leader.map(|(_, address)| address), servers }, connection))
+}
+
+/// Converts a row of the table `dqlite_servers`.
+pub fn server_in(row: &Row) -> Option<Server> {
+    let role = match &*row.get::<String>("role").ok()? {
+        "voter" => Role::Voter,
+        "spare" => Role::Spare,
+        _ => Role::Standby,
+    };
+    Some(Server { id: row.get::<i64>("id").ok()?.cast_unsigned(), address: row.get("address").ok()?, role })
+}
+
+/// Asks a server for its list of servers.
+pub async fn servers_of(connection: &mut Connection) -> Result<Vec<Server>, CallError> {
+    servers(connection.call(&Request::Cluster { format: 1 }).await?)
+}
+
+/// Decodes the response to CLUSTER. Omits servers with an unknown role or an address that is not UTF-8.
+pub fn servers(response: Response) -> Result<Vec<Server>, CallError> {
+    let server = |entry: ServerEntry<Bytes>| {
+        let address = String::from_utf8(entry.address.to_vec()).ok()?;
+        Some(Server { id: entry.id, address, role: Role::from_u64(entry.role)? })
+    };
+    match response {
+        Response::Servers(entries) => Ok(entries.into_iter().filter_map(server).collect()),
+        other => Err(unexpected(&other)),
+    }
+}
+
+/// Asks a server for one of the tables that it has about itself.
+pub async fn table_of(connection: &mut Connection, table: &str) -> Result<Vec<Row>, CallError> {
+    let mut response = connection.call(&table_request(table)?).await?;
+    let mut all = Vec::new();
+    loop {
+        let Response::Rows(rows) = response else { return Err(unexpected(&response)) };
+        let mut page = Page::new(rows);
+        while let Some(row) = page.next()? {
+            all.push(row);
+        }
+        if page.is_last() {
+            return Ok(all);
+        }
+        response = Response::Rows(connection.more_rows().await?);
+    }
+}
+
+/// Returns the request for one of these tables.
+pub fn table_request(table: &str) -> Result<Request, CallError> {
+    match STATUS_TABLES.iter().position(|name| *name == table) {
+        Some(number) => Ok(Request::Cluster { format: STATUS_FORMAT + number as u64 }),
+        None => Err(CallError::Misuse(format!("there is no table {table} about a server"))),
+    }
+}
+
+#[cfg(test)]
+#[path = "search_test.rs"]
+mod tests;

@@ -1,0 +1,760 @@
+//! SQLite connection of one client: prepared statements, transactions, and the path of a write through the
+//! write lane and the speculative view to the log.
+//!
+//! A statement that writes has these steps: [`DatabaseConnection::enter`] waits for the lane and switches to
+//! the speculative view. The statement is executed. [`DatabaseConnection::propose`] sends the closed
+//! transaction to Raft while the lane is still held, so that the log has the order of execution.
+//! [`DatabaseConnection::leave`] releases the lane, and waits until the speculative state on which the
+//! response depends is committed.
+
+use super::connection::progress::{Progress, Stage, shortened};
+use super::connection::query::Query;
+use super::connection::undo_point::{Ending, UndoPoint};
+use super::fairness::budget::{Budget, ClientWatch};
+use super::fairness::turns::{Stopped, blocking_runtime};
+use super::lane::LaneGuard;
+use super::registry::{ReplicatedDatabase, SchemaDefinitions};
+use super::replication::command;
+use super::resources::Resources;
+use super::{CANTOPEN, Failure, INTERRUPT, Proposal, Refused, SessionRequest};
+use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
+use crate::vfs::{DatabaseDefect, VfsConnection, View};
+use crate::wire::access::Access;
+use crate::wire::failure;
+use crate::wire::response::ExecResult;
+use crate::wire::tuple::{Params, Value};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+mod compilation;
+pub mod progress;
+pub mod query;
+mod state;
+pub mod timeouts;
+mod undo_point;
+mod waiting;
+
+/// Time that a request with many statements may keep the write lane while others wait, in milliseconds. After
+/// that the request waits for the commit of its finished statements.
+const LANE_SHARE_MS: u64 = 5;
+/// Number of virtual machine instructions between two calls of SQLite's progress handler.
+const PROGRESS_OPCODES: i32 = 4000;
+
+/// Response to PREPARE.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Prepared {
+    /// Id of the statement.
+    pub id: u32,
+    /// Number of parameters of the statement.
+    pub parameters: u64,
+    /// Offset of the text after the statement.
+    pub tail_offset: usize,
+}
+
+/// Conditions that must hold before the response to the current request is sent.
+#[derive(Default)]
+struct AnswerConditions {
+    /// Newest transaction in the speculative view when the request entered it. It must be published first.
+    base: Option<u64>,
+    /// Whether it is not yet confirmed that this node was still the leader at that time. The commit of an own
+    /// transaction confirms it, too.
+    unconfirmed: bool,
+    /// Result of the newest transaction of this request.
+    own: Option<oneshot::Receiver<Result<(), Refused>>>,
+    /// Number of transactions of this request.
+    proposals: usize,
+    /// Whether the speculative transactions became invalid while this request wrote. If the last one was
+    /// dropped before it was proposed, no other result shows it.
+    is_void: bool,
+}
+
+/// Text of a prepared statement.
+#[derive(Default)]
+struct PreparedText {
+    /// Shortened text, for operators.
+    shown: Box<[u8]>,
+    /// Version of the schema with which SQLite has compiled the statement.
+    schema_version: u64,
+}
+
+/// Connection of one client to a database. The order in which it is closed matters: see `drop`.
+pub struct DatabaseConnection {
+    statements: Vec<Option<Statement>>,
+    texts: Vec<PreparedText>,
+    sqlite: Option<VfsConnection>,
+    lane: Option<LaneGuard>,
+    /// Time at which this request got the lane.
+    lane_since: Instant,
+    database: Arc<ReplicatedDatabase>,
+    /// Definitions by which long compilations are recognised.
+    definitions: SchemaDefinitions,
+    resources: Arc<Resources>,
+    budget: Arc<Budget>,
+    progress: Arc<Progress>,
+    /// Value of [`ReplicatedDatabase::void_count`] when the connection got the lane.
+    void_count: u64,
+    conditions: AnswerConditions,
+    /// Whether it was confirmed during this request that the committed view may be read.
+    confirmed: bool,
+    /// Whether transactions of this request have been committed.
+    committed: bool,
+    /// Whether this request had the lane and has released it for others.
+    has_released_lane: bool,
+    /// Whether the client must not write.
+    is_read_only: bool,
+    /// Longest wait for other writers that the client has asked for.
+    patience: Option<Duration>,
+}
+
+impl Drop for DatabaseConnection {
+    fn drop(&mut self) {
+        // A request without an answer also counts: its client may have lost patience.
+        self.progress.end();
+        self.statements.clear();
+        // Closing rolls an open transaction back, which releases SQLite's write lock. The lane may be
+        // released only after that.
+        self.sqlite = None;
+        // If a statement has committed a transaction, the log must get it, whatever has ended the session.
+        self.propose();
+        self.pass_lane();
+        self.database.end_reading();
+        self.resources.registry.close(&self.database);
+    }
+}
+
+impl DatabaseConnection {
+    /// Opens a database. Creates it if it does not exist.
+    pub fn open(
+        resources: &Arc<Resources>,
+        name: &Bytes,
+        watch: ClientWatch,
+    ) -> Result<DatabaseConnection, Failure> {
+        check_name(name)?;
+        let database = resources.registry.open(name)?;
+        let mut connection = DatabaseConnection {
+            statements: Vec::new(),
+            texts: Vec::new(),
+            sqlite: None,
+            lane: None,
+            lane_since: Instant::now(),
+            database: database.clone(),
+            definitions: SchemaDefinitions::default(),
+            resources: resources.clone(),
+            budget: Arc::new(Budget::new(resources.leadership.clone(), resources.turns.clone(), watch)),
+            progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
+            void_count: database.void_count(),
+            conditions: AnswerConditions::default(),
+            confirmed: false,
+            committed: false,
+            has_released_lane: false,
+            is_read_only: false,
+            patience: None,
+        };
+        // If a later step fails, `connection` is dropped, which also closes the database in the registry.
+        let sqlite = resources.registry.vfs().connect(name)?;
+        resources.add_tables(&sqlite)?;
+        let budget = connection.budget.clone();
+        sqlite.set_progress_hook(PROGRESS_OPCODES, move |activity| match activity {
+            Activity::Executing => budget.check(),
+            Activity::Compiling => budget.must_end(),
+        });
+        connection.sqlite = Some(sqlite);
+        Ok(connection)
+    }
+
+    /// Sets the rights of the client. A new connection has those of [`Access::ReadWrite`].
+    pub fn set_access(&mut self, access: Access) -> Result<(), Failure> {
+        self.is_read_only = access < Access::ReadWrite;
+        Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
+    }
+
+    /// Must be called when no statement runs until the next request, or until the client has read its rows.
+    pub fn suspend(&self) {
+        self.progress.enter(Stage::Client);
+        self.budget.suspend();
+        if let Some(lane) = &self.lane {
+            lane.wait_for_reader();
+        }
+    }
+
+    /// Must be called when a query continues after [`DatabaseConnection::suspend`].
+    pub fn continue_query(&self) {
+        self.progress.enter(Stage::Execution);
+        if let Some(lane) = &self.lane {
+            lane.resume();
+        }
+    }
+
+    /// Must be called when the answer to a request is complete.
+    pub fn end_request(&self) {
+        self.progress.end();
+    }
+
+    /// Returns the progress of the requests of this connection.
+    pub fn progress(&self) -> &Arc<Progress> {
+        &self.progress
+    }
+
+    /// Whether the client has an open transaction.
+    pub fn is_in_transaction(&self) -> bool {
+        self.sqlite.as_ref().is_some_and(|sqlite| !sqlite.autocommit())
+    }
+
+    /// Whether this connection holds the write lane, so that others cannot write.
+    pub fn holds_lane(&self) -> bool {
+        self.lane.is_some()
+    }
+
+    fn sqlite(&self) -> Result<&VfsConnection, Failure> {
+        self.sqlite.as_ref().ok_or_else(|| failure::NO_DATABASE.into())
+    }
+
+    /// Executes PREPARE. If `allow_tail` is false, fails if the text contains a second statement.
+    pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<Prepared, Failure> {
+        self.begin_request(sql);
+        self.confirm_read().await?;
+        let place = self.place_to_compile(sql).await?;
+        let schema_version = self.database.vfs.schema_version();
+        let (statement, tail_offset) = self.compile_first(sql)?;
+        drop(place);
+        let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
+        if !allow_tail && sqlite::has_statement(&sql[tail_offset..]) {
+            return Err(failure::NONEMPTY_TAIL.into());
+        }
+        let parameters = statement.parameter_count() as u64;
+        let id = match self.statements.iter().position(Option::is_none) {
+            Some(free) => free,
+            None => {
+                self.statements.push(None);
+                self.texts.push(PreparedText::default());
+                self.statements.len() - 1
+            }
+        };
+        self.statements[id] = Some(statement);
+        self.texts[id] = PreparedText { shown: shortened(sql).into(), schema_version };
+        Ok(Prepared { id: id as u32, parameters, tail_offset })
+    }
+
+    /// Executes FINALIZE.
+    pub fn finalize(&mut self, id: u32) -> Result<(), Failure> {
+        self.take_statement(id).map(drop)
+    }
+
+    /// Executes EXEC.
+    pub async fn exec(&mut self, id: u32, mut params: Params) -> Result<ExecResult, Failure> {
+        self.begin_prepared(id);
+        self.wait_to_compile_again(id).await?;
+        let mut statement = self.take_to_run(id)?;
+        let outcome = self.exec_statement(&mut statement, &mut params).await;
+        self.put_back(id as usize, statement);
+        self.finish(outcome).await
+    }
+
+    /// Executes EXEC_SQL: all statements of the text. Each takes its parameters from the rest of one list.
+    pub async fn exec_sql(&mut self, sql: Bytes, params: Params) -> Result<ExecResult, Failure> {
+        self.begin_request(sql.strip_suffix(b"\0").unwrap_or(&sql));
+        let outcome = self.exec_all(&sql, params).await;
+        self.finish(outcome).await
+    }
+
+    async fn exec_all(&mut self, mut sql: &[u8], mut params: Params) -> Result<(), Failure> {
+        loop {
+            let (statement, tail_offset) = self.compile_confirmed(sql).await?;
+            match statement {
+                Some(statement) => {
+                    let mut statement = self.acting(statement)?;
+                    self.exec_statement(&mut statement, &mut params).await?;
+                }
+                None => return Ok(()),
+            }
+            sql = &sql[tail_offset..];
+            if self.budget.is_spent() && !sql.is_empty() {
+                self.pause().await?;
+            }
+        }
+    }
+
+    /// Lets other sessions run between two statements of a long request. Also releases the write lane if
+    /// others wait for it and no write transaction is open. Then waits for the commit, because without the
+    /// lane, this session must not see its own uncommitted writes.
+    async fn pause(&mut self) -> Result<(), Failure> {
+        // Without a multi-threaded runtime, as in tests, no other sessions can run.
+        if blocking_runtime().is_none() {
+            return Ok(());
+        }
+        self.budget.pause().await.map_err(|Stopped| interrupted())?;
+        let had_its_share = self.lane_since.elapsed() >= Duration::from_millis(LANE_SHARE_MS);
+        let shares = self.lane.is_some() && had_its_share && self.database.lane.waiting() > 0;
+        if shares || self.database.has_backlog() { self.release_lane().await } else { Ok(()) }
+    }
+
+    /// Releases the lane between two statements of a request, unless a write transaction is open.
+    async fn release_lane(&mut self) -> Result<(), Failure> {
+        if self.sqlite()?.transaction_state() != TransactionState::Write {
+            let wrote = self.conditions.proposals > 0;
+            self.has_released_lane |= self.lane.is_some();
+            self.leave().await?;
+            self.committed |= wrote;
+        }
+        Ok(())
+    }
+
+    /// Executes QUERY. Returns the running statement, from which the caller takes the rows. The caller must
+    /// then call [`DatabaseConnection::end_query`].
+    pub async fn query(&mut self, id: u32, params: Params) -> Result<Query, Failure> {
+        self.begin_prepared(id);
+        self.wait_to_compile_again(id).await?;
+        let statement = self.take_to_run(id)?;
+        let query = Query::new(statement, Some(id as usize), self.budget.clone());
+        self.begin_query(query, params).await
+    }
+
+    /// Executes QUERY_SQL, whose text must contain exactly one statement.
+    pub async fn query_sql(&mut self, sql: &[u8], params: Params) -> Result<Query, Failure> {
+        self.begin_request(sql);
+        let (statement, tail_offset) = self.compile_confirmed(sql).await?;
+        let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
+        if sqlite::has_statement(&sql[tail_offset..]) {
+            return Err(failure::NONEMPTY_TAIL.into());
+        }
+        let query = Query::new(self.acting(statement)?, None, self.budget.clone());
+        self.begin_query(query, params).await
+    }
+
+    async fn begin_query(&mut self, mut query: Query, mut params: Params) -> Result<Query, Failure> {
+        let bound = bind(&mut query.statement, &mut params).and_then(|()| match params.len() {
+            0 => Ok(()),
+            _ => Err(failure::BIND_PARAMETERS.into()),
+        });
+        let entered = match bound {
+            Ok(()) => self.enter(query.writes).await,
+            Err(failure) => Err(failure),
+        };
+        let entered = entered.and_then(|()| self.begin_undo_point(&mut query));
+        match entered {
+            Ok(()) => Ok(query),
+            Err(failure) => {
+                Box::pin(self.end_query(query)).await?;
+                Err(failure)
+            }
+        }
+    }
+
+    fn begin_undo_point(&self, query: &mut Query) -> Result<(), Failure> {
+        if UndoPoint::is_needed(&query.statement) {
+            let sqlite = self.sqlite()?;
+            query.undo_point = Some(self.budget.call(|| UndoPoint::begin(sqlite, &query.statement))??);
+        }
+        Ok(())
+    }
+
+    /// Continues a query after the client has read the previous rows. Waits until the state on which those
+    /// rows depend is committed.
+    pub async fn resume_query(&mut self) -> Result<(), Failure> {
+        self.settle_base().await?;
+        if self.budget.is_spent() {
+            tokio::task::yield_now().await;
+        }
+        self.budget.restart();
+        Ok(())
+    }
+
+    /// Ends a query, whether all rows were read or not, and waits for the commit of its writes.
+    pub async fn end_query(&mut self, query: Query) -> Result<(), Failure> {
+        self.close_query(query, Ending::Keep).await
+    }
+
+    /// Ends a query whose client gets an error, and undoes its writes.
+    pub async fn undo_query(&mut self, query: Query) -> Result<(), Failure> {
+        self.close_query(query, Ending::Undo).await
+    }
+
+    async fn close_query(&mut self, mut query: Query, ending: Ending) -> Result<(), Failure> {
+        let undo_point = query.undo_point.take();
+        let has_failed = !self.budget.end_call(|| query.statement.reset());
+        let ending = if has_failed { Ending::Failed } else { ending };
+        query.statement.clear_bindings();
+        if let Some(slot) = query.slot {
+            self.put_back(slot, query.statement);
+        }
+        let ended = undo_point.map_or(Ok(()), |undo_point| self.end_undo_point(undo_point, ending));
+        self.propose();
+        self.leave().await?;
+        ended
+    }
+
+    /// Ends the savepoint of a statement that was reset.
+    fn end_undo_point(&mut self, undo_point: UndoPoint, ending: Ending) -> Result<(), Failure> {
+        let sqlite = self.sqlite()?;
+        self.budget.end_call(|| undo_point.end(sqlite, ending)).map_err(|failed| {
+            if failed.is_fatal {
+                self.close_sqlite();
+            }
+            failed.error.into()
+        })
+    }
+
+    /// Returns a prepared statement to its slot, which is gone if the connection had to be closed meanwhile.
+    fn put_back(&mut self, slot: usize, statement: Statement) {
+        if let Some(slot) = self.statements.get_mut(slot) {
+            *slot = Some(statement);
+        }
+    }
+
+    async fn finish(&mut self, outcome: Result<(), Failure>) -> Result<ExecResult, Failure> {
+        let result = self.sqlite().map(|sqlite| ExecResult {
+            last_insert_id: sqlite.last_insert_rowid(),
+            rows_affected: sqlite.changes(),
+        });
+        let wrote = self.conditions.proposals > 0 || self.committed;
+        self.leave().await?;
+        match outcome {
+            Ok(()) => result,
+            // Earlier statements of the same request may have been committed.
+            Err(failure) if wrote && self.is_for_next_leader(&failure) => Err(Refused::LeadershipLost.into()),
+            Err(failure) => Err(self.explain(failure)),
+        }
+    }
+
+    /// Returns the error for the client. If a statement was interrupted because the leadership had ended, the
+    /// client gets `NotLeader`, so that it repeats the statement on the new leader.
+    pub fn explain(&self, failure: Failure) -> Failure {
+        let lost_view = self.sqlite.as_ref().is_some_and(|sqlite| sqlite.take_lost_view());
+        match failure.code {
+            INTERRUPT if self.budget.leadership_ended() => Refused::NotLeader.into(),
+            INTERRUPT if self.budget.was_refused() => failure::TOO_MANY_STATEMENTS.into(),
+            code if lost_view && code == failure::VIEW_LOST.code => failure::VIEW_LOST.into(),
+            _ => failure,
+        }
+    }
+
+    /// Whether the client will repeat the whole request on another server after this error.
+    fn is_for_next_leader(&self, failure: &Failure) -> bool {
+        failure.code == failure::CODE_NOT_LEADER || self.was_cut_off(failure)
+    }
+
+    fn was_cut_off(&self, failure: &Failure) -> bool {
+        failure.code == INTERRUPT && self.budget.leadership_ended()
+    }
+
+    async fn exec_statement(
+        &mut self,
+        statement: &mut Statement,
+        params: &mut Params,
+    ) -> Result<(), Failure> {
+        bind(statement, params)?;
+        self.enter(statement.writes()).await?;
+        let outcome = match UndoPoint::is_needed(statement) {
+            true => self.step_with_undo_point(statement),
+            false => self.step_to_done(statement),
+        };
+        statement.clear_bindings();
+        self.propose();
+        outcome
+    }
+
+    /// Executes a statement that may have to be undone. EXEC fails because of a row, and then changes
+    /// nothing.
+    fn step_with_undo_point(&mut self, statement: &mut Statement) -> Result<(), Failure> {
+        let sqlite = self.sqlite()?;
+        let undo_point = self.budget.call(|| UndoPoint::begin(sqlite, statement))??;
+        let outcome = self.step_to_done(statement);
+        let ending = match &outcome {
+            Ok(()) => Ending::Keep,
+            Err(failure) if *failure == failure::ROWS_YIELDED.into() => Ending::Undo,
+            Err(_) => Ending::Failed,
+        };
+        let ended = self.end_undo_point(undo_point, ending);
+        outcome.and(ended)
+    }
+
+    fn step_to_done(&self, statement: &mut Statement) -> Result<(), Failure> {
+        let stepped = self.budget.call(|| {
+            let stepped = statement.step();
+            statement.reset();
+            stepped
+        })?;
+        match stepped? {
+            Step::Done => Ok(()),
+            // Many programs begin with this statement, and most drivers discard its row.
+            Step::Row if statement.asks_for_wal() => Ok(()),
+            Step::Row => Err(failure::ROWS_YIELDED.into()),
+        }
+    }
+
+    /// Prepares the execution of a statement. If it writes, waits for the lane and switches to the
+    /// speculative view, unless an open transaction of this connection has done this already.
+    async fn enter(&mut self, writes: bool) -> Result<(), Failure> {
+        if let Some(lane) = &self.lane {
+            lane.resume();
+            return Ok(());
+        }
+        if !writes {
+            return self.confirm_read().await;
+        }
+        self.budget.suspend();
+        self.progress.enter(Stage::Lane);
+        let database = self.database.clone();
+        let lane = self.wait_for_lane().await?;
+        if self.resources.disk_space.is_low() {
+            return Err(failure::DISK_FULL.into());
+        }
+        if !self.resources.leadership.is_ready() {
+            self.confirm().await?;
+        }
+        self.void_count = database.begin_writing()?;
+        let base = database.proposed();
+        let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
+        // A transaction that has read the committed view may write only if the speculative view is the same.
+        let may_write = || !database.has_backlog() && (!upgrade || database.published() == base);
+        if !may_write() {
+            // The box keeps the timer out of the future of every statement.
+            Box::pin(self.wait_for_commits(&lane, may_write)).await?;
+        }
+        if database.void_count() != self.void_count {
+            return Err(Refused::NotLeader.into());
+        }
+        lane.resume();
+        (self.lane, self.lane_since) = (Some(lane), Instant::now());
+        self.progress.enter(Stage::Execution);
+        self.budget.restart();
+        self.budget.set_urgent(true);
+        if upgrade {
+            self.sqlite()?.grant_permit();
+        } else {
+            self.sqlite()?.set_view(View::Speculative)?;
+        }
+        self.conditions.base = Some(base);
+        self.conditions.unconfirmed = !self.confirmed && !self.resources.leadership.has_lease();
+        Ok(())
+    }
+
+    /// Prepares a statement that reads the committed view, which must contain everything that was ever
+    /// confirmed to a client. Within a read transaction the view is already determined.
+    async fn confirm_read(&mut self) -> Result<(), Failure> {
+        self.show_committed()?;
+        if self.database.vfs.has(DatabaseDefect::ReadUnconfirmed) {
+            return Ok(());
+        }
+        let begins = self.sqlite()?.transaction_state() == TransactionState::None;
+        if begins && !self.confirmed && !self.resources.leadership.has_lease() {
+            self.confirm().await?;
+        }
+        self.confirmed = true;
+        Ok(())
+    }
+
+    fn begin_prepared(&mut self, id: u32) {
+        let now = Instant::now();
+        self.progress.begin(self.texts.get(id as usize).map_or(&[], |text| &text.shown), now);
+        self.restart(now);
+    }
+
+    fn begin_request(&mut self, sql: &[u8]) {
+        let now = Instant::now();
+        self.progress.begin(sql, now);
+        self.restart(now);
+    }
+
+    fn restart(&mut self, now: Instant) {
+        (self.confirmed, self.committed, self.has_released_lane) = (false, false, false);
+        self.budget.restart_at(now);
+        self.budget.set_takes_long(false);
+    }
+
+    async fn confirm(&mut self) -> Result<(), Failure> {
+        self.budget.suspend();
+        let stage = self.progress.enter(Stage::Leadership);
+        self.resources.confirm_read().await?;
+        self.confirmed = true;
+        self.progress.enter(stage);
+        self.budget.restart();
+        Ok(())
+    }
+
+    /// Sends the transactions that a statement has closed to the Raft thread. Never waits: if the session
+    /// ended meanwhile, the transaction would stay in the pipeline and never be published.
+    fn propose(&mut self) {
+        if self.lane.is_none() {
+            return;
+        }
+        // One step may close several transactions: `PRAGMA optimize` commits after each table.
+        while let Some(transaction) = self.database.vfs.take_transaction() {
+            let (done, outcome) = oneshot::channel();
+            let command = command::encode_frames(&self.database.name, &transaction.pages, transaction.room);
+            // Behind a transaction of several requests there are probably others, which need its commit.
+            let began_earlier = self.conditions.base.is_none();
+            let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
+            let proposal = Proposal {
+                database: self.database.clone(),
+                transaction: transaction.id,
+                void_count: self.void_count,
+                executed_at: Instant::now(),
+                may_wait: self.resources.group.add(command.len(), writers),
+                command,
+                done,
+            };
+            self.database.note_proposed(transaction.id);
+            self.conditions.own = Some(outcome);
+            self.conditions.proposals += 1;
+            self.resources.send(SessionRequest::Propose(proposal));
+        }
+        self.conditions.is_void |= self.database.void_count() != self.void_count;
+    }
+
+    /// Releases the lane after the last statement of a request, unless a write transaction is open. Then
+    /// waits until the state on which the response depends is committed and published.
+    async fn leave(&mut self) -> Result<(), Failure> {
+        let mut reads = false;
+        if let Some(lane) = &self.lane {
+            let state = self.sqlite.as_ref().map(|sqlite| sqlite.transaction_state());
+            if state == Some(TransactionState::Write) {
+                lane.keep_for_transaction(self.budget.client());
+            } else {
+                // Outside of a transaction, the speculative view stays mapped until the connection reads. So
+                // a connection that only writes never has to map it again.
+                if let Some(sqlite) = &self.sqlite {
+                    sqlite.revoke_permit();
+                    reads = state == Some(TransactionState::Read) && sqlite.view() == View::Speculative;
+                }
+                self.pass_lane();
+            }
+        }
+        let settled = self.settle().await;
+        if reads { self.leave_speculative_view(settled) } else { settled }
+    }
+
+    /// Ends the use of the speculative view by a read transaction without the lane. Such a transaction is
+    /// left by statements that take part in the order of writes and then change nothing, such as `CREATE
+    /// TABLE IF NOT EXISTS`. Its client may be silent for ever, and must not block followers and checkpoints
+    /// meanwhile.
+    fn leave_speculative_view(&mut self, settled: Result<(), Failure>) -> Result<(), Failure> {
+        let left = settled.and_then(|()| Ok(self.sqlite()?.continue_committed()?));
+        if left.is_err() {
+            // The transaction sees what may never be committed.
+            self.close_sqlite();
+        }
+        self.database.end_reading();
+        left
+    }
+
+    /// Closes the connection to SQLite, because its view must not be read any more. The client gets an error
+    /// for every further request.
+    fn close_sqlite(&mut self) {
+        self.statements.clear();
+        self.sqlite = None;
+    }
+
+    /// Switches to the committed view, unless the connection holds the lane. Must be called before every
+    /// read, including that of the schema.
+    fn show_committed(&mut self) -> Result<(), Failure> {
+        let sqlite = self.sqlite()?;
+        let keeps = self.lane.is_some() || sqlite.view() == View::Committed;
+        if keeps || sqlite.transaction_state() != TransactionState::None {
+            return Ok(());
+        }
+        if let Err(error) = sqlite.set_view(View::Committed) {
+            // This connection must not read again, because it would see uncommitted data.
+            self.close_sqlite();
+            return Err(error.into());
+        }
+        Ok(())
+    }
+
+    fn pass_lane(&mut self) {
+        if self.lane.is_some() {
+            self.database.end_writing(self.void_count);
+        }
+        self.budget.set_urgent(false);
+        self.lane = None;
+    }
+
+    /// Waits until the state on which the response depends is committed and published.
+    async fn settle(&mut self) -> Result<(), Failure> {
+        self.budget.suspend();
+        let conditions = std::mem::take(&mut self.conditions);
+        let Some(own) = conditions.own else {
+            if conditions.is_void {
+                return Err(if self.committed { Refused::LeadershipLost } else { Refused::NotLeader }.into());
+            }
+            self.conditions = conditions;
+            return self.settle_base().await;
+        };
+        self.progress.enter(Stage::Commit);
+        let outcome = own.await.unwrap_or(Err(Refused::LeadershipLost));
+        self.progress.enter(Stage::Execution);
+        match outcome {
+            Ok(()) if conditions.is_void => Err(Refused::LeadershipLost.into()),
+            Ok(()) => Ok(()),
+            // An earlier transaction of the same request may have been committed.
+            Err(Refused::NotLeader) if conditions.proposals > 1 || self.committed => {
+                Err(Refused::LeadershipLost.into())
+            }
+            Err(refused) => Err(refused.into()),
+        }
+    }
+
+    async fn settle_base(&mut self) -> Result<(), Failure> {
+        if self.database.vfs.has(DatabaseDefect::AnswerIgnoresBase) {
+            self.conditions = AnswerConditions::default();
+        }
+        if let Some(base) = self.conditions.base.take() {
+            self.progress.enter(Stage::Commit);
+            self.resources.group.end();
+            self.database.wait_published(self.void_count, |published| published >= base).await?;
+            self.progress.enter(Stage::Execution);
+        }
+        // An error, or a write that changed no rows, also contains information about the database.
+        if std::mem::take(&mut self.conditions.unconfirmed) {
+            self.confirm().await?;
+        }
+        Ok(())
+    }
+
+    fn take_statement(&mut self, id: u32) -> Result<Statement, Failure> {
+        let slot = self.statements.get_mut(id as usize);
+        slot.and_then(Option::take).ok_or_else(|| failure::NO_STATEMENT.into())
+    }
+}
+
+fn interrupted() -> Failure {
+    sqlite::Error::from_code(INTERRUPT as i32).into()
+}
+
+/// Refuses names with a special meaning in C: SQLite's private databases, and the WAL or journal of another
+/// database. Such a name in the log would stop all C servers of the cluster.
+fn check_name(name: &[u8]) -> Result<(), Failure> {
+    let reserved = name.is_empty() || name == b":memory:";
+    if reserved || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
+        let text = format!("database name '{}' is reserved: choose another", String::from_utf8_lossy(name));
+        return Err(Failure { code: CANTOPEN, text: text.into() });
+    }
+    Ok(())
+}
+
+/// Binds the next parameters of the list to a statement. Missing ones are NULL.
+fn bind(statement: &mut Statement, params: &mut Params) -> Result<(), Failure> {
+    statement.clear_bindings();
+    for (number, value) in (1..=statement.parameter_count()).zip(params) {
+        let value = value.map_err(|_| failure::BIND_PARAMETERS)?;
+        let bound = match &value {
+            Value::Integer(n) => statement.bind(number, sqlite::Value::Integer(*n)),
+            Value::Float(x) => statement.bind(number, sqlite::Value::Real(*x)),
+            Value::Text(text) | Value::Iso8601(text) => statement.bind(number, sqlite::Value::Text(text)),
+            Value::Blob(blob) => statement.bind(number, sqlite::Value::Blob(blob)),
+            Value::Null => statement.bind(number, sqlite::Value::Null),
+            Value::Boolean(n) => statement.bind(number, sqlite::Value::Integer(i64::from(*n != 0))),
+            Value::UnixTime(_) | Value::SizedText(_) | Value::NullBoolean => {
+                return Err(failure::BIND_PARAMETERS.into());
+            }
+        };
+        bound.map_err(|_| failure::BIND_PARAMETERS)?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "mod_test.rs"]
+mod tests;

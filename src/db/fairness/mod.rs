@@ -1,0 +1,6 @@
+//! Fairness between statements: long ones must not delay short ones.
+
+pub mod budget;
+mod confinement;
+pub mod reserve;
+pub mod turns;

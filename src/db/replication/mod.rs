@@ -1,0 +1,7 @@
+//! Databases as the Raft thread sees them: commands, their way into the log and out of it, and snapshots.
+
+pub mod command;
+pub mod fsm;
+pub mod leadership;
+pub mod proposal_group;
+pub mod snapshot;

@@ -1,0 +1,296 @@
+//! Groups of transactions that the Raft thread proposes together.
+//!
+//! Each proposal costs a wake-up of the Raft thread, a message to each follower, and on each server a write
+//! with about two blocks of overhead. If writers queue for the lane, SQLite is the limit of the throughput,
+//! and an early commit only lets the client join that queue earlier. So a transaction then waits for those
+//! behind it. The group ends while the queue still has writers, which keep SQLite busy during the commit.
+//!
+//! A transaction without such a queue behind it never waits. Neither does a read, nor a transaction of
+//! several requests. The group also ends when a session needs its commit to go on, as after a BEGIN.
+
+use crate::config::IDLE_PROPOSALS_CAPACITY;
+use crate::db::SessionRequest;
+use parking_lot::Mutex;
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, timeout_at};
+
+/// Number of writers in the queue of a lane from which a transaction waits for them before it is proposed.
+/// Fewer could not keep SQLite busy during the commit.
+const GROUP_WRITERS_MIN: usize = 3;
+/// Largest number of transactions in such a group for each writer that is still in the queue.
+const GROUP_PER_WRITER: usize = 2;
+/// Size at which such a group ends, in bytes. The overhead of its write is then about 3 percent.
+const GROUP_BYTES_MAX: usize = 256 << 10;
+/// Longest wait of a transaction for the end of its group, in milliseconds. The timer may add a
+/// millisecond.
+const GROUP_WAIT_MS: u64 = 1;
+
+/// Group that the sessions of a node are forming.
+#[derive(Default)]
+pub struct ProposalGroup {
+    size: Mutex<GroupSize>,
+    /// Whether a session waits for the commit of transactions that may still wait for later ones.
+    is_needed: AtomicBool,
+    /// Wakes the Raft thread when the group has ended.
+    ended: Notify,
+}
+
+#[derive(Default)]
+struct GroupSize {
+    transactions: usize,
+    bytes: usize,
+}
+
+impl ProposalGroup {
+    /// Adds a transaction of `bytes`, behind which `writers` sessions wait for the lane. Returns whether it
+    /// may wait for them.
+    pub fn add(&self, bytes: usize, writers: usize) -> bool {
+        let mut size = self.size.lock();
+        size.transactions += 1;
+        size.bytes += bytes;
+        let goes_on = writers >= GROUP_WRITERS_MIN
+            && size.transactions < writers * GROUP_PER_WRITER
+            && size.bytes < GROUP_BYTES_MAX;
+        if !goes_on {
+            *size = GroupSize::default();
+        }
+        goes_on
+    }
+
+    /// Must be called after a request was sent that must not wait.
+    pub fn note_last_request(&self) {
+        self.ended.notify_one();
+    }
+
+    /// Ends the group without a further request. Must be called before a session waits for the commit of
+    /// other transactions, because it may hold the lane for which the rest of the group waits.
+    pub fn end(&self) {
+        if std::mem::take(&mut *self.size.lock()).transactions > 0 {
+            self.is_needed.store(true, Ordering::Release);
+            self.ended.notify_one();
+        }
+    }
+}
+
+/// Requests of sessions as the Raft thread gets them: in their order, and in whole groups.
+pub struct GroupedRequests {
+    channel: mpsc::UnboundedReceiver<SessionRequest>,
+    group: Arc<ProposalGroup>,
+    taken: VecDeque<SessionRequest>,
+    /// Number of requests at the beginning of `taken` whose group has ended.
+    ready: usize,
+}
+
+impl GroupedRequests {
+    /// Takes the requests from the channel to which the sessions of `group` send.
+    pub fn new(
+        channel: mpsc::UnboundedReceiver<SessionRequest>,
+        group: Arc<ProposalGroup>,
+    ) -> GroupedRequests {
+        GroupedRequests { channel, group, taken: VecDeque::new(), ready: 0 }
+    }
+
+    /// Waits for the next request and for the end of its group. Returns `None` when no session can send any
+    /// more. May be cancelled.
+    pub async fn next(&mut self) -> Option<SessionRequest> {
+        loop {
+            // The other tasks of the thread must run even if requests never end.
+            tokio::task::coop::consume_budget().await;
+            if let Some(request) = self.try_next() {
+                return Some(request);
+            }
+            match self.taken.front().and_then(SessionRequest::waits_since) {
+                None => {
+                    let request = self.channel.recv().await?;
+                    self.take(request);
+                }
+                Some(since) => {
+                    // The writers in the queue may take long, or may have nothing to propose.
+                    let limit = Instant::from_std(since) + Duration::from_millis(GROUP_WAIT_MS);
+                    if timeout_at(limit, self.group.ended.notified()).await.is_err() {
+                        self.group.end();
+                        self.ready = self.taken.len();
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the next request if its group has ended.
+    pub fn try_next(&mut self) -> Option<SessionRequest> {
+        let is_needed = self.group.is_needed.swap(false, Ordering::Acquire);
+        while let Ok(request) = self.channel.try_recv() {
+            self.take(request);
+        }
+        if is_needed {
+            self.ready = self.taken.len();
+        }
+        self.ready = self.ready.checked_sub(1)?;
+        let request = self.taken.pop_front();
+        if self.taken.is_empty() {
+            self.taken.shrink_to(IDLE_PROPOSALS_CAPACITY);
+        }
+        request
+    }
+
+    fn take(&mut self, request: SessionRequest) {
+        if request.waits_since().is_none() {
+            self.ready = self.taken.len() + 1;
+        }
+        self.taken.push_back(request);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
+    use crate::db::lane::Claim;
+    use crate::db::{DatabaseConnection, Resources, Verdict};
+    use crate::vfs::Vfs;
+    use crate::wire::tuple::Params;
+    use std::pin::{Pin, pin};
+    use tokio::sync::oneshot;
+    use tokio::task::JoinHandle;
+
+    /// Leader whose Raft thread is the test.
+    struct Leader {
+        resources: Arc<Resources>,
+        requests: GroupedRequests,
+    }
+
+    impl Leader {
+        fn new() -> Leader {
+            let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
+            let (sender, receiver) = mpsc::unbounded_channel();
+            let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), sender));
+            resources.leadership.begin();
+            resources.leadership.publish(true, u64::MAX);
+            Leader { requests: GroupedRequests::new(receiver, resources.group.clone()), resources }
+        }
+
+        fn open(&self) -> DatabaseConnection {
+            DatabaseConnection::open(&self.resources, &"db".into(), Arc::new(|| Verdict::Waiting)).unwrap()
+        }
+
+        /// Executes a statement behind which sessions with these requests wait for the lane. They do not run
+        /// before the test waits.
+        async fn write_before(&self, requests: &[&'static str]) -> Vec<JoinHandle<()>> {
+            let mut first = self.open();
+            let lane = self.resources.registry.get(b"db").unwrap().lane.clone();
+            let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+            let mut write = pin!(first.exec_sql("CREATE TABLE t (n)".into(), Params::none()));
+            assert!(waits(write.as_mut()).await);
+            let writers = self.queue_up(requests).await;
+            drop(holder);
+            assert!(waits(write).await);
+            writers
+        }
+
+        /// Lets sessions with these requests wait for the lane, which must be taken.
+        async fn queue_up(&self, requests: &[&'static str]) -> Vec<JoinHandle<()>> {
+            let lane = self.resources.registry.get(b"db").unwrap().lane.clone();
+            let before = lane.waiting();
+            let begin = |&sql: &&'static str| {
+                let mut writer = self.open();
+                tokio::spawn(async move { drop(writer.exec_sql(sql.into(), Params::none()).await) })
+            };
+            let writers = requests.iter().map(begin).collect();
+            while lane.waiting() < before + requests.len() {
+                tokio::task::yield_now().await;
+            }
+            writers
+        }
+
+        /// Takes the requests that are ready, and returns their number.
+        fn take_ready(&mut self) -> usize {
+            std::iter::from_fn(|| self.requests.try_next()).count()
+        }
+    }
+
+    /// Polls a request once, and returns whether it has not ended.
+    async fn waits(mut request: Pin<&mut impl Future>) -> bool {
+        std::future::poll_fn(|context| request.as_mut().poll(context).is_pending().into()).await
+    }
+
+    const WRITE: &str = "PRAGMA user_version = 1";
+
+    /// Returns the sizes of the groups of a queue of writers, behind which no further ones arrive.
+    fn groups(writers: usize, bytes: usize) -> Vec<usize> {
+        let group = ProposalGroup::default();
+        let waits: Vec<bool> = (0..writers).rev().map(|behind| group.add(bytes, behind)).collect();
+        waits.split_inclusive(|waits| !waits).map(<[bool]>::len).collect()
+    }
+
+    #[test]
+    fn a_group_ends_while_writers_are_left_or_when_it_is_large() {
+        assert_eq!(groups(3, 1), [1, 1, 1]);
+        assert_eq!(groups(24, 1), [16, 6, 1, 1]);
+        assert_eq!(groups(9, GROUP_BYTES_MAX / 2), [2, 2, 2, 1, 1, 1]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transaction_with_few_writers_behind_it_is_proposed_at_once() {
+        let mut leader = Leader::new();
+        leader.write_before(&[WRITE; GROUP_WRITERS_MIN - 1]).await;
+        assert_eq!(leader.take_ready(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_explicit_transaction_is_proposed_at_once() {
+        let mut leader = Leader::new();
+        let mut first = leader.open();
+        first.exec_sql("BEGIN IMMEDIATE; CREATE TABLE t (n)".into(), Params::none()).await.unwrap();
+        leader.queue_up(&[WRITE; GROUP_WRITERS_MIN]).await;
+        assert!(waits(pin!(first.exec_sql("COMMIT".into(), Params::none()))).await);
+        assert_eq!(leader.take_ready(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transaction_waits_for_a_queue_of_writers_and_no_longer() {
+        let mut leader = Leader::new();
+        leader.write_before(&[WRITE; GROUP_WRITERS_MIN]).await;
+        assert_eq!(leader.take_ready(), 0);
+        let begin = Instant::now();
+        let Some(SessionRequest::Propose(first)) = leader.requests.next().await else { panic!() };
+        let Some(SessionRequest::Propose(second)) = leader.requests.try_next() else { panic!() };
+        assert!(first.transaction < second.transaction);
+        assert_eq!(begin.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_writer_that_needs_the_commit_of_the_group_ends_it_at_once() {
+        let after_a_read = "BEGIN; SELECT * FROM sqlite_schema; CREATE TABLE u (n)";
+        for sql in ["BEGIN IMMEDIATE", after_a_read] {
+            let mut leader = Leader::new();
+            leader.write_before(&[sql; GROUP_WRITERS_MIN]).await;
+            let begin = Instant::now();
+            assert!(matches!(leader.requests.next().await, Some(SessionRequest::Propose(_))));
+            assert_eq!(begin.elapsed(), Duration::ZERO, "{sql}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transaction_is_proposed_although_the_writers_behind_it_propose_nothing() {
+        let mut leader = Leader::new();
+        let writers = leader.write_before(&[WRITE; GROUP_WRITERS_MIN]).await;
+        writers.iter().for_each(JoinHandle::abort);
+        assert_eq!(leader.take_ready(), 0);
+        let proposed = tokio::time::timeout(Duration::from_secs(3600), leader.requests.next()).await;
+        assert!(matches!(proposed, Ok(Some(SessionRequest::Propose(_)))));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_ends_the_group_and_stays_behind_it() {
+        let mut leader = Leader::new();
+        leader.write_before(&[WRITE; GROUP_WRITERS_MIN]).await;
+        let (done, place) = (oneshot::channel().0, leader.resources.read_place().await);
+        leader.resources.send(SessionRequest::Read { done, place });
+        assert!(matches!(leader.requests.try_next(), Some(SessionRequest::Propose(_))));
+        assert!(matches!(leader.requests.try_next(), Some(SessionRequest::Read { .. })));
+    }
+}

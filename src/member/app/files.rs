@@ -1,0 +1,289 @@
+//! Files of go-dqlite's package `app`, in which a server keeps its identity beside the data of its node. A
+//! program in Rust can therefore open the directory of a program in Go, and the other way round.
+//!
+//! ```text
+//! info.yaml       id and address of this server
+//! cluster.yaml    servers that were in the cluster last
+//! join            exists, empty, until the cluster has accepted this server
+//! ```
+//!
+//! They are written in the order join, info, cluster, so that a crash in between leaves something from which
+//! the next start can continue.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::NodeError;
+use crate::client::server_list::files::{self, FileError};
+use crate::client::server_list::yaml;
+use crate::client::{Role, Server, ServerStore};
+use crate::config::BOOTSTRAP_IDS;
+use crate::member::identity::{self, CLUSTER, Form, INFO, JOIN};
+use crate::net::advertised::is_wildcard;
+use crate::node::generate_node_id;
+
+/// Files of a server in one directory.
+#[derive(Debug, Clone)]
+pub struct Files {
+    directory: PathBuf,
+}
+
+/// Identity of a server, and its place in a cluster.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Identity {
+    /// Id and address. The role has no meaning.
+    pub own: Server,
+    /// Servers that were in the cluster last.
+    pub known: Vec<Server>,
+    /// Whether the directory has no identity yet.
+    pub is_new: bool,
+    /// Whether the server has yet to join its cluster.
+    pub must_join: bool,
+}
+
+impl Files {
+    /// Refers to the files in `directory`, and creates the directory if it does not exist.
+    pub fn create(directory: &Path) -> Result<Files, FileError> {
+        // The program may change its working directory later.
+        let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
+        match fs::create_dir_all(&directory) {
+            Ok(()) => Ok(Files { directory }),
+            Err(error) => Err(FileError::Io { path: directory, error }),
+        }
+    }
+
+    /// Returns the directory.
+    pub fn directory(&self) -> &Path {
+        &self.directory
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.join(name)
+    }
+
+    /// Returns the identity of this server. At the first start, determines it: a server that joins nobody
+    /// founds a cluster. Writes nothing.
+    pub fn identity(&self, address: &str, join: &[String]) -> Result<Identity, NodeError> {
+        let recovered = identity::recovered(&self.directory)?;
+        if let Some(own) = recovered.iter().find(|server| server.address == address).cloned() {
+            return Ok(Identity { own, known: recovered, is_new: false, must_join: false });
+        }
+        let own = yaml::read_server(&self.path(INFO))?;
+        if !recovered.is_empty() && own.as_ref().is_none_or(|own| own.address != address) {
+            let addresses: Vec<&str> = recovered.iter().map(|server| &*server.address).collect();
+            return Err(NodeError::Setting(format!(
+                "this directory was recovered for the servers at {}, and the node was started with \
+                 {address}: start it with one of these addresses, or run 'dqlite recover' again with another \
+                 list",
+                addresses.join(", ")
+            )));
+        }
+        let known = yaml::read_servers(&self.path(CLUSTER))?;
+        let Some(own) = own else {
+            if known.is_some() {
+                let directory = self.directory.display();
+                return Err(NodeError::Directory(format!(
+                    "{directory} has a cluster.yaml but no info.yaml, so the id of this server is lost: \
+                     'dqlite check {directory}' says how to write the file again"
+                )));
+            }
+            return new_identity(address, join);
+        };
+        if own.address != address {
+            return Err(self.moved(&own, address));
+        }
+        let must_join = self.path(JOIN).exists();
+        Ok(Identity { own, known: known.unwrap_or_default(), is_new: false, must_join })
+    }
+
+    /// Returns the refusal to start the server `own` with another address.
+    fn moved(&self, own: &Server, address: &str) -> NodeError {
+        let (directory, Server { id, address: old, .. }) = (self.directory.display(), own);
+        NodeError::Setting(format!(
+            "this server has the address {old} since its first start (info.yaml), and was started with \
+             {address}: start it with {old}. To move it while other servers have a leader, remove it from \
+             their cluster and let it join with a new directory. To move the only server, run 'dqlite \
+             recover --from {directory} --server {id}@{address}'; to move all, stop them and name each \
+             directory and each server in that command"
+        ))
+    }
+
+    /// Notes that the node has started as the server `own`, which makes a copy of a recovered directory its
+    /// own.
+    pub fn note_started(&self, own: &Server) -> Result<(), FileError> {
+        identity::settle(&self.directory, Form::Yaml, own.id)
+    }
+
+    /// Writes a new identity. `join` are the servers through which it joins; without any, it has founded a
+    /// cluster.
+    pub fn write_identity(&self, identity: &Identity, join: &[String]) -> Result<(), FileError> {
+        match identity.must_join {
+            true => files::replace(&self.path(JOIN), "", 0o600)?,
+            false => self.note_joined()?,
+        }
+        yaml::write_server(&self.path(INFO), &identity.own)?;
+        // As in Go, the ids of these servers are not known yet.
+        let server = |address: &String| Server { id: 0, address: address.clone(), role: Role::Voter };
+        let own = [identity.own.address.clone()];
+        let addresses = if identity.must_join { join } else { &own };
+        self.write_servers(&addresses.iter().map(server).collect::<Vec<_>>())
+    }
+
+    /// Writes the identity and the list that the other servers have named, before the node starts. The file
+    /// `join` exists until both are written, so that a start after a crash asks the others again.
+    pub fn write_place(&self, identity: &Identity) -> Result<(), FileError> {
+        files::replace(&self.path(JOIN), "", 0o600)?;
+        yaml::write_server(&self.path(INFO), &identity.own)?;
+        self.write_servers(&identity.known)?;
+        if identity.must_join { Ok(()) } else { self.note_joined() }
+    }
+
+    /// Notes that the cluster has accepted this server.
+    pub fn note_joined(&self) -> Result<(), FileError> {
+        match fs::remove_file(self.path(JOIN)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                Err(FileError::Io { path: self.path(JOIN), error })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Replaces the list of servers if it has changed.
+    pub fn write_servers(&self, servers: &[Server]) -> Result<(), FileError> {
+        yaml::write_servers(&self.path(CLUSTER), servers)
+    }
+}
+
+/// List of the servers of the cluster, in memory and in its file. The connection to the cluster and the
+/// client update it.
+#[derive(Clone)]
+pub struct ServerList {
+    files: Files,
+    servers: Arc<Mutex<Vec<Server>>>,
+}
+
+impl ServerList {
+    /// Creates a list with the content of the file.
+    pub fn new(files: Files, servers: Vec<Server>) -> ServerList {
+        ServerList { files, servers: Arc::new(Mutex::new(servers)) }
+    }
+
+    /// Returns the files of this server.
+    pub fn files(&self) -> &Files {
+        &self.files
+    }
+
+    /// Returns the servers.
+    pub fn servers(&self) -> Vec<Server> {
+        self.servers.lock().clone()
+    }
+
+    /// Replaces the servers. The lock is held while the file is written, so that both stay the same.
+    pub fn replace(&self, servers: &[Server]) -> Result<(), FileError> {
+        let mut current = self.servers.lock();
+        *current = servers.to_vec();
+        self.files.write_servers(servers)
+    }
+}
+
+impl ServerStore for ServerList {
+    fn load(&self) -> io::Result<Vec<Server>> {
+        Ok(self.servers())
+    }
+
+    fn save(&self, servers: &[Server]) -> io::Result<()> {
+        self.replace(servers).map_err(io::Error::other)
+    }
+}
+
+fn new_identity(address: &str, join: &[String]) -> Result<Identity, NodeError> {
+    if !yaml::is_printable(address) {
+        return Err(NodeError::Setting(format!("{address:?} is no address: use HOST:PORT")));
+    }
+    if is_wildcard(address) {
+        return Err(NodeError::Setting(format!(
+            "{address} means all interfaces, so other servers and clients cannot reach the node there: give \
+             it an address or a name of this machine. To listen on all interfaces, also use `listen_on`"
+        )));
+    }
+    let must_join = !join.is_empty();
+    let [_, founder] = BOOTSTRAP_IDS;
+    let id = if must_join { generate_node_id(address.as_bytes()) } else { founder };
+    let own = Server { id, address: address.to_owned(), role: Role::Voter };
+    Ok(Identity { own, known: Vec::new(), is_new: true, must_join })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tempfile::TempDir;
+
+    const FOUNDER: u64 = 3_297_041_220_608_546_238;
+
+    fn files() -> (TempDir, Files) {
+        let directory = TempDir::new().unwrap();
+        let files = Files::create(&directory.path().join("a/b")).unwrap();
+        (directory, files)
+    }
+
+    fn text(files: &Files, name: &str) -> String {
+        fs::read_to_string(files.path(name)).unwrap()
+    }
+
+    #[test]
+    fn a_founder_writes_the_files_of_a_founder_in_go() {
+        let (_directory, files) = files();
+        let founder = files.identity("127.0.0.1:9001", &[]).unwrap();
+        assert_eq!((founder.own.id, founder.is_new, founder.must_join), (FOUNDER, true, false));
+        files.write_identity(&founder, &[]).unwrap();
+        assert_eq!(text(&files, INFO), format!("ID: {FOUNDER}\nAddress: 127.0.0.1:9001\nRole: 0\n"));
+        assert_eq!(text(&files, CLUSTER), "- ID: 0\n  Address: 127.0.0.1:9001\n  Role: 0\n");
+        assert!(!files.path(JOIN).exists());
+        let again = files.identity("127.0.0.1:9001", &[]).unwrap();
+        assert_eq!((again.own, again.is_new), (founder.own, false));
+        assert_eq!(again.known[0].address, "127.0.0.1:9001");
+    }
+
+    #[test]
+    fn a_server_that_joins_keeps_its_id_until_it_is_accepted() {
+        let (_directory, files) = files();
+        let join = ["127.0.0.1:9001".to_owned()];
+        let joiner = files.identity("127.0.0.1:9002", &join).unwrap();
+        assert!(joiner.own.id != FOUNDER && joiner.must_join);
+        files.write_identity(&joiner, &join).unwrap();
+        assert_eq!(text(&files, JOIN), "");
+        // The next start need not name the others again.
+        let again = files.identity("127.0.0.1:9002", &[]).unwrap();
+        assert_eq!((again.own.id, again.must_join), (joiner.own.id, true));
+        assert_eq!(again.known[0].address, join[0]);
+        files.note_joined().unwrap();
+        files.note_joined().unwrap();
+        assert!(!files.identity("127.0.0.1:9002", &join).unwrap().must_join);
+    }
+
+    #[test]
+    fn a_directory_of_another_address_or_without_its_identity_is_refused() {
+        let (_directory, files) = files();
+        let founder = files.identity("127.0.0.1:9001", &[]).unwrap();
+        files.write_identity(&founder, &[]).unwrap();
+        let moved = files.identity("127.0.0.1:9002", &[]).unwrap_err();
+        assert!(matches!(moved, NodeError::Setting(_)), "{moved}");
+        fs::remove_file(files.path(INFO)).unwrap();
+        let lost = files.identity("127.0.0.1:9001", &[]).unwrap_err();
+        assert!(matches!(lost, NodeError::Directory(_)), "{lost}");
+        assert!(Files::create(&files.path(CLUSTER)).is_err());
+        assert!(matches!(new_identity("a\nb", &[]), Err(NodeError::Setting(_))));
+    }
+
+    #[test]
+    fn only_a_server_that_has_a_wildcard_address_already_may_keep_it() {
+        let (_directory, files) = files();
+        assert!(matches!(files.identity("0.0.0.0:9001", &[]), Err(NodeError::Setting(_))));
+        fs::write(files.path(INFO), "ID: 7\nAddress: 0.0.0.0:9001\nRole: 0\n").unwrap();
+        assert_eq!(files.identity("0.0.0.0:9001", &[]).unwrap().own.id, 7);
+    }
+}

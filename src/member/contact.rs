@@ -1,0 +1,233 @@
+//! Connection of a server to its cluster. Joins the cluster at the start, and then updates the list of its
+//! servers periodically. Thread `dqlite/server`, with its own async runtime. The node never waits for this
+//! thread. A `dqlite_server` and a node of the Rust API use it. Their files differ.
+
+use std::io;
+use std::sync::Arc;
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use tokio::runtime::{self, Runtime};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep};
+
+use parking_lot::Mutex;
+
+use super::server::files::ServerInfo;
+use crate::client::server_list::files::FileError;
+use crate::client::{self, Client, Dialer, Role, Server};
+use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
+use crate::net::connect::Connect;
+use crate::node::Hints;
+use crate::node::threads::ThreadEnd;
+
+/// Number of servers from which on more than one of them votes, as in go-dqlite. With two voters, the loss of
+/// either one stops the cluster.
+const SERVERS_TO_REPLICATE: usize = 3;
+
+/// Function that stores a list of servers in a file.
+pub type StoreServers = Box<dyn FnMut(&[Server]) -> Result<(), FileError> + Send>;
+
+/// Configuration of the thread.
+pub struct Contact {
+    /// Method of connecting to servers.
+    pub connect: Connect,
+    /// Id and address of this server.
+    pub own: ServerInfo,
+    /// Stores the list of servers whenever it may have changed.
+    pub store: StoreServers,
+    /// Gets the same list, for the node.
+    pub hints: Hints,
+    /// Longest time in which the start finds the leader and joins the cluster, unless this server is a member
+    /// already. With `None` the start waits for nothing, and the server does not join.
+    pub join_timeout: Option<Duration>,
+    /// Addresses of the servers that were in the cluster last. Some may have left.
+    pub known: Vec<String>,
+    /// Addresses of further servers that may know the leader.
+    pub join: Vec<String>,
+    /// Number of voters that the cluster should have, if this server asks for that role after its start. A
+    /// leader of this library assigns roles by itself within a second, an application in Go only from time to
+    /// time. Until then the loss of a single server could stop the cluster.
+    pub voters: Option<u32>,
+    /// Time between two updates of the list.
+    pub refresh_period: Duration,
+}
+
+/// Result of joining, for the thread that waits for it. It is set before the signal is sent.
+type Outcome = Arc<Mutex<Option<Result<(), String>>>>;
+
+/// Running thread.
+pub struct RunningContact {
+    thread: JoinHandle<()>,
+    /// Signal at the end of the thread.
+    ended: Arc<ThreadEnd>,
+    stop: oneshot::Sender<()>,
+}
+
+/// The connect function of the application did not return in time. The thread ends when it returns, and does
+/// nothing else before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct NoReturn;
+
+impl RunningContact {
+    /// Stops the thread. If it is in a connect function of the application, waits until this returns, at most
+    /// for `timeout`.
+    pub fn stop(self, timeout: Duration) -> Result<(), NoReturn> {
+        // The receiver does not exist any more if the thread panicked.
+        let _ = self.stop.send(());
+        if !self.ended.wait(timeout) {
+            return Err(NoReturn);
+        }
+        if self.thread.join().is_err() {
+            tracing::error!("internal error: the thread that updates the list of servers has panicked");
+        }
+        Ok(())
+    }
+}
+
+impl Contact {
+    /// Starts the thread and waits until the server has joined its cluster.
+    pub fn start(self) -> Result<RunningContact, String> {
+        let outcome = Outcome::default();
+        let (joined, joined_guard) = ThreadEnd::with_guard();
+        let (stop, stopped) = oneshot::channel();
+        // The runtime is created in its own thread, because it would leave thread-local data in the thread of
+        // the application.
+        let (ended, guard) = ThreadEnd::with_guard();
+        let result = outcome.clone();
+        let run = move || {
+            let _guard = guard;
+            let report = move |joined| {
+                *result.lock() = Some(joined);
+                drop(joined_guard);
+            };
+            match runtime() {
+                Ok(runtime) => runtime.block_on(self.run(report, stopped)),
+                Err(error) => report(Err(format!("cannot create the async runtime of the server: {error}"))),
+            }
+        };
+        let thread = std::thread::Builder::new().name("dqlite/server".into()).spawn(run);
+        let thread = thread.map_err(|error| format!("cannot start the thread of the server: {error}"))?;
+        let running = RunningContact { thread, ended, stop };
+        joined.wait(Duration::MAX);
+        let outcome = outcome.lock().take();
+        match outcome.unwrap_or_else(|| Err("internal error while joining".into())) {
+            Ok(()) => Ok(running),
+            Err(why) => {
+                // The thread may still be in a connect function. It does nothing else when that returns.
+                let _ = running.stop(Duration::from_millis(STOP_TIMEOUT_MS));
+                Err(why)
+            }
+        }
+    }
+
+    async fn run(mut self, report: impl FnOnce(Result<(), String>), stopped: oneshot::Receiver<()>) {
+        let client = self.client();
+        if let Some(timeout) = self.join_timeout {
+            let outcome = self.join(&client, Instant::now() + timeout).await;
+            let has_joined = outcome.is_ok();
+            report(outcome.map_err(|error| error.to_string()));
+            if !has_joined {
+                return;
+            }
+        } else {
+            report(Ok(()));
+        }
+        let refresh = async {
+            loop {
+                if let Err(error) = self.refresh(&client).await {
+                    tracing::debug!(%error, "cannot update the list of servers");
+                }
+                // A server that wants another role tries again soon.
+                let role_period = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
+                sleep(if self.voters.is_some() { role_period } else { self.refresh_period }).await;
+            }
+        };
+        tokio::select! {
+            _ = stopped => {}
+            () = refresh => {}
+        }
+    }
+
+    /// Returns a client that asks the node of this server, and all others that may be in the cluster.
+    fn client(&self) -> Client {
+        let connect = self.connect.clone();
+        let dialer = Dialer::new(move |address: String| {
+            let connect = connect.clone();
+            async move { connect.connect(&address).await.map_err(io::Error::other) }
+        });
+        let addresses = [&self.own.address].into_iter().chain(&self.known).chain(&self.join);
+        let timeout = Duration::from_millis(SERVER_JOIN_TIMEOUT_MS);
+        Client::builder(addresses).dialer(dialer).timeout(timeout).build()
+    }
+
+    /// Updates the list of servers. Until this has succeeded once, also asks for the role of a voter if there
+    /// are too few.
+    async fn refresh(&mut self, client: &Client) -> Result<(), client::Error> {
+        let mut servers = client.servers().await?;
+        let voters = servers.iter().filter(|server| server.role == Role::Voter).count();
+        let is_spare = |server: &Server| server.id == self.own.id && server.role == Role::Spare;
+        let wanted = self.voters.filter(|wanted| voters < *wanted as usize);
+        if wanted.is_some() && servers.len() >= SERVERS_TO_REPLICATE && servers.iter().any(is_spare) {
+            client.assign(self.own.id, Role::Voter).await?;
+            // With two voters, the loss of either one would stop the cluster.
+            let other = servers.iter().find(|other| other.id != self.own.id && other.role != Role::Voter);
+            if let Some(other) = other.filter(|_| voters == 1) {
+                client.assign(other.id, Role::Voter).await?;
+            }
+            servers = client.servers().await?;
+        }
+        self.voters = None;
+        self.store_servers(&servers);
+        Ok(())
+    }
+
+    /// Joins the cluster unless this server is already a member.
+    async fn join(&mut self, client: &Client, deadline: Instant) -> Result<(), client::Error> {
+        loop {
+            // The client repeats a request until its time limit: the cluster may be electing a leader, or
+            // starting at the same time.
+            let client = client.with_timeout(deadline - Instant::now());
+            let servers = client.servers().await?;
+            if servers.iter().any(|server| server.id == self.own.id) {
+                self.store_servers(&servers);
+                return Ok(());
+            }
+            match client.add(self.own.id, &self.own.address).await {
+                // The next list shows whether the server was added.
+                Ok(()) | Err(client::Error::Unknown(_)) => {}
+                Err(client::Error::Sql(mut error)) => {
+                    error.message.extend(self.former_self(&servers));
+                    return Err(client::Error::Sql(error));
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Returns the remedy if the cluster has another server at the address of this one.
+    fn former_self(&self, servers: &[Server]) -> Option<String> {
+        let Server { id, address, .. } = servers.iter().find(|server| server.address == self.own.address)?;
+        let all: Vec<&str> = servers.iter().map(|server| server.address.as_str()).collect();
+        Some(format!(
+            ": the cluster has server {id} at {address}. If that was this server before its directory was \
+             lost, give it the list of all servers to take its place ('dqlite serve --cluster {0}'), or run \
+             'dqlite remove -s {0} {id}' first",
+            all.join(",")
+        ))
+    }
+
+    /// Stores the list of servers. If the file cannot be written, logs a warning: the server works without
+    /// it, and the next update tries again.
+    fn store_servers(&mut self, servers: &[Server]) {
+        self.hints.set(servers.iter().map(|server| server.address.clone()));
+        if let Err(error) = (self.store)(servers) {
+            tracing::warn!(%error, "cannot write the list of servers");
+        }
+    }
+}
+
+/// Creates the runtime of the thread `dqlite/server`.
+pub(super) fn runtime() -> io::Result<Runtime> {
+    runtime::Builder::new_current_thread().thread_name("dqlite/connect").enable_io().enable_time().build()
+}

@@ -1,0 +1,128 @@
+//! Tests of the rules for founding and joining.
+
+use super::*;
+
+fn waiting(address: &str, plan: &[Server]) -> Waiting {
+    Waiting { nonce: id_of(address), address: address.into(), plan: plan.to_vec() }
+}
+
+fn waits(address: &str, plan: &[Server]) -> Answer {
+    Answer::Waits(waiting(address, plan))
+}
+
+fn runs(servers: &[(u64, &str)], leader: Option<&str>) -> Answer {
+    let server =
+        |(id, address): &(u64, &str)| Server { id: *id, address: (*address).into(), role: Role::Voter };
+    Answer::Runs { servers: servers.iter().map(server).collect(), leader: leader.map(Into::into) }
+}
+
+/// Returns the step of a server that has listed all addresses with an answer.
+fn step(own: &Waiting, answers: &[(&str, Answer)]) -> Step {
+    let listed: Vec<String> = answers.iter().map(|(address, _)| (*address).into()).collect();
+    let answers = listed.iter().cloned().zip(answers.iter().map(|(_, answer)| answer.clone())).collect();
+    Locator { own, listed: &listed, voters: None, earlier_id: None, has_log: false, answers }.decide()
+}
+
+fn plan_of(own: &str, others: &[&str]) -> Vec<Server> {
+    let answers: Vec<_> = others.iter().map(|other| (*other, waits(other, &[]))).collect();
+    match step(&waiting(own, &[]), &answers) {
+        Step::Prepare(plan) => plan,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[track_caller]
+fn assert_waits(step: Step, words: &str) {
+    assert!(matches!(&step, Step::Wait(text) if text.contains(words)), "{step:?}");
+}
+
+fn joined_id(step: Step) -> (u64, bool) {
+    match step {
+        Step::Join(place) => (place.id, place.is_member()),
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn the_plan_depends_on_neither_order_nor_spelling_nor_on_who_makes_it() {
+    let plan = plan_of("a", &["a", "b", "c"]);
+    assert_eq!(plan_of("c", &["b", "a"]), plan);
+    let spelled =
+        [("A", waits("a", &[])), ("B", waits("b", &[])), ("C", waits("c", &[])), ("c", waits("c", &[]))];
+    assert_eq!(step(&waiting("b", &[]), &spelled), Step::Prepare(plan.clone()));
+    // Servers of different releases must compute the same ids: the first is that of "0 3 a\nb\nc".
+    assert_eq!(plan[0].id, 0xf051_41a5_1e88_a201);
+    let of_four = plan_of("a", &["b", "c", "d"]);
+    assert!(of_four.iter().all(|server| plan.iter().all(|other| other.id != server.id)));
+    assert_eq!(of_four.iter().filter(|server| server.role == Role::Voter).count(), 3);
+}
+
+#[test]
+fn a_server_that_does_not_say_that_it_waits_prevents_the_founding() {
+    let plan = plan_of("a", &["b", "c"]);
+    for own in [waiting("a", &[]), waiting("a", &plan)] {
+        let with = |third| step(&own, &[("b", waits("b", &plan)), ("c", third)]);
+        assert_waits(with(Answer::None("refused".into())), "c does not answer (refused)");
+        assert_waits(with(runs(&[], None)), "c runs and waits to be added");
+        assert_waits(with(runs(&[(7, "a"), (8, "b"), (9, "c")], None)), "has no leader");
+    }
+}
+
+#[test]
+fn no_node_starts_before_all_have_stored_the_same_plan() {
+    let plan = plan_of("a", &["b", "c"]);
+    let with =
+        |third: &[Server]| step(&waiting("a", &plan), &[("b", waits("b", &plan)), ("c", waits("c", third))]);
+    assert_waits(with(&[]), "c does not reach all");
+    assert_waits(with(&plan_of("c", &["a"])), "the lists differ: c would found a,c with 2 voters");
+    assert_eq!(with(&plan), Step::Found(Place { id: plan[0].id, servers: plan.clone() }));
+}
+
+#[test]
+fn only_a_server_that_has_kept_its_plan_is_a_founding_member_of_a_running_cluster() {
+    let plan = plan_of("a", &["b", "c"]);
+    let running =
+        |leader: Option<&str>| Answer::Runs { servers: plan.clone(), leader: leader.map(Into::into) };
+    let answers = |leader| [("b", running(leader)), ("c", Answer::None("refused".into()))];
+    assert!(matches!(step(&waiting("a", &plan), &answers(None)), Step::Found(_)));
+    assert_waits(step(&waiting("a", &[]), &answers(None)), "has no leader");
+    assert_eq!(joined_id(step(&waiting("a", &[]), &answers(Some("b")))), (plan[0].id, true));
+    let other = [("b", runs(&[(7, "a"), (8, "b")], Some("b")))];
+    assert_eq!(joined_id(step(&waiting("a", &plan), &other)), (7, true));
+}
+
+#[test]
+fn the_leader_says_which_id_the_address_has() {
+    let (own, old) = (waiting("a", &[]), runs(&[(5, "a"), (8, "b"), (9, "c")], Some("c")));
+    let with = |leader: &[(u64, &str)]| step(&own, &[("b", old.clone()), ("c", runs(leader, Some("c")))]);
+    assert_eq!(joined_id(with(&[(7, "a"), (8, "b"), (9, "c")])), (7, true));
+    assert!(!joined_id(with(&[(8, "b"), (9, "c")])).1);
+}
+
+#[test]
+fn a_server_does_not_join_a_founder_that_has_lost_its_cluster() {
+    let [_, founder] = BOOTSTRAP_IDS;
+    let (alone, real) = (runs(&[(founder, "b")], Some("b")), [(founder, "b"), (7, "a"), (9, "c")]);
+    let with = |leader| step(&waiting("a", &[]), &[("b", alone.clone()), ("c", runs(&real, leader))]);
+    assert_waits(with(None), "b and c belong to two clusters");
+    assert_eq!(joined_id(with(Some("c"))), (7, true));
+}
+
+#[test]
+fn a_server_does_not_take_the_place_of_one_that_runs() {
+    let cluster = runs(&[(7, "a"), (8, "b")], Some("b"));
+    assert_waits(
+        step(&waiting("a", &[]), &[("a", cluster.clone()), ("b", cluster)]),
+        "another server answers",
+    );
+    let double = Answer::Waits(Waiting { nonce: 1, ..waiting("a", &[]) });
+    assert_waits(step(&waiting("a", &[]), &[("b", double)]), "another server answers");
+}
+
+#[test]
+fn a_server_that_the_cluster_knows_by_another_spelling_does_not_join_beside_its_former_self() {
+    let own = waiting("localhost:1", &[]);
+    let cluster = runs(&[(7, "127.0.0.1:1"), (8, "b")], Some("b"));
+    let step = step(&own, &[("127.0.0.1:1", Answer::Waits(own.clone())), ("b", cluster)]);
+    assert_waits(step, "start it with the address 127.0.0.1:1");
+}

@@ -1,0 +1,163 @@
+//! Files in which a server stores its own identity and the list of servers, in addition to the files of its
+//! node. They have the format of C dqlite: text, in which each line ends with a line feed.
+//!
+//! ```text
+//! server-info     v1, own address, own id
+//! node-store      v1, then for each server: address, id, "voter" or "standby" or "spare"
+//! ```
+//!
+//! Ids are decimal. An empty file counts as missing, because C creates the files before it writes them.
+
+use std::path::{Path, PathBuf};
+
+use crate::client::server_list::files::{self, FileError};
+use crate::client::{Role, Server};
+
+/// File with the identity.
+pub const SERVER_INFO: &str = "server-info";
+/// File with the list of servers.
+pub const NODE_STORE: &str = "node-store";
+const VERSION: &str = "v1";
+const MODE: u32 = 0o664;
+
+/// Identity of a server, which never changes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerInfo {
+    /// Address at which other servers reach it.
+    pub address: String,
+    /// Id of the server.
+    pub id: u64,
+}
+
+impl ServerInfo {
+    /// Returns the content of `server-info`.
+    pub fn text(&self) -> String {
+        format!("{VERSION}\n{}\n{}\n", self.address, self.id)
+    }
+}
+
+/// Returns the content of `node-store`.
+pub fn node_store_text(servers: &[Server]) -> String {
+    let mut text = format!("{VERSION}\n");
+    for server in servers.iter().filter(|server| is_line(&server.address)) {
+        text += &format!("{}\n{}\n{}\n", server.address, server.id, server.role.name());
+    }
+    text
+}
+
+/// Files of a server in one directory.
+#[derive(Debug, Clone)]
+pub struct Files {
+    directory: PathBuf,
+}
+
+impl Files {
+    /// Refers to the files in this directory. Reads nothing.
+    pub fn new(directory: &Path) -> Files {
+        Files { directory: directory.to_owned() }
+    }
+
+    /// Returns the identity of this server, or `None` before the first start.
+    pub fn server_info(&self) -> Result<Option<ServerInfo>, FileError> {
+        self.read(SERVER_INFO, parse_server_info)
+    }
+
+    /// Returns the servers that were in the cluster last, or `None` if the file does not exist.
+    pub fn node_store(&self) -> Result<Option<Vec<Server>>, FileError> {
+        self.read(NODE_STORE, parse_node_store)
+    }
+
+    /// Replaces `server-info`.
+    pub fn write_server_info(&self, own: &ServerInfo) -> Result<(), FileError> {
+        files::replace(&self.directory.join(SERVER_INFO), &own.text(), MODE)
+    }
+
+    /// Replaces `node-store` if its content changes. Omits servers whose address would make the file invalid.
+    pub fn write_node_store(&self, servers: &[Server]) -> Result<(), FileError> {
+        files::replace(&self.directory.join(NODE_STORE), &node_store_text(servers), MODE)
+    }
+
+    fn read<T>(
+        &self,
+        name: &str,
+        parse: fn(&mut Lines<'_>) -> Result<T, &'static str>,
+    ) -> Result<Option<T>, FileError> {
+        let path = self.directory.join(name);
+        let Some(content) = files::read(&path)? else { return Ok(None) };
+        let mut lines = Lines { rest: &content, number: 0 };
+        let parsed = lines.version().and_then(|()| parse(&mut lines));
+        parsed.map(Some).map_err(|problem| FileError::Content { path, line: lines.number, problem })
+    }
+}
+
+/// Whether an address can be stored in a line of a file.
+pub fn is_line(address: &str) -> bool {
+    !address.is_empty() && !address.contains('\n')
+}
+
+/// Remaining lines of a file, with the number of the current one.
+struct Lines<'a> {
+    rest: &'a [u8],
+    number: usize,
+}
+
+impl<'a> Lines<'a> {
+    /// Returns the next line. The line and its line feed must exist.
+    fn next(&mut self) -> Result<&'a str, &'static str> {
+        self.number += 1;
+        let end = self.rest.iter().position(|byte| *byte == b'\n');
+        let end = end.ok_or("the line is missing, or the line feed at its end: the file was cut off")?;
+        let line = &self.rest[..end];
+        self.rest = &self.rest[end + 1..];
+        std::str::from_utf8(line).map_err(|_| "the line is not valid UTF-8")
+    }
+
+    fn version(&mut self) -> Result<(), &'static str> {
+        match self.next()? {
+            VERSION => Ok(()),
+            _ => Err("expected \"v1\", the only format that is known"),
+        }
+    }
+
+    fn address(&mut self) -> Result<String, &'static str> {
+        match self.next()? {
+            "" => Err("expected an address"),
+            address => Ok(address.to_owned()),
+        }
+    }
+
+    fn id(&mut self) -> Result<u64, &'static str> {
+        let digits = self.next()?;
+        // The parser of the standard library would accept a sign.
+        let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
+        digits.parse().ok().filter(|_| plain).ok_or("expected an id, a decimal number below 2^64")
+    }
+
+    fn role(&mut self) -> Result<Role, &'static str> {
+        let name = self.next()?;
+        let role = Role::ALL.into_iter().find(|role| role.name() == name);
+        role.ok_or("expected \"voter\", \"standby\" or \"spare\"")
+    }
+}
+
+fn parse_server_info(lines: &mut Lines<'_>) -> Result<ServerInfo, &'static str> {
+    let own = ServerInfo { address: lines.address()?, id: lines.id()? };
+    if !lines.rest.is_empty() {
+        lines.number += 1;
+        return Err("nothing is expected after the id");
+    }
+    Ok(own)
+}
+
+fn parse_node_store(lines: &mut Lines<'_>) -> Result<Vec<Server>, &'static str> {
+    let mut servers = Vec::new();
+    while !lines.rest.is_empty() {
+        let (address, id, role) = (lines.address()?, lines.id()?, lines.role()?);
+        servers.push(Server { id, address, role });
+    }
+    Ok(servers)
+}
+
+#[cfg(test)]
+#[path = "files_test.rs"]
+mod tests;

@@ -1,0 +1,235 @@
+//! Databases as the state machine of a [`Replica`](crate::node::replica::Replica). A transaction that was
+//! executed on this server is published when its entry is committed, and the transactions of other servers
+//! are applied. All speculative transactions are dropped when the leadership ends. The Raft thread makes all
+//! calls.
+
+use crate::db::{
+    self, DiskSpace, Fsm, Latency, Leadership, Proposal, Refused, Registry, Resources, Snapshot,
+};
+use crate::node::replica::{Fault, StateMachine, refused};
+use crate::raft::{Index, Refusal, Time};
+use crate::vfs::DatabaseDefect;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Instant;
+use tokio::sync::oneshot;
+
+/// State machine that consists of the databases of a node.
+pub struct Applier {
+    registry: Arc<Registry>,
+    leadership: Arc<Leadership>,
+    disk_space: Arc<DiskSpace>,
+    latency: Arc<Latency>,
+    fsm: Fsm,
+}
+
+/// Recipient of the result of a read or an order.
+pub enum ReplyTo {
+    /// Session that waits to read.
+    Read(oneshot::Sender<Result<(), Refused>>),
+    /// Sender of a request to change the cluster.
+    Order(oneshot::Sender<Result<(), Refusal>>),
+}
+
+impl Applier {
+    /// Creates the state machine for databases to which no entry was applied.
+    pub fn new(resources: &Resources) -> Applier {
+        let registry = resources.registry.clone();
+        let (leadership, disk_space) = (resources.leadership.clone(), resources.disk_space.clone());
+        let latency = resources.latency.clone();
+        Applier { fsm: Fsm::new(registry.clone()), registry, leadership, disk_space, latency }
+    }
+
+    fn has(&self, defect: DatabaseDefect) -> bool {
+        self.registry.vfs().has(defect)
+    }
+}
+
+/// Converts the result of a change. Returns false if a session blocks it, so that it must be tried again.
+fn unless_busy(result: Result<(), db::FsmError>) -> Result<bool, Fault> {
+    match result {
+        Ok(()) => Ok(true),
+        Err(db::FsmError::Busy { .. }) => Ok(false),
+        Err(error) => Err(Fault(error.to_string())),
+    }
+}
+
+impl StateMachine for Applier {
+    type Proposal = Proposal;
+    type ReplyTo = ReplyTo;
+    type Snapshot = Snapshot;
+
+    fn command(proposal: &Proposal) -> Bytes {
+        proposal.command.clone()
+    }
+
+    fn is_void(&self, proposal: &Proposal) -> bool {
+        proposal.is_void()
+    }
+
+    fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
+        let Proposal { database, transaction, executed_at, done, .. } = proposal;
+        let committed_at = Instant::now();
+        let published = database.publish(transaction);
+        self.latency.quorum.add(committed_at.saturating_duration_since(executed_at));
+        self.latency.publishing.add(committed_at.elapsed());
+        let published = if self.has(DatabaseDefect::PublishAtAppend) { Ok(()) } else { published };
+        published.map_err(|error| Fault(error.to_string()))?;
+        // Sending fails if the session has ended. Its transaction is committed all the same.
+        let _ = done.send(Ok(()));
+        Ok(())
+    }
+
+    fn void(&mut self, proposal: &Proposal) {
+        proposal.database.void_speculation();
+    }
+
+    fn refuse(&mut self, proposal: Proposal, why: Refused) {
+        let _ = proposal.done.send(Err(why));
+    }
+
+    fn apply(&mut self, command: &Bytes) -> Result<bool, Fault> {
+        unless_busy(self.fsm.apply(command.clone()))
+    }
+
+    fn answer(&mut self, reply_to: ReplyTo, result: Result<(), Refusal>) {
+        match reply_to {
+            ReplyTo::Read(done) => drop(done.send(result.map_err(refused))),
+            ReplyTo::Order(done) => drop(done.send(result)),
+        }
+    }
+
+    fn set_index(&mut self, index: Index) {
+        self.registry.vfs().set_index(index.0);
+    }
+
+    fn capture(&self) -> Snapshot {
+        self.fsm.capture()
+    }
+
+    fn restore(&mut self, snapshot: &Snapshot) -> Result<bool, Fault> {
+        unless_busy(self.fsm.replace(snapshot))
+    }
+
+    fn begin_leading(&mut self) {
+        self.leadership.begin();
+    }
+
+    /// Refuses the unfinished transactions, and drops all speculative ones.
+    fn end_leading(&mut self, unfinished: impl Iterator<Item = Proposal>) {
+        self.leadership.end();
+        let lost = if self.has(DatabaseDefect::LostIsNotLeader) {
+            Refused::NotLeader
+        } else {
+            Refused::LeadershipLost
+        };
+        unfinished.for_each(|own| self.refuse(own, lost));
+        for database in self.registry.all() {
+            database.void_speculation();
+        }
+    }
+
+    fn set_ready(&mut self, is_ready: bool, lease_until: Option<Time>) {
+        self.leadership.publish(is_ready, lease_until.map_or(0, |Time(ms)| ms));
+    }
+
+    fn set_transferring(&mut self, is_transferring: bool) {
+        self.leadership.set_transferring(is_transferring);
+    }
+
+    fn set_space_low(&mut self, is_low: bool) {
+        self.disk_space.set_low(is_low);
+    }
+
+    fn fault(&self) -> Option<String> {
+        self.registry.vfs().fault()
+    }
+
+    #[cfg(feature = "planted-bugs")]
+    fn appended(&mut self, proposal: &mut Proposal) {
+        if self.has(DatabaseDefect::PublishAtAppend) {
+            let _ = proposal.database.publish(proposal.transaction);
+        }
+        if self.has(DatabaseDefect::AnswerAtAppend) {
+            answer_early(proposal);
+        }
+    }
+
+    #[cfg(feature = "planted-bugs")]
+    fn durable_here(&mut self, proposal: &mut Proposal) {
+        if self.has(DatabaseDefect::AnswerWhenDurableHere) {
+            answer_early(proposal);
+        }
+    }
+}
+
+#[cfg(feature = "planted-bugs")]
+fn answer_early(proposal: &mut Proposal) {
+    let answered = std::mem::replace(&mut proposal.done, oneshot::channel().0);
+    let _ = answered.send(Ok(()));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
+    use crate::db::{DatabaseConnection, Verdict};
+    use crate::vfs::Vfs;
+    use crate::wire::tuple::Params;
+    use tokio::sync::mpsc;
+
+    /// State machine of a leader, and a session whose transactions the test takes from `proposed`.
+    fn leader() -> (Applier, DatabaseConnection, mpsc::UnboundedReceiver<db::SessionRequest>) {
+        let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
+        let (requests, proposed) = mpsc::unbounded_channel();
+        let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
+        let mut applier = Applier::new(&resources);
+        applier.begin_leading();
+        applier.set_ready(true, Some(Time(u64::MAX)));
+        let watch = Arc::new(|| Verdict::Waiting);
+        let session = DatabaseConnection::open(&resources, &"test".into(), watch).unwrap();
+        (applier, session, proposed)
+    }
+
+    async fn next(proposed: &mut mpsc::UnboundedReceiver<db::SessionRequest>) -> Proposal {
+        let Some(db::SessionRequest::Propose(proposal)) = proposed.recv().await else {
+            panic!("no transaction")
+        };
+        proposal
+    }
+
+    #[tokio::test]
+    async fn the_end_of_leadership_answers_every_unfinished_transaction_and_drops_it() {
+        let (mut applier, mut session, mut proposed) = leader();
+        let write = session.exec_sql("CREATE TABLE t (n); INSERT INTO t VALUES (1)".into(), Params::none());
+        let end = async {
+            let (first, second) = (next(&mut proposed).await, next(&mut proposed).await);
+            applier.publish(first).unwrap();
+            applier.end_leading([second].into_iter());
+        };
+        let (written, ()) = tokio::join!(write, end);
+        assert_eq!(written.unwrap_err(), Refused::LeadershipLost.into());
+        assert!(!applier.leadership.is_leading());
+        assert!(applier.registry.get(b"test").unwrap().vfs.drained(), "it is still in the speculative view");
+    }
+
+    #[tokio::test]
+    async fn an_entry_waits_until_the_transaction_of_an_earlier_leadership_is_rolled_back() {
+        let (mut applier, mut session, mut proposed) = leader();
+        let write = session.exec_sql("CREATE TABLE t (n)".into(), Params::none());
+        let refuse = async {
+            let proposal = next(&mut proposed).await;
+            let command = proposal.command.clone();
+            applier.end_leading([proposal].into_iter());
+            command
+        };
+        let (_, command) = tokio::join!(write, refuse);
+        drop(session);
+        let (mut other, mut session, _proposed) = leader();
+        session.exec_sql("BEGIN IMMEDIATE".into(), Params::none()).await.unwrap();
+        other.end_leading(std::iter::empty());
+        assert_eq!(other.apply(&command), Ok(false));
+        drop(session);
+        assert_eq!(other.apply(&command), Ok(true));
+    }
+}

@@ -1,0 +1,370 @@
+//! Raft thread: waits for events and passes them to the replica. It never waits for the disk, SQLite, other
+//! servers or clients while the node runs, and executes no SQL.
+
+use super::applier::{Applier, ReplyTo};
+use super::inbound::{Inbound, Received, Receivers};
+use super::orders::Order;
+use super::ports::{NodeEvent, NodePorts, request};
+use crate::config::APPLY_RETRY_MS;
+use crate::db::{Snapshot, clock_ms};
+use crate::net::peer::PeerEvent;
+use crate::node::fault::Fence;
+use crate::node::founder::{Finding, FounderCheck};
+use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
+use crate::node::session::log_reader::{LogSource, Question};
+use crate::raft::{Index, Raft, Start, Time};
+use crate::store;
+use std::collections::BTreeSet;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// Parts of a driver.
+pub struct Parts {
+    /// Raft core that was not started.
+    pub core: Raft,
+    /// Ports of the replica.
+    pub ports: NodePorts,
+    /// Reports of the store.
+    pub store_events: mpsc::UnboundedReceiver<store::Event>,
+    /// Reports of the connections to other servers.
+    pub peer_events: mpsc::UnboundedReceiver<PeerEvent>,
+    /// Results of reading snapshots and log entries for the replica.
+    pub reads: mpsc::UnboundedReceiver<NodeEvent>,
+    /// New connections of other servers.
+    pub inbound: mpsc::Receiver<Inbound>,
+    /// Requests to change the cluster.
+    pub orders: mpsc::Receiver<Order>,
+    /// Questions of sessions about the log.
+    pub log: LogSource,
+    /// Stops the driver when it receives a value, or when its sender is dropped.
+    pub stop: oneshot::Receiver<()>,
+    /// Databases as a state machine.
+    pub applier: Applier,
+    /// Fence that records a fault.
+    pub fence: Arc<Fence>,
+    /// Check whether another cluster counts this server as a member.
+    pub founder: FounderCheck,
+}
+
+/// Driver of a replica: the state of the Raft thread.
+pub struct Driver {
+    replica: Replica<Applier>,
+    ports: NodePorts,
+    sources: Sources,
+    fence: Arc<Fence>,
+}
+
+/// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
+/// from there.
+struct Sources {
+    store: mpsc::UnboundedReceiver<store::Event>,
+    peers: mpsc::UnboundedReceiver<PeerEvent>,
+    reads: mpsc::UnboundedReceiver<NodeEvent>,
+    inbound: mpsc::Receiver<Inbound>,
+    orders: mpsc::Receiver<Order>,
+    log: LogSource,
+    stop: oneshot::Receiver<()>,
+    /// Connections of other servers, which deliver their messages.
+    receivers: Receivers,
+    founder: FounderCheck,
+}
+
+/// Reason why the Raft thread has stopped waiting.
+enum Woken {
+    Event(NodeEvent),
+    Inbound(Inbound),
+    Received(Received),
+    Question(Question),
+    Finding(Finding),
+    /// The state must be published.
+    View,
+    Stop,
+}
+
+impl Driver {
+    /// Creates a driver. [`Driver::start`] must be called before [`Driver::run`].
+    pub fn new(parts: Parts) -> Driver {
+        let sources = Sources {
+            store: parts.store_events,
+            peers: parts.peer_events,
+            reads: parts.reads,
+            inbound: parts.inbound,
+            orders: parts.orders,
+            log: parts.log,
+            stop: parts.stop,
+            receivers: Receivers::new(parts.ports.membership.clone()),
+            founder: parts.founder,
+        };
+        Driver {
+            replica: Replica::new(parts.core, parts.applier),
+            ports: parts.ports,
+            sources,
+            fence: parts.fence,
+        }
+    }
+
+    /// Restores the databases from the snapshot on disk, and starts the core. A server that has always been
+    /// the only voter is the leader when this returns.
+    pub fn start(&mut self, start: Start, snapshot: Option<Snapshot>) -> Result<(), Fault> {
+        let now = self.now();
+        self.replica.start(&mut self.ports, now, start, snapshot)
+    }
+
+    /// Completes the start: begins the probation of a founder that is alone, or the first election of a
+    /// cluster that `is_founded` at this moment. Fails if another cluster has claimed the founder before.
+    pub fn begin(&mut self, is_founded: bool) -> Result<(), Fault> {
+        self.sources.founder.check_mark().map_err(Fault)?;
+        if self.is_lone_founder() {
+            let has_written = self.has_written();
+            self.ports.membership.set_started_alone();
+            self.sources.founder.begin(has_written);
+        }
+        if is_founded { self.handle(Event::Founded) } else { Ok(()) }
+    }
+
+    /// Whether this server leads a cluster that never had another server.
+    fn is_lone_founder(&self) -> bool {
+        self.replica.core().is_lone_founder() && !self.replica.core().has_amnesia()
+    }
+
+    fn has_written(&self) -> bool {
+        self.replica.core().status().last_index > Index(1)
+    }
+
+    /// Runs until the node is stopped or has a fault, then closes the log. Must be called on the Raft thread,
+    /// in the runtime of the connections to other servers.
+    pub async fn run(self) {
+        // The loop runs in a task, because waking a task is cheap: to wake the future of `block_on`, the
+        // runtime makes a system call, even from its own thread.
+        match tokio::spawn(self.run_as_task()).await {
+            Ok(()) => {}
+            Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+            Err(_) => unreachable!("nobody aborts this task"),
+        }
+    }
+
+    async fn run_as_task(mut self) {
+        let fault = loop {
+            let happened = match self.select().await {
+                Woken::Stop => break None,
+                Woken::Event(event) => self.handle(event),
+                Woken::Inbound(inbound) => {
+                    self.on_inbound(inbound);
+                    Ok(())
+                }
+                Woken::Received(received) => self.on_received(received),
+                Woken::Question(question) => {
+                    let is_following = matches!(question, Question::Entries { .. });
+                    self.sources.log.answer(question, &self.replica, &self.ports.store);
+                    if is_following { self.handle(Event::LogFollowed) } else { Ok(()) }
+                }
+                Woken::Finding(finding) => self.on_finding(finding),
+                Woken::View => Ok(()),
+            };
+            if let Err(fault) = happened {
+                break Some(fault);
+            }
+        };
+        if let Some(fault) = fault {
+            self.fence.raise(fault.0);
+        }
+        self.disconnect();
+        // Lets the tasks of the connections end before the log is closed, so that other servers notice the
+        // stop at once.
+        tokio::task::yield_now().await;
+        self.close();
+    }
+
+    fn disconnect(&mut self) {
+        self.ports.stopped.store(true, Ordering::Relaxed);
+        self.replica.end();
+        self.ports.membership.set_probation(false);
+        self.ports.peers.keep(None);
+        self.ports.peers.set_members(BTreeSet::new());
+        self.sources.receivers.abort();
+    }
+
+    /// Ends the leadership and closes the log, so that the next start finds it complete.
+    pub fn close(mut self) {
+        self.disconnect();
+        if let Err(error) = self.ports.store.stop() {
+            self.fence.raise(error.to_string());
+        }
+    }
+
+    fn now(&self) -> Time {
+        Time(clock_ms())
+    }
+
+    async fn select(&mut self) -> Woken {
+        let Awaited { deadline, retry, messages, requests } = self.replica.awaits(self.ports.disk_has_room());
+        let Time(now_ms) = self.now();
+        self.sources.log.note_applied(self.replica.applied(), Time(now_ms));
+        if let Some(took_ms) = self.ports.store.take_slow_write_ms() {
+            self.ports.watcher.observe_slow_write(took_ms, Time(now_ms));
+        }
+        self.ports.watcher.refresh(self.replica.core(), Time(now_ms), &self.ports.peers, &self.sources.log);
+        let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
+        let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
+        let sources = &mut self.sources;
+        let is_checking = sources.founder.is_active();
+        Woken::Event(tokio::select! {
+            biased;
+            _ = &mut sources.stop => return Woken::Stop,
+            () = sleep(deadline) => Event::Deadline,
+            Some(event) = sources.store.recv() => {
+                self.ports.watcher.observe_store(&event);
+                Event::Disk(event)
+            }
+            Some(event) = sources.peers.recv() => match event {
+                PeerEvent::SnapshotDamaged => Event::SnapshotDamaged,
+                PeerEvent::Accepting { id } => Event::Contact { id },
+                PeerEvent::Unreachable { id } => Event::Unreachable { id },
+                PeerEvent::SnapshotSent { to, ok } => Event::SnapshotSent { to, ok },
+            },
+            Some(event) = sources.reads.recv() => event,
+            finding = sources.founder.next(), if is_checking => return Woken::Finding(finding),
+            received = sources.receivers.next(), if messages => return Woken::Received(received),
+            Some(inbound) = sources.inbound.recv() => return Woken::Inbound(inbound),
+            Some(Order { kind, done }) = sources.orders.recv() => Event::Order(kind, ReplyTo::Order(done)),
+            // Before the requests, which never end while clients write all the time.
+            Some(question) = sources.log.next() => return Woken::Question(question),
+            Some(asked) = self.ports.requests.next(), if requests => Event::Request(request(asked)),
+            () = sleep(retry) => Event::Retry,
+            () = self.ports.watcher.delayed() => return Woken::View,
+        })
+    }
+
+    fn handle(&mut self, event: NodeEvent) -> Result<(), Fault> {
+        let now = self.now();
+        self.ports.watcher.begin_event(now);
+        self.replica.handle(&mut self.ports, now, event)
+    }
+
+    /// Handles a new connection of another server. The core keeps a founder that is alone from following
+    /// another history, so only the connection of an outsider waits for the answer of its server.
+    fn on_inbound(&mut self, inbound: Inbound) {
+        let free = match self.is_lone_founder() {
+            false if !self.replica.core().is_outsider(inbound.peer.id) => Some(inbound),
+            is_alone => self.sources.founder.ask(inbound, !is_alone),
+        };
+        free.into_iter().for_each(|inbound| self.add_inbound(inbound));
+    }
+
+    /// Adds a connection of another server. Its messages are read on this thread, which avoids waking it from
+    /// another one.
+    fn add_inbound(&mut self, inbound: Inbound) {
+        self.ports.peers.note_contact(inbound.peer.id);
+        self.ports.watcher.connected(&inbound.peer);
+        self.sources.receivers.add(inbound);
+    }
+
+    /// Lets a founder rejoin a cluster that counts it as a member, or stops it if that is impossible.
+    fn on_finding(&mut self, Finding { claim, held }: Finding) -> Result<(), Fault> {
+        let Some(claim) = claim else {
+            held.into_iter().for_each(|inbound| self.add_inbound(inbound));
+            return Ok(());
+        };
+        let core = self.replica.core();
+        let has_other_id = core.is_lone_founder() && claim.id != core.id();
+        let has_own_history = held.is_some() || self.is_lone_founder() && self.has_written();
+        if !has_other_id && !has_own_history {
+            return self.handle(Event::ClaimedByOtherCluster);
+        }
+        self.ports.membership.set_leader(None);
+        self.disconnect();
+        Err(Fault(self.sources.founder.record(&claim)))
+    }
+
+    fn on_received(&mut self, received: Received) -> Result<(), Fault> {
+        match received {
+            Received::Message(from, message) => {
+                self.ports.peers.note_contact(from.id);
+                self.ports.watcher.received(from.id, &message, self.now());
+                if !self.replica.core().accepts_term(message.term()) {
+                    self.sources.receivers.warn_unusable(&from, "its term leaves no room for elections");
+                    return Ok(());
+                }
+                self.handle(Event::Received { from, message })
+            }
+            Received::Part(id) => {
+                self.ports.peers.note_contact(id);
+                self.handle(Event::Contact { id })
+            }
+            Received::Closed(number, peer, problem) => {
+                let leader = peer.id;
+                if let Some(problem) = problem {
+                    self.sources.receivers.warn_unusable(&peer, &problem);
+                    self.ports.watcher.refused(leader, problem);
+                }
+                match self.sources.receivers.remove(number, leader) {
+                    true => {
+                        self.ports.watcher.disconnected(leader);
+                        self.handle(Event::ConnectionLost { leader })
+                    }
+                    false => Ok(()),
+                }
+            }
+        }
+    }
+}
+
+async fn sleep(duration: Option<Duration>) {
+    match duration {
+        Some(duration) => tokio::time::sleep(duration).await,
+        None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::raft_thread::orders::OrderError;
+    use crate::node::replica::OrderKind;
+    use crate::node::testing::{Controls, raft_thread};
+    use crate::raft::Seq;
+    use crate::wire::failure::CODE_LEADERSHIP_LOST;
+    use crate::wire::tuple::Params;
+    use std::path::Path;
+
+    fn start(path: &Path) -> (Driver, Controls) {
+        let (parts, start, controls) = raft_thread(path);
+        let mut driver = Driver::new(parts);
+        driver.start(start, None).unwrap();
+        (driver, controls)
+    }
+
+    #[tokio::test]
+    async fn transactions_are_in_the_databases_of_the_next_start() {
+        let directory = tempfile::tempdir().unwrap();
+        for rows in 1..=3 {
+            let (driver, controls) = start(directory.path());
+            let running = tokio::spawn(driver.run());
+            let mut session = controls.open();
+            let sql = "CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1)";
+            let inserted = session.exec_sql(sql.into(), Params::none()).await.unwrap();
+            assert_eq!(inserted.last_insert_id, rows);
+            controls.stop.send(()).unwrap();
+            running.await.unwrap();
+            assert_eq!(controls.fence.reason(), None);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_fault_fences_the_node_ends_its_leadership_and_leaves_no_request_without_an_answer() {
+        let directory = tempfile::tempdir().unwrap();
+        let (driver, controls) = start(directory.path());
+        let mut session = controls.open();
+        controls.store_events.send(store::Event::Persisted { seq: Seq(99) }).unwrap();
+        let write = session.exec_sql("CREATE TABLE t (n)".into(), Params::none());
+        let order = controls.orders.execute(OrderKind::Transfer(None));
+        let (written, ordered, ()) = tokio::join!(write, order, driver.run());
+        assert_eq!(written.unwrap_err().code, CODE_LEADERSHIP_LOST);
+        assert_eq!(ordered, Err(OrderError::Stopping));
+        assert!(controls.fence.reason().unwrap().contains("disk request 99 was never made"));
+        assert!(!controls.resources.leadership.is_leading());
+    }
+}

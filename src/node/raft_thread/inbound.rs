@@ -1,0 +1,490 @@
+//! Connections of other servers to this one, after they have sent their id and address. The Raft thread reads
+//! them itself, which avoids waking it from another thread.
+//!
+//! Without certificates, servers do not authenticate each other, as in C. Before a message is stored, it is
+//! checked. The connection ends if the message has the id of this server as its sender, is a snapshot of
+//! another cluster, or would prevent this server from ever starting again (docs/ARCHITECTURE.md, section 6
+//! (k)).
+//!
+//! Anybody can send the beginning of large messages and stop. So all incomplete large messages together have
+//! a limit for their memory. When a message needs more, the oldest one is dropped and its connection closed.
+//! Those of servers outside of the configuration are dropped first, so they take no memory from the others.
+//! No connection waits for memory, because the heartbeats of a leader would wait as well.
+
+use crate::config::{INBOUND_CONNECTIONS_MAX, INBOUND_MESSAGES_MAX, INBOUND_PER_SERVER_MAX};
+use crate::db::check_command;
+use crate::net::receive::{Ended, NotTaken, SpoolSource, receive};
+use crate::net::stream::Detached;
+use crate::node::membership::Membership;
+use crate::raft::message::Message;
+use crate::raft::{Configuration, Entry, EntryKind, Peer, ServerId};
+use bytes::BytesMut;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::JoinSet;
+
+/// Memory for incomplete messages of other servers above `LARGE_ALLOCATION` together, in bytes. Two of the
+/// largest fit into it, or one where addresses have 32 bits.
+const INBOUND_LARGE_BYTES_MAX: u64 = (if crate::config::SHORT_ADDRESSES { 1 } else { 2 })
+    * (crate::config::APPEND_PAYLOAD_SIZE_MAX + crate::config::RAFT_HEADER_SIZE_MAX as u64);
+/// Shortest time between two lines of the log about messages of other servers that cannot be used, in
+/// milliseconds. Anybody can send them.
+const UNUSABLE_MESSAGE_REPORT_MS: u64 = 1000;
+
+/// New connection of another server.
+pub struct Inbound {
+    /// Id and address that the server has sent.
+    pub peer: Peer,
+    /// Socket of the connection.
+    pub stream: Detached,
+    /// Bytes that were read from the socket but not processed.
+    pub received: BytesMut,
+    /// Storage for the snapshots that the server sends.
+    pub spools: Arc<dyn SpoolSource>,
+}
+
+/// Event of a connection.
+pub enum Received {
+    /// Message of the server.
+    Message(Peer, Message),
+    /// Sign that a part of a long message has arrived from the server.
+    Part(ServerId),
+    /// End of the connection. The text says why its messages cannot be used, if that is the reason.
+    Closed(ConnectionNumber, Peer, Option<String>),
+}
+
+/// Number of a connection, in the order in which they were opened.
+type ConnectionNumber = u64;
+
+/// Open connection. When it is dropped, its task ends and sends [`Received::Closed`].
+struct Open {
+    id: ServerId,
+    _keep_open: oneshot::Sender<()>,
+}
+
+/// Incomplete large message.
+struct LargeMessage {
+    connection: ConnectionNumber,
+    from: ServerId,
+    size: u64,
+    /// Ends the connection.
+    ending: Arc<Notify>,
+}
+
+/// Incomplete large messages of all connections, the oldest first.
+#[derive(Default)]
+struct LargeMessages(Mutex<Vec<LargeMessage>>);
+
+impl LargeMessages {
+    /// Adds the message that arrives on a connection. If there is no memory for it, ends older ones. Fails if
+    /// the sender is not in the configuration and the senders of all older ones are.
+    fn add(&self, new: LargeMessage, membership: &Membership) -> Result<(), String> {
+        let mut messages = self.0.lock();
+        if messages.iter().any(|one| one.connection == new.connection && one.size >= new.size) {
+            return Ok(());
+        }
+        messages.retain(|one| one.connection != new.connection);
+        let members = membership.servers();
+        let is_member = |one: &LargeMessage| members.iter().any(|member| member.id == one.from);
+        while messages.iter().map(|one| one.size).sum::<u64>() + new.size > INBOUND_LARGE_BYTES_MAX {
+            let stranger = messages.iter().position(|one| !is_member(one));
+            let oldest = stranger.or((is_member(&new) && !messages.is_empty()).then_some(0));
+            let oldest = oldest.ok_or("messages of other servers take all memory for large ones")?;
+            messages.remove(oldest).ending.notify_one();
+        }
+        messages.push(new);
+        Ok(())
+    }
+
+    /// Adds a snapshot. The node receives one at a time, and that of the leader must not wait for others: it
+    /// ends them, and while it arrives, further ones fail.
+    fn add_snapshot(&self, new: LargeMessage, membership: &Membership) -> Result<(), String> {
+        let leader = membership.known_leader().map(|leader| leader.id);
+        let is_from_leader = |one: &LargeMessage| Some(one.from) == leader;
+        let mut snapshots = self.0.lock();
+        if is_from_leader(&new) {
+            snapshots.drain(..).for_each(|other| other.ending.notify_one());
+        } else if snapshots.iter().any(is_from_leader) {
+            return Err("the leader sends a snapshot at the same time".into());
+        }
+        snapshots.push(new);
+        Ok(())
+    }
+
+    /// Removes the message of a connection, because it is complete or the connection has ended.
+    fn remove(&self, connection: ConnectionNumber) {
+        self.0.lock().retain(|one| one.connection != connection);
+    }
+}
+
+/// Connections of other servers, and the tasks that read from them.
+pub struct Receivers {
+    membership: Arc<Membership>,
+    open: BTreeMap<ConnectionNumber, Open>,
+    count: ConnectionNumber,
+    large: Arc<LargeMessages>,
+    /// Snapshots, which are not among the other large messages, because they take no memory.
+    snapshots: Arc<LargeMessages>,
+    tasks: JoinSet<()>,
+    received: (mpsc::Sender<Received>, mpsc::Receiver<Received>),
+    /// Time of the last line in the log about messages that cannot be used.
+    warned_at: Option<Instant>,
+}
+
+impl Receivers {
+    /// Creates the receivers, without connections.
+    pub fn new(membership: Arc<Membership>) -> Receivers {
+        Receivers {
+            membership,
+            open: BTreeMap::new(),
+            count: 0,
+            large: Arc::default(),
+            snapshots: Arc::default(),
+            tasks: JoinSet::new(),
+            received: mpsc::channel(INBOUND_MESSAGES_MAX),
+            warned_at: None,
+        }
+    }
+
+    /// Starts to read from a connection. If there are too many, closes the oldest one. Must be called within
+    /// a runtime with I/O enabled.
+    pub fn add(&mut self, inbound: Inbound) {
+        while self.tasks.try_join_next().is_some() {}
+        let id = inbound.peer.id;
+        self.make_room_for(id);
+        self.count += 1;
+        let (keep_open, closing) = oneshot::channel();
+        self.open.insert(self.count, Open { id, _keep_open: keep_open });
+        let connection = Connection {
+            number: self.count,
+            membership: self.membership.clone(),
+            large: self.large.clone(),
+            snapshots: self.snapshots.clone(),
+            received_by: self.received.0.clone(),
+            closing,
+        };
+        self.tasks.spawn(receive_all(inbound, connection));
+    }
+
+    /// Closes the oldest connection of server `id` if it has [`INBOUND_PER_SERVER_MAX`]. With
+    /// [`INBOUND_CONNECTIONS_MAX`] in total, closes the oldest one of a server outside of the configuration,
+    /// or else of any server.
+    fn make_room_for(&mut self, id: ServerId) {
+        let servers = self.membership.servers();
+        let is_unknown = |open: &Open| servers.iter().all(|server| server.id != open.id);
+        let oldest = |is_one: &dyn Fn(&Open) -> bool| {
+            self.open.iter().find(|(_, open)| is_one(open)).map(|(number, _)| *number)
+        };
+        let of_server = self.open.values().filter(|open| open.id == id).count();
+        let ending = if of_server >= INBOUND_PER_SERVER_MAX {
+            oldest(&|open| open.id == id)
+        } else if self.open.len() >= INBOUND_CONNECTIONS_MAX {
+            oldest(&is_unknown).or_else(|| oldest(&|_| true))
+        } else {
+            None
+        };
+        if let Some(Open { id, .. }) = ending.and_then(|number| self.open.remove(&number)) {
+            tracing::debug!(peer = %id, "too many connections, closed the oldest one of this server");
+        }
+    }
+
+    /// Waits for the next event of any connection.
+    pub async fn next(&mut self) -> Received {
+        self.received.1.recv().await.expect("a sender is kept beside the receiver")
+    }
+
+    /// Removes a connection that has ended. Returns whether its server has no other one.
+    pub fn remove(&mut self, number: ConnectionNumber, id: ServerId) -> bool {
+        self.open.remove(&number);
+        self.open.values().all(|open| open.id != id)
+    }
+
+    /// Logs why a message of a server cannot be used, at most once in [`UNUSABLE_MESSAGE_REPORT_MS`]. Returns
+    /// whether it did.
+    pub fn warn_unusable(&mut self, Peer { id, address }: &Peer, why: &str) -> bool {
+        let silence = Duration::from_millis(UNUSABLE_MESSAGE_REPORT_MS);
+        let is_due = self.warned_at.is_none_or(|at| at.elapsed() >= silence);
+        if is_due {
+            tracing::warn!(%id, address, why, "a message of another server cannot be used");
+            self.warned_at = Some(Instant::now());
+        }
+        is_due
+    }
+
+    /// Aborts the tasks of all connections.
+    pub fn abort(&mut self) {
+        self.tasks.abort_all();
+    }
+}
+
+/// Part of the receivers that the task of a connection uses.
+struct Connection {
+    number: ConnectionNumber,
+    membership: Arc<Membership>,
+    large: Arc<LargeMessages>,
+    snapshots: Arc<LargeMessages>,
+    received_by: mpsc::Sender<Received>,
+    /// Ends when the connection must be closed.
+    closing: oneshot::Receiver<()>,
+}
+
+/// Reads the messages of another server and sends them to [`Receivers::next`], until the connection ends.
+async fn receive_all(inbound: Inbound, connection: Connection) {
+    let Inbound { peer, stream, received, spools } = inbound;
+    let Connection { number, membership, large, snapshots, received_by, closing } = connection;
+    let ending = Arc::new(Notify::new());
+    let receiving = async {
+        let stream = stream.attach()?;
+        let incomplete =
+            |size| LargeMessage { connection: number, from: peer.id, size, ending: ending.clone() };
+        let check = |message: &Message| {
+            check(&membership, &peer, message)?;
+            match message {
+                Message::InstallSnapshot(_) => snapshots.add_snapshot(incomplete(0), &membership),
+                _ => Ok(()),
+            }
+        };
+        let hold = |size| large.add(incomplete(size), &membership);
+        let deliver = |message| async {
+            snapshots.remove(number);
+            let sent = received_by.send(Received::Message(peer.clone(), message)).await;
+            // A message that waits for the channel still takes its memory.
+            large.remove(number);
+            sent.map_err(|_| NotTaken)
+        };
+        // If the channel is full, this report is dropped. The next part of the message causes another one.
+        let arriving = || drop(received_by.try_send(Received::Part(peer.id)));
+        Ok::<_, std::io::Error>(receive(&stream, received, &spools, check, hold, arriving, deliver).await)
+    };
+    let ended = tokio::select! {
+        ended = receiving => ended.unwrap_or_else(Ended::from),
+        _ = closing => Ended::Closed,
+        () = ending.notified() => Ended::Refused("a more important message needs its place".into()),
+    };
+    large.remove(number);
+    snapshots.remove(number);
+    tracing::debug!(peer = %peer.id, %ended, "connection of another server ended");
+    let is_problem = matches!(&ended, Ended::NotStored { .. } | Ended::Malformed(_) | Ended::Refused(_));
+    let problem = is_problem.then(|| ended.to_string());
+    // Sending fails only after the node has stopped.
+    let _ = received_by.send(Received::Closed(number, peer, problem)).await;
+}
+
+fn check_entry(entry: &Entry) -> Result<(), String> {
+    match entry.kind {
+        EntryKind::Command => check_command(&entry.payload).map_err(|e| e.to_string()),
+        EntryKind::Change => Configuration::decode(entry.payload.clone()).map_err(|e| e.to_string())?.check(),
+        EntryKind::Barrier => Ok(()),
+    }
+}
+
+/// Checks that a decoded message can be accepted. The error says why not.
+fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), String> {
+    if from.id == membership.own_id() {
+        return Err(
+            "it has the id of this server: two servers have the same id, or one has the address of the other"
+                .into(),
+        );
+    }
+    match message {
+        // Every start applies the committed entries. An invalid one would make each start fail.
+        Message::AppendEntries(message) => message.entries.iter().try_for_each(check_entry),
+        Message::InstallSnapshot(message) => membership.check_snapshot(from.id, &message.configuration),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::testing::{NoSpools, PATIENCE, configuration, peer};
+    use crate::raft::message::{AppendEntries, InstallSnapshot, SnapshotData, TimeoutNow};
+    use crate::raft::{Index, Role, Stamp, Term};
+    use crate::wire::raft::encode;
+    use bytes::Bytes;
+    use std::io::{Read, Write};
+    use std::os::unix::net::UnixStream;
+    use tokio::time::timeout;
+
+    /// Creates the receivers of server 1 in a cluster of two.
+    fn receivers() -> Receivers {
+        let membership = Membership::new(peer(1));
+        membership.set_configuration(configuration(&[Role::Voter; 2]));
+        Receivers::new(Arc::new(membership))
+    }
+
+    /// Adds a connection of the server `id`, which has sent `received` already.
+    fn connect(receivers: &mut Receivers, id: u64, received: &[u8]) -> UnixStream {
+        connect_with(receivers, id, received, Arc::new(NoSpools))
+    }
+
+    fn connect_with(
+        receivers: &mut Receivers,
+        id: u64,
+        received: &[u8],
+        spools: Arc<dyn SpoolSource>,
+    ) -> UnixStream {
+        let (ours, theirs) = UnixStream::pair().unwrap();
+        ours.set_nonblocking(true).unwrap();
+        let (stream, received) = (Detached::Unix(ours), received.into());
+        receivers.add(Inbound { peer: peer(id), stream, received, spools });
+        theirs
+    }
+
+    /// Returns the sender of the next message and its term, or `None` and whether the server of a closed
+    /// connection has no other one.
+    async fn next(receivers: &mut Receivers) -> (u64, Result<u64, bool>) {
+        match timeout(PATIENCE, receivers.next()).await.expect("an event") {
+            Received::Message(from, message) => (from.id.0, Ok(message.term().0)),
+            Received::Part(id) => (id.0, Ok(0)),
+            Received::Closed(number, Peer { id, .. }, _) => (id.0, Err(receivers.remove(number, id))),
+        }
+    }
+
+    fn timeout_now(term: u64) -> Vec<u8> {
+        let message = TimeoutNow { term: Term(term), last_index: Index(1), last_term: Term(1) };
+        encode(Message::TimeoutNow(message)).head.to_vec()
+    }
+
+    fn command(payload: &'static [u8]) -> Vec<u8> {
+        let payload = Bytes::from_static(payload);
+        let entry = Entry { term: Term(1), kind: EntryKind::Command, payload: payload.clone() };
+        let message = AppendEntries {
+            term: Term(1),
+            prev_index: Index(1),
+            prev_term: Term(1),
+            leader_commit: Index(1),
+            entries: vec![entry],
+            stamp: Stamp(1),
+        };
+        [encode(Message::AppendEntries(message)).head, payload].concat()
+    }
+
+    #[tokio::test]
+    async fn messages_arrive_in_order_and_the_end_of_the_connection_after_them() {
+        let mut receivers = receivers();
+        let mut other = connect(&mut receivers, 2, &timeout_now(3));
+        other.write_all(&[timeout_now(4), timeout_now(5)].concat()).unwrap();
+        drop(other);
+        for expected in [Ok(3), Ok(4), Ok(5), Err(true)] {
+            assert_eq!(next(&mut receivers).await, (2, expected));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_message_that_would_prevent_the_next_start_ends_its_connection() {
+        let mut receivers = receivers();
+        let _open = connect(&mut receivers, 2, &command(b"not a command..."));
+        assert_eq!(next(&mut receivers).await, (2, Err(true)));
+        let _open = connect(&mut receivers, 1, &timeout_now(3));
+        assert_eq!(next(&mut receivers).await, (1, Err(true)), "the sender has the id of this server");
+    }
+
+    /// Storage whose place is always taken.
+    struct Taken;
+
+    impl SpoolSource for Taken {
+        fn begin(&self, _: u64) -> std::io::Result<Box<dyn crate::net::receive::Spool>> {
+            Err(std::io::ErrorKind::WouldBlock.into())
+        }
+    }
+
+    #[tokio::test]
+    async fn the_snapshot_of_the_leader_gets_the_place_of_others_and_no_other_gets_its_place() {
+        let mut receivers = receivers();
+        receivers.membership.set_leader(Some(peer(2)));
+        let snapshot = encode(Message::InstallSnapshot(InstallSnapshot {
+            term: Term(1),
+            last_index: Index(1),
+            last_term: Term(1),
+            configuration_index: Index(1),
+            configuration: configuration(&[Role::Voter; 2]),
+            data: SnapshotData::new(Bytes::from_static(&[0; 64])),
+        }));
+        let send =
+            |receivers: &mut Receivers, id| connect_with(receivers, id, &snapshot.head, Arc::new(Taken));
+        let _others = [send(&mut receivers, 7), send(&mut receivers, 8)];
+        while receivers.snapshots.0.lock().len() < 2 {
+            tokio::task::yield_now().await;
+        }
+        let _leader = send(&mut receivers, 2);
+        let ended = [next(&mut receivers).await.0, next(&mut receivers).await.0];
+        assert!(ended == [7, 8] || ended == [8, 7], "{ended:?}");
+        let _late = send(&mut receivers, 9);
+        assert_eq!(next(&mut receivers).await, (9, Err(true)));
+        assert_eq!(receivers.open.values().map(|open| open.id.0).collect::<Vec<_>>(), [2]);
+    }
+
+    #[tokio::test]
+    async fn a_server_with_too_many_connections_keeps_the_newest_ones() {
+        let mut receivers = receivers();
+        let mut others: Vec<_> =
+            (0..=INBOUND_PER_SERVER_MAX).map(|_| connect(&mut receivers, 2, b"")).collect();
+        assert_eq!(next(&mut receivers).await, (2, Err(false)));
+        assert_eq!(others.remove(0).read(&mut [0]).unwrap(), 0, "the oldest connection is closed");
+        others[0].write_all(&timeout_now(3)).unwrap();
+        assert_eq!(next(&mut receivers).await, (2, Ok(3)));
+    }
+
+    #[test]
+    fn strangers_take_no_memory_for_large_messages_from_servers_of_the_cluster() {
+        let receivers = receivers();
+        let ending = Arc::new(Notify::new());
+        let add = |connection, from, size| {
+            let message = LargeMessage { connection, from: ServerId(from), size, ending: ending.clone() };
+            receivers.large.add(message, &receivers.membership).is_ok()
+        };
+        let connections = || receivers.large.0.lock().iter().map(|one| one.connection).collect::<Vec<_>>();
+        let half = INBOUND_LARGE_BYTES_MAX / 2;
+        assert!(add(1, 7, half) && add(2, 8, half) && add(3, 9, half), "a stranger replaces the oldest one");
+        assert_eq!(connections(), [2, 3]);
+        assert!(add(4, 2, half) && add(5, 2, half) && !add(6, 7, half), "members replace strangers");
+        assert_eq!(connections(), [4, 5]);
+        assert!(add(5, 2, half - 1) && add(7, 2, 1) && add(8, 1, half), "and after them the oldest member");
+        assert_eq!(connections(), [7, 8]);
+        receivers.large.remove(8);
+        assert!(add(9, 7, half));
+    }
+
+    #[tokio::test]
+    async fn a_large_message_that_is_not_completed_ends_when_others_need_its_memory() {
+        let mut receivers = receivers();
+        // The header announces a large payload, which never arrives.
+        let mut command = command(&[0; 0x0203]);
+        command.truncate(command.len() - 0x0203);
+        let place = command.windows(4).rposition(|bytes| bytes == 0x0203_u32.to_le_bytes()).unwrap();
+        command[place..place + 4].copy_from_slice(&(400_u32 << 20).to_le_bytes());
+        let _strangers = [7, 8].map(|id| connect(&mut receivers, id, &command));
+        let both_arrive = async {
+            while receivers.large.0.lock().len() < 2 {
+                tokio::task::yield_now().await;
+            }
+        };
+        timeout(PATIENCE, both_arrive).await.expect("two incomplete messages");
+        let _member = connect(&mut receivers, 2, &command);
+        assert_eq!(next(&mut receivers).await, (7, Err(true)));
+        assert_eq!(receivers.large.0.lock().len(), 2);
+    }
+
+    #[test]
+    fn messages_that_cannot_be_used_do_not_fill_the_log() {
+        let mut receivers = receivers();
+        let lines = (0..1000).filter(|id| receivers.warn_unusable(&peer(*id), "invalid"));
+        assert!((1..100).contains(&lines.count()));
+    }
+
+    #[test]
+    fn servers_of_the_cluster_keep_their_connections_when_strangers_open_too_many() {
+        let mut receivers = receivers();
+        for number in 1..=INBOUND_CONNECTIONS_MAX as u64 {
+            // The oldest connection belongs to server 2, and each stranger has one.
+            let open = Open { id: ServerId(number + 1), _keep_open: oneshot::channel().0 };
+            receivers.open.insert(number, open);
+        }
+        receivers.make_room_for(ServerId(1000));
+        assert!(receivers.open.contains_key(&1) && !receivers.open.contains_key(&2));
+    }
+}

@@ -1,0 +1,289 @@
+//! Ports of a running node: the store, the connections to other servers, and the threads that read snapshots.
+//! They make no decisions, and no method blocks.
+
+use super::applier::{Applier, ReplyTo};
+use crate::config::DISK_QUEUE_BYTES_MAX;
+use crate::db::{self, Snapshot};
+use crate::net::peer::{Peers, Recipient};
+use crate::node::founder;
+use crate::node::membership::Membership;
+use crate::node::replica::{
+    Event, Fault, HeldMessages, Ports, Replica, ReplicaRequest, SnapshotOpened, SnapshotRead,
+};
+use crate::node::report::Watcher;
+use crate::raft::message::InstallSnapshot;
+use crate::raft::{
+    Entry, Index, Message, Output, Seq, ServerId, ServerState, SnapshotData, SnapshotPoint, SnapshotSource,
+    Term,
+};
+use crate::store::{self, Spooled, Store, StoredSnapshot};
+use crate::vfs::PageStore;
+use crate::wire::raft::{Encoded, encode};
+use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use tokio::sync::mpsc;
+
+/// Event of the replica of a node.
+pub type NodeEvent = Event<Applier, Arc<Spooled>>;
+
+/// Message that waits for a disk request, with its receiver.
+pub struct Held {
+    to: ServerId,
+    address: String,
+    /// Connection to the receiver at the time when the message was prepared.
+    recipient: Recipient,
+    encoded: Encoded,
+}
+
+impl Held {
+    /// Sends the message, from any thread and without blocking. Returns it if the connection was removed.
+    pub fn send(self) -> Option<Held> {
+        let Held { to, address, recipient, encoded } = self;
+        let refused = recipient.send_now(encoded).err();
+        refused.map(|encoded| Held { to, address, recipient, encoded })
+    }
+}
+
+/// Ports of a running node.
+pub struct NodePorts {
+    /// Store with its running threads.
+    pub store: Store,
+    /// Messages that wait for disk requests. The disk thread sends them.
+    pub held: Arc<HeldMessages<Held>>,
+    /// Connections to other servers.
+    pub peers: Peers,
+    /// Published state of the cluster, for sessions.
+    pub membership: Arc<Membership>,
+    /// Requests of sessions.
+    pub requests: db::GroupedRequests,
+    /// Sends the results of reading snapshots and log entries. The queue is unbounded but short: a server
+    /// reads at most once at a time for itself and for each follower, and installs one snapshot at a time.
+    pub reads: mpsc::UnboundedSender<NodeEvent>,
+    /// Place for the pages of a snapshot that the leader has sent.
+    pub pages: PageStore,
+    /// Whether the node stops, which ends the reading of a snapshot.
+    pub stopped: Arc<AtomicBool>,
+    /// Whether new snapshots are compressed. This may change while the node runs.
+    pub compression: Arc<AtomicBool>,
+    /// Number of entries before the end of a snapshot that stay in the log.
+    pub trailing: u64,
+    /// Publishes the state of the Raft thread for operators.
+    pub watcher: Watcher,
+}
+
+/// Converts a request of a session, and releases the place of a read in the queue.
+pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
+    match request {
+        db::SessionRequest::Propose(proposal) => ReplicaRequest::Propose(proposal),
+        db::SessionRequest::Read { done, place } => {
+            drop(place);
+            ReplicaRequest::Read(ReplyTo::Read(done))
+        }
+    }
+}
+
+impl Ports<Applier> for NodePorts {
+    type Held = Held;
+    type Spooled = Arc<Spooled>;
+
+    fn disk_has_room(&self) -> bool {
+        self.store.queued_bytes() < DISK_QUEUE_BYTES_MAX
+    }
+
+    fn persist_vote(&mut self, term: Term, voted_for: Option<ServerId>, seq: Seq) {
+        self.store.persist_vote(term, voted_for, seq);
+    }
+
+    fn persist_amnesia(&mut self, has_amnesia: bool, seq: Seq) {
+        if has_amnesia {
+            tracing::info!(
+                "no past is known, so no votes are given until the leader has brought this server up to date \
+                 (as after the loss of its directory, or when it is new)"
+            );
+        } else {
+            tracing::info!("this server is up to date and gives votes");
+        }
+        self.store.persist_amnesia(has_amnesia, seq);
+    }
+
+    fn append(&mut self, first_index: Index, entries: Vec<Entry>, seq: Seq) {
+        self.store.append(first_index, entries, seq);
+    }
+
+    fn truncate(&mut self, from: Index, seq: Seq) {
+        self.store.truncate(from, seq);
+    }
+
+    fn resume_appends(&mut self) {
+        self.store.resume();
+    }
+
+    fn read_entries(&mut self, to: ServerId, first: Index, last: Index) {
+        let reads = self.reads.clone();
+        let reply = move |entries: Result<Vec<Entry>, store::Error>| {
+            let entries = entries.unwrap_or_else(|error| {
+                tracing::warn!(%to, %first, %error, "old entries of the log cannot be read");
+                Vec::new()
+            });
+            drop(reads.send(Event::EntriesRead { to, entries }));
+        };
+        self.store.read_entries(first, last, Box::new(reply));
+    }
+
+    fn send(&mut self, to: ServerId, address: &str, message: Message) {
+        self.peers.send(to, address, message);
+    }
+
+    fn prepare(&mut self, to: ServerId, address: String, message: Message) -> Held {
+        let recipient = self.peers.recipient(to, &address);
+        Held { to, address, recipient, encoded: encode(message) }
+    }
+
+    fn held(&self) -> &HeldMessages<Held> {
+        &self.held
+    }
+
+    fn send_held(&self, message: Held) -> Option<Held> {
+        message.send()
+    }
+
+    fn send_again(&mut self, Held { to, address, encoded, .. }: Held) {
+        self.peers.send_encoded(to, &address, encoded);
+    }
+
+    fn store_snapshot(&mut self, point: SnapshotPoint, content: Snapshot) {
+        let content = Box::new(Content(content));
+        let compression = store::Compression::when(self.compression.load(Ordering::Relaxed));
+        let trailing = self.trailing;
+        self.store.store_snapshot(store::SnapshotRequest { point, content, trailing, compression });
+    }
+
+    /// Opens the snapshot on the snapshot thread. The task of the connection reads the content.
+    fn open_snapshot(&mut self, to: ServerId, address: String, term: Term, index: Index) {
+        let reads = self.reads.clone();
+        let reply = move |opened: Result<StoredSnapshot, store::Error>| {
+            let found = opened.map(|stored| (stored.point, SnapshotData::new(stored.content)));
+            let found = found.map_err(|error| error.to_string());
+            drop(reads.send(Event::SnapshotOpened(SnapshotOpened { to, address, term, index, found })));
+        };
+        self.store.open_snapshot(index, Box::new(reply));
+    }
+
+    fn send_snapshot(&mut self, to: ServerId, address: &str, message: InstallSnapshot) {
+        self.peers.send_snapshot(to, address, message);
+    }
+
+    fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
+        let content = data.downcast::<Spooled>();
+        let content = content.ok_or_else(|| Fault("a snapshot came from nowhere".into()))?;
+        let (reads, stopped, pages) = (self.reads.clone(), self.stopped.clone(), self.pages.clone());
+        tokio::task::spawn_blocking(move || {
+            let read = || {
+                let inner = content.open().map_err(|e| e.to_string())?;
+                let snapshot = Snapshot::read_into(&pages, &mut WhileRunning { inner, stopped });
+                let snapshot = snapshot.map_err(|e| e.to_string())?;
+                snapshot.check().map_err(|e| e.to_string())?;
+                Ok(snapshot)
+            };
+            let snapshot = catch_unwind(AssertUnwindSafe(read));
+            let snapshot = snapshot.unwrap_or_else(|_| Err("the thread that read it panicked".into()));
+            drop(reads.send(Event::SnapshotRead(SnapshotRead { point, content, snapshot })));
+        });
+        Ok(())
+    }
+
+    fn install_snapshot(&mut self, point: SnapshotPoint, content: Arc<Spooled>) {
+        self.store.install_snapshot(store::InstallRequest { point, content });
+    }
+
+    fn next_request(&mut self) -> Option<ReplicaRequest<Applier>> {
+        self.requests.try_next().map(request)
+    }
+
+    #[inline]
+    fn observe(&mut self, replica: &Replica<Applier>, output: &Output) {
+        self.watcher.observe(replica.core(), output);
+        match output {
+            Output::TakeSnapshot { .. } | Output::SendSnapshot { .. } => {
+                self.store.keep_log_behind(replica.core().log_needed_behind());
+            }
+            Output::RoleChanged { state, leader, .. } => {
+                self.membership.set_leader(leader.clone());
+                if *state != ServerState::Leader {
+                    self.peers.abandon_long_messages();
+                }
+            }
+            Output::ConfigurationChanged { configuration } => {
+                self.peers.set_members(configuration.servers.iter().map(|server| server.id).collect());
+                self.peers.keep(founder::to_keep(configuration, self.membership.own_id()));
+                self.membership.set_configuration(configuration.clone());
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Reader that fails as soon as the node stops.
+struct WhileRunning<R> {
+    inner: R,
+    stopped: Arc<AtomicBool>,
+}
+
+impl<R: Read> Read for WhileRunning<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        match self.stopped.load(Ordering::Relaxed) {
+            true => Err(io::Error::other("the node stops")),
+            false => self.inner.read(out),
+        }
+    }
+}
+
+/// Databases as the content of a snapshot in the store.
+struct Content(Snapshot);
+
+impl store::SnapshotContent for Content {
+    fn size(&self) -> u64 {
+        self.0.size()
+    }
+
+    fn write_to(&self, out: &mut dyn Write) -> io::Result<()> {
+        self.0.write_to(out)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::raft_thread::driver::Parts;
+    use crate::node::testing::{configuration, raft_thread};
+    use crate::raft::Role;
+
+    /// Receives a snapshot with this content on a new node. Returns the size that it has when it was read.
+    async fn read(content: &[u8], is_stopped: bool) -> Result<u64, String> {
+        let directory = tempfile::tempdir().unwrap();
+        let (Parts { mut ports, mut reads, .. }, ..) = raft_thread(directory.path());
+        ports.stopped.store(is_stopped, Ordering::Relaxed);
+        let mut spool = ports.store.spools().begin(content.len() as u64, store::Compression::Off).unwrap();
+        spool.write(content).unwrap();
+        let data = SnapshotData::new(spool.finish().unwrap());
+        let configuration = configuration(&[Role::Voter]);
+        let (index, term, configuration_index) = (Index(1), Term(1), Index(1));
+        let point = SnapshotPoint { index, term, configuration, configuration_index };
+        ports.read_snapshot(point, data).unwrap();
+        let Some(Event::SnapshotRead(read)) = reads.recv().await else { panic!("another event") };
+        read.snapshot.map(|snapshot| snapshot.size())
+    }
+
+    #[tokio::test]
+    async fn a_snapshot_of_the_leader_is_read_unless_it_is_damaged_or_the_node_stops() {
+        let mut content = Vec::new();
+        Snapshot { databases: Vec::new() }.write_to(&mut content).unwrap();
+        assert_eq!(read(&content, false).await, Ok(content.len() as u64));
+        let damaged = read(&content[..content.len() - 8], false).await;
+        assert!(damaged.is_err(), "{damaged:?}");
+        let stopped = read(&content, true).await.unwrap_err();
+        assert!(stopped.contains("the node stops"), "{stopped}");
+    }
+}

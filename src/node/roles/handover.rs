@@ -1,0 +1,456 @@
+//! Handover of the duties of a server that is about to stop. It transfers leadership to another voter,
+//! promotes another server to its own role, and becomes a spare.
+//!
+//! ```text
+//! leader, other voters:  transfer leadership ─▶ continue as a follower
+//! leader, only voter:    promote a successor ─▶ transfer leadership to it ─▶ demote this server
+//! follower:              check which servers are online ─▶ promote a successor ─▶ demote this server
+//! ```
+//!
+//! Leadership is transferred first, so that clients do not wait for the other steps. Without a successor, a
+//! server keeps its role, because it would not get it back after a restart.
+//!
+//! One of two voters is the exception if roles are managed, because the other one could commit nothing
+//! without it. It becomes a stand-by. From the start of its handover it refuses health checks, so that role
+//! management does not give the vote back before it has stopped. If both stop at the same time, each sees the
+//! other as offline, and both stay voters.
+//!
+//! The handover is a task on the client runtime. As long as this server is the leader, it sends its changes
+//! to the Raft thread, and afterwards to the new leader, as a client does.
+
+use super::health::{Poller, server};
+use super::manager::RoleSettings;
+use super::rules;
+use crate::config::{
+    CHANGE_RETRY_MS, HANDOVER_TIMEOUT_MS, HANDOVER_WAIT_MS, LEADER_ANSWER_TIMEOUT_MS,
+    SERVER_ANSWER_TIMEOUT_MS,
+};
+use crate::db::Leadership;
+use crate::net::caller::{CallError, Caller};
+use crate::net::connect::Connect;
+use crate::node::membership::Membership;
+use crate::node::raft_thread::orders::{OrderError, Orders};
+use crate::node::replica::OrderKind;
+use crate::node::report::Records;
+use crate::raft::{MembershipChange, Refusal, Role, Server, ServerId};
+use crate::wire::failure::{BAD_SERVER_ROLE, CHANGE_IN_PROGRESS, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+use crate::wire::role::Role as WireRole;
+use parking_lot::Condvar;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+/// Handover of one server.
+pub struct Handover {
+    /// Id of this server.
+    pub id: ServerId,
+    /// Settings of role management, which a handover disables.
+    pub settings: Arc<RoleSettings>,
+    /// Leadership of this server.
+    pub leadership: Arc<Leadership>,
+    /// Configuration and leader of the cluster.
+    pub membership: Arc<Membership>,
+    /// Orders to the Raft thread.
+    pub orders: Orders,
+    /// Health checks of the other servers.
+    pub poller: Arc<Poller>,
+    /// Records of the node, which tell the sessions that it is leaving.
+    pub records: Arc<Records>,
+    /// Way to connect to the leader.
+    pub connect: Connect,
+    /// Lock that is held while a handover is running.
+    pub running: Mutex<()>,
+}
+
+/// Result of a handover, for a thread outside of the runtime that waits for it. It replaces a channel of the
+/// standard library, which allocates memory for each thread that has ever waited; the main thread of a
+/// program never frees it.
+#[derive(Default)]
+pub struct Outcome {
+    ended: parking_lot::Mutex<Option<Result<(), String>>>,
+    changed: Condvar,
+}
+
+impl Outcome {
+    /// Waits for the result, at most for [`HANDOVER_WAIT_MS`].
+    pub fn wait(&self) -> Result<(), String> {
+        let mut ended = self.ended.lock();
+        let longest = Duration::from_millis(HANDOVER_WAIT_MS);
+        self.changed.wait_while_for(&mut ended, |ended| ended.is_none(), longest);
+        ended.clone().unwrap_or_else(|| Err("no thread was free for the handover".into()))
+    }
+
+    /// Sets the result, unless there is one.
+    fn set(&self, ended: Result<(), String>) {
+        self.ended.lock().get_or_insert(ended);
+        self.changed.notify_all();
+    }
+}
+
+/// Sender of an [`Outcome`]. If the task of the handover is dropped, it sends an error.
+pub struct Report(pub Arc<Outcome>);
+
+impl Report {
+    /// Sends the result of the handover.
+    pub fn send(self, ended: Result<(), String>) {
+        self.0.set(ended);
+    }
+}
+
+impl Drop for Report {
+    fn drop(&mut self) {
+        self.0.set(Err("the node was stopped meanwhile".into()));
+    }
+}
+
+/// Error of one step, with a text for the application.
+enum StepError {
+    /// Error that a further attempt may avoid.
+    Temporary(String),
+    Permanent(String),
+}
+
+use StepError::{Permanent, Temporary};
+
+impl Handover {
+    /// Runs the handover, at most for [`HANDOVER_TIMEOUT_MS`]. An error says which duty this server has kept.
+    pub async fn run(&self) -> Result<(), String> {
+        let Ok(_guard) = self.running.try_lock() else {
+            return Err("a handover is already running".into());
+        };
+        let is_managed = self.settings.disable();
+        let deadline = Instant::now() + Duration::from_millis(HANDOVER_TIMEOUT_MS);
+        let leadership = &self.leadership;
+        // A client may have asked for a transfer just before.
+        let _ = timeout_at(deadline, leadership.transfer_ended()).await;
+        let servers = self.membership.servers();
+        match servers.iter().find(|server| server.id == self.id) {
+            None => return Err("this server is not in the configuration of its cluster".into()),
+            Some(own) if own.role == Role::Spare => return Ok(()),
+            Some(_) => {}
+        }
+        if let Some(partner) = self.partner(&servers).filter(|_| is_managed) {
+            self.records.begin_leaving();
+            self.check_partner(partner).await?;
+        }
+        if !leadership.is_leading() {
+            return self.give_up_role(is_managed, deadline).await;
+        }
+        let is_other_voter = |server: &Server| server.id != self.id && server.role == Role::Voter;
+        if servers.iter().any(is_other_voter) {
+            self.check_quorum(&servers).await?;
+            self.transfer(None, deadline).await?;
+            let given_up = self.give_up_role(is_managed, deadline).await;
+            return given_up.map_err(|e| format!("leadership was given up, but {e}"));
+        }
+        let successor = self.promote_successor(&servers, Role::Voter, deadline).await?;
+        self.records.begin_leaving();
+        self.transfer(Some(successor), deadline).await?;
+        self.become_spare(successor, deadline).await
+    }
+
+    /// Returns the other voter if this server is one of two.
+    fn partner<'a>(&self, servers: &'a [Server]) -> Option<&'a Server> {
+        match servers.iter().filter(|server| server.role == Role::Voter).collect::<Vec<_>>()[..] {
+            [own, other] | [other, own] if own.id == self.id => Some(other),
+            _ => None,
+        }
+    }
+
+    /// Refuses the handover if the only other voter is offline or leaving, because no change can be committed
+    /// without it. If it does not answer soon, its state is unknown and the handover is tried.
+    async fn check_partner(&self, partner: &Server) -> Result<(), String> {
+        let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+        match timeout(soon, self.poller.poll(std::slice::from_ref(partner))).await {
+            Ok(Ok(members)) if members.iter().all(|member| member.online.is_none()) => Err(format!(
+                "this server keeps its role of a voter: the other voter, server {}, is offline or stops too",
+                partner.id
+            )),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a transfer that cannot succeed, because too few voters are online to elect another leader.
+    /// This is so when a whole cluster stops, and the last server must not wait for the others. If some do
+    /// not answer soon, their state is unknown and the transfer is tried.
+    async fn check_quorum(&self, servers: &[Server]) -> Result<(), String> {
+        let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+        let Ok(Ok(members)) = timeout(soon, self.poller.poll(servers)).await else { return Ok(()) };
+        let voters = members.iter().filter(|member| member.role == Role::Voter);
+        let (online, all) = (voters.clone().filter(|voter| voter.online.is_some()).count(), voters.count());
+        if online > all / 2 {
+            return Ok(());
+        }
+        Err(format!(
+            "this server still leads: only {online} of {all} voters are online, too few for an election"
+        ))
+    }
+
+    /// Transfers leadership to a certain server, or to any voter.
+    async fn transfer(&self, to: Option<ServerId>, deadline: Instant) -> Result<(), String> {
+        match self.order(OrderKind::Transfer(to), deadline).await {
+            Ok(()) => Ok(()),
+            // Another server has become leader.
+            Err(_) if !self.leadership.is_leading() => Ok(()),
+            Err(Temporary(why) | Permanent(why)) => Err(format!("this server still leads: {why}")),
+        }
+    }
+
+    /// Promotes another server to the role of this one, and makes this one a spare. This server must be a
+    /// follower.
+    async fn give_up_role(&self, is_managed: bool, deadline: Instant) -> Result<(), String> {
+        // The configuration that this server knows may be old, because a server gets no log entries as a
+        // spare.
+        let soon = deadline.min(Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS));
+        let servers = retry(soon, || self.servers(soon)).await;
+        let servers = servers.map_err(|e| format!("this server keeps its role: {e}"))?;
+        match servers.iter().find(|server| server.id == self.id).map(|own| own.role) {
+            None | Some(Role::Spare) => Ok(()),
+            Some(role) => {
+                let kept = match self.promote_successor(&servers, role, deadline).await {
+                    Ok(successor) => return self.become_spare(successor, deadline).await,
+                    Err(kept) => kept,
+                };
+                if !is_managed || self.partner(&servers).is_none() {
+                    return Err(kept);
+                }
+                self.records.begin_leaving();
+                let assigned = self.assign(self.id, Role::Standby, deadline).await;
+                assigned.map_err(|e| format!("{kept}, and the other voter cannot go on alone: {e}"))
+            }
+        }
+    }
+
+    /// Promotes another server to `role`. Tries the candidates in the order of [`rules::successors`].
+    async fn promote_successor(
+        &self,
+        servers: &[Server],
+        role: Role,
+        deadline: Instant,
+    ) -> Result<ServerId, String> {
+        let keeps = |why| format!("this server keeps its role of a {}: {why}", role.name());
+        let polling = self.poller.poll(servers);
+        let Ok(polled) = timeout_at(deadline, polling).await else {
+            return Err(keeps("the other servers did not answer in time".into()));
+        };
+        let members = polled.map_err(|shortage| keeps(shortage.to_string()))?;
+        let mut why = match servers.len() {
+            1 => "it is the only server of its cluster".to_owned(),
+            _ => "no other server is online and has a lower role".to_owned(),
+        };
+        for id in rules::successors(&members, self.id, role) {
+            match self.assign(id, role, deadline).await {
+                Ok(()) => return Ok(id),
+                Err(error) => why = format!("server {id} could not take it: {error}"),
+            }
+        }
+        Err(keeps(why))
+    }
+
+    async fn become_spare(&self, successor: ServerId, deadline: Instant) -> Result<(), String> {
+        let assigned = self.assign(self.id, Role::Spare, deadline).await;
+        assigned.map_err(|e| format!("server {successor} has taken over, but this one is no spare yet: {e}"))
+    }
+
+    /// Assigns a role through the current leader. Repeats this after temporary errors until `deadline`.
+    async fn assign(&self, id: ServerId, role: Role, deadline: Instant) -> Result<(), String> {
+        retry(deadline, || async move {
+            // An earlier attempt may have succeeded although its response was lost.
+            let servers = self.servers(deadline).await?;
+            match servers.iter().find(|server| server.id == id) {
+                None => return Err(Permanent("it was removed".into())),
+                Some(server) if server.role == role => return Ok(()),
+                Some(_) => {}
+            }
+            if self.leadership.is_leading() {
+                return self.order(OrderKind::Change(MembershipChange::Assign { id, role }), deadline).await;
+            }
+            self.ask_leader(&Request::Assign { id: id.0, role: Some(WireRole::from(role) as u64) }, deadline)
+                .await
+                .map(drop)
+        })
+        .await
+    }
+
+    /// Returns the configuration that the leader knows.
+    async fn servers(&self, deadline: Instant) -> Result<Vec<Server>, StepError> {
+        if self.leadership.is_leading() {
+            return Ok(self.membership.servers());
+        }
+        let soon = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
+        match self.ask_leader(&Request::Cluster { format: 1 }, deadline.min(soon)).await? {
+            Response::Servers(entries) => Ok(entries.into_iter().filter_map(server).collect()),
+            _ => Err(Permanent("the leader has sent an unexpected response".into())),
+        }
+    }
+
+    async fn ask_leader(&self, request: &Request, deadline: Instant) -> Result<Response, StepError> {
+        let leader = self.membership.known_leader().filter(|leader| leader.id != self.id);
+        let leader = leader.ok_or_else(|| Temporary("no leader is known".into()))?;
+        let answer = async {
+            let mut caller = Caller::connect(&self.connect, &leader.address, deadline).await?;
+            caller.call(request).await
+        };
+        answer.await.map_err(|error| {
+            let text = format!("the leader, server {}: {error}", leader.id);
+            match error {
+                CallError::Refused { code, message } if !is_temporary(code, &message) => Permanent(text),
+                _ => Temporary(text),
+            }
+        })
+    }
+
+    /// Sends an order to the Raft thread, which executes it if this server is the leader.
+    async fn order(&self, kind: OrderKind, deadline: Instant) -> Result<(), StepError> {
+        match timeout_at(deadline, self.orders.execute(kind)).await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(OrderError::Refused(
+                refusal @ (Refusal::CantChange
+                | Refusal::AlreadyInRole(_)
+                | Refusal::NotLeader
+                | Refusal::LeadershipLost),
+            ))) => Err(Temporary(refusal.to_string())),
+            Ok(Err(error)) => Err(Permanent(error.to_string())),
+            Err(_) => Err(Permanent("the time limit was reached".into())),
+        }
+    }
+}
+
+/// Repeats `attempt` until it succeeds or fails permanently, or until `deadline`.
+async fn retry<T, F>(deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
+where
+    F: Future<Output = Result<T, StepError>>,
+{
+    let pause = Duration::from_millis(CHANGE_RETRY_MS);
+    loop {
+        match attempt().await {
+            Ok(done) => return Ok(done),
+            Err(Permanent(why)) => return Err(why),
+            Err(Temporary(why)) if Instant::now() + pause >= deadline => return Err(why),
+            Err(Temporary(why)) => tracing::debug!(why, "a step of the handover has failed, trying again"),
+        }
+        sleep(pause).await;
+    }
+}
+
+/// Whether another attempt is useful after a refusal: the same or the next leader may accept the request, or
+/// another program has given the server its new role, which the next attempt notices.
+fn is_temporary(code: u64, message: &str) -> bool {
+    [CHANGE_IN_PROGRESS.code, CODE_NOT_LEADER, CODE_LEADERSHIP_LOST].contains(&code)
+        || message == BAD_SERVER_ROLE.text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::testing::Cluster;
+    use Role::{Spare, Standby, Voter};
+
+    /// Runs [`hand_over_with`] for a server without role management.
+    async fn hand_over(
+        roles: &[Role],
+        leader: u64,
+        offline: u64,
+        refused: u64,
+    ) -> (Result<(), String>, Vec<String>) {
+        hand_over_with(Arc::default(), roles, leader, offline, refused).await
+    }
+
+    /// Runs the handover of server 1, with the parameters of [`Cluster::new`]. Returns the result and the
+    /// changes of the cluster.
+    async fn hand_over_with(
+        settings: Arc<RoleSettings>,
+        roles: &[Role],
+        leader: u64,
+        offline: u64,
+        refused: u64,
+    ) -> (Result<(), String>, Vec<String>) {
+        let cluster = Cluster::new(roles, leader, offline, refused);
+        let handover = Handover {
+            id: ServerId(1),
+            settings,
+            leadership: cluster.gateway.resources.leadership.clone(),
+            membership: cluster.gateway.membership.clone(),
+            orders: cluster.gateway.orders.clone(),
+            poller: Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default())),
+            records: cluster.gateway.records.clone(),
+            connect: cluster.connect(),
+            running: Mutex::default(),
+        };
+        (handover.run().await, cluster.take_steps())
+    }
+
+    #[tokio::test]
+    async fn a_leader_transfers_its_leadership_before_its_role() {
+        let (outcome, steps) = hand_over(&[Voter, Voter, Standby, Spare], 1, 0, 0).await;
+        assert_eq!(outcome, Ok(()));
+        assert_eq!(steps, ["server 2 leads", "server 3: voter", "server 1: spare"]);
+    }
+
+    #[tokio::test]
+    async fn the_only_voter_promotes_its_successor_before_it_stops_to_lead() {
+        let (outcome, steps) = hand_over(&[Voter, Spare], 1, 0, 0).await;
+        assert_eq!(outcome, Ok(()));
+        assert_eq!(steps, ["server 2: voter", "server 2 leads", "server 1: spare"]);
+    }
+
+    #[tokio::test]
+    async fn a_follower_gives_its_role_to_the_best_successor_that_can_take_it() {
+        let roles = [Voter, Voter, Standby, Standby, Spare];
+        for (offline, refused, successor) in [(0, 0, 3), (3, 0, 4), (0, 3, 4), (3, 4, 5)] {
+            let (outcome, steps) = hand_over(&roles, 2, offline, refused).await;
+            assert_eq!(outcome, Ok(()));
+            assert_eq!(steps, [format!("server {successor}: voter"), "server 1: spare".into()]);
+        }
+        let (outcome, steps) = hand_over(&[Standby, Voter, Spare], 2, 0, 0).await;
+        assert_eq!((outcome, &steps[0][..]), (Ok(()), "server 3: stand-by"));
+    }
+
+    #[tokio::test]
+    async fn a_server_without_a_successor_keeps_its_role_and_says_why() {
+        for (roles, leader, reason) in [
+            (&[Voter][..], 1, "it is the only server of its cluster"),
+            (&[Voter, Voter, Voter], 2, "no other server is online and has a lower role"),
+        ] {
+            let (outcome, steps) = hand_over(roles, leader, 0, 0).await;
+            assert_eq!(outcome, Err(format!("this server keeps its role of a voter: {reason}")));
+            assert!(steps.is_empty(), "{steps:?}");
+        }
+        let (outcome, steps) = hand_over(&[Voter, Voter, Voter, Spare], 1, 0, 4).await;
+        let error = outcome.unwrap_err();
+        assert!(error.starts_with("leadership was given up, but this server keeps its role"), "{error}");
+        assert_eq!(steps, ["server 2 leads"]);
+    }
+
+    #[tokio::test]
+    async fn one_of_two_voters_gives_up_its_vote_unless_the_other_is_offline() {
+        let (outcome, steps) = hand_over(&[Voter, Voter], 2, 0, 0).await;
+        assert!(outcome.is_err() && steps.is_empty(), "nobody would give the vote back: {steps:?}");
+        let hand_over = |roles, leader, offline, refused| {
+            let settings = Arc::<RoleSettings>::default();
+            settings.enable();
+            hand_over_with(settings, roles, leader, offline, refused)
+        };
+        let (outcome, steps) = hand_over(&[Voter, Voter], 1, 0, 0).await;
+        assert_eq!(outcome, Ok(()));
+        assert_eq!(steps, ["server 2 leads", "server 1: stand-by"]);
+        let (outcome, steps) = hand_over(&[Voter, Voter, Spare], 2, 3, 0).await;
+        assert_eq!(outcome, Ok(()));
+        assert_eq!(steps, ["server 1: stand-by"]);
+        for leader in [1, 2] {
+            let (outcome, steps) = hand_over(&[Voter, Voter], leader, 2, 0).await;
+            assert!(outcome.unwrap_err().contains("server 2, is offline"));
+            assert!(steps.is_empty(), "{steps:?}");
+        }
+    }
+
+    #[test]
+    fn a_handover_that_is_dropped_has_an_outcome() {
+        let outcome = Arc::<Outcome>::default();
+        drop(Report(outcome.clone()));
+        assert_eq!(outcome.wait(), Err("the node was stopped meanwhile".into()));
+    }
+}

@@ -1,0 +1,137 @@
+//! Health check of the servers in a cluster, which also reads their failure domains and weights. It sends a
+//! DESCRIBE request to each server, as a client does. Runs on the client runtime, not on the Raft thread.
+
+use super::rules::{Member, Metadata};
+use crate::config::{POLLED_SERVERS_MAX, SERVER_ANSWER_TIMEOUT_MS};
+use crate::net::caller::{CallError, Caller};
+use crate::net::connect::Connect;
+use crate::raft::{Server, ServerId};
+use crate::wire::request::Request;
+use crate::wire::response::{Response, ServerEntry};
+use crate::wire::role::Role as WireRole;
+use bytes::Bytes;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+/// Sender of health checks.
+pub struct Poller {
+    /// Id of this server, which needs no connection to check itself.
+    id: ServerId,
+    connect: Connect,
+    /// Failure domain and weight of this server.
+    own: Arc<parking_lot::Mutex<Metadata>>,
+    /// Lock that limits this node to one round of checks at a time.
+    round: Mutex<()>,
+}
+
+/// This node has no file descriptors or memory for a connection, so the state of the other servers is
+/// unknown.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot check the other servers: {0}")]
+pub struct Shortage(CallError);
+
+impl Poller {
+    /// Creates the poller of the server `id`, whose own failure domain and weight are `own`.
+    pub fn new(id: ServerId, connect: Connect, own: Arc<parking_lot::Mutex<Metadata>>) -> Poller {
+        Poller { id, connect, own, round: Mutex::default() }
+    }
+
+    /// Checks all `servers`, at most [`POLLED_SERVERS_MAX`] at the same time. Servers that do not answer
+    /// within [`SERVER_ANSWER_TIMEOUT_MS`] are offline in the result. May be cancelled.
+    pub async fn poll(&self, servers: &[Server]) -> Result<Vec<Member>, Shortage> {
+        let _guard = self.round.lock().await;
+        let mut answers = HashMap::from([(self.id, *self.own.lock())]);
+        let mut checks = JoinSet::new();
+        let mut waiting = servers.iter().filter(|server| server.id != self.id);
+        loop {
+            while checks.len() < POLLED_SERVERS_MAX
+                && let Some(server) = waiting.next()
+            {
+                let (id, address, connect) = (server.id, server.address.clone(), self.connect.clone());
+                checks.spawn(async move { (id, describe(&connect, &address).await) });
+            }
+            match checks.join_next().await {
+                None => break,
+                Some(Ok((id, Ok(metadata)))) => drop(answers.insert(id, metadata)),
+                Some(Ok((_, Err(error)))) if error.is_own_shortage() => return Err(Shortage(error)),
+                Some(Ok((id, Err(error)))) => tracing::debug!(%id, %error, "server does not answer"),
+                Some(Err(error)) => tracing::warn!(%error, "internal error while checking a server"),
+            }
+        }
+        let member = |s: &Server| Member { id: s.id, role: s.role, online: answers.get(&s.id).copied() };
+        Ok(servers.iter().map(member).collect())
+    }
+}
+
+async fn describe(connect: &Connect, address: &str) -> Result<Metadata, CallError> {
+    let deadline = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
+    let mut caller = Caller::connect(connect, address, deadline).await?;
+    match caller.call(&Request::Describe { format: 0 }).await? {
+        Response::Metadata { failure_domain, weight } => Ok(Metadata { failure_domain, weight }),
+        _ => Err(CallError::Unexpected),
+    }
+}
+
+/// Converts a server in a response. Returns `None` if its address is not UTF-8 or its role is unknown.
+pub fn server(entry: ServerEntry<Bytes>) -> Option<Server> {
+    let address = String::from_utf8(entry.address.to_vec()).ok()?;
+    Some(Server { id: ServerId(entry.id), address, role: WireRole::from_u64(entry.role)?.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::net::connect::Connector;
+    use crate::raft::Role;
+    use std::io;
+    use std::os::fd::OwnedFd;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    fn server(id: u64, address: &str) -> Server {
+        Server { id: ServerId(id), address: address.into(), role: Role::Spare }
+    }
+
+    /// Connector that refuses every connection and counts the attempts at the same time.
+    #[derive(Default)]
+    struct Refuses {
+        now: AtomicUsize,
+        most: AtomicUsize,
+    }
+
+    impl Connector for Refuses {
+        fn connect(&self, address: &str) -> io::Result<OwnedFd> {
+            let now = self.now.fetch_add(1, Ordering::SeqCst) + 1;
+            self.most.fetch_max(now, Ordering::SeqCst);
+            std::thread::sleep(Duration::from_millis(5));
+            self.now.fetch_sub(1, Ordering::SeqCst);
+            match address {
+                "short" => Err(rustix::io::Errno::MFILE.into()),
+                _ => Err(io::ErrorKind::ConnectionRefused.into()),
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_server_is_online_for_itself_and_servers_that_refuse_are_offline() {
+        let own = Metadata { failure_domain: 3, weight: 4 };
+        let refuses = Arc::new(Refuses::default());
+        let poller = Poller::new(ServerId(1), Connect::Custom(refuses.clone()), Arc::new(own.into()));
+        let servers: Vec<Server> = (1..=100).map(|id| server(id, "x")).collect();
+        let members = poller.poll(&servers).await.unwrap();
+        assert_eq!(members.len(), 100);
+        assert_eq!(members[0].online, Some(own));
+        assert!(members[1..].iter().all(|member| member.online.is_none()));
+        assert!(refuses.most.load(Ordering::SeqCst) <= POLLED_SERVERS_MAX);
+    }
+
+    #[tokio::test]
+    async fn without_descriptors_no_server_is_reported_offline() {
+        let poller = Poller::new(ServerId(1), Connect::Custom(Arc::new(Refuses::default())), Arc::default());
+        let servers = [server(1, "own"), server(2, "short")];
+        assert!(poller.poll(&servers).await.is_err());
+    }
+}

@@ -1,0 +1,204 @@
+//! Role management: the leader assigns roles to all servers, if the application has enabled this.
+//!
+//! Every second, it checks which servers are online ([`super::health`]) and determines the necessary changes
+//! ([`super::rules`]), which the Raft thread then makes one after the other. This is a task on the client
+//! runtime.
+
+use super::health::Poller;
+use super::rules::{self, RoleChange, Targets};
+use crate::config::ROLE_MANAGEMENT_PERIOD_MS;
+use crate::db::Leadership;
+use crate::node::membership::Membership;
+use crate::node::raft_thread::orders::{OrderError, Orders};
+use crate::node::replica::OrderKind;
+use crate::raft::{MembershipChange, Refusal, ServerId};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI32, Ordering};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Settings of role management, which the application can change at any time.
+pub struct RoleSettings {
+    enabled: watch::Sender<bool>,
+    target_voters: AtomicI32,
+    target_standbys: AtomicI32,
+}
+
+impl Default for RoleSettings {
+    fn default() -> RoleSettings {
+        RoleSettings {
+            enabled: watch::Sender::new(false),
+            target_voters: AtomicI32::new(3),
+            target_standbys: AtomicI32::new(0),
+        }
+    }
+}
+
+impl RoleSettings {
+    /// Enables role management until [`RoleSettings::disable`].
+    pub fn enable(&self) {
+        self.enabled.send_replace(true);
+    }
+
+    /// Disables role management, because this server is about to stop. Returns whether it was enabled.
+    pub fn disable(&self) -> bool {
+        self.enabled.send_replace(false)
+    }
+
+    /// Sets the number of voters to aim at.
+    pub fn set_target_voters(&self, count: i32) {
+        self.target_voters.store(count, Ordering::Relaxed);
+    }
+
+    /// Sets the number of stand-bys to aim at.
+    pub fn set_target_standbys(&self, count: i32) {
+        self.target_standbys.store(count, Ordering::Relaxed);
+    }
+
+    /// Returns the targets. Negative numbers count as zero.
+    fn targets(&self) -> Targets {
+        let count = |target: &AtomicI32| usize::try_from(target.load(Ordering::Relaxed)).unwrap_or(0);
+        Targets { voters: count(&self.target_voters), standbys: count(&self.target_standbys) }
+    }
+}
+
+/// Task that assigns roles.
+pub struct RoleManagement {
+    /// Id of this server.
+    pub id: ServerId,
+    /// Settings of the application.
+    pub settings: Arc<RoleSettings>,
+    /// Leadership of this server.
+    pub leadership: Arc<Leadership>,
+    /// Configuration and leader of the cluster.
+    pub membership: Arc<Membership>,
+    /// Orders to the Raft thread.
+    pub orders: Orders,
+    /// Health checks of the other servers.
+    pub poller: Arc<Poller>,
+}
+
+impl RoleManagement {
+    /// Assigns roles whenever this server is the leader and role management is enabled. Runs until the node
+    /// stops.
+    pub async fn run(self) {
+        let mut enabled = self.settings.enabled.subscribe();
+        // `self` owns the sender, so waiting cannot fail.
+        while enabled.wait_for(|enabled| *enabled).await.is_ok() {
+            tokio::select! {
+                biased;
+                _ = enabled.wait_for(|enabled| !*enabled) => {}
+                () = self.keep_roles() => {}
+            }
+        }
+    }
+
+    async fn keep_roles(&self) {
+        loop {
+            tokio::time::sleep(Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS)).await;
+            if self.leadership.is_leading() {
+                self.adjust().await;
+            }
+        }
+    }
+
+    /// Makes the necessary changes, one after the other. Each follows a new health check, because a successor
+    /// may need minutes to catch up. Stops if others change the configuration during a check.
+    async fn adjust(&self) {
+        // Servers that answer, but could not catch up with the log.
+        let mut unfit = Vec::new();
+        for _ in 0..self.membership.servers().len() {
+            let mut members = match self.poller.poll(&self.membership.servers()).await {
+                Ok(members) => members,
+                Err(error) => return tracing::warn!(%error, "role management cannot check the servers"),
+            };
+            let now = self.membership.servers();
+            let unchanged = now.iter().map(|s| (s.id, s.role)).eq(members.iter().map(|m| (m.id, m.role)));
+            members.retain(|member| !unfit.contains(&member.id));
+            let change = rules::next_change(&members, self.settings.targets(), self.id);
+            let Some(RoleChange { id, role }) = change.filter(|_| unchanged) else { return };
+            let kind = OrderKind::Change(MembershipChange::Assign { id, role });
+            match self.orders.execute(kind).await {
+                Ok(()) => tracing::info!(%id, role = role.name(), "role changed by role management"),
+                Err(OrderError::Refused(refusal)) => {
+                    tracing::info!(%id, role = role.name(), %refusal, "role not changed");
+                    if refusal != Refusal::NoConnection {
+                        return;
+                    }
+                    unfit.push(id);
+                }
+                Err(OrderError::Stopping) => return,
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::testing::{Cluster, pass, set_leader};
+    use crate::raft::Role::{Spare, Voter};
+
+    /// Starts role management on server 1.
+    fn manage(cluster: &Arc<Cluster>) -> Arc<RoleSettings> {
+        let settings = Arc::<RoleSettings>::default();
+        let poller = Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default()));
+        let shared = &cluster.gateway;
+        let management = RoleManagement {
+            id: ServerId(1),
+            settings: settings.clone(),
+            leadership: shared.resources.leadership.clone(),
+            membership: shared.membership.clone(),
+            orders: shared.orders.clone(),
+            poller,
+        };
+        tokio::spawn(management.run());
+        settings
+    }
+
+    /// Lets the time of several health checks pass.
+    async fn pass_rounds() {
+        for _ in 0..3 {
+            pass(Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS)).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_successor_that_cannot_catch_up_does_not_keep_others_from_their_roles() {
+        // Server 4 cannot be promoted, and server 3 is offline.
+        let cluster = Cluster::new(&[Voter, Voter, Voter, Spare, Spare], 1, 3, 4);
+        manage(&cluster).enable();
+        assert_eq!(cluster.next_step().await, "server 5: voter");
+        assert_eq!(cluster.next_step().await, "server 3: spare");
+    }
+
+    #[tokio::test]
+    async fn the_servers_are_checked_again_after_each_change() {
+        // While server 4 takes the place of server 3, this one returns, and server 2 fails.
+        let cluster = Cluster::new(&[Voter, Voter, Voter, Spare], 1, 3, 0);
+        cluster.fail_with_next_change(2);
+        manage(&cluster).enable();
+        assert_eq!(cluster.next_step().await, "server 4: voter");
+        assert_eq!(cluster.next_step().await, "server 2: spare");
+    }
+
+    #[tokio::test]
+    async fn only_the_leader_assigns_roles_and_only_while_this_is_enabled() {
+        let cluster = Cluster::new(&[Voter, Spare, Spare, Spare, Spare], 3, 2, 0);
+        let settings = manage(&cluster);
+        settings.set_target_voters(1);
+        settings.set_target_standbys(1);
+        settings.enable();
+        pass_rounds().await;
+        settings.disable();
+        set_leader(&cluster.gateway, 1);
+        pass_rounds().await;
+        settings.set_target_voters(3);
+        settings.set_target_standbys(0);
+        settings.enable();
+        pass_rounds().await;
+        // Server 2 is offline. An earlier round would have made server 3 a stand-by.
+        assert_eq!(cluster.next_step().await, "server 3: voter");
+        assert_eq!(cluster.next_step().await, "server 4: voter");
+    }
+}

@@ -1,0 +1,226 @@
+//! Busy polling: decides whether a session polls its socket for the next request, or sleeps until it arrives.
+//!
+//! Waking a sleeping processor takes about 50 us, especially on virtual machines. This is as long as the rest
+//! of a point read. While a single client sends one request after the other, polling makes a read faster by a
+//! third or more on an idle machine. On a busy machine it only takes processor time from the client. So a
+//! session tries polling from time to time, and continues as long as the median time between requests is
+//! shorter by at least a tenth.
+//!
+//! ```text
+//!               one active client, short median, and the pause has ended
+//!   sleeping ───────────────────────────────────────────────────────────▶ polling
+//!      ▲                not clearly faster, or other clients are active      │
+//!      └─────────────────────────────────────────────────────────────────────┘
+//! ```
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Instant;
+
+/// Longest median time between requests for which polling is tried, in microseconds. With longer times there
+/// is too little to gain.
+const POLLED_MEDIAN_MAX_US: u64 = 400;
+/// Number of measuring windows after which polling is compared with sleeping again.
+const POLLING_WINDOWS: u32 = 64;
+/// Number of windows without polling before the first trial.
+const POLLING_PAUSE_WINDOWS_MIN: u32 = 4;
+/// Largest number of windows without polling, reached after trials that failed.
+const POLLING_PAUSE_WINDOWS_MAX: u32 = 1024;
+
+/// Number of requests in a measuring window.
+const WINDOW: usize = 32;
+
+/// Number of requests that all sessions of a node have served. Each session adds whole windows.
+#[derive(Debug, Clone, Default)]
+pub struct RequestCounter(Arc<AtomicU64>);
+
+/// Measurements of one session, and the decision based on them.
+#[derive(Debug)]
+pub struct BusyPolling {
+    served: RequestCounter,
+    /// Number of requests that other sessions had served at the start of the window.
+    served_by_others: u64,
+    /// Number of requests that this session has served.
+    served_here: u64,
+    is_active: bool,
+    /// Whether no other session has completed a window during the last window of this session.
+    is_alone: bool,
+    last_request: Option<Instant>,
+    /// Times between the requests of the current window, in microseconds.
+    times_us: Vec<u32>,
+    /// Median time between requests in the last window without polling, in microseconds. The median ignores
+    /// single writes among reads.
+    sleeping_us: u64,
+    /// Number of windows until the next trial, or, while polling, until the next comparison with sleeping.
+    windows_left: u32,
+    /// Number of windows without polling after a trial that fails. Doubles with each of them.
+    pause_windows: u32,
+}
+
+impl BusyPolling {
+    /// Creates the state of a new session, which sleeps at first.
+    pub fn new(served: RequestCounter) -> BusyPolling {
+        BusyPolling {
+            served,
+            served_by_others: 0,
+            served_here: 0,
+            is_active: false,
+            is_alone: false,
+            last_request: None,
+            times_us: Vec::new(),
+            sleeping_us: 0,
+            windows_left: POLLING_PAUSE_WINDOWS_MIN,
+            pause_windows: POLLING_PAUSE_WINDOWS_MIN,
+        }
+    }
+
+    /// Whether the session should poll for the next request instead of sleeping.
+    pub fn is_active(&self) -> bool {
+        self.is_active
+    }
+
+    /// Whether no other client was active recently.
+    pub fn is_alone(&self) -> bool {
+        self.is_alone
+    }
+
+    /// Records the arrival of a request. Must be called for each of them.
+    pub fn note_request(&mut self, now: Instant) {
+        let Some(last) = self.last_request.replace(now) else { return };
+        self.times_us.push(u32::try_from(now.duration_since(last).as_micros()).unwrap_or(u32::MAX));
+        if self.times_us.len() == WINDOW {
+            let (_, median_us, _) = self.times_us.select_nth_unstable(WINDOW / 2);
+            let median_us = u64::from(*median_us);
+            self.times_us.clear();
+            self.is_alone = self.ends_alone();
+            self.end_window(median_us);
+        }
+    }
+
+    /// Ends the window in the counter. Returns whether no other session has completed a window meanwhile.
+    fn ends_alone(&mut self) -> bool {
+        let own = WINDOW as u64;
+        self.served_here += own;
+        let by_others = self.served.0.fetch_add(own, Ordering::Relaxed) + own - self.served_here;
+        by_others == std::mem::replace(&mut self.served_by_others, by_others)
+    }
+
+    fn end_window(&mut self, median_us: u64) {
+        self.windows_left = self.windows_left.saturating_sub(1);
+        if !self.is_active {
+            self.sleeping_us = median_us;
+            if self.windows_left == 0 && self.is_alone && median_us <= POLLED_MEDIAN_MAX_US {
+                self.is_active = true;
+                self.windows_left = POLLING_WINDOWS;
+            }
+        } else if self.is_alone && median_us * 10 < self.sleeping_us * 9 {
+            self.pause_windows = POLLING_PAUSE_WINDOWS_MIN;
+            if self.windows_left == 0 {
+                // The next window shows whether polling is still faster.
+                self.sleep_for(1);
+            }
+        } else {
+            self.sleep_for(self.pause_windows);
+            self.pause_windows = (self.pause_windows * 2).min(POLLING_PAUSE_WINDOWS_MAX);
+        }
+    }
+
+    fn sleep_for(&mut self, windows: u32) {
+        self.is_active = false;
+        self.windows_left = windows;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    /// Simulated client, and the time between its requests on this machine.
+    struct Machine {
+        now: Instant,
+        sleeping_us: u64,
+        polling_us: u64,
+    }
+
+    impl Machine {
+        /// Sends requests. Returns for how many of them the session has polled.
+        fn run(&mut self, polling: &mut BusyPolling, requests: u32) -> u32 {
+            let mut polled = 0;
+            for _ in 0..requests {
+                let us = if polling.is_active() { self.polling_us } else { self.sleeping_us };
+                polled += u32::from(polling.is_active());
+                self.now += Duration::from_micros(us);
+                polling.note_request(self.now);
+            }
+            polled
+        }
+    }
+
+    fn machine(sleeping_us: u64, polling_us: u64) -> Machine {
+        Machine { now: Instant::now(), sleeping_us, polling_us }
+    }
+
+    #[test]
+    fn a_session_polls_for_a_single_active_client_if_that_is_faster() {
+        let mut polling = BusyPolling::new(RequestCounter::default());
+        let polled = machine(140, 80).run(&mut polling, 10_000);
+        assert!(polled > 9_000, "{polled} of 10,000");
+    }
+
+    #[test]
+    fn polling_is_seldom_tried_if_it_is_not_faster() {
+        for (sleeping_us, polling_us) in [(45, 130), (140, 135)] {
+            let mut polling = BusyPolling::new(RequestCounter::default());
+            let polled = machine(sleeping_us, polling_us).run(&mut polling, 100_000);
+            assert!((1..1_000).contains(&polled), "{polled} of 100,000");
+        }
+    }
+
+    #[test]
+    fn a_session_never_polls_for_a_slow_client() {
+        let mut polling = BusyPolling::new(RequestCounter::default());
+        assert_eq!(machine(POLLED_MEDIAN_MAX_US + 1, 1).run(&mut polling, 10_000), 0);
+    }
+
+    #[test]
+    fn single_writes_among_reads_do_not_end_polling() {
+        let mut polling = BusyPolling::new(RequestCounter::default());
+        let (mut reads, mut writes) = (machine(140, 80), machine(900, 840));
+        let mut polled = 0;
+        for _ in 0..1_000 {
+            polled += reads.run(&mut polling, 9);
+            writes.now = reads.now;
+            writes.run(&mut polling, 1);
+            reads.now = writes.now;
+        }
+        assert!(polled > 8_000, "{polled} of 9,000");
+    }
+
+    #[test]
+    fn polling_ends_within_two_windows_after_the_machine_becomes_busy() {
+        let mut polling = BusyPolling::new(RequestCounter::default());
+        let mut machine = machine(140, 80);
+        machine.run(&mut polling, 1_000);
+        while !polling.is_active() {
+            machine.run(&mut polling, 1);
+        }
+        machine.polling_us = 150;
+        machine.run(&mut polling, 2 * WINDOW as u32);
+        assert!(!polling.is_active());
+    }
+
+    #[test]
+    fn no_session_polls_while_another_one_is_active() {
+        let served = RequestCounter::default();
+        let (mut one, mut other) = (BusyPolling::new(served.clone()), BusyPolling::new(served));
+        let (mut its, mut others) = (machine(140, 80), machine(140, 80));
+        its.run(&mut one, 1_000);
+        let mut polled = 0;
+        for _ in 0..1_000 {
+            polled += its.run(&mut one, WINDOW as u32) + others.run(&mut other, WINDOW as u32);
+        }
+        // Both sessions must complete a window before they notice each other.
+        assert!(polled <= 4 * WINDOW as u32, "{polled} of 64,000");
+    }
+}

@@ -1,0 +1,185 @@
+//! Request CHANGES, by which a client follows the committed transactions of a database. Every node answers
+//! it.
+//!
+//! The client asks again after each response, so the session remembers nothing, and a client that reads
+//! slowly delays only itself.
+
+use super::{Closed, Failure, Session, sleep_until};
+use crate::config::{
+    APPEND_BYTES_MAX, CHANGES_WAIT_MAX_MS, LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, PAGE_SIZE,
+};
+use crate::db::{Command, Frames, clock_ms, decode_command};
+use crate::node::session::log_reader::{CommittedEntries, Found, LogReader};
+use crate::raft::{EntryKind, Time};
+use crate::wire::changes::{Position, change_head, changes_head};
+use crate::wire::failure;
+use crate::wire::response::{self, ExecResult};
+use bytes::Bytes;
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
+
+/// Pause before a session looks for changes again, in milliseconds. Without it, every transaction of a busy
+/// database would wake the session, and be a response of its own.
+const CHANGES_PAUSE_MS: u64 = 5;
+
+/// Transaction that has changed the database.
+struct Transaction {
+    position: Position,
+    time: SystemTime,
+    frames: Frames,
+}
+
+impl Session {
+    /// Answers with a copy of a database behind its position. A client that may not read with SQL has no
+    /// other way to get the newest state than to ask for it here.
+    pub(super) async fn copy(
+        &mut self,
+        name: &Bytes,
+        is_newest: bool,
+    ) -> Result<Result<(), Failure>, Closed> {
+        if is_newest {
+            let resources = &self.gateway.resources;
+            if !resources.leadership.has_lease()
+                && let Err(refused) = resources.confirm_read().await
+            {
+                return Ok(Err(refused.into()));
+            }
+            if resources.registry.get(name).is_some_and(|found| found.vfs.is_new() || found.vfs.is_deleted())
+            {
+                return Ok(Err(failure::NO_SUCH_DATABASE.into()));
+            }
+        }
+        self.dump(name, true).await
+    }
+
+    /// Answers the request DIGEST.
+    pub(super) fn past_digest(&mut self, index: u64, database: &Bytes) {
+        let database = self.gateway.resources.registry.get(database);
+        let digest = database.and_then(|database| database.vfs.past_digest(index));
+        let (last_insert_id, rows_affected) = digest.map_or((0, 0), |digest| (digest.cast_signed(), 1));
+        response::result(&mut self.out, ExecResult { last_insert_id, rows_affected });
+    }
+
+    /// Answers with the transactions behind a position. If there are none, waits for the first one.
+    pub(super) async fn changes(
+        &mut self,
+        after: Position,
+        wait_ms: u64,
+        database: &Bytes,
+    ) -> Result<Result<(), Failure>, Closed> {
+        let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
+        let log = self.gateway.log.clone();
+        let (mut position, mut news) = (after, log.subscribe());
+        loop {
+            let Some(permit) = log.permit().await else { return Ok(Err(failure::SHUTTING_DOWN.into())) };
+            let mut is_waiting = false;
+            match log.entries(position).await {
+                Some(Found::Entries(found)) => {
+                    let changes = transactions(&found, database)?;
+                    position = found.iter().next_back().map_or(position, |(last, ..)| last);
+                    drop(found);
+                    if !changes.is_empty() {
+                        let pages: usize = changes.iter().map(|change| change.frames.pages.len()).sum();
+                        return tokio::select! {
+                            sent = self.send_changes(position, changes) => sent,
+                            () = overdue(&log, pages * PAGE_SIZE) => Err(Closed),
+                        };
+                    }
+                }
+                Some(Found::NothingNew) => is_waiting = true,
+                Some(Found::PositionUnknown) => return Ok(Err(failure::POSITION_UNKNOWN.into())),
+                // The client continues with another server.
+                Some(Found::Unreadable) => return Err(Closed),
+                None => return Ok(Err(failure::SHUTTING_DOWN.into())),
+            }
+            drop(permit);
+            while is_waiting && Instant::now() < deadline {
+                tokio::select! {
+                    Ok(()) = news.changed() => is_waiting = false,
+                    // Locks of this session must not prevent the node from following the new leader.
+                    Ok(()) = self.period.changed() => self.connection = None,
+                    () = sleep_until(Some(deadline)) => {}
+                }
+            }
+            if Instant::now() >= deadline {
+                return self.send_changes(position, Vec::new()).await;
+            }
+            tokio::time::sleep(Duration::from_millis(CHANGES_PAUSE_MS)).await;
+        }
+    }
+
+    /// Appends the response to the buffer. Sends a large one in pieces, which the client must accept
+    /// promptly, because its pages stay in memory meanwhile.
+    async fn send_changes(
+        &mut self,
+        position: Position,
+        changes: Vec<Transaction>,
+    ) -> Result<Result<(), Failure>, Closed> {
+        let counts = changes.iter().map(|change| change.frames.pages.len());
+        if changes_head(&mut self.out, position, counts).is_err() {
+            return Ok(Err(failure::TOO_BIG.into()));
+        }
+        for Transaction { position, time, frames } in changes {
+            change_head(&mut self.out, position, time, frames.pages.iter().map(|(number, _)| *number));
+            for (_, content) in frames.pages {
+                self.out.extend_from_slice(&content);
+                if self.out.len() > APPEND_BYTES_MAX {
+                    self.send_promptly().await?;
+                }
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// Waits until a client has taken too long for a response of `size` bytes, and others need its permit. The
+/// limit is that of large requests.
+async fn overdue(log: &LogReader, size: usize) {
+    tokio::time::sleep(Duration::from_millis(size as u64 * 1000 / LARGE_REQUEST_RATE_MIN)).await;
+    loop {
+        tokio::time::sleep(Duration::from_millis(LARGE_REQUEST_GRACE_MS)).await;
+        if log.is_crowded() {
+            return;
+        }
+    }
+}
+
+/// Returns the transactions of a database.
+fn transactions(entries: &CommittedEntries, database: &Bytes) -> Result<Vec<Transaction>, Closed> {
+    let (now, now_ms) = (SystemTime::now(), clock_ms());
+    let mut found = Vec::new();
+    for (position, Time(applied_ms), entry) in entries.iter() {
+        if entry.kind != EntryKind::Command {
+            continue;
+        }
+        let command = decode_command(entry.payload.clone()).map_err(|error| {
+            tracing::error!(index = position.index, %error, "the log has a command that cannot be read");
+            Closed
+        })?;
+        if let Command::Frames(frames) = command
+            && frames.database == *database
+        {
+            let age = Duration::from_millis(now_ms.saturating_sub(applied_ms));
+            found.push(Transaction { position, time: now.checked_sub(age).unwrap_or(now), frames });
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::LOG_READERS_MAX;
+    use tokio::time::timeout;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_client_keeps_its_permit_only_while_others_can_get_one() {
+        let ((log, _source), minute) = (LogReader::new(), Duration::from_secs(60));
+        let mut permits = Vec::new();
+        for _ in 0..LOG_READERS_MAX {
+            assert!(timeout(minute, overdue(&log, 1 << 20)).await.is_err());
+            permits.push(log.permit().await);
+        }
+        assert!(timeout(minute, overdue(&log, 1 << 20)).await.is_ok());
+    }
+}

@@ -1,0 +1,642 @@
+//! Socket of a client, with its input buffer. The session uses it to read requests and send responses. During
+//! a long statement, SQLite's progress handler also checks whether the client still waits.
+//!
+//! When a client sends an end of file, it may still read: after `shutdown(SHUT_WR)` it waits for responses,
+//! but after `close` it does not. Over TCP, the two cannot be distinguished until something is sent to the
+//! client. So all its requests are executed and answered, as in C, with two limits that C does not have. From
+//! then on, each response or part of one may take at most [`HALF_CLOSED_PATIENCE_MS`]. And a long statement
+//! is interrupted as soon as the socket is known to be closed in both directions.
+
+use crate::config::{
+    ANSWER_MEMORY_MAX, CLIENT_DEAD_AFTER_MS, HALF_CLOSED_PATIENCE_MS, LARGE_ALLOCATION,
+    LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, LARGE_REQUEST_WAIT_MS, LARGE_REQUESTS_SIZE_MAX,
+};
+use crate::db::{Verdict, WatchedClient};
+use crate::memory_budget::{Charge, MemoryBudget};
+use crate::net::client_socket::ClientSocket;
+use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
+use crate::net::stream::{Detached, Stream};
+use crate::wire::access::Access;
+use crate::wire::frame::{Header, TooLarge};
+use crate::wire::handshake;
+use bytes::{Buf, Bytes, BytesMut};
+use parking_lot::Mutex;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+/// Time for which a session polls its socket before it sleeps, in microseconds. A client that polls too has
+/// sent its next request by then, even on a slow machine.
+const BUSY_POLLING_US: u64 = 100;
+/// Size above which a response must be read without long pauses, in bytes. It is more than a session collects
+/// from ordinary rows, so the client is in the middle of a large value.
+const PATIENT_ANSWER_SIZE_MAX: usize = 2 * crate::config::HELD_ROWS_SIZE_MAX;
+/// Number of bytes for which a client has [`CLIENT_DEAD_AFTER_MS`] while it reads such a response or sends a
+/// large request. Even a slow line needs less than two seconds. For a response, the time is longer if the
+/// kernel has a large buffer.
+const SLOW_PIECE_SIZE: usize = 256 << 10;
+
+/// End of a connection, because the client disconnected, the socket failed, or the input was malformed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Closed;
+
+/// Memory for the large requests of all clients of a node.
+#[derive(Clone)]
+pub struct RequestMemory {
+    /// Free memory, in units of [`LARGE_ALLOCATION`].
+    free: Arc<Semaphore>,
+    /// Number of clients that wait for memory.
+    waiting: Arc<AtomicUsize>,
+    budget: Arc<MemoryBudget>,
+}
+
+/// Memory for one large request.
+struct Reserved {
+    _units: OwnedSemaphorePermit,
+    charge: Option<Charge>,
+    waiting: Arc<AtomicUsize>,
+    /// Time by which the request must be complete if others wait.
+    due: Instant,
+}
+
+impl Reserved {
+    /// Whether the request arrives so slowly that clients which wait for its memory have priority.
+    fn is_overdue(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0 && Instant::now() >= self.due
+    }
+}
+
+/// Counts a client as waiting until it is dropped.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl Waiting<'_> {
+    fn new(count: &AtomicUsize) -> Waiting<'_> {
+        count.fetch_add(1, Ordering::Relaxed);
+        Waiting(count)
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl RequestMemory {
+    /// Creates the memory of a node with this budget.
+    pub fn new(budget: Arc<MemoryBudget>) -> RequestMemory {
+        let free = Semaphore::new(LARGE_REQUESTS_SIZE_MAX as usize / LARGE_ALLOCATION);
+        RequestMemory { free: Arc::new(free), waiting: Arc::default(), budget }
+    }
+
+    /// Waits until there is memory for a request of `size` bytes, at most for [`LARGE_REQUEST_WAIT_MS`].
+    async fn reserve(&self, size: usize) -> Result<Reserved, Closed> {
+        let units = size.div_ceil(LARGE_ALLOCATION) as u32;
+        let waiting = Waiting::new(&self.waiting);
+        let reserving = self.free.clone().acquire_many_owned(units);
+        let reserved = tokio::time::timeout(Duration::from_millis(LARGE_REQUEST_WAIT_MS), reserving).await;
+        drop(waiting);
+        let Ok(Ok(units)) = reserved else {
+            tracing::debug!(size, "connection closed: other requests take all memory for large ones");
+            return Err(Closed);
+        };
+        let arrival_ms = LARGE_REQUEST_GRACE_MS + size as u64 * 1000 / LARGE_REQUEST_RATE_MIN;
+        let due = Instant::now() + Duration::from_millis(arrival_ms);
+        Ok(Reserved { _units: units, charge: None, waiting: self.waiting.clone(), due })
+    }
+}
+
+/// Connection of a client.
+pub struct Client {
+    /// Address of the client; empty for a Unix socket.
+    pub address: String,
+    /// Rights of the client.
+    pub access: Access,
+    memory: RequestMemory,
+    socket: ClientSocket,
+    input: Mutex<Input>,
+    /// Whether the connection fails if the client reads nothing for [`crate::config::CLIENT_DEAD_AFTER_MS`].
+    urgent: AtomicBool,
+    /// Number of pieces of responses that the client has accepted.
+    pieces_sent: AtomicU64,
+}
+
+#[derive(Default)]
+struct Input {
+    buffer: ReadBuffer,
+    /// INTERRUPT that was the next request in the buffer. It is taken out as soon as it is complete. The
+    /// beginning of one must not end a query, because the session would have to wait for the rest.
+    interrupt: Option<Frame>,
+    /// Time at which the session began to wait for the rest of the next request, or at which a further
+    /// [`SLOW_PIECE_SIZE`] of it had arrived, and the size of the buffer at that time.
+    last_piece: Option<(Instant, usize)>,
+    /// Memory for the next request, if it is large.
+    reserved: Option<Reserved>,
+    /// Memory for the request that is being served, if it is large.
+    in_use: Option<Reserved>,
+    /// Time of the end of the input, or of the last response after it. `None` while the client can send more.
+    ended: Option<Instant>,
+}
+
+impl Input {
+    /// Records the result of a read. Returns `false` if no further read is useful, because the input has
+    /// ended or the buffer is full.
+    fn note(&mut self, read: io::Result<ReadOutcome>) -> bool {
+        match read {
+            Ok(ReadOutcome::Bytes) => true,
+            Ok(ReadOutcome::Full) => false,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => true,
+            Ok(ReadOutcome::Eof | ReadOutcome::EofInFrame) | Err(_) => {
+                self.ended.get_or_insert_with(Instant::now);
+                false
+            }
+        }
+    }
+
+    /// Restarts the time limit for a client that sends no more, after it has received a part of a response.
+    fn note_progress(&mut self) {
+        if let Some(since) = &mut self.ended {
+            *since = Instant::now();
+        }
+    }
+
+    /// Returns the time limit for a client that sends no more.
+    fn deadline(&self) -> Option<Instant> {
+        self.ended.map(|since| since + Duration::from_millis(HALF_CLOSED_PATIENCE_MS))
+    }
+
+    /// Whether the next request is a complete INTERRUPT.
+    fn interrupted(&mut self) -> bool {
+        if self.interrupt.is_none() && self.buffer.peek_header().is_some_and(Header::is_interrupt) {
+            // If the frame is too large, the buffer returns the same error for the next request.
+            self.interrupt = self.buffer.next_frame().unwrap_or_default();
+        }
+        self.interrupt.is_some()
+    }
+
+    fn next_frame(&mut self) -> Result<Option<Frame>, TooLarge> {
+        let frame = match self.interrupt.take() {
+            Some(interrupt) => Some(interrupt),
+            None => self.buffer.next_frame()?,
+        };
+        if frame.is_some() {
+            self.last_piece = None;
+            self.in_use = self.reserved.take();
+        }
+        Ok(frame)
+    }
+
+    /// Returns what the next request needs first.
+    fn missing(&mut self) -> Missing {
+        let Some(header) = self.buffer.peek_header() else { return Missing::Header };
+        if let Ok(size) = header.request_size()
+            && size > LARGE_ALLOCATION
+            && self.reserved.is_none()
+        {
+            return Missing::Memory { size };
+        }
+        let size = self.buffer.size();
+        let (since, size_then) = self.last_piece.get_or_insert_with(|| (Instant::now(), size));
+        if size >= *size_then + SLOW_PIECE_SIZE {
+            (*since, *size_then) = (Instant::now(), size);
+        }
+        Missing::Rest { end: *since + Duration::from_millis(CLIENT_DEAD_AFTER_MS) }
+    }
+
+    /// Whether other clients get the memory of the incomplete request.
+    fn is_overdue(&self) -> bool {
+        self.reserved.as_ref().is_some_and(Reserved::is_overdue)
+    }
+}
+
+/// Thing that the next request needs before it is complete.
+enum Missing {
+    /// Its header. A client may be silent for ever before it.
+    Header,
+    /// Memory, because it is large. It is not read before.
+    Memory { size: usize },
+    /// Further bytes, of which each [`SLOW_PIECE_SIZE`] may take [`CLIENT_DEAD_AFTER_MS`].
+    Rest { end: Instant },
+}
+
+impl Client {
+    /// Creates the client of an accepted connection, with all rights.
+    pub fn new(stream: Stream, memory: RequestMemory) -> Client {
+        let address = stream.peer_address();
+        let (socket, input) = (ClientSocket::new(stream), Mutex::default());
+        let (urgent, pieces_sent) = (AtomicBool::new(false), AtomicU64::new(0));
+        Client { address, access: Access::Admin, memory, socket, input, urgent, pieces_sent }
+    }
+
+    /// Limits the rights of the client.
+    pub fn with_access(self, access: Access) -> Client {
+        Client { access, ..self }
+    }
+
+    /// Reads the first word of the connection, which contains the protocol version.
+    pub async fn read_protocol(&self) -> Result<[u8; handshake::SIZE], Closed> {
+        loop {
+            if let Some(word) = self.input.lock().buffer.next_version() {
+                return Ok(word);
+            }
+            self.receive().await?;
+        }
+    }
+
+    /// Reads the next request. May be cancelled. A client may be silent before a request for ever, but not
+    /// within one: the first part would stay in memory, and a transaction open. A large request is not read
+    /// before there is memory for it. While others wait for memory, it must arrive at
+    /// [`LARGE_REQUEST_RATE_MIN`]. A request that exceeds the memory budget is returned without its body.
+    pub async fn next_frame(&self) -> Result<(Header, Bytes), Closed> {
+        loop {
+            if let Some(frame) = self.take_frame()? {
+                return Ok(frame);
+            }
+            let missing = self.input.lock().missing();
+            match missing {
+                Missing::Memory { size } => {
+                    let mut reserved = self.memory.reserve(size).await?;
+                    let mut input = self.input.lock();
+                    if !self.memory.budget.charge(&mut reserved.charge, size) {
+                        input.buffer.discard_body();
+                    }
+                    input.reserved = Some(reserved);
+                }
+                Missing::Rest { end } => self.receive_rest(end).await?,
+                Missing::Header => self.receive().await?,
+            }
+        }
+    }
+
+    /// Returns the next request if it has arrived, without waiting.
+    pub fn try_next_frame(&self) -> Result<Option<(Header, Bytes)>, Closed> {
+        if self.has_arrived() { self.take_frame() } else { Ok(None) }
+    }
+
+    /// Reads a further part of an incomplete request. Fails at `end`, or if others wait for its memory.
+    async fn receive_rest(&self, end: Instant) -> Result<(), Closed> {
+        let next_check = Instant::now() + Duration::from_millis(LARGE_REQUEST_GRACE_MS);
+        match tokio::time::timeout_at(end.min(next_check), self.receive()).await {
+            Ok(received) => received?,
+            Err(_) if Instant::now() >= end => return Err(Closed),
+            Err(_) => {}
+        }
+        if self.input.lock().is_overdue() {
+            tracing::debug!("connection closed: others wait for the memory of a slow request");
+            return Err(Closed);
+        }
+        Ok(())
+    }
+
+    fn take_frame(&self) -> Result<Option<(Header, Bytes)>, Closed> {
+        let mut input = self.input.lock();
+        input.in_use = None;
+        let frame = input.next_frame().map_err(|error| {
+            tracing::debug!(%error, "connection closed: request too large");
+            Closed
+        })?;
+        input.note_progress();
+        Ok(frame.map(|frame| (frame.header, frame.body)))
+    }
+
+    /// Polls the socket for a request, for at most [`BUSY_POLLING_US`]. Between two attempts, other threads
+    /// can run, since the client may need the same processor.
+    pub fn poll_for_request(&self) {
+        self.socket.unregister();
+        let begin = Instant::now();
+        while !self.has_arrived() && begin.elapsed() < Duration::from_micros(BUSY_POLLING_US) {
+            std::thread::yield_now();
+        }
+    }
+
+    /// Reads from the socket without waiting. Returns whether data or the end of the input has arrived.
+    fn has_arrived(&self) -> bool {
+        let mut input = self.input.lock();
+        if input.ended.is_some() || input.interrupt.is_some() || input.buffer.peek_header().is_some() {
+            return true;
+        }
+        match input.buffer.try_fill(&self.socket) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => false,
+            read => {
+                input.note(read);
+                true
+            }
+        }
+    }
+
+    async fn receive(&self) -> Result<(), Closed> {
+        if self.input.lock().ended.is_some() {
+            return Err(Closed);
+        }
+        self.readable().await?;
+        let mut input = self.input.lock();
+        let read = input.buffer.try_fill(&self.socket);
+        input.note(read);
+        Ok(())
+    }
+
+    async fn readable(&self) -> Result<(), Closed> {
+        let stream = self.socket.registered().map_err(|_| Closed)?;
+        stream.readable().await.map_err(|_| Closed)
+    }
+
+    /// Waits until the input has ended and the time limit after it is exceeded. Meanwhile, reads further
+    /// requests into the buffer until it is full. Must be polled while a request is executed.
+    pub async fn gone(&self) {
+        loop {
+            let deadline = self.input.lock().deadline();
+            match deadline {
+                Some(end) if end <= Instant::now() => return,
+                Some(end) => tokio::time::sleep_until(end).await,
+                None if self.readable().await.is_err() => return,
+                None => {
+                    if self.read_ahead() && self.input.lock().ended.is_none() {
+                        return std::future::pending().await;
+                    }
+                }
+            }
+        }
+    }
+
+    /// Reads further requests into the buffer without waiting. Returns `true` if the buffer is full or the
+    /// input has ended.
+    fn read_ahead(&self) -> bool {
+        let mut input = self.input.lock();
+        let read = input.buffer.try_fill_ahead(&self.socket);
+        !input.note(read)
+    }
+
+    /// Sets whether the client blocks other writers. If it does, its connection fails when it reads nothing
+    /// for [`CLIENT_DEAD_AFTER_MS`] although data was sent to it. Other clients may stop reading for longer,
+    /// which the kernel cannot distinguish from a failure of their host.
+    pub fn set_urgent(&self, urgent: bool) {
+        if self.urgent.swap(urgent, Ordering::Relaxed) != urgent {
+            // If the socket has failed, its next use returns the error.
+            let _ = self.socket.registered().and_then(|stream| stream.limit_silence_of_client(urgent));
+        }
+    }
+
+    /// Whether the next request is an INTERRUPT.
+    pub fn is_interrupted(&self) -> bool {
+        self.input.lock().interrupted()
+    }
+
+    /// Removes the INTERRUPT that has stopped a query from the input, since both get a single response.
+    pub fn take_interrupt(&self) -> Result<(), Closed> {
+        let mut input = self.input.lock();
+        // Without an INTERRUPT, the query was stopped because the client had disconnected.
+        if input.interrupted() { input.next_frame().map(drop).map_err(|_| Closed) } else { Err(Closed) }
+    }
+
+    /// Returns the socket and the unprocessed input, so that another runtime can continue with them.
+    pub fn hand_over(&self) -> Result<(Detached, BytesMut), Closed> {
+        let stream = self.socket.registered().and_then(|stream| stream.detach()).map_err(|_| Closed)?;
+        Ok((stream, self.input.lock().buffer.take_rest()))
+    }
+
+    /// Waits until the response has made no progress for this time. For ever without a limit.
+    pub async fn stalled(&self, limit: Option<Duration>) {
+        let Some(limit) = limit else { return std::future::pending().await };
+        loop {
+            let before = self.pieces_sent.load(Ordering::Relaxed);
+            tokio::time::sleep(limit).await;
+            if self.pieces_sent.load(Ordering::Relaxed) == before {
+                return;
+            }
+        }
+    }
+
+    /// Returns how long the socket may refuse the next [`SLOW_PIECE_SIZE`] although the client reads. The
+    /// kernel has a buffer of up to some megabytes for a TCP connection, and when it was full, accepts more
+    /// only after a third of it is free.
+    pub fn patience(&self) -> Duration {
+        let pieces = 1 + self.socket.send_buffer_size() / 3 / SLOW_PIECE_SIZE;
+        Duration::from_millis(CLIENT_DEAD_AFTER_MS) * pieces as u32
+    }
+
+    /// Sends as much of a small buffer as possible without waiting, and removes that part. Returns whether
+    /// the buffer is empty then.
+    pub fn try_send(&self, out: &mut BytesMut) -> bool {
+        if out.capacity() > ANSWER_MEMORY_MAX {
+            return false;
+        }
+        let size = self.socket.write_now(out);
+        if size == out.len() {
+            out.clear();
+        } else {
+            out.advance(size);
+        }
+        out.is_empty()
+    }
+
+    /// Sends the content of the buffer and clears it. Frees its memory if it is larger than
+    /// [`ANSWER_MEMORY_MAX`]. The client may pause while it reads. But if the buffer is larger than
+    /// [`PATIENT_ANSWER_SIZE_MAX`], it must accept each [`SLOW_PIECE_SIZE`] within [`Client::patience`].
+    pub async fn send(&self, out: &mut BytesMut) -> Result<(), Closed> {
+        let is_large = out.len() > PATIENT_ANSWER_SIZE_MAX;
+        let mut sent = Ok(());
+        for piece in out.chunks(SLOW_PIECE_SIZE) {
+            let sending = self.socket.write_all(piece);
+            sent = match is_large {
+                false => sending.await.map_err(|_| Closed),
+                true => match tokio::time::timeout(self.patience(), sending).await {
+                    Ok(Ok(())) => Ok(()),
+                    Ok(Err(_)) | Err(_) => Err(Closed),
+                },
+            };
+            if sent.is_err() {
+                break;
+            }
+            self.pieces_sent.fetch_add(1, Ordering::Relaxed);
+            self.input.lock().note_progress();
+        }
+        if out.capacity() > ANSWER_MEMORY_MAX {
+            *out = BytesMut::new();
+        }
+        out.clear();
+        sent
+    }
+}
+
+impl WatchedClient for Client {
+    fn verdict(&self) -> Verdict {
+        self.read_ahead();
+        let mut input = self.input.lock();
+        let is_over = input.deadline().is_some_and(|end| end <= Instant::now());
+        let stop = is_over || input.interrupted() || self.socket.is_closed();
+        if stop { Verdict::Stop } else { Verdict::Waiting }
+    }
+
+    fn has_input(&self) -> bool {
+        // A lock that is taken means that the session reads at this moment.
+        self.input.try_lock().is_none_or(|input| input.buffer.size() > 0) || self.socket.has_input()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::testing::pass;
+    use std::io::{Read, Write};
+    use std::net::Shutdown;
+    use std::os::unix::net::UnixStream as Other;
+
+    const PATIENCE: Duration = Duration::from_millis(HALF_CLOSED_PATIENCE_MS);
+
+    fn pair() -> (Client, Other) {
+        let (own, other) = Other::pair().unwrap();
+        own.set_nonblocking(true).unwrap();
+        (Client::new(Detached::Unix(own).attach().unwrap(), RequestMemory::new(Arc::default())), other)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_closed_its_sending_side_has_some_time_for_each_answer() {
+        let (client, other) = pair();
+        other.shutdown(Shutdown::Write).unwrap();
+        let begin = Instant::now();
+        assert_eq!(client.verdict(), Verdict::Waiting);
+        tokio::time::sleep(PATIENCE / 2).await;
+        assert_eq!(client.verdict(), Verdict::Waiting);
+        client.send(&mut BytesMut::from("an answer")).await.unwrap();
+        client.gone().await;
+        assert_eq!(begin.elapsed(), PATIENCE / 2 + PATIENCE);
+        assert_eq!(client.verdict(), Verdict::Stop);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_was_sent_before_the_end_is_taken_one_by_one() {
+        let (client, mut other) = pair();
+        for kind in [16, 17] {
+            other.write_all(&[1, 0, 0, 0, kind, 0, 0, 0, 9, 9, 9, 9, 9, 9, 9, 9]).unwrap();
+        }
+        drop(other);
+        assert_eq!(client.next_frame().await.unwrap().0.kind, 16);
+        let early = tokio::time::timeout(PATIENCE / 2, client.gone()).await;
+        assert!(early.is_err(), "a request that waits is not given up at once");
+        assert_eq!(client.next_frame().await.unwrap().0.kind, 17);
+        assert_eq!(client.next_frame().await, Err(Closed));
+    }
+
+    #[tokio::test]
+    async fn a_large_request_waits_until_there_is_memory_beside_those_of_other_clients() {
+        let memory = RequestMemory::new(Arc::default());
+        let connect = || {
+            let (own, other) = Other::pair().unwrap();
+            own.set_nonblocking(true).unwrap();
+            (Client::new(Detached::Unix(own).attach().unwrap(), memory.clone()), other)
+        };
+        let header = |size: usize| [&(size as u32 / 8).to_le_bytes()[..], &[16, 0, 0, 0]].concat();
+        let is_served = async |client: &Client| {
+            tokio::time::timeout(Duration::from_millis(100), client.next_frame()).await.is_ok()
+        };
+        let serve = async |client: &Client| client.next_frame().await.unwrap();
+        let (mut first, mut second) = (connect(), connect());
+        for (client, other) in [&mut first, &mut second] {
+            other.write_all(&header(crate::config::REQUEST_SIZE_MAX as usize)).unwrap();
+            assert!(!is_served(client).await, "the request is not complete");
+        }
+        let (third, mut other) = connect();
+        let size = 2 * LARGE_ALLOCATION;
+        let writing = std::thread::spawn(move || {
+            for size in [8, size, size] {
+                other.write_all(&[header(size), vec![0; size]].concat()).unwrap();
+            }
+            other
+        });
+        // A small request needs none of this memory.
+        serve(&third).await;
+        assert!(!is_served(&third).await);
+        drop(first);
+        serve(&third).await;
+        serve(&third).await;
+        let left = memory.free.available_permits();
+        assert!(!is_served(&third).await);
+        assert_eq!(memory.free.available_permits(), left + 2, "an idle client keeps no memory");
+        writing.join().unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_request_keeps_its_memory_only_while_nobody_waits_for_it() {
+        let memory = RequestMemory::new(Arc::default());
+        let begin = Instant::now();
+        let mut slow = Vec::new();
+        for _ in 0..2 {
+            let reserved = memory.reserve(crate::config::REQUEST_SIZE_MAX as usize).await.unwrap();
+            slow.push(reserved);
+        }
+        tokio::time::sleep(Duration::from_secs(3600)).await;
+        assert!(!slow[0].is_overdue(), "nobody waits");
+        let others = memory.clone();
+        let waiting = tokio::spawn(async move { others.reserve(2 * LARGE_ALLOCATION).await.is_ok() });
+        tokio::task::yield_now().await;
+        assert!(slow[0].is_overdue());
+        slow.clear();
+        assert!(waiting.await.unwrap());
+        assert_eq!(memory.waiting.load(Ordering::Relaxed), 0);
+        assert_eq!(begin.elapsed(), Duration::from_secs(3600));
+        // The largest request has enough time even if others wait from the beginning, and they outlast it.
+        let reserved = memory.reserve(crate::config::REQUEST_SIZE_MAX as usize).await.unwrap();
+        let arrival = reserved.due - Instant::now();
+        assert!(arrival < Duration::from_millis(LARGE_REQUEST_WAIT_MS));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_that_sends_slowly_loses_its_connection_to_one_that_waits() {
+        let (client, mut other) = pair();
+        let memory = client.memory.clone();
+        let size = crate::config::REQUEST_SIZE_MAX as usize;
+        other.write_all(&[&(size as u32 / 8).to_le_bytes()[..], &[16, 0, 0, 0]].concat()).unwrap();
+        let slow = tokio::spawn(async move { client.next_frame().await });
+        while memory.free.available_permits() > size / LARGE_ALLOCATION {
+            tokio::task::yield_now().await;
+        }
+        let second = memory.reserve(size).await.unwrap();
+        let feeding = tokio::spawn(async move {
+            other.set_nonblocking(true).unwrap();
+            loop {
+                let _ = other.write(&[0; 64 << 10]);
+                tokio::time::sleep(Duration::from_secs(1)).await;
+            }
+        });
+        assert!(memory.reserve(size).await.is_ok(), "it gets the memory of the slow one");
+        assert_eq!(slow.await.unwrap(), Err(Closed));
+        feeding.abort();
+        drop(second);
+    }
+
+    /// The kernel reports no progress for as long as such a client needs for a third of its buffer.
+    #[tokio::test]
+    async fn a_client_on_a_slow_line_may_take_its_time_for_what_the_kernel_has_buffered() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let mut other = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        let (own, _) = listener.accept().unwrap();
+        own.set_nonblocking(true).unwrap();
+        let client = Client::new(Detached::Tcp(own).attach().unwrap(), RequestMemory::new(Arc::default()));
+        let mut out = BytesMut::zeroed(2 * PATIENT_ANSWER_SIZE_MAX);
+        let size = out.len();
+        let sending = tokio::spawn(async move { client.send(&mut out).await });
+        tokio::time::sleep(Duration::from_millis(200)).await;
+        pass(Duration::from_millis(CLIENT_DEAD_AFTER_MS)).await;
+        let reading = std::thread::spawn(move || other.read_exact(&mut vec![0; size]));
+        assert_eq!(sending.await.unwrap(), Ok(()));
+        reading.join().unwrap().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_long_statement_of_a_closed_connection_stops_at_once() {
+        let (client, other) = pair();
+        assert_eq!(client.verdict(), Verdict::Waiting);
+        drop(other);
+        assert_eq!(client.verdict(), Verdict::Stop);
+        let (client, mut other) = pair();
+        // More than is read ahead, so that the end is not seen by reading.
+        other.set_nonblocking(true).unwrap();
+        while other.write(&[0; 4096]).is_ok() {}
+        assert_eq!(client.verdict(), Verdict::Waiting);
+        drop(other);
+        assert_eq!(client.verdict(), Verdict::Stop);
+    }
+}

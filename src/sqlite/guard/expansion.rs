@@ -1,0 +1,302 @@
+//! Size of statements after SQLite has inserted the definitions that they use: views, common table
+//! expressions, generated columns and triggers. It determines how long the compilation takes.
+//!
+//! Each use of a definition is a copy. Twenty views that each name the one before twice become a million
+//! copies, and SQLite cannot be interrupted while it makes them. So the size is estimated before. The
+//! estimate counts every occurrence of a name, also that of a column, so it can be too high.
+
+use crate::config::LONG_COMPILATION_SIZE;
+use crate::sqlite::tokens::{Token, Tokens, name_hash};
+use crate::sqlite::{Connection, Error, Step, Value};
+use std::collections::{HashMap, HashSet};
+
+/// Number of passes in which the sizes of definitions are added to those that use them. With each pass, the
+/// sizes are correct for one more level, or for all levels if the definitions are in their order.
+const EXPANSION_PASSES: usize = 32;
+
+/// Largest size that is distinguished.
+const SIZE_MAX: usize = 1 << 28;
+
+/// Selects the definitions of a schema. Tables matter only if they have generated columns.
+const SCHEMA: &[u8] = b"SELECT type, tbl_name, sql FROM main.sqlite_schema \
+                        WHERE type IN ('view', 'trigger') OR type = 'table' AND sql LIKE '%AS%(%'";
+
+/// Definitions in the schema of a database that make statements much longer.
+#[derive(Debug, Default)]
+pub struct Definitions {
+    sizes: Sizes,
+}
+
+/// Expanded size in bytes of each definition, by the hash of its name.
+type Sizes = HashMap<u64, usize>;
+
+/// Part of a text: a definition, or everything outside of definitions.
+#[derive(Debug, Default)]
+struct Part {
+    name: u64,
+    len: usize,
+    /// All names in this part.
+    uses: Vec<u64>,
+}
+
+/// Extent of what [`Definitions::parts`] divides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    /// The whole text, which is a definition. That of a trigger contains statements.
+    Definition,
+    /// The first statement, or its beginning if it is long.
+    Statement,
+}
+
+/// Level of parentheses.
+struct Level {
+    /// Number of the part to which it belongs.
+    part: usize,
+    /// First name since the beginning of the level or the last comma. It is the name of the definition that
+    /// may follow.
+    first: Option<u64>,
+}
+
+impl Definitions {
+    /// Reads the definitions of the main database.
+    pub fn read(connection: &Connection) -> Result<Definitions, Error> {
+        let mut definitions = Definitions::default();
+        let (mut views, mut triggers) = (Vec::new(), Vec::new());
+        let Some(mut rows) = connection.prepare(SCHEMA)?.statement else { return Ok(definitions) };
+        let mut run = rows.run();
+        while run.step()? == Step::Row {
+            let (kind, table, sql) = (run.value(0)?, run.value(1)?, run.value(2)?);
+            let (Value::Text(kind), Value::Text(table), Value::Text(sql)) = (kind, table, sql) else {
+                continue;
+            };
+            let mut parts = Definitions::parts(sql, Extent::Definition);
+            let name = name_hash(table);
+            if kind == b"table" {
+                // A statement can use every column.
+                parts[0].uses = parts[1..].iter().map(|column| column.name).collect();
+            }
+            parts[0].name = name;
+            make_local(&mut parts);
+            if kind == b"trigger" { triggers.push(parts) } else { views.append(&mut parts) }
+        }
+        drop(run);
+        expand(&views, &mut definitions.sizes);
+        definitions.add_triggers(&triggers);
+        definitions.sizes.retain(|_, size| *size > LONG_COMPILATION_SIZE / 8);
+        Ok(definitions)
+    }
+
+    /// Adds triggers to the sizes of their tables. They may fire each other in a circle, and SQLite compiles
+    /// each only once. So a table counts in other triggers only with its own ones, or if they take long.
+    fn add_triggers(&mut self, triggers: &[Vec<Part>]) {
+        let mut tables = Sizes::new();
+        for parts in triggers {
+            *tables.entry(parts[0].name).or_default() += self.size_of(parts);
+        }
+        for (name, size) in tables {
+            *self.sizes.entry(name).or_default() += size;
+        }
+        for _ in 0..EXPANSION_PASSES {
+            let mut is_complete = true;
+            for parts in triggers {
+                let (name, size) = (parts[0].name, self.size_of(parts));
+                if size > LONG_COMPILATION_SIZE && self.sizes[&name] <= LONG_COMPILATION_SIZE {
+                    self.sizes.insert(name, size);
+                    is_complete = false;
+                }
+            }
+            if is_complete {
+                return;
+            }
+        }
+    }
+
+    /// Returns the expanded size in bytes of the first statement of `sql`. Of the text itself, only the first
+    /// [`LONG_COMPILATION_SIZE`] count, and for many statements that are shorter the result is 0.
+    pub fn size_with(&self, sql: &[u8]) -> usize {
+        match self.sizes.is_empty() && is_short_without_definitions(sql) {
+            true => 0,
+            false => self.size_of(&Definitions::parts(sql, Extent::Statement)),
+        }
+    }
+
+    fn size_of(&self, parts: &[Part]) -> usize {
+        if parts.len() == 1 {
+            return parts[0].size(&self.sizes);
+        }
+        let mut sizes = self.sizes.clone();
+        expand(&parts[1..], &mut sizes);
+        parts[0].size(&sizes)
+    }
+
+    /// Divides a text into its parts. The first part is outside of all definitions.
+    fn parts(sql: &[u8], extent: Extent) -> Vec<Part> {
+        let mut parts = vec![Part::default()];
+        let mut levels = vec![Level { part: 0, first: None }];
+        let (mut last, mut len, mut tokens) = (Token::Other, 0, Tokens::of(sql));
+        while let Some(token) = tokens.next() {
+            if extent == Extent::Statement {
+                match token {
+                    Token::Semicolon if len == 0 => continue,
+                    _ if token == Token::Semicolon || len > LONG_COMPILATION_SIZE => break,
+                    _ => {}
+                }
+            }
+            let text = tokens.last();
+            let is_inner = levels.len() > 1;
+            let Some(level) = levels.last_mut() else { break };
+            parts[level.part].len += text.len() + 1;
+            len += text.len() + 1;
+            match token {
+                Token::Open => {
+                    let mut part = level.part;
+                    if let (Token::As | Token::Materialized, Some(name)) = (last, level.first) {
+                        part = parts.len();
+                        parts.push(Part { name, ..Part::default() });
+                    }
+                    levels.push(Level { part, first: None });
+                }
+                Token::Close if is_inner => drop(levels.pop()),
+                Token::Comma => level.first = None,
+                _ if text.eq_ignore_ascii_case(b"WITH") => level.first = None,
+                _ if text.eq_ignore_ascii_case(b"RECURSIVE") => level.first = None,
+                _ if text.len() > 1 || !text[0].is_ascii_punctuation() => {
+                    let name = name_hash(text);
+                    level.first.get_or_insert(name);
+                    parts[level.part].uses.push(name);
+                }
+                _ => {}
+            }
+            last = token;
+        }
+        parts
+    }
+}
+
+impl Part {
+    fn size(&self, sizes: &Sizes) -> usize {
+        let used = self.uses.iter().filter(|name| **name != self.name).filter_map(|name| sizes.get(name));
+        used.fold(self.len, |sum, size| (sum + size).min(SIZE_MAX))
+    }
+}
+
+/// Changes the names of the definitions inside of another one, so that they differ from those elsewhere.
+fn make_local(parts: &mut [Part]) {
+    let outer = parts[0].name;
+    let names: HashSet<u64> = parts[1..].iter().map(|part| part.name).collect();
+    for part in parts {
+        for name in part.uses.iter_mut().chain([&mut part.name]).filter(|name| names.contains(name)) {
+            *name = name.rotate_left(1) ^ outer;
+        }
+    }
+}
+
+/// Adds the expanded sizes of definitions, which may use each other in any order.
+fn expand(parts: &[Part], sizes: &mut Sizes) {
+    for pass in 0..=EXPANSION_PASSES {
+        let mut is_complete = true;
+        for part in parts {
+            let (size, known) = (part.size(sizes), sizes.entry(part.name).or_default());
+            if size > *known {
+                // Definitions that still grow in the last pass form a circle or a very long chain.
+                *known = if pass < EXPANSION_PASSES { size } else { SIZE_MAX };
+                is_complete = false;
+            }
+        }
+        if is_complete {
+            return;
+        }
+    }
+}
+
+/// Whether the first statement of a text is short and contains no definitions. Looks only for what rules this
+/// out, so it may return false for such a statement, too.
+fn is_short_without_definitions(sql: &[u8]) -> bool {
+    let (mut before, mut may_hide_end) = (b';', false);
+    for byte in sql.iter().take(LONG_COMPILATION_SIZE) {
+        match byte {
+            b';' | b' ' | b'\t' | b'\n' | b'\r' if before == b';' => continue,
+            b';' => return !may_hide_end,
+            b'\'' | b'"' | b'`' | b'[' | b'-' | b'/' => may_hide_end = true,
+            // The word WITH.
+            b'i' | b'I' if matches!(before, b'w' | b'W') => return false,
+            _ => {}
+        }
+        before = *byte;
+    }
+    sql.len() <= LONG_COMPILATION_SIZE
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Statements that each refer to the one before twice.
+    fn doubling(count: usize, first: &str, next: impl Fn(usize) -> String) -> Vec<String> {
+        std::iter::once(first.to_owned()).chain((1..count).map(next)).collect()
+    }
+
+    fn is_long(definitions: &Definitions, sql: &str) -> bool {
+        definitions.size_with(sql.as_bytes()) > LONG_COMPILATION_SIZE
+    }
+
+    fn takes_long(schema: &[String], sql: &str) -> bool {
+        let (_directory, connection) = crate::sqlite::tests::connection();
+        schema.iter().for_each(|sql| connection.execute(sql.as_bytes()).unwrap());
+        is_long(&Definitions::read(&connection).unwrap(), sql)
+    }
+
+    fn views(count: usize) -> Vec<String> {
+        doubling(count, "CREATE VIEW v0 AS SELECT 1 AS x", |i| {
+            format!("CREATE VIEW v{i} AS SELECT x FROM v{0} WHERE x IN (SELECT x FROM [V{0}])", i - 1)
+        })
+    }
+
+    #[test]
+    fn statements_that_double_again_and_again_take_long_whatever_doubles() {
+        for sql in ["SELECT * FROM v11", "select 1 from \"V11\"", "SELECT 1 WHERE 0 IN 'v11'"] {
+            assert!(takes_long(&views(12), sql), "{sql}");
+        }
+        assert!(!takes_long(&views(12), "SELECT * FROM v2") && !takes_long(&views(4), "SELECT * FROM v3"));
+
+        let parts = doubling(12, "WITH a0 AS (SELECT 1 AS x)", |i| {
+            format!("a{i}(x) AS NOT MATERIALIZED (SELECT x FROM a{0} WHERE x IN (SELECT x FROM a{0}))", i - 1)
+        });
+        assert!(takes_long(&[], &format!("{} SELECT x FROM a11", parts.join(", "))));
+        assert!(!takes_long(&[], &format!("{} SELECT x FROM a3", parts[..4].join(", "))));
+
+        let columns = doubling(20, "CREATE TABLE t(c0", |i| format!("c{i} INT AS (c{0} + c{0})", i - 1));
+        let trigger = "CREATE TRIGGER g AFTER INSERT ON t BEGIN SELECT 1; END".to_owned();
+        assert!(takes_long(&[columns.join(", ") + ")", trigger], "SELECT c19 FROM t"));
+        assert!(!takes_long(&[columns[..4].join(", ") + ")"], "SELECT c3 FROM t"));
+    }
+
+    #[test]
+    fn triggers_count_for_their_tables_but_a_circle_of_them_is_not_endless() {
+        let table = |i: usize| format!("CREATE TABLE t{i}(x)");
+        let trigger = |from: usize, to: usize| {
+            format!("CREATE TRIGGER g{from} AFTER INSERT ON t{from} BEGIN INSERT INTO t{to} VALUES (1); END")
+        };
+        let mut schema = vec![table(0), table(1), table(2), trigger(0, 1), trigger(1, 0)];
+        assert!(!takes_long(&schema, "INSERT INTO t0 VALUES (1)"));
+        schema.append(&mut views(12));
+        schema.push("CREATE TRIGGER g AFTER INSERT ON t1 BEGIN SELECT x FROM v11; END".into());
+        assert!(takes_long(&schema, "INSERT INTO t0 VALUES (1)"));
+        assert!(!takes_long(&schema, "INSERT INTO t2 VALUES (1)"));
+    }
+
+    #[test]
+    fn the_length_of_the_first_statement_counts_and_not_of_those_behind_it() {
+        let definitions = Definitions::default();
+        let rows = ",(1)".repeat(LONG_COMPILATION_SIZE / 4);
+        let long = format!("INSERT INTO t VALUES (0){rows}");
+        assert!(is_long(&definitions, &long));
+        for first in ["SELECT 1", "SELECT ';'", "SELECT 1 -- ;\n", "SELECT 1 AS width"] {
+            assert!(!is_long(&definitions, &format!("{first};{long}")), "{first}");
+            assert!(!is_long(&definitions, first), "{first}");
+        }
+        for beginning in ["SELECT ';'", ";", " ;\n; ", "-- a\n;/**/;"] {
+            assert!(is_long(&definitions, &format!("{beginning}{long}")), "{beginning}");
+        }
+    }
+}

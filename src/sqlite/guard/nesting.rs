@@ -1,0 +1,334 @@
+//! Estimate of the stack that SQLite needs for a statement, so that it does not exhaust that of a client
+//! thread.
+//!
+//! SQLite has no limit for chains of common table expressions, views and generated columns, for subqueries in
+//! FROM and for COLLATE, and resolves them recursively without calling the authorizer. It also inserts their
+//! expressions into each other, beyond its limit for the depth of an expression. Only depth counts here:
+//! lists, and definitions beside each other, may have any length.
+//!
+//! The sizes are the largest that were measured with SQLite 3.34, 3.40 and 3.54 on x86-64, rounded up.
+
+use super::chain::{self, Link};
+use crate::config::{EXPRESSION_DEPTH_MAX, STATEMENT_STACK_RESERVE};
+use crate::sqlite::tokens::{Token, Tokens, name_hash};
+
+/// Stack in bytes that each of four parts of one compilation may need: the statement, the temporary views,
+/// the other views, and the generated columns of a table.
+pub const STACK_MAX: usize = STATEMENT_STACK_RESERVE / 4;
+
+/// Stack for a subquery, a definition, a function or a CASE, in bytes.
+const LEVEL_STACK: usize = 128 * size_of::<usize>();
+/// Stack for an operator in bytes.
+const OPERATOR_STACK: usize = 88 * size_of::<usize>();
+/// Stack for a COLLATE, and for a column by which tables are joined, in bytes.
+const TERM_STACK: usize = 16 * size_of::<usize>();
+/// Largest number of operators in each other that SQLite accepts. It counts anew after each COLLATE.
+const OPERATORS_MAX: usize = EXPRESSION_DEPTH_MAX as usize;
+/// Largest number of definitions, and of names in them, that are kept for one text. Further names make the
+/// estimate higher, and further definitions do not fit.
+const NAMES_MAX: usize = 1 << 20;
+
+/// Whether the stack is sufficient for the first statement of `sql`.
+pub fn fits(sql: &[u8]) -> bool {
+    // No byte needs more than a level.
+    sql.len() <= STACK_MAX / LEVEL_STACK || Nesting::of(sql, false).stack() <= STACK_MAX
+}
+
+/// Whether the first statement contains common table expressions or generated columns.
+pub fn has_definitions(sql: &[u8]) -> bool {
+    Nesting::of(sql, false).parts.len() > 1
+}
+
+/// Returns name, stack and used names of a statement in a schema. These are sorted.
+pub(super) fn link(sql: &[u8]) -> Link {
+    let nesting = Nesting::of(sql, true);
+    let mut link = Link { name: nesting.parts[0].name, stack: nesting.stack(), ..Link::default() };
+    for part in nesting.parts {
+        link.uses.extend(part.uses);
+        link.may_use_all |= part.may_use_all;
+    }
+    link.uses.sort_unstable();
+    link.uses.dedup();
+    link.uses.shrink_to_fit();
+    link
+}
+
+/// Reason why a level was opened.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    #[default]
+    Plain,
+    Case,
+    /// Common table expression or generated column.
+    Definition,
+    /// Columns of a table.
+    Columns,
+    /// Columns by which tables are joined.
+    Using,
+}
+
+/// The statement itself, a pair of parentheses, or a CASE.
+#[derive(Debug, Default)]
+struct Level<'a> {
+    kind: Kind,
+    /// Number of the part to which the level belongs.
+    part: usize,
+    /// Name of the definition that may follow: the first name of a column, or the last name before AS.
+    name: Option<&'a [u8]>,
+    /// Whether the last tokens were `AS`, or `AS [NOT] MATERIALIZED`.
+    is_after_as: bool,
+    /// Operators of the current item of a list.
+    operators: usize,
+    collations: usize,
+    /// Greatest stack for the operators of an earlier item.
+    item_stack: usize,
+    /// Stack for the conditions of joins that SQLite makes itself.
+    join_stack: usize,
+    /// Stack of the two deepest levels in this one.
+    inner: [usize; 2],
+    is_query: bool,
+}
+
+impl Level<'_> {
+    fn end_item(&mut self) {
+        let operators = self.operators.min(OPERATORS_MAX.saturating_mul(self.collations + 1));
+        let stack = operators.saturating_mul(OPERATOR_STACK);
+        let stack = stack.saturating_add(self.collations.saturating_mul(TERM_STACK));
+        self.item_stack = self.item_stack.max(stack);
+        (self.operators, self.collations, self.name) = (0, 0, None);
+        if self.kind == Kind::Using {
+            self.join_stack = self.join_stack.saturating_add(TERM_STACK);
+        }
+    }
+
+    fn stack(&mut self) -> usize {
+        self.end_item();
+        // The expressions of a subquery in FROM are inserted into those of the query.
+        let second = if self.is_query { self.inner[1] } else { 0 };
+        let all = [self.item_stack, self.join_stack, self.inner[0], second];
+        all.into_iter().fold(LEVEL_STACK, usize::saturating_add)
+    }
+}
+
+/// Nesting in the first statement of a text.
+struct Nesting<'a> {
+    /// The statement without its definitions, followed by these.
+    parts: Vec<Link>,
+    /// Innermost open level.
+    level: Level<'a>,
+    /// Levels around it.
+    outer: Vec<Level<'a>>,
+    /// Number of names in `parts`.
+    names: usize,
+    /// Whether the names outside of definitions are kept, too.
+    keeps_all_names: bool,
+    /// Whether the name of what the statement creates is known.
+    is_named: bool,
+    /// Whether the next parenthesis begins the columns of a table.
+    expects_columns: bool,
+}
+
+impl<'a> Nesting<'a> {
+    fn of(sql: &'a [u8], keeps_all_names: bool) -> Nesting<'a> {
+        let mut nesting = Nesting {
+            parts: vec![Link::default()],
+            level: Level::default(),
+            outer: Vec::new(),
+            names: 0,
+            keeps_all_names,
+            is_named: false,
+            expects_columns: false,
+        };
+        let (mut tokens, mut words, mut is_trigger) = (Tokens::of(sql), 0, false);
+        let (mut before, mut last) = (Token::Other, Token::Other);
+        while let Some(token) = tokens.next() {
+            if token == Token::Semicolon {
+                nesting.close_cases();
+                // A trigger contains statements. It ends with an END after a semicolon.
+                let ends = !is_trigger || (before, last) == (Token::Semicolon, Token::End);
+                match words {
+                    0 => continue,
+                    _ if ends && nesting.outer.is_empty() => break,
+                    _ => {}
+                }
+            }
+            // The longest beginning is EXPLAIN QUERY PLAN CREATE TEMP TRIGGER.
+            is_trigger |= words < 6 && tokens.last().eq_ignore_ascii_case(b"TRIGGER");
+            nesting.add(token, last, tokens.last_name());
+            if nesting.outer.len() > STACK_MAX / LEVEL_STACK || nesting.parts.len() > NAMES_MAX {
+                nesting.level.item_stack = usize::MAX;
+                break;
+            }
+            (before, last, words) = (last, token, words + 1);
+        }
+        while nesting.close() {}
+        nesting.parts[0].stack = nesting.level.stack();
+        nesting
+    }
+
+    /// Returns the stack in bytes that the statement needs at most.
+    fn stack(&self) -> usize {
+        self.parts[0].stack.saturating_add(chain::deepest(self.parts[1..].iter(), STACK_MAX / 64))
+    }
+
+    fn add(&mut self, token: Token, last: Token, name: Option<&'a [u8]>) {
+        if !self.is_named && matches!(token, Token::As | Token::Open | Token::Using) {
+            (self.parts[0].name, self.is_named) = (name_hash(self.level.name.unwrap_or_default()), true);
+        }
+        let is_after_as = self.level.is_after_as;
+        self.level.is_after_as =
+            token == Token::As || is_after_as && matches!(token, Token::Not | Token::Materialized);
+        // A name after AS is an alias or a type.
+        if let Some(name) = name.filter(|_| !is_after_as && token != Token::As) {
+            self.note_name(name);
+        }
+        let is_case = self.level.kind == Kind::Case;
+        // END is the name of a column where an operand must follow.
+        let follows_operand = matches!(last, Token::Other | Token::Close | Token::End);
+        match token {
+            Token::Open if is_after_as && self.level.name.is_some() => self.open(Kind::Definition),
+            Token::Open if last == Token::Using => self.open(Kind::Using),
+            Token::Open if self.expects_columns => self.open(Kind::Columns),
+            Token::Open => self.open(Kind::Plain),
+            Token::Case => self.open(Kind::Case),
+            Token::End if is_case && follows_operand => drop(self.close()),
+            Token::Close => {
+                self.close_cases();
+                self.close();
+            }
+            Token::Comma | Token::Semicolon => {
+                self.close_cases();
+                self.level.end_item();
+            }
+            Token::Branch if is_case => self.level.end_item(),
+            Token::Operator | Token::Not => self.level.operators += 1,
+            Token::Collate => self.level.collations += 1,
+            Token::Natural => self.level.join_stack = self.level.join_stack.max(OPERATORS_MAX * TERM_STACK),
+            Token::Select => self.level.is_query = true,
+            Token::Table => self.expects_columns = true,
+            Token::As => self.expects_columns = false,
+            _ => {}
+        }
+    }
+
+    fn note_name(&mut self, name: &'a [u8]) {
+        if self.level.kind != Kind::Columns || self.level.name.is_none() {
+            self.level.name = Some(name);
+        }
+        if self.level.part > 0 || self.keeps_all_names {
+            let part = &mut self.parts[self.level.part];
+            self.names += 1;
+            if self.names <= NAMES_MAX { part.uses.push(name_hash(name)) } else { part.may_use_all = true }
+        }
+    }
+
+    fn open(&mut self, kind: Kind) {
+        let mut part = self.level.part;
+        if kind == Kind::Definition {
+            part = self.parts.len();
+            self.parts.push(Link { name: name_hash(self.level.name.unwrap_or_default()), ..Link::default() });
+        }
+        self.expects_columns = false;
+        self.outer.push(std::mem::replace(&mut self.level, Level { kind, part, ..Level::default() }));
+    }
+
+    /// Closes the innermost level. Returns false if that is the statement itself.
+    fn close(&mut self) -> bool {
+        let Some(outer) = self.outer.pop() else { return false };
+        let mut closed = std::mem::replace(&mut self.level, outer);
+        let (stack, inner) = (closed.stack(), self.level.inner);
+        match closed.kind {
+            Kind::Definition => self.parts[closed.part].stack = stack,
+            Kind::Using => self.level.join_stack = self.level.join_stack.saturating_add(closed.join_stack),
+            _ => self.level.inner = [inner[0].max(stack), inner[1].max(inner[0].min(stack))],
+        }
+        true
+    }
+
+    /// Closes each CASE whose END was taken for a name.
+    fn close_cases(&mut self) {
+        while self.level.kind == Kind::Case && self.close() {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn definitions(sql: &str) -> Vec<u64> {
+        Nesting::of(sql.as_bytes(), false).parts[1..].iter().map(|part| part.name).collect()
+    }
+
+    fn list(count: usize, item: impl Fn(usize) -> String) -> String {
+        (1..=count).map(item).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Number of levels that no stack has room for.
+    const MANY: usize = STACK_MAX / LEVEL_STACK + 1;
+
+    #[test]
+    fn definitions_are_found_with_their_names_and_what_looks_like_them_is_not() {
+        let both = [name_hash(b"a"), name_hash(b"with")];
+        for sql in [
+            "WITH a AS (SELECT 1), with AS MATERIALIZED (SELECT 2) SELECT 1",
+            "with recursive [A](x) as not materialized(values(1)), 'with' as/**/(select 1) select 1",
+            "CREATE TABLE t(b, a AS (b), with INT(1, 2) GENERATED ALWAYS AS(a + 1) STORED)",
+            "CREATE TABLE t AS SELECT (WITH a AS (SELECT 1), with(x) AS (SELECT 1) SELECT 1)",
+        ] {
+            assert_eq!(definitions(sql), both, "{sql}");
+        }
+        assert_eq!(definitions("SELECT ' AS (', \"AS (\", [AS (], `AS (` -- AS (\n /* AS ( */, 1 AS x"), []);
+        assert_eq!(link(b"CREATE VIEW IF NOT EXISTS \"V\"(a) AS SELECT 1").name, name_hash(b"v"));
+        assert_eq!(link(b"CREATE VIRTUAL TABLE v USING fts5(a)").name, name_hash(b"v"));
+    }
+
+    #[test]
+    fn only_the_first_statement_counts_and_it_ends_where_sqlite_ends_it() {
+        let deep = format!("SELECT {}1{}", "(".repeat(MANY), ")".repeat(MANY));
+        let trigger = "CREATE TEMP TRIGGER g AFTER INSERT ON t BEGIN SELECT CASE 1 WHEN 1 THEN 2 END;";
+        for before in ["SELECT 1;", "SELECT 1\0", &format!("{trigger} END;")] {
+            assert!(fits(format!("{before} {deep}").as_bytes()), "{before}");
+        }
+        let explained = format!("EXPLAIN QUERY PLAN {trigger}");
+        for before in
+            [";", "SELECT ';' UNION", "SELECT $a(;) UNION", "SELECT @a(') UNION", trigger, &explained]
+        {
+            assert!(!fits(format!("{before} {deep}").as_bytes()), "{before}");
+        }
+    }
+
+    #[test]
+    fn long_statements_fit_if_they_are_not_deep() {
+        let ids = list(50_000, |n| n.to_string());
+        let branches = "WHEN a = 1 AND b THEN c || d ".repeat(5000);
+        for sql in [
+            format!("INSERT INTO t VALUES {}", list(100_000, |n| format!("('AS ((', -{n})"))),
+            format!("WITH {} SELECT 1 IN ({ids})", list(MANY, |n| format!("c{n} AS (SELECT a + 1 FROM t)"))),
+            format!(
+                "WITH c0 AS (SELECT 1), {} SELECT 1",
+                list(5000, |n| format!("c{n} AS (FROM c{})", n - 1))
+            ),
+            format!("WITH {} SELECT 1", list(30, |n| format!("c{n} AS (CASE {branches} END c{})", n - 1))),
+            format!("CREATE TABLE t(j, {})", list(1999, |n| format!("g{n} AS (j{})", " + 1".repeat(20)))),
+            format!("SELECT {}", list(MANY, |_| "CASE WHEN a THEN b ISNULL END COLLATE nocase".into())),
+        ] {
+            assert!(fits(sql.as_bytes()), "{}", &sql[..80]);
+        }
+    }
+
+    #[test]
+    fn deep_statements_do_not_fit() {
+        let sum = "+1".repeat(900);
+        for sql in [
+            format!("WITH {} SELECT 1", list(MANY, |n| format!("c{n} AS (SELECT x FROM 'C{}')", n + 1))),
+            format!("WITH {} SELECT 1", list(20, |n| format!("c{n} AS (SELECT x{sum} x FROM c{})", n - 1))),
+            format!("SELECT * FROM {}t{}", "(SELECT*FROM ".repeat(MANY), ")".repeat(MANY)),
+            format!("SELECT * FROM {}t{}", format!("(SELECT (x{sum}) x, 1 FROM ").repeat(20), ")".repeat(20)),
+            format!("SELECT 1{}", " COLLATE a".repeat(200_000)),
+            format!("SELECT 1{}", format!("{} COLLATE a", " ISNULL".repeat(900)).repeat(20)),
+            format!("CREATE TABLE t(c0, {})", list(20, |n| format!("c{n} INT AS (c{}{sum})", n - 1))),
+        ] {
+            assert!(!fits(sql.as_bytes()), "{}", &sql[..80]);
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! Parts of the library that the program `dqlite` needs. Not a public API: they change without notice.
+
+/// Data directories.
+pub mod data_directory {
+    pub use crate::client::server_list::files::FileError;
+    pub use crate::client::server_list::yaml::read_configuration;
+    pub use crate::config::{BOOTSTRAP_IDS, COMPATIBLE_VERSION};
+    pub use crate::net::advertised::{canonical, is_wildcard};
+    pub use crate::raft::{Configuration, Index, Role, Server, ServerId, Term};
+    pub use crate::store::{
+        AutoRecovery, Contents, Directory, Error, FileKind, FoundFile, Inspection, Recovered, RepairPlan,
+        RepairStep, give_to_owner,
+    };
+
+    /// Files that say which server a directory belongs to.
+    pub mod identity {
+        pub use crate::member::identity::*;
+    }
+}
+
+/// Sorting of servers into clusters.
+pub mod census {
+    pub use crate::client::leader::census::{Claim, Cluster, clusters, weight};
+    pub use crate::client::leader::search::server_in;
+}
+
+/// Digests of databases.
+pub mod digests {
+    pub use crate::vfs::digest_part;
+}
+
+/// Log lines on standard error.
+pub mod log_lines {
+    pub use crate::trace::install_for_program;
+}
+
+/// Rules of role management.
+pub mod role_management {
+    pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};
+}
+
+/// Statements in typed text.
+pub mod sql_text {
+    pub use crate::client::sql::{Outline, first_words, outline};
+    pub use crate::sqlite::is_complete;
+}
