@@ -54,6 +54,7 @@ mod net;
 mod node;
 #[cfg(feature = "node")]
 mod raft;
+mod sql_tokens;
 #[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod sqlite;

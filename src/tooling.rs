@@ -42,5 +42,6 @@ pub mod role_management {
 /// Statements in typed text.
 pub mod sql_text {
     pub use crate::client::sql::{Outline, first_words, outline};
+    pub use crate::sql_tokens::{Token, next_token};
     pub use crate::sqlite::is_complete;
 }

@@ -1,5 +1,6 @@
-//! Tokens of SQL, as far as they matter for the size and the nesting of a statement. Texts, comments and
-//! parameters end where SQLite ends them, so that nothing can hide a part of a statement.
+//! Kinds of the tokens of SQL, as far as they matter for the size and the nesting of a statement.
+
+use crate::sql_tokens::{self, next_token};
 
 /// Kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,69 +28,46 @@ pub(super) enum Token {
     Other,
 }
 
-/// Tokens of a text. Blanks and comments are not tokens, and a NUL ends the text.
+/// Tokens of a text, with their kinds.
 pub(super) struct Tokens<'a> {
-    sql: &'a [u8],
-    /// Offset of the last token.
-    start: usize,
-    /// Offset after the last token.
-    offset: usize,
+    rest: &'a [u8],
+    last: sql_tokens::Token<'a>,
 }
 
 impl<'a> Tokens<'a> {
     /// Returns the tokens of a text.
     pub(super) fn of(sql: &'a [u8]) -> Tokens<'a> {
-        Tokens { sql, start: 0, offset: 0 }
+        Tokens { rest: sql, last: sql_tokens::Token::Other(&[]) }
     }
 
     /// Returns the text of the last token.
     pub(super) fn last(&self) -> &'a [u8] {
-        &self.sql[self.start..self.offset]
+        self.last.text()
     }
 
     /// Returns the last token if it can be a name. SQLite accepts many keywords and all texts as names.
     pub(super) fn last_name(&self) -> Option<&'a [u8]> {
-        let is_name = |first: &u8| is_quote(*first) || is_word(*first) && !first.is_ascii_digit();
-        Some(self.last()).filter(|text| text.first().is_some_and(is_name))
+        match self.last {
+            sql_tokens::Token::Word(text) if !text[0].is_ascii_digit() => Some(text),
+            sql_tokens::Token::Other(text @ [first, ..]) if is_quote(*first) => Some(text),
+            _ => None,
+        }
     }
 
     pub(super) fn next(&mut self) -> Option<Token> {
-        loop {
-            let rest = &self.sql[self.offset..];
-            let (len, token) = match rest {
-                [] | [0, ..] => return None,
-                [b' ' | b'\t'..=b'\r', ..] => (1, None),
-                // A byte order mark.
-                [0xef, 0xbb, 0xbf, ..] => (3, None),
-                [b'-', b'-', ..] => (length_until(rest, 2, b"\n"), None),
-                [b'/', b'*', ..] => (length_until(rest, 2, b"*/"), None),
-                [b'(', ..] => (1, Some(Token::Open)),
-                [b')', ..] => (1, Some(Token::Close)),
-                [b',', ..] => (1, Some(Token::Comma)),
-                [b';', ..] => (1, Some(Token::Semicolon)),
-                [b'.', ..] => (1, Some(Token::Link)),
-                [b'[', ..] => (length_until(rest, 1, b"]"), Some(Token::Other)),
-                [b'\'' | b'"' | b'`', ..] => (quoted_length(rest), Some(Token::Other)),
-                [b'?', ..] => (length_while(rest, 1, |byte| byte.is_ascii_digit()), Some(Token::Other)),
-                [b'$' | b'@' | b':' | b'#', ..] => (parameter_length(rest), Some(Token::Other)),
-                [b'0', b'x' | b'X', ..] => {
-                    (length_while(rest, 2, |byte| byte.is_ascii_hexdigit()), Some(Token::Other))
-                }
-                [first, ..] if is_word(*first) => {
-                    let len = length_while(rest, 1, is_word);
-                    (len, Some(word(&rest[..len])))
-                }
-                [b'|', b'|', ..] | [b'<' | b'>' | b'=' | b'!' | b'-', b'=' | b'>', ..] => {
-                    (2, Some(Token::Operator))
-                }
-                _ => (1, Some(Token::Operator)),
-            };
-            self.start = self.offset;
-            self.offset += len;
-            if token.is_some() {
-                return token;
-            }
-        }
+        self.last = next_token(&mut self.rest)?;
+        Some(match self.last {
+            sql_tokens::Token::Word(text) => word(text),
+            sql_tokens::Token::Semicolon => Token::Semicolon,
+            sql_tokens::Token::Other(text) => match text[0] {
+                b'(' => Token::Open,
+                b')' => Token::Close,
+                b',' => Token::Comma,
+                b'.' => Token::Link,
+                b'[' | b'\'' | b'"' | b'`' | b'?' | b'$' | b'@' | b':' | b'#' => Token::Other,
+                _ => Token::Operator,
+            },
+        })
     }
 }
 
@@ -112,39 +90,8 @@ pub(super) fn name_hash(name: &[u8]) -> u64 {
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3))
 }
 
-/// Returns the length of `text` up to the first `end` at or after `start`, including `end`. Returns the whole
-/// length if there is none.
-fn length_until(text: &[u8], start: usize, end: &[u8]) -> usize {
-    let found = text[start..].windows(end.len()).position(|window| window == end);
-    found.map_or(text.len(), |position| start + position + end.len())
-}
-
-/// Returns the length of `text` up to the first byte at or after `start` that does not belong to it.
-fn length_while(text: &[u8], start: usize, belongs: impl Fn(u8) -> bool) -> usize {
-    text[start..].iter().position(|byte| !belongs(*byte)).map_or(text.len(), |position| start + position)
-}
-
-/// Returns the length of a text or name in quotes, in which a doubled quote stands for one.
-fn quoted_length(text: &[u8]) -> usize {
-    let mut len = 0;
-    while text.get(len) == Some(&text[0]) {
-        len = text.len().min(length_while(text, len + 1, |byte| byte != text[0]) + 1);
-    }
-    len
-}
-
-/// Returns the length of a named parameter. As in Tcl, it may end with any bytes in parentheses.
-fn parameter_length(text: &[u8]) -> usize {
-    let len = length_while(text, 1, |byte| is_word(byte) || byte == b':');
-    if text.get(len) == Some(&b'(') { length_until(text, len, b")") } else { len }
-}
-
 fn is_quote(byte: u8) -> bool {
     matches!(byte, b'\'' | b'"' | b'`' | b'[' | b']')
-}
-
-fn is_word(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
 }
 
 fn word(text: &[u8]) -> Token {
@@ -176,19 +123,6 @@ fn word(text: &[u8]) -> Token {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn texts(sql: &str) -> Vec<&str> {
-        let mut tokens = Tokens::of(sql.as_bytes());
-        std::iter::from_fn(|| tokens.next().map(|_| str::from_utf8(tokens.last()).unwrap())).collect()
-    }
-
-    #[test]
-    fn tokens_end_where_sqlite_ends_them() {
-        assert_eq!(texts("'it''s'\"a\"\"\"[b']`c`"), ["'it''s'", "\"a\"\"\"", "[b']", "`c`"]);
-        assert_eq!(texts("$a(') :b::c(\"/*) ?1COLLATE"), ["$a(')", ":b::c(\"/*)", "?1", "COLLATE"]);
-        assert_eq!(texts("a||b<=~c-- d\n\u{feff}e/* f */"), ["a", "||", "b", "<=", "~", "c", "e"]);
-        assert_eq!(texts("0x1isnull 'open"), ["0x1", "isnull", "'open"]);
-    }
 
     #[test]
     fn all_spellings_of_a_name_have_one_hash() {

@@ -24,7 +24,8 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft", &["codec", "config"]),
     ("lock_order", &[]),
     ("memory_budget", &[]),
-    ("sqlite", &["config", "lock_order"]),
+    ("sql_tokens", &[]),
+    ("sqlite", &["config", "lock_order", "sql_tokens"]),
     ("wire", &["codec", "config", "raft"]),
     ("store", &["codec", "config", "histogram", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite"]),
@@ -48,10 +49,25 @@ const LAYERS: &[(&str, &[&str])] = &[
             "db",
         ],
     ),
-    ("client", &["codec", "config", "wire", "net"]),
+    ("client", &["codec", "config", "sql_tokens", "wire", "net"]),
     ("member", &["codec", "config", "raft", "wire", "net", "node", "client"]),
     ("ffi", &["codec", "config", "trace", "raft", "sqlite", "wire::role", "node", "client", "member"]),
-    ("tooling", &["config", "trace", "raft", "sqlite", "store", "vfs", "net", "node", "client", "member"]),
+    (
+        "tooling",
+        &[
+            "config",
+            "sql_tokens",
+            "trace",
+            "raft",
+            "sqlite",
+            "store",
+            "vfs",
+            "net",
+            "node",
+            "client",
+            "member",
+        ],
+    ),
 ];
 
 /// Items of the Raft core that only `node` may use. The other modules know its plain data only.

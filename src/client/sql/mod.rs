@@ -6,6 +6,7 @@
 
 mod pragma;
 
+use crate::sql_tokens::{Token, next_token};
 pub(crate) use pragma::Pragma;
 
 /// Influence of a statement on transactions.
@@ -95,105 +96,6 @@ impl Outline {
             && !(self.yields_rows || self.keeps_state || self.needs_autocommit)
             && !(self.reads_changes || self.reads_row_id)
     }
-}
-
-#[derive(Clone, Copy)]
-enum Token<'a> {
-    Word(&'a [u8]),
-    Semicolon,
-    /// Quoted text with its quotes, a variable, or a single character.
-    Other(&'a [u8]),
-}
-
-impl<'a> Token<'a> {
-    /// Returns the token as a name, without its quotes.
-    fn name(self) -> &'a [u8] {
-        match self {
-            Token::Word(name) | Token::Other([b'\'' | b'"' | b'`' | b'[', name @ .., _]) => name,
-            _ => &[],
-        }
-    }
-}
-
-/// Mark at the beginning of some files. SQLite takes it for a blank wherever a token can begin.
-const BYTE_ORDER_MARK: &[u8] = b"\xef\xbb\xbf";
-
-/// Removes the next token from the text. Returns `None` at its end.
-fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
-    loop {
-        let (first, rest) = text.split_first()?;
-        let rest = match first {
-            b' ' | b'\t' | b'\n' | b'\r' | 0x0c => {
-                // A vertical tab is a blank only behind another one.
-                let end = rest.iter().position(|byte| !is_blank_byte(*byte));
-                *text = &rest[end.unwrap_or(rest.len())..];
-                continue;
-            }
-            0xef if text.starts_with(BYTE_ORDER_MARK) => {
-                *text = &text[BYTE_ORDER_MARK.len()..];
-                continue;
-            }
-            b'-' if rest.first() == Some(&b'-') => {
-                *text = behind(rest, b"\n");
-                continue;
-            }
-            b'/' if rest.first() == Some(&b'*') => {
-                *text = behind(&rest[1..], b"*/");
-                continue;
-            }
-            b'\'' | b'"' | b'`' => behind(rest, &[*first]),
-            b'[' => behind(rest, b"]"),
-            b'$' | b'@' | b':' | b'#' => behind_variable(rest),
-            first if is_part_of_word(*first) => behind_word(rest),
-            _ => rest,
-        };
-        let token = &text[..text.len() - rest.len()];
-        *text = rest;
-        return Some(match first {
-            b';' => Token::Semicolon,
-            b'$' => Token::Other(token),
-            first if is_part_of_word(*first) => Token::Word(token),
-            _ => Token::Other(token),
-        });
-    }
-}
-
-fn is_blank_byte(byte: u8) -> bool {
-    matches!(byte, b'\t'..=b'\r' | b' ')
-}
-
-fn is_part_of_word(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
-}
-
-/// Returns the text behind the rest of a word.
-fn behind_word(text: &[u8]) -> &[u8] {
-    let end = text.iter().position(|byte| !is_part_of_word(*byte));
-    &text[end.unwrap_or(text.len())..]
-}
-
-/// Returns the text behind the rest of a variable, such as `:name` or `$name::part(index)`. Between the
-/// parentheses, quotes and semicolons have no meaning.
-fn behind_variable(mut text: &[u8]) -> &[u8] {
-    let mut has_name = false;
-    loop {
-        let rest = behind_word(text);
-        has_name |= rest.len() < text.len();
-        text = match rest {
-            [b':', b':', rest @ ..] => rest,
-            [b'(', ..] if has_name => {
-                let end = rest.iter().position(|byte| *byte == b')' || is_blank_byte(*byte));
-                return end.map_or(&[], |end| &rest[end + 1..]);
-            }
-            rest => return rest,
-        };
-    }
-}
-
-/// Returns the text behind the first `end`, or nothing if there is none.
-fn behind<'a>(text: &'a [u8], end: &[u8]) -> &'a [u8] {
-    let found = text.windows(end.len()).position(|window| window == end);
-    found.map_or(&[], |start| &text[start + end.len()..])
 }
 
 /// Words between CREATE and the name of the new object.
