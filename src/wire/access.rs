@@ -49,7 +49,9 @@ impl Access {
             | Request::Options { .. }
             | Request::Patience { .. }
             | Request::Dump { .. } => Access::Dump,
+            Request::Pages(request) if request.writes() => Access::Admin,
             Request::Open { .. }
+            | Request::Pages(_)
             | Request::Prepare { .. }
             | Request::Exec(_)
             | Request::Query(_)

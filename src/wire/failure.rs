@@ -9,6 +9,8 @@
 pub const CODE_NOT_FOUND: u64 = 1002;
 /// Code for a request that cannot be decoded. It is not a code of SQLite.
 pub const CODE_PARSE: u64 = 1005;
+/// Code for a commit of which the leader cannot tell whether it has happened. It is not a code of SQLite.
+pub const CODE_FORGOTTEN: u64 = 1010;
 /// `SQLITE_IOERR_NOT_LEADER`, defined by dqlite: 10 | 40 << 8.
 pub const CODE_NOT_LEADER: u64 = 10250;
 /// `SQLITE_IOERR_LEADERSHIP_LOST`, defined by dqlite: 10 | 41 << 8. The outcome of the request is unknown.
@@ -116,6 +118,17 @@ failures! {
     /// Read transaction during which so much was written that its snapshot was discarded.
     VIEW_LOST = BUSY_SNAPSHOT, "database is locked: too much was written since this read began: \
         end the transaction, repeat it";
+    /// LOCK that may not wait, or COMMIT, on a version that another transaction has followed.
+    VERSION_OLD = BUSY_SNAPSHOT, "database is locked: another client has written since this transaction \
+        began: roll it back, repeat it";
+    /// READ of a version that is not in the history.
+    VERSION_LOST = BUSY_SNAPSHOT, "database is locked: the leader does not have the state that this \
+        transaction reads any more: end the transaction, repeat it";
+    /// COMMIT that is refused, while the ids of the leader do not reach back to its version.
+    FORGOTTEN = CODE_FORGOTTEN, "the leader does not remember whether this transaction was committed";
+    /// COMMIT with more pages than a log entry can hold.
+    TOO_MANY_PAGES = FULL, "database or disk is full: the transaction changes more pages than a log entry \
+        can hold: divide it";
     /// First request after a client was silent in a transaction for too long. The connection is closed
     /// afterwards.
     TRANSACTION_ENDED = ABORT_ROLLBACK, "the transaction was rolled back: its client was silent for too long";

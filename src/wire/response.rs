@@ -11,6 +11,7 @@
 //! 5 STMT      u32 db, u32 id, u64 parameters [, u64 offset of the tail: schema 1]
 //! 128 CHANGES see [`super::changes`]
 //! 129 OPTIONS, 130 STATE see [`super::options`]
+//! 131 VERSION, 132 PAGES, 133 COMMITTED see [`super::pages`]
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -18,6 +19,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::{self, Changes};
 use super::frame::{self, Header, TooLarge};
 use super::options::{ConnectionState, Options};
+use super::pages::{self, Committed, Current};
 use super::rows::Rows;
 use super::tuple::{self, Schema};
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -54,6 +56,12 @@ pub enum ResponseType {
     Options = 129,
     /// State of the connection, before a response.
     State = 130,
+    /// Response to VERSION, WATCH and LOCK.
+    Version = 131,
+    /// Response to READ.
+    Pages = 132,
+    /// Response to COMMIT.
+    Committed = 133,
 }
 
 impl ResponseType {
@@ -62,7 +70,7 @@ impl ResponseType {
         use ResponseType::*;
         [Failure, Server, Welcome, Servers, Db, Stmt, Result, Rows, Empty, Files, Metadata, Changes]
             .into_iter()
-            .chain([Options, State])
+            .chain([Options, State, Version, Pages, Committed])
             .find(|known| *known as u8 == kind)
     }
 }
@@ -305,6 +313,12 @@ pub enum Response {
     Options(Options),
     /// STATE.
     State(ConnectionState),
+    /// VERSION.
+    Version(Current),
+    /// PAGES: the images, one after the other.
+    Pages(Bytes),
+    /// COMMITTED.
+    Committed(Committed),
 }
 
 /// Reason why a response cannot be decoded.
@@ -358,6 +372,9 @@ impl Response {
             ResponseType::Changes => Response::Changes(changes::decode(&mut body)?),
             ResponseType::Options => Response::Options(Options::from_bits(body.u64()?)),
             ResponseType::State => Response::State(ConnectionState::decode(&mut body)?),
+            ResponseType::Version => Response::Version(Current::decode(&mut body)?),
+            ResponseType::Pages => Response::Pages(pages::decode_pages(&mut body)?),
+            ResponseType::Committed => Response::Committed(Committed::decode(&mut body)?),
         })
     }
 }

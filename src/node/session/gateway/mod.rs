@@ -419,6 +419,7 @@ impl Session {
                 self.connection(db.into())?.finalize(statement)?;
                 response::empty(&mut self.out);
             }
+            Request::Pages(_) => return Err(failure::UNKNOWN_CLUSTER_FORMAT.into()),
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Cluster { format } => self.cluster(format)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
