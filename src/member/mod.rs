@@ -1,8 +1,10 @@
 //! Members: nodes that found or join their cluster by themselves. [`app`] is the Rust API, and [`server`] is
-//! `dqlite_server` of the C API. They differ in their files, which are those of go-dqlite and of C.
+//! `dqlite_server` of the C API. They share one start, and differ in their files, which are those of
+//! go-dqlite and of C.
 
 pub mod app;
 pub mod contact;
 pub mod founding;
 pub mod identity;
 pub mod server;
+mod start;

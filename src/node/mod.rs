@@ -31,7 +31,7 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
 pub use lookout::Hints;
-pub use settings::Bootstrap;
+pub use settings::{Bootstrap, LiveSettings, Settings};
 pub use status::{Observer, Status};
 
 use crate::config;
@@ -48,7 +48,6 @@ use parking_lot::Mutex;
 use roles::manager::RoleSettings;
 use roles::rules::Metadata;
 use running::Running;
-use settings::Settings;
 use std::io;
 use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
 use std::path::Path;
@@ -169,6 +168,18 @@ impl RawNode {
     /// Creates a node for a data directory, and registers its VFS. Neither opens a socket nor locks the
     /// directory.
     pub fn create(id: u64, address: &str, data_dir: &Path) -> Result<RawNode, Error> {
+        RawNode::with_settings(id, address, data_dir, Settings::default(), &LiveSettings::default())
+    }
+
+    /// Does the same as [`RawNode::create`] with other settings than the default ones.
+    pub fn with_settings(
+        id: u64,
+        address: &str,
+        data_dir: &Path,
+        settings: Settings,
+        live: &LiveSettings,
+    ) -> Result<RawNode, Error> {
+        settings.check()?;
         check_random_numbers()?;
         occupy_standard_descriptors();
         let directory = Directory::open(data_dir)?;
@@ -180,7 +191,7 @@ impl RawNode {
             );
         }
         let lifecycle = Lifecycle {
-            settings: Settings::default(),
+            settings,
             connect: Connect::Tcp,
             bind_address: None,
             metrics: None,
@@ -192,10 +203,10 @@ impl RawNode {
             directory,
             vfs: Arc::new(Vfs::register(config::CHECKPOINT_THRESHOLD_FRAMES)?),
             leadership: Arc::default(),
-            timeouts: Arc::default(),
-            metadata: Arc::default(),
-            compression: Arc::new(AtomicBool::new(true)),
-            roles: Arc::default(),
+            timeouts: Arc::new(live.timeouts()),
+            metadata: Arc::new(Mutex::new(live.metadata)),
+            compression: Arc::new(AtomicBool::new(live.compression)),
+            roles: Arc::new(live.roles()),
             hints: Hints::default(),
             process: AtomicU32::new(0),
             lifecycle: Mutex::new(lifecycle),
@@ -325,13 +336,6 @@ impl RawNode {
     /// any time.
     pub fn set_failure_domain(&self, code: u64) -> Result<(), Error> {
         self.metadata.lock().failure_domain = code;
-        Ok(())
-    }
-
-    /// Sets the weight of the server: role management prefers servers with a lower weight. Clients can change
-    /// it, too. Can be called at any time.
-    pub fn set_weight(&self, weight: u64) -> Result<(), Error> {
-        self.metadata.lock().weight = weight;
         Ok(())
     }
 

@@ -1,7 +1,10 @@
 //! Settings of a node, with the limits of the C API.
 
+use super::roles::manager::RoleSettings;
+use super::roles::rules::Metadata;
 use super::{Error, TrailingStrategy};
 use crate::config;
+use crate::db::Timeouts;
 use crate::net::tls::Tls;
 use crate::raft::{Configuration, Server, ServerId};
 use crate::store::AutoRecovery;
@@ -93,12 +96,102 @@ impl Default for Settings {
     }
 }
 
+/// First values of the settings that the C API can also change while the node runs.
+#[derive(Debug, Clone)]
+pub struct LiveSettings {
+    /// Whether the node assigns roles while it is the leader.
+    pub manages_roles: bool,
+    /// Number of voters that role management aims at.
+    pub voters: u32,
+    /// Number of stand-bys that role management aims at.
+    pub standbys: u32,
+    /// Failure domain and weight.
+    pub metadata: Metadata,
+    /// Whether snapshots are compressed.
+    pub compression: bool,
+    /// Time for which a write waits for the transaction of another client.
+    pub busy_timeout_ms: u32,
+    /// Time without a request after which an open transaction is rolled back; 0 means no limit.
+    pub transaction_timeout_ms: u32,
+    /// Time after which a request is reported as slow; 0 means never.
+    pub slow_request_ms: u32,
+    /// Whether operators must not see the SQL text of requests.
+    pub hides_sql: bool,
+}
+
+impl Default for LiveSettings {
+    fn default() -> LiveSettings {
+        LiveSettings {
+            manages_roles: false,
+            voters: config::NODE_VOTERS,
+            standbys: 0,
+            metadata: Metadata::default(),
+            compression: true,
+            busy_timeout_ms: 0,
+            transaction_timeout_ms: 0,
+            slow_request_ms: config::SLOW_REQUEST_MS,
+            hides_sql: false,
+        }
+    }
+}
+
+impl LiveSettings {
+    /// Returns the values that sessions read.
+    pub(super) fn timeouts(&self) -> Timeouts {
+        let timeouts = Timeouts::default();
+        timeouts.set_busy_ms(self.busy_timeout_ms);
+        timeouts.set_transaction_ms(self.transaction_timeout_ms);
+        timeouts.set_slow_ms(self.slow_request_ms);
+        timeouts.set_hides_sql(self.hides_sql);
+        timeouts
+    }
+
+    /// Returns the values that role management reads.
+    pub(super) fn roles(&self) -> RoleSettings {
+        let roles = RoleSettings::default();
+        if self.manages_roles {
+            roles.set_target_voters(i32::try_from(self.voters).unwrap_or(i32::MAX));
+            roles.set_target_standbys(i32::try_from(self.standbys).unwrap_or(i32::MAX));
+            roles.enable();
+        }
+        roles
+    }
+}
+
+fn check_snapshot_params(threshold: u64, trailing: u64) -> Result<(), Error> {
+    if trailing < 4 {
+        return Err(Error::misuse(format!("{trailing} trailing entries are too few: use 4 or more")));
+    }
+    if trailing < threshold {
+        return Err(Error::misuse(format!(
+            "{trailing} trailing entries are fewer than the snapshot threshold {threshold}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_memory_budget(size: u64) -> Result<(), Error> {
+    let min = config::MEMORY_BUDGET_MIN;
+    if (1..min).contains(&size) {
+        return Err(Error::misuse(format!(
+            "a memory budget of {size} bytes is too small: use {min} or more"
+        )));
+    }
+    Ok(())
+}
+
 fn default_client_threads() -> u32 {
     let processors = std::thread::available_parallelism().map_or(1, |count| count.get() as u32);
     processors.min(config::CLIENT_THREADS_DEFAULT)
 }
 
 impl Settings {
+    /// Checks fields that were set without the methods below.
+    pub(super) fn check(&self) -> Result<(), Error> {
+        check_snapshot_params(self.snapshot_threshold, self.snapshot_trailing)?;
+        check_memory_budget(self.memory_budget.unwrap_or(0))
+    }
+
     /// Derives both timeouts from the network latency between servers: the heartbeat interval is 1.5 times
     /// and the election timeout 15 times as long.
     pub fn set_network_latency_ms(&mut self, latency_ms: u64) -> Result<(), Error> {
@@ -121,14 +214,7 @@ impl Settings {
         trailing: u32,
         strategy: TrailingStrategy,
     ) -> Result<(), Error> {
-        if trailing < 4 {
-            return Err(Error::misuse(format!("{trailing} trailing entries are too few: use 4 or more")));
-        }
-        if trailing < threshold {
-            return Err(Error::misuse(format!(
-                "{trailing} trailing entries are fewer than the snapshot threshold {threshold}"
-            )));
-        }
+        check_snapshot_params(threshold.into(), trailing.into())?;
         self.snapshot_threshold = threshold.into();
         self.snapshot_trailing = trailing.into();
         self.trailing_strategy = strategy;
@@ -137,12 +223,7 @@ impl Settings {
 
     /// Sets the memory budget in bytes, at least [`config::MEMORY_BUDGET_MIN`]. 0 means none.
     pub fn set_memory_budget(&mut self, size: u64) -> Result<(), Error> {
-        let min = config::MEMORY_BUDGET_MIN;
-        if (1..min).contains(&size) {
-            return Err(Error::misuse(format!(
-                "a memory budget of {size} bytes is too small: use {min} or more"
-            )));
-        }
+        check_memory_budget(size)?;
         self.memory_budget = (size > 0).then_some(size);
         Ok(())
     }

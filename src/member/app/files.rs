@@ -22,7 +22,8 @@ use crate::client::server_list::files::{self, FileError};
 use crate::client::server_list::yaml;
 use crate::client::{Role, Server, ServerStore};
 use crate::config::BOOTSTRAP_IDS;
-use crate::member::identity::{self, CLUSTER, Form, INFO, JOIN};
+use crate::member::identity::{self, CLUSTER, INFO, JOIN};
+use crate::member::start::Identity;
 use crate::net::advertised::is_wildcard;
 use crate::node::generate_node_id;
 
@@ -30,19 +31,6 @@ use crate::node::generate_node_id;
 #[derive(Debug, Clone)]
 pub struct Files {
     directory: PathBuf,
-}
-
-/// Identity of a server, and its place in a cluster.
-#[derive(Debug, PartialEq, Eq)]
-pub struct Identity {
-    /// Id and address. The role has no meaning.
-    pub own: Server,
-    /// Servers that were in the cluster last.
-    pub known: Vec<Server>,
-    /// Whether the directory has no identity yet.
-    pub is_new: bool,
-    /// Whether the server has yet to join its cluster.
-    pub must_join: bool,
 }
 
 impl Files {
@@ -110,12 +98,6 @@ impl Files {
              recover --from {directory} --server {id}@{address}'; to move all, stop them and name each \
              directory and each server in that command"
         ))
-    }
-
-    /// Notes that the node has started as the server `own`, which makes a copy of a recovered directory its
-    /// own.
-    pub fn note_started(&self, own: &Server) -> Result<(), FileError> {
-        identity::settle(&self.directory, Form::Yaml, own.id)
     }
 
     /// Writes a new identity. `join` are the servers through which it joins; without any, it has founded a

@@ -15,7 +15,7 @@
 mod builder;
 mod events;
 mod files;
-mod joining;
+mod start;
 
 use std::path::Path;
 use std::sync::Arc;

@@ -8,7 +8,7 @@
 //!
 //! Each start creates a new [`RawNode`]. The first start determines address and id and stores them in
 //! [`files`]; later starts ignore these settings. With the list of all servers, [`founding`] determines the
-//! id. [`contact`] joins the cluster and updates the list.
+//! id. [`contact`](super::contact) joins the cluster and updates the list.
 
 pub mod files;
 
@@ -19,13 +19,13 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::contact::{Contact, RunningContact};
-use super::founding::{self, Founding};
-use super::identity;
+use super::contact::RunningContact;
+use super::founding;
+use super::identity::{self, Form};
+use super::start::{self, Home, Identity, Setup};
 use crate::client::server_list::files::FileError;
-use crate::config::{
-    BOOTSTRAP_IDS, NODE_JOIN_TIMEOUT_MS, SERVER_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS, STOP_TIMEOUT_MS,
-};
+use crate::client::{self, Role};
+use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::addr::BindAddress;
 use crate::net::connect::Connect;
 use crate::node::{self, ConnectFunc, RawNode, connect_with, generate_node_id};
@@ -49,10 +49,7 @@ struct Settings {
     bind_address: Option<String>,
     auto_bootstrap: bool,
     auto_join: Vec<String>,
-    cluster: Vec<String>,
-    connect: Connect,
-    manages_roles: bool,
-    refresh_period: Duration,
+    member: Setup,
 }
 
 struct Running {
@@ -75,6 +72,9 @@ pub enum Error {
     /// The settings are incomplete or contradict each other.
     #[error("{0}")]
     Settings(&'static str),
+    /// An address cannot be used.
+    #[error("{0}")]
+    Address(String),
     /// The directory contains a list of servers, but the identity of this server is missing.
     #[error("there is a node-store but no server-info in {}: who this server is was lost", path.display())]
     OwnInfoLost {
@@ -121,10 +121,7 @@ impl Server {
             bind_address: None,
             auto_bootstrap: false,
             auto_join: Vec::new(),
-            cluster: Vec::new(),
-            connect: Connect::Tcp,
-            manages_roles: false,
-            refresh_period: Duration::from_millis(SERVER_REFRESH_PERIOD_MS),
+            member: Setup::new(Connect::Tcp),
         };
         Server {
             // The host may change its working directory later.
@@ -165,24 +162,24 @@ impl Server {
     /// Sets the list of all servers, with which the first start founds the cluster or joins it. An empty list
     /// turns this off.
     pub fn set_cluster(&self, addresses: Vec<String>) {
-        self.settings.lock().cluster = addresses;
+        self.settings.lock().member.cluster = addresses;
     }
 
     /// Replaces the built-in function for TCP connections. `None` restores it.
     pub fn set_connect_func(&self, connect: Option<ConnectFunc>) {
-        self.settings.lock().connect = connect_with(connect);
+        self.settings.lock().member.connect = connect_with(connect);
     }
 
     /// Enables the management of roles while this server is the leader: see
     /// [`RawNode::enable_role_management`].
     pub fn enable_role_management(&self) {
-        self.settings.lock().manages_roles = true;
+        self.settings.lock().member.live.manages_roles = true;
     }
 
     /// Sets the time between two updates of the list of servers.
     #[cfg(feature = "internals")]
     pub fn set_refresh_period(&self, period: Duration) {
-        self.settings.lock().refresh_period = period;
+        self.settings.lock().member.refresh_period = period;
     }
 
     /// Returns the id of the server, or 0 before the first start has determined it.
@@ -199,98 +196,50 @@ impl Server {
         }
         let settings = self.settings.lock().clone();
         settings.check()?;
+        let identity = self.identity(&settings)?;
+        let must_find_place = identity.is_new && !settings.member.cluster.is_empty();
+        self.id.store(if must_find_place { 0 } else { identity.own.id }, Ordering::Relaxed);
+        if settings.address.as_ref().is_some_and(|address| *address != identity.own.address) {
+            tracing::warn!(address = identity.own.address, "a server keeps the address of its first start");
+        }
+        let home = ServerHome { server: self, settings: &settings };
+        let started = settings.member.start(&home, identity, &AtomicBool::new(false));
+        let started = started.map_err(|error| self.error(error))?;
         let files = Files::new(&self.path);
-        let (stored, known) = identity::of_server(&self.path, settings.address.as_deref())?;
-        let mut own = match &stored {
-            Some(own) => own.clone(),
-            None if known.is_some() => return Err(Error::OwnInfoLost { path: self.path.clone() }),
-            None => new_server(&settings)?,
-        };
-        let must_find_place = stored.is_none() && !settings.cluster.is_empty();
-        self.id.store(if must_find_place { 0 } else { own.id }, Ordering::Relaxed);
-        if settings.address.as_ref().is_some_and(|address| *address != own.address) {
-            tracing::warn!(address = own.address, "a server keeps the address of its first start");
-        }
-        let mut known: Vec<String> = known.into_iter().flatten().map(|server| server.address).collect();
-        let mut node = self.create_node(&own, &settings)?;
-        if must_find_place {
-            known = self.find_place(&mut node, &mut own, &settings)?;
-            self.id.store(own.id, Ordering::Relaxed);
-        }
-        known.extend(settings.cluster.iter().cloned());
-        self.start_node(&node, &known, &settings)?;
-        identity::settle(&self.path, identity::Form::Lines, own.id)?;
-        if stored.is_none() {
-            // The directory contains the data of another node. To continue would mix two clusters.
-            if let Some(warning) = node.warnings().into_iter().find(|warning| warning.is_urgent) {
-                return Err(Error::ForeignDirectory { path: self.path.clone(), reason: warning.text });
-            }
-            files.write_server_info(&own)?;
-        }
-        let contact = Contact {
-            connect: settings.connect.one_at_a_time(),
-            own,
-            store: Box::new(move |servers| files.write_node_store(servers)),
-            hints: node.hints(),
-            join_timeout: Some(Duration::from_millis(SERVER_JOIN_TIMEOUT_MS)),
-            known,
-            join: settings.auto_join,
-            voters: None,
-            refresh_period: settings.refresh_period,
-        };
+        let store = Box::new(move |servers: &[_]| files.write_node_store(servers));
+        let join_timeout = Some(Duration::from_millis(SERVER_JOIN_TIMEOUT_MS));
         // If this fails, the node is dropped, which stops it.
-        let contact = contact.start().map_err(Error::Join)?;
+        let contact = started.contact(store, settings.auto_join, join_timeout, None).map_err(Error::Join)?;
         self.process.store(std::process::id(), Ordering::Relaxed);
-        *running = Some(Running { node: Arc::new(node), contact });
+        *running = Some(Running { node: Arc::new(started.node), contact });
         Ok(())
     }
 
-    fn create_node(&self, own: &ServerInfo, settings: &Settings) -> Result<RawNode, node::Error> {
-        let node = RawNode::create(own.id, &own.address, &self.path)?;
-        node.set_connect(settings.connect.clone())?;
-        node.set_bind_address(settings.bind_address.as_ref().unwrap_or(&own.address))?;
-        if settings.manages_roles {
-            node.set_target_voters(founding::default_voters(&own.address, &settings.cluster).cast_signed())?;
-            node.enable_role_management()?;
-        }
-        Ok(node)
-    }
-
-    /// Determines the id of a new server with the listed ones, and stores it. Returns the addresses of the
-    /// servers of its cluster.
-    fn find_place(
-        &self,
-        node: &mut RawNode,
-        own: &mut ServerInfo,
-        settings: &Settings,
-    ) -> Result<Vec<String>, Error> {
-        let founding = Founding {
-            directory: &self.path,
-            listed: &settings.cluster,
-            voters: None,
-            earlier_id: None,
-            timeout: Duration::from_millis(NODE_JOIN_TIMEOUT_MS),
-            is_cancelled: &AtomicBool::new(false),
+    /// Returns the stored identity, or a new one. Writes nothing.
+    fn identity(&self, settings: &Settings) -> Result<Identity, Error> {
+        let (stored, known) = identity::of_server(&self.path, settings.address.as_deref())?;
+        let is_new = stored.is_none();
+        let ServerInfo { id, address } = match stored {
+            Some(own) => own,
+            None if known.is_some() => return Err(Error::OwnInfoLost { path: self.path.clone() }),
+            None => new_server(settings)?,
         };
-        let (place, files) = (founding.find_place(node)?, Files::new(&self.path));
-        own.id = place.id;
-        files.write_server_info(own)?;
-        files.write_node_store(&place.servers)?;
-        Ok(place.servers.into_iter().map(|server| server.address).collect())
+        let own = client::Server { id, address, role: Role::Voter };
+        // The files do not say whether the server has joined. Each start asks the leader.
+        Ok(Identity { own, known: known.unwrap_or_default(), is_new, must_join: false })
     }
 
-    /// Starts the node of a server that knows of the servers at these addresses.
-    fn start_node(&self, node: &RawNode, known: &[String], settings: &Settings) -> Result<(), Error> {
-        founding::set_bootstrap(node, &self.path, known.iter().any(|address| address != node.address()))?;
-        node.start()?;
-        founding::note_started(&self.path)?;
-        if !settings.cluster.is_empty()
-            && node.observe().is_some_and(|observer| observer.has_started_alone())
-            && let Some(other) = founding::find_other_cluster(node, &settings.cluster)?
-        {
-            return Err(Error::OtherCluster(other));
+    fn error(&self, error: start::Error) -> Error {
+        match error {
+            start::Error::Address(text) => Error::Address(text),
+            start::Error::Certificate(error) | start::Error::Node(error) => error.into(),
+            start::Error::File(error) => error.into(),
+            start::Error::Founding(error) => error.into(),
+            start::Error::ForeignDirectory(reason) => {
+                Error::ForeignDirectory { path: self.path.clone(), reason }
+            }
+            start::Error::OtherCluster(other) => Error::OtherCluster(other),
         }
-        Ok(())
     }
 
     /// See [`RawNode::handover`].
@@ -321,17 +270,51 @@ impl Server {
     }
 }
 
+/// Directory of a server during its start.
+struct ServerHome<'a> {
+    server: &'a Server,
+    settings: &'a Settings,
+}
+
+impl Home for ServerHome<'_> {
+    const FORM: Form = Form::Lines;
+
+    fn directory(&self) -> &Path {
+        &self.server.path
+    }
+
+    fn listen_address(&self, address: &str) -> Result<String, String> {
+        Ok(self.settings.bind_address.as_deref().unwrap_or(address).to_owned())
+    }
+
+    fn also_known(&self) -> &[String] {
+        &self.settings.member.cluster
+    }
+
+    fn write_place(&self, identity: &mut Identity) -> Result<(), FileError> {
+        self.write_identity(identity)?;
+        Files::new(self.directory()).write_node_store(&identity.known)?;
+        self.server.id.store(identity.own.id, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn write_identity(&self, identity: &Identity) -> Result<(), FileError> {
+        let own = ServerInfo { id: identity.own.id, address: identity.own.address.clone() };
+        Files::new(self.directory()).write_server_info(&own)
+    }
+}
+
 impl Settings {
     /// Refuses more than one way to get a cluster, and listed addresses that can never answer.
     fn check(&self) -> Result<(), Error> {
         if self.auto_bootstrap && !self.auto_join.is_empty() {
             return Err(Error::Settings("auto-bootstrap and auto-join exclude each other"));
         }
-        if !self.cluster.is_empty() && (self.auto_bootstrap || !self.auto_join.is_empty()) {
+        if !self.member.cluster.is_empty() && (self.auto_bootstrap || !self.auto_join.is_empty()) {
             return Err(Error::Settings("dqlite_server_set_cluster excludes auto-bootstrap and auto-join"));
         }
         let is_numeric = |address: &String| matches!(address.parse(), Ok(BindAddress::Tcp(_)));
-        if self.connect.is_built_in() && !self.cluster.iter().all(is_numeric) {
+        if self.member.connect.is_built_in() && !self.member.cluster.iter().all(is_numeric) {
             return Err(Error::Settings(
                 "without a connect function, dqlite_server_set_cluster needs numeric addresses: IPV4:PORT or \
                  [IPV6]:PORT",
@@ -357,7 +340,7 @@ impl Drop for Server {
 fn new_server(settings: &Settings) -> Result<ServerInfo, Error> {
     let address = settings.address.as_ref().filter(|address| is_line(address));
     let address = address.ok_or(Error::Settings("no address set: call dqlite_server_set_address first"))?;
-    if !settings.auto_bootstrap && settings.auto_join.is_empty() && settings.cluster.is_empty() {
+    if !settings.auto_bootstrap && settings.auto_join.is_empty() && settings.member.cluster.is_empty() {
         return Err(Error::Settings(
             "the first start needs a cluster: call dqlite_server_set_cluster with all its servers, or \
              dqlite_server_set_auto_bootstrap to found one, or dqlite_server_set_auto_join to join one",

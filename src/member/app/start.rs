@@ -1,0 +1,147 @@
+//! Start of a node of the Rust API: its files and its words for the steps of [`crate::member::start`].
+
+use std::iter;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use parking_lot::Mutex;
+
+use super::files::{Files, ServerList};
+use super::{Node, NodeBuilder, NodeError, Running};
+use crate::client::server_list::files::FileError;
+use crate::client::{Client, Dialer};
+use crate::member::founding;
+use crate::member::identity::Form;
+use crate::member::start::{self, Home, Identity, Started};
+use crate::net::advertised::{canonical, resolve};
+use crate::node::RawNode;
+
+/// Directory of a node during its start.
+struct AppHome<'a> {
+    files: &'a Files,
+    bind_address: Option<&'a str>,
+    /// Addresses of the other servers that the application has named.
+    others: &'a [String],
+}
+
+impl Home for AppHome<'_> {
+    const FORM: Form = Form::Yaml;
+
+    fn directory(&self) -> &Path {
+        self.files.directory()
+    }
+
+    fn listen_address(&self, address: &str) -> Result<String, String> {
+        match self.bind_address {
+            Some(address) => resolve(address),
+            None => resolve(address).map_err(|cause| {
+                format!(
+                    "{cause}. If a router or a service leads from that name to this machine, give \
+                     `listen_on` an address of this machine, or 0.0.0.0:PORT for all of them"
+                )
+            }),
+        }
+    }
+
+    fn also_known(&self) -> &[String] {
+        &[]
+    }
+
+    fn write_place(&self, identity: &mut Identity) -> Result<(), FileError> {
+        identity.is_new = false;
+        self.files.write_place(identity)
+    }
+
+    fn write_identity(&self, identity: &Identity) -> Result<(), FileError> {
+        self.files.write_identity(identity, self.others)
+    }
+}
+
+impl From<start::Error> for NodeError {
+    fn from(error: start::Error) -> NodeError {
+        match error {
+            start::Error::Address(text) => NodeError::Setting(text),
+            start::Error::Certificate(error) => NodeError::Directory(error.message),
+            start::Error::Node(error) | start::Error::Founding(founding::Error::Node(error)) => error.into(),
+            start::Error::File(error) => error.into(),
+            start::Error::Founding(founding::Error::Timeout(text)) => NodeError::Join(text),
+            start::Error::Founding(founding::Error::System(text)) => NodeError::Node(text),
+            start::Error::Founding(error) => NodeError::Directory(error.to_string()),
+            start::Error::ForeignDirectory(text) => {
+                NodeError::Directory(format!("not a new directory: {text}"))
+            }
+            start::Error::OtherCluster(other) => has_own_cluster(&other, "cluster"),
+        }
+    }
+}
+
+fn has_own_cluster(other: &str, setting: &str) -> NodeError {
+    NodeError::Setting(format!(
+        "this server has created a cluster of its own at an earlier start, and cannot join that of {other}. \
+         Its directory has the only copy of its data. To join, rename the directory and keep it, and start \
+         with a new one; to serve its data, start it without `{setting}`"
+    ))
+}
+
+impl NodeBuilder {
+    pub(super) fn start_unless(mut self, is_cancelled: &AtomicBool) -> Result<Node, NodeError> {
+        let others = self.others()?;
+        let files = Files::create(&self.directory)?;
+        let identity = files.identity(&self.address, &others)?;
+        if let Some(latency) = self.network_latency {
+            let latency_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
+            self.member.settings.set_network_latency_ms(latency_ms)?;
+        }
+        let home = AppHome { files: &files, bind_address: self.bind_address.as_deref(), others: &others };
+        let started = self.member.start(&home, identity, is_cancelled)?;
+        let Identity { known, is_new, must_join, .. } = &started.identity;
+        // A server that the others have left, or that a recovery has made the only one, keeps its settings.
+        let is_founder = !is_new && started.observer.has_started_alone();
+        if let Some(other) = others.first().filter(|_| is_founder && !self.join.is_empty()) {
+            return Err(has_own_cluster(other, "join"));
+        }
+        let servers = ServerList::new(files, known.clone());
+        let client = self.client(&started.node, &others, &servers);
+        let list = servers.clone();
+        let store = Box::new(move |servers: &[_]| list.replace(servers));
+        let join_timeout = must_join.then_some(self.member.founding_timeout);
+        let voters = self.member.live.manages_roles.then(|| self.member.voters(&self.address));
+        let contact = started.contact(store, others, join_timeout, voters).map_err(NodeError::Join)?;
+        if *must_join {
+            servers.files().note_joined()?;
+        }
+        let Started { node, observer, identity: Identity { own, .. }, .. } = started;
+        let contact = Mutex::new(Some(contact));
+        let running = Running { id: own.id, address: own.address, servers, node, observer, client, contact };
+        Ok(Node { running: Some(Arc::new(running)) })
+    }
+
+    /// Returns the named addresses but the own one. Fails if the settings contradict each other, or if the
+    /// list has an address that can never answer, for which the start would wait in vain.
+    fn others(&self) -> Result<Vec<String>, NodeError> {
+        let cluster = &self.member.cluster;
+        if !self.join.is_empty() && !cluster.is_empty() {
+            return Err(NodeError::Setting(
+                "`cluster` and `join` exclude each other: `cluster` also joins a cluster that exists".into(),
+            ));
+        }
+        for address in cluster.iter().filter(|_| self.member.connect.is_built_in()) {
+            let wrong = |why| NodeError::Setting(format!("{address:?} in `cluster` is no address: {why}"));
+            canonical(address).map_err(wrong)?;
+        }
+        Ok(self.join.iter().chain(cluster).filter(|other| **other != self.address).cloned().collect())
+    }
+
+    /// Returns a client that asks this node first, which knows the leader as a rule.
+    fn client(&self, node: &RawNode, others: &[String], servers: &ServerList) -> Client {
+        let own = node.address();
+        let dialer = Dialer::of_node(node.connect(), own.to_owned(), node.bind_address(), Ok);
+        let addresses = iter::once(own).chain(others.iter().map(String::as_str));
+        let client = Client::builder(addresses).dialer(dialer).store(servers.clone());
+        match &self.setup {
+            Some(sql) => client.setup(sql).build(),
+            None => client.build(),
+        }
+    }
+}
