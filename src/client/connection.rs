@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::dial::{Dialer, Transport};
 use super::error::{CallError, Cause, SqlError};
+use super::outcome::Tracker;
 use super::row::{Page, Pages};
 use super::sql::pieces;
 use super::step::{Step, Want};
@@ -28,6 +29,7 @@ use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::{ConnectionState, Options};
+use crate::wire::outcome::Ticket;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
 use crate::wire::rows::{Rows, RowsEnd};
@@ -68,6 +70,7 @@ pub(crate) struct Connection {
     patience: Option<Duration>,
     /// State that the server has reported last.
     state: ConnectionState,
+    tracker: Tracker,
     /// Last response to EXEC or EXEC_SQL.
     pub(crate) last_result: ExecResult,
     /// Whether the last request executes SQL and was sent completely.
@@ -144,6 +147,7 @@ impl Connection {
             options: Options::default(),
             patience: None,
             state: ConnectionState::default(),
+            tracker: Tracker::default(),
             last_result: ExecResult::default(),
             has_sent_statement: false,
             has_applied_log: false,
@@ -181,6 +185,18 @@ impl Connection {
         self.has_sent_statement
     }
 
+    /// Gives the connection up. Returns the ticket of the statement that has no answer, if the server tracks
+    /// commits.
+    pub(crate) fn give_up(&mut self) -> Option<Ticket> {
+        (self.is_busy, self.is_sending_rows) = (true, false);
+        self.tracker.open.take()
+    }
+
+    /// Notes that the statement without an answer has committed, and has left these counters.
+    pub(crate) fn note_commit(&mut self, counters: ExecResult) {
+        (self.state, self.last_result) = (ConnectionState { counters, is_in_transaction: false }, counters);
+    }
+
     /// Whether another caller can use the connection.
     pub(crate) fn is_reusable(&self) -> bool {
         !self.is_busy && !self.keeps_state
@@ -197,7 +213,8 @@ impl Connection {
     /// them also takes over the row id of the last INSERT.
     pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        let options = Options { exact_values: true, reports_state: true, limits_waits: true };
+        let options =
+            Options { exact_values: true, reports_state: true, limits_waits: true, tracks_commits: true };
         self.push(&Request::Open { name, flags: 0, vfs: Bytes::new() })?;
         let opened = self.call(&Request::Options { options, last_insert_id }).await;
         // The response to OPTIONS follows.
@@ -521,7 +538,7 @@ impl Connection {
     /// Sends the requests. `executes_sql` is about the last one.
     async fn send(&mut self, executes_sql: bool) -> Result<(), CallError> {
         self.is_busy = true;
-        self.has_sent_statement = false;
+        (self.has_sent_statement, self.tracker.open) = (false, None);
         if executes_sql {
             (self.has_failed, self.sent_at) = (false, Instant::now());
         }
@@ -538,7 +555,10 @@ impl Connection {
             self.out = out;
         }
         self.has_sent_statement = executes_sql;
-        self.has_applied_log |= executes_sql;
+        if executes_sql {
+            self.has_applied_log = true;
+            self.tracker.note_statement();
+        }
         self.stream.flush().await.map_err(|error| lost(&error))
     }
 
@@ -551,6 +571,7 @@ impl Connection {
             }
             match Response::decode(header, body, ClusterFormat::V1).map_err(invalid)? {
                 Response::State(state) => self.state = state,
+                Response::Tracking(tracking) => self.tracker.tracking = Some(tracking),
                 response => break response,
             }
         };
@@ -559,9 +580,11 @@ impl Connection {
         if !self.is_busy {
             self.used_at = Instant::now();
         }
+        let ticket = self.tracker.open.take_if(|_| !self.is_sending_rows);
         match response {
             Response::Failure { code, message } => {
                 let error = SqlError::new(code, &message);
+                self.tracker.open = ticket.filter(|_| error.is_ambiguous());
                 self.is_busy |= error.ends_connection();
                 self.has_failed = true;
                 Err(CallError::Refused(error))

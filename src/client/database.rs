@@ -152,7 +152,10 @@ impl Database {
         loop {
             let attempt = async {
                 let mut lease = self.lease_for(&step, repetition.deadline).await?;
-                execute(&mut lease, &step, repetition.deadline).await.map_err(|error| judge(&step, error))
+                match execute(&mut lease, &step, repetition.deadline).await {
+                    Ok(result) => Ok(result),
+                    Err(error) => settle(&mut lease, &step, error, repetition.deadline).await,
+                }
             };
             match attempt.await {
                 Ok(result) => return Ok(result.into()),
@@ -183,7 +186,13 @@ impl Database {
         loop {
             let attempt = async {
                 let mut lease = self.lease_for(step, repetition.deadline).await?;
-                let pages = lease.run(step, repetition.deadline).await.map_err(|error| judge(step, error))?;
+                let pages = match lease.run(step, repetition.deadline).await {
+                    Ok(pages) => pages,
+                    Err(error) => {
+                        settle(&mut lease, step, error, repetition.deadline).await?;
+                        Pages::default()
+                    }
+                };
                 Ok((lease, pages))
             };
             match attempt.await {
@@ -311,8 +320,8 @@ impl Database {
     }
 
     /// Runs a function as a transaction that may write, and commits it if the function succeeds. If the
-    /// transaction is lost before its commit, because the leader changes, it runs the function again, until
-    /// the time limit. The function must therefore have no other effects that cannot be repeated.
+    /// transaction is lost without being committed, because the leader changes, it runs the function again,
+    /// until the time limit. The function must therefore have no other effects that cannot be repeated.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database, id: i64) -> Result<(), dqlite::Error> {
@@ -329,8 +338,8 @@ impl Database {
     /// ```
     ///
     /// # Errors
-    /// The error of the function, after which the transaction is rolled back. [`Error::Unknown`] if the
-    /// connection or the leadership ends during the commit: the transaction is not repeated then.
+    /// The error of the function, after which the transaction is rolled back. [`Error::Unknown`] if no
+    /// leader can tell the outcome of the commit: the transaction is not repeated then.
     pub async fn transaction<T, E, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<T, E>
     where
         E: From<Error>,
@@ -418,6 +427,20 @@ pub(crate) async fn execute(
         return lease.run(step, deadline).await.map(|_| lease.last_result());
     }
     lease.execute(step.sql, step.params, deadline).await
+}
+
+/// Returns the true result of a statement that is a transaction of its own and has ended with an error. One
+/// that has committed has no rows.
+async fn settle(
+    lease: &mut Lease,
+    step: &Step<'_>,
+    error: CallError,
+    deadline: Instant,
+) -> Result<ExecResult, Error> {
+    if step.outline.only_reads {
+        return Err(error.for_read());
+    }
+    lease.settle(step, error, deadline).await.map_err(CallError::for_write)
 }
 
 /// Returns the error of a statement that is a transaction of its own.

@@ -24,6 +24,9 @@ pub struct SqlError {
 /// | [`Error::Unknown`] | made, or not, or made a moment later | look at the data first |
 /// | [`Error::Decode`] | made, if there are any | useless without a correction |
 ///
+/// If the connection or the leadership ends during a commit, the client asks the next leader. The call then
+/// succeeds with its true result, or is repeated. So `Unknown` is rare.
+///
 /// In a transaction, only `commit` can return `Unknown`. A batch that is several transactions keeps those
 /// before the error, and the text says so.
 ///
@@ -48,7 +51,8 @@ pub enum Error {
     /// The cluster could not execute the call within the time limit, and has changed nothing.
     #[error("nothing was committed, the call can be repeated: {0}")]
     NotCommitted(Cause),
-    /// The connection or the leadership ended, or the time was over, while the server executed the call.
+    /// The call got no answer, and no leader could tell whether it is committed: none answered within the
+    /// time limit, its history is too short, or it runs C dqlite or an earlier release.
     #[error("the call may or may not be committed, look before it is repeated: {0}")]
     Unknown(Cause),
     /// The call cannot work, and was not sent.
@@ -114,7 +118,7 @@ impl Error {
 /// Failure of a request on one connection.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum CallError {
-    /// The server has not received the request completely, so it cannot execute it.
+    /// The request has no effect: the server has not received it completely, or a leader has said so.
     #[error(transparent)]
     NotSent(Cause),
     /// The request was sent and has no complete response.
@@ -222,7 +226,17 @@ impl SqlError {
 }
 
 impl CallError {
-    /// Returns the error of a request that precedes the execution of a statement, which was then not sent.
+    /// Whether the request may be committed in spite of the error.
+    pub(crate) fn is_doubtful(&self) -> bool {
+        match self {
+            CallError::Lost(_) => true,
+            CallError::Refused(error) => error.is_ambiguous(),
+            CallError::NotSent(_) | CallError::Misuse(_) => false,
+        }
+    }
+
+    /// Returns the error for a statement that is known to have had no effect, for instance because the error
+    /// is that of a request before it.
     pub(crate) fn before_execution(self) -> CallError {
         match self {
             CallError::Lost(cause) => CallError::NotSent(cause),

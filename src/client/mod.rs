@@ -23,6 +23,7 @@ mod dial;
 mod dump;
 mod error;
 pub mod leader;
+mod outcome;
 mod pool;
 mod row;
 pub mod server_list;

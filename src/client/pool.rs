@@ -15,6 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::leader::locator::{Locator, confirm_leader};
+use super::outcome::{Settled, settle};
 use super::row::{Page, Pages, Row};
 use super::sql::{Outline, outline};
 use super::step::{Step, Want};
@@ -31,7 +32,8 @@ use crate::wire::response::{ExecResult, Response};
 const LEADER_DOUBT_MS: u64 = 2000;
 
 /// Idle time after which a connection must answer a request before it gets one that can commit. The server
-/// or a firewall may have forgotten it without notice, and the outcome of the commit would then be unknown.
+/// or a firewall may have forgotten it without notice, and the commit would wait in vain. The answer also
+/// brings a recent index, without which no leader might be able to tell the outcome of the commit.
 const PROOF_OF_LIFE: Duration = Duration::from_millis(500);
 
 const SQLITE_ERROR: i32 = 1;
@@ -276,6 +278,27 @@ impl Lease {
                 CallError::Lost(Box::pin(explaining).await)
             }
             error => error,
+        }
+    }
+
+    /// Returns the true result of a statement that can commit and has ended with this error. If the error
+    /// leaves doubt, asks the leader; the connection then takes no further request.
+    pub(crate) async fn settle(
+        &mut self,
+        step: &Step<'_>,
+        error: CallError,
+        deadline: Instant,
+    ) -> Result<ExecResult, CallError> {
+        let (pool, _, connection) = self.parts();
+        let Some(ticket) = error.is_doubtful().then(|| connection.give_up()).flatten() else {
+            return Err(error);
+        };
+        match Box::pin(settle(pool, ticket, step, error, deadline)).await {
+            Settled::Committed(counters, refusal) => {
+                connection.note_commit(counters);
+                refusal.map_or(Ok(counters), |refusal| Err(CallError::Refused(refusal)))
+            }
+            Settled::Failed(error) => Err(error),
         }
     }
 

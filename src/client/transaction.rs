@@ -163,14 +163,21 @@ impl Transaction {
     ///
     /// # Errors
     /// [`Error::NotCommitted`] and [`Error::Sql`] mean that nothing was committed. [`Error::Unknown`] means
-    /// that the connection or the leadership ended during the commit: look at the data to find out.
+    /// that the answer was lost and no leader could tell the outcome: look at the data to find out.
     pub async fn commit(mut self) -> Result<(), Error> {
         self.is_ended = true;
         let mut repetition = Repetition::new(self.timeout);
         self.end_stream(repetition.deadline).await?;
         self.lease.check_idle(repetition.deadline).await.map_err(CallError::for_read)?;
         loop {
-            match self.lease.execute("COMMIT", &[], repetition.deadline).await {
+            let committed = match self.lease.execute("COMMIT", &[], repetition.deadline).await {
+                Err(error) => {
+                    let step = Step::implicit("COMMIT", Want::Nothing);
+                    self.lease.settle(&step, error, repetition.deadline).await
+                }
+                committed => committed,
+            };
+            match committed {
                 Ok(_) => {
                     self.lease.set_keeps_state(self.keeps_state);
                     return Ok(());

@@ -49,6 +49,7 @@ impl Access {
             | Request::Options { .. }
             | Request::Patience { .. }
             | Request::Dump { .. } => Access::Dump,
+            Request::Outcome(_) => Access::ReadWrite,
             Request::Pages(request) if request.writes() => Access::Admin,
             Request::Open { .. }
             | Request::Pages(_)

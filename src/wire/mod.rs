@@ -18,6 +18,7 @@ pub mod files;
 pub mod frame;
 pub mod handshake;
 pub mod options;
+pub mod outcome;
 pub mod pages;
 #[cfg(feature = "node")]
 pub mod raft;

@@ -28,6 +28,7 @@ pub const PATIENCE_FORMAT: u64 = 0x7061_7469_656e_6365;
 const EXACT_VALUES: u64 = 1;
 const REPORTS_STATE: u64 = 2;
 const LIMITS_WAITS: u64 = 4;
+const TRACKS_COMMITS: u64 = 8;
 const IN_TRANSACTION: u64 = 1;
 
 /// Extensions of the protocol on a connection.
@@ -40,6 +41,8 @@ pub struct Options {
     pub reports_state: bool,
     /// Whether the server knows PATIENCE.
     pub limits_waits: bool,
+    /// Whether requests have ids, by which the client can ask for their outcome: see [`super::outcome`].
+    pub tracks_commits: bool,
 }
 
 impl Options {
@@ -48,6 +51,7 @@ impl Options {
         u64::from(self.exact_values) * EXACT_VALUES
             + u64::from(self.reports_state) * REPORTS_STATE
             + u64::from(self.limits_waits) * LIMITS_WAITS
+            + u64::from(self.tracks_commits) * TRACKS_COMMITS
     }
 
     /// Returns the known options among these flags.
@@ -56,6 +60,7 @@ impl Options {
             exact_values: flags & EXACT_VALUES != 0,
             reports_state: flags & REPORTS_STATE != 0,
             limits_waits: flags & LIMITS_WAITS != 0,
+            tracks_commits: flags & TRACKS_COMMITS != 0,
         }
     }
 

@@ -15,7 +15,7 @@
 //!
 //! CLUSTER also returns tables about the node: see [`STATUS_TABLES`]. With [`CHANGES_FORMAT`] it is another
 //! request, see [`super::changes`], and so it is with [`OPTIONS_FORMAT`], see [`super::options`], and with
-//! the formats of [`super::pages`].
+//! the formats of [`super::pages`] and [`super::outcome`].
 //!
 //! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
 //! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
@@ -30,6 +30,7 @@ use super::changes::Position;
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
 use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
+use super::outcome::{OUTCOME_FORMAT, Ticket};
 use super::pages::PageRequest;
 use super::tuple::{self, Params, Schema, TooManyParams, Value};
 use crate::codec::{Reader, Truncated, Writer};
@@ -261,6 +262,8 @@ pub enum Request {
         /// Longest time for which a request may wait for other writers.
         wait_ms: u32,
     },
+    /// CLUSTER with [`OUTCOME_FORMAT`].
+    Outcome(Ticket),
     /// CLUSTER with a format of a page client.
     Pages(PageRequest),
 }
@@ -394,6 +397,7 @@ impl Request {
             Request::Cluster { .. }
             | Request::Changes { .. }
             | Request::Digest { .. }
+            | Request::Outcome(_)
             | Request::Pages(_)
             | Request::Patience { .. }
             | Request::Options { .. } => RequestType::Cluster,
@@ -476,6 +480,7 @@ impl Request {
                 out.put_u64_le(*wait_ms);
                 out.put_text(name);
             }
+            Request::Outcome(ticket) => ticket.encode(out),
             Request::Pages(request) => request.encode_body(out),
             Request::Patience { wait_ms } => {
                 out.put_u64_le(PATIENCE_FORMAT);
@@ -555,6 +560,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
                 options: Options::from_bits(body.u64()?),
                 last_insert_id: body.u64()? as i64,
             },
+            OUTCOME_FORMAT => Request::Outcome(Ticket::decode(body)?),
             format => PageRequest::decode(format, body)?.map_or(Request::Cluster { format }, Request::Pages),
         },
         RequestType::Transfer => Request::Transfer { id: body.u64()? },

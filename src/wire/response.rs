@@ -12,6 +12,7 @@
 //! 128 CHANGES see [`super::changes`]
 //! 129 OPTIONS, 130 STATE see [`super::options`]
 //! 131 VERSION, 132 PAGES, 133 COMMITTED see [`super::pages`]
+//! 140 TRACKING, 141 OUTCOME see [`super::outcome`]
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -19,6 +20,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::{self, Changes};
 use super::frame::{self, Header, TooLarge};
 use super::options::{ConnectionState, Options};
+use super::outcome::{Outcome, Tracking};
 use super::pages::{self, Committed, Current};
 use super::rows::Rows;
 use super::tuple::{self, Schema};
@@ -62,6 +64,10 @@ pub enum ResponseType {
     Pages = 132,
     /// Response to COMMIT.
     Committed = 133,
+    /// Ids of the connection's requests and an index, before a response.
+    Tracking = 140,
+    /// Response to OUTCOME.
+    Outcome = 141,
 }
 
 impl ResponseType {
@@ -70,7 +76,7 @@ impl ResponseType {
         use ResponseType::*;
         [Failure, Server, Welcome, Servers, Db, Stmt, Result, Rows, Empty, Files, Metadata, Changes]
             .into_iter()
-            .chain([Options, State, Version, Pages, Committed])
+            .chain([Options, State, Version, Pages, Committed, Tracking, Outcome])
             .find(|known| *known as u8 == kind)
     }
 }
@@ -319,6 +325,10 @@ pub enum Response {
     Pages(Bytes),
     /// COMMITTED.
     Committed(Committed),
+    /// TRACKING.
+    Tracking(Tracking),
+    /// OUTCOME.
+    Outcome(Outcome),
 }
 
 /// Reason why a response cannot be decoded.
@@ -372,6 +382,8 @@ impl Response {
             ResponseType::Changes => Response::Changes(changes::decode(&mut body)?),
             ResponseType::Options => Response::Options(Options::from_bits(body.u64()?)),
             ResponseType::State => Response::State(ConnectionState::decode(&mut body)?),
+            ResponseType::Tracking => Response::Tracking(Tracking::decode(&mut body)?),
+            ResponseType::Outcome => Response::Outcome(Outcome::decode(&mut body)?),
             ResponseType::Version => Response::Version(Current::decode(&mut body)?),
             ResponseType::Pages => Response::Pages(pages::decode_pages(&mut body)?),
             ResponseType::Committed => Response::Committed(Committed::decode(&mut body)?),

@@ -289,14 +289,37 @@ impl<'a> Call<'a> {
             Ok(()) => lease.run(step, deadline).await,
             Err(error) => Err(error),
         };
-        let can_commit = std::mem::take(&mut self.can_commit);
         match result {
             Ok(pages) => {
+                self.can_commit = false;
                 self.succeeded(step, can_commit, pages.is_complete()).await;
                 Ok(pages)
             }
-            Err(error) => Err(Box::pin(self.failed(error, can_commit)).await),
+            Err(error) => Box::pin(self.settle(step, error)).await.map(|()| Pages::default()),
         }
+    }
+
+    /// Returns the true result of a step that has ended with an error, although it may have committed. It has
+    /// no rows then: those of RETURNING arrive before the commit.
+    async fn settle(&mut self, step: &Step<'_>, mut error: CallError) -> Result<(), Error> {
+        let lease = self.connection.lease.as_mut().expect("it is connected");
+        if self.can_commit && error.is_doubtful() {
+            error = match lease.settle(step, error, self.repetition.deadline).await {
+                Ok(_) => {
+                    self.can_commit = false;
+                    self.succeeded(step, true, true).await;
+                    self.connection.disconnect();
+                    return Ok(());
+                }
+                Err(error) => error,
+            };
+            if matches!(&error, CallError::Refused(refusal) if !refusal.is_ambiguous()) {
+                // The statement has failed and kept some changes.
+                self.connection.memory.count(lease.last_result(), true);
+            }
+        }
+        let can_commit = std::mem::take(&mut self.can_commit);
+        Err(self.failed(error, can_commit).await)
     }
 
     /// Whether a step can make changes to the database permanent.
@@ -464,7 +487,8 @@ impl<'a> Call<'a> {
 
     /// Executes a query of the client itself. Its failure is none of the program's statement.
     async fn ask(&mut self, sql: &str) -> Option<Vec<Row>> {
-        let rows = self.connection.lease.as_mut()?.collect(sql, &[], self.repetition.deadline).await;
+        let lease = self.connection.lease.as_mut().filter(|lease| lease.is_ready())?;
+        let rows = lease.collect(sql, &[], self.repetition.deadline).await;
         self.close_if_ended(rows.as_ref().err());
         rows.ok()
     }

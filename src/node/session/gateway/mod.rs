@@ -397,6 +397,7 @@ impl Session {
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
             Request::Open { name, .. } => self.open(&name).await?,
             Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
+            Request::Outcome(_) => return Err(failure::UNKNOWN_CLUSTER_FORMAT.into()),
             Request::Patience { wait_ms } => self.set_patience(wait_ms),
             Request::Prepare { db, sql, schema } => {
                 let allow_tail = schema == Schema::V1;

@@ -14,6 +14,7 @@ impl Session {
     /// Executes OPTIONS.
     pub(super) fn set_options(&mut self, options: Options, last_insert_id: i64) -> Result<(), Failure> {
         self.connection(0)?.set_last_insert_id(last_insert_id)?;
+        let options = Options { tracks_commits: false, ..options };
         (self.options, self.reported) = (options, ConnectionState::initial(last_insert_id));
         options.encode(&mut self.out);
         Ok(())
