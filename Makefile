@@ -10,12 +10,15 @@ ZSHDIR     ?= $(PREFIX)/share/zsh/site-functions
 FISHDIR    ?= $(PREFIX)/share/fish/vendor_completions.d
 DESTDIR    ?=
 CARGO      ?= cargo
+PYTEST     ?= build/pytest/bin/pytest
 
 # What the C API reports (config.rs), and the file name that C releases have had since 1.8.
 API_VERSION  := 1.18.7
 LIBRARY_FILE := libdqlite.so.0.0.1
 STAGE        := $(CURDIR)/build/stage
 BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
+# Runs the system tests of a file at their full size, with new seeds.
+CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
 .PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
@@ -68,16 +71,16 @@ demo: deps-build ## Kill the leader of three nodes three times while clients wri
 	@$(or $(CARGO_TARGET_DIR),target)/debug/examples/demo
 
 demo-c: deps-build stage ## Run a small C program with a database inside, kill it, and show that the data is still there
-	@sh c-tests/demo/demo.sh
+	@sh examples/c/demo.sh
 
 test: ## Run unit tests, format check and clippy: after each change, about a minute
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --lib
-	$(CARGO) clippy --quiet --all-targets -- -D warnings
+	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
 check: deps ## Run the gate: a short form of most tests, within 20 minutes. ALL=1: the long form, over an hour
-	@CARGO='$(CARGO)' ALL='$(ALL)' sh tests/check.sh
+	@CARGO='$(CARGO)' $(PYTEST) tests/system --build --numprocesses=auto $(if $(filter-out 0,$(ALL)),--long)
 
 torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)
 	@sh c-tests/torture.sh
@@ -108,18 +111,16 @@ sqllogictest: ## Play the *.test files below DIR= on a node and on plain SQLite,
 		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture sql_that_others_wrote
 
 client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=)
-	@CLIENT_ROUNDS=$${CLIENT_ROUNDS:-50} CLIENT_CANCELLED=$${CLIENT_CANCELLED:-10000} \
-		CLIENT_MEGABYTES=$${CLIENT_MEGABYTES:-10000} sh tests/dropin/rust_client.sh
-	@CLIENT_ROUNDS=$${CLIENT_ROUNDS:-50} sh tests/dropin/c_client.sh
+	@$(CAMPAIGN) tests/system/clients/test_our_clients.py
 
 kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)
-	@KILL9_ROUNDS=$${KILL9_ROUNDS:-200} KILL9_SMALL=$${KILL9_SMALL:-1000} sh tests/dropin/kill9.sh
+	@$(CAMPAIGN) tests/system/faults/test_kill9.py
 
 bench: deps stage ## Measure throughput, latency and processor time beside Debian's C library: an hour (BENCH_WORKLOADS=, BENCH_CLIENTS=, BENCH_NODES=)
 	@sh benches/load/bench.sh
 
 copies: deps stage ## Measure how long writers wait while a file of 1 GB is loaded into their database, and while it is copied (COPIES_MB=)
-	@sh tests/dropin/large_copies.sh
+	@$(CAMPAIGN) tests/system/cli/test_copies.py::test_large_copies
 
 peers: deps stage ## Measure other Raft libraries and hiqlite beside this one: 20 minutes after a long build (PEERS_ONLY=, PEERS_ROUNDS=)
 	@CARGO='$(CARGO)' sh benches/peers/peers.sh
@@ -131,23 +132,23 @@ compare-store: deps stage ## Measure start, snapshots and memory beside Debian's
 	@sh c-tests/compare/store.sh
 
 faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, FAULT_SEED=)
-	@FAULT_ROUNDS=$${FAULT_ROUNDS:-100} FAULT_STALLED_S=$${FAULT_STALLED_S:-60} sh tests/dropin/faults.sh
+	@$(CAMPAIGN) tests/system/faults/test_chaos.py -k 'counted_faults or stalled'
 
 chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=)
-	@CHAOS_MINUTES='$(or $(MINUTES),30)' CHAOS_STALLED_S=$${CHAOS_STALLED_S:-60} sh tests/dropin/chaos.sh
+	@CHAOS_MINUTES='$(MINUTES)' $(CAMPAIGN) tests/system/faults/test_chaos.py -k 'random_faults or stalled'
 
 mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)
-	@MIXED_ROUNDS=$${MIXED_ROUNDS:-5} MIXED_SECONDS=$${MIXED_SECONDS:-60} sh tests/dropin/mixed.sh
+	@$(CAMPAIGN) tests/system/compat/test_mixed.py
 
 architectures: stage ## Run unit tests, recordings, a C program and a cluster for other processors (ARCHITECTURES=)
 	@sh tests/deps.sh architectures || true # the script says what is missing
 	@CARGO='$(CARGO)' sh tests/architectures/run.sh $(ARCHITECTURES)
 
 go: deps stage ## Run the tests of go-dqlite 3, and those of 2 and 1 that pass with C 1.18 (GO_SUITES=, GO_RACE=1, GO_PREFIX=)
-	@GO_SUITES="$${GO_SUITES:-3 2 1}" sh tests/dropin/go.sh
+	@GO_SUITES="$${GO_SUITES:-3 2 1}" sh tests/system/compat/go.sh
 
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
-	@sh tests/dropin/failover.sh
+	@$(CAMPAIGN) tests/system/faults/test_load.py::test_failover
 
 deb: deps ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools
 	@sh debian/build.sh

@@ -1,6 +1,6 @@
 /*
- * Preloaded into nodes by tests/dropin/chaos.sh: makes their wall clocks jump, and refuses them new threads, because the
- * kernel's limit of threads does not apply to root. Each process shares a `struct faults` with tests/dropin/faults.py,
+ * Preloaded into nodes by tests/system/faults/chaos.py: makes their wall clocks jump, and refuses them new threads, because the
+ * kernel's limit of threads does not apply to root. Each process shares a `struct faults` with tests/system/faults/faults.py,
  * as a file in the directory HOST_FAULTS that is named after its id.
  */
 #define _GNU_SOURCE

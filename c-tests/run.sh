@@ -5,7 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 NAME=c-tests
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 CARGO=${CARGO:-cargo}
 export PKG_CONFIG_PATH="$STAGE/lib/pkgconfig"
@@ -54,7 +54,7 @@ for header in dqlite dqlite_client; do
         "$WORK/$header.c"
     build "header-$header" cc -std=c99 $WARNINGS "$WORK/$header.c" $FLAGS
 done
-build people c++ -std=c++11 -Wall -Wextra -Wpedantic -Werror c-tests/demo/people.cpp $FLAGS
+build people c++ -std=c++11 -Wall -Wextra -Wpedantic -Werror examples/c/people.cpp $FLAGS
 readelf -r -W "$WORK/link-nonpie" | grep -q "COPY.*dqlite_version_string" \
     || fail "the non-PIE program holds no copy of dqlite_version_string, so it shows nothing"
 for program in link-c99 link-c11 link-cxx link-api link-nonpie abi; do
@@ -68,11 +68,11 @@ fi
 version=$(sed -n 's/.*COMPATIBLE_VERSION: &str = "\(.*\)";/\1/p' src/config.rs)
 expect "pkg-config --modversion dqlite" "$(pkg-config --modversion dqlite)" "$version"
 
-# The compiler has to build the crate once more for this.
+# The compiler has to build the crate once more for this, in a directory where it replaces nothing that others use.
 native_libraries() {
     say "native libraries named in dqlite.pc"
-    "$CARGO" rustc --quiet --lib --crate-type staticlib -- --print "native-static-libs=$WORK/native-libs" 2> \
-        "$WORK/cargo.log"
+    "$CARGO" rustc --quiet --lib --crate-type staticlib --target-dir "${CARGO_TARGET_DIR:-target}/static" \
+        -- --print "native-static-libs=$WORK/native-libs" 2> "$WORK/cargo.log"
     tr ' ' '\n' < "$WORK/native-libs" | grep -v -e '^$' -e '^-lsqlite3$' | LC_ALL=C sort -u > "$WORK/native"
     echo "$LIBS_PRIVATE" | tr ' ' '\n' | LC_ALL=C sort -u > "$WORK/native-pc"
     diff "$WORK/native-pc" "$WORK/native" >&2 \

@@ -10,7 +10,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 NAME=torture
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 TORTURE_TOOL=${TORTURE_TOOL:-valgrind}
 export TORTURE_SECONDS="${TORTURE_SECONDS:-600}"

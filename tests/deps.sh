@@ -1,6 +1,6 @@
 #!/bin/sh
 # deps.sh [build|architectures]: installs what is missing of what the build and the demo need, and without "build" also what
-# the tests need: Debian's packages, the Python clients used by tests/dropin/python.sh and python_cluster.sh, go-dqlite
+# the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
 # with its tests, and the S3 server MinIO. "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
 # is there. Rust is installed if there is none and the distribution has one that is new enough; Go is not installed here.
 set -eu
@@ -15,6 +15,7 @@ PYTHON_CLIENTS="dqlite-wire==0.8.0 dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqla
 greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"
 # Packages whose own tests run, too. Only their source packages have them.
 PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0"
+RUNNER="pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.0"
 LINTERS="ruff==0.17.8 mypy==2.5.0"
 RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
 
@@ -135,6 +136,16 @@ install_linters() {
     fi
 }
 
+install_runner() {
+    [ "$(cat build/pytest/versions 2> /dev/null)" != "$RUNNER" ] || return 0
+    echo "deps: installing $RUNNER into build/pytest"
+    python3 -m venv --clear build/pytest
+    # The packages are separate words.
+    # shellcheck disable=SC2086
+    build/pytest/bin/python -m pip --quiet --disable-pip-version-check install --no-compile $RUNNER
+    echo "$RUNNER" > build/pytest/versions
+}
+
 # Debian has no server for S3.
 install_minio() {
     ! command -v minio > /dev/null && [ ! -x build/minio/bin/minio ] || return 0
@@ -148,7 +159,7 @@ install_minio() {
 }
 
 download_go_modules() {
-    reason=$(sh tests/dropin/go_modules.sh) || echo "deps: $reason: the tests with Go will be skipped"
+    reason=$(sh tests/system/support/go_modules.sh) || echo "deps: $reason: the tests with Go will be skipped"
 }
 
 case ${1:-all} in
@@ -170,6 +181,7 @@ else
 fi
 install_rust
 if [ "${1:-all}" = all ]; then
+    install_runner
     install_python_clients
     install_linters
     install_minio

@@ -4,8 +4,8 @@
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=overhead
-. tests/dropin/setup.sh
-. tests/dropin/members.sh
+. tests/system/support/setup.sh
+. tests/system/support/members.sh
 
 cc -std=gnu11 -O2 -g -Wall -Wextra -Werror "-I$STAGE/include" -o "$WORK/overhead" benches/client/overhead.c \
     c-tests/wire_client.c "$STAGE/lib/libdqlite.so" "-Wl,-rpath,$STAGE/lib"

@@ -17,8 +17,8 @@
 # Everything together takes an hour. It fails only if an answer is wrong or a write is lost.
 set -eu
 cd "$(dirname "$0")/../.."
-. tests/dropin/setup.sh
-. tests/dropin/members.sh
+. tests/system/support/setup.sh
+. tests/system/support/members.sh
 
 case " ${BENCH_LIBRARIES:-ours C} " in
 *" C "*) [ -e "$C_LIBRARY_PATH/libdqlite.so.0" ] || skip "Debian's libdqlite0 is not installed (make deps)" ;;
@@ -28,12 +28,12 @@ LIMITS=$WORK/limits
 # This program needs the inside of the library. Without a directory of its own, its build would replace the
 # library that `make` has built.
 TARGET=${CARGO_TARGET_DIR:-target}/measurements
-EXECUTE=$TARGET/release/examples/execute
+EXECUTE=$TARGET/release/execute
 export LOAD LIMITS EXECUTE
 cc -std=gnu11 -O2 -Wall -Wextra -pthread -o "$LOAD" \
     benches/load/load.c benches/load/workloads.c c-tests/wire_client.c
 cc -std=gnu11 -O2 -Wall -Wextra -o "$LIMITS" benches/load/limits.c -lsqlite3
-[ "${BENCH_LIMITS:-1}" = 0 ] || ${CARGO:-cargo} build --release --quiet --example execute \
+[ "${BENCH_LIMITS:-1}" = 0 ] || ${CARGO:-cargo} build --release --quiet -p dqlite-testkit --bin execute \
     --target-dir "$TARGET"
 
 # Data outside of WORK must be removed here, also after an interruption.
@@ -43,13 +43,12 @@ if [ -n "${BENCH_DIR:-}" ]; then
     trap 'rm -rf "$DATA"; exit 130' INT TERM
 fi
 if [ "${BENCH_ROUND_TRIP_MS:-0}" != 0 ]; then
-    missing=$(sh tests/dropin/namespaces.sh)
+    missing=$(sh tests/system/support/namespaces.sh)
     [ -z "$missing" ] || skip "$missing"
-    ENTER="sh tests/dropin/namespaces.sh"
+    ENTER="sh tests/system/support/namespaces.sh"
 fi
 RESULTS=${BENCH_RESULTS:-build/bench/results.json}
 mkdir -p "$(dirname "$RESULTS")"
-export PYTHONPATH="$PWD/tests/dropin"
 status=0
 (trap - EXIT; scenario 43200 ../../benches/load/bench "$DATA" "$RESULTS") || status=$?
 [ "$DATA" = "$WORK" ] || rm -rf "$DATA"

@@ -6,8 +6,8 @@
 #     OBSERVED_SECONDS  10, for the writes and for the reads
 set -eu
 cd "$(dirname "$0")/../.."
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
-export PYTHONPATH="$PWD/tests/dropin" PYTHONDONTWRITEBYTECODE=1
+export PYTHONPATH="$PWD/tests/system/support" PYTHONDONTWRITEBYTECODE=1
 timeout -k 5 3600 python3 benches/load/observed.py "$STAGE/bin/dqlite" "$WORK" "${OBSERVED_ROUNDS:-5}" \
     "${OBSERVED_SECONDS:-10}"

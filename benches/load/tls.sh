@@ -7,7 +7,7 @@
 #     TLS_CONNECTIONS  1000
 set -eu
 cd "$(dirname "$0")/../.."
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
-export PYTHONPATH="$PWD/tests/dropin" PYTHONDONTWRITEBYTECODE=1
+export PYTHONPATH="$PWD/tests/system/support" PYTHONDONTWRITEBYTECODE=1
 timeout -k 5 3600 python3 benches/load/tls.py "$STAGE/bin/dqlite" "$WORK" "$PWD/tests/node/tls/cluster"

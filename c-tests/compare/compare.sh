@@ -4,7 +4,7 @@
 # requests each).
 set -eu
 cd "$(dirname "$0")/../.."
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 C_LIBRARY_PATH=$(debian_library_path)
 [ -n "$C_LIBRARY_PATH" ] || skip "Debian's libdqlite0 is not installed (make deps)"

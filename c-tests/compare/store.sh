@@ -12,7 +12,7 @@
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=compare-store
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 C_LIBRARY_PATH=$(debian_library_path)
 [ -n "$C_LIBRARY_PATH" ] || skip "Debian's libdqlite0 is not installed (make deps)"
@@ -179,7 +179,7 @@ measure_snapshot() {
 
 # cluster REQUEST: to the leader, node 1.
 cluster() {
-    PYTHONPATH=tests/dropin PYTHONDONTWRITEBYTECODE=1 timeout -k 5 600 python3 -c "
+    PYTHONPATH=tests/system/support PYTHONDONTWRITEBYTECODE=1 timeout -k 5 600 python3 -c "
 from cluster import Client, STANDBY, VOTER
 with Client('$NODE_1', 500) as client:
     client.$1"

@@ -10,7 +10,7 @@ if ! command -v mdbook > /dev/null; then
 fi
 rm -rf build/book
 mkdir -p build/book/src
-git ls-files README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md LICENSE docs include examples c-tests/demo \
+git ls-files README.md CONTRIBUTING.md CHANGELOG.md SECURITY.md LICENSE docs include examples \
     tests/conformance/datadir/DAMAGE.md src/raft/input.rs src/raft/output.rs | tar -c -T - | tar -x -C build/book/src
 mv build/book/src/docs/book/book.toml build/book/
 # Its links begin in docs/book, those of the book at the root.

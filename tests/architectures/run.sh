@@ -9,8 +9,8 @@
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=architectures
-. tests/dropin/setup.sh
-. tests/dropin/members.sh
+. tests/system/support/setup.sh
+. tests/system/support/members.sh
 
 CARGO=${CARGO:-cargo}
 BUILD=$PWD/build/architectures
@@ -98,7 +98,7 @@ compile_c() {
     fill_pages "$LIBRARIES/member" "$LIBRARIES/recover" "$LIBRARIES/lifecycle"
 }
 
-# The C programs find their library by this script, see tests/dropin/with_library.sh.
+# The C programs find their library by this script, see tests/system/support/with_library.sh.
 try_library() {
     LIBRARIES=$BUILD/$1-library
     mkdir -p "$LIBRARIES"
@@ -113,14 +113,14 @@ END
     mkdir "$WORK/$1"
     try lifecycle timeout 300 sh "$LIBRARIES/run" lifecycle "$WORK/$1" "127.0.0.1:$(free_port)" "127.0.0.1:$(free_port)"
     export FOREIGN_LIBRARY_PATH="$LIBRARIES"
-    try cluster scenario 600 mixed "$WORK" processors
+    try cluster scenario 600 compat/mixed "$WORK" processors
     try directories exchange_directories
 }
 
 # Between the library for the architecture and C.
 exchange_directories() {
     OUR_LIBRARY_PATH=$LIBRARIES
-    scenario 400 exchange "$WORK" clean killed-idle killed-under-writers
+    scenario 400 compat/exchange "$WORK" clean killed-idle killed-under-writers
 }
 
 # Counts what cargo says about the test programs.

@@ -8,7 +8,7 @@
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=abidiff
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 command -v abidiff > /dev/null || skip "abidiff is missing (make deps)"
 peer=${PEER_LIBRARY:-$(debian_library_path)}

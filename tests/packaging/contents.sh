@@ -5,7 +5,7 @@
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=deb_contents
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 command -v lintian > /dev/null || skip "lintian is missing (make deps)"
 command -v mandoc > /dev/null || skip "mandoc is missing (make deps)"

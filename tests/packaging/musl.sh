@@ -1,13 +1,13 @@
 #!/bin/sh
 # A program without any shared library: builds the library and the program `dqlite` for musl, with SQLite in
-# it, links c-tests/demo/host.c with it, and lets that run a node, write, and find its rows again. Needs
+# it, links examples/c/host.c with it, and lets that run a node, write, and find its rows again. Needs
 # `rustup target add x86_64-unknown-linux-musl` and Debian's musl-tools. Not a part of `make check`: it is a
 # build of its own of several minutes. What it makes stays in build/musl.
 set -eu
 cd "$(dirname "$0")/../.."
 NAME=musl
 LIBRARY=${LIBRARY:-debian} # setup.sh wants one; nothing here uses it
-. tests/dropin/setup.sh
+. tests/system/support/setup.sh
 
 TARGET=x86_64-unknown-linux-musl
 command -v musl-gcc > /dev/null || skip "musl-gcc is missing (apt-get install musl-tools)"
@@ -31,7 +31,7 @@ mkdir "$WORK/include"
 cp include/dqlite.h include/dqlite_client.h /usr/include/sqlite3.h "$WORK/include/"
 # Beside the C library it needs the unwinder, which comes with the standard library of Rust.
 UNWINDER=$(rustc --print sysroot)/lib/rustlib/$TARGET/lib/self-contained/libunwind.a
-musl-gcc -static -std=gnu99 -Wall -Wextra "-I$WORK/include" -o "$OUT/host" c-tests/demo/host.c \
+musl-gcc -static -std=gnu99 -Wall -Wextra "-I$WORK/include" -o "$OUT/host" examples/c/host.c \
     "$OUT/libdqlite.a" "$UNWINDER"
 for program in host dqlite; do
     readelf -l -W "$OUT/$program" | grep -q LOAD || fail "$program is no program"

@@ -10,7 +10,7 @@ skip() {
 
 [ "$(id -u)" -eq 0 ] || skip "root rights are needed for a Debian in a directory"
 command -v mmdebstrap > /dev/null || skip "mmdebstrap is missing (make deps)"
-reason=$(sh tests/dropin/namespaces.sh)
+reason=$(sh tests/system/support/namespaces.sh)
 [ -z "$reason" ] || skip "$reason"
 mkdir -p "$WORK"
 ROOT=""
@@ -57,7 +57,7 @@ make_system() {
 
 # run_scenario PROGRAM: runs a Python program, which gets the name of the system's directory.
 run_scenario() {
-    PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=tests/dropin setpriv --pdeathsig KILL \
-        sh tests/dropin/namespaces.sh python3 "$1" "$ROOT" &
+    PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=tests/system/support setpriv --pdeathsig KILL \
+        sh tests/system/support/namespaces.sh python3 "$1" "$ROOT" &
     wait $!
 }

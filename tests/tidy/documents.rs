@@ -344,7 +344,7 @@ fn every_dependency_has_a_reason() {
 fn names_that_are_gone_are_found() {
     let repository = &*REPOSITORY;
     let known = "`make check ALL=1` `src/raft/mod.rs` `raft::Raft` `raft/*.rs` `LIBDQLITE_TRACE=1` `tokio` \
-                 `dqlite_node_create(1, ...)` `tests/dropin/NAME.sh` `crc-fast`";
+                 `dqlite_node_create(1, ...)` `tests/system/NAME.sh` `crc-fast`";
     let gone = "`make nothing` `src/raft/gone.rs` `raft::Compact` `gone/*.rs` `LIBDQLITE_GONE=1` `shuttle` \
                 `dqlite_node_vanish()` `gone.rs` `serde-saphyr`";
     for (text, expected) in [(known, 0), (gone, 9)] {
@@ -380,7 +380,8 @@ fn is_compiled(path: &str, repository: &Repository) -> bool {
         ("mod", Some(parent)) => parent,
         _ => (directory, stem),
     };
-    let is_target = matches!(name, "build.rs" | "lib.rs" | "main.rs") || directory == "tests";
+    let is_target = matches!(name, "build.rs" | "lib.rs" | "main.rs")
+        || matches!(directory, "tests" | "examples" | "testkit/src/bin");
     let declarations = [format!("mod {module};"), format!("#[path = \"{name}\"]")];
     let parent_file = format!("{parent}.rs");
     is_target

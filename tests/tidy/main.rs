@@ -123,7 +123,7 @@ impl Source {
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for directory in ["src", "cli", "tests", "benches"] {
+    for directory in ["src", "cli", "tests", "testkit", "benches"] {
         collect(root, &root.join(directory), &mut sources);
     }
     sources.push(read(root, &root.join("build.rs")));

@@ -1,5 +1,5 @@
 //! Mock of S3 with the bucket `b`, which has Object Lock. It is also a proxy to itself. Signatures are not
-//! checked: MinIO does that in tests/dropin/continuous.py.
+//! checked: MinIO does that in tests/system/cli/continuous.py.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};

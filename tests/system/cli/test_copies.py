@@ -1,0 +1,44 @@
+"""Backup, restore and load while clients write, and while leaders and the commands are killed."""
+
+import shutil
+
+import pytest
+
+from harness import BUILD
+
+
+@pytest.mark.takes(30)
+@pytest.mark.timeout(700)
+@pytest.mark.parametrize("nodes", ["ours,ours,ours", "ours,C,ours", "C,C,C"])
+def test_copies(scenario, stage, setting, seed, nodes, c_library):
+    """Each command is interrupted COPIES_KILLS times."""
+    kills = setting("COPIES_KILLS", 1, long=6)
+    scenario("copies.py", stage.program, nodes, kills, seed("COPIES_SEED"), seconds=kills * 60 + 300)
+
+
+@pytest.mark.long
+@pytest.mark.takes(60)
+@pytest.mark.timeout(600)
+def test_large_copies(scenario, stage, setting):
+    """Prints how long writers wait while a large file is loaded, and while it is copied."""
+    megabytes = setting("COPIES_MB", 100, campaign=1000)
+    scenario("large_copies.py", stage.program, megabytes, seconds=megabytes + 300)
+
+
+@pytest.mark.takes(20)
+@pytest.mark.timeout(600)
+def test_continuous_backup(scenario, stage, setting, seed):
+    seconds = setting("CONTINUOUS_SECONDS", 20, long=120, campaign=600)
+    restores = setting("CONTINUOUS_RESTORES", 4, long=12, campaign=20)
+    arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED")]
+    scenario("continuous.py", *arguments, seconds=seconds * 3 + 600)
+
+
+@pytest.mark.takes(25)
+def test_continuous_backup_in_s3(scenario, stage, setting, seed):
+    if not (minio := shutil.which("minio") or shutil.which(BUILD / "minio/bin/minio")):
+        pytest.skip("there is no MinIO (make deps installs it with micromamba)")
+    seconds = setting("CONTINUOUS_SECONDS", 15, campaign=600)
+    restores = setting("CONTINUOUS_RESTORES", 3, campaign=20)
+    arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED"), minio]
+    scenario("continuous.py", *arguments, seconds=seconds * 3 + 600)

@@ -1,0 +1,34 @@
+"""C programs with the installed library, and its ABI."""
+
+import pytest
+
+from harness.fixtures import each_release
+
+
+@pytest.mark.takes(180)
+@pytest.mark.timeout(1200)
+def test_c_programs(script, setting):
+    script("c-tests/run.sh", C_TESTS_LONG=setting("C_TESTS_LONG", 0, long=1))
+
+
+@pytest.mark.busy
+def test_torture(script, setting, seed):
+    seconds = setting("TORTURE_SECONDS", 5, long=20)
+    script(
+        "c-tests/torture.sh", TORTURE_TOOL="none", TORTURE_SECONDS=seconds, TORTURE_SEED=seed("TORTURE_SEED")
+    )
+
+
+@pytest.mark.long
+@pytest.mark.alone
+@pytest.mark.timeout(400)
+def test_torture_under_valgrind(script, seed):
+    """A stop has 10 s, also under valgrind. The first one takes 3 s, while valgrind translates the code."""
+    script(
+        "c-tests/torture.sh", TORTURE_TOOL="valgrind", TORTURE_SECONDS=40, TORTURE_SEED=seed("TORTURE_SEED")
+    )
+
+
+@each_release
+def test_abidiff(script, release):
+    script("tests/packaging/abidiff.sh")

@@ -1,0 +1,46 @@
+"""go-dqlite on our library: Debian's unmodified programs, a program of ours, and its own tests."""
+
+import pytest
+
+from harness.fixtures import each_release
+
+
+@pytest.fixture
+def encrypted_node(builds):
+    return builds.program("encrypted")
+
+
+def test_demo_with_one_node(script):
+    script("tests/system/compat/demo.sh")
+
+
+@each_release
+@pytest.mark.takes(20)
+def test_demo_with_three_nodes(script, release):
+    script("tests/system/compat/cluster.sh")
+
+
+def test_benchmark(script, setting):
+    script("tests/system/compat/benchmark.sh", BENCHMARK_SECONDS=setting("BENCHMARK_SECONDS", 5, long=30))
+
+
+def test_reconfigure(script):
+    script("tests/system/compat/go_reconfigure.sh")
+
+
+@pytest.mark.takes(5)
+def test_encrypted_cluster_of_go_and_rust(script, encrypted_node):
+    script("tests/system/compat/encrypted.sh")
+
+
+@pytest.mark.takes(60)
+@pytest.mark.timeout(600)
+def test_go_app(script):
+    script("tests/system/compat/go.sh", GO_SUITES="")
+
+
+@pytest.mark.alone
+@pytest.mark.timeout(600)
+def test_suite_of_go_dqlite(script):
+    """Some of its tests give a commit 100 ms."""
+    script("tests/system/compat/go.sh", GO_SUITES="3", GO_APP=0)

@@ -1,0 +1,92 @@
+#!/bin/sh
+# The commands of docs/backup.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied database and directory,
+# a continuous backup, the database back in the cluster, a server that joins again, and a new cluster from the copy.
+set -eu
+cd "$(dirname "$0")/../../.."
+. tests/system/support/setup.sh
+. tests/system/support/demo_cluster.sh
+
+command -v dqlite-demo > /dev/null || skip "Debian's go-dqlite is not installed (make deps)"
+command -v sqlite3 > /dev/null || skip "sqlite3 is missing (make deps)"
+PATH=$STAGE/bin:$PATH
+ALL_VOTERS="1 voter
+2 voter
+3 voter"
+# What the page calls its settings, instead of the first block.
+SERVERS=$(servers)
+DATABASE=demo
+export SERVERS DATABASE DIR ID ADDRESS BACKUP
+
+# run_page HEADING: the commands under a heading of the page.
+run_page() {
+    snippets docs/backup.md sh "$1" > "$WORK/block.sh"
+    [ -s "$WORK/block.sh" ] || fail "docs/backup.md has no commands under \"$1\""
+    say "$1"
+    (cd "$WORK" && LD_LIBRARY_PATH=$LIBRARY_PATH sh -eux ./block.sh) > "$WORK/block.log" 2> "$WORK/commands.log" \
+        || fail "docs/backup.md: $1"
+}
+
+use_node() {
+    ADDRESS=$(db "$1")
+    DIR=$WORK/data/$ADDRESS
+    ID=$(sed -n 's/^ID: //p' "$DIR/info.yaml")
+}
+
+for number in 1 2 3; do
+    start_demo "$number"
+done
+eventually ".cluster" "$ALL_VOTERS" roles
+expect "PUT" "$(put 1 key value)" "done"
+shell "CREATE TABLE t (a INTEGER PRIMARY KEY, b TEXT, c BLOB)" > /dev/null
+shell "INSERT INTO t VALUES (1, 'it''s', x'00ff'), (2, 'a' || char(10, 59) || 'b', NULL), (3, 1.5, 7)" > /dev/null
+shell "CREATE INDEX i ON t (b)" > /dev/null
+ROWS="SELECT group_concat(quote(a) || quote(b) || quote(c)) FROM t"
+rows=$(shell "$ROWS")
+
+run_page "A database of a running cluster"
+expect "the rows of the dump" "$(sqlite3 "$WORK/backup/demo" "$ROWS")" "$rows"
+
+service=$(snippets docs/backup.md ini "A database of any moment" \
+    | sed -n "s|^ExecStart=\(.*\) -s [^ ]* app \(.*\) /var/.*|\1 -s $SERVERS $DATABASE \2 $WORK/backup/continuous|p")
+start continuous sh -c "exec $service"
+continuous=$PID
+eventually "the first copy" 1 eval 'ls "$WORK/backup/continuous" | grep -c "^copy-.*lz4$"'
+run_page "A database of any moment"
+stop "$continuous" TERM 143
+expect "the rows of that moment" "$(sqlite3 "$WORK/backup/demo-now" "$ROWS")" "$rows"
+
+run_page "A database back into a cluster"
+expect "the rows" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "$ROWS")" "$rows"
+expect "the index" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "SELECT count(*) FROM sqlite_schema WHERE name = 'i'")" 1
+expect "a key" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "SELECT value FROM model WHERE key = 'key'")" value
+expect "the loaded rows" "$(with_library 20 dqlite -s "$SERVERS" demo-loaded "$ROWS")" "$rows"
+
+# Not node 1, which would found a cluster of its own with an empty directory.
+gone=3
+[ "$(leader)" != 3 ] || gone=2
+use_node "$gone"
+stop "$(pid_of "$gone")" TERM 0
+run_page "The directory of a stopped node"
+grep -q "^Sound" "$WORK/block.log" || fail "the copy of the directory is not sound"
+rm -r "$DIR".2*
+run_page "One server of a cluster"
+eventually "GET without the server" value get 1 key
+start_demo "$gone"
+eventually ".cluster with the server back" 3 eval "shell .cluster | grep -c voter"
+
+say "losing all servers"
+use_node 3
+stop "$(pid_of 3)" TERM 0
+run_page "The directory of a stopped node"
+BACKUP=$(echo "$DIR".2*)
+for number in 1 2; do
+    stop "$(pid_of "$number")" KILL 137
+done
+rm -r "$WORK/data/$DB_1" "$WORK/data/$DB_2" "$DIR"
+run_page "A cluster from a directory"
+mv "$BACKUP" "$DIR"
+start_demo 3
+eventually "GET from the new cluster" value get 3 key
+expect "the rows" "$(with_library 20 dqlite -s "$ADDRESS" demo "$ROWS")" "$rows"
+expect ".cluster" "$(with_library 20 dqlite -s "$ADDRESS" demo .cluster)" "$(printf '%x' "$ID")|$ADDRESS|voter"
+say "ok"

@@ -1,0 +1,46 @@
+#!/bin/sh
+# The commands of the pages for operators, as they stand there, with three nodes of `dqlite serve`.
+set -eu
+cd "$(dirname "$0")/../../.."
+. tests/system/support/setup.sh
+
+FIRST=127.0.0.1:$(free_port)
+SECOND=127.0.0.1:$(free_port)
+THIRD=127.0.0.1:$(free_port)
+# blocks PAGE LANGUAGE: everything that a page has in a language, with addresses and directories of this script.
+blocks() {
+    snippets "$1" "$2" \
+        | sed -e "s|/tmp/|$WORK/|g" -e "s/127.0.0.1:9301\|10.0.0.1:9001/$FIRST/g" \
+            -e "s/127.0.0.1:9302\|10.0.0.2:9001/$SECOND/g" -e "s/127.0.0.1:9303\|10.0.0.3:9001/$THIRD/g"
+}
+
+say "the commands of docs/operating.md, docs/shell.md, docs/status.md, docs/protocol.md and README.md"
+{
+    echo "trap 'kill \$(jobs -p); wait' EXIT"
+    blocks docs/operating.md sh
+    blocks docs/tls.md sh
+    echo "dqlite -s $FIRST app 'CREATE TABLE people (name TEXT, born INTEGER)'"
+    echo "echo 'CREATE TABLE more (a);' > schema.sql"
+    blocks docs/shell.md sh
+    blocks docs/status.md sh
+    echo "dqlite -s $FIRST app '$(blocks docs/status.md sql)'"
+    blocks docs/protocol.md python > "$WORK/query.py"
+    echo "until python3 query.py $FIRST; do sleep 1; done | grep -x 42"
+    blocks README.md sh | grep "^dqlite [^s]"
+    echo "dqlite remove -s $FIRST $THIRD"
+} > "$WORK/all.sh"
+# While a server gets its role, the status has problems.
+sed "s/^dqlite status[^#]*/& || [ \$? = 1 ] /" "$WORK/all.sh" > "$WORK/commands.sh"
+(cd "$WORK" && PATH=$STAGE/bin:$PATH within 100 bash -eu commands.sh) > "$WORK/commands.log" 2>&1 \
+    || fail "the commands"
+grep -q "^Leader: 127.0.0.1:" "$WORK/commands.log" || fail "no status"
+
+expect "README.md" "$(grep "^dqlite serve\|^ALL=" README.md)" "$(grep "^dqlite serve\|^ALL=" docs/operating.md)"
+grep -qx hello "$WORK/commands.log" || fail "the query of README.md"
+
+if command -v systemd-analyze > /dev/null; then
+    say "the unit of docs/operating.md"
+    blocks docs/operating.md ini | sed "s|/usr/bin/dqlite|$STAGE/bin/dqlite|" > "$WORK/dqlite.service"
+    systemd-analyze verify "$WORK/dqlite.service" > "$WORK/unit.log" 2>&1 || fail "the unit"
+fi
+say "ok"

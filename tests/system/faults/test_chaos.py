@@ -1,0 +1,64 @@
+"""Clusters of processes under faults of every kind, while clients write and read. chaos.py has the details."""
+
+import os
+import sys
+
+import pytest
+
+
+@pytest.fixture
+def chaos(scenario, cc, work, namespaces, loop_disks, setting):
+    """CHAOS_LIBRARIES="ours C ours" mixes in the C library."""
+    cc("host_faults.so", "-shared", "-fPIC", "c-tests/host_faults.c", "-ldl")
+    (work / "host_faults").mkdir()
+    # The time in which a cluster must be whole again. In the gate, other tests run beside it.
+    common = {"HOST_FAULTS": work / "host_faults", "CHAOS_WHOLE_S": setting("CHAOS_WHOLE_S", 30, campaign=10)}
+
+    def play(minutes, seed, **env):
+        libraries = os.environ.get("CHAOS_LIBRARIES", "").split()
+        limit_s = minutes * 60 + 300
+        scenario("chaos.py", minutes, seed, *libraries, enter=namespaces, env=common | env, seconds=limit_s)
+
+    return play
+
+
+@pytest.mark.takes(70)
+@pytest.mark.timeout(600)
+def test_random_faults(chaos, setting, seed):
+    """CHAOS_ONLY is a regular expression for the only faults."""
+    chaos(setting("CHAOS_MINUTES", 1, long=3, campaign=30), seed("CHAOS_SEED"))
+
+
+@pytest.mark.long
+@pytest.mark.takes(70)
+def test_wipes(chaos, seed):
+    chaos(1, seed("CHAOS_SEED"), CHAOS_ONLY="^(wipe|roll back) ")
+
+
+@pytest.mark.campaign
+@pytest.mark.parametrize(
+    "only",
+    [
+        pytest.param("^kill the leader$", id="kills"),
+        pytest.param("^pause", id="pauses"),
+        pytest.param("^(isolate|nobody|cut one link|unplug|slow and lossy|flapping)", id="partitions"),
+        pytest.param("^(stop|transfer|kill (?!the leader$))", id="stops"),
+    ],
+)
+def test_counted_faults(chaos, setting, seed, only):
+    """The leader is killed FAULT_ROUNDS times, and each other kind of fault happens half as often."""
+    kills = setting("FAULT_ROUNDS", 100)
+    count = kills if only == "^kill the leader$" else (kills + 1) // 2
+    # The time is only a limit, far above what a fault takes.
+    chaos(count + 5, seed("FAULT_SEED"), CHAOS_COUNT=count, CHAOS_ONLY=only)
+
+
+@pytest.mark.campaign
+def test_stalled(scenario, setting):
+    seconds = setting("FAULT_STALLED_S", setting("CHAOS_STALLED_S", 60))
+    scenario("stalled.py", seconds, seconds=seconds * 3 + 300)
+
+
+@pytest.mark.busy
+def test_checkers_find_planted_violations(run):
+    run(sys.executable, "tests/system/faults/checkers_test.py")

@@ -1,0 +1,142 @@
+"""The Rust tests, and the checks of the compiler.
+
+Each group runs in one worker, in the order of this file, and needs at least three tests: xdist gives a worker
+more work when it has only two left. "cargo" has all that compiles, because cargo locks its directory.
+"""
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from harness import CARGO, ROOT
+
+CARGO_GROUP = pytest.mark.xdist_group("cargo")
+COMPUTING_GROUP = pytest.mark.xdist_group("computing")
+NODES_GROUP = pytest.mark.xdist_group("nodes")
+# The programs whose tests wait for nodes most of the time. The longest is first.
+WITH_NODES = ["node", "program", "conformance", "wire_conformance"]
+# The long form of the tests that have one. Each test explains its variable.
+LONG_SIZES = {
+    "CRASH_IMAGES": 10000,
+    "FAULT_LIVES": 2,
+    "REPAIR_SEEDS": 4,
+    "SESSION_SEEDS": 300,
+    "COPIES_SEEDS": 30,
+    "LOST_DISKS_ROUNDS": 30,
+}
+# Nothing waits for the checks of the compiler, so they get the processor time that is left over.
+LEFT_OVER = pytest.mark.busy(niceness=15)
+
+pytestmark = [pytest.mark.busy, pytest.mark.timeout(1800)]
+
+
+def programs():
+    """The source file and the package's folder of every test program."""
+    command = [*CARGO, "metadata", "--no-deps", "--format-version=1"]
+    packages = json.loads(subprocess.run(command, cwd=ROOT, capture_output=True, check=True).stdout)[
+        "packages"
+    ]
+    found = {}
+    for package in packages:
+        for target in package["targets"]:
+            # The programs of testkit have no tests of their own.
+            if target["test"] and package["name"] != "dqlite-testkit":
+                name = target["name"] if target["kind"] == ["test"] else f"unit-{package['name']}"
+                found[name] = target["src_path"], Path(package["manifest_path"]).parent
+    for name in [
+        *(name for name in WITH_NODES if name in found),
+        *(name for name in found if name not in WITH_NODES),
+    ]:
+        yield pytest.param(
+            *found[name], id=name, marks=NODES_GROUP if name in WITH_NODES else COMPUTING_GROUP
+        )
+
+
+@pytest.fixture
+def built(builds):
+    return builds.rust()
+
+
+@pytest.fixture
+def simulator(builds):
+    return builds.simulator()
+
+
+@pytest.mark.parametrize(("source", "folder"), list(programs()))
+def test_rust(request, run, built, seed, source, folder):
+    """Runs a program as `cargo test` does, which would wait for the lock that clippy holds."""
+    is_long = request.config.option.long
+    env = {
+        "CARGO_MANIFEST_DIR": folder,
+        "RUST_TEST_THREADS": 4,
+        "PROPTEST_RNG_SEED": seed("PROPTEST_RNG_SEED"),
+    }
+    # The optimised simulators have these seeds, too.
+    skipped = ["--skip", "no_seed_breaks_a_promise"] if is_long else []
+    output = run(built[source], *skipped, env=env | (LONG_SIZES if is_long else {}), cwd=folder)
+    assert "test result: ok. " in output
+
+
+@CARGO_GROUP
+def test_examples_in_comments(run, built):
+    run(*CARGO, "test", "--doc", "--workspace")
+
+
+@CARGO_GROUP
+@pytest.mark.long
+def test_other_releases_of_sqlite(run, built):
+    run("sh", "tests/sqlite_versions.sh")
+
+
+@CARGO_GROUP
+@LEFT_OVER
+@pytest.mark.parametrize(
+    "selection",
+    [
+        pytest.param("--workspace --all-targets", id="all"),
+        # Only this one finds unused code, because the tests open the inside of the library.
+        pytest.param("", id="unused"),
+        pytest.param("-p dqlite --no-default-features --features client", id="client"),
+        pytest.param(
+            "-p dqlite --no-default-features --features tls", id="client-tls", marks=pytest.mark.long
+        ),
+    ],
+)
+def test_clippy(run, selection):
+    run(*CARGO, "clippy", *selection.split(), "--", "-D", "warnings")
+
+
+@CARGO_GROUP
+@LEFT_OVER
+@pytest.mark.long
+@pytest.mark.parametrize("options", [[], ["--document-private-items"]], ids=["public", "private"])
+def test_rustdoc(run, options):
+    run(*CARGO, "doc", "--no-deps", *options, env={"RUSTDOCFLAGS": "-D warnings"})
+
+
+@CARGO_GROUP
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["oldest", "macos", "miri"])
+def test_toolchain(run, name):
+    run("sh", "tests/toolchains.sh", name)
+
+
+@COMPUTING_GROUP
+@pytest.mark.long
+def test_simulator(run, simulator):
+    """Optimised, every seed twice, and every planted defect."""
+    run(simulator, "--nocapture", "--skip", "databases::", env={"SIM_RUNS": 1000, "SIM_SECONDS": 60})
+
+
+@COMPUTING_GROUP
+@pytest.mark.long
+def test_simulator_with_databases(run, simulator):
+    run(simulator, "--nocapture", "databases::", env={"SIM_DB_RUNS": 60})
+
+
+@NODES_GROUP
+@pytest.mark.long
+def test_fuzz(run):
+    run("sh", "tests/fuzz/run.sh", env={"FUZZ_SECONDS": 10})

@@ -1,0 +1,24 @@
+"""The plugins of pytest for the system tests, and the places and settings that they share."""
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[4]
+SUPPORT = ROOT / "tests/system/support"
+BUILD = ROOT / "build"
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+CARGO = (os.environ.get("CARGO") or "cargo").split()
+# Factor of all time limits, for slow machines.
+PATIENCE = int(os.environ.get("CHECK_PATIENCE") or 1)
+
+
+@contextmanager
+def locked(path: Path, kind: int = fcntl.LOCK_EX) -> Iterator[None]:
+    """Holds a lock that all workers see."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with open(path, "a") as file:
+        fcntl.flock(file, kind)
+        yield

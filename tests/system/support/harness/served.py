@@ -1,0 +1,113 @@
+"""Clusters of `dqlite serve` processes."""
+
+import signal
+import subprocess
+from collections.abc import Callable, Sequence
+from pathlib import Path
+
+from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, wait_for, word
+
+
+class Server:
+    """One process of `dqlite serve`. Its output is in the file `log`."""
+
+    def __init__(self, program: Path, directory: Path, address: str, options: Sequence[object]) -> None:
+        self.program, self.directory, self.address, self.options = program, directory, address, options
+        self.log = directory.with_suffix(".log")
+        self.id = 0
+        self.process: subprocess.Popen | None = None
+
+    def start(self) -> None:
+        """Starts it, or starts it again, and waits until it answers."""
+        command = [self.program, "serve", "--dir", self.directory, "--address", self.address, *self.options]
+        with open(self.log, "ab") as log:
+            self.process = subprocess.Popen(
+                ["setpriv", "--pdeathsig", "KILL", *map(str, command)],
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        wait_for(f"an answer of {self.address}, see {self.log}", self.answers)
+
+    def answers(self) -> bool:
+        assert self.process.poll() is None, f"{self.address} has ended, see {self.log}"
+        try:
+            with Client(self.address) as client:
+                client.leader()
+        except (OSError, Refused):
+            return False
+        return True
+
+    def running(self) -> bool:
+        return self.process is not None
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait(PATIENCE_S)
+        self.process = None
+
+    def stop(self) -> None:
+        self.process.terminate()
+        status, self.process = self.process.wait(PATIENCE_S), None
+        assert status == 0, f"{self.address} has ended with {status}, see {self.log}"
+
+    def restart(self) -> None:
+        """Kills it if it runs, and starts it."""
+        if self.running():
+            self.kill()
+        self.start()
+
+    def pause(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self.process.send_signal(signal.SIGCONT)
+
+
+class ServedCluster(Cluster):
+    """Has the methods of `Cluster`: leader(), lead(member), exec(sql, database), query(sql, database), ..."""
+
+    def __init__(self, directory: Path, free_address: Callable[[], str]) -> None:
+        super().__init__(directory)
+        self.free_address = free_address
+
+    @property
+    def servers(self) -> str:
+        """The addresses with commas between them, as `dqlite -s` takes them."""
+        return ",".join(member.address for member in self.members)
+
+    def serve(self, program: Path, options: Sequence[object] = ()) -> Server:
+        """Starts one more server, and waits until it is a member."""
+        joining = ["--join", self.servers] if self.members else []
+        directory = Path(self.directory, f"node{len(self.members) + 1}")
+        server = Server(program, directory, self.free_address(), [*joining, *options])
+        self.members.append(server)
+        server.start()
+        server.id = wait_for(f"{server.address} to join", lambda: self.roles().get(server.address))[0]
+        return server
+
+    def roles(self) -> dict[str, tuple[int, int]]:
+        """Id and role by address. Empty if there is no leader."""
+        if (leader := self.find_leader()) is None:
+            return {}
+        try:
+            with Client(leader.address) as client:
+                reader = client.call(16, word(1), 3)
+        except (OSError, Refused):
+            return {}
+        rows = [(reader.word(), reader.text(), reader.word()) for _ in range(reader.word())]
+        return {address: (id, role) for id, address, role in rows}
+
+    def wait_for_voters(self, count: int) -> None:
+        wait_for(f"{count} voters", lambda: [role for _, role in self.roles().values()].count(VOTER) >= count)
+
+    def find_leader(self, timeout_s: float = 2.0) -> Server | None:
+        """The running member that says that it leads."""
+        for member in filter(Server.running, self.members):
+            try:
+                with Client(member.address, timeout_s) as client:
+                    if client.leader()[1] == member.address:
+                        return member
+            except (OSError, Refused):
+                continue
+        return None
