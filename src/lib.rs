@@ -94,5 +94,7 @@ pub mod internals {
         };
     }
 
+    pub use crate::client::pages;
+
     open!(config db member node raft sqlite store vfs wire);
 }

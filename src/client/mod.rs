@@ -24,6 +24,9 @@ mod dump;
 mod error;
 pub mod leader;
 mod outcome;
+#[cfg(target_os = "linux")]
+#[cfg_attr(not(feature = "internals"), allow(dead_code, unused_imports))]
+pub mod pages;
 mod pool;
 mod row;
 pub mod server_list;

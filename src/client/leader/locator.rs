@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::census::{Electorate, has};
-use super::search::{ANSWER_TIMEOUT, Found, Search, servers_of, table_of};
+use super::census::has;
+use super::search::{ANSWER_TIMEOUT, Found, Search, distinct, servers_of, table_of};
+use crate::client::Server;
 use crate::client::connection::{Connection, unexpected};
 use crate::client::dial::Dialer;
 use crate::client::error::{CallError, Cause, SqlError};
 use crate::client::row::Row;
 use crate::client::server_list::store::ServerStore;
-use crate::client::{Role, Server};
 use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::Request;
@@ -215,16 +215,9 @@ impl Shared {
     }
 
     async fn find_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
-        let mut servers = self.servers().await;
-        let followed = if self.known.lock().updated.is_some() { servers.clone() } else { Vec::new() };
-        servers.sort_by_key(|server| server.role as u8);
-        let addresses = |is_wanted: fn(&&Server) -> bool| {
-            let learned = servers.iter().filter(is_wanted).map(|server| server.address.clone());
-            distinct(learned.chain(self.named.iter().cloned()))
-        };
-        let all = addresses(|server| server.role != Role::Spare);
-        let electorate = Electorate { named: self.named.clone(), all, followed };
-        let search = Search::new(&self.dialer, electorate, addresses(|_| true));
+        let servers = self.servers().await;
+        let is_followed = self.known.lock().updated.is_some();
+        let search = Search::among(&self.dialer, &self.named, servers, is_followed);
         let Found { connection, servers } = search.run(deadline).await?;
         self.known.lock().leader = Some(connection.address.clone());
         self.update_servers(servers).await;
@@ -276,17 +269,6 @@ impl Drop for Doubt<'_> {
     fn drop(&mut self) {
         self.address.inspect(|address| self.shared.forget_leader(address));
     }
-}
-
-/// Returns each address once, in their order.
-fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
-    let mut distinct = Vec::new();
-    for address in addresses {
-        if !distinct.contains(&address) {
-            distinct.push(address);
-        }
-    }
-    distinct
 }
 
 /// Checks that a server is still the leader. It answers some requests although it is not, with old data.

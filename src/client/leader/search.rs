@@ -76,6 +76,24 @@ impl<'a> Search<'a> {
         search
     }
 
+    /// Prepares a search among the addresses that the application has named, and the servers of the last
+    /// list. `is_followed` says that a leader has sent this list, and not a store.
+    pub fn among(
+        dialer: &'a Dialer,
+        named: &[String],
+        mut servers: Vec<Server>,
+        is_followed: bool,
+    ) -> Search<'a> {
+        let followed = if is_followed { servers.clone() } else { Vec::new() };
+        servers.sort_by_key(|server| server.role as u8);
+        let addresses = |is_wanted: fn(&&Server) -> bool| {
+            let learned = servers.iter().filter(is_wanted).map(|server| server.address.clone());
+            distinct(learned.chain(named.iter().cloned()))
+        };
+        let all = addresses(|server| server.role != Role::Spare);
+        Search::new(dialer, Electorate { named: named.to_vec(), all, followed }, addresses(|_| true))
+    }
+
     /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
     pub async fn run(mut self, deadline: Instant) -> Result<Found, CallError> {
         let mut led_since = None;
@@ -173,6 +191,17 @@ impl<'a> Search<'a> {
         };
         Err(CallError::NotSent(cause))
     }
+}
+
+/// Returns each address once, in their order.
+pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for address in addresses {
+        if !distinct.contains(&address) {
+            distinct.push(address);
+        }
+    }
+    distinct
 }
 
 /// Asks a server for its leader and its list of servers.

@@ -26,10 +26,11 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::client::Resumption;
 use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::SingleCertAndKey;
 use tokio_rustls::rustls::{
-    AlertDescription, CertificateError, ClientConfig, Connection, Error, ServerConfig,
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig,
 };
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
@@ -155,15 +156,26 @@ impl Tls {
 
     /// Performs the handshake with the server at `address`, to which this side has connected.
     pub async fn connect(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
-        let Loaded { client, trust, .. } = self.current();
-        let mut client = ClientConfig::clone(&client);
-        client.dangerous().set_certificate_verifier(Arc::new(Dialed::new(trust.clone(), address)));
-        let connector = TlsConnector::from(Arc::new(client));
+        let (client, server_name) = self.client(address);
         let limit = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
-        let connected = timeout(limit, connector.connect(trust.server_name.clone(), socket)).await;
+        let connected = timeout(limit, TlsConnector::from(client).connect(server_name, socket)).await;
         let connected = connected.map_err(|_| io::ErrorKind::TimedOut)?.map_err(explained)?;
         let (socket, connection) = connected.into_inner();
         Ok(Stream::Tls(Encrypted::new(socket, Connection::Client(connection))))
+    }
+
+    /// Begins a connection to the server at `address`, for a caller that moves the bytes itself.
+    pub fn begin(&self, address: &str) -> io::Result<ClientConnection> {
+        let (client, server_name) = self.client(address);
+        ClientConnection::new(client, server_name).map_err(io::Error::other)
+    }
+
+    /// Returns the settings for a connection to the server at `address`, and the name to ask it for.
+    fn client(&self, address: &str) -> (Arc<ClientConfig>, ServerName<'static>) {
+        let Loaded { client, trust, .. } = self.current();
+        let mut client = ClientConfig::clone(&client);
+        client.dangerous().set_certificate_verifier(Arc::new(Dialed::new(trust.clone(), address)));
+        (Arc::new(client), trust.server_name.clone())
     }
 }
 
@@ -195,7 +207,7 @@ impl Loaded {
 const NO_RIGHTS: &str = "no name in its certificate has rights here";
 
 /// Returns an error with a text for operators. "It" is the other side.
-pub(super) fn explained(error: io::Error) -> io::Error {
+pub(crate) fn explained(error: io::Error) -> io::Error {
     let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(Error::InvalidMessage(_)) => "it does not encrypt: it needs a certificate of this cluster",
         Some(Error::NoCertificatesPresented) => "it has no certificate",

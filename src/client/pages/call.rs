@@ -1,0 +1,214 @@
+//! Request of a page client on its way to whichever server leads, until its time limit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+
+use super::database::Database;
+use super::link::{Link, Wait, until};
+use super::now;
+use super::route::{Known, cause};
+use super::socket::Socket;
+use crate::client::Server;
+use crate::client::connection::unexpected;
+use crate::client::error::{CallError, Cause};
+use crate::client::leader::search::{ANSWER_TIMEOUT, servers};
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+
+/// Silence of the leader after which a client looks for another one. A server that is stopped or cut off
+/// never answers.
+const DOUBT: Duration = Duration::from_millis(500);
+/// Age of the list of servers at which a client asks for it before a request.
+const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
+/// Longest search for the leader by a reader that accepts an old state, and its wait for each other server.
+const STAND_IN_DELAY: Duration = Duration::from_secs(1);
+/// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
+const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
+/// First pause between two attempts. It doubles up to [`PAUSE_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+
+/// Attempts of one request.
+pub(super) struct Call<'a> {
+    database: &'a Database,
+    deadline: Duration,
+    /// Link of the last attempt, if it can take another request.
+    link: Option<Link>,
+    pause: Duration,
+    /// Number of servers that were tried in place of the leader.
+    stand_ins: usize,
+    /// Time at which the last attempt has begun to send.
+    pub(super) sent: Duration,
+    /// Whether the last attempt has searched for the leader.
+    pub(super) has_searched: bool,
+}
+
+impl<'a> Call<'a> {
+    /// Prepares a request. `link` is the one that holds the write lock, if any does.
+    pub(super) fn new(database: &'a Database, link: Option<Link>, limit: Duration) -> Call<'a> {
+        let (sent, link) = (now(), link.filter(|link| !link.socket.is_inherited()));
+        Call {
+            database,
+            deadline: sent + limit,
+            link,
+            pause: Duration::ZERO,
+            stand_ins: 0,
+            sent,
+            has_searched: false,
+        }
+    }
+
+    /// Sends the request once with `send`, and returns the answer. [`CallError::Misuse`] means that the
+    /// server does not know the requests of page clients, and has done nothing.
+    pub(super) fn attempt(
+        &mut self,
+        send: impl FnOnce(&mut Link, Wait<'_>) -> Result<(), CallError>,
+    ) -> Result<Response, CallError> {
+        let mut link = self.link().map_err(CallError::NotSent)?;
+        self.sent = now();
+        let address = link.address.clone();
+        let mut wait = self.supervision(&address);
+        let answer = match send(&mut link, &mut wait).and_then(|()| link.receive(&mut wait)) {
+            Ok(Response::Servers(_)) => Err(unsupported(&address)),
+            Err(CallError::Refused(error)) if error.is_unknown_format() => Err(unsupported(&address)),
+            Ok(response @ (Response::Version(_) | Response::Pages(_) | Response::Committed(_))) => {
+                Ok(response)
+            }
+            Ok(other) => Err(unexpected(&other)),
+            Err(error) => Err(error),
+        };
+        match &answer {
+            Ok(_) => self.link = Some(link),
+            Err(CallError::Refused(error)) if !error.ends_connection() => self.link = Some(link),
+            Err(_) => self.database.with_entry(|entry| entry.forget_leader(&address)),
+        }
+        answer
+    }
+
+    /// Pauses before the next attempt. Returns `false` at the time limit.
+    pub(super) fn may_repeat(&mut self) -> bool {
+        std::thread::sleep(self.pause.min(self.deadline.saturating_sub(now())));
+        self.pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        now() < self.deadline
+    }
+
+    /// Whether the last attempt was answered by a server in place of the leader.
+    pub(super) fn has_stand_in(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.stands_in_until.is_some())
+    }
+
+    /// Takes the link of the last attempt, which the process otherwise keeps for any request.
+    pub(super) fn take_link(&mut self) -> Option<Link> {
+        self.link.take()
+    }
+
+    /// Returns a link to the server that is believed to lead.
+    fn link(&mut self) -> Result<Link, Cause> {
+        self.has_searched = false;
+        if let Some(link) = self.link.take() {
+            return Ok(link);
+        }
+        let (idle, needs_list) = self.database.with_entry(|entry| {
+            let needs_list = self.sent >= entry.listed_at + LIST_REFRESH_PERIOD;
+            if needs_list {
+                // Other threads need not ask meanwhile.
+                entry.listed_at = self.sent;
+            }
+            entry.idle.retain(|link| link.stands_in_until.is_none_or(|until| self.sent < until));
+            (entry.idle.pop(), needs_list)
+        });
+        let (link, servers) = match idle {
+            Some(link) if !needs_list || link.stands_in_until.is_some() => return Ok(link),
+            Some(mut link) => {
+                let address = link.address.clone();
+                let listed = link.call(&Request::Cluster { format: 1 }, &mut self.supervision(&address));
+                let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&address));
+                (link, listed.and_then(servers).inspect_err(forget).map_err(cause)?)
+            }
+            None if self.database.identity.max_age.is_none() => self.connect(self.deadline)?,
+            None => {
+                let half = now() + self.deadline.saturating_sub(now()) / 2;
+                match self.connect(half.min(now() + STAND_IN_DELAY)) {
+                    Ok(connected) => connected,
+                    Err(cause @ Cause::TwoClusters(_)) => return Err(cause),
+                    Err(cause) => return self.stand_in().ok_or(cause),
+                }
+            }
+        };
+        self.database.with_entry(|entry| {
+            entry.idle.retain(|idle| idle.address == link.address);
+            (entry.known.leader, entry.listed_at) = (Some(link.address.clone()), now());
+            if !servers.is_empty() {
+                entry.known.servers = servers;
+            }
+        });
+        Ok(link)
+    }
+
+    fn connect(&mut self, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+        let known = self.database.with_entry(|entry| entry.known.clone());
+        self.has_searched = known.leader.is_none();
+        self.database.route.connect(&known, deadline).inspect_err(|_| {
+            let leader = known.leader.as_deref().unwrap_or_default();
+            self.database.with_entry(|entry| entry.forget_leader(leader));
+        })
+    }
+
+    /// Connects to the next server that can be reached.
+    fn stand_in(&mut self) -> Option<Link> {
+        let (route, known) = (&self.database.route, self.database.with_entry(|entry| entry.known.clone()));
+        let addresses = route.addresses(&known);
+        let mut link = (0..addresses.len()).find_map(|_| {
+            let address = &addresses[self.stand_ins % addresses.len()];
+            self.stand_ins += 1;
+            route.stand_in(address, &known, self.deadline.min(now() + STAND_IN_DELAY))
+        })?;
+        link.stands_in_until = Some(now() + STAND_IN_PERIOD);
+        Some(link)
+    }
+
+    /// Returns the wait for the server with this address. It ends at the deadline, and as soon as the cluster
+    /// has another leader.
+    fn supervision<'b>(
+        &self,
+        address: &'b Arc<str>,
+    ) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
+        let (database, deadline) = (self.database, self.deadline);
+        // The answer is not noticed during a search, so the first ones are short.
+        let mut search_limit = DOUBT / 2;
+        move |socket, events| loop {
+            match until(deadline.min(now() + DOUBT))(socket, events) {
+                Err(Cause::Timeout) if now() < deadline => {}
+                Err(Cause::Timeout) => {
+                    return Err(Cause::Connection(format!(
+                        "{address} has not answered within the time limit"
+                    )));
+                }
+                ready => return ready,
+            }
+            let known = database.with_entry(|entry| entry.known.clone());
+            let leader = database.route.search(&known, deadline.min(now() + search_limit));
+            search_limit = (search_limit + DOUBT / 2).min(2 * ANSWER_TIMEOUT);
+            if let Some(leader) = leader.ok().filter(|leader| leader != address) {
+                return Err(Cause::Connection(format!("{address} does not answer, and {leader} leads")));
+            }
+        }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if let Some(link) = self.link.take() {
+            self.database.with_entry(|entry| entry.keep(link));
+        }
+    }
+}
+
+fn unsupported(address: &str) -> CallError {
+    CallError::Misuse(format!(
+        "the leader {address} runs C dqlite or an older release of this library, and serves no pages: \
+         upgrade it, or transfer the leadership to a server that is upgraded"
+    ))
+}

@@ -1,0 +1,310 @@
+//! State that the sessions of a process share for each database. It outlives the last of them, because many
+//! programs open a connection for each request.
+//!
+//! A [`Database`] has what needs no lock. The rest is in the [`Registry`] and in the [`Caches`].
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::core::{Cache, Demand, Snapshot};
+use super::error::{CANTOPEN, Error};
+use super::lease_thread::{Mailbox, return_leases};
+use super::link::Link;
+use super::options::{Identity, Options};
+use super::route::{Known, Route};
+use super::{now, process};
+use crate::wire::pages::{Operation, PageRequest};
+use crate::wire::request::Request;
+
+/// Number of databases without a session whose caches and links a process keeps.
+const CLOSED_DATABASES_MAX: usize = 8;
+/// Time for which the links of a database without a session stay open.
+const LINGER: Duration = Duration::from_secs(2);
+
+/// Database of a cluster, as a process knows it.
+pub(super) struct Database {
+    id: u64,
+    pub(super) identity: Identity,
+    name: Bytes,
+    pub(super) route: Route,
+    /// Copies of the stamp of the cache and of the end of its lease, for transactions that take no lock.
+    stamp: AtomicU64,
+    lease_end_ns: AtomicU64,
+    is_lease_used: AtomicBool,
+    /// Whether the lease thread may keep and renew the lease.
+    pub(super) is_lease_wanted: AtomicBool,
+}
+
+/// Connections of one database.
+pub(super) struct Entry {
+    database: Arc<Database>,
+    sessions: usize,
+    /// Time at which the last session was closed.
+    closed_at: Duration,
+    /// Whether the first of the sessions came while the links of earlier ones were lingering.
+    is_reopened: bool,
+    /// Links to the leader that have no request under way, and hold nothing.
+    pub(super) idle: Vec<Link>,
+    pub(super) known: Known,
+    /// Time of the last list of servers.
+    pub(super) listed_at: Duration,
+    pub(super) demand: Demand,
+    /// Whether the lease thread has a link of this database.
+    pub(super) is_watched: bool,
+}
+
+/// Databases of the process.
+pub(super) struct Registry {
+    entries: BTreeMap<u64, Entry>,
+    last_id: u64,
+    /// Way to the lease thread, while that runs.
+    pub(super) mailbox: Option<Mailbox>,
+}
+
+/// Caches of the process. Together they are as large as the largest that an open database asks for.
+pub(super) struct Caches {
+    shares: BTreeMap<u64, Share>,
+}
+
+struct Share {
+    cache: Cache,
+    capacity: usize,
+    is_open: bool,
+}
+
+impl Database {
+    /// Returns the database for a new session, which must call [`Database::close`].
+    pub(super) fn open(options: &Options) -> Result<Arc<Database>, Error> {
+        let identity = &options.identity;
+        if let Some(database) = process::registry().join(options) {
+            return Ok(database);
+        }
+        let route = Route::new(identity).map_err(|problem| Error::new(CANTOPEN, &identity.name, problem))?;
+        let mut registry = process::registry();
+        if registry.entries.values().all(|entry| entry.database.identity != *identity) {
+            registry.add(identity, route);
+        }
+        Ok(registry.join(options).expect("the entry exists"))
+    }
+
+    /// Notes the end of a session.
+    pub(super) fn close(&self) {
+        let mut registry = process::registry();
+        let Some(entry) = registry.entry(self) else { return };
+        entry.sessions -= 1;
+        entry.idle.truncate(entry.sessions + 2);
+        if entry.sessions > 0 {
+            return;
+        }
+        entry.closed_at = now();
+        // The process may end next, unless it opens a connection for each request.
+        let returns_lease = entry.is_watched && !entry.is_reopened;
+        if !entry.idle.is_empty() && Mailbox::of(&mut registry.mailbox).is_none() {
+            registry.close_idle_links(Duration::MAX);
+        }
+        let mut caches = process::caches_mut();
+        caches.shares.entry(self.id).and_modify(|share| share.is_open = false);
+        let closed = registry.entries.iter().filter(|(_, entry)| entry.sessions == 0);
+        let mut closed: Vec<_> = closed.map(|(id, entry)| (entry.closed_at, *id)).collect();
+        closed.sort();
+        for (_, id) in closed.iter().rev().skip(CLOSED_DATABASES_MAX) {
+            registry.entries.remove(id);
+            caches.shares.remove(id);
+        }
+        drop((caches, registry));
+        if returns_lease {
+            return_leases(|database| database.id == self.id);
+        }
+    }
+
+    pub(super) fn name(&self) -> &[u8] {
+        &self.name
+    }
+
+    pub(super) fn request(&self, operation: Operation) -> Request {
+        Request::Pages(PageRequest { name: self.name.clone(), operation })
+    }
+
+    /// Runs a function on the connections. Does nothing if the process has dropped the closed database.
+    pub(super) fn with_entry<T: Default>(&self, use_entry: impl FnOnce(&mut Entry) -> T) -> T {
+        process::registry().entry(self).map(use_entry).unwrap_or_default()
+    }
+
+    /// Runs a function that reads the cache.
+    pub(super) fn with_cache<T: Default>(&self, read: impl FnOnce(&Cache) -> T) -> T {
+        process::caches().shares.get(&self.id).map(|share| read(&share.cache)).unwrap_or_default()
+    }
+
+    /// Runs a function that changes the cache.
+    pub(super) fn change_cache<T: Default>(&self, change: impl FnOnce(&mut Cache) -> T) -> T {
+        process::caches_mut().change(self, change)
+    }
+
+    /// Returns the state for a transaction that begins under the lease. Takes no lock if that is `last`.
+    #[inline]
+    pub(super) fn leased(&self, last: &Snapshot) -> Option<Snapshot> {
+        let now = now();
+        if nanoseconds(now) >= self.lease_end_ns.load(Ordering::SeqCst) {
+            return None;
+        }
+        // A store at each transaction would move the memory between the processors of the readers.
+        if !self.is_lease_used.load(Ordering::Relaxed) {
+            self.is_lease_used.store(true, Ordering::Relaxed);
+        }
+        if self.stamp.load(Ordering::SeqCst) == last.stamp {
+            return Some(*last);
+        }
+        self.with_cache(|cache| cache.leased(now))
+    }
+
+    /// Stops using the lease. Returns whether a transaction has used it.
+    pub(super) fn end_lease(&self) -> bool {
+        self.change_cache(Cache::end_lease);
+        self.is_lease_used.swap(false, Ordering::Relaxed)
+    }
+}
+
+fn nanoseconds(time: Duration) -> u64 {
+    time.as_nanos().try_into().unwrap_or(u64::MAX)
+}
+
+impl Entry {
+    /// Keeps a link for the next request, unless there are enough or the leader is another server.
+    pub(super) fn keep(&mut self, link: Link) {
+        let is_useful = link.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&link.address);
+        if is_useful && self.idle.len() < self.sessions + 2 {
+            self.idle.push(link);
+        }
+    }
+
+    /// Forgets the leader if it has this address, so that the next request begins with a search.
+    pub(super) fn forget_leader(&mut self, address: &str) {
+        self.known.leader.take_if(|leader| **leader == *address);
+        self.idle.retain(|link| *link.address != *address);
+    }
+}
+
+impl Registry {
+    pub(super) const fn new() -> Registry {
+        Registry { entries: BTreeMap::new(), last_id: 0, mailbox: None }
+    }
+
+    pub(super) fn entry(&mut self, database: &Database) -> Option<&mut Entry> {
+        self.entries.get_mut(&database.id)
+    }
+
+    /// Returns the databases of which the lease thread has a link.
+    pub(super) fn watched(&self) -> impl Iterator<Item = &Database> {
+        self.entries.values().filter(|entry| entry.is_watched).map(|entry| &*entry.database)
+    }
+
+    fn add(&mut self, identity: &Identity, route: Route) {
+        self.last_id += 1;
+        let database = Arc::new(Database {
+            id: self.last_id,
+            identity: identity.clone(),
+            name: Bytes::copy_from_slice(identity.name.as_bytes()),
+            route,
+            stamp: AtomicU64::new(0),
+            lease_end_ns: AtomicU64::new(0),
+            is_lease_used: AtomicBool::new(false),
+            is_lease_wanted: AtomicBool::new(false),
+        });
+        let entry = Entry {
+            database,
+            sessions: 0,
+            closed_at: Duration::ZERO,
+            is_reopened: false,
+            idle: Vec::new(),
+            known: Known::default(),
+            listed_at: Duration::ZERO,
+            demand: Demand::default(),
+            is_watched: false,
+        };
+        self.entries.insert(self.last_id, entry);
+    }
+
+    /// Adds a session to a database that the process knows.
+    fn join(&mut self, options: &Options) -> Option<Arc<Database>> {
+        let entry = self.entries.values_mut().find(|entry| entry.database.identity == options.identity)?;
+        if entry.sessions == 0 {
+            entry.is_reopened = now() < entry.closed_at + LINGER;
+        }
+        entry.sessions += 1;
+        let mut caches = process::caches_mut();
+        let new = || Share { cache: Cache::new(0), capacity: 0, is_open: false };
+        let share = caches.shares.entry(entry.database.id).or_insert_with(new);
+        share.capacity = options.cache_pages.max(if share.is_open { share.capacity } else { 0 });
+        share.is_open = true;
+        share.cache.set_capacity(share.capacity);
+        caches.trim();
+        Some(entry.database.clone())
+    }
+
+    /// Closes the links of databases that have been without a session for long. Returns whether others
+    /// linger.
+    pub(super) fn close_idle_links(&mut self, now: Duration) -> bool {
+        let mut has_lingering = false;
+        for entry in self.entries.values_mut().filter(|entry| entry.sessions == 0) {
+            if now >= entry.closed_at + LINGER {
+                entry.idle.clear();
+            }
+            has_lingering |= !entry.idle.is_empty();
+        }
+        has_lingering
+    }
+
+    /// Drops what belongs to the parent, in a child of `fork`.
+    pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
+        self.mailbox = None;
+        for entry in self.entries.values_mut() {
+            entry.idle.clear();
+            (entry.is_watched, entry.is_reopened, entry.demand) = (false, false, Demand::default());
+            entry.closed_at = Duration::ZERO;
+            // A greatest age is no promise of the leader, and holds in the child too.
+            if entry.database.identity.max_age.is_none() {
+                caches.change(&entry.database, Cache::end_lease);
+            }
+        }
+    }
+}
+
+impl Caches {
+    pub(super) const fn new() -> Caches {
+        Caches { shares: BTreeMap::new() }
+    }
+
+    fn change<T: Default>(&mut self, database: &Database, change: impl FnOnce(&mut Cache) -> T) -> T {
+        let Some(Share { cache, .. }) = self.shares.get_mut(&database.id) else { return T::default() };
+        let pages = cache.pages();
+        let result = change(cache);
+        // In this order, whoever sees a lease also sees the stamp that it is for, or a later one.
+        database.stamp.store(cache.snapshot().stamp, Ordering::SeqCst);
+        database.lease_end_ns.store(nanoseconds(cache.lease_end()), Ordering::SeqCst);
+        if cache.pages() > pages {
+            self.trim();
+        }
+        result
+    }
+
+    /// Evicts pages until all caches together are within the limit: first those of closed databases, then
+    /// those of the largest cache.
+    fn trim(&mut self) {
+        let limit = self.shares.values().filter(|share| share.is_open).map(|share| share.capacity).max();
+        let total: usize = self.shares.values().map(|share| share.cache.pages()).sum();
+        let mut excess = total.saturating_sub(limit.unwrap_or(total));
+        while excess > 0 {
+            let filled = self.shares.values_mut().filter(|share| share.cache.pages() > 0);
+            let Some(share) = filled.max_by_key(|share| (!share.is_open, share.cache.pages())) else {
+                return;
+            };
+            let evicted = excess.min(share.cache.pages());
+            share.cache.shrink_to(share.cache.pages() - evicted);
+            excess -= evicted;
+        }
+    }
+}

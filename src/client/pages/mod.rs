@@ -1,0 +1,43 @@
+//! Page client: gives the pages of a database to a SQLite in this process, and commits those that it writes.
+//! All calls block. The VFS of the extension is its user.
+//!
+//! ```text
+//! Session             transactions of one SQLite connection
+//!   Call              one request until its time limit: leader, repetitions
+//!     Link, Socket    frames and TLS on one connection
+//!   Database          what the sessions of a process share: cache, idle links, servers
+//!     core            cache, lease and repetition of a COMMIT, without input and output
+//!     lease_thread    WATCH, and closing the links of databases that nobody uses
+//! process             all locks, and `fork`
+//! ```
+
+mod call;
+pub mod core;
+mod database;
+mod error;
+mod lease_thread;
+mod link;
+mod options;
+mod process;
+mod route;
+mod session;
+mod socket;
+
+use std::time::Duration;
+
+pub use error::Error;
+pub use lease_thread::{before_exit, set_signal_blocker};
+pub use options::Options;
+pub use process::{after_fork_in_child, after_fork_in_parent, before_fork};
+pub use session::{Session, View};
+
+pub use crate::config::PAGE_SIZE;
+
+/// Content of a page.
+pub type Page = [u8; PAGE_SIZE];
+
+/// Returns the time on a clock that continues while the machine sleeps, as leases need.
+fn now() -> Duration {
+    let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
+    Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
+}

@@ -1,0 +1,166 @@
+//! Way from a page client to the leader: what it knows about the servers, the search, and new links.
+//!
+//! The search is that of the SQL clients, on a runtime that lives as long as it does. So no runtime exists
+//! between calls, which would not survive `fork`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::time::{Instant, timeout_at};
+
+use super::link::{Link, until};
+use super::now;
+use super::options::{Identity, Source};
+use crate::client::error::{CallError, Cause};
+use crate::client::leader::census::has;
+use crate::client::leader::search::{ANSWER_TIMEOUT, Search, servers};
+use crate::client::{Dialer, Role, Server, ServerStore, YamlStore};
+#[cfg(feature = "tls")]
+use crate::net::tls::Tls;
+use crate::wire::request::Request;
+
+/// Knowledge about a cluster that changes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Known {
+    pub(super) leader: Option<Arc<str>>,
+    /// Servers of the last list.
+    pub(super) servers: Vec<Server>,
+}
+
+/// Addresses that the URI names, and the method of connecting.
+pub(super) struct Route {
+    named: Vec<String>,
+    dialer: Dialer,
+    #[cfg(feature = "tls")]
+    tls: Option<Arc<Tls>>,
+}
+
+impl Route {
+    /// Reads the files that the URI names. The error names the one that cannot be used.
+    pub(super) fn new(identity: &Identity) -> Result<Route, String> {
+        let mut named = Vec::new();
+        for source in &identity.servers {
+            match source {
+                Source::Address(address) => named.push(address.clone()),
+                Source::File(path) => {
+                    path.metadata().map_err(|error| format!("{}: {error}", path.display()))?;
+                    let servers = YamlStore::new(path).load().map_err(|error| error.to_string())?;
+                    if servers.is_empty() {
+                        return Err(format!("{} has no servers", path.display()));
+                    }
+                    named.extend(servers.into_iter().map(|server| server.address));
+                }
+            }
+        }
+        named.sort();
+        named.dedup();
+        match &identity.tls {
+            None => Ok(Route {
+                named,
+                dialer: Dialer::tcp(),
+                #[cfg(feature = "tls")]
+                tls: None,
+            }),
+            #[cfg(feature = "tls")]
+            Some((certificate, key)) => {
+                let _certificates = super::process::certificates();
+                let tls = Arc::new(Tls::load(certificate, key)?);
+                Ok(Route { named, dialer: encrypting(tls.clone()), tls: Some(tls) })
+            }
+            #[cfg(not(feature = "tls"))]
+            Some(_) => Err("this library was built without TLS: see the feature `tls`".into()),
+        }
+    }
+
+    /// Connects to the leader, and returns its list of servers too. Searches if the leader is unknown, cannot
+    /// be reached, or lacks a known server: then another cluster may have its address.
+    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+        if let Some(leader) = &known.leader {
+            // A silent server must leave time for the search.
+            let half = now() + deadline.saturating_sub(now()) / 2;
+            let has_all = |listed: &[Server]| known.servers.iter().all(|server| has(listed, server));
+            if let Some(found) = self.dial(leader, half).ok().filter(|(_, listed)| has_all(listed)) {
+                return Ok(found);
+            }
+        }
+        self.dial(&self.search(known, deadline)?, deadline)
+    }
+
+    /// Returns the addresses of all servers that may have data, first those that the URI names.
+    pub(super) fn addresses(&self, known: &Known) -> Vec<Arc<str>> {
+        let learned = known.servers.iter().filter(|server| server.role != Role::Spare);
+        let learned = learned.map(|server| &server.address).filter(|address| !self.named.contains(address));
+        self.named.iter().chain(learned).map(|address| Arc::from(&**address)).collect()
+    }
+
+    /// Connects to a server in place of the leader. Another cluster may have its address by now.
+    pub(super) fn stand_in(&self, address: &Arc<str>, known: &Known, deadline: Duration) -> Option<Link> {
+        let (link, listed) = self.dial(address, deadline).ok()?;
+        let shared = known.servers.iter().filter(|server| has(&listed, server)).count();
+        (shared >= known.servers.len().min(2)).then_some(link)
+    }
+
+    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+        let deadline = deadline.min(now() + ANSWER_TIMEOUT);
+        let mut link = Link::dial(address, deadline)?;
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.tls {
+            link.encrypt(tls, &mut until(deadline))?;
+        }
+        let listed = link.call(&Request::Cluster { format: 1 }, &mut until(deadline)).and_then(servers);
+        Ok((link, listed.map_err(cause)?))
+    }
+
+    /// Asks the servers, and returns the address of the leader.
+    pub(super) fn search(&self, known: &Known, deadline: Duration) -> Result<Arc<str>, Cause> {
+        let failed = |error| Cause::Connection(format!("cannot search for the leader: {error}"));
+        let search = || {
+            let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+            let found = runtime.block_on(async {
+                let deadline = Instant::now() + deadline.saturating_sub(now());
+                let search = Search::among(&self.dialer, &self.named, known.servers.clone(), true);
+                let found = timeout_at(deadline, search.run(deadline)).await.map_err(|_| Cause::Timeout)?;
+                Ok(found.map_err(cause)?.connection.address.clone())
+            });
+            // Dropping it would wait for the lookup of a host name.
+            runtime.shutdown_background();
+            found
+        };
+        if Handle::try_current().is_err() {
+            return search();
+        }
+        // A thread cannot run two runtimes.
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, search).map_err(failed)?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+}
+
+/// Returns the event behind a failed request.
+pub(super) fn cause(error: CallError) -> Cause {
+    match error {
+        CallError::NotSent(cause) | CallError::Lost(cause) => cause,
+        CallError::Refused(error) => Cause::Refused(error),
+        other => Cause::Connection(other.to_string()),
+    }
+}
+
+/// Returns a dialer whose handshakes hold no lock of the certificates across a `fork`.
+#[cfg(feature = "tls")]
+fn encrypting(tls: Arc<Tls>) -> Dialer {
+    Dialer::new(move |address: String| {
+        let tls = tls.clone();
+        async move {
+            let stream = tokio::net::TcpStream::connect(&address).await?;
+            stream.set_nodelay(true)?;
+            let mut handshake = std::pin::pin!(tls.connect(stream, &address));
+            std::future::poll_fn(|context| {
+                let _certificates = super::process::certificates();
+                handshake.as_mut().poll(context)
+            })
+            .await
+        }
+    })
+}
