@@ -28,7 +28,7 @@
 //! from 2 timeout-now t5 7/t4
 //! unreachable 2 / connection-lost 2 / contact 2
 //! founded / claimed                                    claimed: by another cluster
-//! read 9 / transfer 9 2                                token, and to whom
+//! read 9 / read-lease 9 / transfer 9 2                 token, and to whom
 //! change 9 add 2 two / change 9 assign 2 voter / change 9 remove 2
 //! snapshot-sent 2 ok / snapshot-installed 7 ok         or failed
 //! entries-read 2                                       for whom; indented lines follow: one entry each
@@ -236,6 +236,7 @@ fn parse_input(words: &[&str], details: &[&str]) -> Result<Input, String> {
         "contact" => Input::Contact { id: ServerId(number(words.get(1))?) },
         "connection-lost" => Input::ConnectionLost { leader: ServerId(number(words.get(1))?) },
         "read" => Input::Read { token: token()? },
+        "read-lease" => Input::ReadLease { token: token()? },
         "change" => Input::Change { token: token()?, change: parse_change(&words[2..])? },
         "transfer" => {
             let to = words.get(2).map(|_| number(words.get(2)).map(ServerId)).transpose()?;
@@ -384,6 +385,7 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
         log: StoredLog::new(Index(1), Vec::new()),
         has_amnesia: false,
         has_losses: false,
+        has_lease_mark: false,
     };
     let (mut first_index, mut entries) = (Index(1), Vec::new());
     for detail in details {
@@ -407,6 +409,7 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
         match word.split_once('=') {
             Some(("term", value)) => start.term = Term(number(Some(&value))?),
             None if *word == "past-unknown" => start.has_amnesia = true,
+            None if *word == "read-leases" => start.has_lease_mark = true,
             None if *word == "losses" => start.has_losses = true,
             Some(("vote", value)) => start.voted_for = Some(ServerId(number(Some(&value))?)),
             Some(("first", value)) => first_index = Index(number(Some(&value))?),
@@ -597,6 +600,9 @@ fn print_output(output: &Output) -> String {
         Output::Commit { up_to } => format!("commit {up_to}"),
         Output::Complete { token, result: Ok(index) } => format!("complete {token}: index {index}"),
         Output::Complete { token, result: Err(refusal) } => format!("complete {token}: {refusal}"),
+        Output::ReadLease { token, duration_ms } => {
+            format!("complete {token}: read lease of {duration_ms} ms")
+        }
         Output::TakeSnapshot { index, term, configuration, configuration_index } => {
             let configuration = print_configuration(configuration);
             format!("take snapshot {index} t{term} change@{configuration_index} {configuration}")

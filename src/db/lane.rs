@@ -197,6 +197,11 @@ impl Lane {
         }
     }
 
+    /// Whether no session holds the lane.
+    pub fn is_free(&self) -> bool {
+        self.state.lock().holder.is_none()
+    }
+
     /// Returns the number of waiting sessions.
     pub fn waiting(&self) -> usize {
         let state = self.state.lock();

@@ -8,6 +8,7 @@
 mod connection;
 mod fairness;
 mod lane;
+mod read_leases;
 mod registry;
 mod replication;
 mod resources;
@@ -18,6 +19,7 @@ pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
 pub use fairness::budget::{Verdict, WatchedClient};
 pub use fairness::reserve::Reserve;
+pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{Command, Frames, check as check_command, decode as decode_command};
 pub use replication::fsm::{Error as FsmError, Fsm};
@@ -32,7 +34,7 @@ use crate::wire::failure;
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// Transaction that was executed in the speculative view and is to be appended to the log.
@@ -76,6 +78,13 @@ pub enum SessionRequest {
         /// Place in the queue. Released when the Raft thread takes the request.
         place: ReadPlace,
     },
+    /// Does the same, and asks for a read lease.
+    ReadLease {
+        /// Receives the time for which no other server or process commits anything, which may be 0.
+        done: oneshot::Sender<Result<Duration, Refused>>,
+        /// Place in the queue.
+        place: ReadPlace,
+    },
 }
 
 impl SessionRequest {
@@ -83,7 +92,7 @@ impl SessionRequest {
     fn waits_since(&self) -> Option<Instant> {
         match self {
             SessionRequest::Propose(proposal) => proposal.may_wait.then_some(proposal.executed_at),
-            SessionRequest::Read { .. } => None,
+            SessionRequest::Read { .. } | SessionRequest::ReadLease { .. } => None,
         }
     }
 }

@@ -11,6 +11,7 @@
 //! invalid, which [`ReplicatedDatabase::void_count`] shows.
 
 use super::lane::Lane;
+use super::read_leases::ReadLeases;
 use super::{Failure, Refused};
 use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
 use crate::lock_order::{DATABASE, Ordered, REGISTRY};
@@ -38,6 +39,8 @@ pub struct ReplicatedDatabase {
     pub vfs: Arc<vfs::VfsDatabase>,
     /// Write lane.
     pub lane: Arc<Lane>,
+    /// Read leases, which whoever gets the lane must recall.
+    pub(super) leases: ReadLeases,
     /// Number of the newest transaction that was sent to the Raft thread. Written by the session that holds
     /// the lane.
     proposed: AtomicU64,
@@ -63,6 +66,7 @@ impl ReplicatedDatabase {
             name,
             vfs,
             lane: Arc::default(),
+            leases: ReadLeases::default(),
             proposed: AtomicU64::new(0),
             published: AtomicU64::new(0),
             void_count: AtomicU64::new(0),
@@ -122,6 +126,7 @@ impl ReplicatedDatabase {
     /// Makes the oldest speculative transaction visible to readers. The Raft thread calls this in the order
     /// of the log.
     pub fn publish(&self, transaction: TransactionId) -> Result<(), vfs::Error> {
+        self.leases.note_write();
         self.vfs.publish_next(transaction)?;
         self.published.store(transaction.number(), Ordering::Release);
         self.progress.notify_waiters();

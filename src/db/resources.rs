@@ -2,7 +2,7 @@
 
 use super::fairness::turns::Turns;
 use super::replication::proposal_group::ProposalGroup;
-use super::{Latency, Leadership, ReadPlace, Refused, Registry, SessionRequest, Timeouts};
+use super::{Latency, Leadership, LeaseFigures, ReadPlace, Refused, Registry, SessionRequest, Timeouts};
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
 use crate::vfs::Vfs;
@@ -23,6 +23,8 @@ pub struct Resources {
     pub turns: Turns,
     /// Durations of requests and their stages.
     pub latency: Arc<Latency>,
+    /// Figures about the read leases of all databases.
+    pub leases: Arc<LeaseFigures>,
     /// Queue of transactions and reads to the Raft thread.
     requests: mpsc::UnboundedSender<SessionRequest>,
     /// Transactions in that queue that are proposed together.
@@ -47,6 +49,7 @@ impl Resources {
             timeouts,
             turns: Turns::default(),
             latency: Arc::default(),
+            leases: Arc::default(),
             requests,
             group: Arc::default(),
             tables: OnceLock::new(),

@@ -227,6 +227,7 @@ fn add_tables(
         vfs: node.vfs.clone(),
         disk_space: resources.disk_space.clone(),
         latency: resources.latency.clone(),
+        leases: resources.leases.clone(),
         fence: fence.clone(),
     };
     resources.set_tables(report::tables(&sources));
@@ -382,6 +383,7 @@ fn start_raft(
         }
     });
     let options = store::Options { segment_size: settings.segment_size };
+    let lease_mark = directory.lease_mark();
     let store = Store::start(directory, &loaded, options, report)?;
     let spools = store.spools();
     // The cell is still empty, because each start of a node creates new `Resources`.
@@ -415,6 +417,7 @@ fn start_raft(
         applier: wiring.applier,
         fence: wiring.fence,
         founder: wiring.founder,
+        lease_mark,
     };
     let (ready, started) = oneshot::channel();
     let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
@@ -448,6 +451,7 @@ fn raft_thread(
         }
     };
     parts.ports.peers.run_on(runtime.handle().clone());
+    let has_lease_mark = parts.lease_mark.may_exist();
     let mut driver = Driver::new(parts);
     let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
     let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
@@ -459,6 +463,7 @@ fn raft_thread(
         log: loaded.log,
         has_amnesia: loaded.has_amnesia,
         has_losses: loaded.has_losses,
+        has_lease_mark,
     };
     let started =
         driver.start(start, content).map_err(|fault| Error::failed(format!("raft_start(): {fault}")));

@@ -98,7 +98,8 @@ impl Raft {
     /// Returns the time at which this server campaigns; `None` if it must not, because it is no voter
     /// (dissertation 4.2.1) or its disk has failed.
     pub(super) fn election_deadline(&self) -> Option<Time> {
-        (self.may_lead() && !self.persistence.has_failed()).then_some(self.timer.fires_at)
+        let earliest = self.timer.fires_at.max(self.abstains_until());
+        (self.may_lead() && !self.persistence.has_failed()).then_some(earliest)
     }
 
     /// Whether this server may become leader: it is a voter, or was one until a change that is not committed.
@@ -137,7 +138,8 @@ impl Raft {
         self.timer.fires_at = self.vote_window_end().max(self.now);
     }
 
-    /// Returns the end of the time in which this server grants no vote; see the module `lease`.
+    /// Returns the end of the time in which this server grants no vote; see the modules `lease` and
+    /// `read_leases`.
     pub(super) fn vote_window_end(&self) -> Time {
         let started = if self.has(RaftDefect::LeaseForgottenByRestart) { Time(0) } else { self.started_at };
         let since = self.last_contact.map_or(started, |contact| contact.max(started));
@@ -145,7 +147,7 @@ impl Raft {
             true => self.options.lease_ms(),
             false => self.options.vote_window_ms(),
         };
-        Time(since.0 + window_ms)
+        Time(since.0 + window_ms).max(self.abstains_until())
     }
 
     /// Handles the end of the connection from the leader. The leader may be alive and hold a lease, so this
@@ -335,6 +337,7 @@ impl Raft {
         self.report_role(out);
         if let StateData::Leader(leader) = before {
             leader.fail_pending(out);
+            self.read_leases.refuse_orders(out);
         }
     }
 

@@ -37,6 +37,8 @@ pub struct Start {
     pub has_amnesia: bool,
     /// Whether the disk lacks votes or entries that it once had, as far as that shows.
     pub has_losses: bool,
+    /// Whether clients may still hold [read leases](super::read_leases) of an earlier process.
+    pub has_lease_mark: bool,
 }
 
 /// Another server, as it introduced itself when the connection was opened.
@@ -174,6 +176,13 @@ pub enum Input {
     /// moment are applied and this server is known to have been the leader since.
     Read {
         /// Identifies the read in the outputs.
+        token: Token,
+    },
+    /// Requests a read like `Read`, and with it a [read lease](super::read_leases). Ends with
+    /// [`Output::ReadLease`](super::Output::ReadLease), or with the failure of the read. The owner must have
+    /// made sure that its next start has [`Start::has_lease_mark`].
+    ReadLease {
+        /// Identifies the request in the outputs.
         token: Token,
     },
     /// Changes the configuration. Refused unless this server leads.

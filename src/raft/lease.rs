@@ -71,6 +71,8 @@ struct PendingRead {
     stamp: Stamp,
     /// Last index of the log when the read arrived. The commit of a later entry confirms the read, too.
     last_index: Index,
+    /// Whether a read lease is requested with it.
+    wants_lease: bool,
 }
 
 /// State of the leader's lease, and the reads that wait.
@@ -235,7 +237,7 @@ impl Raft {
         self.lease_supporters.contains(&id)
     }
 
-    pub(super) fn read(&mut self, token: Token, out: &mut Outputs) {
+    pub(super) fn read(&mut self, token: Token, wants_lease: bool, out: &mut Outputs) {
         let last_index = self.log.last_index();
         let now = self.now;
         let Some(leader) = self.accepting_leader() else {
@@ -252,10 +254,12 @@ impl Raft {
         let unconfirmed = self.has(RaftDefect::ReadWithoutRound);
         let StateData::Leader(leader) = &mut self.state else { return };
         let stamp = if unconfirmed { Stamp(0) } else { leader.leases.current.next() };
-        leader.leases.reads.push_back(PendingRead { token, index, stamp, last_index });
+        leader.leases.reads.push_back(PendingRead { token, index, stamp, last_index, wants_lease });
         self.confirm_reads(out);
         // In the second half of the lease, a read already renews it, so that later reads need not wait.
-        if until.is_none_or(|until| until.0 < now.0.saturating_add(self.options.lease_ms() / 2)) {
+        // A read lease is what is left of the lease, and its holder returns when half of it has passed.
+        let wanted_ms = self.options.lease_ms() * if wants_lease { 3 } else { 2 } / 4;
+        if until.is_none_or(|until| until.0 < now.0.saturating_add(wanted_ms)) {
             self.ask_for_reads(out);
         }
     }
@@ -306,14 +310,19 @@ impl Raft {
         let StateData::Leader(leader) = &mut self.state else { return };
         leader.leases.round_overdue &= stamp < leader.leases.round;
         let confirmed = |read: &PendingRead| leased || read.stamp <= stamp || read.last_index < committed;
-        let reads = &mut leader.leases.reads;
+        let (reads, mut lessees) = (&mut leader.leases.reads, Vec::new());
         while reads.front().is_some_and(|read| confirmed(read) && read.index <= applied) {
-            let PendingRead { token, .. } = reads.pop_front().expect("front() has just returned it");
-            out.push(Output::Complete { token, result: Ok(applied) });
+            match reads.pop_front().expect("front() has just returned it") {
+                PendingRead { token, wants_lease: true, .. } => lessees.push(token),
+                PendingRead { token, .. } => out.push(Output::Complete { token, result: Ok(applied) }),
+            }
         }
         // The confirmation of a read confirms all earlier ones, so only the last read can need another round.
         if reads.back().is_some_and(|read| !confirmed(read) && read.stamp > leader.leases.current) {
             self.ask_for_reads(out);
+        }
+        for token in lessees {
+            out.push(Output::ReadLease { token, duration_ms: self.grant_read_lease() });
         }
     }
 
@@ -365,6 +374,7 @@ mod tests {
             log: StoredLog::new(Index(1), vec![Entry { term: Term(1), kind: EntryKind::Change, payload }]),
             has_amnesia: false,
             has_losses: false,
+            has_lease_mark: false,
         };
         let mut raft = Raft::new(options, 1);
         raft.step(Time(0), Input::Start(start), &mut Outputs::new()).unwrap();

@@ -26,6 +26,8 @@ pub struct Promotion {
     pub id: ServerId,
     /// Identifies the requested change.
     pub token: Token,
+    /// Whether the server has caught up, and the promotion waits for [read leases](super::read_leases).
+    pub awaits_read_leases: bool,
     round: u32,
     round_index: Index,
     round_start: Time,
@@ -60,19 +62,26 @@ impl Raft {
         {
             return Err(StepError::AddressWithNul { address: address.clone() });
         }
+        self.start_change(token, change, out);
+        Ok(())
+    }
+
+    pub(super) fn start_change(&mut self, token: Token, change: MembershipChange, out: &mut Outputs) {
         let removed = match &change {
             MembershipChange::Remove { id } => Some(*id),
             _ => None,
         };
-        match self.plan(change) {
+        match self.plan(change.clone()) {
             Err(refusal) => out.push(Output::Complete { token, result: Err(refusal) }),
+            Ok(Plan::Append(_)) if self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases) => {
+                self.read_leases.defer_change(token, change);
+            }
             Ok(Plan::Append(configuration)) => {
                 self.cancel_promotion(removed, out);
                 self.append_configuration(token, configuration, out);
             }
             Ok(Plan::Promote(id)) => self.start_promotion(token, id, out),
         }
-        Ok(())
     }
 
     fn plan(&self, change: MembershipChange) -> Result<Plan, Refusal> {
@@ -86,7 +95,7 @@ impl Raft {
         // A server that never catches up can still be removed, which cancels its promotion.
         let removes = |id| matches!(&change, MembershipChange::Remove { id: removed } if *removed == id);
         let is_promoting = leader.promotion.as_ref().is_some_and(|promotion| !removes(promotion.id));
-        if uncommitted || unknown || is_promoting {
+        if uncommitted || unknown || is_promoting || self.read_leases.has_order() {
             return Err(Refusal::CantChange);
         }
         let current = self.configurations.current();
@@ -171,7 +180,9 @@ impl Raft {
     fn start_promotion(&mut self, token: Token, id: ServerId, out: &mut Outputs) {
         let round_index = self.log.last_index();
         let StateData::Leader(leader) = &mut self.state else { return };
-        leader.promotion = Some(Promotion { id, token, round: 1, round_index, round_start: self.now });
+        let (round_start, awaits_read_leases) = (self.now, false);
+        leader.promotion =
+            Some(Promotion { id, token, awaits_read_leases, round: 1, round_index, round_start });
         self.replicate(out);
     }
 
@@ -187,12 +198,14 @@ impl Raft {
     /// promotion. It waits for the end of a transfer: with a new entry, this server would refuse its vote to
     /// the target.
     pub(super) fn promote_if_caught_up(&mut self, id: ServerId, out: &mut Outputs) {
-        if self.transfer.is_some() {
-            return;
-        }
+        let must_wait = self.must_await_read_leases(RaftDefect::ChangeIgnoresReadLeases);
         let last_index = self.log.last_index();
         let StateData::Leader(leader) = &mut self.state else { return };
         let Leader { promotion: Some(promotion), progress, .. } = &mut **leader else { return };
+        promotion.awaits_read_leases &= must_wait || promotion.id != id;
+        if self.transfer.is_some() {
+            return;
+        }
         // The server would count towards the quorum as soon as it is a voter, but could not acknowledge
         // anything.
         if progress.get(&id).is_some_and(|progress| progress.has_amnesia) {
@@ -207,6 +220,10 @@ impl Raft {
             promotion.round += 1;
             promotion.round_index = last_index;
             promotion.round_start = self.now;
+            return;
+        }
+        if must_wait {
+            promotion.awaits_read_leases = true;
             return;
         }
         let token = promotion.token;
@@ -241,6 +258,9 @@ impl Raft {
 
     pub(super) fn start_transfer(&mut self, token: Token, to: Option<ServerId>, out: &mut Outputs) {
         match self.transfer_target(to) {
+            Ok(_) if self.must_await_read_leases(RaftDefect::TransferIgnoresReadLeases) => {
+                self.read_leases.defer_transfer(token, to);
+            }
             Ok(to) => {
                 self.transfer = Some(Transfer { to, token, started: self.now, sent: false });
                 self.send_timeout_now(out);
@@ -251,7 +271,8 @@ impl Raft {
 
     /// Returns the requested target, or the voter with the most complete log.
     fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, Refusal> {
-        let leader = self.accepting_leader().ok_or(Refusal::NotLeader)?;
+        let leader = self.accepting_leader().filter(|_| !self.read_leases.has_transfer());
+        let leader = leader.ok_or(Refusal::NotLeader)?;
         let others = || self.configurations.current().voters().filter(|voter| voter.id != self.options.id);
         match to {
             Some(to) if others().any(|voter| voter.id == to) => Ok(to),

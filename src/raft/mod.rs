@@ -14,7 +14,7 @@
 //!
 //! The modules: `election`; `follower` for the follower's side of replication; `replication`, `progress`,
 //! `answer_counter` and `read_back` for the leader's; `membership` for changes of the configuration;
-//! [`lease`] for reads; [`amnesia`] for servers that lost their disk.
+//! [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that lost their disk.
 
 pub mod amnesia;
 mod answer_counter;
@@ -39,6 +39,7 @@ mod persistence;
 mod planted;
 mod progress;
 mod read_back;
+pub mod read_leases;
 mod replication;
 mod report;
 mod rng;
@@ -72,6 +73,7 @@ use leader::Leader;
 use log::Log;
 use membership::Transfer;
 use persistence::Persistence;
+use read_leases::ReadLeases;
 use rng::Rng;
 use snapshot::SnapshotSchedule;
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,6 +102,7 @@ pub struct Raft {
     difference_reported: bool,
     /// Other servers that observe the rule for voters described in [`lease`].
     lease_supporters: BTreeSet<ServerId>,
+    read_leases: ReadLeases,
     transfer: Option<Transfer>,
     log: Log,
     persistence: Persistence,
@@ -178,6 +181,7 @@ impl Raft {
             amnesia: None,
             difference_reported: false,
             lease_supporters: BTreeSet::new(),
+            read_leases: ReadLeases::default(),
             transfer: None,
             log: Log::default(),
             persistence: Persistence::default(),
@@ -234,7 +238,8 @@ impl Raft {
             Input::DiskFailed { seq } => self.disk_failed(seq, out)?,
             Input::DiskFull { seq, stored } => self.disk_full(seq, stored, out)?,
             Input::Propose { token, commands } => self.propose(token, commands, out)?,
-            Input::Read { token } => self.read(token, out),
+            Input::Read { token } => self.read(token, false, out),
+            Input::ReadLease { token } => self.read(token, true, out),
             Input::Change { token, change } => self.change(token, change, out)?,
             Input::Transfer { token, to } => self.start_transfer(token, to, out),
             Input::Applied { index } => self.applied(index, out)?,
@@ -260,6 +265,7 @@ impl Raft {
     fn tick(&mut self, out: &mut Outputs) {
         self.transfer_tick(out);
         self.disk_full_tick(out);
+        self.read_leases_tick(out);
         match self.state {
             StateData::Leader(_) => self.leader_tick(out),
             StateData::Follower(_) | StateData::Candidate(_) => self.election_tick(out),
@@ -304,7 +310,10 @@ impl Raft {
             StateData::Leader(leader) => self.leader_deadline(leader),
             StateData::Follower(_) | StateData::Candidate(_) => self.election_deadline(),
         };
-        deadline.into_iter().chain(self.transfer_deadline()).chain(self.disk_retry_at).min()
+        [deadline, self.transfer_deadline(), self.read_leases_deadline(), self.disk_retry_at]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Whether [`Input::Persisted`] may cause outputs at once. Otherwise the owner may pass it later,

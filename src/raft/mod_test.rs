@@ -45,6 +45,7 @@ pub(super) fn start_of(term: u64, entries: Vec<Entry>) -> Start {
         log: StoredLog::new(Index(1), entries),
         has_amnesia: false,
         has_losses: false,
+        has_lease_mark: false,
     }
 }
 
@@ -352,6 +353,7 @@ fn any_start() -> impl Strategy<Value = Start> {
             log: StoredLog::new(first_index, entries),
             has_amnesia: term == 3,
             has_losses: term == 2,
+            has_lease_mark: false,
         },
     )
 }

@@ -175,6 +175,14 @@ pub enum Output {
         /// a transfer; or the reason of the failure.
         result: Result<Index, Refusal>,
     },
+    /// Ends a request for a [read lease](super::read_leases) whose read is confirmed.
+    ReadLease {
+        /// Identifies the request.
+        token: Token,
+        /// Time from this step on in which no other server or process commits anything; 0 if there is no such
+        /// promise.
+        duration_ms: u64,
+    },
     /// Takes a snapshot of all databases at this index, which is the applied index; reported with
     /// `SnapshotTaken` or `SnapshotFailed`.
     TakeSnapshot {

@@ -163,6 +163,19 @@ defects! {
     LeaseCountsCServers,
     /// The end of a connection counts as proof that the leader failed.
     ConnectionLostIsDeath,
+
+    /// A read lease has the full length, however little is left of the leader's lease.
+    ReadLeaseOutlastsLease,
+    /// A transfer does not wait for read leases.
+    TransferIgnoresReadLeases,
+    /// A change of the configuration does not wait for read leases.
+    ChangeIgnoresReadLeases,
+    /// Read leases are granted while a transfer or a change waits for their end.
+    ReadLeasesStarveOrders,
+    /// A leader that has stepped down votes and campaigns before its read leases have ended.
+    VoteIgnoresReadLeases,
+    /// A server forgets its read leases when it starts again.
+    StartIgnoresReadLeases,
 }
 
 impl Raft {

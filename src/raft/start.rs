@@ -10,6 +10,7 @@ use super::input::Start;
 use super::log::{INDEX_MAX, Log};
 use super::output::{Output, Outputs};
 use super::persistence::Persistence;
+use super::planted::RaftDefect;
 use super::snapshot::SnapshotSchedule;
 use super::types::{EntryKind, Index, ServerId, Term};
 use bytes::Bytes;
@@ -38,6 +39,9 @@ impl Raft {
         self.persistence = Persistence::new(self.log.last_index());
         self.started = true;
         self.started_at = self.now;
+        if start.has_lease_mark && !self.has(RaftDefect::StartIgnoresReadLeases) {
+            self.read_leases.inherit(self.now);
+        }
         self.restore_amnesia(had_amnesia, had_no_log);
         if start.has_losses && !self.configurations.current().is_sole_voter(self.options.id) {
             self.become_amnesiac(out);

@@ -73,6 +73,8 @@ pub enum FileKind {
     AmnesiaMark,
     /// Mark of a node that has had TLS.
     EncryptionMark,
+    /// Mark of a node whose clients may hold read leases.
+    LeaseMark,
     /// File that does not belong to dqlite.
     Foreign,
 }
@@ -167,6 +169,7 @@ fn files(fs: &dyn Fs, path: &Path) -> io::Result<Vec<FoundFile>> {
             Name::Foreign if name == "metadata1" || name == "metadata2" => FileKind::Metadata,
             Name::Foreign if name == AMNESIA_MARK => FileKind::AmnesiaMark,
             Name::Foreign if name == ENCRYPTION_MARK => FileKind::EncryptionMark,
+            Name::Foreign if name == super::lease_mark::LEASE_MARK => FileKind::LeaseMark,
             Name::Foreign if name == LOCK_NAME => FileKind::Lock,
             Name::Foreign if name.starts_with(SET_ASIDE_PREFIX) => FileKind::SetAside,
             Name::Foreign => FileKind::Foreign,

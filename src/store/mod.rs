@@ -41,6 +41,7 @@ pub mod fs;
 mod group_commit;
 mod inspect;
 mod install;
+mod lease_mark;
 mod list;
 mod load;
 mod metadata;
@@ -63,6 +64,7 @@ pub use directory::{CLAIM_MARK, Directory, LockedDirectory};
 pub use error::Error;
 pub use inspect::{Contents, FileKind, FoundFile, Inspection};
 pub use install::InstallRequest;
+pub use lease_mark::LeaseMark;
 #[cfg(feature = "internals")]
 pub use load::LoadedSnapshot;
 pub use load::{AutoRecovery, Loaded};

@@ -36,6 +36,8 @@ pub struct Disk<S = Vec<u64>> {
     pub term: Term,
     pub voted_for: Option<ServerId>,
     pub has_amnesia: bool,
+    /// Whether a process has been asked for read leases. A node syncs this mark before it asks its core.
+    pub has_lease_mark: bool,
     pub snapshot: Option<(SnapshotPoint, S)>,
     /// Size of the last snapshot that this server has taken, in bytes.
     pub snapshot_bytes: u64,
@@ -240,6 +242,7 @@ impl<S: Clone + Default> Disk<S> {
             log,
             has_amnesia: self.has_amnesia,
             has_losses: false,
+            has_lease_mark: self.has_lease_mark,
         }
     }
 }

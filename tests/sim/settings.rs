@@ -49,6 +49,8 @@ pub struct Settings {
     pub coups: bool,
     /// Number of these faults in a thousand that are transfers of the leadership.
     pub transfers: u64,
+    /// Whether clients hold read leases.
+    pub read_leases: bool,
 }
 
 impl Settings {
@@ -90,6 +92,7 @@ impl Settings {
             drift: random.one_of(&[0, 1000, 50_000]),
             coups: false,
             transfers: 0,
+            read_leases: false,
         }
     }
 
@@ -122,6 +125,7 @@ impl Settings {
             drift: 50_000,
             coups: true,
             transfers: random.one_of(&[200, 200, 700]),
+            read_leases: false,
         }
     }
 

@@ -26,6 +26,7 @@ mod losses;
 mod network;
 mod ports;
 mod read_back;
+mod read_leases;
 mod recovery;
 mod server;
 mod storage;
@@ -41,6 +42,9 @@ const EVENTS_MAX: u64 = 50_000;
 /// Number by which this limit grows with each simulated second. About 2000 events per second are usual.
 const EVENTS_PER_SECOND_MAX: u64 = 20_000;
 
+/// One of this many seeds has holders of read leases. The waits for them would hide other defects.
+const READ_LEASES_EVERY: u64 = 4;
+
 /// Event of the world. `node` is the server that it concerns, and `life` the number of that server's process.
 /// Some events are those of the replica with the same name. The others are:
 ///
@@ -50,6 +54,7 @@ const EVENTS_PER_SECOND_MAX: u64 = 20_000;
 /// * `Client`: a client begins an operation. `Ask`: the request arrives at a server. `GiveUp`: the client
 ///   stops waiting for the result.
 /// * `Admin`: the administrator changes the configuration or transfers the leadership.
+/// * `ReadLeases`: a client asks for a read lease. `Abdicate`: a leader is made to step down.
 /// * `Fault`: a random fault begins. `Restart`: a server starts again. `Blink`: a process crashes and starts
 ///   again at once.
 /// * `Suppose`: a copy of the world must recover, although some of its servers never return. With `again`,
@@ -74,6 +79,8 @@ enum Event {
     Ask { client: usize, number: usize, node: usize },
     GiveUp { client: usize, number: usize },
     Admin,
+    ReadLeases,
+    Abdicate { node: usize },
     Fault,
     Restart { node: usize },
     Blink { node: usize },
@@ -136,6 +143,7 @@ struct Node {
     /// Whether the disk has failed, so that a fault of the replica is expected.
     is_failing: bool,
     state: ServerState,
+    granted: read_leases::Granted,
 }
 
 /// Result of a run.
@@ -232,6 +240,7 @@ impl World {
     pub fn new(seed: u64, seconds: u64, defect: Option<Defect>, traced: bool) -> World {
         let mut random = Random::new(seed);
         let settings = Settings::draw(&mut random, seconds);
+        let settings = Settings { read_leases: seed.is_multiple_of(READ_LEASES_EVERY), ..settings };
         let founders = if settings.together { settings.nodes } else { 1 };
         let servers = (0..founders)
             .map(|n| Server { id: id_of(n), address: address_of(n), role: Role::Voter })
@@ -282,6 +291,9 @@ impl World {
         }
         world.schedule(world.settings.election_ms * 2000, Event::Suppose { again: true });
         world.schedule(world.faults_end, Event::Recover);
+        if world.settings.read_leases {
+            world.schedule(1000, Event::ReadLeases);
+        }
         if world.settings.drift > 0 {
             world.count("world with clocks that run apart");
         }
@@ -418,6 +430,8 @@ impl World {
                 }
             }
             Event::Admin => self.admin(),
+            Event::ReadLeases => self.ask_for_read_leases(),
+            Event::Abdicate { node } => self.abdicate(node),
             Event::Fault => self.fault(),
             Event::Restart { node } => {
                 if !self.nodes[node].is_up() && !self.nodes[node].gone {
@@ -462,6 +476,7 @@ impl Event {
             | Event::SnapshotRead { node, .. }
             | Event::SnapshotWritten { node, .. }
             | Event::EntriesRead { node, .. }
+            | Event::Abdicate { node }
             | Event::Ask { node, .. } => Some(*node),
             _ => None,
         }

@@ -263,6 +263,7 @@ impl Node {
             log: loaded.log,
             has_amnesia: loaded.has_amnesia,
             has_losses: loaded.has_losses,
+            has_lease_mark: false,
         };
         let mut node = Node {
             replica: Replica::new(Raft::new(options(position), position as u64), Callers),

@@ -165,6 +165,7 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
         FileKind::Unfinished => ("unfinished", "incomplete, removed by the next start"),
         FileKind::AmnesiaMark => ("amnesia_mark", "gives no votes until a leader has brought it up to date"),
         FileKind::EncryptionMark => ("tls_mark", "the node has had TLS, and warns if it starts without"),
+        FileKind::LeaseMark => ("lease_mark", "has granted read leases, so the next start waits 150 ms"),
         FileKind::SetAside => ("set_aside", "damaged, set aside by an earlier start"),
         // An empty identity or list counts as missing.
         FileKind::Foreign => match (&*file.name, file.size) {

@@ -319,6 +319,7 @@ fn each_file_has_a_code_that_never_changes() {
         ("join", "join_mark"),
         ("other-cluster", "other_cluster_mark"),
         ("founding.yaml", "founding_list"),
+        ("read-leases", "lease_mark"),
         ("tls-in-use", "tls_mark"),
         ("past-unknown", "amnesia_mark"),
         ("dqlite-lock", "lock"),

@@ -12,7 +12,7 @@ impl DatabaseConnection {
         self.patience = Some(patience);
     }
 
-    /// Waits for the write lane.
+    /// Waits for the write lane, and for the read leases of the database.
     pub(super) async fn wait_for_lane(&mut self) -> Result<LaneGuard, Failure> {
         self.database.wait_for_memory().await?;
         let claim = match self.patience {
@@ -21,6 +21,9 @@ impl DatabaseConnection {
             None => Claim::First,
         };
         let lane = self.database.lane.acquire(self.resources.timeouts.busy(), claim).await;
+        if lane.is_ok() {
+            self.database.recall_leases(&self.resources.leases).await;
+        }
         if self.budget.leadership_ended() {
             // This node may be the leader again, but the session must begin anew: see
             // `node/session/gateway/mod.rs`.

@@ -11,7 +11,7 @@ use crate::raft::{Index, Refusal, Time};
 use crate::vfs::DatabaseDefect;
 use bytes::Bytes;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 /// State machine that consists of the databases of a node.
@@ -27,6 +27,8 @@ pub struct Applier {
 pub enum ReplyTo {
     /// Session that waits to read.
     Read(oneshot::Sender<Result<(), Refused>>),
+    /// Session that asks for a read lease.
+    ReadLease(oneshot::Sender<Result<Duration, Refused>>),
     /// Sender of a request to change the cluster.
     Order(oneshot::Sender<Result<(), Refusal>>),
 }
@@ -95,7 +97,15 @@ impl StateMachine for Applier {
     fn answer(&mut self, reply_to: ReplyTo, result: Result<(), Refusal>) {
         match reply_to {
             ReplyTo::Read(done) => drop(done.send(result.map_err(refused))),
+            ReplyTo::ReadLease(done) => drop(done.send(result.map(|()| Duration::ZERO).map_err(refused))),
             ReplyTo::Order(done) => drop(done.send(result)),
+        }
+    }
+
+    fn grant(&mut self, reply_to: ReplyTo, duration_ms: u64) {
+        match reply_to {
+            ReplyTo::ReadLease(done) => drop(done.send(Ok(Duration::from_millis(duration_ms)))),
+            other => self.answer(other, Ok(())),
         }
     }
 

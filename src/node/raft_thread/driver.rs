@@ -47,6 +47,8 @@ pub struct Parts {
     pub fence: Arc<Fence>,
     /// Check whether another cluster counts this server as a member.
     pub founder: FounderCheck,
+    /// Mark of the data directory, which a stop removes.
+    pub lease_mark: store::LeaseMark,
 }
 
 /// Driver of a replica: the state of the Raft thread.
@@ -55,6 +57,7 @@ pub struct Driver {
     ports: NodePorts,
     sources: Sources,
     fence: Arc<Fence>,
+    lease_mark: store::LeaseMark,
 }
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
@@ -103,6 +106,7 @@ impl Driver {
             ports: parts.ports,
             sources,
             fence: parts.fence,
+            lease_mark: parts.lease_mark,
         }
     }
 
@@ -175,7 +179,21 @@ impl Driver {
         // Lets the tasks of the connections end before the log is closed, so that other servers notice the
         // stop at once.
         tokio::task::yield_now().await;
+        self.outlast_read_leases().await;
         self.close();
+    }
+
+    /// Keeps the directory locked until the last read lease has ended. The next program in it may be the C
+    /// library or an older release, which would write at once.
+    async fn outlast_read_leases(&mut self) {
+        let left_ms = self.replica.core().read_leases_end().0.saturating_sub(clock_ms());
+        if left_ms > 0 {
+            tokio::time::sleep(Duration::from_millis(left_ms)).await;
+        }
+        // The disk of a fenced node may not respond.
+        if self.fence.reason().is_none() {
+            self.lease_mark.remove();
+        }
     }
 
     fn disconnect(&mut self) {

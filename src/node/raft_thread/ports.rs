@@ -81,6 +81,10 @@ pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
             drop(place);
             ReplicaRequest::Read(ReplyTo::Read(done))
         }
+        db::SessionRequest::ReadLease { done, place } => {
+            drop(place);
+            ReplicaRequest::ReadLease(ReplyTo::ReadLease(done))
+        }
     }
 }
 

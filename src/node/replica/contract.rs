@@ -43,6 +43,11 @@ pub trait StateMachine {
     fn apply(&mut self, command: &Bytes) -> Result<bool, Fault>;
     /// Reports the result of a read or an order.
     fn answer(&mut self, reply_to: Self::ReplyTo, result: Result<(), Refusal>);
+    /// Reports that the read of a [`ReplicaRequest::ReadLease`] is confirmed, and for how many milliseconds no
+    /// other server or process commits anything. A state machine that gives no leases needs only the former.
+    fn grant(&mut self, reply_to: Self::ReplyTo, _duration_ms: u64) {
+        self.answer(reply_to, Ok(()));
+    }
 
     /// Called before a command is published or applied, or a snapshot is restored, with its index.
     fn set_index(&mut self, _: Index) {}
@@ -135,6 +140,8 @@ pub enum ReplicaRequest<M: StateMachine> {
     /// Confirms a linearizable read: all entries that were committed when this was requested are applied, and
     /// this server was the leader at some time since.
     Read(M::ReplyTo),
+    /// Does the same, and asks for a [read lease](crate::raft::read_leases).
+    ReadLease(M::ReplyTo),
 }
 
 /// Request to change the cluster.
@@ -245,7 +252,8 @@ pub struct Awaited {
     pub messages: bool,
     /// Whether requests of sessions are accepted. They wait while the disk is behind, and during a transfer
     /// of the leadership. After the transfer, either this server still leads and handles them, or it refuses
-    /// them and the clients find the new leader at once.
+    /// them and the clients find the new leader at once. They also wait for the read leases of an earlier
+    /// process.
     pub requests: bool,
 }
 

@@ -152,7 +152,7 @@ impl<M: StateMachine> Replica<M> {
             deadline: self.core.deadline(),
             retry: self.is_blocked || self.read_back.must_retry(),
             messages,
-            requests: messages && !is_transferring,
+            requests: messages && !is_transferring && !self.core.has_inherited_read_leases(),
         }
     }
 
@@ -225,6 +225,9 @@ impl<M: StateMachine> Replica<M> {
             Event::EntriesRead { to, entries } => Input::EntriesRead { to, entries },
             Event::Request(ReplicaRequest::Propose(proposal)) => return self.propose(ports, now, proposal),
             Event::Request(ReplicaRequest::Read(reply_to)) => Input::Read { token: self.register(reply_to) },
+            Event::Request(ReplicaRequest::ReadLease(reply_to)) => {
+                Input::ReadLease { token: self.register(reply_to) }
+            }
             Event::Order(OrderKind::Change(change), reply_to) => {
                 Input::Change { token: self.register(reply_to), change }
             }
@@ -307,7 +310,7 @@ impl<M: StateMachine> Replica<M> {
 
     /// Proposes a command together with the next ones in the queue, up to [`APPEND_BYTES_MAX`] or to the next
     /// read. These commands share one disk request and one message to each follower.
-    fn propose(&mut self, ports: &mut impl Ports<M>, now: Time, first: M::Proposal) -> Result<(), Fault> {
+    fn propose<P: Ports<M>>(&mut self, ports: &mut P, now: Time, first: M::Proposal) -> Result<(), Fault> {
         let mut size = M::command(&first).len();
         let mut read = None;
         self.proposals.gather(first, &mut self.machine);
@@ -317,7 +320,7 @@ impl<M: StateMachine> Replica<M> {
                     size += M::command(&proposal).len();
                     self.proposals.gather(proposal, &mut self.machine);
                 }
-                Some(ReplicaRequest::Read(reply_to)) => read = Some(reply_to),
+                Some(other) => read = Some(other),
                 None => break,
             }
         }
@@ -326,9 +329,7 @@ impl<M: StateMachine> Replica<M> {
             self.step(ports, now, Input::Propose { token, commands })?;
             self.proposals.refuse_rest(&mut self.machine);
         }
-        let Some(reply_to) = read else { return Ok(()) };
-        let token = self.register(reply_to);
-        self.step(ports, now, Input::Read { token })
+        read.map_or(Ok(()), |read| self.handle_event(ports, now, Event::Request(read)))
     }
 
     fn step(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), Fault> {
@@ -453,6 +454,10 @@ impl<M: StateMachine> Replica<M> {
                 Some(reply_to) => self.machine.answer(reply_to, result.map(drop)),
                 None => self.proposals.end(token, result, &mut self.machine),
             },
+            Output::ReadLease { token, duration_ms } => {
+                let reply_to = self.waiting.remove(&token).expect("the core ends each request once");
+                self.machine.grant(reply_to, duration_ms);
+            }
             Output::TakeSnapshot { index, term, configuration, configuration_index } => {
                 assert_eq!(index, self.applied, "a snapshot is captured at the applied index");
                 let point = SnapshotPoint { index, term, configuration, configuration_index };

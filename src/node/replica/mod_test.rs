@@ -239,6 +239,7 @@ impl Scene {
             log,
             has_amnesia: false,
             has_losses: false,
+            has_lease_mark: false,
         };
         let mut scene = Scene {
             replica: Replica::new(Raft::new(options, 1), List::default()),

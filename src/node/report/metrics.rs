@@ -31,12 +31,14 @@ enum Value {
     Sum(&'static str),
     /// Largest number in a column, which never decreases.
     Total(&'static str),
+    /// The same for milliseconds, as seconds.
+    TotalSeconds(&'static str),
     /// Largest number of milliseconds in a column as seconds.
     LongestSeconds(&'static str),
     /// Whether a column has a value, for each row.
     IsSet(&'static str),
 }
-use Value::{Count, IsSet, LongestSeconds, Names, Number, Seconds, Sum, Total};
+use Value::{Count, IsSet, LongestSeconds, Names, Number, Seconds, Sum, Total, TotalSeconds};
 
 /// Number of servers or databases that have metrics of their own, which limits the size of an answer.
 const METRICS_ROWS_MAX: usize = 1000;
@@ -67,6 +69,15 @@ const METRICS: [Metrics; 6] = [
             ("dqlite_disk_full", Number("disk_full"), "Whether writes are refused because the disk is full."),
             ("dqlite_fault", IsSet("fault"), "Whether this node has stopped working."),
             ("dqlite_uptime_seconds", Seconds("uptime_ms"), "Time since the start."),
+            ("dqlite_read_leases", Number("read_leases"), "Read leases that page clients hold."),
+            (
+                "dqlite_read_leases_granted_total",
+                Total("read_leases_granted"),
+                "Read leases since the start.",
+            ),
+            ("dqlite_read_leases_lapsed_total", Total("read_leases_lapsed"), "Those that were not returned."),
+            ("dqlite_recalls_total", Total("recalls"), "Writes that have waited for read leases."),
+            ("dqlite_recall_seconds_total", TotalSeconds("recall_ms"), "Time that they have waited."),
         ],
     ),
     (
@@ -252,13 +263,20 @@ impl Content {
     }
 
     fn write(&self, out: &mut String, name: &str, value: Value, description: &str) {
-        begin(out, name, if matches!(value, Total(_)) { "counter" } else { "gauge" }, description);
+        begin(
+            out,
+            name,
+            if matches!(value, Total(_) | TotalSeconds(_)) { "counter" } else { "gauge" },
+            description,
+        );
         let all = |column| self.rows.iter().filter_map(move |row| self.number(row, column));
         match value {
             Count => return line(out, name, "", self.rows.len() as f64),
             Sum(column) => return line(out, name, "", all(column).sum()),
             Total(column) => return line(out, name, "", all(column).fold(0.0, f64::max)),
-            LongestSeconds(column) => return line(out, name, "", all(column).fold(0.0, f64::max) / 1000.0),
+            LongestSeconds(column) | TotalSeconds(column) => {
+                return line(out, name, "", all(column).fold(0.0, f64::max) / 1000.0);
+            }
             Number(_) | Seconds(_) | Names(_) | IsSet(_) => {}
         }
         for (row, labels) in self.rows.iter().zip(&self.labels) {

@@ -4,7 +4,7 @@ use super::Records;
 use super::explanation::{Explanation, Facts};
 use super::names::distinct;
 use crate::config::PAGE_SIZE;
-use crate::db::{DiskSpace, Latency, Stage, clock_ms};
+use crate::db::{DiskSpace, Latency, LeaseFigures, Stage, clock_ms};
 use crate::histogram::Histogram;
 use crate::node::fault::Fence;
 use crate::node::membership::Membership;
@@ -17,6 +17,7 @@ use crate::wire::rows::{RowsEnd, RowsFrame};
 use crate::wire::tuple::Value;
 use bytes::BytesMut;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 /// Parts of a node from which its tables are computed.
@@ -36,6 +37,8 @@ pub struct Sources {
     pub disk_space: Arc<DiskSpace>,
     /// Durations of requests and their stages.
     pub latency: Arc<Latency>,
+    /// Figures about read leases.
+    pub leases: Arc<LeaseFigures>,
     /// Fault that has stopped the node.
     pub fence: Arc<Fence>,
 }
@@ -65,6 +68,11 @@ const STATUS: &[(&str, &str)] = &[
     ("waits_for", "TEXT"),
     ("id_text", "TEXT"),
     ("leader_id_text", "TEXT"),
+    ("read_leases", "INTEGER"),
+    ("read_leases_granted", "INTEGER"),
+    ("read_leases_lapsed", "INTEGER"),
+    ("recalls", "INTEGER"),
+    ("recall_ms", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -208,6 +216,11 @@ fn status(sources: &Sources) -> Rows {
         waits_for.into(),
         own.id.to_string().into(),
         leader_id.map(|id| id.to_string()).into(),
+        sources.leases.held.load(Relaxed).into(),
+        sources.leases.granted.load(Relaxed).into(),
+        sources.leases.lapsed.load(Relaxed).into(),
+        sources.leases.recalls.load(Relaxed).into(),
+        (sources.leases.recall_us.load(Relaxed) / 1000).into(),
     ]]
 }
 

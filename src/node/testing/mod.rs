@@ -132,6 +132,7 @@ async fn commit_all(mut requests: mpsc::UnboundedReceiver<db::SessionRequest>) {
                 proposal.done.send(Ok(()))
             }
             db::SessionRequest::Read { done, .. } => done.send(Ok(())),
+            db::SessionRequest::ReadLease { .. } => panic!("this node grants no read leases"),
         };
     }
 }

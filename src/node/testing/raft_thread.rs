@@ -62,6 +62,7 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         }
     };
     let options = store::Options { segment_size: SEGMENT_SIZE_MIN };
+    let lease_mark = directory.lease_mark();
     let store = Store::start(directory, &loaded, options, Box::new(report)).unwrap();
     let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
     let (requests, requests_in) = mpsc::unbounded_channel();
@@ -99,6 +100,7 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         stop: stopped,
         applier: Applier::new(&resources),
         fence: fence.clone(),
+        lease_mark,
     };
     let start = Start {
         term: loaded.term,
@@ -108,6 +110,7 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         log: loaded.log,
         has_amnesia: loaded.has_amnesia,
         has_losses: loaded.has_losses,
+        has_lease_mark: false,
     };
     (parts, start, Controls { resources, fence, store_events, orders, stop, _peer_events, _inbound })
 }

@@ -233,6 +233,6 @@ pub fn setup_command(name: &str) -> Bytes {
     assert!(pending, "nothing was committed");
     match proposed.try_recv().expect("a transaction was closed") {
         SessionRequest::Propose(proposal) => proposal.command,
-        SessionRequest::Read { .. } => panic!("it may execute without asking"),
+        _ => panic!("it may execute without asking"),
     }
 }

@@ -140,6 +140,9 @@ impl Running {
         let owner = self.owners.pop_front().expect("each request has an owner");
         Some(match request {
             SessionRequest::Read { done, .. } => replica::ReplicaRequest::Read(ReplyTo::Read(done)),
+            SessionRequest::ReadLease { done, .. } => {
+                replica::ReplicaRequest::ReadLease(ReplyTo::ReadLease(done))
+            }
             SessionRequest::Propose(proposal) => {
                 if !proposal.is_void() {
                     self.proposing.push(owner);

@@ -22,11 +22,15 @@ impl World {
             }
             verdict => verdict,
         };
+        if changes && server.state == ServerState::Leader {
+            self.check_change_under_lease(node);
+        }
         self.judge(verdict);
     }
 
     /// Checks entries that a server regards as committed.
     pub(super) fn committed(&mut self, node: usize, between: (Index, Index), raft: &Raft) {
+        self.check_commit_under_lease(node, between.1, raft);
         let term = raft.status().term;
         let raft_of = |n: usize| if n == node { Some(raft) } else { self.nodes[n].raft() };
         let disks = self.nodes.iter().enumerate().map(|(n, other)| other.disk_that_counts(raft_of(n), term));
@@ -43,6 +47,7 @@ impl World {
         if state == ServerState::Leader && !led {
             self.summary.leaders += 1;
             self.leader_hint = node;
+            self.tempt_leader(node);
             let verdict = self.checker.became_leader(node, raft);
             self.judge(verdict);
         }

@@ -50,6 +50,7 @@ impl World {
             Operation::Append { .. } if space_is_low => self.end(number, Outcome::Refused),
             Operation::Append { value } => {
                 trace!(self, "client {client} asks server {} to append {value} ({number})", node + 1);
+                self.nodes[node].granted.recall();
                 let command = Bytes::copy_from_slice(&value.to_le_bytes());
                 let mut proposals = vec![Proposal { command, number: Some(number), void_count }];
                 if self.random.permille(300) {

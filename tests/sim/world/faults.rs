@@ -15,6 +15,9 @@ impl World {
         let (low, high) = if burst { (0, self.settings.election_ms * 100) } else { self.settings.fault_us };
         let delay = self.random.between(low, high);
         self.schedule(delay, Event::Fault);
+        if self.settings.read_leases && self.random.permille(200) {
+            return self.prepare_abdication();
+        }
         if self.settings.coups && self.random.permille(800) {
             return self.coup();
         }

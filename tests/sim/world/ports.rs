@@ -44,6 +44,8 @@ pub struct List {
     pub void_count: u64,
     /// Results of operations that the world has not taken over yet.
     pub answers: Vec<(usize, Outcome)>,
+    /// Durations of the read leases that the world has not taken over yet, in milliseconds.
+    pub grants: Vec<u64>,
 }
 
 impl List {
@@ -96,6 +98,10 @@ impl StateMachine for List {
             (Err(refusal), _) => self.refuse_operation(reply_to, refused(refusal)),
             _ => {}
         }
+    }
+
+    fn grant(&mut self, _: Option<usize>, duration_ms: u64) {
+        self.grants.push(duration_ms);
     }
 
     fn capture(&self) -> Vec<u64> {

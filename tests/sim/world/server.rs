@@ -46,6 +46,7 @@ impl World {
         server.started = self.now;
         server.captured = Index(0);
         server.paused_until = 0;
+        server.granted.inherit();
         server.tick = None;
         server.retrying = false;
         server.is_failing = false;
@@ -89,6 +90,7 @@ impl World {
         let state = [status.term.0, status.last_index.0, status.commit_index.0, sent.len() as u64];
         state.into_iter().chain([node as u64, self.now]).for_each(|value| self.mix(value));
         let answers = std::mem::take(&mut replica.machine_mut().answers);
+        let grants = std::mem::take(&mut replica.machine_mut().grants);
         let is_blocked = replica.awaits(true).retry;
         self.nodes[node].replica = Some(replica);
         if let Err(Fault(fault)) = result
@@ -107,6 +109,8 @@ impl World {
             let life = self.nodes[node].life;
             self.schedule(APPLY_RETRY_MS * 1000, Event::Retry { node, life });
         }
+        grants.into_iter().for_each(|duration_ms| self.granted(node, duration_ms));
+        self.check_wait_for_leases(node);
         self.check_leases();
         self.start_sync(node);
         self.schedule_tick(node);
@@ -135,6 +139,7 @@ impl World {
             } else {
                 match waits {
                     (true, _) => self.count("messages waited for the disk"),
+                    (_, true) if room && !transferring => self.count("requests waited for read leases"),
                     (_, true) if room => self.count("requests waited for a transfer"),
                     (_, true) => self.count("requests waited for the disk"),
                     _ => {}
@@ -210,6 +215,7 @@ impl Node {
             requests: VecDeque::new(),
             is_failing: false,
             state: ServerState::Follower,
+            granted: Default::default(),
         }
     }
 

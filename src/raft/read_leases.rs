@@ -1,0 +1,145 @@
+//! Read leases: promises to clients that no other server commits anything for some time. Part of the core.
+//!
+//! A client that holds one reads its own copy of a database without asking. The owner of the core keeps its
+//! own writers away from that database. The core keeps away all others: later leaders, and later processes of
+//! this server. It knows neither databases nor holders, only the time at which the last read lease ends.
+//!
+//! A read lease is granted with a confirmed read, and ends within the [lease](super::lease) of the leader. A
+//! leader may give up its own lease at any moment, because it simply stops using it. A read lease is in the
+//! hands of a client, so everything that would end the leader's lease early must wait for it:
+//!
+//! * **A transfer** lets voters elect another leader at once.
+//! * **A new configuration** may have a quorum without any of the voters on which the lease rests.
+//! * No read lease is granted while one of these two waits, so they wait for at most one lease. Proposals go
+//!   on meanwhile.
+//! * **After stepping down** the server neither votes nor campaigns. It is a member of the quorum on which
+//!   the lease rests: with three voters, its vote would elect a server that has not heard from it.
+//! * **After a start** the server does not know its promises. If it may have made any
+//!   ([`Start::has_lease_mark`](super::Start::has_lease_mark)), it assumes the longest one, whatever its
+//!   timeouts are now. A server that leads at once, because it is alone, accepts no proposal until then.
+
+use super::input::MembershipChange;
+use super::output::{Output, Outputs, Refusal};
+use super::planted::RaftDefect;
+use super::types::{ServerId, Time, Token};
+use super::{Raft, StateData};
+use crate::config::LEASE_MS_MAX;
+
+/// Ends of the read leases of this server, and the orders that wait for them.
+#[derive(Debug, Clone, Default)]
+pub struct ReadLeases {
+    /// End of the last read lease, also of earlier terms and processes.
+    end: Time,
+    /// End of the read leases of earlier processes, which the owner cannot recall.
+    inherited_end: Time,
+    change: Option<(Token, MembershipChange)>,
+    transfer: Option<(Token, Option<ServerId>)>,
+}
+
+impl ReadLeases {
+    /// Notes that an earlier process may have granted a read lease just before `now`.
+    pub fn inherit(&mut self, now: Time) {
+        self.inherited_end = Time(now.0 + LEASE_MS_MAX);
+        self.end = self.inherited_end;
+    }
+
+    /// Keeps a valid change until the read leases have ended.
+    pub fn defer_change(&mut self, token: Token, change: MembershipChange) {
+        assert!(self.change.replace((token, change)).is_none(), "two changes wait for read leases");
+    }
+
+    /// Keeps a valid transfer until the read leases have ended.
+    pub fn defer_transfer(&mut self, token: Token, to: Option<ServerId>) {
+        assert!(self.transfer.replace((token, to)).is_none(), "two transfers wait for read leases");
+    }
+
+    /// Whether a change or a transfer waits.
+    pub fn has_order(&self) -> bool {
+        self.change.is_some() || self.has_transfer()
+    }
+
+    /// Whether a transfer waits.
+    pub fn has_transfer(&self) -> bool {
+        self.transfer.is_some()
+    }
+
+    /// Refuses the orders that wait, because the leadership has ended. They have had no effect.
+    pub fn refuse_orders(&mut self, out: &mut Outputs) {
+        let change = self.change.take().map(|(token, _)| token);
+        for token in change.into_iter().chain(self.transfer.take().map(|(token, _)| token)) {
+            out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
+        }
+    }
+}
+
+impl Raft {
+    /// Returns the time at which the last read lease ends. A server that stops should keep its directory
+    /// until then, because the next program in it may know nothing of read leases.
+    pub fn read_leases_end(&self) -> Time {
+        self.read_leases.end
+    }
+
+    /// Whether this server leads, but refuses proposals because of the read leases of an earlier process.
+    pub fn has_inherited_read_leases(&self) -> bool {
+        self.now < self.read_leases.inherited_end && matches!(self.state, StateData::Leader(_))
+    }
+
+    /// Whether a change, a promotion or a transfer waits for the end of the read leases.
+    pub fn awaits_read_leases(&self) -> bool {
+        self.read_leases.has_order() || self.promotion_behind_read_leases().is_some()
+    }
+
+    /// Whether an action must wait for read leases. `defect` is the one that omits this wait.
+    pub(super) fn must_await_read_leases(&self, defect: RaftDefect) -> bool {
+        self.now < self.read_leases.end && !self.has(defect)
+    }
+
+    /// Returns the time before which this server neither votes nor campaigns because of read leases.
+    pub(super) fn abstains_until(&self) -> Time {
+        if self.has(RaftDefect::VoteIgnoresReadLeases) { Time(0) } else { self.read_leases.end }
+    }
+
+    /// Grants a read lease with a read that is confirmed now. Returns its duration in milliseconds, or 0.
+    pub(super) fn grant_read_lease(&mut self) -> u64 {
+        let is_blocked = self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders);
+        let Some(own_end) = self.lease_until().filter(|_| !is_blocked) else { return 0 };
+        let longest = Time(self.now.0 + self.options.lease_ms());
+        let end = if self.has(RaftDefect::ReadLeaseOutlastsLease) { longest } else { own_end.min(longest) };
+        // Up to a millisecond has passed since the clock showed `now` for the first time.
+        let duration_ms = end.0.saturating_sub(self.now.0 + 1);
+        if duration_ms > 0 {
+            self.read_leases.end = self.read_leases.end.max(end);
+        }
+        duration_ms
+    }
+
+    /// Returns the time at which something that waits for read leases can go on.
+    pub(super) fn read_leases_deadline(&self) -> Option<Time> {
+        let inherited = self.has_inherited_read_leases().then_some(self.read_leases.inherited_end);
+        inherited.or_else(|| self.awaits_read_leases().then_some(self.read_leases.end))
+    }
+
+    /// Carries out the orders that have waited, once the read leases have ended. They are checked again,
+    /// because the followers may have changed.
+    pub(super) fn read_leases_tick(&mut self, out: &mut Outputs) {
+        if self.now < self.read_leases.end {
+            return;
+        }
+        let (change, transfer) = (self.read_leases.change.take(), self.read_leases.transfer.take());
+        if let Some((token, change)) = change {
+            self.start_change(token, change, out);
+        }
+        if let Some(id) = self.promotion_behind_read_leases() {
+            self.promote_if_caught_up(id, out);
+        }
+        if let Some((token, to)) = transfer {
+            self.start_transfer(token, to, out);
+        }
+    }
+
+    /// Returns the server that has caught up, and whose promotion waits for read leases.
+    fn promotion_behind_read_leases(&self) -> Option<ServerId> {
+        let StateData::Leader(leader) = &self.state else { return None };
+        leader.promotion.as_ref().filter(|promotion| promotion.awaits_read_leases).map(|own| own.id)
+    }
+}
