@@ -22,8 +22,8 @@ CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
 .PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
-all: ## Build the shared and the static library and the program, optimised
-	$(CARGO) build --release --lib --bin dqlite
+all: ## Build the shared and the static library, the program and the SQLite extension, optimised
+	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
 	@for shell in bash zsh fish; do $(BUILT)/dqlite completions $$shell > $(BUILT)/dqlite.$$shell || exit 1; done
 	@$(BUILT)/dqlite completions --manual > $(BUILT)/dqlite.1
 
@@ -31,15 +31,17 @@ help: ## List the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 16
 
 # Builds nothing, so that it can be run with rights and a PATH of its own.
-install: ## Install what `make` has built: library, header, dqlite.pc, program, manual pages (DESTDIR=, PREFIX=, LIBDIR=)
+install: ## Install what `make` has built: library, header, dqlite.pc, program, extension, manual pages (DESTDIR=, PREFIX=, LIBDIR=)
 	@test -f $(BUILT)/libdqlite.so || { echo "There is nothing to install yet: run make first." >&2; exit 1; }
-	install -d $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(INCLUDEDIR) $(DESTDIR)$(BINDIR) \
+	install -d $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(LIBDIR)/dqlite $(DESTDIR)$(INCLUDEDIR) $(DESTDIR)$(BINDIR) \
 		$(DESTDIR)$(MANDIR)/man1 $(DESTDIR)$(MANDIR)/man3 $(DESTDIR)$(MANDIR)/man5 \
 		$(DESTDIR)$(BASHDIR) $(DESTDIR)$(ZSHDIR) $(DESTDIR)$(FISHDIR)
 	install -m 755 $(BUILT)/libdqlite.so $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE)
 	ln -sf $(LIBRARY_FILE) $(DESTDIR)$(LIBDIR)/libdqlite.so.0
 	ln -sf libdqlite.so.0 $(DESTDIR)$(LIBDIR)/libdqlite.so
 	install -m 644 $(BUILT)/libdqlite.a $(DESTDIR)$(LIBDIR)/libdqlite.a
+	install -m 644 $(BUILT)/libdqlite_vfs.so $(DESTDIR)$(LIBDIR)/dqlite/vfs.so
+	install -m 644 $(BUILT)/libdqlite_preload.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
 	install -m 644 include/dqlite.h include/dqlite_client.h $(DESTDIR)$(INCLUDEDIR)
 	install -m 755 $(BUILT)/dqlite $(DESTDIR)$(BINDIR)/dqlite
 	install -m 644 $(BUILT)/dqlite.1 $(DESTDIR)$(MANDIR)/man1/dqlite.1
@@ -56,7 +58,8 @@ install: ## Install what `make` has built: library, header, dqlite.pc, program, 
 	chmod 644 $(DESTDIR)$(LIBDIR)/pkgconfig/dqlite.pc
 
 install-strip: install ## Do the same without debug information, which is most of the size
-	strip --strip-unneeded $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE) $(DESTDIR)$(BINDIR)/dqlite
+	strip --strip-unneeded $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE) $(DESTDIR)$(BINDIR)/dqlite \
+		$(DESTDIR)$(LIBDIR)/dqlite/vfs.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
 	strip --strip-debug $(DESTDIR)$(LIBDIR)/libdqlite.a
 
 stage: all ## Build, and install into build/stage, for the tests and the demo

@@ -38,11 +38,17 @@ mod codec;
 mod config;
 #[cfg(feature = "node")]
 mod db;
+// Only the package of the extension sets this, so that libdqlite stays without it.
+#[cfg(any(extension, all(test, feature = "node")))]
+#[allow(unsafe_code)]
+mod extension;
 #[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod ffi;
 #[cfg(feature = "node")]
 mod histogram;
+#[cfg(any(extension, feature = "node"))]
+mod link_file;
 #[cfg(feature = "node")]
 mod lock_order;
 #[cfg(feature = "node")]

@@ -29,6 +29,12 @@ pub mod digests {
     pub use crate::vfs::digest_part;
 }
 
+/// Link files, and the page client that checks their cluster.
+pub mod link_files {
+    pub use crate::client::pages::{Options, Session};
+    pub use crate::link_file::*;
+}
+
 /// Log lines on standard error.
 pub mod log_lines {
     pub use crate::trace::install_for_program;

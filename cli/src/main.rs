@@ -17,6 +17,7 @@ mod environment;
 mod failure;
 mod files;
 mod import;
+mod link;
 mod quoting;
 mod serve;
 mod shell;
@@ -53,6 +54,8 @@ enum Command {
     Restore(restore::Arguments),
     Load(load::Arguments),
     Bench(bench::Arguments),
+    Link(link::create::Arguments),
+    Run(link::run::Arguments),
     Check(check::Arguments),
     Repair(repair::Arguments),
     Recover(recover::Arguments),
@@ -76,6 +79,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         &["status", "describe", "add", "remove", "assign", "transfer", "drain", "weight", "reconfigure"],
     ),
     ("Databases", &["backup", "restore", "load", "bench"]),
+    ("SQLite programs", &["link", "run"]),
     ("Data directories of nodes that do not run", &["check", "repair", "recover"]),
     ("This program", &["completions"]),
 ];
@@ -95,6 +99,10 @@ fn definition() -> clap::Command {
         .disable_help_subcommand(true)
         // Otherwise `dqlite check --version` would print the name "dqlite-check".
         .mut_subcommands(|command| command.display_name("dqlite").mut_args(allow_repeated_switch))
+        // The time limit goes into the link file.
+        .mut_subcommand("link", |command| {
+            command.mut_arg("timeout", |timeout| timeout.default_value(link::create::DEFAULT_TIMEOUT.0))
+        })
         // Without a cluster, it writes a state of a continuous backup into a file.
         .mut_subcommand("restore", |command| {
             command.mut_arg("servers", |servers| {
@@ -175,6 +183,8 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Restore(arguments) => restore::run(arguments),
         Command::Load(arguments) => load::run(arguments),
         Command::Bench(arguments) => bench::run(&arguments),
+        Command::Link(arguments) => arguments.run(),
+        Command::Run(arguments) => arguments.run(),
         Command::Check(arguments) => check::run(&arguments),
         Command::Repair(arguments) => repair::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),

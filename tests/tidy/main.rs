@@ -22,6 +22,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("histogram", &[]),
     ("trace", &["config"]),
     ("raft", &["codec", "config"]),
+    ("link_file", &[]),
     ("lock_order", &[]),
     ("memory_budget", &[]),
     ("sql_tokens", &[]),
@@ -50,12 +51,14 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["codec", "config", "sql_tokens", "wire", "net"]),
+    ("extension", &["config", "link_file", "client::pages"]),
     ("member", &["codec", "config", "raft", "wire", "net", "node", "client"]),
     ("ffi", &["codec", "config", "trace", "raft", "sqlite", "wire::role", "node", "client", "member"]),
     (
         "tooling",
         &[
             "config",
+            "link_file",
             "sql_tokens",
             "trace",
             "raft",
@@ -75,7 +78,7 @@ const ONLY_FOR_NODE: [&str; 5] =
     ["raft::Raft", "raft::Input", "raft::Output", "raft::Outputs", "raft::StepError"];
 
 /// The directories that may say `unsafe`.
-const UNSAFE_HOMES: [&str; 3] = ["ffi", "sqlite", "vfs"];
+const UNSAFE_HOMES: [&str; 4] = ["extension", "ffi", "sqlite", "vfs"];
 
 /// Paths that the Raft core must not use, because it has no clock, no I/O and no threads.
 const NOT_IN_RAFT: [&str; 6] = ["std::time", "std::fs", "std::net", "std::thread", "tokio::", "rustix::"];
@@ -108,7 +111,7 @@ impl Source {
     }
 
     fn is_test(&self) -> bool {
-        !self.path.starts_with("src") && !self.path.starts_with("cli/src")
+        !["src", "cli/src", "extension"].iter().any(|folder| self.path.starts_with(folder))
             || self.path.to_string_lossy().ends_with("_test.rs")
     }
 
@@ -123,7 +126,7 @@ impl Source {
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for directory in ["src", "cli", "tests", "testkit", "benches"] {
+    for directory in ["src", "cli", "extension", "tests", "testkit", "benches"] {
         collect(root, &root.join(directory), &mut sources);
     }
     sources.push(read(root, &root.join("build.rs")));

@@ -73,6 +73,16 @@ impl ClusterArguments {
         Ok(Client::builder(self.addresses()?).dialer(self.tls.dialer()?).timeout(self.timeout()))
     }
 
+    /// Returns the addresses and files as they were given.
+    pub fn servers(&self) -> &[String] {
+        &self.servers
+    }
+
+    /// Returns certificate and key.
+    pub fn tls_files(&self) -> Option<(&Path, &Path)> {
+        self.tls.files()
+    }
+
     /// Returns the time limit for each answer of the cluster.
     pub fn timeout(&self) -> Duration {
         self.timeout

@@ -1,0 +1,4 @@
+//! `dqlite link` and `dqlite run`: let an unchanged SQLite program use a database of a cluster.
+
+pub mod create;
+pub mod run;

@@ -1,0 +1,135 @@
+//! The library that `dqlite run` preloads, so that unchanged programs can open link files.
+//!
+//! It takes the place of the functions that open a connection. They give the caller's SQLite stand-ins for the
+//! VFSes of the extension, and then call the real function. So SQLite itself interprets URIs, relative paths and
+//! symbolic links, and `ATTACH` works too. The extension is loaded when a stand-in first meets a database of a
+//! cluster.
+
+#[allow(dead_code, reason = "the extension uses the rest")]
+#[path = "../../../src/extension/c_types.rs"]
+mod c_types;
+#[allow(dead_code, reason = "the extension uses the rest")]
+#[path = "../../../src/link_file.rs"]
+mod link_file;
+mod linker;
+mod stand_in;
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::io::Write;
+use std::panic::catch_unwind;
+use std::ptr;
+
+use c_types::{CANTOPEN, ERROR, NAMED_VFS, OK, OPEN_CREATE, OPEN_READWRITE};
+use linker::Library;
+
+type OpenV2 = unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int;
+
+/// Prints why a database cannot be opened. SQLite's own text does not say it.
+fn report(reason: &str) {
+    if std::env::var_os("DQLITE_VFS_QUIET").is_none_or(|value| value.is_empty() || value == "0") {
+        let _ = std::io::stderr().write_all(format!("dqlite: {reason}\n").as_bytes());
+    }
+}
+
+/// Returns the caller's SQLite, and its function with this name.
+///
+/// # Safety
+///
+/// `F` is the type of the function.
+unsafe fn real<F: Copy>(name: &CStr) -> Option<(Library, F)> {
+    let sqlite = catch_unwind(|| Library::of_caller(name)).ok().flatten();
+    // SAFETY: promised by the caller.
+    let found = sqlite.and_then(|sqlite| unsafe { sqlite.function(name) }.map(|function| (sqlite, function)));
+    if found.is_none() {
+        report(&format!("the program calls {}, but has loaded no SQLite", name.to_string_lossy()));
+    }
+    found
+}
+
+/// Reports a connection that could not even be allocated.
+unsafe fn fail(connection: *mut *mut c_void) -> c_int {
+    // SAFETY: the program passes a place for the connection.
+    if let Some(connection) = unsafe { connection.as_mut() } {
+        *connection = ptr::null_mut();
+    }
+    CANTOPEN
+}
+
+unsafe fn open(path: *const c_char, connection: *mut *mut c_void, flags: c_int, vfs: *const c_char) -> c_int {
+    // SAFETY: this is its type.
+    let Some((sqlite, open)) = (unsafe { real::<OpenV2>(c"sqlite3_open_v2") }) else {
+        // SAFETY: the program passes a place for the connection.
+        return unsafe { fail(connection) };
+    };
+    // Both VFSes open the same files, but only the named one lets writers wait in the write lane.
+    let vfs = if stand_in::install(&sqlite) && vfs.is_null() { NAMED_VFS.as_ptr() } else { vfs };
+    // SAFETY: the call is passed on.
+    unsafe { open(path, connection, flags, vfs) }
+}
+
+/// Takes the place of SQLite's function.
+///
+/// # Safety
+///
+/// As for that function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn sqlite3_open_v2(
+    path: *const c_char,
+    connection: *mut *mut c_void,
+    flags: c_int,
+    vfs: *const c_char,
+) -> c_int {
+    // SAFETY: the call is passed on.
+    unsafe { open(path, connection, flags, vfs) }
+}
+
+/// Takes the place of SQLite's function.
+///
+/// # Safety
+///
+/// As for that function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn sqlite3_open(path: *const c_char, connection: *mut *mut c_void) -> c_int {
+    // SAFETY: the call is passed on, with the flags that SQLite uses for it.
+    unsafe { open(path, connection, OPEN_READWRITE | OPEN_CREATE, ptr::null()) }
+}
+
+/// Takes the place of SQLite's function. That one also chooses the encoding of a new database, and cannot be
+/// given a VFS, so it finds link files through the default one.
+///
+/// # Safety
+///
+/// As for that function.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn sqlite3_open16(path: *const c_void, connection: *mut *mut c_void) -> c_int {
+    type Open16 = unsafe extern "C" fn(*const c_void, *mut *mut c_void) -> c_int;
+    // SAFETY: this is its type.
+    let Some((sqlite, open)) = (unsafe { real::<Open16>(c"sqlite3_open16") }) else {
+        // SAFETY: the program passes a place for the connection.
+        return unsafe { fail(connection) };
+    };
+    stand_in::install(&sqlite);
+    // SAFETY: the call is passed on.
+    unsafe { open(path, connection) }
+}
+
+/// Takes the place of the function with which SQLite registers its VFSes when it starts.
+///
+/// Programs that find their functions with `dlsym`, as ctypes does, bypass the functions above. SQLite's own call
+/// comes here all the same, unless its library was linked with `-Bsymbolic`.
+///
+/// # Safety
+///
+/// Only SQLite calls it.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn sqlite3_os_init() -> c_int {
+    // SAFETY: this is its type.
+    let Some((sqlite, start)) = (unsafe { real::<extern "C" fn() -> c_int>(c"sqlite3_os_init") }) else {
+        return ERROR;
+    };
+    let code = start();
+    if code == OK {
+        stand_in::install(&sqlite);
+    }
+    code
+}

@@ -1,0 +1,111 @@
+//! Structures and constants of SQLite's interface for VFSes, which never change.
+//!
+//! The extension cannot take them from `libsqlite3-sys`, because that crate links SQLite. The preloaded
+//! library compiles this file too, so it uses nothing else of the crate.
+
+use std::ffi::{CStr, c_char, c_int, c_void};
+
+/// Name of the VFS that programs ask for.
+pub const NAMED_VFS: &CStr = c"dqlite";
+/// Name of the VFS that takes the place of the default one, so that link files are found.
+pub const DEFAULT_VFS: &CStr = c"dqlite-links";
+/// Name of SQLite's own VFS, which gets all local files.
+pub const LOCAL_VFS: &CStr = c"unix";
+
+pub const OK: c_int = 0;
+pub const ERROR: c_int = 1;
+pub const BUSY: c_int = 5;
+pub const IOERR: c_int = 10;
+pub const NOTFOUND: c_int = 12;
+pub const FULL: c_int = 13;
+pub const CANTOPEN: c_int = 14;
+pub const BUSY_SNAPSHOT: c_int = BUSY | 2 << 8;
+pub const IOERR_READ: c_int = IOERR | 1 << 8;
+pub const IOERR_SHORT_READ: c_int = IOERR | 2 << 8;
+pub const IOERR_WRITE: c_int = IOERR | 3 << 8;
+pub const IOERR_SHMMAP: c_int = IOERR | 21 << 8;
+
+pub const OPEN_READONLY: c_int = 0x1;
+pub const OPEN_READWRITE: c_int = 0x2;
+pub const OPEN_CREATE: c_int = 0x4;
+pub const OPEN_MAIN_DB: c_int = 0x100;
+pub const OPEN_PRIVATECACHE: c_int = 0x40000;
+pub const OPEN_WAL: c_int = 0x80000;
+
+/// `sqlite3_vfs`, version 3.
+#[repr(C)]
+#[derive(Clone, Copy)]
+pub struct Vfs {
+    pub version: c_int,
+    pub file_bytes: c_int,
+    pub path_bytes_max: c_int,
+    pub next: *mut Vfs,
+    pub name: *const c_char,
+    pub data: *mut c_void,
+    pub open: unsafe extern "C" fn(*mut Vfs, *const c_char, *mut File, c_int, *mut c_int) -> c_int,
+    pub delete_and_access: [*const c_void; 2],
+    pub full_path: unsafe extern "C" fn(*mut Vfs, *const c_char, c_int, *mut c_char) -> c_int,
+    pub libraries_and_randomness: [*const c_void; 5],
+    pub sleep: unsafe extern "C" fn(*mut Vfs, c_int) -> c_int,
+    pub time_errors_and_system_calls: [*const c_void; 6],
+}
+
+/// `sqlite3_file`: the start of the memory that SQLite reserves for an open file.
+#[repr(C)]
+pub struct File {
+    pub methods: *const Methods,
+}
+
+/// `sqlite3_io_methods`, version 2.
+#[repr(C)]
+pub struct Methods {
+    pub version: c_int,
+    pub close: unsafe extern "C" fn(*mut File) -> c_int,
+    pub read: unsafe extern "C" fn(*mut File, *mut c_void, c_int, i64) -> c_int,
+    pub write: unsafe extern "C" fn(*mut File, *const c_void, c_int, i64) -> c_int,
+    pub truncate: unsafe extern "C" fn(*mut File, i64) -> c_int,
+    pub sync: unsafe extern "C" fn(*mut File, c_int) -> c_int,
+    pub size: unsafe extern "C" fn(*mut File, *mut i64) -> c_int,
+    pub lock: unsafe extern "C" fn(*mut File, c_int) -> c_int,
+    pub unlock: unsafe extern "C" fn(*mut File, c_int) -> c_int,
+    pub is_reserved: unsafe extern "C" fn(*mut File, *mut c_int) -> c_int,
+    pub control: unsafe extern "C" fn(*mut File, c_int, *mut c_void) -> c_int,
+    pub sector_bytes: unsafe extern "C" fn(*mut File) -> c_int,
+    pub characteristics: unsafe extern "C" fn(*mut File) -> c_int,
+    pub map_index: unsafe extern "C" fn(*mut File, c_int, c_int, c_int, *mut *mut c_void) -> c_int,
+    pub lock_index: unsafe extern "C" fn(*mut File, c_int, c_int, c_int) -> c_int,
+    pub barrier: unsafe extern "C" fn(*mut File),
+    pub unmap_index: unsafe extern "C" fn(*mut File, c_int) -> c_int,
+}
+
+impl File {
+    /// Fills a buffer from the start of the file, with zeros behind its end. Returns whether that worked.
+    ///
+    /// Files must be read through their VFS: closing a descriptor of our own would release the locks that
+    /// other connections of the process hold on a local database.
+    ///
+    /// # Safety
+    ///
+    /// `file` is open.
+    pub unsafe fn read_start(file: *mut File, buffer: &mut [u8]) -> bool {
+        // SAFETY: an open file has methods, and the buffer has this length.
+        let code =
+            unsafe { ((*(*file).methods).read)(file, buffer.as_mut_ptr().cast(), buffer.len() as c_int, 0) };
+        matches!(code, OK | IOERR_SHORT_READ)
+    }
+
+    /// Closes a file if it is open, so that its memory can be used for another.
+    ///
+    /// # Safety
+    ///
+    /// `file` was passed to the `open` of a VFS.
+    pub unsafe fn close(file: *mut File) {
+        // SAFETY: `open` has set the methods, to null if the file is not open.
+        if let Some(methods) = unsafe { (*file).methods.as_ref() } {
+            // SAFETY: the file is open.
+            unsafe { (methods.close)(file) };
+        }
+        // SAFETY: the memory still belongs to the caller.
+        unsafe { (*file).methods = std::ptr::null() };
+    }
+}

@@ -1,0 +1,248 @@
+//! What one SQLite connection sees of a database of a cluster: a database in WAL mode, whose WAL and WAL-index
+//! are private memory, and whose main file is the state at the start of the read transaction.
+//!
+//! | SQLite | the connection |
+//! |---|---|
+//! | takes its first read lock | gets the newest state. If that is another one, it changes the header of the index, so that SQLite drops its cache and locks again |
+//! | takes the write lock | takes the write lane, without waiting |
+//! | completes a commit frame | commits. An error makes SQLite roll back |
+//! | reports the end of a commit | the guard: fails if SQLite has committed frames that were not sent |
+//! | releases its last lock | marks the WAL as checkpointed |
+//!
+//! It runs on the threads of the program, one at a time.
+
+use std::time::Instant;
+
+use super::busy::{self, Refusal};
+use super::c_types::{BUSY, IOERR_READ, IOERR_WRITE};
+use super::first_page::{self, Cookie};
+use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
+use super::wal::{Commit, Wal};
+use super::wal_index::WalIndex;
+
+/// State of a connection.
+pub struct Connection {
+    source: Box<dyn Source>,
+    /// The state for which SQLite has its cache and the header of the index.
+    view: Option<View>,
+    /// Generation of the latest view, also if that is not valid any more.
+    generation: Option<u64>,
+    /// The memory that SQLite maps.
+    pub index: WalIndex,
+    wal: Wal,
+    cookie: Cookie,
+    /// Whether the source has an open read transaction.
+    is_reading: bool,
+    has_read_lock: bool,
+    has_write_lock: bool,
+    /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
+    is_relocking: bool,
+    refusal: Option<Refusal>,
+}
+
+impl Connection {
+    /// Returns a connection without a transaction.
+    pub fn new(source: Box<dyn Source>) -> Connection {
+        Connection {
+            source,
+            view: None,
+            generation: None,
+            index: WalIndex::default(),
+            wal: Wal::default(),
+            cookie: Cookie::default(),
+            is_reading: false,
+            has_read_lock: false,
+            has_write_lock: false,
+            is_relocking: false,
+            refusal: None,
+        }
+    }
+
+    /// Takes a read lock. A writer also changes its lock for another one before its first frame.
+    pub fn lock_for_reading(&mut self) -> Result<(), Error> {
+        self.is_relocking = false;
+        if !self.is_reading {
+            self.begin_read()?;
+        }
+        self.has_read_lock = true;
+        Ok(())
+    }
+
+    fn begin_read(&mut self) -> Result<(), Error> {
+        if let Some(limit) = self.refusal.take().and_then(busy::deferred) {
+            let start = Instant::now();
+            // SQLite counts the time as slept. Whatever has gone wrong comes up again below.
+            if !matches!(self.source.wait_for_lock(limit), Ok(true)) {
+                std::thread::sleep(limit.saturating_sub(start.elapsed()));
+            }
+        }
+        let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
+        self.is_reading = true;
+        if self.view != Some(view) {
+            self.adopt(view);
+            self.index.restart(view.size);
+            self.wal = Wal::default();
+            self.is_relocking = true;
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, view: View) {
+        if self.generation.replace(view.generation) != Some(view.generation) {
+            self.cookie.note_gap();
+        }
+        self.view = Some(view);
+    }
+
+    /// Releases the read lock.
+    pub fn unlock_for_reading(&mut self) {
+        self.has_read_lock = false;
+        self.end_if_unlocked();
+    }
+
+    /// Takes the write lock. Without a read lock it is for a checkpoint, which has nothing to do.
+    pub fn lock_for_writing(&mut self) -> Result<(), Error> {
+        if !self.has_read_lock {
+            return Ok(());
+        }
+        self.view()?;
+        if let Err(error) = self.source.lock() {
+            self.refusal = (error.code & 0xff == BUSY).then(busy::refuse);
+            return Err(error);
+        }
+        // A checkpoint may have restarted the WAL.
+        if self.index.frames() == 0 {
+            self.wal = Wal::default();
+        }
+        self.has_write_lock = true;
+        Ok(())
+    }
+
+    /// Releases the write lock, after a commit or a rollback.
+    pub fn unlock_for_writing(&mut self) {
+        if !std::mem::take(&mut self.has_write_lock) {
+            return;
+        }
+        self.source.unlock();
+        self.wal.end_write();
+        if self.index.frames() != self.wal.committed_frames() {
+            self.invalidate();
+        }
+        self.end_if_unlocked();
+    }
+
+    fn end_if_unlocked(&mut self) {
+        if self.is_reading && !(self.has_read_lock || self.has_write_lock || self.is_relocking) {
+            self.is_reading = false;
+            self.index.mark_checkpointed();
+            self.wal.end_read();
+            self.source.end();
+        }
+    }
+
+    /// Makes the rest of the transaction fail, and the next one begin with empty caches. This is for a SQLite
+    /// whose idea of the database differs from that of the cluster.
+    pub fn invalidate(&mut self) {
+        self.view = None;
+        self.cookie.note_gap();
+    }
+
+    fn view(&self) -> Result<View, Error> {
+        self.view.ok_or_else(|| error(IOERR_READ, "the transaction has failed: end it, and begin another"))
+    }
+
+    /// Checks that the commit which SQLite is about to report was sent. The order of SQLite's calls is no
+    /// documented interface, so a new release could commit in a way that is not recognised.
+    pub fn confirm_commit(&self) -> Result<(), Error> {
+        if self.index.frames() > self.wal.committed_frames() {
+            return Err(error(
+                IOERR_WRITE,
+                "nothing is committed: this SQLite writes its WAL in an unknown way",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Frees the index, which SQLite does not use any more.
+    pub fn unmap_index(&mut self) {
+        self.index = WalIndex::default();
+        self.view = None;
+    }
+
+    /// Returns the size of the main file.
+    pub fn database_bytes(&self) -> u64 {
+        u64::from(self.view.map_or(1, |view| view.size)) * PAGE_SIZE as u64
+    }
+
+    /// Reads from the main file. Returns false if it ends before the buffer is full.
+    pub fn read_database(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {
+        while !buffer.is_empty() {
+            let start = (offset % PAGE_SIZE as u64) as usize;
+            let number = u32::try_from(offset / PAGE_SIZE as u64 + 1).unwrap_or(u32::MAX);
+            // Before its first read lock, SQLite learns page size and journal mode from page 1.
+            let size = if self.is_reading { self.view()?.size } else { 1 };
+            if number > size {
+                buffer.fill(0);
+                return Ok(false);
+            }
+            let (part, rest) = buffer.split_at_mut(buffer.len().min(PAGE_SIZE - start));
+            if number == 1 {
+                part.copy_from_slice(&self.first_page()?[start..start + part.len()]);
+            } else {
+                self.source.read(number, start, part)?;
+            }
+            (offset, buffer) = (offset + part.len() as u64, rest);
+        }
+        Ok(true)
+    }
+
+    fn first_page(&mut self) -> Result<Page, Error> {
+        let mut page = first_page::empty();
+        if self.is_reading {
+            self.source.read(1, 0, &mut page)?;
+            self.cookie.show(&mut page);
+        }
+        Ok(page)
+    }
+
+    /// Returns the size of the WAL.
+    pub fn wal_bytes(&self) -> u64 {
+        self.wal.bytes()
+    }
+
+    /// Reads from the WAL. Returns false if the page of a frame is behind the end of the database.
+    pub fn read_wal(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        match self.wal.read(offset, buffer)? {
+            Some(number) => {
+                self.read_database(u64::from(number.saturating_sub(1)) * PAGE_SIZE as u64, buffer)
+            }
+            None => Ok(true),
+        }
+    }
+
+    /// Writes to the WAL, and commits if that completes a transaction.
+    pub fn write_wal(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        if !self.has_write_lock {
+            return Err(error(IOERR_WRITE, "SQLite writes without the write lock"));
+        }
+        let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
+        self.view()?;
+        self.index.reserve(self.wal.frames());
+        let view = self.send(&commit)?;
+        self.wal.mark_sent(&commit);
+        // SQLite keeps its cache and its schema, which are those of this state.
+        self.view = Some(view);
+        Ok(())
+    }
+
+    fn send(&mut self, commit: &Commit) -> Result<View, Error> {
+        let mut first_page;
+        let mut pages = self.wal.pages(commit);
+        if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
+            first_page = *pages[position].1;
+            self.cookie.store(&mut first_page);
+            pages[position].1 = &first_page;
+        }
+        self.source.commit(commit.size, &pages)
+    }
+}

@@ -1,0 +1,344 @@
+//! The methods that SQLite calls on the main file and the WAL of a database of a cluster.
+//!
+//! They only convert arguments and errors for [`Connection`], and catch panics. SQLite calls the two files of
+//! a connection from one thread at a time, and closes the WAL first.
+
+use std::collections::BTreeMap;
+use std::ffi::{CStr, c_char, c_int, c_void};
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::slice;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use super::c_types::{
+    BUSY, BUSY_SNAPSHOT, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE, Methods, NOTFOUND, OK,
+};
+use super::connection::Connection;
+use super::reasons::report;
+use super::routines::Routines;
+use super::source::{Error, PAGE_SIZE, Source, error};
+use super::wal_index::REGION_BYTES;
+use crate::link_file::VFS_NAME;
+
+const LOCK_SHARED: c_int = 1;
+/// Without it, SQLite would repeat the commit frame up to the end of a sector.
+const IOCAP_POWERSAFE_OVERWRITE: c_int = 0x1000;
+
+const INDEX_UNLOCK_SHARED: c_int = 1 | 4;
+const INDEX_UNLOCK_EXCLUSIVE: c_int = 1 | 8;
+const INDEX_LOCK_SHARED: c_int = 2 | 4;
+const INDEX_LOCK_EXCLUSIVE: c_int = 2 | 8;
+const WRITE_LOCK: c_int = 0;
+const FIRST_READ_LOCK: c_int = 3;
+
+const CONTROL_SIZE_HINT: c_int = 5;
+const CONTROL_CHUNK_SIZE: c_int = 6;
+const CONTROL_PERSIST_WAL: c_int = 10;
+const CONTROL_VFS_NAME: c_int = 12;
+const CONTROL_PRAGMA: c_int = 14;
+const CONTROL_MMAP_SIZE: c_int = 18;
+const CONTROL_HAS_MOVED: c_int = 20;
+const CONTROL_COMMIT_PHASE_TWO: c_int = 22;
+
+/// State that the main file owns and the WAL borrows.
+struct Database {
+    connection: Connection,
+    routines: Routines,
+    /// Address of the path with which SQLite opens the WAL.
+    wal_path: usize,
+    has_wal: bool,
+    /// The answer to `PRAGMA dqlite_last_error`.
+    last_error: String,
+}
+
+/// Either of the two files, in the memory that SQLite has reserved.
+#[repr(C)]
+pub struct OpenFile {
+    base: File,
+    database: *mut Database,
+}
+
+/// Addresses of the open databases by their `wal_path`. `sqlite3_database_file_object` would return the file
+/// of another VFS if one is stacked on ours.
+static BY_WAL_PATH: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+
+fn by_wal_path() -> MutexGuard<'static, BTreeMap<usize, usize>> {
+    BY_WAL_PATH.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Opens the main file.
+///
+/// # Safety
+///
+/// `path` and `file` are what SQLite has passed to `open` for a database.
+pub unsafe fn open_main(routines: Routines, path: *const c_char, file: *mut File, source: Box<dyn Source>) {
+    // SAFETY: promised by the caller.
+    let wal_path = unsafe { routines.wal_path(path) }.addr();
+    let connection = Connection::new(source);
+    let database = Database { connection, routines, wal_path, has_wal: false, last_error: String::new() };
+    let database = Box::into_raw(Box::new(database));
+    by_wal_path().insert(wal_path, database.expose_provenance());
+    // SAFETY: the VFS asks for at least this much memory.
+    unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &MAIN }, database }) };
+}
+
+/// Opens a WAL if it belongs to a database of a cluster. Returns false for that of a local file.
+///
+/// # Safety
+///
+/// `path` and `file` are what SQLite has passed to `open`.
+pub unsafe fn open_wal(path: *const c_char, file: *mut File) -> bool {
+    let Some(address) = by_wal_path().get(&path.addr()).copied() else { return false };
+    let database = std::ptr::with_exposed_provenance_mut::<Database>(address);
+    // SAFETY: the path lives as long as its main file, so that is open and belongs to the calling connection.
+    unsafe { (*database).has_wal = true };
+    // SAFETY: the VFS asks for at least this much memory.
+    unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &WAL }, database }) };
+    true
+}
+
+/// Runs the body of a method, and returns its code.
+///
+/// # Safety
+///
+/// SQLite has called a method of this file.
+unsafe fn call(file: *mut File, body: impl FnOnce(&mut Database) -> Result<c_int, Error>) -> c_int {
+    // SAFETY: the file is one of ours, the main file is open, and no other method of it is running.
+    let database = unsafe { &mut *(*file.cast::<OpenFile>()).database };
+    // Unwind safety: after a panic the connection starts from empty caches.
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        body(database).unwrap_or_else(|error| {
+            report(&database.routines, &error);
+            database.last_error = error.message;
+            error.code
+        })
+    }));
+    outcome.unwrap_or_else(|_| {
+        database.connection.invalidate();
+        IOERR
+    })
+}
+
+static MAIN: Methods = Methods {
+    version: 2,
+    close,
+    read: read_main,
+    write: write_main,
+    truncate,
+    sync: accept,
+    size: size_of_main,
+    lock,
+    unlock: accept,
+    is_reserved,
+    control,
+    sector_bytes,
+    characteristics,
+    map_index,
+    lock_index,
+    barrier,
+    unmap_index,
+};
+
+static WAL: Methods = Methods {
+    version: 1,
+    close: close_wal,
+    read: read_wal,
+    write: write_wal,
+    size: size_of_wal,
+    control: control_wal,
+    ..MAIN
+};
+
+unsafe extern "C" fn close(file: *mut File) -> c_int {
+    // SAFETY: the main file owns the database, and SQLite closes it once.
+    let database = unsafe { Box::from_raw((*file.cast::<OpenFile>()).database) };
+    let closed = catch_unwind(AssertUnwindSafe(move || {
+        by_wal_path().remove(&database.wal_path);
+        drop(database);
+    }));
+    closed.map_or(IOERR, |()| OK)
+}
+
+extern "C" fn close_wal(_: *mut File) -> c_int {
+    OK
+}
+
+fn read_code(is_complete: bool) -> c_int {
+    if is_complete { OK } else { IOERR_SHORT_READ }
+}
+
+unsafe extern "C" fn read_main(file: *mut File, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite passes a buffer of this length.
+    let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, |database| database.connection.read_database(offset as u64, buffer).map(read_code)) }
+}
+
+unsafe extern "C" fn read_wal(file: *mut File, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite passes a buffer of this length.
+    let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, |database| database.connection.read_wal(offset as u64, buffer).map(read_code)) }
+}
+
+/// Refuses to write: only a checkpoint would, and there is never a frame for it.
+unsafe extern "C" fn write_main(file: *mut File, _: *const c_void, _: c_int, _: i64) -> c_int {
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, |_| Err(error(IOERR_WRITE, "the database can be written only through its WAL"))) }
+}
+
+unsafe extern "C" fn write_wal(file: *mut File, bytes: *const c_void, length: c_int, offset: i64) -> c_int {
+    // SAFETY: SQLite passes so many bytes.
+    let bytes = unsafe { slice::from_raw_parts(bytes.cast(), length as usize) };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, |database| database.connection.write_wal(offset as u64, bytes).map(|()| OK)) }
+}
+
+unsafe extern "C" fn size_of_main(file: *mut File, bytes: *mut i64) -> c_int {
+    // SAFETY: SQLite calls this method, with a place for the result.
+    unsafe { call(file, |database| Ok(answer(bytes, database.connection.database_bytes() as i64))) }
+}
+
+unsafe extern "C" fn size_of_wal(file: *mut File, bytes: *mut i64) -> c_int {
+    // SAFETY: SQLite calls this method, with a place for the result.
+    unsafe { call(file, |database| Ok(answer(bytes, database.connection.wal_bytes() as i64))) }
+}
+
+/// Stores the result of a method.
+///
+/// # Safety
+///
+/// `place` can be written.
+unsafe fn answer<T>(place: *mut T, value: T) -> c_int {
+    // SAFETY: promised by the caller.
+    unsafe { place.write(value) };
+    OK
+}
+
+extern "C" fn truncate(_: *mut File, _: i64) -> c_int {
+    OK
+}
+
+extern "C" fn accept(_: *mut File, _: c_int) -> c_int {
+    OK
+}
+
+/// Grants only the shared lock. SQLite needs a higher one to leave WAL mode, and to bypass the index's locks.
+extern "C" fn lock(_: *mut File, level: c_int) -> c_int {
+    if level > LOCK_SHARED { BUSY } else { OK }
+}
+
+/// Claims that a writer exists, so that SQLite leaves a local journal alone that happens to have our name.
+unsafe extern "C" fn is_reserved(_: *mut File, result: *mut c_int) -> c_int {
+    // SAFETY: SQLite passes a place for the result.
+    unsafe { answer(result, 1) }
+}
+
+extern "C" fn sector_bytes(_: *mut File) -> c_int {
+    PAGE_SIZE as c_int
+}
+
+extern "C" fn characteristics(_: *mut File) -> c_int {
+    IOCAP_POWERSAFE_OVERWRITE
+}
+
+extern "C" fn barrier(_: *mut File) {}
+
+unsafe extern "C" fn map_index(
+    file: *mut File,
+    region: c_int,
+    bytes: c_int,
+    _: c_int,
+    address: *mut *mut c_void,
+) -> c_int {
+    let map = |database: &mut Database| {
+        if !database.has_wal || bytes as usize != REGION_BYTES {
+            return Err(error(
+                IOERR_SHMMAP,
+                "the WAL belongs to another VFS, or its index has an unknown format",
+            ));
+        }
+        // SAFETY: SQLite passes a place for the result.
+        Ok(unsafe { answer(address, database.connection.index.map(region as usize)) })
+    };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, map) }
+}
+
+unsafe extern "C" fn unmap_index(file: *mut File, _: c_int) -> c_int {
+    let unmap = |database: &mut Database| {
+        database.connection.unmap_index();
+        Ok(OK)
+    };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, unmap) }
+}
+
+unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: c_int) -> c_int {
+    let change = |Database { connection, last_error, .. }: &mut Database| {
+        match (flags, first) {
+            (INDEX_LOCK_SHARED, FIRST_READ_LOCK..) => connection.lock_for_reading()?,
+            (INDEX_UNLOCK_SHARED, FIRST_READ_LOCK..) => connection.unlock_for_reading(),
+            (INDEX_LOCK_EXCLUSIVE, WRITE_LOCK) => match connection.lock_for_writing() {
+                // Another writer was faster, as happens with a file: that is not worth a report.
+                Err(Error { code: code @ (BUSY | BUSY_SNAPSHOT), message }) => {
+                    *last_error = message;
+                    return Ok(code);
+                }
+                locked => locked?,
+            },
+            (INDEX_UNLOCK_EXCLUSIVE, WRITE_LOCK) => connection.unlock_for_writing(),
+            // The other locks keep out other users of the index, and there are none.
+            _ => {}
+        }
+        Ok(OK)
+    };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, change) }
+}
+
+extern "C" fn control_wal(_: *mut File, _: c_int, _: *mut c_void) -> c_int {
+    NOTFOUND
+}
+
+unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c_void) -> c_int {
+    let control = |database: &mut Database| match operation {
+        CONTROL_COMMIT_PHASE_TWO => database.connection.confirm_commit().map(|()| OK),
+        // SAFETY: the argument is an array of result, name and value.
+        CONTROL_PRAGMA => Ok(unsafe { pragma(database, &mut *argument.cast()) }),
+        // SAFETY: the argument is a place for a text.
+        CONTROL_VFS_NAME => {
+            Ok(unsafe { answer(argument.cast(), database.routines.texts.allocate(VFS_NAME)) })
+        }
+        // SAFETY: the argument is a place for a size.
+        CONTROL_MMAP_SIZE => Ok(unsafe { answer(argument.cast(), 0_i64) }),
+        // SAFETY: the argument is a place for a truth value.
+        CONTROL_HAS_MOVED | CONTROL_PERSIST_WAL => Ok(unsafe { answer::<c_int>(argument.cast(), 0) }),
+        // Drivers treat it as an error if these hints are unknown.
+        CONTROL_SIZE_HINT | CONTROL_CHUNK_SIZE => Ok(OK),
+        _ => Ok(NOTFOUND),
+    };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, control) }
+}
+
+/// Answers the pragmas that ask for another mode with the mode that stays, as SQLite does if it cannot change
+/// it. They would otherwise fail with "database is locked", and many programs send them when they connect.
+///
+/// # Safety
+///
+/// The name is a string, and the value a string or null.
+unsafe fn pragma(database: &Database, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
+    // SAFETY: promised by the caller.
+    let is = |text: *mut c_char, word: &str| {
+        unsafe { CStr::from_ptr(text) }.to_bytes().eq_ignore_ascii_case(word.as_bytes())
+    };
+    let answer = match () {
+        () if is(*name, "dqlite_last_error") => &database.last_error,
+        () if value.is_null() => return NOTFOUND,
+        () if is(*name, "journal_mode") && !is(*value, "wal") => "wal",
+        () if is(*name, "locking_mode") && !is(*value, "normal") => "normal",
+        () => return NOTFOUND,
+    };
+    *result = database.routines.texts.allocate(answer);
+    OK
+}

@@ -1,0 +1,64 @@
+//! Page 1 as a connection shows it to SQLite.
+//!
+//! SQLite reloads its schema only if the schema cookie in page 1 has changed. But a cookie can return with
+//! another schema, after the database was deleted and created again or the cluster was recovered. SQLite would
+//! then write into the wrong b-trees. So whenever the history has a gap, the connection chooses an offset that
+//! makes the cookie higher than any that it has shown, and subtracts it again in commits.
+
+use super::source::{PAGE_SIZE, Page};
+
+const COOKIE_OFFSET: usize = 40;
+
+/// Returns page 1 of an empty database in WAL mode.
+pub fn empty() -> Page {
+    let mut page = [0; PAGE_SIZE];
+    let page_size = (PAGE_SIZE as u16).to_be_bytes();
+    page[..16].copy_from_slice(b"SQLite format 3\0");
+    page[16..24].copy_from_slice(&[page_size[0], page_size[1], 2, 2, 0, 64, 32, 32]);
+    // The counter of changes, the size, and the counter for which the size is valid.
+    (page[27], page[31], page[95]) = (1, 1, 1);
+    // The schema: a leaf without cells.
+    page[100..107].copy_from_slice(&[0x0d, 0, 0, 0, 0, page_size[0], page_size[1]]);
+    page
+}
+
+/// Difference between the schema cookie of the database and the one that SQLite sees.
+#[derive(Default)]
+pub struct Cookie {
+    offset: u32,
+    highest_shown: Option<u32>,
+    /// Whether the next page that is shown determines the offset.
+    is_after_gap: bool,
+}
+
+impl Cookie {
+    /// Records that the database may have been replaced.
+    pub fn note_gap(&mut self) {
+        self.is_after_gap = true;
+    }
+
+    /// Turns page 1 of the database into the one for SQLite.
+    pub fn show(&mut self, page: &mut Page) {
+        let stored = cookie(page);
+        if std::mem::take(&mut self.is_after_gap) {
+            let behind = self.highest_shown.and_then(|highest| highest.checked_sub(stored));
+            self.offset = behind.map_or(0, |behind| behind.wrapping_add(1));
+        }
+        set_cookie(page, stored.wrapping_add(self.offset));
+        self.highest_shown = self.highest_shown.max(Some(cookie(page)));
+    }
+
+    /// Turns page 1 of SQLite into the one for the database.
+    pub fn store(&mut self, page: &mut Page) {
+        self.highest_shown = self.highest_shown.max(Some(cookie(page)));
+        set_cookie(page, cookie(page).wrapping_sub(self.offset));
+    }
+}
+
+fn cookie(page: &Page) -> u32 {
+    u32::from_be_bytes([0, 1, 2, 3].map(|position| page[COOKIE_OFFSET + position]))
+}
+
+fn set_cookie(page: &mut Page, cookie: u32) {
+    page[COOKIE_OFFSET..COOKIE_OFFSET + 4].copy_from_slice(&cookie.to_be_bytes());
+}

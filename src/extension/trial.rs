@@ -1,0 +1,88 @@
+//! Tries a commit in memory before the extension accepts a copy of SQLite.
+//!
+//! The VFS recognises commits by the order of SQLite's calls, which is no documented interface. A release that
+//! changes it must be refused when the program starts, and not at some write.
+
+use std::ffi::CStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+
+use super::first_page;
+use super::routines::Routines;
+use super::source::{Error, PAGE_SIZE, Page, Source, View};
+use super::vfs::Registered;
+
+const TRIAL_VFS: &CStr = c"dqlite-trial";
+
+/// The small cache makes SQLite write frames before the commit, overwrite some, and roll others back.
+const WRITE: &CStr = c"PRAGMA cache_size = 4; CREATE TABLE trial(x); BEGIN;
+    INSERT INTO trial VALUES (zeroblob(40000)), (zeroblob(40000));
+    SAVEPOINT s; INSERT INTO trial VALUES (zeroblob(40000)); ROLLBACK TO s;
+    UPDATE trial SET x = hex(substr(x, 1, 20000)); COMMIT";
+const READ: &CStr = c"SELECT count(*) FROM trial WHERE x = hex(zeroblob(20000))";
+
+/// Database in memory, for one connection at a time.
+#[derive(Clone)]
+struct Memory(Arc<Mutex<(Vec<Page>, u64)>>);
+
+impl Source for Memory {
+    fn begin_read(&mut self) -> Result<View, Error> {
+        let (pages, commits) = &*self.0.lock();
+        Ok(View { serial: commits + 1, generation: 0, size: pages.len() as u32, exists: true })
+    }
+
+    fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
+        buffer.copy_from_slice(&self.0.lock().0[number as usize - 1][offset..offset + buffer.len()]);
+        Ok(())
+    }
+
+    fn lock(&mut self) -> Result<(), Error> {
+        Ok(())
+    }
+
+    fn wait_for_lock(&mut self, _: Duration) -> Result<bool, Error> {
+        Ok(true)
+    }
+
+    fn commit(&mut self, size: u32, changed: &[(u32, &Page)]) -> Result<View, Error> {
+        {
+            let (pages, commits) = &mut *self.0.lock();
+            pages.resize(size as usize, [0; PAGE_SIZE]);
+            for (number, page) in changed.iter().filter(|(number, _)| *number <= size) {
+                pages[*number as usize - 1] = **page;
+            }
+            *commits += 1;
+        }
+        self.begin_read()
+    }
+
+    fn unlock(&mut self) {}
+
+    fn end(&mut self) {}
+}
+
+/// Writes with one connection, and reads with another.
+pub fn run(routines: Routines) -> Result<(), String> {
+    let memory = Memory(Arc::new(Mutex::new((vec![first_page::empty()], 0))));
+    let vfs = Box::into_raw(Registered::new(
+        routines,
+        TRIAL_VFS,
+        Some(Box::new(move || Box::new(memory.clone()))),
+    )?);
+    // SAFETY: the VFS is freed below, after its connections are closed.
+    unsafe { routines.register(vfs.cast(), false) }?;
+    let execute = |sql| routines.execute(TRIAL_VFS, c"/dqlite-trial", sql);
+    let rows = execute(WRITE).and_then(|_| execute(READ));
+    // SAFETY: it was registered above.
+    unsafe { routines.unregister(vfs.cast()) };
+    // SAFETY: SQLite has forgotten it.
+    drop(unsafe { Box::from_raw(vfs) });
+    let problem = match rows.as_deref() {
+        Ok("2") => return Ok(()),
+        Ok(_) => "loses rows".into(),
+        Err(code) => format!("fails with code {code}"),
+    };
+    Err(format!("a trial commit {problem}: this SQLite lacks WAL mode, or needs a newer release of dqlite"))
+}
