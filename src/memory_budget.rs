@@ -31,6 +31,11 @@ impl MemoryBudget {
         self.limit.store(limit, Relaxed);
     }
 
+    /// Returns the limit in bytes.
+    pub fn limit(&self) -> u64 {
+        self.limit.load(Relaxed)
+    }
+
     /// Makes `charge` cover at least `size` bytes. Returns false without a change if that exceeds the limit.
     pub fn charge(self: &Arc<MemoryBudget>, charge: &mut Option<Charge>, size: usize) -> bool {
         let more = (size as u64).saturating_sub(charge.as_ref().map_or(0, |charge| charge.size));

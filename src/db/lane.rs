@@ -18,6 +18,7 @@
 //! The lane is held while SQL is executed, and not while Raft commits: see docs/ARCHITECTURE.md, section 6a.
 
 use super::fairness::budget::ClientWatch;
+use crate::wire::failure::{self, Failure};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -48,6 +49,18 @@ pub enum Busy {
     Transaction,
     /// Open transaction whose client sends request after request.
     LongTransaction,
+}
+
+impl Busy {
+    /// Returns the failure that names this obstacle.
+    pub fn failure(self) -> Failure {
+        match self {
+            Busy::Transaction | Busy::LongTransaction => failure::LOCKED_BY_TRANSACTION,
+            Busy::Statement => failure::LOCKED_BY_STATEMENT,
+            Busy::Rows => failure::LOCKED_BY_ROWS,
+            Busy::Backlog => failure::LOCKED_BY_BACKLOG,
+        }
+    }
 }
 
 /// Activity of the session that holds the lane.
@@ -172,6 +185,18 @@ impl Lane {
                 }
             }
         }
+    }
+
+    /// Takes the lane if it is free.
+    pub fn try_acquire(self: &Arc<Lane>) -> Option<LaneGuard> {
+        let mut state = self.state.lock();
+        if state.holder.is_some() {
+            return None;
+        }
+        state.arrivals += 1;
+        let number = state.arrivals;
+        state.give_to(number);
+        Some(LaneGuard { lane: self.clone(), number, requested_at: Instant::now(), claim: Claim::First })
     }
 
     /// Whether the idle holder is about to continue, or has continued since it was found idle.

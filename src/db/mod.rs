@@ -8,6 +8,7 @@
 mod connection;
 mod fairness;
 mod lane;
+mod pages;
 mod read_leases;
 mod registry;
 mod replication;
@@ -19,6 +20,7 @@ pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
 pub use fairness::budget::{Verdict, WatchedClient};
 pub use fairness::reserve::Reserve;
+pub use pages::{PageCommits, PageConnection};
 pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{Command, Frames, check as check_command, decode as decode_command};

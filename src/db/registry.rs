@@ -12,6 +12,7 @@
 
 use super::lane::Lane;
 use super::read_leases::ReadLeases;
+use super::replication::commit_ids::CommitIds;
 use super::{Failure, Refused};
 use crate::config::{PIPELINE_BYTES_MAX, PIPELINE_TRANSACTIONS_MAX};
 use crate::lock_order::{DATABASE, Ordered, REGISTRY};
@@ -242,6 +243,9 @@ impl ReplicatedDatabase {
 pub struct Registry {
     vfs: Arc<Vfs>,
     databases: Ordered<Mutex<HashMap<Bytes, Entry>>, REGISTRY>,
+    ids: CommitIds,
+    /// Index of the last command or snapshot that was applied. Written by the Raft thread.
+    applied: AtomicU64,
 }
 
 struct Entry {
@@ -256,7 +260,23 @@ impl Registry {
         for left in vfs.databases() {
             vfs.remove_database(left.name());
         }
-        Registry { vfs, databases: Ordered::default() }
+        Registry { vfs, databases: Ordered::default(), ids: CommitIds::default(), applied: AtomicU64::new(0) }
+    }
+
+    /// Returns the ids of the newest transactions.
+    pub fn ids(&self) -> &CommitIds {
+        &self.ids
+    }
+
+    /// Returns the index of the last command or snapshot that was applied. It includes every transaction that
+    /// this node has confirmed to a client.
+    pub fn applied(&self) -> u64 {
+        self.applied.load(Ordering::Acquire)
+    }
+
+    /// Must be called after the command or snapshot of [`Vfs::index`] was applied.
+    pub fn note_applied(&self) {
+        self.applied.store(self.vfs.index(), Ordering::Release);
     }
 
     /// Returns the VFS that contains the databases.

@@ -2,7 +2,9 @@
 
 use super::fairness::turns::Turns;
 use super::replication::proposal_group::ProposalGroup;
-use super::{Latency, Leadership, LeaseFigures, ReadPlace, Refused, Registry, SessionRequest, Timeouts};
+use super::{
+    Latency, Leadership, LeaseFigures, PageCommits, ReadPlace, Refused, Registry, SessionRequest, Timeouts,
+};
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
 use crate::vfs::Vfs;
@@ -25,6 +27,8 @@ pub struct Resources {
     pub latency: Arc<Latency>,
     /// Figures about the read leases of all databases.
     pub leases: Arc<LeaseFigures>,
+    /// Numbers of the commits of page clients.
+    pub page_commits: Arc<PageCommits>,
     /// Queue of transactions and reads to the Raft thread.
     requests: mpsc::UnboundedSender<SessionRequest>,
     /// Transactions in that queue that are proposed together.
@@ -50,6 +54,7 @@ impl Resources {
             turns: Turns::default(),
             latency: Arc::default(),
             leases: Arc::default(),
+            page_commits: Arc::default(),
             requests,
             group: Arc::default(),
             tables: OnceLock::new(),

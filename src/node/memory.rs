@@ -29,6 +29,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Ar
     let (mut peak_used, mut idle) = (0, IdleReturn::default());
     loop {
         pause().await;
+        vfs.histories().expire();
         if idle.is_due(reserve.calls(), resident_bytes()) {
             fence.guard("for freed memory", || {
                 for database in vfs.databases() {

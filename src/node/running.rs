@@ -225,6 +225,8 @@ fn add_tables(
         records: records.clone(),
         membership: membership.clone(),
         vfs: node.vfs.clone(),
+        registry: resources.registry.clone(),
+        page_commits: resources.page_commits.clone(),
         disk_space: resources.disk_space.clone(),
         latency: resources.latency.clone(),
         leases: resources.leases.clone(),

@@ -18,6 +18,7 @@ pub use complete::is_complete;
 pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
 pub use guard::expansion::Definitions;
 pub use guard::heap::{available_memory, limit_heap};
+pub use guard::schema_check::check_definitions;
 pub use guard::stack::thread_begins;
 pub use stmt::{Prepared, Run, Statement, Step, Value};
 pub use table::{Cell, Rows, Table};

@@ -148,7 +148,7 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
                 PageTable::from_iter([Page::new(deleted_database(state.newest_page1(state.committed)))])
             }
         };
-        unused.push(state.replace(pages, random_word()));
+        unused.push((state.replace(pages, random_word()), database.histories.interrupt(database.serial)));
         state.restart_digest(database.index.load(Ordering::Relaxed));
         database.note_schema(state, 1);
         database.history.fetch_add(1, Ordering::AcqRel);

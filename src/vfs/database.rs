@@ -18,6 +18,7 @@ use super::arena::{Arena, Slot};
 use super::capture::Damage;
 use super::checkpoint::ReaderDelay;
 use super::digest::Digest;
+use super::history::Histories;
 use super::locks::{Locks, WRITE};
 use super::page_table::PageTable;
 use super::pages::{PageRef, declared_size, empty_database, schema_cookie};
@@ -47,6 +48,9 @@ pub struct VfsDatabase {
     pub(super) history: Arc<AtomicU64>,
     /// Index of the log entry or snapshot whose content the Raft thread applies.
     pub(super) index: Arc<AtomicU64>,
+    /// Index of the last entry that has deleted any database, or of the last snapshot.
+    pub(super) last_deletion: Arc<AtomicU64>,
+    pub(super) histories: Arc<Histories>,
     pub(super) damage: Arc<Damage>,
     pub(super) budget: Arc<MemoryBudget>,
     /// Schema cookie of the committed state. Changed under the lock of `state`.
@@ -167,6 +171,8 @@ impl VfsDatabase {
             fault,
             history,
             index,
+            last_deletion: Arc::clone(&registration.last_deletion),
+            histories: Arc::clone(&registration.histories),
             damage: Arc::default(),
             budget: Arc::clone(&registration.budget),
             schema_cookie: AtomicU32::new(0),
@@ -227,7 +233,16 @@ impl VfsDatabase {
         let mut frames = state.wal.range(first, state.committed);
         if state.committed == 0 || frames.any(|(number, _)| number == 1) {
             let cookie = schema_cookie(state.newest_page1(state.committed));
+            self.note_next_cookie(cookie);
             self.schema_cookie.store(cookie, Ordering::Release);
+        }
+    }
+
+    /// Makes all connections read the schema again if its cookie goes back, as when a database is created
+    /// anew. It could otherwise reach a value for which a connection has another schema in its cache.
+    pub(super) fn note_next_cookie(&self, cookie: u32) {
+        if cookie < self.schema_cookie.load(Ordering::Acquire) {
+            self.history.fetch_add(1, Ordering::AcqRel);
         }
     }
 

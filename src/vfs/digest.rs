@@ -19,6 +19,7 @@ use crate::config::PAGE_SIZE;
 use super::database::{DatabaseState, VfsDatabase};
 use super::page_table::PageTable;
 use super::pages::{PageNumber, zeros};
+use super::scratch::Page;
 #[cfg(feature = "internals")]
 use super::{capture::Image, pages::PageRef, scratch::Content};
 
@@ -77,7 +78,17 @@ fn part(position: usize, hash: u64) -> u64 {
     hash.wrapping_mul(2 * position as u64 + 3)
 }
 
+/// Returns the digest of a database that has only this page.
+pub(super) fn digest_of_first_page(page: &Page) -> u64 {
+    part(0, page.hash)
+}
+
 impl Digest {
+    /// Returns the index of the last change and the digest, unless the database is new or deleted.
+    pub(super) fn current(&self) -> Option<(u64, u64)> {
+        self.since.map(|since| (since, self.sum))
+    }
+
     /// Sets the digest to that of these pages.
     pub(super) fn replace(&mut self, pages: &PageTable) {
         self.hashes = pages.iter().map(|page| page.hash).collect();
@@ -210,7 +221,7 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::vfs::{Page, Vfs};
+    use crate::vfs::Vfs;
 
     #[test]
     fn the_digest_is_the_same_number_on_all_processors_and_in_all_releases() {

@@ -13,6 +13,7 @@
 //! | `registration`, `file`, `handle` | the callbacks of SQLite: names, files, locks and views |
 //! | `database`, `txn`, `checkpoint`, `capture` | one database and its operations |
 //! | `digest` | comparison of the databases of several servers |
+//! | `versions`, `history` | the committed state and earlier ones, for page clients |
 //! | `pages`, `wal`, `shm`, `locks` | the parts of a database |
 //! | `arena` | the memory that connections share |
 //! | `scratch` | disk mode: the file for pages that need not be in memory |
@@ -24,6 +25,7 @@ mod database;
 mod digest;
 mod file;
 mod handle;
+mod history;
 mod locks;
 mod page_table;
 mod pages;
@@ -32,13 +34,16 @@ mod registration;
 mod scratch;
 mod shm;
 mod txn;
+mod versions;
 mod wal;
 
 pub use capture::{DamagedPage, Image, Replacement, replace_all};
 pub use database::VfsDatabase;
 pub use digest::digest_part;
+pub use history::HistoryClient;
 pub use pages::{
-    PageRef, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory, take_many_freed,
+    PageRef, declared_size, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory,
+    schema_cookie, take_many_freed,
 };
 #[doc(hidden)]
 pub use planted::DatabaseDefect;
@@ -46,6 +51,7 @@ pub use scratch::{Page, PageStore};
 #[cfg(feature = "internals")]
 pub use txn::Transaction;
 pub use txn::TransactionId;
+pub use versions::Head;
 
 use std::any::Any;
 use std::ffi::CString;
@@ -62,6 +68,7 @@ use crate::sqlite;
 use arena::Arena;
 use database::Limits;
 use handle::MainHandle;
+use history::Histories;
 use planted::Planted;
 use registration::Registration;
 use scratch::ScratchFile;
@@ -237,6 +244,23 @@ impl Vfs {
     /// of the databases. The Raft thread makes all calls.
     pub fn set_index(&self, index: u64) {
         self.registration.index.store(index, Ordering::Relaxed);
+    }
+
+    /// Returns the index of the last call of [`Vfs::set_index`]. That entry is committed, and no database
+    /// shows a later one.
+    pub fn index(&self) -> u64 {
+        self.registration.index.load(Ordering::Relaxed)
+    }
+
+    /// Must be called after a snapshot has replaced all databases. It does not tell when the others were
+    /// deleted.
+    pub fn note_restored(&self) {
+        self.registration.last_deletion.store(self.index(), Ordering::Release);
+    }
+
+    /// Returns the histories of the databases that have page clients.
+    pub fn histories(&self) -> &Histories {
+        &self.registration.histories
     }
 
     /// Returns the first violation of an invariant in a callback, after which the node must stop.

@@ -137,12 +137,12 @@ pub(super) fn deleted_database(last: &[u8; PAGE_SIZE]) -> PageRef {
 }
 
 /// Returns the size of the database in pages according to its page 1. A deleted database has size 0.
-pub(super) fn declared_size(page1: &[u8; PAGE_SIZE]) -> u32 {
+pub fn declared_size(page1: &[u8; PAGE_SIZE]) -> u32 {
     get_u32(page1, SIZE_OFFSET)
 }
 
 /// Returns the number that SQLite changes with the schema.
-pub(super) fn schema_cookie(page1: &[u8; PAGE_SIZE]) -> u32 {
+pub fn schema_cookie(page1: &[u8; PAGE_SIZE]) -> u32 {
     get_u32(page1, SCHEMA_COOKIE_OFFSET)
 }
 

@@ -55,6 +55,10 @@ defects! {
     CaptureIsSpeculative,
     /// Databases of a follower are restored during open transactions.
     RestoreUnderReaders,
+    /// Commits of page clients are accepted on an old version.
+    CommitIgnoresVersion,
+    /// Commits of page clients are executed again when they are repeated.
+    CommitIgnoresRepetition,
 }
 
 /// Defect that is switched on, if any.

@@ -21,6 +21,7 @@ use super::arena::Arena;
 use super::database::{Limits, VfsDatabase};
 use super::file::{self, File, guarded};
 use super::handle::MainHandle;
+use super::history::Histories;
 use super::planted::Planted;
 use super::scratch::ScratchFile;
 use super::{Error, Fault};
@@ -40,6 +41,9 @@ pub(super) struct Registration {
     pub(super) fault: Arc<Fault>,
     /// Index of the log entry or snapshot whose content the Raft thread applies.
     pub(super) index: Arc<AtomicU64>,
+    /// Index of the last entry that has deleted a database, or of the last snapshot.
+    pub(super) last_deletion: Arc<AtomicU64>,
+    pub(super) histories: Arc<Histories>,
     pub(super) budget: Arc<MemoryBudget>,
 }
 
@@ -75,8 +79,17 @@ impl Registration {
         let unix_file_size = unsafe { (*unix).szOsFile };
         let vfs = Box::into_raw(Box::new(methods(name.as_ptr(), unix_file_size)));
         let (databases, fault, index) = (RwLock::default(), Arc::default(), Arc::default());
-        let registration =
-            Arc::new(Registration { vfs, name, unix, databases, fault, index, budget: Arc::default() });
+        let registration = Arc::new(Registration {
+            vfs,
+            name,
+            unix,
+            databases,
+            fault,
+            index,
+            last_deletion: Arc::default(),
+            histories: Arc::default(),
+            budget: Arc::default(),
+        });
         // SAFETY: no other code uses `vfs` before it is registered.
         unsafe { (*vfs).pAppData = Arc::as_ptr(&registration).cast_mut().cast() };
         // SAFETY: the object is freed only after it was unregistered. It does not become the default VFS.

@@ -15,7 +15,7 @@ use crate::memory_budget::{Charge, MemoryBudget};
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::locks::WRITE;
-use super::pages::{PageNumber, PageRef, declared_size, deleted_database};
+use super::pages::{PageNumber, PageRef, declared_size, deleted_database, schema_cookie};
 use super::scratch::Page;
 use super::shm::Header;
 use super::{DatabaseDefect, Error, View};
@@ -107,6 +107,50 @@ impl VfsDatabase {
         Some(Transaction { id: speculative.id, pages, room })
     }
 
+    /// Adds a transaction that SQLite has executed elsewhere to the pipeline, and takes it. It gives the
+    /// database `size` pages; `charge` ends with it. Fails unless both views are equal and nobody writes.
+    pub fn add_transaction(
+        &self,
+        pages: Vec<(PageNumber, Page)>,
+        size: u32,
+        charge: Option<Charge>,
+    ) -> Result<Transaction, Error> {
+        let shared = |(number, page): &(PageNumber, Page)| Some((*number, page.in_memory()?.clone()));
+        let images: Vec<_> = pages.iter().filter_map(shared).collect();
+        assert!(!pages.is_empty() && images.len() == pages.len(), "a transaction has pages in memory");
+        let state = &mut *self.state.write();
+        if !state.write_is_free() || !state.pipeline.is_empty() || state.wal.frame_count() != state.committed
+        {
+            return Err(Error::Busy);
+        }
+        if let Some(page1) = newest_page1_of(&images) {
+            self.note_next_cookie(schema_cookie(page1));
+        }
+        let (first, mut header) = (state.committed + 1, Header { size, ..state.committed_header() });
+        for (number, page) in pages {
+            header.last_frame += 1;
+            state.wal.push_hashed(number, page);
+            state.index.extend(header.last_frame, number);
+        }
+        let newest = state.speculative_header().change_counter;
+        state.stamp(&mut header, newest);
+        state.index.set_header(View::Speculative, &header);
+        let (id, last) = (TransactionId(state.next_transaction), header.last_frame);
+        state.next_transaction += 1;
+        let (taken, deletes, room) = (true, false, Vec::new());
+        state.pipeline.push_back(Speculative {
+            id,
+            first,
+            last,
+            header,
+            taken,
+            deletes,
+            room,
+            _charge: charge,
+        });
+        Ok(Transaction { id, pages: images, room: Vec::new() })
+    }
+
     /// Makes the oldest speculative transaction visible to readers, after its log entry was committed.
     pub fn publish_next(&self, id: TransactionId) -> Result<(), Error> {
         let mut state = self.state.write();
@@ -120,6 +164,7 @@ impl VfsDatabase {
             state.committed + 1,
             "a published transaction must follow the committed frames"
         );
+        let forgotten = self.record(&state, oldest.last, oldest.header.size, oldest.deletes);
         if !self.has(DatabaseDefect::PublishForgetsPages) {
             state.index.publish_entries(oldest.first, oldest.last);
         }
@@ -127,10 +172,9 @@ impl VfsDatabase {
         state.written += u64::from(oldest.last - state.committed);
         state.committed = oldest.last;
         state.is_new = false;
-        state.update_digest(oldest.first, self.index.load(Ordering::Relaxed));
-        self.note_schema(&state, oldest.first);
+        self.note_commit(&mut state, oldest.first);
         let reclaimed = state.reclaim_frames(self);
-        drop(state);
+        drop((state, forgotten));
         reclaimed.finish(self);
         Ok(())
     }
@@ -160,13 +204,23 @@ impl VfsDatabase {
             return Err(Error::Busy);
         }
         let first = state.committed + 1;
+        let forgotten = self.histories.interrupt(self.serial);
         state.append(pages);
-        state.update_digest(first, self.index.load(Ordering::Relaxed));
-        self.note_schema(&state, first);
+        self.note_commit(&mut state, first);
         let reclaimed = state.reclaim_frames(self);
-        drop(state);
+        drop((state, forgotten));
         reclaimed.finish(self);
         Ok(())
+    }
+
+    /// Must be called after the frames from `first` on were committed.
+    fn note_commit(&self, state: &mut DatabaseState, first: u32) {
+        let index = self.index.load(Ordering::Relaxed);
+        state.update_digest(first, index);
+        if state.digest.current().is_none() {
+            self.last_deletion.store(index, Ordering::Release);
+        }
+        self.note_schema(state, first);
     }
 }
 

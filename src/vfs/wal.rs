@@ -99,9 +99,14 @@ impl Wal {
     /// Appends a frame that SQLite did not write. It has no salts and no checksums, because SQLite checks
     /// them only during recovery, which never happens here.
     pub(super) fn push(&mut self, page_number: PageNumber, page: PageRef) {
+        self.push_hashed(page_number, Page::new(page));
+    }
+
+    /// Does the same for a page whose hash is known.
+    pub(super) fn push_hashed(&mut self, page_number: PageNumber, page: Page) {
         let mut header = [0; FRAME_HEADER_SIZE];
         header[..4].copy_from_slice(&page_number.to_be_bytes());
-        self.frames.push(Frame { header, page: Page::new(page) });
+        self.frames.push(Frame { header, page });
     }
 
     /// Removes all frames after `last`. Returns their pages, which the caller must drop after it has released

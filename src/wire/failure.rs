@@ -126,6 +126,8 @@ failures! {
         transaction reads any more: end the transaction, repeat it";
     /// COMMIT that is refused, while the ids of the leader do not reach back to its version.
     FORGOTTEN = CODE_FORGOTTEN, "the leader does not remember whether this transaction was committed";
+    /// READ of a page that the disk or the memory of the node has lost or changed.
+    PAGE_UNREADABLE = IOERR, "the node cannot read a page of the database: see its log";
     /// COMMIT with more pages than a log entry can hold.
     TOO_MANY_PAGES = FULL, "database or disk is full: the transaction changes more pages than a log entry \
         can hold: divide it";

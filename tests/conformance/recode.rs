@@ -79,7 +79,7 @@ pub fn response(frame: &[u8], format: ClusterFormat) -> Result<Bytes, String> {
             }
         }
         Response::Metadata { failure_domain, weight } => response::metadata(&mut out, failure_domain, weight),
-        Response::Changes(_) | Response::Options(_) | Response::State(_) => {
+        _ => {
             return Err("only servers of this library send this response".into());
         }
     }

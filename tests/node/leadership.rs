@@ -39,8 +39,8 @@ fn brief(answer: Result<Response, Failure>) -> String {
         Ok(Response::Rows(_)) => "rows".into(),
         Ok(Response::Empty) => "empty".into(),
         Ok(Response::Changes(_)) => "changes".into(),
-        Ok(Response::Options(_) | Response::State(_)) => unreachable!("no test asks for options"),
         Ok(Response::Failure { .. }) => unreachable!("decoded as an error"),
+        Ok(other) => unreachable!("no test asks for {other:?}"),
     }
 }
 

@@ -17,6 +17,7 @@ mod founding;
 mod hostile;
 mod leadership;
 mod metrics;
+mod pages;
 mod replication;
 mod roles;
 mod rust_client;

@@ -725,7 +725,7 @@ fn interrupted() -> Failure {
 
 /// Refuses names with a special meaning in C: SQLite's private databases, and the WAL or journal of another
 /// database. Such a name in the log would stop all C servers of the cluster.
-fn check_name(name: &[u8]) -> Result<(), Failure> {
+pub(super) fn check_name(name: &[u8]) -> Result<(), Failure> {
     let reserved = name.is_empty() || name == b":memory:";
     if reserved || name.ends_with(b"-wal") || name.ends_with(b"-journal") {
         let text = format!("database name '{}' is reserved: choose another", String::from_utf8_lossy(name));

@@ -70,10 +70,7 @@ impl DatabaseConnection {
             Busy::Transaction if self.resources.timeouts.busy().is_zero() && self.patience.is_none() => {
                 failure::DATABASE_LOCKED
             }
-            Busy::Transaction | Busy::LongTransaction => failure::LOCKED_BY_TRANSACTION,
-            Busy::Statement => failure::LOCKED_BY_STATEMENT,
-            Busy::Rows => failure::LOCKED_BY_ROWS,
-            Busy::Backlog => failure::LOCKED_BY_BACKLOG,
+            busy => busy.failure(),
         }
         .into()
     }

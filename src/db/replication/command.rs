@@ -4,13 +4,14 @@
 //!  0        u8 format = 1, u8 type, 6 bytes zero
 //!  FRAMES (type 2), L = padded name, N pages of P bytes
 //!  8        text  database name                    L bytes
-//!  8+L      u64   transaction id = 0    u32 truncate = 0    u8 is_commit = 1    3 bytes zero
+//!  8+L      u64   transaction id        u32 truncate = 0    u8 is_commit = 1    3 bytes zero
 //! 24+L      u32   N                     u16 P = 4096        2 bytes zero
 //! 32+L      N x u64 page number, then N x P bytes of page image, in the same order
 //! ```
 //!
 //! OPEN (1), UNDO (3) and CHECKPOINT (4) are decoded and have no effect; old C leaders still write
-//! CHECKPOINT. Pages are applied in order, so the last image of a page is valid.
+//! CHECKPOINT. Pages are applied in order, so the last image of a page is valid. The id is 0 unless a client
+//! may ask for the outcome of the transaction. C dqlite writes 0, and ignores it.
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
@@ -73,14 +74,31 @@ pub enum CommandError {
 
 /// Encodes the pages of a transaction. Copies each page once. Appends to `out`, which must be empty; its
 /// memory is used if it is large enough.
-pub fn encode_frames(database: &[u8], pages: &[(u32, PageRef)], mut out: Vec<u8>) -> Bytes {
-    let size = 32 + pad8(database.len() + 1) + pages.len() * (8 + PAGE_SIZE);
+pub fn encode_frames(database: &[u8], pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
+    encode_frames_with_id(database, 0, pages, out)
+}
+
+/// Returns the size of a FRAMES command with this number of pages, in bytes.
+pub fn frames_size(database: &[u8], pages: usize) -> usize {
+    32 + pad8(database.len() + 1) + pages * (8 + PAGE_SIZE)
+}
+
+/// Returns the id of the transaction in a command, or 0 if it has none.
+pub fn transaction_id(payload: &[u8]) -> u64 {
+    let [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] = payload else { return 0 };
+    let behind_name = rest.iter().position(|byte| *byte == 0).and_then(|len| rest.get(pad8(len + 1)..));
+    behind_name.and_then(<[u8]>::first_chunk).map_or(0, |id| u64::from_le_bytes(*id))
+}
+
+/// Does the same as [`encode_frames`] for a transaction with an id.
+pub fn encode_frames_with_id(database: &[u8], id: u64, pages: &[(u32, PageRef)], mut out: Vec<u8>) -> Bytes {
+    let size = frames_size(database, pages.len());
     out.reserve_exact(size);
     out.put_u8(FORMAT);
     out.put_u8(FRAMES);
     out.put_bytes(0, 6);
     out.put_text(database);
-    out.put_u64_le(0);
+    out.put_u64_le(id);
     out.put_u32_le(0);
     out.put_u8(1);
     out.put_bytes(0, 3);
@@ -127,7 +145,7 @@ pub fn check(payload: &Bytes) -> Result<(), CommandError> {
 
 fn decode_frames(mut r: Reader) -> Result<Frames, CommandError> {
     let database = r.text()?;
-    r.take(12)?; // transaction id and truncate: always written as zero, never read
+    r.take(12)?; // The id of the transaction and `truncate` do not affect the database.
     let is_commit = r.u8()?;
     r.take(3)?;
     let count = r.u32()? as usize;

@@ -3,6 +3,7 @@
 
 use super::command::{self, Command, CommandError};
 use super::snapshot::Snapshot;
+use crate::db::Proposal;
 use crate::db::registry::Registry;
 use crate::vfs::{self, PageRef, page_from};
 use bytes::Bytes;
@@ -56,10 +57,23 @@ impl Fsm {
     /// Applies a committed command that this node has not executed: it comes from another leader, or from the
     /// log on disk.
     pub fn apply(&self, payload: Bytes) -> Result<(), Error> {
+        let id = command::transaction_id(&payload);
         let Command::Frames(frames) = command::decode(payload)? else { return Ok(()) };
         let pages: Vec<(u32, PageRef)> =
             frames.pages.iter().map(|(number, image)| (*number, page(image))).collect();
-        self.on_database(&frames.database, |database| database.append(&pages))
+        self.on_database(&frames.database, |database| database.append(&pages))?;
+        self.registry.ids().add(self.registry.vfs().index(), id);
+        self.registry.note_applied();
+        Ok(())
+    }
+
+    /// Publishes a committed transaction that this node has executed.
+    pub fn publish(&self, proposal: &Proposal) -> Result<(), vfs::Error> {
+        // A session that finds the pipeline empty must find the ids of all its transactions.
+        self.registry.ids().add(self.registry.vfs().index(), command::transaction_id(&proposal.command));
+        proposal.database.publish(proposal.transaction)?;
+        self.registry.note_applied();
+        Ok(())
     }
 
     /// Captures the committed state of all databases by reference. Omits deleted databases, because C
@@ -74,7 +88,11 @@ impl Fsm {
     /// After [`Error::Busy`], nothing has changed, and the caller must try again.
     pub fn replace(&self, snapshot: &Snapshot) -> Result<(), Error> {
         let restored = self.registry.restore(&snapshot.databases);
-        restored.map_err(|(name, source)| Error::of(&name, source))
+        restored.map_err(|(name, source)| Error::of(&name, source))?;
+        self.registry.vfs().note_restored();
+        self.registry.ids().restart(self.registry.vfs().index());
+        self.registry.note_applied();
+        Ok(())
     }
 
     fn on_database(

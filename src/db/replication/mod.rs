@@ -1,6 +1,7 @@
 //! Databases as the Raft thread sees them: commands, their way into the log and out of it, and snapshots.
 
 pub mod command;
+pub mod commit_ids;
 pub mod fsm;
 pub mod leadership;
 pub mod proposal_group;

@@ -70,9 +70,9 @@ impl StateMachine for Applier {
     }
 
     fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
-        let Proposal { database, transaction, executed_at, done, .. } = proposal;
         let committed_at = Instant::now();
-        let published = database.publish(transaction);
+        let published = self.fsm.publish(&proposal);
+        let Proposal { executed_at, done, .. } = proposal;
         self.latency.quorum.add(committed_at.saturating_duration_since(executed_at));
         self.latency.publishing.add(committed_at.elapsed());
         let published = if self.has(DatabaseDefect::PublishAtAppend) { Ok(()) } else { published };

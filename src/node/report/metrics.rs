@@ -78,6 +78,20 @@ const METRICS: [Metrics; 6] = [
             ("dqlite_read_leases_lapsed_total", Total("read_leases_lapsed"), "Those that were not returned."),
             ("dqlite_recalls_total", Total("recalls"), "Writes that have waited for read leases."),
             ("dqlite_recall_seconds_total", TotalSeconds("recall_ms"), "Time that they have waited."),
+            ("dqlite_history_size_bytes", Number("history_size"), "Earlier pages kept for page clients."),
+            ("dqlite_commit_ids", Number("commit_ids"), "Transactions whose outcome this server can tell."),
+            ("dqlite_page_commits_total", Total("page_commits"), "Commits of page clients."),
+            ("dqlite_page_commits_repeated_total", Total("page_commits_repeated"), "Repetitions of these."),
+            (
+                "dqlite_page_commits_conflicting_total",
+                Total("page_commits_conflicting"),
+                "Commits refused because of an old version.",
+            ),
+            (
+                "dqlite_page_commits_malformed_total",
+                Total("page_commits_malformed"),
+                "Commits refused because of their pages.",
+            ),
         ],
     ),
     (
@@ -104,6 +118,7 @@ const METRICS: [Metrics; 6] = [
             ("dqlite_connections", Count, "Connections of clients."),
             ("dqlite_connections_busy", Sum("busy"), "Connections with a request in progress."),
             ("dqlite_connections_in_transaction", Sum("in_transaction"), "Connections in a transaction."),
+            ("dqlite_connections_page_clients", Sum("page_client"), "Connections of page clients."),
         ],
     ),
     (

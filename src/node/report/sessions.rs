@@ -27,6 +27,8 @@ pub struct Activity {
     progress: Mutex<Option<Arc<Progress>>>,
     /// Whether that database is open. It is closed when the leadership ends.
     has_database: AtomicBool,
+    /// Whether the client has used a database by its pages.
+    uses_pages: AtomicBool,
     requests: AtomicU64,
     /// Time of the last request, in milliseconds after `since`.
     last_request_ms: AtomicU64,
@@ -39,6 +41,8 @@ pub struct Activity {
 pub struct SessionState {
     /// Open database.
     pub database: Option<Bytes>,
+    /// Whether the client is a page client.
+    pub uses_pages: bool,
     /// Time since the client has connected.
     pub connected: Duration,
     /// Number of requests.
@@ -82,6 +86,7 @@ impl Sessions {
             database: Mutex::default(),
             progress: Mutex::default(),
             has_database: AtomicBool::new(false),
+            uses_pages: AtomicBool::new(false),
             requests: AtomicU64::new(0),
             last_request_ms: AtomicU64::new(0),
             is_busy: AtomicBool::new(false),
@@ -123,6 +128,12 @@ impl Activity {
         self.has_database.store(true, Ordering::Relaxed);
     }
 
+    /// Notes that the client has opened a database as a page client.
+    pub fn open_pages(&self, name: &Bytes, progress: &Arc<Progress>) {
+        self.uses_pages.store(true, Ordering::Relaxed);
+        self.open_database(name, progress);
+    }
+
     /// Returns the request that uses a database, if there is one.
     pub fn running(&self) -> Option<RunningRequest> {
         self.progress.lock().clone()?.running()
@@ -135,6 +146,7 @@ impl Activity {
         let last_request = Duration::from_millis(self.last_request_ms.load(Ordering::Relaxed));
         SessionState {
             database: self.has_database.load(Ordering::Relaxed).then(|| self.database.lock().clone()),
+            uses_pages: self.uses_pages.load(Ordering::Relaxed),
             connected,
             requests,
             last_request: (requests > 0).then(|| connected.saturating_sub(last_request)),

@@ -4,7 +4,7 @@ use super::Records;
 use super::explanation::{Explanation, Facts};
 use super::names::distinct;
 use crate::config::PAGE_SIZE;
-use crate::db::{DiskSpace, Latency, LeaseFigures, Stage, clock_ms};
+use crate::db::{DiskSpace, Latency, LeaseFigures, PageCommits, Registry, Stage, clock_ms};
 use crate::histogram::Histogram;
 use crate::node::fault::Fence;
 use crate::node::membership::Membership;
@@ -33,6 +33,10 @@ pub struct Sources {
     pub membership: Arc<Membership>,
     /// Databases.
     pub vfs: Arc<Vfs>,
+    /// Ids of the newest transactions. Its databases must be taken from `vfs`.
+    pub registry: Arc<Registry>,
+    /// Numbers of the commits of page clients.
+    pub page_commits: Arc<PageCommits>,
     /// Space on the disk.
     pub disk_space: Arc<DiskSpace>,
     /// Durations of requests and their stages.
@@ -73,6 +77,13 @@ const STATUS: &[(&str, &str)] = &[
     ("read_leases_lapsed", "INTEGER"),
     ("recalls", "INTEGER"),
     ("recall_ms", "INTEGER"),
+    ("history_size", "INTEGER"),
+    ("commit_ids", "INTEGER"),
+    ("commit_ids_after", "INTEGER"),
+    ("page_commits", "INTEGER"),
+    ("page_commits_repeated", "INTEGER"),
+    ("page_commits_conflicting", "INTEGER"),
+    ("page_commits_malformed", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -99,6 +110,7 @@ const CONNECTIONS: &[(&str, &str)] = &[
     ("request_ms", "INTEGER"),
     ("busy", "INTEGER"),
     ("in_transaction", "INTEGER"),
+    ("page_client", "INTEGER"),
 ];
 
 const DATABASES: &[(&str, &str)] = &[
@@ -108,6 +120,8 @@ const DATABASES: &[(&str, &str)] = &[
     ("pending_transactions", "INTEGER"),
     ("pending_size", "INTEGER"),
     ("damaged_page", "INTEGER"),
+    ("page_clients", "INTEGER"),
+    ("history_size", "INTEGER"),
 ];
 
 const EVENTS: &[(&str, &str)] =
@@ -191,6 +205,7 @@ fn status(sources: &Sources) -> Rows {
         Some(_) if fault.is_none() => Explanation::of_spare(),
         _ => facts.explain(),
     };
+    let ((ids, ids_after), commits) = (sources.registry.ids().extent(), &sources.page_commits);
     vec![vec![
         id_cell(own.id),
         own.address.as_str().into(),
@@ -221,6 +236,13 @@ fn status(sources: &Sources) -> Rows {
         sources.leases.lapsed.load(Relaxed).into(),
         sources.leases.recalls.load(Relaxed).into(),
         (sources.leases.recall_us.load(Relaxed) / 1000).into(),
+        (sources.vfs.histories().memory() as u64).into(),
+        (ids as u64).into(),
+        ids_after.into(),
+        commits.committed.load(Relaxed).into(),
+        commits.repeated.load(Relaxed).into(),
+        commits.conflicts.load(Relaxed).into(),
+        commits.malformed.load(Relaxed).into(),
     ]]
 }
 
@@ -270,6 +292,7 @@ fn connections(sources: &Sources) -> Rows {
             state.last_request.map(milliseconds).into(),
             state.is_busy.into(),
             state.is_in_transaction.into(),
+            state.uses_pages.into(),
         ]
     });
     rows.collect()
@@ -286,7 +309,7 @@ fn databases(sources: &Sources) -> Rows {
         .filter(|database| !database.is_new() && !database.is_deleted())
         .map(|database| {
             let (pages, frames) = database.committed_pages();
-            let pipeline = database.pipeline();
+            let (pipeline, (page_clients, history_size)) = (database.pipeline(), database.history_usage());
             vec![
                 Cell::Text(database.name().into()),
                 bytes(pages),
@@ -294,6 +317,8 @@ fn databases(sources: &Sources) -> Rows {
                 (pipeline.count as u64).into(),
                 (pipeline.bytes as u64).into(),
                 database.damaged_page().map(u64::from).into(),
+                (page_clients as u64).into(),
+                (history_size as u64).into(),
             ]
         });
     rows.collect()

@@ -108,6 +108,12 @@ impl Connection {
     }
 }
 
+/// Fails if a schema with these statements could exhaust the stack. They must be in UTF-8.
+pub fn check_definitions(statements: impl Iterator<Item = impl AsRef<[u8]>>) -> Result<(), Error> {
+    let links = statements.map(|sql| check_definition(sql.as_ref())).collect::<Result<Vec<_>, _>>()?;
+    if stack_of(links.iter()) <= STACK_MAX { Ok(()) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP)) }
+}
+
 fn stack_of<'a>(definitions: impl Iterator<Item = &'a Option<Link>> + Clone) -> usize {
     chain::deepest(definitions.flatten(), STACK_MAX / 64)
 }

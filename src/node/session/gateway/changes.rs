@@ -97,7 +97,7 @@ impl Session {
                 tokio::select! {
                     Ok(()) = news.changed() => is_waiting = false,
                     // Locks of this session must not prevent the node from following the new leader.
-                    Ok(()) = self.period.changed() => self.connection = None,
+                    Ok(()) = self.period.changed() => (self.connection, self.pages) = (None, None),
                     () = sleep_until(Some(deadline)) => {}
                 }
             }

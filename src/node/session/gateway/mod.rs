@@ -6,6 +6,7 @@
 
 mod changes;
 mod options;
+mod pages;
 
 use super::busy_polling::{BusyPolling, RequestCounter};
 use super::log_reader::{Copied, LogReader};
@@ -13,7 +14,9 @@ use super::socket::{Client, Closed};
 use crate::config::{
     ANSWER_MEMORY_MAX, CHANGE_RETRY_MS, CHANGE_WAIT_MS, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX,
 };
-use crate::db::{self, DatabaseConnection, Failure, Fill, Query, Resources, Verdict, WatchedClient};
+use crate::db::{
+    self, DatabaseConnection, Failure, Fill, PageConnection, Query, Resources, Verdict, WatchedClient,
+};
 use crate::memory_budget::Charge;
 use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
@@ -123,6 +126,7 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         period,
         is_brief,
         connection,
+        pages: None,
         known_roles,
         polling,
         activity,
@@ -151,6 +155,8 @@ struct Session {
     /// Whether the client must not open a database.
     is_brief: bool,
     connection: Option<DatabaseConnection>,
+    /// Database of a page client.
+    pages: Option<PageConnection>,
     /// Roles of the servers as the client knows them.
     known_roles: Vec<(ServerId, Role)>,
     polling: BusyPolling,
@@ -182,7 +188,11 @@ impl Session {
         self.activity.begin_request(now);
         let is_discarded = (body.len() as u64) < header.body_size();
         let request = match Request::decode(header, body) {
-            _ if is_discarded => Err(failure::OVER_BUDGET.into()),
+            _ if is_discarded => {
+                // It may be a COMMIT, after which a page client takes the lane for released.
+                self.pages.iter_mut().for_each(PageConnection::unlock);
+                Err(failure::OVER_BUDGET.into())
+            }
             Ok(request) if !self.client.access.permits(&request) => Err(failure::NOT_PERMITTED.into()),
             Ok(Request::Connect(server)) => return self.receive_from(server).await,
             Ok(request) => Ok(request),
@@ -241,10 +251,9 @@ impl Session {
 
     /// Notes that the session executes nothing until its client has acted.
     fn suspend(&self) {
-        if let Some(connection) = &self.connection {
-            connection.suspend();
-            self.client.set_urgent(connection.holds_lane());
-        }
+        self.connection.iter().for_each(DatabaseConnection::suspend);
+        let holds_lane = self.connection.as_ref().is_some_and(DatabaseConnection::holds_lane);
+        self.client.set_urgent(holds_lane || self.has_page_lock());
     }
 
     /// Sends the content of the buffer, and waits until the client has accepted it.
@@ -289,12 +298,12 @@ impl Session {
             }
             Ok(()) = self.period.changed() => {
                 drop(query);
-                self.connection = None;
+                (self.connection, self.pages) = (None, None);
                 failure::NOT_LEADER.into()
             }
             () = self.client.stalled(transaction_timeout) => {
                 drop(query);
-                self.connection = None;
+                (self.connection, self.pages) = (None, None);
                 self.has_timed_out = true;
                 failure::TRANSACTION_ENDED.into()
             }
@@ -311,8 +320,7 @@ impl Session {
 
     /// Returns the next request if it can be served without sleeping.
     fn try_next_frame(&mut self) -> Result<Option<(Header, Bytes)>, Closed> {
-        let is_in_transaction = self.connection.as_ref().is_some_and(DatabaseConnection::is_in_transaction);
-        self.activity.wait_for_request(self.connection.is_some(), is_in_transaction);
+        self.note_waiting();
         if self.polling.is_active() {
             self.client.poll_for_request();
         }
@@ -321,7 +329,8 @@ impl Session {
 
     /// Waits for the next request. Meanwhile, rolls back an open transaction if leadership ends or the client
     /// exceeds the transaction timeout. After a timeout, the next request gets an error and the connection is
-    /// closed, because the client still assumes that its transaction is open.
+    /// closed, because the client still assumes that its transaction is open. A page client only loses its
+    /// lock, because its commit is checked anyway.
     async fn next_frame(&mut self) -> Result<(Header, Bytes), Closed> {
         let mut deadline = self.transaction_deadline();
         let mut timed_out = std::mem::take(&mut self.has_timed_out);
@@ -330,13 +339,14 @@ impl Session {
                 biased;
                 frame = self.client.next_frame() => break frame,
                 Ok(()) = self.period.changed() => {
-                    self.connection = None;
-                    self.activity.wait_for_request(false, false);
+                    (self.connection, self.pages) = (None, None);
+                    self.note_waiting();
                 }
                 () = sleep_until(deadline) => {
                     deadline = None;
                     timed_out |= self.connection.take().is_some();
-                    self.activity.wait_for_request(false, false);
+                    self.pages.iter_mut().for_each(PageConnection::unlock);
+                    self.note_waiting();
                 }
             }
         };
@@ -367,18 +377,29 @@ impl Session {
     /// Returns how long the client may be silent in its transaction.
     fn transaction_timeout(&self) -> Option<Duration> {
         let timeout = self.gateway.resources.timeouts.transaction()?;
-        self.connection.as_ref().filter(|connection| connection.is_in_transaction()).map(|_| timeout)
+        self.is_in_transaction().then_some(timeout)
+    }
+
+    fn is_in_transaction(&self) -> bool {
+        self.connection.as_ref().is_some_and(DatabaseConnection::is_in_transaction) || self.has_page_lock()
+    }
+
+    /// Notes for operators that the session waits for a request.
+    fn note_waiting(&self) {
+        let has_database = self.connection.is_some() || self.pages.is_some();
+        self.activity.wait_for_request(has_database, self.is_in_transaction());
     }
 
     /// Executes a request. Appends the response to the buffer, or returns the failure to be sent instead.
     async fn answer(&mut self, request: Request) -> Result<Result<(), Failure>, Closed> {
         if self.period.has_changed().unwrap_or(false) {
             self.period.mark_unchanged();
-            self.connection = None;
+            (self.connection, self.pages) = (None, None);
         }
         match request {
             Request::Query(_) | Request::QuerySql(_) => return self.answer_query(request).await,
             // The futures of these rare requests are large. Without a box, every request would copy them.
+            Request::Pages(request) => return Ok(Box::pin(self.answer_pages(request)).await),
             Request::Dump { name } => return Box::pin(self.dump(&name, false)).await,
             Request::Changes { after: Position::NONE, wait_ms, name } => {
                 return Box::pin(self.copy(&name, wait_ms != 0)).await;
@@ -420,7 +441,6 @@ impl Session {
                 self.connection(db.into())?.finalize(statement)?;
                 response::empty(&mut self.out);
             }
-            Request::Pages(_) => return Err(failure::UNKNOWN_CLUSTER_FORMAT.into()),
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Cluster { format } => self.cluster(format)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
@@ -458,6 +478,7 @@ impl Session {
             Request::Query(_)
             | Request::QuerySql(_)
             | Request::Dump { .. }
+            | Request::Pages(_)
             | Request::Changes { .. }
             | Request::Connect(_) => unreachable!("answered by the caller"),
         }
@@ -469,7 +490,7 @@ impl Session {
     async fn await_transfer(&mut self) {
         if self.period.has_changed().unwrap_or(false) {
             // Locks of this session must not prevent the node from following the new leader meanwhile.
-            self.connection = None;
+            (self.connection, self.pages) = (None, None);
         }
         self.gateway.resources.leadership.transfer_ended().await;
     }

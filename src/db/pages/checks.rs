@@ -1,0 +1,61 @@
+//! Checks of the pages of a client, for everything that replication depends on: each server, also one of C,
+//! must be able to apply them and to restore a snapshot that contains them.
+
+use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+use crate::db::Failure;
+use crate::vfs::{Head, declared_size, is_wal_page1};
+use crate::wire::failure;
+use crate::wire::pages::{Commit, LOCK_BYTE_PAGE};
+
+/// `SQLITE_CORRUPT`.
+const CORRUPT: u64 = 11;
+/// Newest format of a schema, in bytes 44 to 47 of page 1.
+const SCHEMA_FORMAT_MAX: u32 = 4;
+
+/// Returns the refusal of a commit because of its pages.
+pub(super) fn malformed(reason: &str) -> Failure {
+    Failure { code: CORRUPT, text: format!("the pages of the transaction are refused: {reason}").into() }
+}
+
+fn require(condition: bool, reason: &str) -> Result<(), Failure> {
+    if condition { Ok(()) } else { Err(malformed(reason)) }
+}
+
+/// Returns page 1 if the commit has it.
+pub(super) fn first_page(commit: &Commit) -> Option<&[u8; PAGE_SIZE]> {
+    commit.images.first_chunk().filter(|_| commit.numbers.first() == Some(&1))
+}
+
+/// Checks what does not depend on the database.
+pub(super) fn check_form(commit: &Commit) -> Result<(), Failure> {
+    let Commit { id, size, numbers, images, .. } = commit;
+    if numbers.len() > TRANSACTION_PAGES_MAX as usize {
+        return Err(failure::TOO_MANY_PAGES.into());
+    }
+    require(*id != 0, "its id is 0")?;
+    require(!numbers.is_empty() && images.len() == numbers.len() * PAGE_SIZE, "it has no pages")?;
+    require(numbers[0] > 0 && numbers.is_sorted_by(|a, b| a < b), "their numbers do not ascend from 1")?;
+    require(numbers[numbers.len() - 1] <= *size, "one is behind the end of the database")?;
+    let avoids_lock_bytes = *size != LOCK_BYTE_PAGE && numbers.binary_search(&LOCK_BYTE_PAGE).is_err();
+    require(avoids_lock_bytes, "the lock-byte page is written, or is the last one")?;
+    let Some(page) = first_page(commit) else { return Ok(()) };
+    let format = u32::from_be_bytes([page[44], page[45], page[46], page[47]]);
+    require(
+        is_wal_page1(page) && page[21..24] == [64, 32, 32] && format <= SCHEMA_FORMAT_MAX,
+        "page 1 is not that of an unencrypted SQLite database in WAL mode with pages of 4096 bytes",
+    )?;
+    // Otherwise SQLite ignores the size in the page.
+    require(page[24..28] == page[92..96], "the change counters in page 1 differ")?;
+    require(declared_size(page) == *size, "page 1 states another size than the request")
+}
+
+/// Checks that the pages fit the state that they follow. Servers take the size from page 1, and C cannot
+/// store a database with a gap.
+pub(super) fn check_growth(commit: &Commit, before: Head) -> Result<(), Failure> {
+    let keeps_size = before.exists && commit.size == before.size;
+    require(keeps_size || first_page(commit).is_some(), "the size changes without page 1")?;
+    let added = commit.numbers.len() - commit.numbers.partition_point(|number| *number <= before.size);
+    let passes_lock_bytes = before.size < LOCK_BYTE_PAGE && LOCK_BYTE_PAGE <= commit.size;
+    let needed = commit.size.saturating_sub(before.size) - u32::from(passes_lock_bytes);
+    require(added == needed as usize, "a new page is missing")
+}

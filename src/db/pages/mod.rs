@@ -1,0 +1,358 @@
+//! Connection of a page client, which runs its own SQLite: versions, pages, the write lane, and the
+//! conditional commit. See docs/ARCHITECTURE.md, section 6b.
+//!
+//! A commit is proposed only under the lane, with an empty pipeline, and if the database has not changed
+//! since the version that it has read. Once a copy of it is applied, that can never hold again. So a client
+//! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
+
+mod checks;
+mod schema;
+
+use super::connection::check_name;
+use super::connection::progress::{Progress, Stage};
+use super::lane::{Busy, Claim, LaneGuard, STALL_MS};
+use super::replication::command;
+use super::replication::commit_ids::Found;
+use super::{Failure, Proposal, Refused, ReplicatedDatabase, Resources, SessionRequest};
+use crate::config::PAGE_SIZE;
+use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, page_from};
+use crate::wire::failure;
+use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, pages_head};
+use bytes::{Bytes, BytesMut};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+use tokio::sync::oneshot;
+
+/// Longest time for which LOCK waits for the lane.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Number of pages above which a commit is charged to the memory budget, as a SQL transaction is, and hands
+/// the other sessions of its thread over.
+const SMALL_COMMIT_PAGES_MAX: usize = 256;
+
+/// Numbers of the COMMIT requests of a node since its start.
+#[derive(Debug, Default)]
+pub struct PageCommits {
+    /// Requests that were proposed and committed.
+    pub committed: AtomicU64,
+    /// Repetitions of a request that had been committed.
+    pub repeated: AtomicU64,
+    /// Requests that were refused because their version was old.
+    pub conflicts: AtomicU64,
+    /// Requests that were refused because of their pages.
+    pub malformed: AtomicU64,
+}
+
+/// Write lane in the hands of a page client.
+struct Writing {
+    database: Arc<ReplicatedDatabase>,
+    /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
+    void_count: u64,
+    _lane: LaneGuard,
+}
+
+impl Drop for Writing {
+    fn drop(&mut self) {
+        self.database.end_writing(self.void_count);
+    }
+}
+
+/// Connection of one page client to a database, during one leadership.
+pub struct PageConnection {
+    database: Arc<ReplicatedDatabase>,
+    resources: Arc<Resources>,
+    progress: Arc<Progress>,
+    /// Number of the leadership in which the connection was opened.
+    period: u64,
+    writing: Option<Writing>,
+    _history: HistoryClient,
+}
+
+impl Drop for PageConnection {
+    fn drop(&mut self) {
+        self.progress.end();
+        self.unlock();
+        self.resources.registry.close(&self.database);
+    }
+}
+
+impl PageConnection {
+    /// Opens a database, which need not exist. Its history is recorded from now on.
+    pub fn open(resources: &Arc<Resources>, name: &Bytes) -> Result<PageConnection, Failure> {
+        check_name(name)?;
+        let period = resources.leadership.current_period();
+        let database = resources.registry.open(name)?;
+        let progress = Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone()));
+        let _history = database.vfs.add_page_client();
+        Ok(PageConnection {
+            database,
+            resources: resources.clone(),
+            progress,
+            period,
+            writing: None,
+            _history,
+        })
+    }
+
+    /// Returns the database.
+    pub fn database(&self) -> &Arc<ReplicatedDatabase> {
+        &self.database
+    }
+
+    /// Whether this is a connection to the database with this name, in the current leadership.
+    pub fn is_open(&self, name: &[u8]) -> bool {
+        self.database.name == name && self.check_period().is_ok()
+    }
+
+    /// Returns the progress of the requests of this connection. The caller notes their begin and end.
+    pub fn progress(&self) -> &Arc<Progress> {
+        &self.progress
+    }
+
+    /// Whether this connection holds the write lane, so that others cannot write.
+    pub fn holds_lane(&self) -> bool {
+        self.writing.is_some()
+    }
+
+    /// Executes VERSION.
+    pub async fn version(&self, held: Version) -> Result<Current, Failure> {
+        self.confirm().await?;
+        Ok(self.current(held))
+    }
+
+    /// Returns the committed version, without a confirmation that this node still leads.
+    pub fn current(&self, held: Version) -> Current {
+        // Must be read before the state. Later entries may change the database at any moment.
+        let applied = self.resources.registry.applied();
+        let (head, changed) = self.database.vfs.changes_since(held.index, held.digest);
+        Current {
+            version: Version { index: applied.max(head.last_change), digest: head.digest },
+            size: head.size,
+            changed: changed.map_or(Changed::All, Changed::Pages),
+            lease_us: 0,
+            may_write: true,
+            exists: head.exists,
+        }
+    }
+
+    /// Executes READ, and appends its response to `out`. The digest determines the pages, so they need no
+    /// confirmation.
+    pub fn read(&self, version: Version, first: u32, count: u32, out: &mut BytesMut) -> Result<(), Failure> {
+        if first == 0 {
+            return Err(failure::INVALID_PARAMETER.into());
+        }
+        let pages =
+            self.database.vfs.pages_at(version.index, version.digest, first, count.min(READ_PAGES_MAX));
+        let (pages, start) = (pages.ok_or(failure::VERSION_LOST)?, out.len());
+        out.reserve(16 + pages.len() * PAGE_SIZE);
+        pages_head(pages.len(), out);
+        let mut room = [0; PAGE_SIZE];
+        for page in &pages {
+            let image = page.read(&mut room).map_err(|error| {
+                tracing::error!(%error, "a page for a client cannot be read");
+                out.truncate(start);
+                failure::PAGE_UNREADABLE
+            })?;
+            out.extend_from_slice(image);
+        }
+        Ok(())
+    }
+
+    /// Executes LOCK. Without a `wait`, fails if another writer is active or `held` is old.
+    pub async fn lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
+        let is_old = |head: Head| wait.is_zero() && head.digest != held.digest;
+        let writing = match self.take_writing() {
+            Some(writing) => writing,
+            // These refusals delay no writer and recall no lease.
+            None if is_old(self.database.vfs.head()) => return Err(failure::VERSION_OLD.into()),
+            None if wait.is_zero() && !self.database.vfs.drained() => {
+                return Err(failure::DATABASE_LOCKED.into());
+            }
+            None => self.take_lane(Some(wait.min(LOCK_WAIT_MAX))).await?,
+        };
+        self.confirm().await?;
+        if is_old(self.database.vfs.head()) {
+            return Err(failure::VERSION_OLD.into());
+        }
+        self.writing = Some(writing);
+        Ok(self.current(held))
+    }
+
+    /// Executes UNLOCK.
+    pub fn unlock(&mut self) {
+        self.writing = None;
+    }
+
+    /// Executes COMMIT. Releases the lane, whatever the outcome.
+    pub async fn commit(&mut self, commit: Commit) -> Result<Committed, Failure> {
+        let (held, base, id) = (self.take_writing(), commit.base, commit.id);
+        checks::check_form(&commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
+        // The outcome of a repetition must not wait for the transaction of another client.
+        let head = self.database.vfs.head();
+        if head.exists && head.last_change > base.index && !self.accepts(head, base, id) {
+            drop(held);
+            return self.earlier_outcome(base, id).await;
+        }
+        let writing = match held {
+            Some(writing) => writing,
+            None => self.take_lane(None).await?,
+        };
+        let head = self.database.vfs.head();
+        if !self.accepts(head, base, id) {
+            drop(writing);
+            return self.earlier_outcome(base, id).await;
+        }
+        let is_large = commit.numbers.len() > SMALL_COMMIT_PAGES_MAX;
+        let outcome = self.resources.turns.reserve.call(is_large, || self.propose(commit, head, &writing))?;
+        drop(writing);
+        self.progress.enter(Stage::Commit);
+        outcome.await.unwrap_or(Err(Refused::LeadershipLost))?;
+        self.count(|commits| &commits.committed);
+        match self.resources.registry.ids().find(id, base.index) {
+            Found::At(index) => Ok(self.committed_at(index)),
+            Found::No | Found::Forgotten => Err(Refused::LeadershipLost.into()),
+        }
+    }
+
+    /// Whether a transaction that has read `base` may follow the committed state.
+    fn accepts(&self, head: Head, base: Version, id: u64) -> bool {
+        let (vfs, registry) = (&self.database.vfs, &self.resources.registry);
+        let is_repeated = || matches!(registry.ids().find(id, base.index), Found::At(_));
+        let is_current =
+            head.digest == base.digest && (head.last_change..=registry.vfs().index()).contains(&base.index);
+        is_current
+            || vfs.has(DatabaseDefect::CommitIgnoresVersion) && !is_repeated()
+            || vfs.has(DatabaseDefect::CommitIgnoresRepetition) && is_repeated()
+    }
+
+    /// Answers a commit that cannot be proposed any more, by what has become of its earlier copies.
+    async fn earlier_outcome(&self, base: Version, id: u64) -> Result<Committed, Failure> {
+        // Another leader may have committed a copy.
+        self.confirm().await?;
+        let refusal = match self.resources.registry.ids().find(id, base.index) {
+            Found::At(index) => {
+                self.count(|commits| &commits.repeated);
+                return Ok(self.committed_at(index));
+            }
+            Found::No => failure::VERSION_OLD,
+            Found::Forgotten => failure::FORGOTTEN,
+        };
+        self.count(|commits| &commits.conflicts);
+        Err(refusal.into())
+    }
+
+    fn committed_at(&self, index: u64) -> Committed {
+        let (vfs, head) = (&self.database.vfs, self.database.vfs.head());
+        let is_newest = head.exists && head.last_change == index;
+        Committed { index, digest: if is_newest { Some(head.digest) } else { vfs.past_digest(index) } }
+    }
+
+    /// Checks the pages, adds them to the pipeline and sends them to the Raft thread. Never waits: if the
+    /// session ended meanwhile, the transaction would stay in the pipeline and never be published.
+    fn propose(
+        &self,
+        commit: Commit,
+        head: Head,
+        writing: &Writing,
+    ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
+        let (vfs, count) = (&self.database.vfs, commit.numbers.len());
+        let checked = checks::check_growth(&commit, head).and_then(|()| schema::check(&commit, vfs));
+        checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
+        if self.resources.disk_space.is_low() {
+            return Err(failure::DISK_FULL.into());
+        }
+        let (size, mut charge) = (command::frames_size(&self.database.name, count), None);
+        let budget = self.resources.registry.vfs().memory_budget();
+        if count > SMALL_COMMIT_PAGES_MAX && !budget.charge(&mut charge, 2 * size) {
+            return Err(failure::OVER_BUDGET.into());
+        }
+        // The allocation of a page cannot fail, so the memory for all of them is tried first.
+        let (mut room, mut trial) = (Vec::new(), Vec::<u8>::new());
+        let reserved = room.try_reserve_exact(size).and_then(|()| trial.try_reserve_exact(size));
+        reserved.map_err(|_| failure::NO_MEMORY)?;
+        drop(std::hint::black_box(trial));
+        let copy = |(number, image)| (number, Page::new(page_from(image).expect("a commit has whole pages")));
+        let (pages, new_size, id) = (commit.pages().map(copy).collect(), commit.size, commit.id);
+        drop(commit);
+        let transaction = vfs.add_transaction(pages, new_size, charge).map_err(|_| Refused::NotLeader)?;
+        let command = command::encode_frames_with_id(&self.database.name, id, &transaction.pages, room);
+        let (done, outcome) = oneshot::channel();
+        self.database.note_proposed(transaction.id);
+        self.resources.send(SessionRequest::Propose(Proposal {
+            database: self.database.clone(),
+            transaction: transaction.id,
+            void_count: writing.void_count,
+            executed_at: Instant::now(),
+            may_wait: self.resources.group.add(command.len(), 0),
+            command,
+            done,
+        }));
+        Ok(outcome)
+    }
+
+    /// Takes the lane out of the connection, unless speculative transactions have become invalid since the
+    /// client got it.
+    fn take_writing(&mut self) -> Option<Writing> {
+        self.writing.take().filter(|writing| writing.void_count == self.database.void_count())
+    }
+
+    /// Waits for the lane for this long, or without a limit as a SQL writer does, and then until the pipeline
+    /// is empty. The holder counts as executing, so that SQL writers wait for it.
+    async fn take_lane(&self, wait: Option<Duration>) -> Result<Writing, Failure> {
+        let (database, leadership) = (&self.database, &self.resources.leadership);
+        self.progress.enter(Stage::Lane);
+        database.wait_for_memory().await?;
+        let lane = match wait {
+            Some(Duration::ZERO) => database.lane.try_acquire().ok_or(failure::DATABASE_LOCKED)?,
+            Some(wait) => database.lane.acquire(wait, Claim::Within(wait)).await.map_err(Busy::failure)?,
+            None => {
+                let lane = database.lane.acquire(self.resources.timeouts.busy(), Claim::First);
+                lane.await.map_err(Busy::failure)?
+            }
+        };
+        database.recall_leases(&self.resources.leases).await;
+        if self.resources.disk_space.is_low() {
+            return Err(failure::DISK_FULL.into());
+        }
+        if !leadership.is_ready() {
+            self.resources.confirm_read().await?;
+        }
+        let writing =
+            Writing { database: database.clone(), void_count: database.begin_writing()?, _lane: lane };
+        // From here on, the end of the leadership makes the transaction invalid.
+        self.check_period()?;
+        let proposed = database.proposed();
+        if database.published() < proposed {
+            self.resources.group.end();
+            let drained = database.wait_published(writing.void_count, |published| published >= proposed);
+            let drained = tokio::time::timeout(Duration::from_millis(STALL_MS), drained).await;
+            drained.map_err(|_| failure::LOCKED_BY_BACKLOG)??;
+        }
+        self.progress.enter(Stage::Execution);
+        Ok(writing)
+    }
+
+    /// Confirms that the leadership of this connection lasts, and that the committed state contains
+    /// everything that was ever confirmed to a client.
+    async fn confirm(&self) -> Result<(), Refused> {
+        let is_skipped = self.database.vfs.has(DatabaseDefect::ReadUnconfirmed);
+        if !self.resources.leadership.has_lease() && !is_skipped {
+            let stage = self.progress.enter(Stage::Leadership);
+            self.resources.confirm_read().await?;
+            self.progress.enter(stage);
+        }
+        self.check_period()
+    }
+
+    fn check_period(&self) -> Result<(), Refused> {
+        if self.resources.leadership.current_period() == self.period {
+            Ok(())
+        } else {
+            Err(Refused::NotLeader)
+        }
+    }
+
+    fn count(&self, counter: impl FnOnce(&PageCommits) -> &AtomicU64) {
+        counter(&self.resources.page_commits).fetch_add(1, Ordering::Relaxed);
+    }
+}

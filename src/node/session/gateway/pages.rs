@@ -1,0 +1,109 @@
+//! Requests of page clients. The first one opens its database for the session, without OPEN. The database is
+//! closed by a request for another one, and when the leadership ends.
+
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::Session;
+use crate::config::ANSWER_MEMORY_MAX;
+use crate::db::{Failure, PageConnection};
+use crate::wire::access::Access;
+use crate::wire::failure;
+use crate::wire::pages::{Changed, Current, Operation, PageRequest, Version};
+use crate::wire::response;
+
+impl Session {
+    /// Executes a request of a page client, and appends its response to the buffer.
+    pub(super) async fn answer_pages(&mut self, request: PageRequest) -> Result<(), Failure> {
+        let PageRequest { name, operation } = request;
+        match operation {
+            Operation::Unlock => {
+                self.pages.iter_mut().for_each(PageConnection::unlock);
+                response::empty(&mut self.out);
+                return Ok(());
+            }
+            Operation::Version { .. } if name.is_empty() => return self.answer_index().await,
+            _ => self.open_pages(&name).await?,
+        }
+        let start = self.out.len();
+        let answered = self.execute_pages(operation).await;
+        self.pages.iter().for_each(|pages| pages.progress().end());
+        let budget = self.gateway.resources.registry.vfs().memory_budget();
+        if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
+            self.out = self.out[..start].into();
+            self.pages.iter_mut().for_each(PageConnection::unlock);
+            return Err(failure::OVER_BUDGET.into());
+        }
+        answered
+    }
+
+    async fn execute_pages(&mut self, operation: Operation) -> Result<(), Failure> {
+        let pages = self.pages.as_mut().ok_or(failure::NOT_LEADER)?;
+        pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
+        let current = match operation {
+            Operation::Version { held, .. } => pages.version(held).await?,
+            Operation::Watch { held } => pages.version(held).await?,
+            Operation::Lock { held, wait_us } => pages.lock(held, Duration::from_micros(wait_us)).await?,
+            Operation::Read { version, first, count } => {
+                return pages.read(version, first, count, &mut self.out);
+            }
+            Operation::Commit(commit) => {
+                return pages.commit(commit).await.map(|done| done.encode(&mut self.out));
+            }
+            Operation::Unlock => unreachable!("answered by the caller"),
+        };
+        self.put_current(current);
+        Ok(())
+    }
+
+    /// Appends the response VERSION, with the rights of the client.
+    pub(super) fn put_current(&mut self, current: Current) {
+        Current { may_write: self.client.access == Access::Admin, ..current }.encode(&mut self.out);
+    }
+
+    /// Answers VERSION without a name. No reader of this node has seen an entry behind the index.
+    async fn answer_index(&mut self) -> Result<(), Failure> {
+        let resources = &self.require_leadership()?.gateway.resources;
+        if !resources.leadership.has_lease() {
+            resources.confirm_read().await?;
+        }
+        let version = Version { index: resources.registry.vfs().index(), digest: 0 };
+        let changed = Changed::All;
+        self.put_current(Current { version, size: 0, changed, lease_us: 0, may_write: false, exists: false });
+        Ok(())
+    }
+
+    /// Opens a database unless it is open.
+    async fn open_pages(&mut self, name: &Bytes) -> Result<(), Failure> {
+        if self.pages.as_ref().is_some_and(|pages| pages.is_open(name)) {
+            return self.require_leadership().map(drop);
+        }
+        self.pages = None;
+        if self.is_brief {
+            return Err(failure::TOO_MANY_CLIENTS.into());
+        }
+        self.gateway.membership.probation_ended().await;
+        let pages = PageConnection::open(&self.require_leadership()?.gateway.resources, name)?;
+        self.activity.open_pages(name, pages.progress());
+        self.pages = Some(pages);
+        Ok(())
+    }
+
+    /// Whether the session holds the write lane for a page client.
+    pub(super) fn has_page_lock(&self) -> bool {
+        self.pages.as_ref().is_some_and(PageConnection::holds_lane)
+    }
+}
+
+/// Returns the text that operators see in the place of SQL.
+fn shown_text(operation: &Operation) -> &'static str {
+    match operation {
+        Operation::Version { .. } => "-- pages: VERSION",
+        Operation::Watch { .. } => "-- pages: WATCH",
+        Operation::Read { .. } => "-- pages: READ",
+        Operation::Lock { .. } => "-- pages: LOCK",
+        Operation::Unlock => "-- pages: UNLOCK",
+        Operation::Commit(_) => "-- pages: COMMIT",
+    }
+}

@@ -1,0 +1,161 @@
+//! The conditional commit, and its repetition.
+
+use super::*;
+use crate::cluster::Cluster;
+use crate::support::TestNode;
+use dqlite::internals::wire::pages::Changed;
+
+const COUNTER: &str = "CREATE TABLE t (x); INSERT INTO t VALUES (0)";
+const INCREMENT: &str = "UPDATE t SET x = x + 1";
+
+/// Sends a commit to leaders until one of them gives a final answer.
+fn outcome(cluster: &Cluster, commit: &Commit) -> Result<Committed, Failure> {
+    cluster.on_leader(|leader| match leader.commit(commit) {
+        Err(final_one) if [517, failure::CODE_FORGOTTEN].contains(&final_one.code) => Ok(Err(final_one)),
+        other => other.map(Ok),
+    })
+}
+
+#[test]
+fn a_commit_on_an_old_version_is_refused_even_if_the_pages_are_the_same_again() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    client.write(COUNTER).unwrap();
+    let late = client.transaction("UPDATE t SET x = 1");
+    sql.exec("UPDATE t SET x = 1; UPDATE t SET x = 0").unwrap();
+    let again = client.version(late.base);
+    assert_eq!((again.version.digest, again.changed), (late.base.digest, Changed::Pages(vec![])));
+    assert_eq!(client.commit(&late), refusal(failure::VERSION_OLD));
+    let future = Version { index: again.version.index + 100, ..again.version };
+    for base in [future, Version { digest: 1, ..again.version }] {
+        assert_eq!(client.commit(&Commit { base, ..late.clone() }), refusal(failure::VERSION_OLD));
+    }
+    // The lock compares only the content, and returns a version on which the commit succeeds.
+    let base = client.lock(late.base, 0).unwrap().version;
+    client.commit(&Commit { base, ..late }).unwrap();
+    assert_eq!(sql.integer("SELECT x FROM t"), 1);
+    assert_eq!(sql.integer("SELECT page_commits * 10 + page_commits_conflicting FROM dqlite_status"), 23);
+}
+
+#[test]
+fn a_repeated_commit_is_not_executed_again_whatever_has_happened_since() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut done = vec![client.write(COUNTER).unwrap(), client.write(INCREMENT).unwrap()];
+    sql.exec("UPDATE t SET x = 0").unwrap();
+    let unchanged = client.transaction("");
+    let images = Bytes::from(client.file(unchanged.base).unwrap()).slice(PAGE_SIZE..);
+    let unchanged = Commit { numbers: vec![2], images, ..unchanged };
+    done.push((unchanged.clone(), client.commit(&unchanged).unwrap()));
+    // The transaction of another client does not delay the answer.
+    sql.exec("BEGIN IMMEDIATE").unwrap();
+    for (commit, committed) in &done {
+        assert_eq!(node.connect().commit(commit), Ok(*committed));
+    }
+    sql.exec("ROLLBACK").unwrap();
+    assert_eq!(sql.integer("SELECT x FROM t"), 0);
+    sql.delete_database();
+    drop((sql, client));
+    for (commit, committed) in &done {
+        assert_eq!(node.connect().commit(commit).map(|again| again.index), Ok(committed.index));
+    }
+    assert!(!node.connect().version(Version::NONE).exists);
+    let counts = "SELECT page_commits * 100 + page_commits_repeated * 10 + commit_ids FROM dqlite_status";
+    assert_eq!(node.open("other").integer(counts), 363);
+}
+
+#[test]
+fn a_restart_keeps_the_ids_of_the_log_and_forgets_those_before_a_snapshot() {
+    let mut cluster = Cluster::of(1);
+    let restart = |cluster: &mut Cluster| {
+        cluster.members[0].stop();
+        cluster.members[0].start();
+    };
+    let (created, _) = cluster.on_leader(|leader| leader.write(COUNTER));
+    let (first, committed) = cluster.on_leader(|leader| leader.write(INCREMENT));
+    restart(&mut cluster);
+    assert_eq!(outcome(&cluster, &first), Ok(committed));
+    cluster.exec("UPDATE t SET x = 0");
+    let mut other = cluster.members[0].node.as_ref().unwrap().open("other");
+    for round in 0..70 {
+        other.exec(&format!("PRAGMA user_version = {round}")).unwrap();
+    }
+    other.wait_for("SELECT snapshot_index > 0 FROM dqlite_status", 1);
+    assert_eq!(outcome(&cluster, &first), Ok(committed), "taking a snapshot forgets nothing");
+    restart(&mut cluster);
+    for commit in [&created, &first] {
+        assert_eq!(outcome(&cluster, commit), refusal(failure::FORGOTTEN));
+    }
+    assert_eq!(cluster.integer("SELECT x FROM t"), 0);
+    cluster.on_leader(|leader| leader.write(INCREMENT));
+    assert_eq!(cluster.integer("SELECT x FROM t"), 1);
+}
+
+#[test]
+fn the_next_leader_knows_the_outcome_and_accepts_a_commit_that_was_prepared_before() {
+    let mut cluster = Cluster::of(3);
+    cluster.exec("CREATE TABLE IF NOT EXISTS t AS SELECT 0 AS x");
+    let prepare = |sql| {
+        cluster.on_leader(|leader| {
+            let base = leader.lock(Version::NONE, LONG_WAIT_US)?.version;
+            leader.transaction_on(base, sql)
+        })
+    };
+    let (winner, loser) = (prepare(INCREMENT), prepare("UPDATE t SET x = 7"));
+    let committed = outcome(&cluster, &winner).unwrap();
+    let next = prepare(INCREMENT);
+    let leader = cluster.leader_index();
+    cluster.members[leader].stop();
+    assert_eq!(outcome(&cluster, &winner), Ok(committed));
+    assert_eq!(outcome(&cluster, &loser), refusal(failure::VERSION_OLD));
+    outcome(&cluster, &next).unwrap();
+    assert_eq!(cluster.integer("SELECT x FROM t"), 2);
+    cluster.members[leader].start();
+    cluster.converge();
+}
+
+#[test]
+fn page_writers_and_sql_writers_lose_no_increment() {
+    const ROUNDS: i64 = 25;
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(directory.path(), |node| node.set_busy_timeout(60_000).unwrap());
+    node.open(NAME).exec(COUNTER).unwrap();
+    let optimistic = |client: &mut Client| loop {
+        let commit = client.transaction(INCREMENT);
+        // Two copies at the same time.
+        let mut other = node.connect();
+        other.send(request(Operation::Commit(commit.clone()))).unwrap();
+        let (one, two) = (client.commit(&commit), other.receive());
+        assert_eq!(one.is_ok(), two.is_ok(), "{one:?} {two:?}");
+        if one.map_err(|refused| assert_eq!(refused.code, 517)).is_ok() {
+            break;
+        }
+    };
+    let locking = |client: &mut Client| drop(client.write(INCREMENT).unwrap());
+    let by_sql = |client: &mut Client| assert_eq!(client.exec(INCREMENT).unwrap().rows_affected, 1);
+    let writers: [&(dyn Fn(&mut Client) + Sync); 5] = [&optimistic, &locking, &locking, &by_sql, &by_sql];
+    std::thread::scope(|scope| {
+        for write in writers {
+            let mut client = node.open(NAME);
+            scope.spawn(move || (0..ROUNDS).for_each(|_| write(&mut client)));
+        }
+    });
+    assert_eq!(node.open(NAME).integer("SELECT x FROM t"), 5 * ROUNDS);
+}
+
+#[test]
+fn a_commit_beyond_the_memory_budget_is_refused_and_leaves_the_lane_free() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(directory.path(), |node| node.set_memory_budget(32 << 20).unwrap());
+    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    client.write(COUNTER).unwrap();
+    // The first has no room for its entry, the second none for its request.
+    for pages in [3000, 8500] {
+        assert_eq!(client.write(&insert_pages(pages)), refusal(failure::OVER_BUDGET));
+        sql.exec(INCREMENT).unwrap();
+    }
+    client.write(&insert_pages(500)).unwrap();
+    assert_eq!(sql.integer("SELECT count(*) FROM t"), 501);
+}

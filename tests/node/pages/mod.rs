@@ -1,0 +1,136 @@
+//! Requests of page clients. Plain SQLite executes their transactions on a copy of the pages.
+
+mod commits;
+mod locks;
+mod malformed;
+mod versions;
+
+use crate::support::{Client, Failure, PATIENCE};
+use bytes::Bytes;
+use dqlite::internals::config::PAGE_SIZE;
+use dqlite::internals::wire::failure;
+use dqlite::internals::wire::pages::{Commit, Committed, Current, Operation, PageRequest, Version};
+use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::response::Response;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+const NAME: &str = "test.db";
+const LONG_WAIT_US: u64 = 60_000_000;
+
+impl Client {
+    fn pages(&mut self, operation: Operation) -> Result<Response, Failure> {
+        self.call(request(operation))
+    }
+
+    fn current(&mut self, operation: Operation) -> Result<Current, Failure> {
+        match self.pages(operation)? {
+            Response::Version(current) => Ok(current),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn version(&mut self, held: Version) -> Current {
+        self.current(Operation::Version { held, max_age_ms: 0 }).unwrap()
+    }
+
+    fn lock(&mut self, held: Version, wait_us: u64) -> Result<Current, Failure> {
+        self.current(Operation::Lock { held, wait_us })
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<Committed, Failure> {
+        match self.pages(Operation::Commit(commit.clone()))? {
+            Response::Committed(committed) => Ok(committed),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Returns all pages of a version.
+    fn file(&mut self, version: Version) -> Result<Vec<u8>, Failure> {
+        let mut file = Vec::new();
+        loop {
+            let first = (file.len() / PAGE_SIZE) as u32 + 1;
+            match self.pages(Operation::Read { version, first, count: 100 })? {
+                Response::Pages(images) if images.is_empty() => return Ok(file),
+                Response::Pages(images) => file.extend_from_slice(&images),
+                other => panic!("{other:?}"),
+            }
+        }
+    }
+
+    /// Returns the commit of SQL that is executed on a version.
+    fn transaction_on(&mut self, base: Version, sql: &str) -> Result<Commit, Failure> {
+        static IDS: AtomicU64 = AtomicU64::new(1);
+        let before = self.file(base)?;
+        let after = execute(&before, sql);
+        let (mut numbers, mut images) = (Vec::new(), Vec::new());
+        for (position, page) in after.chunks(PAGE_SIZE).enumerate() {
+            if before.chunks(PAGE_SIZE).nth(position) != Some(page) {
+                numbers.push(position as u32 + 1);
+                images.extend_from_slice(page);
+            }
+        }
+        let (id, size) = (IDS.fetch_add(1, Ordering::Relaxed), (after.len() / PAGE_SIZE) as u32);
+        Ok(Commit { base, id, size, numbers, images: images.into() })
+    }
+
+    /// Returns the commit of SQL that is executed on the newest version.
+    fn transaction(&mut self, sql: &str) -> Commit {
+        let base = self.version(Version::NONE).version;
+        self.transaction_on(base, sql).unwrap()
+    }
+
+    /// Executes and commits SQL under the lock.
+    fn write(&mut self, sql: &str) -> Result<(Commit, Committed), Failure> {
+        let base = self.lock(Version::NONE, LONG_WAIT_US)?.version;
+        let commit = self.transaction_on(base, sql)?;
+        self.commit(&commit).map(|committed| (commit, committed))
+    }
+
+    fn dump(&mut self) -> Bytes {
+        let Ok(Response::Files(files)) = self.call(Request::Dump { name: NAME.into() }) else { panic!() };
+        files[0].1.clone()
+    }
+
+    fn delete_database(&mut self) {
+        for sql in ["BEGIN IMMEDIATE", "PRAGMA delete_database", "COMMIT"] {
+            self.exec(sql).unwrap();
+        }
+    }
+
+    /// Waits until a query returns this integer.
+    fn wait_for(&mut self, sql: &str, expected: i64) {
+        let begin = Instant::now();
+        while self.integer(sql) != expected {
+            assert!(begin.elapsed() < PATIENCE, "{sql}");
+            std::thread::sleep(Duration::from_millis(2));
+        }
+    }
+}
+
+fn request(operation: Operation) -> Request {
+    Request::Pages(PageRequest { name: NAME.into(), operation })
+}
+
+/// Returns a database file after plain SQLite has executed SQL on it.
+fn execute(file: &[u8], sql: &str) -> Vec<u8> {
+    let directory = tempfile::tempdir().unwrap();
+    let path = directory.path().join("copy.db");
+    std::fs::write(&path, file).unwrap();
+    let sqlite = rusqlite::Connection::open(&path).unwrap();
+    sqlite.execute_batch(&format!("PRAGMA synchronous=OFF; {sql}")).unwrap();
+    drop(sqlite);
+    std::fs::read(path).unwrap()
+}
+
+/// Returns SQL that adds rows of about a page each to the table `t`.
+fn insert_pages(count: usize) -> String {
+    format!(
+        "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c WHERE n < {count}) \
+         INSERT INTO t SELECT printf('%4000d', n) FROM c"
+    )
+}
+
+fn refusal<T>(expected: failure::Failure) -> Result<T, Failure> {
+    Err(Failure { code: expected.code, message: expected.text.into() })
+}
