@@ -81,8 +81,8 @@ pub use client::blocking;
 #[cfg(feature = "client")]
 pub use client::{
     Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection, Database, Dialer, Dump,
-    DumpPiece, Error, Executed, MemoryStore, Metadata, Position, Role, Row, RowStream, Server, ServerStore,
-    ServerView, SqlError, ToValue, Transaction, Transport, Value, YamlStore,
+    DumpPiece, Error, Executed, MemoryStore, Metadata, Position, ReadMode, Role, Row, RowStream, Server,
+    ServerStore, ServerView, SqlError, ToValue, Transaction, Transport, Value, YamlStore,
 };
 #[cfg(feature = "node")]
 pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};

@@ -58,6 +58,11 @@ impl Database {
         Ok(Database { database, runtime: Arc::new(runtime) })
     }
 
+    /// Returns the same database with another place to read.
+    pub fn with_read_mode(&self, mode: super::ReadMode) -> Database {
+        Database { database: self.database.with_read_mode(mode), runtime: self.runtime.clone() }
+    }
+
     /// Returns a connection of its own that behaves like one SQLite connection.
     pub fn connection(&self) -> Connection {
         Connection { connection: self.database.connection(), runtime: self.runtime.clone() }

@@ -58,7 +58,7 @@ impl Database {
     /// # }
     /// ```
     pub fn changes(&self, after: Position) -> Changes {
-        let database = self.clone();
+        let database = self.with_read_mode(super::ReadMode::Leader);
         let received = VecDeque::new();
         Changes { database, connection: None, connections: 0, position: after, received, end: after }
     }
@@ -117,6 +117,7 @@ impl Changes {
             match self.receive(&repetition).await {
                 Ok(changes::Changes { position, changes }) => {
                     self.end = position;
+                    self.database.pool.nodes.horizon.note(position.index);
                     self.received = changes.into();
                     if self.received.is_empty() {
                         self.position = position;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use super::dial::{Dialer, Transport};
 use super::error::{CallError, Cause, SqlError};
 use super::outcome::Tracker;
+use super::reads::Sight;
 use super::row::{Page, Pages};
 use super::sql::pieces;
 use super::step::{Step, Want};
@@ -30,6 +31,7 @@ use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::{ConnectionState, Options};
 use crate::wire::outcome::Ticket;
+use crate::wire::reads::ReadRequest;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
 use crate::wire::rows::{Rows, RowsEnd};
@@ -71,6 +73,7 @@ pub(crate) struct Connection {
     /// State that the server has reported last.
     state: ConnectionState,
     tracker: Tracker,
+    pub(super) sight: Sight,
     /// Last response to EXEC or EXEC_SQL.
     pub(crate) last_result: ExecResult,
     /// Whether the last request executes SQL and was sent completely.
@@ -148,6 +151,7 @@ impl Connection {
             patience: None,
             state: ConnectionState::default(),
             tracker: Tracker::default(),
+            sight: Sight::default(),
             last_result: ExecResult::default(),
             has_sent_statement: false,
             has_applied_log: false,
@@ -195,6 +199,7 @@ impl Connection {
     /// Notes that the statement without an answer has committed, and has left these counters.
     pub(crate) fn note_commit(&mut self, counters: ExecResult) {
         (self.state, self.last_result) = (ConnectionState { counters, is_in_transaction: false }, counters);
+        self.sight.note_unknown();
     }
 
     /// Whether another caller can use the connection.
@@ -213,8 +218,13 @@ impl Connection {
     /// them also takes over the row id of the last INSERT.
     pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
         let name = Bytes::copy_from_slice(database.as_bytes());
-        let options =
-            Options { exact_values: true, reports_state: true, limits_waits: true, tracks_commits: true };
+        let options = Options {
+            exact_values: true,
+            reports_state: true,
+            limits_waits: true,
+            tracks_commits: self.sight.max_age_ms.is_none(),
+            reports_seen: true,
+        };
         self.push(&Request::Open { name, flags: 0, vfs: Bytes::new() })?;
         let opened = self.call(&Request::Options { options, last_insert_id }).await;
         // The response to OPTIONS follows.
@@ -232,9 +242,29 @@ impl Connection {
         }
     }
 
+    /// Asks the server to read its own copy of a database. Fails if it cannot do so at the moment.
+    pub(crate) async fn read_locally(&mut self, database: &str) -> Result<(), CallError> {
+        let freshness = self.sight.take_news().expect("the connection is new, and has a greatest age");
+        let name = Bytes::copy_from_slice(database.as_bytes());
+        match self.call(&Request::Reads(ReadRequest::Local { freshness, name })).await {
+            Ok(Response::Empty) => Ok(()),
+            answer => {
+                only_from_c(answer)?;
+                Err(CallError::Misuse("it runs C dqlite or an earlier release: read on the leader".into()))
+            }
+        }
+    }
+
+    /// Tells the server what the next statement accepts: the oldest state, and the longest wait.
+    pub(crate) fn set_limits(&mut self, deadline: Instant) -> Result<(), CallError> {
+        self.limit_wait(deadline);
+        let news = self.sight.take_news();
+        news.map_or(Ok(()), |freshness| self.push(&Request::Reads(ReadRequest::Age(freshness))))
+    }
+
     /// Lets the next statement wait for other writers only so long that its refusal arrives before the
     /// deadline. That names the cause, and a timeout would leave open whether the statement is committed.
-    pub(crate) fn limit_wait(&mut self, deadline: Instant) {
+    fn limit_wait(&mut self, deadline: Instant) {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let margin = answer_margin(remaining);
         let patience = remaining.saturating_sub(margin);
@@ -571,10 +601,14 @@ impl Connection {
             }
             match Response::decode(header, body, ClusterFormat::V1).map_err(invalid)? {
                 Response::State(state) => self.state = state,
+                Response::Seen(seen) => self.sight.note(seen),
                 Response::Tracking(tracking) => self.tracker.tracking = Some(tracking),
                 response => break response,
             }
         };
+        if self.has_sent_statement && !self.options.reports_seen {
+            self.sight.note_unknown();
+        }
         self.is_sending_rows = matches!(&response, Response::Rows(rows) if rows.end() == Some(RowsEnd::Part));
         self.is_busy = self.is_sending_rows;
         if !self.is_busy {

@@ -34,7 +34,8 @@ pub enum DumpPiece {
 
 impl Database {
     /// Returns a copy of the whole database, as an SQLite file. The copy has the state after a committed
-    /// transaction, and everything that was committed before the call. Writers continue meanwhile.
+    /// transaction, and everything that was committed before the call. Writers continue meanwhile. With a
+    /// [read mode](Database::with_read_mode), the copy comes from that node and may be as old as a read.
     ///
     /// ```
     /// # async fn example(db: dqlite::Database) -> Result<(), Box<dyn std::error::Error>> {
@@ -61,6 +62,8 @@ impl Database {
             let attempt = async {
                 let mut lease = self.lease_to_copy(repetition.deadline).await?;
                 let (position, files) = lease.dump(repetition.deadline).await?;
+                let horizon = &self.pool.nodes.horizon;
+                position.map_or_else(|| horizon.note_unknown(), |position| horizon.note(position.index));
                 Ok(Dump { lease, files, position, begun: 0, timeout: self.timeout })
             };
             match attempt.await {
@@ -74,6 +77,9 @@ impl Database {
     /// even if that is old, so a read proves that it is the leader. Only nodes of this library refuse that
     /// read, to a client with the right `dump`. They confirm their leadership before they copy.
     async fn lease_to_copy(&self, deadline: Instant) -> Result<Lease, CallError> {
+        if self.pool.max_age_ms().is_some() {
+            return self.pool.dedicate_to_copy(&self.name, deadline).await;
+        }
         let mut lease = match self.pool.lease(&self.name, deadline).await {
             Err(CallError::Refused(error)) if error.is_not_permitted() => {
                 return self.pool.dedicate_to_copy(&self.name, deadline).await;

@@ -180,7 +180,8 @@ impl SqlError {
         self.says(failure::NOT_PERMITTED)
     }
 
-    fn says(&self, failure: failure::Failure) -> bool {
+    /// Whether this is that failure of the server.
+    pub(crate) fn says(&self, failure: failure::Failure) -> bool {
         self.code as u64 == failure.code && self.message == failure.text
     }
 

@@ -7,6 +7,7 @@
 //!   Pool                    connections, deadlines
 //!     Locator             servers and leader
 //!       Search, census      which server leads, and in which cluster
+//!     Nodes               the node that reads its own copy, for handles with a read mode
 //!     Connection            one request at a time, prepared statements
 //!       Dialer              byte streams
 //! ```
@@ -23,11 +24,13 @@ mod dial;
 mod dump;
 mod error;
 pub mod leader;
+mod nodes;
 mod outcome;
 #[cfg(target_os = "linux")]
 #[cfg_attr(not(feature = "internals"), allow(dead_code, unused_imports))]
 pub mod pages;
 mod pool;
+mod reads;
 mod row;
 pub mod server_list;
 #[cfg(feature = "node")]
@@ -51,6 +54,7 @@ pub use dedicated::Connection;
 pub use dial::{Dialer, Transport};
 pub use dump::{Dump, DumpPiece};
 pub use error::{Cause, Error, SqlError};
+pub use reads::ReadMode;
 #[cfg(feature = "node")]
 pub(crate) use row::Cell;
 pub use row::{ColumnIndex, Row};

@@ -1,4 +1,5 @@
-//! Pool of connections to the leader, for all databases of a client.
+//! Pool of connections to the leader, for all databases of a client. Handles with a read mode have a second
+//! one, whose connections go to the node of [`Nodes`].
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -15,7 +16,9 @@ use tokio::time::{Instant, timeout_at};
 use super::connection::Connection;
 use super::error::{CallError, Cause};
 use super::leader::locator::{Locator, confirm_leader};
+use super::nodes::{Nodes, is_silent};
 use super::outcome::{Settled, settle};
+use super::reads::Sight;
 use super::row::{Page, Pages, Row};
 use super::sql::{Outline, outline};
 use super::step::{Step, Want};
@@ -40,15 +43,25 @@ const SQLITE_ERROR: i32 = 1;
 
 /// Connections of a client. Idle ones are reused; the number of all has a limit.
 pub(crate) struct Pool {
-    pub(crate) locator: Locator,
-    /// Idle connections. The last one was used last.
-    idle: Mutex<Vec<Idle>>,
-    slots: Arc<Semaphore>,
+    pub(crate) locator: Arc<Locator>,
+    pub(crate) nodes: Arc<Nodes>,
+    /// Greatest age of reads, and the pool for the leader, if this is the pool of a handle with a read mode.
+    local: Option<(u64, Arc<Pool>)>,
+    places: Arc<Places>,
+    /// Places of all handles with a read mode. Calls that wait for a leader must not use them up.
+    local_places: Arc<Places>,
     size: usize,
     /// SQL text that each new connection executes first.
     setup: Option<String>,
     /// Number of leases that have changed rows and ended.
     writers: AtomicUsize,
+}
+
+/// Places for connections.
+struct Places {
+    /// Idle connections. The last one was used last.
+    idle: Mutex<Vec<Idle>>,
+    slots: Arc<Semaphore>,
 }
 
 /// Connection that nobody uses.
@@ -75,8 +88,30 @@ pub(crate) struct Lease {
 
 impl Pool {
     pub(crate) fn new(locator: Locator, size: usize, setup: Option<String>) -> Pool {
-        let slots = Arc::new(Semaphore::new(size));
-        Pool { locator, idle: Mutex::default(), slots, size, setup, writers: AtomicUsize::new(0) }
+        let places = || Arc::new(Places { idle: Mutex::default(), slots: Arc::new(Semaphore::new(size)) });
+        let (locator, nodes, writers) = (Arc::new(locator), Arc::default(), AtomicUsize::new(0));
+        Pool { locator, nodes, local: None, places: places(), local_places: places(), size, setup, writers }
+    }
+
+    /// Returns the pool of the same client for reads of this greatest age on any node, or for the leader.
+    pub(crate) fn with_max_age(self: &Arc<Pool>, max_age_ms: Option<u64>) -> Arc<Pool> {
+        let of_leader = self.local.as_ref().map_or(self, |(_, of_leader)| of_leader).clone();
+        let Some(max_age_ms) = max_age_ms else { return of_leader };
+        Arc::new(Pool {
+            locator: self.locator.clone(),
+            nodes: self.nodes.clone(),
+            local: Some((max_age_ms, of_leader)),
+            places: self.local_places.clone(),
+            local_places: self.local_places.clone(),
+            size: self.size,
+            setup: self.setup.clone(),
+            writers: AtomicUsize::new(0),
+        })
+    }
+
+    /// Returns the greatest age of reads, or `None` if the leader executes everything.
+    pub(crate) fn max_age_ms(&self) -> Option<u64> {
+        self.local.as_ref().map(|(max_age_ms, _)| *max_age_ms)
     }
 
     /// Returns a connection to the leader on which the database is open.
@@ -85,9 +120,9 @@ impl Pool {
         database: &Arc<str>,
         deadline: Instant,
     ) -> Result<Lease, CallError> {
-        let slot = match self.slots.clone().try_acquire_owned() {
+        let slot = match self.places.slots.clone().try_acquire_owned() {
             Ok(slot) => slot,
-            Err(_) => match timeout_at(deadline, self.slots.clone().acquire_owned()).await {
+            Err(_) => match timeout_at(deadline, self.places.slots.clone().acquire_owned()).await {
                 Ok(Ok(slot)) => slot,
                 _ => return Err(CallError::NotSent(Cause::PoolExhausted)),
             },
@@ -116,15 +151,20 @@ impl Pool {
         database: &Arc<str>,
         deadline: Instant,
     ) -> Result<Lease, CallError> {
-        Ok(self.lend(self.connect_without_database(deadline).await?, database, None))
+        let connection = match self.max_age_ms() {
+            Some(_) => self.connect_for(database, deadline).await?,
+            None => self.connect_without_database(deadline).await?,
+        };
+        Ok(self.lend(connection, database, None))
     }
 
     fn lend(
         self: &Arc<Pool>,
-        connection: Connection,
+        mut connection: Connection,
         database: &Arc<str>,
         slot: Option<OwnedSemaphorePermit>,
     ) -> Lease {
+        connection.sight.max_age_ms = self.max_age_ms();
         let (address, database, pool) = (connection.address.clone(), database.clone(), self.clone());
         let (changes_rows, writers) = (false, self.writers.load(Ordering::Relaxed));
         Lease { connection: Some(connection), address, database, pool, slot, changes_rows, writers }
@@ -141,10 +181,10 @@ impl Pool {
     }
 
     fn take_idle(&self, database: &Arc<str>) -> Option<Idle> {
-        let leader = self.locator.leader()?;
-        let mut all = self.idle.lock();
-        // Connections to former leaders are useless.
-        all.retain(|idle| idle.connection.address == leader);
+        let server = if self.local.is_some() { self.nodes.current() } else { self.locator.leader() }?;
+        let mut all = self.places.idle.lock();
+        // Connections to former leaders and to nodes that have failed are useless.
+        all.retain(|idle| idle.connection.address == server);
         let position = all.iter().rposition(|idle| idle.database == *database)?;
         Some(all.remove(position))
     }
@@ -155,7 +195,7 @@ impl Pool {
         last_insert_id: i64,
         deadline: Instant,
     ) -> Result<Connection, CallError> {
-        let mut connection = self.connect_to_leader(deadline).await?;
+        let mut connection = self.connect_for(database, deadline).await?;
         let address = connection.address.clone();
         let opening = async {
             connection.open(database, last_insert_id).await?;
@@ -166,6 +206,34 @@ impl Pool {
         };
         self.supervise(&address, deadline, opening).await?;
         Ok(connection)
+    }
+
+    /// Connects to the server that executes the statements of this pool.
+    async fn connect_for(&self, database: &str, deadline: Instant) -> Result<Connection, CallError> {
+        if let Some(max_age_ms) = self.max_age_ms() {
+            return Box::pin(self.nodes.connect(&self.locator, database, max_age_ms, deadline)).await;
+        }
+        let mut connection = self.connect_to_leader(deadline).await?;
+        connection.sight = Sight::new(self.nodes.horizon.clone(), None);
+        Ok(connection)
+    }
+
+    async fn refresh_servers(&self, connection: &mut Connection) -> Result<(), CallError> {
+        match self.local {
+            Some(_) => self.nodes.refresh_servers(connection).await,
+            None => self.locator.refresh_servers(connection).await,
+        }
+    }
+
+    /// Returns the reason to give up a server that has not responded for long, if there is one.
+    async fn why_to_leave(&self, address: &str) -> Option<&'static str> {
+        if self.local.is_some() {
+            return Box::pin(is_silent(&self.locator, address))
+                .await
+                .then_some("the server does not respond");
+        }
+        let is_replaced = self.locator.has_other_leader(address).await;
+        is_replaced.then_some("the server does not respond, and the cluster has another leader")
     }
 
     async fn connect_to_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
@@ -199,8 +267,10 @@ impl Pool {
             CallError::Misuse(_) => true,
             CallError::NotSent(_) | CallError::Lost(_) => false,
         };
-        if !may_lead {
-            self.locator.forget_leader(address);
+        match self.local {
+            _ if may_lead => {}
+            Some(_) => self.nodes.note_failure(address),
+            None => self.locator.forget_leader(address),
         }
     }
 
@@ -222,17 +292,14 @@ impl Pool {
             if let Ok(outcome) = timeout_at(deadline.min(doubt), &mut work).await {
                 break outcome;
             }
-            let is_replaced = timeout_at(deadline, self.locator.has_other_leader(address));
+            let is_replaced = timeout_at(deadline, self.why_to_leave(address));
             tokio::select! {
                 biased;
                 outcome = &mut work => break outcome,
                 is_replaced = is_replaced => match is_replaced {
                     Err(_) => break Err(CallError::Lost(Cause::Timeout)),
-                    Ok(true) => {
-                        let text = "the server does not respond, and the cluster has another leader";
-                        break Err(CallError::Lost(Cause::Connection(text.into())));
-                    }
-                    Ok(false) => {}
+                    Ok(Some(text)) => break Err(CallError::Lost(Cause::Connection(text.into()))),
+                    Ok(None) => {}
                 }
             }
         };
@@ -399,8 +466,8 @@ impl Lease {
     ) -> Result<ExecResult, CallError> {
         let (pool, address, connection) = self.parts();
         let executing = async {
-            pool.locator.refresh_servers(connection).await?;
-            connection.limit_wait(deadline);
+            pool.refresh_servers(connection).await?;
+            connection.set_limits(deadline)?;
             connection.execute(sql, params).await
         };
         match pool.supervise(address, deadline, executing).await {
@@ -413,8 +480,8 @@ impl Lease {
     pub(crate) async fn run(&mut self, step: &Step<'_>, deadline: Instant) -> Result<Pages, CallError> {
         let (pool, address, connection) = self.parts();
         let running = async {
-            pool.locator.refresh_servers(connection).await?;
-            connection.limit_wait(deadline);
+            pool.refresh_servers(connection).await?;
+            connection.set_limits(deadline)?;
             connection.run(step).await
         };
         match pool.supervise(address, deadline, running).await {
@@ -426,7 +493,7 @@ impl Lease {
     /// Executes a text of any number of statements in a transaction, and drops their rows.
     pub(crate) async fn run_text(&mut self, sql: &str, deadline: Instant) -> Result<(), CallError> {
         let (pool, address, connection) = self.parts();
-        connection.limit_wait(deadline);
+        connection.set_limits(deadline)?;
         pool.supervise(address, deadline, connection.run_text(sql)).await
     }
 
@@ -495,7 +562,7 @@ impl Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         let Some(mut connection) = self.connection.take().filter(|_| self.slot.is_some()) else { return };
-        let mut idle = self.pool.idle.lock();
+        let mut idle = self.pool.places.idle.lock();
         if self.changes_rows {
             let others = idle.iter_mut().filter(|idle| idle.database == self.database);
             others.for_each(|other| other.connection.has_latest_change = false);

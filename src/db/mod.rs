@@ -8,6 +8,7 @@
 mod connection;
 mod fairness;
 mod lane;
+mod local_copy;
 mod pages;
 mod read_leases;
 mod registry;
@@ -20,6 +21,7 @@ pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
 pub use fairness::budget::{Verdict, WatchedClient};
 pub use fairness::reserve::Reserve;
+pub use local_copy::{COPY_PATIENCE, LocalCopy, Question};
 pub use pages::{PageCommits, PageConnection};
 pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};

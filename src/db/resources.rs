@@ -3,7 +3,8 @@
 use super::fairness::turns::Turns;
 use super::replication::proposal_group::ProposalGroup;
 use super::{
-    Latency, Leadership, LeaseFigures, PageCommits, ReadPlace, Refused, Registry, SessionRequest, Timeouts,
+    Latency, Leadership, LeaseFigures, LocalCopy, PageCommits, ReadPlace, Refused, Registry, SessionRequest,
+    Timeouts,
 };
 use crate::config::READS_WAITING_MAX;
 use crate::sqlite::{self, Connection, Table};
@@ -17,6 +18,8 @@ pub struct Resources {
     pub registry: Arc<Registry>,
     /// Leadership and lease of the node.
     pub leadership: Arc<Leadership>,
+    /// Age of the databases, for readers on any node.
+    pub copy: Arc<LocalCopy>,
     /// Space on the disk of the node.
     pub disk_space: Arc<DiskSpace>,
     /// Timeouts of sessions.
@@ -47,6 +50,7 @@ impl Resources {
         requests: mpsc::UnboundedSender<SessionRequest>,
     ) -> Resources {
         Resources {
+            copy: Arc::new(LocalCopy::new(vfs.clone(), leadership.clone())),
             registry: Arc::new(Registry::new(vfs)),
             leadership,
             disk_space: Arc::default(),
@@ -90,6 +94,13 @@ impl Resources {
     pub async fn read_place(&self) -> ReadPlace {
         let place = self.reads.clone().acquire_owned().await;
         place.expect("nobody closes the semaphore")
+    }
+
+    /// Lets the leader renew its lease if half of it is over. Does not wait.
+    pub(super) fn renew_lease(&self) {
+        if let Ok(place) = self.reads.clone().try_acquire_owned() {
+            self.send(SessionRequest::Read { done: oneshot::channel().0, place });
+        }
     }
 
     /// Confirms that this node is the leader and has applied everything that was committed before the call.

@@ -1,5 +1,5 @@
-//! Client side of a connection: connects, sends the protocol version, then sends one request at a time and
-//! waits for the response.
+//! Client side of a connection: connects, sends the protocol version, then sends requests and waits for
+//! their responses.
 //!
 //! All operations fail after the deadline. After an error other than [`CallError::Refused`], the connection
 //! cannot be used any more.
@@ -94,12 +94,25 @@ impl Caller {
 
     /// Sends a request and waits for a response of one frame. A response to CLUSTER must contain roles.
     pub async fn call(&mut self, request: &Request) -> Result<Response, CallError> {
+        self.send(request).await?;
+        self.receive().await
+    }
+
+    /// Sets the deadline of later operations.
+    pub fn set_deadline(&mut self, deadline: Instant) {
+        self.deadline = deadline;
+    }
+
+    /// Sends a request. Further ones may follow before its response.
+    pub async fn send(&mut self, request: &Request) -> Result<(), CallError> {
         let mut out = BytesMut::new();
         request.encode(&mut out)?;
-        let answered = timeout_at(self.deadline, async {
-            self.stream.write_all(&out).await?;
-            self.next_frame().await
-        });
+        Ok(timeout_at(self.deadline, self.stream.write_all(&out)).await.map_err(|_| CallError::Timeout)??)
+    }
+
+    /// Waits for the next response. May be cancelled.
+    pub async fn receive(&mut self) -> Result<Response, CallError> {
+        let answered = timeout_at(self.deadline, self.next_frame());
         let Frame { header, body } = answered.await.map_err(|_| CallError::Timeout)??;
         match Response::decode(header, body, ClusterFormat::V1)? {
             Response::Failure { code, message } => {

@@ -73,6 +73,11 @@ impl Membership {
         view.leader.clone()
     }
 
+    /// Returns the role of a server in the current configuration.
+    pub fn role_of(&self, id: ServerId) -> Option<Role> {
+        self.view.borrow().configuration.get(id).map(|server| server.role)
+    }
+
     /// Returns the leader if this server knows it, whatever its own role. Leaders do not contact spares.
     pub fn known_leader(&self) -> Option<Peer> {
         self.view.borrow().leader.clone()

@@ -9,6 +9,7 @@
 
 mod exposure;
 mod fault;
+pub mod follower_reads;
 mod founder;
 mod id;
 mod lookout;

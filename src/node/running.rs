@@ -9,6 +9,7 @@
 
 use super::exposure;
 use super::fault::Fence;
+use super::follower_reads::{Asker, Publisher};
 use super::founder::FounderCheck;
 use super::lookout::Lookout;
 use super::membership::Membership;
@@ -105,6 +106,7 @@ impl Running {
         let wiring = Wiring {
             founder: FounderCheck::new(own, directory.path(), connect.clone(), runtime, membership.clone()),
             applier: Applier::new(&resources),
+            publisher: Publisher::new(resources.copy.clone()),
             membership: membership.clone(),
             fence: fence.clone(),
             peers,
@@ -314,9 +316,12 @@ fn manage_memory(
     }
 }
 
-/// Starts the task with which a spare keeps track of its cluster.
+/// Starts the tasks that ask other servers: for readers, and so that a spare keeps track of its cluster.
 fn look_out(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway, has_monitor: bool) {
     let (membership, records) = (gateway.membership.clone(), gateway.records.clone());
+    let (resources, log) = (gateway.resources.clone(), gateway.log.clone());
+    let for_readers = connect.clone().one_at_a_time();
+    clients.spawn(Asker { resources, membership: membership.clone(), log, connect: for_readers }.run());
     let lookout = Lookout { hints: node.hints(), membership, records, connect: connect.one_at_a_time() };
     clients.spawn(lookout.run(has_monitor));
 }
@@ -352,6 +357,7 @@ fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &G
 struct Wiring {
     founder: FounderCheck,
     applier: Applier,
+    publisher: Publisher,
     membership: Arc<Membership>,
     fence: Arc<Fence>,
     peers: Peers,
@@ -417,6 +423,7 @@ fn start_raft(
         log: wiring.log,
         stop,
         applier: wiring.applier,
+        publisher: wiring.publisher,
         fence: wiring.fence,
         founder: wiring.founder,
         lease_mark,

@@ -112,9 +112,9 @@ impl Raft {
     /// (dissertation figure 3.1, "index of last new entry"). While the disk lacks space, the commit index
     /// also stays behind the log on disk. A snapshot must not be ahead of that log, so it would otherwise be
     /// impossible once the disk is full, and nothing else makes room.
-    fn commit_as_follower(&mut self, leader_commit: Index, last_new: Index, out: &mut Outputs) {
+    pub(super) fn commit_as_follower(&mut self, leader_commit: Index, last_new: Index, out: &mut Outputs) {
         let matched = if self.has(RaftDefect::CommitUnmatched) { self.log.last_index() } else { last_new };
-        let mut commit = leader_commit.min(matched);
+        let mut commit = leader_commit.max(self.announced_commit()).min(matched);
         if self.snapshots.needs_space() {
             commit = commit.min(self.persistence.persisted_index());
         }

@@ -166,6 +166,13 @@ pub enum Input {
     RetrySnapshot,
     /// A client has asked for committed entries, and will ask for the next ones.
     LogFollowed,
+    /// Reports that the entry at this position is committed.
+    Committed {
+        /// Index of the entry.
+        index: Index,
+        /// Term of the entry.
+        term: Term,
+    },
     /// Reports that the disk has no space for more log, or has it again. The next snapshot, which allows to
     /// remove log, should then not wait.
     Space {

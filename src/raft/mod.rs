@@ -17,6 +17,7 @@
 //! [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that lost their disk.
 
 pub mod amnesia;
+mod announced;
 mod answer_counter;
 mod barrier;
 mod commit;
@@ -109,6 +110,8 @@ pub struct Raft {
     configurations: ConfigurationHistory,
     companions: Companions,
     commit_index: Index,
+    /// Newest position of [`Input::Committed`] that was of the current term.
+    announced: (Term, Index),
     applied_index: Index,
     snapshots: SnapshotSchedule,
     /// Servers for which entries are being read back, with the first index. The answers may arrive after the
@@ -188,6 +191,7 @@ impl Raft {
             configurations: ConfigurationHistory::default(),
             companions: Companions::default(),
             commit_index: Index(0),
+            announced: (Term(0), Index(0)),
             applied_index: Index(0),
             snapshots: SnapshotSchedule::default(),
             reading: BTreeMap::new(),
@@ -256,6 +260,7 @@ impl Raft {
             }
             Input::SnapshotSent { to, ok } => self.snapshot_sent(to, ok),
             Input::EntriesRead { to, entries } => self.entries_read(to, entries, out)?,
+            Input::Committed { index, term } => self.commit_announced(index, term, out),
             Input::LogFollowed => self.followed_at = Some(self.now),
             Input::SnapshotInstalled { index, ok } => self.snapshot_installed(index, ok, out)?,
         }

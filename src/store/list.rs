@@ -7,7 +7,7 @@
 //! tmp-*, .probe, .probe_fallocate     unfinished file
 //! ```
 //!
-//! Other files are `metadata1`, `metadata2`, `dqlite-lock`, and `past-unknown`, which marks a server with
+//! Other files are `metadata1`, `metadata2`, `dqlite-lock`, `committed`, and `past-unknown`, which marks a server with
 //! [`amnesia`](crate::raft::amnesia).
 //!
 //! A name is recognised only if it is spelt exactly as the writer spells it. All other files are foreign, and

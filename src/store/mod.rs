@@ -34,6 +34,7 @@
 //!   atomic renaming.
 
 mod blocks;
+mod committed;
 mod crc;
 mod directory;
 mod error;
@@ -189,11 +190,12 @@ pub struct Store {
     /// Index behind which a follower needs the log; `u64::MAX` if none does.
     needed_behind: Arc<AtomicU64>,
     spools: Spools,
+    committed: Arc<committed::Unwritten>,
     disk: Option<JoinHandle<Result<(), Error>>>,
     snap: Option<JoinHandle<()>>,
     read: Option<JoinHandle<()>>,
     /// The last field, so that the lock is released after the threads have ended.
-    _directory: LockedDirectory,
+    directory: LockedDirectory,
 }
 
 impl Store {
@@ -250,7 +252,8 @@ impl Store {
             disk: None,
             snap: None,
             read: None,
-            _directory: directory,
+            committed: Arc::default(),
+            directory,
         };
         let failed = |e: io::Error| Error::Disk(format!("start a disk thread: {e}"));
         let builder = |name: &str| std::thread::Builder::new().name(name.into());

@@ -15,6 +15,7 @@
 //! each in the cache. The returned entries are copies, so that they do not keep whole segments in memory
 //! while a slow network transfers them.
 
+use super::committed::Unwritten;
 use super::error::Error;
 use super::fs::Fs;
 use super::list::{ClosedName, Listing};
@@ -30,7 +31,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Time for which a segment that was read for a follower is cached for its next message, in milliseconds.
 const READ_BACK_KEEP_MS: u64 = 1000;
@@ -51,6 +52,8 @@ pub(super) enum ReadBack {
     /// Drops the cache, because a truncation was requested. The cached entries can be replaced only later,
     /// and the new ones are requested after that.
     Forget,
+    /// Stores the position of a commit, which must not delay the disk thread.
+    Committed(Arc<Unwritten>),
 }
 
 /// Durable entries of a segment that was read.
@@ -82,13 +85,18 @@ impl Reader {
     /// Serves requests until all senders are dropped.
     pub(super) fn run(mut self, requests: &Receiver<ReadBack>) {
         let patience = Duration::from_millis(READ_BACK_KEEP_MS);
+        let mut read_at = Instant::now();
         loop {
             let request = match self.cached.is_empty() {
                 true => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                false => requests.recv_timeout(patience),
+                false => requests.recv_timeout(patience.saturating_sub(read_at.elapsed())),
             };
             match request {
-                Ok(ReadBack::Entries { first, last, reply }) => reply(self.read_guarded(first, last)),
+                Ok(ReadBack::Entries { first, last, reply }) => {
+                    reply(self.read_guarded(first, last));
+                    read_at = Instant::now();
+                }
+                Ok(ReadBack::Committed(position)) => position.write(&*self.fs, &self.dir),
                 Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => self.cached.clear(),
                 Err(RecvTimeoutError::Disconnected) => return,
             }

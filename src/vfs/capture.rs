@@ -104,6 +104,12 @@ impl VfsDatabase {
         (image, written_max)
     }
 
+    /// Lets snapshots take the view from open readers from now on. Readers on a follower could otherwise keep
+    /// it from following its leader.
+    pub fn let_readers_yield(&self) {
+        self.state.write().readers_yield = true;
+    }
+
     /// Replaces the whole content by an image and drops all speculative transactions. Fails if a connection
     /// holds a WAL lock.
     #[cfg(feature = "internals")]
@@ -134,6 +140,11 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
     // No other code locks the state of two databases at the same time, so the order does not matter.
     let mut states: Vec<_> =
         changes.iter().map(|(database, _)| database.state.write_beside_others()).collect();
+    for state in states.iter_mut().filter(|state| state.readers_yield) {
+        // Each call releases the locks of one of the two generations.
+        state.locks.begin_generation();
+        state.locks.begin_generation();
+    }
     let is_in_use = |state: &DatabaseState| {
         !state.locks.are_free(ALL) && !state.planted.has(DatabaseDefect::RestoreUnderReaders)
     };

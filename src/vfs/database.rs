@@ -101,6 +101,8 @@ pub(super) struct DatabaseState {
     headers_written: u64,
     pub(super) checkpoints: u64,
     pub(super) reader_delay: ReaderDelay,
+    /// Whether a snapshot takes the view from readers instead of waiting for them.
+    pub(super) readers_yield: bool,
     pub(super) planted: Planted,
 }
 
@@ -151,6 +153,7 @@ impl VfsDatabase {
             headers_written: 0,
             checkpoints: 0,
             reader_delay: ReaderDelay::default(),
+            readers_yield: false,
             planted,
         };
         let mut header = header;
@@ -249,6 +252,12 @@ impl VfsDatabase {
     /// Whether the committed state is that of a deleted database.
     pub fn is_deleted(&self) -> bool {
         self.state.read().is_deleted()
+    }
+
+    /// Whether a transaction was committed, and the database was not deleted since.
+    pub fn exists(&self) -> bool {
+        let state = self.state.read();
+        !state.is_new && !state.is_deleted()
     }
 
     /// Whether no transaction was ever committed. Such a database need not be replicated.

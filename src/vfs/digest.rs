@@ -11,6 +11,7 @@
 //! transactions or as a snapshot, makes no difference.
 
 use std::collections::VecDeque;
+use std::sync::atomic::Ordering;
 
 use twox_hash::XxHash3_64;
 
@@ -173,6 +174,12 @@ impl Image {
 }
 
 impl VfsDatabase {
+    /// Returns a committed entry behind which the database has not changed so far.
+    pub fn changed_by(&self) -> u64 {
+        let since = self.state.read().digest.since;
+        since.unwrap_or_else(|| self.index.load(Ordering::Relaxed))
+    }
+
     /// Returns the digest of the committed content.
     #[cfg(feature = "internals")]
     pub fn digest(&self) -> u64 {

@@ -59,6 +59,10 @@ defects! {
     CommitIgnoresVersion,
     /// Commits of page clients are executed again when they are repeated.
     CommitIgnoresRepetition,
+    /// A follower lets its readers begin when the leader has answered, before it has applied that index.
+    ReadBeforeIndexIsApplied,
+    /// A follower counts the age of its copy from the answer of the leader instead of its own question.
+    AgeCountsFromAnswer,
 }
 
 /// Defect that is switched on, if any.

@@ -203,6 +203,10 @@ impl VfsDatabase {
         if !state.write_is_free() || !state.pipeline.is_empty() || !state.has_room() {
             return Err(Error::Busy);
         }
+        if state.is_deleted() {
+            // The leader may have begun with a new database, whose schema cookies repeat those of the old one.
+            self.history.fetch_add(1, Ordering::AcqRel);
+        }
         let first = state.committed + 1;
         let forgotten = self.histories.interrupt(self.serial);
         state.append(pages);

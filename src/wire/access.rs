@@ -48,6 +48,7 @@ impl Access {
             | Request::Digest { .. }
             | Request::Options { .. }
             | Request::Patience { .. }
+            | Request::Reads(_)
             | Request::Dump { .. } => Access::Dump,
             Request::Outcome(_) => Access::ReadWrite,
             Request::Pages(request) if request.writes() => Access::Admin,

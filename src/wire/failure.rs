@@ -168,6 +168,27 @@ failures! {
     NOT_PERMITTED = AUTH, "the certificate of this client does not permit this request";
     /// Statement or pragma that may write, from a client whose certificate permits only reading.
     MAY_ONLY_READ = READONLY, "the certificate of this client permits only reading";
+    /// Statement or pragma that may write, after LOCAL.
+    COPY_IS_READ_ONLY = READONLY, "this connection reads the copy of a node and cannot write: \
+        write without a read mode or a greatest age";
+    /// Read of a greatest age on a node whose copy may be older, and that gets no answer from a leader.
+    COPY_UNCONFIRMED = CODE_NOT_LEADER, "no leader confirms that the copy of this node is new enough: \
+        try another node, or accept any age";
+    /// Read on a node that lacks entries which it knows to be needed.
+    COPY_BEHIND = CODE_NOT_LEADER, "the copy of this node is still catching up: try again, or another node";
+    /// Read on a node without a leader, by a client that has seen a newer state.
+    COPY_OLDER_THAN_SEEN = CODE_NOT_LEADER, "the copy of this node may be older than what this client has \
+        seen, and no leader answers: try another node, or a new client";
+    /// Read of the copy of a node that has stopped or is fenced.
+    COPY_CLOSED = CODE_NOT_LEADER, "this node has stopped working: try another node";
+    /// Read of the copy of a server to which leaders send no entries.
+    NO_COPY = CODE_NOT_LEADER, "this node keeps no copy, because it is no voter or stand-by: try another node";
+    /// Read of a database that the copy of a node without a leader does not have.
+    DATABASE_NOT_HERE = CODE_NOT_FOUND, "this node has no committed state of this database, and no leader can \
+        tell whether it exists: check the name, or try another node";
+    /// Read that needs an answer of a leader that does not know INDEX.
+    LEADER_TOO_OLD = ERROR, "the leader runs C dqlite or an earlier release, and cannot tell how old the copy \
+        of this node is: read on the leader, or accept any age";
     /// Unknown request type. HEARTBEAT is one of them.
     UNKNOWN_TYPE = CODE_PARSE, "unrecognized request type";
     /// Schema other than 0 for a request that exists in schema 0 only.

@@ -24,6 +24,7 @@ pub mod pages;
 pub mod raft;
 #[cfg(feature = "node")]
 pub mod raft_decoder;
+pub mod reads;
 pub mod request;
 pub mod response;
 pub mod role;

@@ -29,6 +29,7 @@ const EXACT_VALUES: u64 = 1;
 const REPORTS_STATE: u64 = 2;
 const LIMITS_WAITS: u64 = 4;
 const TRACKS_COMMITS: u64 = 8;
+const REPORTS_SEEN: u64 = 16;
 const IN_TRANSACTION: u64 = 1;
 
 /// Extensions of the protocol on a connection.
@@ -43,6 +44,8 @@ pub struct Options {
     pub limits_waits: bool,
     /// Whether requests have ids, by which the client can ask for their outcome: see [`super::outcome`].
     pub tracks_commits: bool,
+    /// Whether responses say how new their state is: see [`super::reads`].
+    pub reports_seen: bool,
 }
 
 impl Options {
@@ -52,6 +55,7 @@ impl Options {
             + u64::from(self.reports_state) * REPORTS_STATE
             + u64::from(self.limits_waits) * LIMITS_WAITS
             + u64::from(self.tracks_commits) * TRACKS_COMMITS
+            + u64::from(self.reports_seen) * REPORTS_SEEN
     }
 
     /// Returns the known options among these flags.
@@ -61,6 +65,7 @@ impl Options {
             reports_state: flags & REPORTS_STATE != 0,
             limits_waits: flags & LIMITS_WAITS != 0,
             tracks_commits: flags & TRACKS_COMMITS != 0,
+            reports_seen: flags & REPORTS_SEEN != 0,
         }
     }
 

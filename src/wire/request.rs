@@ -32,6 +32,7 @@ use super::frame::{self, Header, TooLarge};
 use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
 use super::outcome::{OUTCOME_FORMAT, Ticket};
 use super::pages::PageRequest;
+use super::reads::{AGE_FORMAT, INDEX_FORMAT, LOCAL_FORMAT, ReadRequest};
 use super::tuple::{self, Params, Schema, TooManyParams, Value};
 use crate::codec::{Reader, Truncated, Writer};
 
@@ -266,6 +267,8 @@ pub enum Request {
     Outcome(Ticket),
     /// CLUSTER with a format of a page client.
     Pages(PageRequest),
+    /// CLUSTER with a format of [`super::reads`].
+    Reads(ReadRequest),
 }
 
 /// Body of EXEC and QUERY.
@@ -399,6 +402,7 @@ impl Request {
             | Request::Digest { .. }
             | Request::Outcome(_)
             | Request::Pages(_)
+            | Request::Reads(_)
             | Request::Patience { .. }
             | Request::Options { .. } => RequestType::Cluster,
             Request::Transfer { .. } => RequestType::Transfer,
@@ -482,6 +486,7 @@ impl Request {
             }
             Request::Outcome(ticket) => ticket.encode(out),
             Request::Pages(request) => request.encode_body(out),
+            Request::Reads(request) => request.encode_body(out),
             Request::Patience { wait_ms } => {
                 out.put_u64_le(PATIENCE_FORMAT);
                 out.put_u64_le((*wait_ms).into());
@@ -561,6 +566,9 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
                 last_insert_id: body.u64()? as i64,
             },
             OUTCOME_FORMAT => Request::Outcome(Ticket::decode(body)?),
+            format @ (LOCAL_FORMAT | AGE_FORMAT | INDEX_FORMAT) => {
+                Request::Reads(ReadRequest::decode(format, body)?)
+            }
             format => PageRequest::decode(format, body)?.map_or(Request::Cluster { format }, Request::Pages),
         },
         RequestType::Transfer => Request::Transfer { id: body.u64()? },

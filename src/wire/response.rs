@@ -13,6 +13,7 @@
 //! 129 OPTIONS, 130 STATE see [`super::options`]
 //! 131 VERSION, 132 PAGES, 133 COMMITTED see [`super::pages`]
 //! 140 TRACKING, 141 OUTCOME see [`super::outcome`]
+//! 150 SEEN, 151 INDEX see [`super::reads`]
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -22,6 +23,7 @@ use super::frame::{self, Header, TooLarge};
 use super::options::{ConnectionState, Options};
 use super::outcome::{Outcome, Tracking};
 use super::pages::{self, Committed, Current};
+use super::reads::{ReadIndex, Seen};
 use super::rows::Rows;
 use super::tuple::{self, Schema};
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -68,6 +70,10 @@ pub enum ResponseType {
     Tracking = 140,
     /// Response to OUTCOME.
     Outcome = 141,
+    /// Index of what a connection has shown, before a response.
+    Seen = 150,
+    /// Response to INDEX.
+    Index = 151,
 }
 
 impl ResponseType {
@@ -76,7 +82,7 @@ impl ResponseType {
         use ResponseType::*;
         [Failure, Server, Welcome, Servers, Db, Stmt, Result, Rows, Empty, Files, Metadata, Changes]
             .into_iter()
-            .chain([Options, State, Version, Pages, Committed, Tracking, Outcome])
+            .chain([Options, State, Version, Pages, Committed, Tracking, Outcome, Seen, Index])
             .find(|known| *known as u8 == kind)
     }
 }
@@ -323,6 +329,10 @@ pub enum Response {
     Version(Current),
     /// PAGES: the images, one after the other.
     Pages(Bytes),
+    /// SEEN.
+    Seen(Seen),
+    /// INDEX.
+    Index(ReadIndex),
     /// COMMITTED.
     Committed(Committed),
     /// TRACKING.
@@ -384,6 +394,8 @@ impl Response {
             ResponseType::State => Response::State(ConnectionState::decode(&mut body)?),
             ResponseType::Tracking => Response::Tracking(Tracking::decode(&mut body)?),
             ResponseType::Outcome => Response::Outcome(Outcome::decode(&mut body)?),
+            ResponseType::Seen => Response::Seen(Seen::decode(&mut body)?),
+            ResponseType::Index => Response::Index(ReadIndex::decode(&mut body)?),
             ResponseType::Version => Response::Version(Current::decode(&mut body)?),
             ResponseType::Pages => Response::Pages(pages::decode_pages(&mut body)?),
             ResponseType::Committed => Response::Committed(Committed::decode(&mut body)?),

@@ -12,6 +12,7 @@ mod connection;
 mod edges;
 mod effects;
 mod finding;
+mod follower_reads;
 mod founder;
 mod founding;
 mod hostile;

@@ -76,6 +76,16 @@ impl Locator {
         self.shared.leader()
     }
 
+    /// Returns the addresses that the application has named.
+    pub(crate) fn named(&self) -> &[String] {
+        &self.shared.named
+    }
+
+    /// Returns the servers of the last list from a leader, or those of the store.
+    pub(crate) async fn servers(&self) -> Vec<Server> {
+        self.shared.servers().await
+    }
+
     /// Forgets the leader if it has this address, so that the next connection begins with a search.
     pub(crate) fn forget_leader(&self, address: &str) {
         self.shared.forget_leader(address);

@@ -86,9 +86,18 @@ impl DatabaseConnection {
         sql: &[u8],
     ) -> Result<(Option<Statement>, usize), Failure> {
         let _place = self.place_to_compile(sql).await?;
+        self.compile_or_confirm(sql).await
+    }
+
+    /// Does the same for a caller that has its place.
+    pub(super) async fn compile_or_confirm(
+        &mut self,
+        sql: &[u8],
+    ) -> Result<(Option<Statement>, usize), Failure> {
         self.show_committed()?;
         let compiled = self.compile_first(sql);
-        if compiled.is_ok() || self.confirmed || self.lane.is_some() {
+        let is_refused = |failure: &Failure| *failure == failure::COPY_IS_READ_ONLY.into();
+        if compiled.as_ref().err().is_none_or(is_refused) || self.confirmed || self.lane.is_some() {
             return compiled;
         }
         self.confirm_read().await?;
@@ -106,7 +115,7 @@ impl DatabaseConnection {
             let tail = offset + prepared.tail_offset;
             match prepared.statement {
                 Some(statement) if self.is_read_only && !statement.only_reads() => {
-                    return Err(failure::MAY_ONLY_READ.into());
+                    return Err(self.why_read_only());
                 }
                 Some(statement) => return Ok((Some(statement), tail)),
                 None if tail == offset || tail >= sql.len() => return Ok((None, sql.len())),

@@ -16,7 +16,7 @@ use super::lane::LaneGuard;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
 use super::replication::command;
 use super::resources::Resources;
-use super::{CANTOPEN, Failure, INTERRUPT, Proposal, Refused, SessionRequest};
+use super::{CANTOPEN, Failure, INTERRUPT, Leadership, Proposal, Refused, SessionRequest};
 use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
 use crate::wire::access::Access;
@@ -29,6 +29,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
 mod compilation;
+mod local;
 pub mod progress;
 pub mod query;
 mod state;
@@ -106,6 +107,8 @@ pub struct DatabaseConnection {
     is_read_only: bool,
     /// Longest wait for other writers that the client has asked for.
     patience: Option<Duration>,
+    /// State of a connection that reads the copy of this node, whatever its role.
+    local: Option<local::Local>,
 }
 
 impl Drop for DatabaseConnection {
@@ -131,6 +134,15 @@ impl DatabaseConnection {
         name: &Bytes,
         watch: ClientWatch,
     ) -> Result<DatabaseConnection, Failure> {
+        DatabaseConnection::open_in(resources, resources.leadership.clone(), name, watch)
+    }
+
+    fn open_in(
+        resources: &Arc<Resources>,
+        leadership: Arc<Leadership>,
+        name: &Bytes,
+        watch: ClientWatch,
+    ) -> Result<DatabaseConnection, Failure> {
         check_name(name)?;
         let database = resources.registry.open(name)?;
         let mut connection = DatabaseConnection {
@@ -142,7 +154,7 @@ impl DatabaseConnection {
             database: database.clone(),
             definitions: SchemaDefinitions::default(),
             resources: resources.clone(),
-            budget: Arc::new(Budget::new(resources.leadership.clone(), resources.turns.clone(), watch)),
+            budget: Arc::new(Budget::new(leadership, resources.turns.clone(), watch)),
             progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
             void_count: database.void_count(),
             conditions: AnswerConditions::default(),
@@ -151,6 +163,7 @@ impl DatabaseConnection {
             has_released_lane: false,
             is_read_only: false,
             patience: None,
+            local: None,
         };
         // If a later step fails, `connection` is dropped, which also closes the database in the registry.
         let sqlite = resources.registry.vfs().connect(name)?;
@@ -166,7 +179,7 @@ impl DatabaseConnection {
 
     /// Sets the rights of the client. A new connection has those of [`Access::ReadWrite`].
     pub fn set_access(&mut self, access: Access) -> Result<(), Failure> {
-        self.is_read_only = access < Access::ReadWrite;
+        self.is_read_only = access < Access::ReadWrite || self.local.is_some();
         Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
     }
 
@@ -214,10 +227,12 @@ impl DatabaseConnection {
     /// Executes PREPARE. If `allow_tail` is false, fails if the text contains a second statement.
     pub async fn prepare(&mut self, sql: &[u8], allow_tail: bool) -> Result<Prepared, Failure> {
         self.begin_request(sql);
-        self.confirm_read().await?;
+        if self.local.is_none() {
+            self.confirm_read().await?;
+        }
         let place = self.place_to_compile(sql).await?;
         let schema_version = self.database.vfs.schema_version();
-        let (statement, tail_offset) = self.compile_first(sql)?;
+        let (statement, tail_offset) = self.compile_or_confirm(sql).await?;
         drop(place);
         let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
         if !allow_tail && sqlite::has_statement(&sql[tail_offset..]) {
@@ -445,7 +460,9 @@ impl DatabaseConnection {
         params: &mut Params,
     ) -> Result<(), Failure> {
         bind(statement, params)?;
-        self.enter(statement.writes()).await?;
+        if !self.begins_locally(statement) {
+            self.enter(statement.writes()).await?;
+        }
         let outcome = match UndoPoint::is_needed(statement) {
             true => self.step_with_undo_point(statement),
             false => self.step_to_done(statement),
@@ -539,7 +556,9 @@ impl DatabaseConnection {
             return Ok(());
         }
         let begins = self.sqlite()?.transaction_state() == TransactionState::None;
-        if begins && !self.confirmed && !self.resources.leadership.has_lease() {
+        if begins && !self.confirmed && self.local.is_some() {
+            self.confirm_local().await?;
+        } else if begins && !self.confirmed && !self.resources.leadership.has_lease() {
             self.confirm().await?;
         }
         self.confirmed = true;

@@ -9,10 +9,11 @@ use crate::config::APPLY_RETRY_MS;
 use crate::db::{Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
+use crate::node::follower_reads::Publisher;
 use crate::node::founder::{Finding, FounderCheck};
 use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::node::session::log_reader::{LogSource, Question};
-use crate::raft::{Index, Raft, Start, Time};
+use crate::raft::{Index, Raft, Start, Term, Time};
 use crate::store;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -43,6 +44,8 @@ pub struct Parts {
     pub stop: oneshot::Receiver<()>,
     /// Databases as a state machine.
     pub applier: Applier,
+    /// Publisher of the applied position, for readers.
+    pub publisher: Publisher,
     /// Fence that records a fault.
     pub fence: Arc<Fence>,
     /// Check whether another cluster counts this server as a member.
@@ -56,6 +59,7 @@ pub struct Driver {
     replica: Replica<Applier>,
     ports: NodePorts,
     sources: Sources,
+    publisher: Publisher,
     fence: Arc<Fence>,
     lease_mark: store::LeaseMark,
 }
@@ -105,6 +109,7 @@ impl Driver {
             replica: Replica::new(parts.core, parts.applier),
             ports: parts.ports,
             sources,
+            publisher: parts.publisher,
             fence: parts.fence,
             lease_mark: parts.lease_mark,
         }
@@ -114,7 +119,9 @@ impl Driver {
     /// the only voter is the leader when this returns.
     pub fn start(&mut self, start: Start, snapshot: Option<Snapshot>) -> Result<(), Fault> {
         let now = self.now();
-        self.replica.start(&mut self.ports, now, start, snapshot)
+        self.replica.start(&mut self.ports, now, start, snapshot)?;
+        self.publisher.start(&self.replica, self.ports.store.read_committed());
+        Ok(())
     }
 
     /// Completes the start: begins the probation of a founder that is alone, or the first election of a
@@ -160,6 +167,9 @@ impl Driver {
                     Ok(())
                 }
                 Woken::Received(received) => self.on_received(received),
+                Woken::Question(Question::Committed(at)) => {
+                    self.handle(Event::Committed { index: Index(at.index), term: Term(at.term) })
+                }
                 Woken::Question(question) => {
                     let is_following = matches!(question, Question::Entries { .. });
                     self.sources.log.answer(question, &self.replica, &self.ports.store);
@@ -199,6 +209,9 @@ impl Driver {
     fn disconnect(&mut self) {
         self.ports.stopped.store(true, Ordering::Relaxed);
         self.replica.end();
+        if let Some((index, term)) = self.publisher.close(&self.replica) {
+            self.ports.store.note_committed(index, term);
+        }
         self.ports.membership.set_probation(false);
         self.ports.peers.keep(None);
         self.ports.peers.set_members(BTreeSet::new());
@@ -221,6 +234,10 @@ impl Driver {
         let Awaited { deadline, retry, messages, requests } = self.replica.awaits(self.ports.disk_has_room());
         let Time(now_ms) = self.now();
         self.sources.log.note_applied(self.replica.applied(), Time(now_ms));
+        self.publisher.publish(&self.replica);
+        if let Some((index, term)) = self.publisher.take_to_store(&self.replica, Time(now_ms)) {
+            self.ports.store.note_committed(index, term);
+        }
         if let Some(took_ms) = self.ports.store.take_slow_write_ms() {
             self.ports.watcher.observe_slow_write(took_ms, Time(now_ms));
         }

@@ -199,6 +199,13 @@ pub enum Event<M: StateMachine, S> {
     SnapshotDamaged,
     /// A client has asked for committed entries, and will ask for the next ones.
     LogFollowed,
+    /// The leader or the disk says that the entry at this position is committed.
+    Committed {
+        /// Index of the entry.
+        index: Index,
+        /// Term of the entry.
+        term: Term,
+    },
     /// The snapshot for a follower was opened, or cannot be.
     SnapshotOpened(SnapshotOpened),
     /// A snapshot of the leader was read into memory, or cannot be.

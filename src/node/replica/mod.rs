@@ -216,6 +216,7 @@ impl<M: StateMachine> Replica<M> {
             Event::Unreachable { id } => Input::PeerUnreachable { id },
             Event::SnapshotSent { to, ok } => Input::SnapshotSent { to, ok },
             Event::SnapshotDamaged => Input::RetrySnapshot,
+            Event::Committed { index, term } => Input::Committed { index, term },
             Event::LogFollowed => Input::LogFollowed,
             Event::SnapshotOpened(opened) => return self.on_snapshot_opened(ports, now, opened),
             Event::SnapshotRead(read) => return self.on_snapshot_read(ports, now, read),

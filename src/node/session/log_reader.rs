@@ -54,6 +54,8 @@ pub enum Question {
         next_copy: OwnedMutexGuard<Instant>,
         answer: oneshot::Sender<Copied>,
     },
+    /// Says that an entry is committed. It has no answer.
+    Committed(Position),
 }
 
 /// Answer to the question for entries.
@@ -131,6 +133,12 @@ impl LogReader {
         found.await.ok()
     }
 
+    /// Tells the Raft thread of a committed entry, which it then applies as soon as the log has it.
+    pub async fn announce(&self, committed: Position) {
+        // Sending fails only if the node is stopping.
+        let _ = self.questions.send(Question::Committed(committed)).await;
+    }
+
     /// Returns the committed state of a database; `None` if the node is stopping. The Raft thread needs some
     /// milliseconds for each gigabyte, so sessions take turns, with a pause after each.
     pub async fn copy(&self, database: Arc<ReplicatedDatabase>) -> Option<Copied> {
@@ -194,6 +202,7 @@ impl LogSource {
             }
             // The session has ended.
             Question::Entries { .. } | Question::Copy { .. } => {}
+            Question::Committed(_) => unreachable!("an event of the replica"),
         }
     }
 

@@ -99,6 +99,7 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         log: LogReader::new().1,
         stop: stopped,
         applier: Applier::new(&resources),
+        publisher: crate::node::follower_reads::Publisher::new(resources.copy.clone()),
         fence: fence.clone(),
         lease_mark,
     };

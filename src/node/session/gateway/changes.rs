@@ -37,7 +37,7 @@ impl Session {
         name: &Bytes,
         is_newest: bool,
     ) -> Result<Result<(), Failure>, Closed> {
-        if is_newest {
+        if is_newest && self.local.is_none() {
             let resources = &self.gateway.resources;
             if !resources.leadership.has_lease()
                 && let Err(refused) = resources.confirm_read().await

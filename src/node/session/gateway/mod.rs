@@ -5,6 +5,7 @@
 //! them.
 
 mod changes;
+mod local;
 mod options;
 mod pages;
 
@@ -32,6 +33,7 @@ use crate::wire::failure;
 use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::{ConnectionState, Options};
+use crate::wire::reads::{Freshness, Seen};
 use crate::wire::request::{Request, Server, status_table};
 use crate::wire::response::{self, ClusterFormat, ExecResult, FileEntry, ServerEntry, Stmt};
 use crate::wire::role::Role as WireRole;
@@ -135,6 +137,8 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         rows_charge: None,
         options: Options::default(),
         reported: ConnectionState::default(),
+        local: None,
+        seen: Seen::default(),
     };
     loop {
         for _ in 0..session.requests_in_a_row() {
@@ -170,6 +174,10 @@ struct Session {
     options: Options,
     /// State of the database connection as the client knows it.
     reported: ConnectionState,
+    /// Oldest state that the client accepts, if it reads the copy of this node.
+    local: Option<Freshness>,
+    /// Last SEEN that was sent.
+    seen: Seen,
 }
 
 impl Session {
@@ -242,6 +250,9 @@ impl Session {
         }
         if executes_sql && let Some(state) = self.unreported_state() {
             self.report(state).await?;
+        }
+        if executes_sql {
+            self.report_seen();
         }
         let _charge = self.rows_charge.take();
         self.suspend();
@@ -419,21 +430,22 @@ impl Session {
             Request::Open { name, .. } => self.open(&name).await?,
             Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
             Request::Outcome(_) => return Err(failure::UNKNOWN_CLUSTER_FORMAT.into()),
+            Request::Reads(request) => Box::pin(self.answer_reads(request)).await?,
             Request::Patience { wait_ms } => self.set_patience(wait_ms),
             Request::Prepare { db, sql, schema } => {
                 let allow_tail = schema == Schema::V1;
-                let stmt = self.require_leadership()?.connection(db)?.prepare(&sql, allow_tail).await?;
+                let stmt = self.require_sql()?.connection(db)?.prepare(&sql, allow_tail).await?;
                 let (parameters, tail_offset) = (stmt.parameters, stmt.tail_offset as u64);
                 let stmt = Stmt { db: 0, id: stmt.id, params: parameters, tail_offset };
                 response::stmt(&mut self.out, schema, stmt);
             }
             Request::Exec(exec) => {
-                let connection = self.require_leadership()?.connection(exec.db.into())?;
+                let connection = self.require_sql()?.connection(exec.db.into())?;
                 let result = connection.exec(exec.statement, exec.params).await?;
                 self.result(result);
             }
             Request::ExecSql(exec) => {
-                let connection = self.require_leadership()?.connection(exec.db)?;
+                let connection = self.require_sql()?.connection(exec.db)?;
                 let result = connection.exec_sql(exec.sql, exec.params).await?;
                 self.result(result);
             }
@@ -527,11 +539,11 @@ impl Session {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
         self.gateway.membership.probation_ended().await;
-        self.require_leadership()?;
+        self.require_sql()?;
         if self.connection.is_some() {
             return Err(failure::ALREADY_OPEN.into());
         }
-        let mut connection = DatabaseConnection::open(&self.gateway.resources, name, self.client.clone())?;
+        let mut connection = self.open_connection(name)?;
         connection.set_access(self.client.access)?;
         self.activity.open_database(name, connection.progress());
         self.connection = Some(connection);
@@ -560,7 +572,7 @@ impl Session {
     }
 
     async fn answer_query(&mut self, request: Request) -> Result<Result<(), Failure>, Closed> {
-        let begun = match self.require_leadership() {
+        let begun = match self.require_sql() {
             Ok(session) => session.begin_query(request).await,
             Err(failure) => Err(failure),
         };
@@ -606,6 +618,7 @@ impl Session {
             if let Err(failure) = connection.resume_query().await {
                 break Some(Some(failure));
             }
+            self.report_seen();
             query = match self.send_rows(Some(query), &mut patience).await? {
                 Ok(Some(query)) => query,
                 Ok(None) => return Err(Closed),
@@ -644,6 +657,9 @@ impl Session {
     /// stay in memory until they are sent. So the client must accept each part promptly, and is disconnected
     /// if too much is written meanwhile.
     async fn dump(&mut self, name: &Bytes, with_position: bool) -> Result<Result<(), Failure>, Closed> {
+        if let Err(failure) = self.reach_local(name).await {
+            return Ok(Err(failure));
+        }
         let Some(database) = self.gateway.resources.registry.get(name) else {
             return Ok(Err(failure::NO_SUCH_DATABASE.into()));
         };

@@ -1,0 +1,88 @@
+//! Requests of clients that read the copy of this node, and of followers that ask for their readers. See
+//! [`crate::wire::reads`].
+
+use super::Session;
+use crate::config::ROWS_CHUNK_SIZE;
+use crate::db::{DatabaseConnection, Failure};
+use crate::raft::{Role, ServerId};
+use crate::wire::reads::ReadRequest;
+use crate::wire::{failure, response};
+use bytes::{Bytes, BytesMut};
+use tokio::sync::watch;
+
+impl Session {
+    /// Executes LOCAL, AGE or INDEX.
+    pub(super) async fn answer_reads(&mut self, request: ReadRequest) -> Result<(), Failure> {
+        match request {
+            ReadRequest::Local { .. } if self.connection.is_some() => {
+                return Err(failure::ALREADY_OPEN.into());
+            }
+            ReadRequest::Local { freshness, name } => {
+                self.local = Some(freshness);
+                // The database of this session stays open when a leadership ends. This channel has no sender.
+                self.period = watch::channel(0).1;
+                self.reach_local(&name).await?;
+                response::empty(&mut self.out);
+            }
+            ReadRequest::Age(freshness) => {
+                self.local = self.local.map(|_| freshness);
+                self.seen.is_lowered = false;
+                self.connection.iter_mut().for_each(|connection| connection.set_freshness(freshness));
+            }
+            ReadRequest::Index { asker, leader } => {
+                // Another server may have taken the address of the leader.
+                if ServerId(leader) != self.gateway.membership.own_id() {
+                    return Err(failure::NOT_LEADER.into());
+                }
+                let answer = self.require_leadership()?.gateway.resources.read_index().await?;
+                if self.gateway.membership.role_of(ServerId(asker)).is_none_or(|role| role == Role::Spare) {
+                    return Err(failure::NO_COPY.into());
+                }
+                answer.encode(&mut self.out);
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the copy of a database is as fresh as the client has asked with LOCAL, if it has.
+    pub(super) async fn reach_local(&mut self, name: &[u8]) -> Result<(), Failure> {
+        let Some(freshness) = self.local else { return Ok(()) };
+        self.gateway.membership.probation_ended().await;
+        self.gateway.resources.reach_database(name, freshness).await
+    }
+
+    /// Checks that this node executes the SQL of this session.
+    pub(super) fn require_sql(&mut self) -> Result<&mut Session, Failure> {
+        if self.local.is_some() { Ok(self) } else { self.require_leadership() }
+    }
+
+    /// Opens the database of this session.
+    pub(super) fn open_connection(&self, name: &Bytes) -> Result<DatabaseConnection, Failure> {
+        let (resources, client) = (&self.gateway.resources, self.client.clone());
+        match self.local {
+            Some(freshness) => DatabaseConnection::open_local(resources, name, client, freshness),
+            None => DatabaseConnection::open(resources, name, client),
+        }
+    }
+
+    /// Puts SEEN in front of the frames in the buffer, if the client wants it and does not know it yet.
+    pub(super) fn report_seen(&mut self) {
+        let connection = self.connection.as_ref().filter(|_| self.options.reports_seen);
+        let Some(seen) = connection.map(DatabaseConnection::seen).filter(|seen| *seen != self.seen) else {
+            return;
+        };
+        self.seen = seen;
+        let size = self.out.len();
+        if size <= ROWS_CHUNK_SIZE {
+            seen.encode(&mut self.out);
+            return self.out.rotate_left(size);
+        }
+        // Many rows are moved only if the socket is full.
+        let mut frame = BytesMut::new();
+        seen.encode(&mut frame);
+        if !self.client.try_send(&mut frame) {
+            self.out.extend_from_slice(&frame);
+            self.out.rotate_left(size);
+        }
+    }
+}

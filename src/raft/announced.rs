@@ -1,0 +1,81 @@
+//! Commits of which a server learns outside of AppendEntries: from the answer of its leader to a reader, or
+//! from its own disk after a start. Part of the core.
+//!
+//! Followers otherwise learn of a commit with the next message, up to a heartbeat later. Two logs with an entry
+//! of the same index and term are equal up to that entry (dissertation 3.5), so the position of a committed
+//! entry commits this server's log as far as it has that entry.
+
+use super::output::Outputs;
+use super::types::{Index, Term};
+use super::{Raft, StateData};
+
+impl Raft {
+    pub(super) fn commit_announced(&mut self, index: Index, term: Term, out: &mut Outputs) {
+        if matches!(self.state, StateData::Leader(_)) || self.installation.is_some() {
+            return;
+        }
+        if term == self.term {
+            // The entry may be on its way, in a message with an older commit index.
+            self.announced = self.announced.max((term, index));
+        }
+        let known = index.min(self.log.last_index());
+        // The leader of this term has every entry of this term.
+        if self.log.term_at(known) == Some(term) && (known == index || term == self.term) {
+            self.commit_as_follower(known, known, out);
+        }
+    }
+
+    /// Returns the highest index that the leader of this term has announced as committed.
+    pub(super) fn announced_commit(&self) -> Index {
+        let (term, index) = self.announced;
+        if term == self.term { index } else { Index(0) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::message::AppendEntries;
+    use crate::raft::tests::{change, start_of, started, step, voters};
+    use crate::raft::types::Stamp;
+    use crate::raft::{Entry, EntryKind, Input, Message, Peer, ServerId};
+
+    fn entry(term: u64) -> Entry {
+        Entry { term: Term(term), kind: EntryKind::Command, payload: vec![0; 8].into() }
+    }
+
+    /// Starts a follower in term 3 whose log has the terms 1, 2, 2.
+    fn follower() -> Raft {
+        started(start_of(3, vec![change(1, &voters(&[1, 2, 3])), entry(2), entry(2)]))
+    }
+
+    fn announce(raft: &mut Raft, index: u64, term: u64) -> u64 {
+        step(raft, Input::Committed { index: Index(index), term: Term(term) });
+        raft.commit_index.0
+    }
+
+    #[test]
+    fn a_position_commits_only_a_log_that_has_it() {
+        let mut raft = follower();
+        assert_eq!(announce(&mut raft, 3, 3), 1, "the leader has replaced these entries");
+        assert_eq!(announce(&mut raft, 4, 2), 1);
+        assert_eq!(announce(&mut raft, 2, 2), 2);
+    }
+
+    #[test]
+    fn entries_that_arrive_after_their_announcement_are_committed_at_once() {
+        let mut raft = follower();
+        assert_eq!(announce(&mut raft, 4, 3), 1);
+        let message = Message::AppendEntries(AppendEntries {
+            term: Term(3),
+            prev_index: Index(3),
+            prev_term: Term(2),
+            leader_commit: Index(1),
+            entries: vec![entry(3), entry(3)],
+            stamp: Stamp(1),
+        });
+        step(&mut raft, Input::Receive { from: Peer { id: ServerId(2), address: "two".into() }, message });
+        assert_eq!(raft.commit_index, Index(4));
+        assert_eq!(announce(&mut raft, 9, 3), 5);
+    }
+}

@@ -1,0 +1,78 @@
+//! File `committed`, with the position of an entry that is committed and in the log on disk.
+//!
+//! ```text
+//! u64 index, u64 term, u64 checksum of both
+//! ```
+//!
+//! The log does not say which of its entries are committed. After a start without a leader, this file tells
+//! how much of it readers may see. It is never synced and may be old, damaged or missing: they then see less.
+
+use super::Store;
+use super::crc::crc;
+use super::fs::{Existing, Fs};
+use super::read_back::ReadBack;
+use crate::raft::{Index, Term};
+use parking_lot::Mutex;
+use std::path::Path;
+
+const NAME: &str = "committed";
+const SIZE: usize = 24;
+
+/// Position that waits to be written. A newer one replaces it, so nothing piles up behind a slow disk.
+#[derive(Default)]
+pub(super) struct Unwritten(Mutex<Option<(Index, Term)>>);
+
+impl Unwritten {
+    pub(super) fn write(&self, fs: &dyn Fs, dir: &Path) {
+        let Some((index, term)) = self.0.lock().take() else { return };
+        let path = dir.join(NAME);
+        let file = fs.open(&path).or_else(|_| fs.create(&path, Existing::Refuse));
+        if let Err(error) = file.and_then(|file| file.write_at(&encode(index, term), 0)) {
+            tracing::debug!(%error, "the position of the last commit was not stored");
+        }
+    }
+}
+
+fn encode(index: Index, term: Term) -> Vec<u8> {
+    let mut bytes = [index.0.to_le_bytes(), term.0.to_le_bytes()].concat();
+    bytes.extend(u64::from(crc(&bytes)).to_le_bytes());
+    bytes
+}
+
+fn decode(bytes: &[u8]) -> Option<(Index, Term)> {
+    let ([index, term, _], []) = bytes.as_chunks::<8>() else { return None };
+    let (index, term) = (Index(u64::from_le_bytes(*index)), Term(u64::from_le_bytes(*term)));
+    (encode(index, term) == bytes).then_some((index, term))
+}
+
+impl Store {
+    /// Reads the position that [`Store::note_committed`] has stored. It counts only if the log has it.
+    pub fn read_committed(&self) -> Option<(Index, Term)> {
+        let (fs, path) = (&self.directory.fs, self.directory.path.join(NAME));
+        fs.size(&path).ok().filter(|size| *size == SIZE as u64)?;
+        decode(&fs.read(&path).ok()?)
+    }
+
+    /// Requests that the position of a committed entry is stored. Does not wait.
+    pub fn note_committed(&self, index: Index, term: Term) {
+        if self.committed.0.lock().replace((index, term)).is_none() {
+            self.read(ReadBack::Committed(self.committed.clone()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_damaged_file_has_no_position() {
+        let bytes = encode(Index(7), Term(3));
+        assert_eq!(decode(&bytes), Some((Index(7), Term(3))));
+        for place in 0..SIZE {
+            let mut damaged = bytes.clone();
+            damaged[place] ^= 1;
+            assert_eq!((decode(&damaged), decode(&bytes[..place])), (None, None));
+        }
+    }
+}

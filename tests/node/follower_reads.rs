@@ -1,0 +1,264 @@
+//! Reads on any node: linearizable, of a greatest age, and of any age.
+
+use crate::cluster::{Cluster, SPARE, STANDBY, VOTER};
+use crate::support::{self, PATIENCE};
+use dqlite::internals::wire::failure::{self, Failure};
+use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadRequest};
+use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::response::Response;
+use dqlite::internals::wire::tuple::Value;
+use dqlite::{Client, Error, ReadMode, blocking, params};
+use std::time::{Duration, Instant};
+
+const NAME: &str = "test.db";
+const HOUR: ReadMode = ReadMode::MaxAge(Duration::from_secs(3600));
+const MODES: [ReadMode; 3] = [ReadMode::Linearizable, HOUR, ReadMode::AnyAge];
+
+/// Starts a cluster with a table `t` that has one row.
+fn cluster_of(roles: &[u64]) -> Cluster {
+    let cluster = Cluster::with_roles(roles, |_, _| {});
+    cluster.exec("BEGIN; CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY); REPLACE INTO t VALUES (0); COMMIT");
+    cluster
+}
+
+/// Returns the database of a new client that names only this member.
+fn database(cluster: &Cluster, member: usize) -> blocking::Database {
+    let client = Client::builder([cluster.members[member].address.to_string()]).timeout(PATIENCE).build();
+    blocking::Database::new(client.database(NAME)).unwrap()
+}
+
+fn integer(db: &blocking::Database, sql: &str) -> i64 {
+    db.query_as(sql, params![]).unwrap()[0]
+}
+
+fn rows(db: &blocking::Database) -> i64 {
+    integer(db, "SELECT count(*) FROM t")
+}
+
+/// Returns the place of the member that executes the statements of a handle.
+fn executor(db: &blocking::Database) -> usize {
+    integer(db, "SELECT id FROM dqlite_status") as usize - 1
+}
+
+fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
+    let begin = Instant::now();
+    loop {
+        if let Some(result) = attempt() {
+            return result;
+        }
+        assert!(begin.elapsed() < PATIENCE, "{what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+fn is(error: &support::Failure, known: Failure) -> bool {
+    (error.code, &*error.message) == (known.code, known.text)
+}
+
+/// Sends LOCAL to a member.
+fn local(
+    cluster: &Cluster,
+    member: usize,
+    max_age_ms: u64,
+    seen: u64,
+) -> Result<support::Client, support::Failure> {
+    let mut client = support::Client::connect(cluster.members[member].address).unwrap();
+    let freshness = Freshness { max_age_ms, seen };
+    client.call(Request::Reads(ReadRequest::Local { freshness, name: NAME.into() }))?;
+    Ok(client)
+}
+
+/// Opens the database on exactly this member, as soon as it can read.
+fn reader(cluster: &Cluster, member: usize, max_age_ms: u64) -> support::Client {
+    let mut client = until("the member reads", || local(cluster, member, max_age_ms, 0).ok());
+    client.open(NAME).unwrap();
+    client
+}
+
+fn refuses(cluster: &Cluster, member: usize, max_age_ms: u64, seen: u64, why: Failure) {
+    until(why.text, || local(cluster, member, max_age_ms, seen).err().filter(|error| is(error, why)));
+}
+
+/// Counts the rows of `t`. Repeats the query while the node has no leader, as after an election.
+fn count(reader: &mut support::Client) -> i64 {
+    until("a read succeeds", || match reader.query("SELECT count(*) FROM t") {
+        Err(error) if error.code == failure::CODE_NOT_LEADER => None,
+        result => match result.unwrap()[0][0] {
+            Value::Integer(count) => Some(count),
+            ref other => panic!("{other:?}"),
+        },
+    })
+}
+
+fn stop_all_but(cluster: &mut Cluster, survivor: usize) {
+    let others = cluster.members.iter_mut().enumerate().filter(|(place, _)| *place != survivor);
+    others.for_each(|(_, member)| member.stop());
+}
+
+#[test]
+fn every_node_reads_each_acknowledged_write_also_across_a_transfer_and_in_disk_mode() {
+    let cluster = Cluster::with_roles(&[VOTER, VOTER, VOTER, STANDBY], |id, node| {
+        if id % 2 == 0 {
+            node.enable_disk_mode().unwrap();
+        }
+    });
+    cluster.exec("CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY, filler)");
+    let mut readers: Vec<_> = (0..4).map(|member| reader(&cluster, member, 0)).collect();
+    for n in 1..=40 {
+        cluster.exec(&format!("REPLACE INTO t VALUES ({n}, randomblob(200000))"));
+        for reader in &mut readers {
+            assert_eq!(count(reader), n);
+        }
+        if n == 20 {
+            cluster.on_leader(|leader| leader.call(Request::Transfer { id: 0 }));
+        }
+    }
+}
+
+#[test]
+fn a_handle_reads_on_its_first_address_and_never_misses_a_write_of_its_client() {
+    let cluster = cluster_of(&[VOTER, STANDBY]);
+    let db = database(&cluster, 1);
+    let handles = MODES.map(|mode| db.with_read_mode(mode));
+    for n in 1..=30 {
+        db.execute("INSERT INTO t VALUES (?)", params![n]).unwrap();
+        assert_eq!(rows(&handles[n as usize % 3]), n + 1);
+    }
+    // What the leader has shown counts like a write.
+    cluster.exec("REPLACE INTO t VALUES (-1)");
+    assert_eq!([rows(&db), rows(&handles[2])], [32, 32]);
+    for handle in &handles {
+        until("the stand-by answers", || (executor(handle) == 1).then_some(()));
+        assert_eq!(executor(&handle.with_read_mode(ReadMode::Leader)), 0);
+    }
+}
+
+#[test]
+fn a_handle_with_a_read_mode_writes_nothing_and_creates_no_database_even_on_the_leader() {
+    let cluster = cluster_of(&[VOTER, STANDBY]);
+    for (member, mode) in [0, 1].into_iter().flat_map(|member| MODES.map(|mode| (member, mode))) {
+        let db = database(&cluster, member).with_read_mode(mode);
+        let mut tx = db.begin().unwrap();
+        for refused in [
+            tx.execute("INSERT INTO t VALUES (1)", params![]).map(drop),
+            db.execute("INSERT INTO t VALUES (1)", params![]).map(drop),
+            db.query("DELETE FROM t RETURNING n", params![]).map(drop),
+            db.execute_batch("CREATE TABLE u (n); DROP TABLE t"),
+            db.connection().execute("PRAGMA user_version = 3", params![]).map(drop),
+        ] {
+            let Err(Error::Sql(error)) = refused else { panic!("{refused:?}") };
+            assert_eq!((error.code, &*error.message), (8, failure::COPY_IS_READ_ONLY.text));
+        }
+        let client = Client::builder([cluster.members[member].address.to_string()]).timeout(PATIENCE).build();
+        let missing = blocking::Database::new(client.database("missing").with_read_mode(mode)).unwrap();
+        let error = missing.query("SELECT 1", params![]).unwrap_err();
+        assert_eq!(error.sql().map(|error| error.code), Some(1002), "{error}");
+        assert_eq!(integer(&db, "SELECT count(*) FROM dqlite_databases"), 1);
+    }
+    assert_eq!(cluster.integer("SELECT count(*) FROM t"), 1);
+}
+
+#[test]
+fn without_a_majority_only_a_copy_that_is_young_enough_and_not_behind_the_client_is_read() {
+    let mut cluster = cluster_of(&[VOTER, VOTER, VOTER]);
+    let survivor = (cluster.leader_index() + 1) % 3;
+    let mut patient = reader(&cluster, survivor, 3_600_000);
+    let mut newest = reader(&cluster, survivor, 0);
+    assert_eq!([count(&mut patient), count(&mut newest)], [1, 1]);
+    stop_all_but(&mut cluster, survivor);
+    assert!(is(&newest.query("SELECT 1 FROM t").unwrap_err(), failure::COPY_UNCONFIRMED));
+    assert_eq!(count(&mut patient), 1);
+    refuses(&cluster, survivor, 100, 0, failure::COPY_UNCONFIRMED);
+    refuses(&cluster, survivor, ANY_AGE, 1000, failure::COPY_OLDER_THAN_SEEN);
+    assert_eq!(rows(&database(&cluster, survivor).with_read_mode(ReadMode::AnyAge)), 1);
+    let dumped = local(&cluster, survivor, ANY_AGE, 0).unwrap().call(Request::Dump { name: NAME.into() });
+    assert!(matches!(dumped, Ok(Response::Files(files)) if files[0].1.len() == 3 * 4096));
+}
+
+#[test]
+fn a_node_that_restarts_alone_shows_what_it_had_applied_and_nothing_that_is_uncommitted() {
+    let mut cluster = cluster_of(&[VOTER, VOTER, VOTER]);
+    let survivor = cluster.leader_index();
+    let mut writer = cluster.members[survivor].node.as_ref().unwrap().connect();
+    assert_eq!(count(&mut reader(&cluster, survivor, 0)), 1);
+    let is_open = writer.open(NAME).and_then(|()| writer.exec("BEGIN IMMEDIATE")).is_ok();
+    stop_all_but(&mut cluster, survivor);
+    if is_open {
+        // It reaches the log of the leader, and no other.
+        writer.exec("INSERT INTO t VALUES (1); COMMIT").unwrap_err();
+    }
+    for _ in 0..2 {
+        cluster.members[survivor].stop();
+        cluster.members[survivor].start();
+        assert_eq!(count(&mut reader(&cluster, survivor, ANY_AGE)), 1);
+        refuses(&cluster, survivor, 3_600_000, 0, failure::COPY_UNCONFIRMED);
+    }
+    // Without this file and without a snapshot, nothing is known to be committed.
+    cluster.members[survivor].stop();
+    std::fs::remove_file(cluster.members[survivor].directory.path().join("committed")).unwrap();
+    cluster.members[survivor].start();
+    refuses(&cluster, survivor, ANY_AGE, 0, failure::DATABASE_NOT_HERE);
+}
+
+#[test]
+fn a_client_leaves_a_node_that_fails_or_has_no_copy() {
+    let mut cluster = cluster_of(&[VOTER, STANDBY, STANDBY, SPARE]);
+    refuses(&cluster, 3, ANY_AGE, 0, failure::NO_COPY);
+    let handles = [1, 2].map(|member| database(&cluster, member).with_read_mode(ReadMode::AnyAge));
+    for (member, db) in (1..).zip(&handles) {
+        until("the first address answers", || (executor(db) == member).then_some(()));
+    }
+    cluster.members[1].stop();
+    assert_ne!(executor(&handles[0]), 1);
+    cluster.on_leader(|leader| leader.call(Request::Assign { id: 3, role: Some(SPARE) }));
+    refuses(&cluster, 2, ANY_AGE, 0, failure::NO_COPY);
+    assert_eq!(executor(&handles[1]), 0);
+    cluster.members[1].start();
+    until("the client returns", || (executor(&handles[0]) == 1).then_some(()));
+}
+
+#[test]
+fn a_reader_follows_changes_of_the_schema_and_a_database_that_is_deleted_and_created_again() {
+    let cluster = cluster_of(&[VOTER, STANDBY]);
+    let mut reader = reader(&cluster, 1, 0);
+    assert_eq!(count(&mut reader), 1);
+    cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    // The leader forgets the database, so the next one begins with the same schema cookie.
+    let mut leader = cluster.members[0].node.as_ref().unwrap().connect();
+    let dump = Request::Dump { name: NAME.into() };
+    until("the leader forgets the database", || leader.call(dump.clone()).err());
+    cluster.exec("BEGIN; CREATE TABLE t (a, b); INSERT INTO t VALUES (5, 6), (7, 8); COMMIT");
+    let db = database(&cluster, 1).with_read_mode(ReadMode::Linearizable);
+    assert_eq!([count(&mut reader), rows(&db)], [2, 2]);
+    let columns = until("a read succeeds", || reader.query("SELECT * FROM t").ok());
+    assert_eq!(columns[1], [Value::Integer(7), Value::Integer(8)]);
+    cluster.exec("ALTER TABLE t ADD COLUMN c DEFAULT 9");
+    assert_eq!(integer(&db, "SELECT sum(c) FROM t"), 18);
+    cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    let error = db.query("SELECT count(*) FROM sqlite_master", params![]).unwrap_err();
+    assert_eq!(error.sql().map(|error| error.code), Some(1002), "{error}");
+}
+
+#[test]
+fn an_open_read_keeps_its_state_while_entries_are_applied_and_does_not_delay_a_snapshot() {
+    let cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, node| node.set_segment_size(1 << 16).unwrap());
+    cluster.exec("CREATE TABLE t (n PRIMARY KEY); CREATE TABLE other (n); INSERT INTO other VALUES (1)");
+    let (mut open, mut newest) = (reader(&cluster, 1, ANY_AGE), reader(&cluster, 1, 0));
+    open.exec("BEGIN").unwrap();
+    assert_eq!(count(&mut open), 0);
+    cluster.exec("INSERT INTO t VALUES (0)");
+    assert_eq!([count(&mut newest), count(&mut open)], [1, 0]);
+    cluster.on_leader(|leader| leader.call(Request::Assign { id: 2, role: Some(SPARE) }));
+    let mut written = 1;
+    let mut leader = cluster.members[0].node.as_ref().unwrap().open(NAME);
+    let left_at = leader.integer("SELECT last_index FROM dqlite_status");
+    while leader.integer("SELECT snapshot_index FROM dqlite_status") < left_at + 200 {
+        leader.exec(&format!("INSERT INTO t VALUES ({written})")).unwrap();
+        written += 1;
+    }
+    cluster.on_leader(|leader| leader.call(Request::Assign { id: 2, role: Some(STANDBY) }));
+    assert_eq!(count(&mut newest), written);
+    assert!(is(&open.query("SELECT n FROM other").unwrap_err(), failure::VIEW_LOST));
+    open.exec("ROLLBACK").unwrap();
+    assert_eq!(count(&mut open), written);
+}
