@@ -9,6 +9,7 @@ mod connection;
 mod fairness;
 mod lane;
 mod local_copy;
+mod outcomes;
 mod pages;
 mod read_leases;
 mod registry;
@@ -25,7 +26,9 @@ pub use local_copy::{COPY_PATIENCE, LocalCopy, Question};
 pub use pages::{PageCommits, PageConnection};
 pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};
-pub use replication::command::{Command, Frames, check as check_command, decode as decode_command};
+pub use replication::command::{
+    Command, Frames, check as check_command, decode as decode_command, mark as command_mark,
+};
 pub use replication::fsm::{Error as FsmError, Fsm};
 pub use replication::leadership::{Leadership, clock_ms};
 pub use replication::proposal_group::GroupedRequests;
@@ -58,6 +61,8 @@ pub struct Proposal {
     pub may_wait: bool,
     /// Receives the result: the transaction was published, or the reason why it was not.
     pub done: oneshot::Sender<Result<(), Refused>>,
+    /// Keeps a question for the outcome of the transaction waiting until the proposal is dropped.
+    pub _registration: Option<Arc<outcomes::Registration>>,
 }
 
 impl Proposal {

@@ -1,6 +1,7 @@
 //! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
 
 use super::fairness::turns::Turns;
+use super::outcomes::TrackedConnections;
 use super::replication::proposal_group::ProposalGroup;
 use super::{
     Latency, Leadership, LeaseFigures, LocalCopy, PageCommits, ReadPlace, Refused, Registry, SessionRequest,
@@ -36,6 +37,8 @@ pub struct Resources {
     requests: mpsc::UnboundedSender<SessionRequest>,
     /// Transactions in that queue that are proposed together.
     pub group: Arc<ProposalGroup>,
+    /// Connections whose requests have ids.
+    pub(super) tracked: Arc<TrackedConnections>,
     /// Tables about the node, which every connection has.
     tables: OnceLock<Vec<Arc<Table>>>,
     reads: Arc<Semaphore>,
@@ -61,6 +64,7 @@ impl Resources {
             page_commits: Arc::default(),
             requests,
             group: Arc::default(),
+            tracked: Arc::default(),
             tables: OnceLock::new(),
             reads: Arc::new(Semaphore::new(READS_WAITING_MAX)),
         }

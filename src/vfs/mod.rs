@@ -48,9 +48,7 @@ pub use pages::{
 #[doc(hidden)]
 pub use planted::DatabaseDefect;
 pub use scratch::{Page, PageStore};
-#[cfg(feature = "internals")]
-pub use txn::Transaction;
-pub use txn::TransactionId;
+pub use txn::{Transaction, TransactionId};
 pub use versions::Head;
 
 use std::any::Any;

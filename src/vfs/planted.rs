@@ -63,6 +63,12 @@ defects! {
     ReadBeforeIndexIsApplied,
     /// A follower counts the age of its copy from the answer of the leader instead of its own question.
     AgeCountsFromAnswer,
+    /// A leader answers "not committed" although its ids do not reach back to the request.
+    ShortHistoryDenies,
+    /// A leader tells the outcome of a request while its session goes on.
+    OutcomeIgnoresSession,
+    /// A server tells the outcome of a request without confirming that it leads.
+    OutcomeUnconfirmed,
 }
 
 /// Defect that is switched on, if any.

@@ -98,6 +98,9 @@ impl Receipt {
     pub const ROWS: u16 = 100;
     /// Code of a request that goes on after this commit, with further statements or commits.
     pub const PART: u16 = 101;
+    /// Receipt of a commit about which nothing more is known.
+    pub const NONE: Receipt =
+        Receipt { last_insert_id: 0, rows_and_code: (Receipt::PART as u64) << ROWS_BITS };
 
     /// Returns a receipt. Other codes than the three above are the error of a statement that has kept some
     /// changes, as with `OR FAIL`.
@@ -118,15 +121,15 @@ impl Receipt {
         (self.rows_and_code >> ROWS_BITS) as u16
     }
 
-    /// Appends the receipt.
-    pub fn encode(self, out: &mut impl BufMut) {
-        out.put_i64_le(self.last_insert_id);
-        out.put_u64_le(self.rows_and_code);
+    /// Returns the encoded receipt.
+    pub fn to_bytes(self) -> [u8; Receipt::SIZE] {
+        (u128::from(self.rows_and_code) << 64 | u128::from(self.last_insert_id as u64)).to_le_bytes()
     }
 
     /// Decodes a receipt.
-    pub fn decode(body: &mut Reader) -> Result<Receipt, Truncated> {
-        Ok(Receipt { last_insert_id: body.u64()? as i64, rows_and_code: body.u64()? })
+    pub fn from_bytes(bytes: &[u8; Receipt::SIZE]) -> Receipt {
+        let words = u128::from_le_bytes(*bytes);
+        Receipt { last_insert_id: words as i64, rows_and_code: (words >> 64) as u64 }
     }
 }
 
@@ -149,7 +152,7 @@ impl Outcome {
             Outcome::Forgotten => out.put_u64_le(FORGOTTEN),
             Outcome::Committed(receipt) => {
                 out.put_u64_le(COMMITTED);
-                receipt.encode(out);
+                out.put_slice(&receipt.to_bytes());
             }
         });
     }
@@ -157,7 +160,9 @@ impl Outcome {
     pub(super) fn decode(body: &mut Reader) -> Result<Outcome, Truncated> {
         Ok(match body.u64()? {
             NOT_COMMITTED => Outcome::NotCommitted,
-            COMMITTED => Outcome::Committed(Receipt::decode(body)?),
+            COMMITTED => {
+                Outcome::Committed(Receipt { last_insert_id: body.u64()? as i64, rows_and_code: body.u64()? })
+            }
             // An answer that only a later release knows decides nothing.
             _ => Outcome::Forgotten,
         })

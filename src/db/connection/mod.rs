@@ -14,13 +14,13 @@ use super::fairness::budget::{Budget, ClientWatch};
 use super::fairness::turns::{Stopped, blocking_runtime};
 use super::lane::LaneGuard;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
-use super::replication::command;
 use super::resources::Resources;
-use super::{CANTOPEN, Failure, INTERRUPT, Leadership, Proposal, Refused, SessionRequest};
+use super::{CANTOPEN, Failure, INTERRUPT, Leadership, Refused};
 use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
 use crate::wire::access::Access;
 use crate::wire::failure;
+use crate::wire::outcome::Receipt;
 use crate::wire::response::ExecResult;
 use crate::wire::tuple::{Params, Value};
 use bytes::Bytes;
@@ -31,6 +31,7 @@ use tokio::sync::oneshot;
 mod compilation;
 mod local;
 pub mod progress;
+mod proposing;
 pub mod query;
 mod state;
 pub mod timeouts;
@@ -107,6 +108,8 @@ pub struct DatabaseConnection {
     is_read_only: bool,
     /// Longest wait for other writers that the client has asked for.
     patience: Option<Duration>,
+    /// Ids of the requests, if the client has asked for them.
+    ids: Option<proposing::RequestIds>,
     /// State of a connection that reads the copy of this node, whatever its role.
     local: Option<local::Local>,
 }
@@ -120,7 +123,7 @@ impl Drop for DatabaseConnection {
         // released only after that.
         self.sqlite = None;
         // If a statement has committed a transaction, the log must get it, whatever has ended the session.
-        self.propose();
+        self.propose(|| Receipt::PART);
         self.pass_lane();
         self.database.end_reading();
         self.resources.registry.close(&self.database);
@@ -163,6 +166,7 @@ impl DatabaseConnection {
             has_released_lane: false,
             is_read_only: false,
             patience: None,
+            ids: None,
             local: None,
         };
         // If a later step fails, `connection` is dropped, which also closes the database in the registry.
@@ -262,7 +266,7 @@ impl DatabaseConnection {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
         let mut statement = self.take_to_run(id)?;
-        let outcome = self.exec_statement(&mut statement, &mut params).await;
+        let outcome = self.exec_statement(&mut statement, &mut params, &[]).await;
         self.put_back(id as usize, statement);
         self.finish(outcome).await
     }
@@ -280,7 +284,7 @@ impl DatabaseConnection {
             match statement {
                 Some(statement) => {
                     let mut statement = self.acting(statement)?;
-                    self.exec_statement(&mut statement, &mut params).await?;
+                    self.exec_statement(&mut statement, &mut params, &sql[tail_offset..]).await?;
                 }
                 None => return Ok(()),
             }
@@ -390,12 +394,13 @@ impl DatabaseConnection {
         let undo_point = query.undo_point.take();
         let has_failed = !self.budget.end_call(|| query.statement.reset());
         let ending = if has_failed { Ending::Failed } else { ending };
+        let has_columns = query.statement.column_count() > 0;
         query.statement.clear_bindings();
         if let Some(slot) = query.slot {
             self.put_back(slot, query.statement);
         }
         let ended = undo_point.map_or(Ok(()), |undo_point| self.end_undo_point(undo_point, ending));
-        self.propose();
+        self.propose(|| proposing::code_of_query(ending, has_columns));
         self.leave().await?;
         ended
     }
@@ -454,10 +459,12 @@ impl DatabaseConnection {
         failure.code == INTERRUPT && self.budget.leadership_ended()
     }
 
+    /// Executes a statement, behind which the request has the text `tail`.
     async fn exec_statement(
         &mut self,
         statement: &mut Statement,
         params: &mut Params,
+        tail: &[u8],
     ) -> Result<(), Failure> {
         bind(statement, params)?;
         if !self.begins_locally(statement) {
@@ -468,7 +475,7 @@ impl DatabaseConnection {
             false => self.step_to_done(statement),
         };
         statement.clear_bindings();
-        self.propose();
+        self.propose(|| proposing::code_of_exec(&outcome, tail));
         outcome
     }
 
@@ -530,7 +537,8 @@ impl DatabaseConnection {
             // The box keeps the timer out of the future of every statement.
             Box::pin(self.wait_for_commits(&lane, may_write)).await?;
         }
-        if database.void_count() != self.void_count {
+        // With both checks, only the leadership in which the connection was opened accepts its transactions.
+        if database.void_count() != self.void_count || self.budget.leadership_ended() {
             return Err(Refused::NotLeader.into());
         }
         lane.resume();
@@ -591,36 +599,6 @@ impl DatabaseConnection {
         self.progress.enter(stage);
         self.budget.restart();
         Ok(())
-    }
-
-    /// Sends the transactions that a statement has closed to the Raft thread. Never waits: if the session
-    /// ended meanwhile, the transaction would stay in the pipeline and never be published.
-    fn propose(&mut self) {
-        if self.lane.is_none() {
-            return;
-        }
-        // One step may close several transactions: `PRAGMA optimize` commits after each table.
-        while let Some(transaction) = self.database.vfs.take_transaction() {
-            let (done, outcome) = oneshot::channel();
-            let command = command::encode_frames(&self.database.name, &transaction.pages, transaction.room);
-            // Behind a transaction of several requests there are probably others, which need its commit.
-            let began_earlier = self.conditions.base.is_none();
-            let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
-            let proposal = Proposal {
-                database: self.database.clone(),
-                transaction: transaction.id,
-                void_count: self.void_count,
-                executed_at: Instant::now(),
-                may_wait: self.resources.group.add(command.len(), writers),
-                command,
-                done,
-            };
-            self.database.note_proposed(transaction.id);
-            self.conditions.own = Some(outcome);
-            self.conditions.proposals += 1;
-            self.resources.send(SessionRequest::Propose(proposal));
-        }
-        self.conditions.is_void |= self.database.void_count() != self.void_count;
     }
 
     /// Releases the lane after the last statement of a request, unless a write transaction is open. Then

@@ -43,6 +43,9 @@ pub trait WatchedClient: Send + Sync {
 
     /// Whether the client has sent something that was not read, or has closed the connection.
     fn has_input(&self) -> bool;
+
+    /// Lets the session end soon, because its client has given it up.
+    fn dismiss(&self) {}
 }
 
 /// Client that is silent between its requests, for tests and simulators.

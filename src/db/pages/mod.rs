@@ -286,6 +286,7 @@ impl PageConnection {
             may_wait: self.resources.group.add(command.len(), 0),
             command,
             done,
+            _registration: None,
         }));
         Ok(outcome)
     }

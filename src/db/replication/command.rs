@@ -7,15 +7,18 @@
 //!  8+L      u64   transaction id        u32 truncate = 0    u8 is_commit = 1    3 bytes zero
 //! 24+L      u32   N                     u16 P = 4096        2 bytes zero
 //! 32+L      N x u64 page number, then N x P bytes of page image, in the same order
+//!  end      16 bytes: the receipt of a SQL request with an id, see [`crate::wire::outcome`]
 //! ```
 //!
 //! OPEN (1), UNDO (3) and CHECKPOINT (4) are decoded and have no effect; old C leaders still write
 //! CHECKPOINT. Pages are applied in order, so the last image of a page is valid. The id is 0 unless a client
-//! may ask for the outcome of the transaction. C dqlite writes 0, and ignores it.
+//! may ask for the outcome of the transaction. C dqlite writes 0. It ignores the id and all bytes behind the
+//! pages, and so do earlier releases.
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
 use crate::vfs::{PageRef, is_wal_page1};
+use crate::wire::outcome::Receipt;
 use bytes::{BufMut, Bytes};
 
 const FORMAT: u8 = 1;
@@ -40,6 +43,15 @@ pub struct Frames {
     pub database: Bytes,
     /// Page numbers and images, in the order in which they must be applied.
     pub pages: Vec<(u32, Bytes)>,
+}
+
+/// Id of a transaction, and the answer for a client that asks for its outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mark {
+    /// Id, which is not 0.
+    pub id: u64,
+    /// Result of the request.
+    pub receipt: Receipt,
 }
 
 /// Reason why a command cannot be applied. The node stops, because skipping a command would make its
@@ -83,16 +95,30 @@ pub fn frames_size(database: &[u8], pages: usize) -> usize {
     32 + pad8(database.len() + 1) + pages * (8 + PAGE_SIZE)
 }
 
-/// Returns the id of the transaction in a command, or 0 if it has none.
-pub fn transaction_id(payload: &[u8]) -> u64 {
-    let [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] = payload else { return 0 };
-    let behind_name = rest.iter().position(|byte| *byte == 0).and_then(|len| rest.get(pad8(len + 1)..));
-    behind_name.and_then(<[u8]>::first_chunk).map_or(0, |id| u64::from_le_bytes(*id))
+/// Returns the mark of a command, or `None` if it has no id.
+pub fn mark(payload: &[u8]) -> Option<Mark> {
+    let [FORMAT, FRAMES, _, _, _, _, _, _, rest @ ..] = payload else { return None };
+    let name = rest.split(|byte| *byte == 0).next()?;
+    let fields = rest.get(pad8(name.len() + 1)..)?;
+    let id = Some(u64::from_le_bytes(*fields.first_chunk()?)).filter(|id| *id != 0)?;
+    let pages = u32::from_le_bytes(*fields.get(16..)?.first_chunk()?) as usize;
+    let behind_pages = pages.checked_mul(8 + PAGE_SIZE).and_then(|size| fields.get(24..)?.get(size..));
+    let receipt = behind_pages.and_then(<[u8]>::first_chunk).map_or(Receipt::NONE, Receipt::from_bytes);
+    Some(Mark { id, receipt })
 }
 
 /// Does the same as [`encode_frames`] for a transaction with an id.
-pub fn encode_frames_with_id(database: &[u8], id: u64, pages: &[(u32, PageRef)], mut out: Vec<u8>) -> Bytes {
-    let size = frames_size(database, pages.len());
+pub fn encode_frames_with_id(database: &[u8], id: u64, pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
+    encode(database, id, pages, &[], out)
+}
+
+/// Does the same as [`encode_frames`] for a transaction with an id and a receipt.
+pub fn encode_frames_with_mark(database: &[u8], mark: Mark, pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
+    encode(database, mark.id, pages, &mark.receipt.to_bytes(), out)
+}
+
+fn encode(database: &[u8], id: u64, pages: &[(u32, PageRef)], receipt: &[u8], mut out: Vec<u8>) -> Bytes {
+    let size = frames_size(database, pages.len()) + receipt.len();
     out.reserve_exact(size);
     out.put_u8(FORMAT);
     out.put_u8(FRAMES);
@@ -111,6 +137,7 @@ pub fn encode_frames_with_id(database: &[u8], id: u64, pages: &[(u32, PageRef)],
     for (_, page) in pages {
         out.put_slice(&page[..]);
     }
+    out.put_slice(receipt);
     debug_assert_eq!(out.len(), size);
     out.into()
 }
@@ -218,6 +245,20 @@ mod tests {
         assert_eq!(frames.database, &b"a.db"[..]);
         let pages: Vec<(u32, u8)> = frames.pages.iter().map(|(n, p)| (*n, p[0])).collect();
         assert_eq!(pages, [(9, 1), (2, 2), (9, 3)]);
+    }
+
+    #[test]
+    fn a_mark_is_found_in_its_command_and_changes_no_page() {
+        let counters = crate::wire::response::ExecResult { last_insert_id: -2, rows_affected: 3 };
+        let (marked, pages) =
+            (Mark { id: 7, receipt: Receipt::new(counters, Receipt::DONE) }, [(2, page(1))]);
+        let plain = encode_frames(b"eight.db", &pages, Vec::new());
+        let bytes = encode_frames_with_mark(b"eight.db", marked, &pages, Vec::new());
+        assert_eq!((mark(&plain), mark(&bytes)), (None, Some(marked)));
+        assert!(
+            (0..bytes.len()).all(|len| mark(&bytes[..len]).is_none_or(|cut| cut.receipt == Receipt::NONE))
+        );
+        assert_eq!(decode(bytes), decode(plain));
     }
 
     #[test]

@@ -1,10 +1,13 @@
 //! Ids of the newest committed transactions, by which a leader tells a client whether its transaction was
 //! committed. Every server has the list, because it may become the leader.
 
+use super::command::Mark;
+use crate::wire::outcome::Outcome;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 
-/// Largest number of ids in the list. At 16,000 transactions a second they reach back for 16 seconds.
+/// Largest number of ids in the list, which then takes 8 MiB. At 16,000 transactions a second they reach back
+/// for 16 seconds.
 const COMMIT_IDS_MAX: usize = 262_144;
 
 /// Result of a search for an id.
@@ -26,23 +29,27 @@ pub struct CommitIds {
 
 #[derive(Debug, Default)]
 struct List {
-    /// Index and id of each entry, oldest first.
-    entries: VecDeque<(u64, u64)>,
+    /// Index and mark of each entry, oldest first.
+    entries: VecDeque<(u64, Mark)>,
     /// Index behind which the list has all entries with an id.
     complete_after: u64,
 }
 
+impl List {
+    fn newest(&self, id: u64, after: u64) -> Option<&(u64, Mark)> {
+        self.entries.iter().rev().take_while(|(index, _)| *index > after).find(|(_, mark)| mark.id == id)
+    }
+}
+
 impl CommitIds {
-    /// Adds the id of a committed entry, unless it is 0.
-    pub fn add(&self, index: u64, id: u64) {
-        if id == 0 {
-            return;
-        }
+    /// Adds the id of a committed entry, if it has one.
+    pub fn add(&self, index: u64, mark: Option<Mark>) {
+        let Some(mark) = mark else { return };
         let list = &mut *self.list.lock();
         if list.entries.len() == COMMIT_IDS_MAX {
             list.complete_after = list.entries.pop_front().map_or(index, |(index, _)| index);
         }
-        list.entries.push_back((index, id));
+        list.entries.push_back((index, mark));
     }
 
     /// Empties the list, because a snapshot up to `index` has replaced the databases.
@@ -53,11 +60,20 @@ impl CommitIds {
     /// Searches the entries behind the index `after`.
     pub fn find(&self, id: u64, after: u64) -> Found {
         let list = self.list.lock();
-        let mut searched = list.entries.iter().rev().take_while(|(index, _)| *index > after);
-        match searched.find(|(_, other)| *other == id) {
+        match list.newest(id, after) {
             Some((index, _)) => Found::At(*index),
             None if list.complete_after <= after => Found::No,
             None => Found::Forgotten,
+        }
+    }
+
+    /// Does the same for a SQL request, which may have several entries.
+    pub fn search(&self, id: u64, after: u64) -> Outcome {
+        let list = self.list.lock();
+        match list.newest(id, after) {
+            Some((_, mark)) => Outcome::Committed(mark.receipt),
+            None if list.complete_after <= after => Outcome::NotCommitted,
+            None => Outcome::Forgotten,
         }
     }
 
@@ -71,17 +87,18 @@ impl CommitIds {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::outcome::Receipt;
 
     #[test]
     fn the_answer_is_no_only_where_the_list_is_complete() {
-        let ids = CommitIds::default();
+        let (ids, mark) = (CommitIds::default(), |id| Some(Mark { id, receipt: Receipt::NONE }));
         assert_eq!(ids.find(7, 0), Found::No);
         ids.restart(10);
-        ids.add(11, 0);
-        ids.add(12, 7);
+        ids.add(11, None);
+        ids.add(12, mark(7));
         assert_eq!([9, 11, 12].map(|after| ids.find(7, after)), [Found::At(12), Found::At(12), Found::No]);
         assert_eq!([9, 10].map(|after| ids.find(8, after)), [Found::Forgotten, Found::No]);
-        (0..COMMIT_IDS_MAX as u64).for_each(|n| ids.add(20 + n, 100 + n));
+        (0..COMMIT_IDS_MAX as u64).for_each(|n| ids.add(20 + n, mark(100 + n)));
         assert_eq!(ids.extent(), (COMMIT_IDS_MAX, 12));
         assert_eq!([11, 12].map(|after| ids.find(7, after)), [Found::Forgotten, Found::No]);
         assert_eq!(ids.find(100, 11), Found::At(20));

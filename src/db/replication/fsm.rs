@@ -57,12 +57,12 @@ impl Fsm {
     /// Applies a committed command that this node has not executed: it comes from another leader, or from the
     /// log on disk.
     pub fn apply(&self, payload: Bytes) -> Result<(), Error> {
-        let id = command::transaction_id(&payload);
+        let mark = command::mark(&payload);
         let Command::Frames(frames) = command::decode(payload)? else { return Ok(()) };
         let pages: Vec<(u32, PageRef)> =
             frames.pages.iter().map(|(number, image)| (*number, page(image))).collect();
         self.on_database(&frames.database, |database| database.append(&pages))?;
-        self.registry.ids().add(self.registry.vfs().index(), id);
+        self.registry.ids().add(self.registry.vfs().index(), mark);
         self.registry.note_applied();
         Ok(())
     }
@@ -70,7 +70,7 @@ impl Fsm {
     /// Publishes a committed transaction that this node has executed.
     pub fn publish(&self, proposal: &Proposal) -> Result<(), vfs::Error> {
         // A session that finds the pipeline empty must find the ids of all its transactions.
-        self.registry.ids().add(self.registry.vfs().index(), command::transaction_id(&proposal.command));
+        self.registry.ids().add(self.registry.vfs().index(), command::mark(&proposal.command));
         proposal.database.publish(proposal.transaction)?;
         self.registry.note_applied();
         Ok(())

@@ -46,8 +46,8 @@ pub struct LogSource {
 
 /// Question of a session to the Raft thread.
 pub enum Question {
-    /// Asks for the entries behind a position.
-    Entries { after: Position, answer: oneshot::Sender<Found> },
+    /// Asks for the entries behind an index, whose entry must have this term if there is one.
+    Entries { after: Index, term: Option<Term>, answer: oneshot::Sender<Found> },
     /// Asks for the committed state of a database, and its position.
     Copy {
         database: Arc<ReplicatedDatabase>,
@@ -128,8 +128,17 @@ impl LogReader {
 
     /// Returns the entries behind a position; `None` if the node is stopping.
     pub async fn entries(&self, after: Position) -> Option<Found> {
+        self.ask_for_entries(Index(after.index), Some(Term(after.term))).await
+    }
+
+    /// Does the same for an index that is known to be committed.
+    pub async fn entries_behind(&self, index: u64) -> Option<Found> {
+        self.ask_for_entries(Index(index), None).await
+    }
+
+    async fn ask_for_entries(&self, after: Index, term: Option<Term>) -> Option<Found> {
         let (answer, found) = oneshot::channel();
-        self.questions.send(Question::Entries { after, answer }).await.ok()?;
+        self.questions.send(Question::Entries { after, term, answer }).await.ok()?;
         found.await.ok()
     }
 
@@ -190,7 +199,9 @@ impl LogSource {
     /// Answers a question, or lets the store answer it. Does not wait.
     pub fn answer(&self, question: Question, replica: &Replica<Applier>, store: &Store) {
         match question {
-            Question::Entries { after, answer } if !answer.is_closed() => {
+            Question::Entries { after, term, answer } if !answer.is_closed() => {
+                let term = term.or_else(|| replica.core().term_at(after));
+                let after = position(after, term.unwrap_or(Term(0)));
                 self.answer_entries(after, answer, replica, store);
             }
             Question::Copy { database, mut next_copy, answer } if !answer.is_closed() => {

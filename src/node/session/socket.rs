@@ -25,7 +25,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// Time for which a session polls its socket before it sleeps, in microseconds. A client that polls too has
@@ -122,6 +122,9 @@ pub struct Client {
     urgent: AtomicBool,
     /// Number of pieces of responses that the client has accepted.
     pieces_sent: AtomicU64,
+    /// Whether the client has given up this connection, and has said so on another one.
+    is_dismissed: AtomicBool,
+    dismissal: Notify,
 }
 
 #[derive(Default)]
@@ -228,7 +231,8 @@ impl Client {
         let address = stream.peer_address();
         let (socket, input) = (ClientSocket::new(stream), Mutex::default());
         let (urgent, pieces_sent) = (AtomicBool::new(false), AtomicU64::new(0));
-        Client { address, access: Access::Admin, memory, socket, input, urgent, pieces_sent }
+        let (access, is_dismissed, dismissal) = (Access::Admin, AtomicBool::new(false), Notify::new());
+        Client { address, access, memory, socket, input, urgent, pieces_sent, is_dismissed, dismissal }
     }
 
     /// Limits the rights of the client.
@@ -361,6 +365,11 @@ impl Client {
         }
     }
 
+    /// Waits until [`WatchedClient::dismiss`] was called. Only the session may wait for this.
+    pub async fn dismissed(&self) {
+        self.dismissal.notified().await;
+    }
+
     /// Reads further requests into the buffer without waiting. Returns `true` if the buffer is full or the
     /// input has ended.
     fn read_ahead(&self) -> bool {
@@ -467,7 +476,12 @@ impl WatchedClient for Client {
         let mut input = self.input.lock();
         let is_over = input.deadline().is_some_and(|end| end <= Instant::now());
         let stop = is_over || input.interrupted() || self.socket.is_closed();
-        if stop { Verdict::Stop } else { Verdict::Waiting }
+        if stop || self.is_dismissed.load(Ordering::Relaxed) { Verdict::Stop } else { Verdict::Waiting }
+    }
+
+    fn dismiss(&self) {
+        self.is_dismissed.store(true, Ordering::Relaxed);
+        self.dismissal.notify_one();
     }
 
     fn has_input(&self) -> bool {

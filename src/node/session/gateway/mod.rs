@@ -4,17 +4,17 @@
 //! gets the leader and the configuration of the cluster from [`Membership`], where the Raft thread publishes
 //! them.
 
+mod admin;
 mod changes;
 mod local;
 mod options;
+mod outcome;
 mod pages;
 
 use super::busy_polling::{BusyPolling, RequestCounter};
 use super::log_reader::{Copied, LogReader};
 use super::socket::{Client, Closed};
-use crate::config::{
-    ANSWER_MEMORY_MAX, CHANGE_RETRY_MS, CHANGE_WAIT_MS, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX,
-};
+use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX};
 use crate::db::{
     self, DatabaseConnection, Failure, Fill, PageConnection, Query, Resources, Verdict, WatchedClient,
 };
@@ -23,22 +23,22 @@ use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
 use crate::node::membership::Membership;
 use crate::node::raft_thread::inbound::Inbound;
-use crate::node::raft_thread::orders::{OrderError, Orders};
-use crate::node::replica::OrderKind;
+use crate::node::raft_thread::orders::Orders;
 use crate::node::report::{self, Records};
 use crate::node::roles::rules::Metadata;
-use crate::raft::{MembershipChange, Peer, Refusal, Role, ServerId};
+use crate::raft::{MembershipChange, Peer, Role, ServerId};
 use crate::wire::changes::Position;
 use crate::wire::failure;
 use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
-use crate::wire::options::{ConnectionState, Options};
+use crate::wire::options::Options;
 use crate::wire::reads::{Freshness, Seen};
 use crate::wire::request::{Request, Server, status_table};
 use crate::wire::response::{self, ClusterFormat, ExecResult, FileEntry, ServerEntry, Stmt};
 use crate::wire::role::Role as WireRole;
 use crate::wire::tuple::Schema;
 use bytes::{Bytes, BytesMut};
+use options::Reported;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -136,17 +136,15 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         out,
         rows_charge: None,
         options: Options::default(),
-        reported: ConnectionState::default(),
+        reported: Reported::default(),
         local: None,
         seen: Seen::default(),
     };
-    loop {
-        for _ in 0..session.requests_in_a_row() {
-            if session.serve_next().await.is_err() {
-                return;
-            }
-        }
-        tokio::task::yield_now().await;
+    let client = session.client.clone();
+    tokio::select! {
+        biased;
+        () = client.dismissed() => {}
+        _ = session.serve_all() => {}
     }
 }
 
@@ -172,8 +170,7 @@ struct Session {
     rows_charge: Option<Charge>,
     /// Extensions of the protocol for which the client has asked.
     options: Options,
-    /// State of the database connection as the client knows it.
-    reported: ConnectionState,
+    reported: Reported,
     /// Oldest state that the client accepts, if it reads the copy of this node.
     local: Option<Freshness>,
     /// Last SEEN that was sent.
@@ -186,6 +183,15 @@ impl Session {
         if self.polling.is_alone() { LONE_REQUESTS_IN_A_ROW_MAX } else { REQUESTS_IN_A_ROW_MAX }
     }
 
+    async fn serve_all(&mut self) -> Result<(), Closed> {
+        loop {
+            for _ in 0..self.requests_in_a_row() {
+                self.serve_next().await?;
+            }
+            tokio::task::yield_now().await;
+        }
+    }
+
     async fn serve_next(&mut self) -> Result<(), Closed> {
         let (header, body) = match self.try_next_frame()? {
             Some(frame) => frame,
@@ -194,6 +200,7 @@ impl Session {
         let now = Instant::now();
         self.polling.note_request(now);
         self.activity.begin_request(now);
+        self.count_request(header);
         let is_discarded = (body.len() as u64) < header.body_size();
         let request = match Request::decode(header, body) {
             _ if is_discarded => {
@@ -224,6 +231,8 @@ impl Session {
 
     async fn serve(&mut self, request: Result<Request, Failure>) -> Result<(), Closed> {
         let mut executes_sql = false;
+        // A client sends these between two statements, for instance after a pause.
+        let takes_index = matches!(request, Ok(Request::Leader | Request::Prepare { .. }));
         let outcome = match request {
             Ok(mut request) => {
                 if let Some(params) = request.params_mut() {
@@ -248,8 +257,8 @@ impl Session {
             }
             response::failure(&mut self.out, code, text.as_bytes());
         }
-        if executes_sql && let Some(state) = self.unreported_state() {
-            self.report(state).await?;
+        if (executes_sql || takes_index) && !self.report(executes_sql) {
+            Box::pin(self.send_reports()).await?;
         }
         if executes_sql {
             self.report_seen();
@@ -429,7 +438,7 @@ impl Session {
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
             Request::Open { name, .. } => self.open(&name).await?,
             Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
-            Request::Outcome(_) => return Err(failure::UNKNOWN_CLUSTER_FORMAT.into()),
+            Request::Outcome(ticket) => Box::pin(self.outcome(ticket)).await?,
             Request::Reads(request) => Box::pin(self.answer_reads(request)).await?,
             Request::Patience { wait_ms } => self.set_patience(wait_ms),
             Request::Prepare { db, sql, schema } => {
@@ -711,50 +720,6 @@ impl Session {
         Ok(Ok(()))
     }
 
-    /// Changes the configuration. While another change is in progress, waits for its end, at most for
-    /// [`CHANGE_WAIT_MS`]. C refuses the request at once. But go-dqlite takes this for the failure of its
-    /// handover, and would stop a voter that the others need for a majority.
-    async fn change(&mut self, change: MembershipChange) -> Result<(), Failure> {
-        let deadline = tokio::time::Instant::now() + Duration::from_millis(CHANGE_WAIT_MS);
-        let result = loop {
-            match self.order(OrderKind::Change(change.clone())).await? {
-                Err(Refusal::CantChange) if tokio::time::Instant::now() < deadline => {
-                    tokio::time::sleep(Duration::from_millis(CHANGE_RETRY_MS)).await;
-                }
-                result => break result,
-            }
-        };
-        let MembershipChange::Assign { id, role } = change else { return result.or_else(refused) };
-        let known = self.known_roles.iter_mut().find(|(server, _)| *server == id);
-        match result {
-            // Another client has made the same change after this one had asked for the roles.
-            Err(Refusal::AlreadyInRole(_)) if known.as_ref().is_some_and(|(_, known)| *known != role) => {}
-            result => result.or_else(refused)?,
-        }
-        known.into_iter().for_each(|(_, known)| *known = role);
-        Ok(())
-    }
-
-    /// Transfers the leadership.
-    async fn transfer(&mut self, to: Option<ServerId>) -> Result<(), Failure> {
-        match self.order(OrderKind::Transfer(to)).await? {
-            // Leadership went to another server than requested. C reports success in this case.
-            Err(Refusal::NotTransferred) if !self.gateway.resources.leadership.is_leading() => Ok(()),
-            result => result.or_else(refused),
-        }
-    }
-
-    /// Sends an order to the Raft thread and waits for its result.
-    async fn order(&mut self, kind: OrderKind) -> Result<Result<(), Refusal>, Failure> {
-        self.gateway.membership.probation_ended().await;
-        self.require_leadership()?;
-        match self.gateway.orders.execute(kind).await {
-            Ok(()) => Ok(Ok(())),
-            Err(OrderError::Refused(refusal)) => Ok(Err(refusal)),
-            Err(OrderError::Stopping) => Err(failure::SHUTTING_DOWN.into()),
-        }
-    }
-
     /// Hands the connection over to the Raft thread, because it belongs to another server and carries Raft
     /// messages from now on.
     async fn receive_from(&mut self, server: Server) -> Result<(), Closed> {
@@ -777,25 +742,6 @@ async fn sleep_until(end: Option<tokio::time::Instant>) {
         Some(end) => tokio::time::sleep_until(end).await,
         None => std::future::pending().await,
     }
-}
-
-/// Returns the failure that C sends for the same refusal.
-fn refused(refusal: Refusal) -> Result<(), Failure> {
-    let failure = match refusal {
-        Refusal::NotLeader => failure::SERVER_NOT_LEADER,
-        Refusal::LeadershipLost => failure::SERVER_LOST_LEADERSHIP,
-        Refusal::BadId => failure::BAD_SERVER_ID,
-        Refusal::DuplicateId => failure::DUPLICATE_SERVER_ID,
-        Refusal::DuplicateAddress => failure::DUPLICATE_SERVER_ADDRESS,
-        Refusal::AlreadyInRole(_) => failure::BAD_SERVER_ROLE,
-        Refusal::UnknownServer(_) | Refusal::NoOtherVoter => failure::RESOURCE_NOT_FOUND,
-        Refusal::CantChange => failure::CHANGE_IN_PROGRESS,
-        Refusal::TooBig => failure::TOO_BIG,
-        Refusal::NoConnection => failure::NO_CONNECTION,
-        Refusal::DiskFull => failure::DISK_FULL,
-        Refusal::NotTransferred => failure::TRANSFER_FAILED,
-    };
-    Err(failure.into())
 }
 
 #[cfg(test)]

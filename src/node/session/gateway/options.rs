@@ -6,16 +6,31 @@ use bytes::BytesMut;
 
 use super::Session;
 use crate::config::ROWS_CHUNK_SIZE;
-use crate::db::{DatabaseConnection, Failure};
+use crate::db::Failure;
 use crate::node::session::socket::Closed;
 use crate::wire::options::{ConnectionState, Options};
+use crate::wire::outcome::Tracking;
+
+/// Knowledge of the client about its database connection.
+#[derive(Default)]
+pub(super) struct Reported {
+    state: ConnectionState,
+    tracking: Tracking,
+    /// Reports that are not in the buffer of the response yet.
+    frames: BytesMut,
+}
 
 impl Session {
     /// Executes OPTIONS.
     pub(super) fn set_options(&mut self, options: Options, last_insert_id: i64) -> Result<(), Failure> {
         self.connection(0)?.set_last_insert_id(last_insert_id)?;
-        let options = Options { tracks_commits: false, ..options };
-        (self.options, self.reported) = (options, ConnectionState::initial(last_insert_id));
+        let tracking = options.tracks_commits.then(|| self.track_commits()).flatten();
+        if let Some(tracking) = tracking {
+            self.reported.tracking = tracking;
+            tracking.encode(&mut self.out);
+        }
+        let options = Options { tracks_commits: tracking.is_some(), ..options };
+        (self.options, self.reported.state) = (options, ConnectionState::initial(last_insert_id));
         options.encode(&mut self.out);
         Ok(())
     }
@@ -27,24 +42,34 @@ impl Session {
         }
     }
 
-    /// Returns the state of the database connection if the client wants it and does not know it yet.
-    pub(super) fn unreported_state(&self) -> Option<ConnectionState> {
-        let connection = self.connection.as_ref().filter(|_| self.options.reports_state);
-        connection.and_then(DatabaseConnection::state).filter(|state| *state != self.reported)
+    /// Puts STATE, after a statement, and TRACKING in front of the frames in the buffer, if the client wants
+    /// them and does not know them yet. Many rows are not moved for that: it returns false then, and the
+    /// caller must call [`Session::send_reports`].
+    pub(super) fn report(&mut self, executes_sql: bool) -> bool {
+        let (Some(connection), reported) = (&self.connection, &mut self.reported) else { return true };
+        let state = if executes_sql && self.options.reports_state { connection.state() } else { None };
+        if let Some(state) = state.filter(|state| *state != reported.state) {
+            reported.state = state;
+            state.encode(&mut reported.frames);
+        }
+        let tracking = connection.tracking().filter(|_| self.options.tracks_commits);
+        if let Some(tracking) = tracking.filter(|tracking| *tracking != reported.tracking) {
+            reported.tracking = tracking;
+            tracking.encode(&mut reported.frames);
+        }
+        let size = self.out.len();
+        if !reported.frames.is_empty() && size <= ROWS_CHUNK_SIZE {
+            self.out.extend_from_slice(&reported.frames);
+            self.out.rotate_left(size);
+            reported.frames.clear();
+        }
+        reported.frames.is_empty()
     }
 
-    /// Puts STATE in front of the frames in the buffer. Many rows are not moved for that: it is sent first.
-    pub(super) async fn report(&mut self, state: ConnectionState) -> Result<(), Closed> {
-        self.reported = state;
-        let size = self.out.len();
-        if size <= ROWS_CHUNK_SIZE {
-            state.encode(&mut self.out);
-            self.out.rotate_left(size);
-            return Ok(());
-        }
-        let rows = std::mem::replace(&mut self.out, BytesMut::new());
-        state.encode(&mut self.out);
-        Box::pin(self.send()).await?;
+    /// Sends the reports ahead of the frames in the buffer.
+    pub(super) async fn send_reports(&mut self) -> Result<(), Closed> {
+        let rows = std::mem::replace(&mut self.out, self.reported.frames.split());
+        self.send().await?;
         self.out = rows;
         Ok(())
     }

@@ -1,0 +1,68 @@
+//! OUTCOME, and the ids of requests for which it asks. [`crate::db::Resources::outcome`] decides; a session
+//! adds the search in the log, which reaches further back than the ids in memory after a restart.
+
+use rustix::rand::{GetRandomFlags, getrandom};
+
+use super::Session;
+use crate::db::{Failure, command_mark};
+use crate::node::session::log_reader::Found;
+use crate::raft::EntryKind;
+use crate::wire::frame::Header;
+use crate::wire::outcome::{Outcome, Ticket, Tracking};
+use crate::wire::request::RequestType;
+
+impl Session {
+    /// Gives the requests of the database connection ids. Returns `None` if that is not possible.
+    pub(super) fn track_commits(&mut self) -> Option<Tracking> {
+        let (mut random, access) = ([0; 8], self.client.access);
+        // The kernel delivers a few bytes completely or not at all.
+        getrandom(&mut random, GetRandomFlags::empty()).ok()?;
+        // No id of the connection is 0, which means none.
+        let first_id = (u64::from_le_bytes(random) >> 1).max(1);
+        self.connection.as_mut()?.track_commits(first_id, access)
+    }
+
+    /// Counts a request as the client does: by its type alone.
+    pub(super) fn count_request(&mut self, header: Header) {
+        use RequestType::{Exec, ExecSql, Query, QuerySql};
+        if let (Some(connection), Some(Exec | ExecSql | Query | QuerySql)) =
+            (&mut self.connection, RequestType::from_u8(header.kind))
+        {
+            connection.count_request();
+        }
+    }
+
+    /// Executes OUTCOME.
+    pub(super) async fn outcome(&mut self, ticket: Ticket) -> Result<(), Failure> {
+        self.gateway.membership.probation_ended().await;
+        self.require_leadership()?;
+        let outcome = match self.gateway.resources.outcome(ticket, self.client.access).await? {
+            Outcome::Forgotten => self.search_log(ticket).await.unwrap_or(Outcome::Forgotten),
+            outcome => outcome,
+        };
+        outcome.encode(&mut self.out);
+        Ok(())
+    }
+
+    /// Searches the log from the index of the ticket on, until the ids in memory cover the rest. Returns
+    /// `None` if the log does not reach back, either.
+    async fn search_log(&mut self, ticket: Ticket) -> Option<Outcome> {
+        let (log, mut after, mut outcome) = (&self.gateway.log, ticket.index, Outcome::NotCommitted);
+        loop {
+            let _permit = log.permit().await?;
+            let Found::Entries(found) = log.entries_behind(after).await? else { return None };
+            for (position, _, entry) in found.iter() {
+                after = position.index;
+                let mark = (entry.kind == EntryKind::Command).then(|| command_mark(&entry.payload));
+                if let Some(mark) = mark.flatten().filter(|mark| mark.id == ticket.id) {
+                    outcome = Outcome::Committed(mark.receipt);
+                }
+            }
+            match self.gateway.resources.search(ticket.id, after) {
+                Outcome::Forgotten => {}
+                Outcome::NotCommitted => return Some(outcome),
+                newer @ Outcome::Committed(_) => return Some(newer),
+            }
+        }
+    }
+}
