@@ -13,6 +13,7 @@
 
 use super::{Refused, Registry, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;
+use crate::vfs::DatabaseDefect;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -142,8 +143,8 @@ impl ReadLeases {
 impl ReplicatedDatabase {
     /// Recalls the read leases, and waits until all are returned or over: at most for [`LEASE_MS_MAX`]. Must
     /// be called by a session that has got the lane, before it writes. May be cancelled.
-    pub async fn recall_leases(&self, figures: &LeaseFigures) {
-        if self.leases.count.load(Ordering::Acquire) > 0 {
+    pub(super) async fn recall_leases(&self, figures: &LeaseFigures) {
+        if self.leases.count.load(Ordering::Acquire) > 0 && !self.vfs.has(DatabaseDefect::WriterSkipsRecall) {
             // The box keeps the timer out of the future of every statement.
             Box::pin(self.leases.recall(figures)).await;
         }
@@ -215,7 +216,7 @@ impl Drop for Tenure {
 impl ReadLease {
     /// Asks for a lease of an open database, and waits a little if writers are in the way. With a lease, the
     /// committed view is up to date and stays so. The data directory must have its mark already.
-    pub async fn request(
+    pub(super) async fn request(
         resources: &Resources,
         database: &Arc<ReplicatedDatabase>,
     ) -> Result<Option<ReadLease>, Refused> {
@@ -255,7 +256,7 @@ impl ReadLease {
     }
 
     /// Returns the duration of the lease, counted from the call of [`ReadLease::request`].
-    pub fn duration(&self) -> Duration {
+    pub(super) fn duration(&self) -> Duration {
         self.duration
     }
 

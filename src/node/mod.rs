@@ -452,6 +452,14 @@ impl RawNode {
         })
     }
 
+    /// Sets whether page clients get read leases. Must be called before the start.
+    pub fn set_read_leases(&self, enabled: bool) -> Result<(), Error> {
+        self.before_start(|settings| {
+            settings.read_leases = enabled;
+            Ok(())
+        })
+    }
+
     /// Limits the memory that the work of all clients may take, in bytes; 0 means no limit. Must be called
     /// before the start.
     pub fn set_memory_budget(&self, size: u64) -> Result<(), Error> {

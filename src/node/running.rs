@@ -118,6 +118,7 @@ impl Running {
             watcher: Watcher::new(records.clone()),
             latency: resources.latency.clone(),
         };
+        let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
         let (raft, stop_raft, spools) = start_raft(node, settings, directory, loaded, wiring)?;
         let observer = Observer::new(&membership, &resources.disk_space, &fence);
         let warnings: Vec<Warning> = membership.warning().into_iter().chain(loss).collect();
@@ -131,6 +132,7 @@ impl Running {
             spools: Arc::new(NodeSpools::new(spools, node.compression.clone())),
             served: RequestCounter::default(),
             metadata: node.metadata.clone(),
+            lease_permit,
             records: records.clone(),
         };
         look_out(node, &clients, connect.clone(), &gateway, metrics.is_some());

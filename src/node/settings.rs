@@ -68,6 +68,8 @@ pub struct Settings {
     pub auto_recovery: AutoRecovery,
     /// Whether pages that no transaction in flight needs are in a file instead of in memory.
     pub disk_mode: bool,
+    /// Whether page clients get read leases.
+    pub read_leases: bool,
     /// Memory that the work of all clients may take, in bytes.
     pub memory_budget: Option<u64>,
     /// Certificate of the node; `None` if it does not encrypt.
@@ -89,6 +91,7 @@ impl Default for Settings {
             stop_timeout: Duration::from_millis(config::STOP_TIMEOUT_MS),
             auto_recovery: AutoRecovery::On,
             disk_mode: false,
+            read_leases: true,
             memory_budget: None,
             tls: None,
             bootstrap: Bootstrap::default(),

@@ -37,6 +37,8 @@ defects! {
     /// Transactions that were speculative while a session held the write lock are not dropped when it
     /// releases the lock.
     VoidStaysSpeculative,
+    /// Writers do not recall read leases.
+    WriterSkipsRecall,
     /// Reads are not confirmed.
     ReadUnconfirmed,
     /// Publishing does not copy the page numbers of the frames to the committed view.

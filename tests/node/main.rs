@@ -19,6 +19,7 @@ mod hostile;
 mod leadership;
 mod metrics;
 mod pages;
+mod read_leases;
 mod replication;
 mod roles;
 mod rust_client;

@@ -25,7 +25,7 @@ mod random;
 mod settings;
 mod world;
 
-use dqlite::internals::{node::replica, raft, vfs};
+use dqlite::internals::{node::replica, pages, raft, vfs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -39,6 +39,7 @@ pub(crate) enum Defect {
     Core(raft::RaftDefect),
     Replica(replica::ReplicaDefect),
     Databases(vfs::DatabaseDefect),
+    Client(pages::core::ClientDefect),
 }
 
 #[cfg(feature = "planted-bugs")]
@@ -48,6 +49,7 @@ impl Defect {
             Defect::Core(defect) => format!("{defect:?}"),
             Defect::Replica(defect) => format!("{defect:?}"),
             Defect::Databases(defect) => format!("{defect:?}"),
+            Defect::Client(defect) => format!("{defect:?}"),
         }
     }
 }

@@ -79,6 +79,10 @@ pub struct Arguments {
     /// Keep the databases in a file and not in memory
     #[arg(long)]
     disk_mode: bool,
+    /// Grant no read leases to programs with their own SQLite: their reads take a round trip, and no write waits
+    /// for them. The setting of the leader applies
+    #[arg(long)]
+    no_read_leases: bool,
     /// Address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
     #[arg(long, value_name = "ADDRESS")]
     metrics: Option<String>,
@@ -150,6 +154,7 @@ impl Arguments {
             .weight(self.weight)
             .memory_budget(self.memory_budget)
             .disk_mode(self.disk_mode)
+            .read_leases(!self.no_read_leases)
             .slow_requests(self.slow_requests);
         // The machines of a new cluster may be set up hours apart.
         if let Some(timeout) = self.join_timeout.or((!self.cluster.is_empty()).then_some(Duration::MAX)) {

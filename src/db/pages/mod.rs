@@ -13,7 +13,7 @@ use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, Claim, LaneGuard, STALL_MS};
 use super::replication::command;
 use super::replication::commit_ids::Found;
-use super::{Failure, Proposal, Refused, ReplicatedDatabase, Resources, SessionRequest};
+use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::PAGE_SIZE;
 use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, page_from};
 use crate::wire::failure;
@@ -118,6 +118,20 @@ impl PageConnection {
     pub async fn version(&self, held: Version) -> Result<Current, Failure> {
         self.confirm().await?;
         Ok(self.current(held))
+    }
+
+    /// Executes WATCH. The duration of the lease counts from this call.
+    pub async fn watch(&self, held: Version) -> Result<(Current, Option<ReadLease>), Failure> {
+        let stage = self.progress.enter(Stage::Leadership);
+        let lease = ReadLease::request(&self.resources, &self.database).await?;
+        self.progress.enter(stage);
+        match lease {
+            Some(lease) => {
+                let lease_us = lease.duration().as_micros() as u64;
+                Ok((Current { lease_us, ..self.current(held) }, Some(lease)))
+            }
+            None => Ok((self.version(held).await?, None)),
+        }
     }
 
     /// Returns the committed version, without a confirmation that this node still leads.

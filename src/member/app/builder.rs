@@ -210,6 +210,13 @@ impl NodeBuilder {
         self
     }
 
+    /// Sets whether programs with their own SQLite get read leases while this node leads. The default is true.
+    /// Without leases, each of their read transactions takes a round trip, and no write waits for them.
+    pub fn read_leases(mut self, enabled: bool) -> NodeBuilder {
+        self.member.settings.read_leases = enabled;
+        self
+    }
+
     /// Sets whether a start may set aside damaged files at the end of the log and continue without them. The
     /// default is true. With false, such a start fails.
     pub fn auto_recovery(mut self, enabled: bool) -> NodeBuilder {

@@ -79,6 +79,7 @@ impl NodeWithoutRaft {
             served: Default::default(),
             metadata: Arc::default(),
             records: Arc::default(),
+            lease_permit: None,
         };
         NodeWithoutRaft { gateway, orders: orders_in, inbound: inbound_in }
     }

@@ -3,7 +3,7 @@
 use super::{Summary, World};
 use crate::{Defect, coverage, in_parallel, number};
 #[cfg(feature = "planted-bugs")]
-use dqlite::internals::{node::replica, vfs};
+use dqlite::internals::{node::replica, pages::core::ClientDefect, raft::RaftDefect, vfs};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -102,6 +102,29 @@ fn no_seed_breaks_a_promise_of_the_databases() {
     coverage::assert_reached(coverage::DATABASES, runs, tenths * 100, &total.counts);
 }
 
+/// Defects that show only with page clients, and whether they need the read leases of a quiet world. Only the
+/// seeds of such worlds are tried.
+#[cfg(feature = "planted-bugs")]
+const NEED_PAGE_CLIENTS: [(Defect, bool); 10] = [
+    (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresVersion), false),
+    (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresRepetition), false),
+    (Defect::Client(ClientDefect::CacheKeepsChangedPage), false),
+    (Defect::Databases(vfs::DatabaseDefect::WriterSkipsRecall), true),
+    (Defect::Client(ClientDefect::LeaseCountsFromAnswer), true),
+    (Defect::Client(ClientDefect::LeaseOutlivesReturn), true),
+    (Defect::Core(RaftDefect::TransferIgnoresReadLeases), true),
+    (Defect::Core(RaftDefect::ChangeIgnoresReadLeases), true),
+    (Defect::Core(RaftDefect::VoteIgnoresReadLeases), true),
+    (Defect::Core(RaftDefect::StartIgnoresReadLeases), true),
+];
+
+/// Returns the distance between the seeds in which a defect is looked for.
+#[cfg(feature = "planted-bugs")]
+fn seed_step(defect: Defect) -> u64 {
+    let needs = NEED_PAGE_CLIENTS.iter().find(|(other, _)| *other == defect);
+    needs.map_or(1, |(_, is_quiet)| super::settings::PAGE_CLIENTS_EVERY * (1 + u64::from(*is_quiet)))
+}
+
 /// `SIM_DB_BUG=AnswerAtAppend` selects a defect. Together with `SIM_DB_SEED=7`, it traces that seed.
 #[cfg(feature = "planted-bugs")]
 #[test]
@@ -116,7 +139,12 @@ fn every_planted_bug_of_the_databases_is_found() {
     let defects = vfs::DatabaseDefect::ALL.iter().map(|defect| Defect::Databases(*defect));
     let around = replica::ReplicaDefect::ALL.iter().map(|defect| Defect::Replica(*defect));
     let around = around.filter(|defect| only.is_some() || crate::planted::NEED_DATABASES.contains(defect));
-    let defects: Vec<Defect> = defects.chain(around).filter(is_wanted).collect();
+    let defects: Vec<Defect> = defects
+        .chain(around)
+        .filter(|defect| seed_step(*defect) == 1)
+        .chain(NEED_PAGE_CLIENTS.map(|(defect, _)| defect))
+        .filter(is_wanted)
+        .collect();
     if let ([defect], Some(_)) = (&defects[..], std::env::var_os("SIM_DB_SEED")) {
         println!("{}", write_trace(number("SIM_DB_SEED", 0), tenths, Some(*defect)));
         return;
@@ -125,7 +153,7 @@ fn every_planted_bug_of_the_databases_is_found() {
     let missed = Mutex::new(Vec::new());
     in_parallel(0..defects.len() as u64, |n| {
         let defect = defects[n as usize];
-        let found = (1..=seeds).find_map(|seed| {
+        let found = (1..=seeds).map(|n| n * seed_step(defect)).find_map(|seed| {
             let result = run(&mut World::new(seed, tenths, Some(defect), false));
             result.err().map(|why| (seed, why.chars().take(160).collect::<String>()))
         });

@@ -3,6 +3,7 @@
 
 use super::reference::{ACCOUNTS, NAMES, Observation};
 use super::server::Owner;
+use super::tasks::Woken;
 use super::{Event, Fate, World, trace};
 use bytes::Bytes;
 use dqlite::internals::db::{DatabaseConnection, Failure, Verdict};
@@ -12,8 +13,8 @@ use dqlite::internals::wire::tuple::{Params, Value};
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Waker};
 
 const BUSY: u64 = 5;
 const BUSY_SNAPSHOT: u64 = 517;
@@ -113,15 +114,6 @@ enum Call {
     Undone(String),
     Prepare,
     Prepared(u32, [i64; 3]),
-}
-
-#[derive(Default)]
-struct Woken(AtomicBool);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Woken>) {
-        self.0.store(true, Ordering::Relaxed);
-    }
 }
 
 async fn run(mut connection: DatabaseConnection, call: Call) -> Ended {
@@ -277,7 +269,7 @@ impl World {
         }
     }
 
-    fn insert_sql(&mut self, value: u64) -> String {
+    pub(super) fn insert_sql(&mut self, value: u64) -> String {
         let (debtor, creditor) = (self.random.between(1, ACCOUNTS), self.random.between(1, ACCOUNTS));
         let note = if self.random.permille(20) { self.random.between(1000, 40_000) } else { 20 };
         format!("INSERT INTO log VALUES ({value}, {debtor}, {creditor}, zeroblob({note}))")
@@ -383,10 +375,7 @@ impl World {
         let server = self.servers[node].running.as_mut().expect("it was there");
         let before = server.queued();
         let waker = Waker::from(client.woken.clone());
-        let polled = {
-            let _guard = self.runtime.enter();
-            request.future.as_mut().poll(&mut Context::from_waker(&waker))
-        };
+        let polled = request.future.as_mut().poll(&mut Context::from_waker(&waker));
         server.note_owner(before, Owner { client: number, request: request.number });
         if let Poll::Ready((connection, answer)) = polled {
             self.answered(number, connection, answer);
@@ -395,7 +384,7 @@ impl World {
 
     /// Records a log entry of a request.
     pub(super) fn note_entry(&mut self, owner: Owner, index: Index, term: Term) {
-        if let Some(running) = &mut self.clients[owner.client].running
+        if let Some(running) = self.clients.get_mut(owner.client).and_then(|client| client.running.as_mut())
             && running.number == owner.request
         {
             running.entries.push((index, term));

@@ -17,6 +17,11 @@ impl World {
         self.schedule(delay, Event::Fault);
         let any = self.random.between(0, self.servers.len() as u64 - 1) as usize;
         let leader = self.leaders().last().copied().unwrap_or(any);
+        if self.settings.page_clients > 0
+            && self.random.permille(if self.settings.is_quiet { 850 } else { 200 })
+        {
+            return self.fault_for_pages(leader);
+        }
         let node = if self.random.permille(600) { leader } else { any };
         let election_us = self.settings.election_ms * 1000;
         let length = self.random.between(election_us / 20, 4 * election_us);
@@ -107,6 +112,7 @@ impl World {
         if led {
             self.note_abort(node);
         }
+        self.tasks.lose(node);
         self.lose_sessions(node);
         self.lose_readers(node);
         let server = &mut self.servers[node];

@@ -1,7 +1,7 @@
 //! Simulator of the databases: each server has the real replica, databases and sessions of a node. Clients
 //! execute SQL on servers that regard themselves as leaders, also on top of uncommitted transactions.
 //! Meanwhile leaders change, crash, are cut off or have a full disk, and readers check the databases on every
-//! server.
+//! server. In every third seed there are page clients too: see `pages`.
 //!
 //! SQLite, `vfs`, `db` and `node::replica` are real. Time, disks and the network are simulated: `server.rs`
 //! implements them as the ports of the replica. Sessions are polled by the simulator, each some time after it
@@ -14,11 +14,14 @@
 mod campaign;
 mod clients;
 mod faults;
+mod link;
+mod pages;
 mod readers;
 mod recovery;
 mod reference;
 mod server;
 mod settings;
+mod tasks;
 
 use crate::Defect;
 use crate::check::Checker;
@@ -37,7 +40,9 @@ use reference::{NAMES, Reference, setup_command};
 use server::Server;
 use settings::Settings;
 use std::collections::BTreeMap;
+use std::task::Waker;
 use std::time::Duration;
+use tasks::Tasks;
 
 /// Largest number of events in a run. More events mean that it does not end.
 const EVENTS_MAX: u64 = 2_000_000;
@@ -73,6 +78,8 @@ enum Event {
     HangUp { client: usize, request: u64 },
     PeriodEnded { client: usize, node: usize, session: u64 },
     Reader { reader: usize, node: usize },
+    Task { number: u64, node: Option<usize> },
+    Alarm(Waker),
     Fault,
     Restart { node: usize },
     Recover,
@@ -105,7 +112,9 @@ impl Summary {
 }
 
 pub struct World {
-    // Clients and readers are dropped before the databases that they use.
+    // Tasks, clients and readers are dropped before the databases that they use.
+    tasks: Tasks,
+    pages: pages::PageClients,
     clients: Vec<Client>,
     readers: Vec<Reader>,
     servers: Vec<Server>,
@@ -145,10 +154,12 @@ impl World {
     pub fn new(seed: u64, tenths: u64, defect: Option<Defect>, traced: bool) -> World {
         dqlite::internals::sqlite::initialize().expect("SQLite can be used");
         let mut random = Random::new(seed);
-        let settings = Settings::draw(&mut random, tenths);
+        let settings = Settings::draw(&mut random, tenths).for_seed(seed, &mut random);
         let bootstrap = bootstrap(&settings);
         let mut world = World {
             clients: (0..settings.clients).map(|_| Client::default()).collect(),
+            tasks: Tasks::new(seed),
+            pages: Default::default(),
             readers: Vec::new(),
             servers: (0..settings.nodes).map(|_| Server::new(bootstrap.clone(), settings.nodes)).collect(),
             now: 0,
@@ -190,6 +201,7 @@ impl World {
         for client in 0..world.clients.len() {
             world.schedule(1000, Event::Client { client });
         }
+        world.start_page_clients();
         world.schedule(world.settings.election_ms * 3000, Event::Fault);
         let end = world.settings.duration_us + world.settings.election_ms * 3000;
         world.schedule(end, Event::Recover);
@@ -198,6 +210,8 @@ impl World {
 
     /// Runs until no events are left, or until the first violation.
     pub fn run(&mut self) -> Result<Summary, String> {
+        let runtime = self.runtime.handle().clone();
+        let _clock = runtime.enter();
         while self.failure.is_none() {
             let Some(((time, _), event)) = self.events.pop_first() else { break };
             let passed = Duration::from_micros(time - self.now);
@@ -212,6 +226,7 @@ impl World {
                 self.happen(event);
             }
             self.wake();
+            self.wake_tasks();
         }
         self.summary.simulated_us = self.now;
         match self.failure.take() {
@@ -347,6 +362,8 @@ impl World {
             Event::HangUp { client, request } => self.hang_up(client, request),
             Event::PeriodEnded { client, session, .. } => self.period_ended(client, session),
             Event::Reader { reader, .. } => self.look(reader),
+            Event::Task { number, .. } => self.poll_task(number),
+            Event::Alarm(waker) => waker.wake(),
             Event::Fault => self.fault(),
             Event::Restart { node } => self.boot(node),
             Event::Recover => self.recover(),
@@ -383,6 +400,7 @@ impl Event {
             | Event::Poll { node, .. }
             | Event::PeriodEnded { node, .. }
             | Event::Reader { node, .. } => Some(*node),
+            Event::Task { node, .. } => *node,
             _ => None,
         }
     }

@@ -13,6 +13,7 @@ impl World {
     pub(super) fn recover(&mut self) {
         trace!(self, "nothing more goes wrong");
         self.recovering = true;
+        self.recover_page_clients();
         self.blocked.iter_mut().flatten().for_each(|until| *until = 0);
         for node in 0..self.servers.len() {
             // Pauses continue to their end, because events wait for it.
@@ -24,7 +25,7 @@ impl World {
     }
 
     pub(super) fn check_recovery(&mut self) {
-        if self.clients_are_done() && self.servers_are_equal() {
+        if self.clients_are_done() && self.page_clients_are_done() && self.servers_are_equal() {
             let verdict = self.check_databases();
             self.judge(verdict);
             self.events.clear();

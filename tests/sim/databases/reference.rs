@@ -4,13 +4,15 @@
 use crate::Defect;
 use bytes::Bytes;
 use dqlite::internals::db::{
-    DatabaseConnection, Fsm, Registry, ReplicatedDatabase, Resources, SessionRequest, Verdict,
+    Command, DatabaseConnection, Fsm, Registry, ReplicatedDatabase, Resources, SessionRequest, Verdict,
+    decode_command,
 };
+use dqlite::internals::pages::Page;
 use dqlite::internals::raft::{Entry, EntryKind, Index};
 use dqlite::internals::sqlite::{self, Step, Value};
 use dqlite::internals::vfs::{self, Vfs, VfsConnection};
 use dqlite::internals::wire::tuple::Params;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -100,6 +102,8 @@ impl Observation {
 pub struct State {
     /// Hash of all pages; 0 if the database does not exist.
     pub hash: u64,
+    /// Hash of each page.
+    pub pages: Vec<u64>,
     pub seen: Option<Observation>,
 }
 
@@ -137,7 +141,7 @@ impl Reference {
             self.fsm.apply(entry.payload.clone()).map_err(|e| format!("the reference: {e}"))?;
             for (number, state) in state.iter_mut().enumerate() {
                 let Some(database) = self.registry.get(NAMES[number].as_bytes()) else { continue };
-                let hash = hash_of(&database.vfs);
+                let (hash, pages) = hashes_of(&database.vfs);
                 if hash == state.hash {
                     continue;
                 }
@@ -147,7 +151,7 @@ impl Reference {
                 };
                 let seen = Observation::make(reader)?;
                 self.committed[number].extend(seen);
-                *state = Arc::new(State { hash, seen });
+                *state = Arc::new(State { hash, pages, seen });
             }
         }
         self.states.push(state);
@@ -156,6 +160,13 @@ impl Reference {
 
     pub fn at(&self, index: Index, database: usize) -> &State {
         &self.states[index.0 as usize][database]
+    }
+
+    /// Whether no entry behind `from` up to `to` has changed a database.
+    pub fn is_unchanged(&self, database: usize, from: Index, to: Index) -> bool {
+        let state =
+            |index: Index| self.states.get(index.0 as usize).map(|state| Arc::as_ptr(&state[database]));
+        from <= to && state(from) == state(to)
     }
 
     /// Whether this state was ever committed.
@@ -199,38 +210,61 @@ pub fn column(connection: &VfsConnection, sql: &str) -> Vec<i64> {
     values
 }
 
-/// Returns a hash of all pages in their order and of the digest.
-fn hash_of(database: &vfs::VfsDatabase) -> u64 {
-    let image = database.capture();
-    let mut hash = image.pages.len() as u64 ^ database.digest();
-    for page in image.pages.iter() {
-        let page = page.load();
-        let (words, _) = page.as_chunks::<8>();
-        for word in words {
-            hash = (hash ^ u64::from_le_bytes(*word)).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29);
-        }
+/// Returns a hash of all pages in their order and of the digest, and the hash of each page.
+fn hashes_of(database: &vfs::VfsDatabase) -> (u64, Vec<u64>) {
+    let pages: Vec<u64> = database.capture().pages.iter().map(|page| hash_of_page(&page.load())).collect();
+    (pages.iter().fold(pages.len() as u64 ^ database.digest(), |hash, page| mix(hash, *page)), pages)
+}
+
+pub fn hash_of_page(page: &Page) -> u64 {
+    let mut hash = 1;
+    for word in page.as_chunks::<8>().0 {
+        hash = mix(hash, u64::from_le_bytes(*word));
     }
     hash
+}
+
+#[inline(always)]
+fn mix(hash: u64, word: u64) -> u64 {
+    (hash ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15).rotate_left(29)
 }
 
 /// Returns the hash of a database on a server, for a comparison with [`Reference::at`]. A database that a
 /// session has only opened counts as absent.
 pub fn hash_of_database(database: Option<Arc<ReplicatedDatabase>>) -> u64 {
-    database.filter(|database| !database.vfs.is_new()).map_or(0, |database| hash_of(&database.vfs))
+    database.filter(|database| !database.vfs.is_new()).map_or(0, |database| hashes_of(&database.vfs).0)
 }
 
 /// Returns the command that creates the tables of a database, as a leader proposes it.
 pub fn setup_command(name: &str) -> Bytes {
+    command_of(&new_vfs(1000, None), name, &[], SETUP)
+}
+
+/// Returns the pages that SQLite writes for a transaction on a database with these pages.
+pub fn execute_on(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, Page)], sql: &str) -> BTreeMap<u32, Bytes> {
+    match decode_command(command_of(vfs, name, pages, sql)) {
+        Ok(Command::Frames(frames)) => frames.pages.into_iter().collect(),
+        other => panic!("{other:?} is no transaction"),
+    }
+}
+
+/// Returns the command of such a transaction. Earlier databases of the VFS are removed.
+fn command_of(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, Page)], sql: &str) -> Bytes {
     let (requests, mut proposed) = mpsc::unbounded_channel();
-    let resources = Arc::new(Resources::new(new_vfs(1000, None), Arc::default(), Arc::default(), requests));
+    let resources = Arc::new(Resources::new(vfs.clone(), Arc::default(), Arc::default(), requests));
     resources.leadership.begin();
     resources.leadership.publish(true, u64::MAX);
     let name = Bytes::copy_from_slice(name.as_bytes());
+    if !pages.is_empty() {
+        let pages: Vec<_> =
+            pages.iter().map(|(number, page)| (*number, vfs::page_from(page).unwrap())).collect();
+        resources.registry.with_database(&name, |database| database.vfs.append(&pages)).unwrap().unwrap();
+    }
     let watch = Arc::new(|| Verdict::Waiting);
     let mut connection = DatabaseConnection::open(&resources, &name, watch).expect("it opens");
-    let executed = pin!(connection.exec_sql(Bytes::from_static(SETUP.as_bytes()), Params::none()));
-    let pending = executed.poll(&mut Context::from_waker(Waker::noop())).is_pending();
-    assert!(pending, "nothing was committed");
+    let executed = pin!(connection.exec_sql(Bytes::copy_from_slice(sql.as_bytes()), Params::none()));
+    let polled = executed.poll(&mut Context::from_waker(Waker::noop()));
+    assert!(polled.is_pending(), "nothing was committed: {polled:?}");
     match proposed.try_recv().expect("a transaction was closed") {
         SessionRequest::Propose(proposal) => proposal.command,
         _ => panic!("it may execute without asking"),

@@ -16,8 +16,8 @@ use dqlite::internals::node::replica::{
 };
 use dqlite::internals::raft::message::InstallSnapshot;
 use dqlite::internals::raft::{
-    Configuration, Entry, Index, Message, Output, Peer, Raft, Seq, ServerId, ServerState, SnapshotData,
-    SnapshotPoint, Term, Time,
+    Configuration, Entry, EntryKind, Index, Message, Output, Peer, Raft, Seq, ServerId, ServerState,
+    SnapshotData, SnapshotPoint, Term, Time,
 };
 use dqlite::internals::store;
 use std::cell::RefCell;
@@ -85,6 +85,11 @@ pub struct Letter {
 pub struct Owner {
     pub client: usize,
     pub request: u64,
+}
+
+impl Owner {
+    /// Owner of the requests of all tasks.
+    pub const TASK: Owner = Owner { client: usize::MAX, request: 0 };
 }
 
 impl Server {
@@ -164,7 +169,12 @@ impl World {
         let vfs = new_vfs(self.settings.checkpoint, self.defect);
         let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
         resources.timeouts.set_busy_ms(if self.settings.patient { 1_000_000 } else { 0 });
-        let core = Raft::new(self.settings.options(node), seed);
+        #[allow(unused_mut)]
+        let mut core = Raft::new(self.settings.options(node), seed);
+        #[cfg(feature = "planted-bugs")]
+        if let Some(Defect::Core(defect)) = self.defect {
+            core.plant(defect);
+        }
         let server = &mut self.servers[node];
         server.running = Some(Running {
             replica: None,
@@ -283,6 +293,7 @@ impl World {
             self.note_abort(node);
         } else if !led && state == ServerState::Leader {
             self.count("leader elected");
+            self.tempt_leader(node);
             let verdict = self.checker.became_leader(node, core);
             self.judge(verdict);
         }
@@ -321,6 +332,11 @@ impl World {
         };
         let verdict = self.checker.appended(node, first, entries, before);
         self.judge(verdict);
+        if self.running(node).state == ServerState::Leader
+            && entries.iter().any(|e| e.kind == EntryKind::Change)
+        {
+            self.check_change_for_pages();
+        }
     }
 
     fn committed(&mut self, node: usize, (from, up_to): (Index, Index), core: &Raft) {
@@ -332,8 +348,9 @@ impl World {
         let disk = disks[node];
         let mut verdict = self.checker.committed(node, core, disk, (from, up_to), configuration);
         while verdict.is_ok() && self.reference.last() < up_to {
-            let entry = disk.entry_of(core, self.reference.last().next()).expect("the checker has seen it");
-            verdict = self.reference.apply(entry);
+            let entry = self.servers[node].disk.entry_of(core, self.reference.last().next());
+            let entry = entry.expect("the checker has seen it").clone();
+            verdict = self.reference.apply(&entry).and_then(|()| self.check_entry_for_pages(&entry));
         }
         self.judge(verdict);
     }
@@ -347,7 +364,12 @@ impl World {
         let running = self.running(node);
         running.taking = false;
         if !running.replica().awaits(room).requests {
-            self.count(if room { "requests waited for a transfer" } else { "requests waited for the disk" });
+            let what = match (room, running.replica().core().is_transferring()) {
+                (true, true) => "requests waited for a transfer",
+                (true, false) => "requests waited for read leases",
+                (false, _) => "requests waited for the disk",
+            };
+            self.count(what);
             return self.take_later(node);
         }
         if !room || running.replica().core().is_transferring() {
@@ -366,8 +388,8 @@ impl World {
         if running.queue.is_empty() || std::mem::replace(&mut running.taking, true) {
             return;
         }
-        let (transferring, slow) = (running.replica().core().is_transferring(), self.random.permille(20));
-        let delay = if transferring || slow { (100, 5000) } else { self.settings.take_us };
+        let (must_wait, slow) = (!running.replica().awaits(true).requests, self.random.permille(20));
+        let delay = if must_wait || slow { (100, 5000) } else { self.settings.take_us };
         let delay = self.delay(delay);
         self.schedule(delay, Event::Requests { node, life });
     }
@@ -733,6 +755,8 @@ impl Ports<Applier> for Hands<'_> {
             Output::ConfigurationChanged { configuration } => {
                 world.running(node).configuration = configuration.clone();
             }
+            // A node syncs this mark before it asks its core.
+            Output::ReadLease { .. } => world.servers[node].disk.has_lease_mark = true,
             Output::LogLost { .. } => world.count("loss of a log noticed"),
             _ => {}
         }

@@ -4,6 +4,9 @@ use crate::random::Random;
 use crate::settings::{address_of, id_of, log_bytes};
 use dqlite::internals::raft::{Options, TrailingStrategy};
 
+/// One of this many seeds has page clients.
+pub const PAGE_CLIENTS_EVERY: u64 = 3;
+
 #[derive(Debug, Clone)]
 pub struct Settings {
     pub nodes: usize,
@@ -39,6 +42,10 @@ pub struct Settings {
     pub readers: usize,
     /// Longest time for which a reader keeps a transaction open.
     pub held_us: u64,
+    /// Number of processes of page clients.
+    pub page_clients: usize,
+    /// Whether writes are so rare that page clients mostly have read leases.
+    pub is_quiet: bool,
 }
 
 impl Settings {
@@ -70,6 +77,38 @@ impl Settings {
             checkpoint: random.one_of(&[1, 10, 100, 1000]) as u32,
             readers: random.between(1, 3) as usize,
             held_us: random.one_of(&[5_000, 100_000]),
+            page_clients: 0,
+            is_quiet: false,
+        }
+    }
+
+    /// Adds page clients if the seed has any. Half of these worlds are quiet, and so fast that an election fits
+    /// in a lease.
+    pub fn for_seed(self, seed: u64, random: &mut Random) -> Settings {
+        if !seed.is_multiple_of(PAGE_CLIENTS_EVERY) {
+            return self;
+        }
+        let page_clients = random.between(1, 4) as usize;
+        if !seed.is_multiple_of(2 * PAGE_CLIENTS_EVERY) {
+            return Settings { page_clients, clients: self.clients.min(8), ..self };
+        }
+        Settings {
+            nodes: random.one_of(&[1, 3, 3]),
+            standby: false,
+            election_ms: 200,
+            duration_us: 3 * self.duration_us,
+            delay_us: (50, 500),
+            sync_us: (50, 500),
+            take_us: (1, 40),
+            loss: 0,
+            fault_us: (100_000, 500_000),
+            clients: 1,
+            think_us: (1000, 600_000),
+            interactive: 0,
+            readers: 0,
+            page_clients,
+            is_quiet: true,
+            ..self
         }
     }
 

@@ -10,6 +10,9 @@ mod local;
 mod options;
 mod outcome;
 mod pages;
+mod watch;
+
+pub use watch::LeasePermit;
 
 use super::busy_polling::{BusyPolling, RequestCounter};
 use super::log_reader::{Copied, LogReader};
@@ -42,7 +45,7 @@ use options::Reported;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// Heartbeat timeout that the WELCOME response announces, in milliseconds. It has no effect, as in C.
@@ -89,6 +92,8 @@ pub struct Gateway {
     pub metadata: Arc<Mutex<Metadata>>,
     /// Records for the tables about the node.
     pub records: Arc<Records>,
+    /// Permission to grant read leases; `None` if they are turned off.
+    pub lease_permit: Option<Arc<LeasePermit>>,
 }
 
 /// Serves a client until it disconnects or violates the protocol, or the task is dropped. With
@@ -129,6 +134,7 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         is_brief,
         connection,
         pages: None,
+        lease: None,
         known_roles,
         polling,
         activity,
@@ -153,12 +159,14 @@ struct Session {
     gateway: Gateway,
     protocol: Protocol,
     /// Notification that this node has lost the leadership, which closes the database connection.
-    period: watch::Receiver<u64>,
+    period: tokio::sync::watch::Receiver<u64>,
     /// Whether the client must not open a database.
     is_brief: bool,
     connection: Option<DatabaseConnection>,
     /// Database of a page client.
     pages: Option<PageConnection>,
+    /// Read lease that the last response has granted.
+    lease: Option<db::ReadLease>,
     /// Roles of the servers as the client knows them.
     known_roles: Vec<(ServerId, Role)>,
     polling: BusyPolling,
@@ -193,8 +201,10 @@ impl Session {
     }
 
     async fn serve_next(&mut self) -> Result<(), Closed> {
-        let (header, body) = match self.try_next_frame()? {
+        let arrived = if self.lease.is_some() { None } else { self.try_next_frame()? };
+        let (header, body) = match arrived {
             Some(frame) => frame,
+            None if self.lease.is_some() => Box::pin(self.next_frame_under_lease()).await?,
             None => self.next_frame().await?,
         };
         let now = Instant::now();

@@ -33,6 +33,7 @@ impl Session {
         if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
             self.out = self.out[..start].into();
             self.pages.iter_mut().for_each(PageConnection::unlock);
+            self.cancel_lease();
             return Err(failure::OVER_BUDGET.into());
         }
         answered
@@ -43,7 +44,7 @@ impl Session {
         pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
         let current = match operation {
             Operation::Version { held, .. } => pages.version(held).await?,
-            Operation::Watch { held } => pages.version(held).await?,
+            Operation::Watch { held } => self.watch(held).await?,
             Operation::Lock { held, wait_us } => pages.lock(held, Duration::from_micros(wait_us)).await?,
             Operation::Read { version, first, count } => {
                 return pages.read(version, first, count, &mut self.out);

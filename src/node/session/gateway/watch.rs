@@ -1,0 +1,115 @@
+//! Request WATCH, by which a page client gets a read lease.
+//!
+//! ```text
+//! client   WATCH                           any request: returns the lease
+//! node            VERSION with a lease     EMPTY: at a recall, or at half of the lease
+//! ```
+//!
+//! Exactly one EMPTY follows each lease. If the next request comes first, EMPTY precedes its response. The end
+//! of the connection returns nothing, because the client may not have noticed it.
+
+use super::{Closed, Session};
+use crate::db::{Failure, ReadLease};
+use crate::store::LeaseMark;
+use crate::wire::failure;
+use crate::wire::frame::Header;
+use crate::wire::pages::{Current, Version};
+use crate::wire::response;
+use bytes::Bytes;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+/// Time between two attempts to create the mark, which fail while the disk is full.
+const MARK_RETRY: Duration = Duration::from_secs(10);
+
+/// Permission of a node to grant read leases, which it has once its directory is marked.
+pub struct LeasePermit {
+    mark: LeaseMark,
+    is_marked: AtomicBool,
+    /// Time of the last attempt to create the mark. Locked during an attempt.
+    tried_at: Mutex<Option<Instant>>,
+}
+
+impl LeasePermit {
+    /// Creates the permit of a node that has not marked its directory yet.
+    pub fn new(mark: LeaseMark) -> Arc<LeasePermit> {
+        Arc::new(LeasePermit { mark, is_marked: AtomicBool::new(false), tried_at: Mutex::new(None) })
+    }
+
+    /// Whether leases may be granted. If not, creates the mark in the background, so that no client waits for
+    /// the disk.
+    fn is_given(self: &Arc<LeasePermit>) -> bool {
+        if self.is_marked.load(Ordering::Acquire) {
+            return true;
+        }
+        if let Some(mut tried_at) = self.tried_at.try_lock() {
+            if tried_at.is_none_or(|at| at.elapsed() >= MARK_RETRY) {
+                *tried_at = Some(Instant::now());
+                let permit = self.clone();
+                tokio::task::spawn_blocking(move || permit.set_mark());
+            }
+        }
+        false
+    }
+
+    fn set_mark(&self) {
+        let _attempt = self.tried_at.lock();
+        match self.mark.set() {
+            Ok(()) => self.is_marked.store(true, Ordering::Release),
+            Err(error) => {
+                tracing::warn!(%error, "page clients get no read leases, so their reads are slower")
+            }
+        }
+    }
+}
+
+impl Session {
+    /// Executes WATCH on the open database. A session with a SQL connection gets no lease, because it may have
+    /// a transaction whose timeout must be watched.
+    pub(super) async fn watch(&mut self, held: Version) -> Result<Current, Failure> {
+        let pages = self.pages.as_ref().ok_or(failure::NOT_LEADER)?;
+        let permit = self.gateway.lease_permit.as_ref().filter(|_| self.connection.is_none());
+        if !permit.is_some_and(LeasePermit::is_given) {
+            return pages.version(held).await;
+        }
+        let (current, lease) = pages.watch(held).await?;
+        self.lease = lease;
+        Ok(current)
+    }
+
+    /// Ends a lease of which the client has not been told.
+    pub(super) fn cancel_lease(&mut self) {
+        self.lease.take().into_iter().for_each(ReadLease::give_back);
+    }
+
+    /// Waits for the request that returns the lease of the session, and asks for it when it is time. The
+    /// session does not poll its socket here: its thread may have further recalls to send.
+    pub(super) async fn next_frame_under_lease(&mut self) -> Result<(Header, Bytes), Closed> {
+        let Some(lease) = self.lease.take() else { return self.next_frame().await };
+        self.note_waiting();
+        tokio::select! {
+            biased;
+            frame = self.client.next_frame() => {
+                let frame = frame?;
+                lease.give_back();
+                return self.send_recall().await.map(|()| frame);
+            }
+            () = lease.due() => {}
+            Ok(()) = self.period.changed() => self.pages = None,
+        }
+        self.send_recall().await?;
+        tokio::select! {
+            biased;
+            frame = self.next_frame() => return frame.inspect(|_| lease.give_back()),
+            () = lease.over() => drop(lease),
+        }
+        self.next_frame().await
+    }
+
+    async fn send_recall(&mut self) -> Result<(), Closed> {
+        response::empty(&mut self.out);
+        if self.client.try_send(&mut self.out) { Ok(()) } else { self.send().await }
+    }
+}

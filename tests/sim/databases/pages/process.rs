@@ -1,0 +1,337 @@
+//! Process of a page client: one cache, some connections that read and write, and a task for the lease.
+
+use super::Told;
+use super::session::{Answer, serve};
+use crate::databases::World;
+use crate::databases::link::{Link, Route};
+use crate::databases::reference::{NAMES, execute_on};
+use crate::databases::tasks::Sim;
+use dqlite::internals::pages::core::{Attempt, Cache, Decision, Demand, Repetition, Snapshot};
+use dqlite::internals::pages::{PAGE_SIZE, Page};
+use dqlite::internals::vfs::Vfs;
+use dqlite::internals::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
+use dqlite::internals::wire::pages::{Commit, Current, Operation, Version};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Number of times that a client sends a commit before it gives up.
+const COPIES_MAX: usize = 12;
+/// Failures that a correct client may get: busy, disk full, an old version, and those of a change of leaders.
+const EXPECTED: [u64; 6] = [5, 13, 517, CODE_FORGOTTEN, CODE_NOT_LEADER, CODE_LEADERSHIP_LOST];
+
+/// State that the connections of a process share.
+pub struct Process {
+    pub database: usize,
+    pub route: Rc<Route>,
+    sim: Sim,
+    cache: RefCell<Cache>,
+    demand: RefCell<Demand>,
+    is_watched: Cell<bool>,
+    /// Speed of the clock, in thousandths of the true speed.
+    rate: u64,
+    /// Time for which a request waits for its answer.
+    patience_us: u64,
+    think_us: (u64, u64),
+    /// Number of transactions in a thousand that write.
+    writes: u64,
+    /// VFS in which SQLite executes the writes.
+    scratch: Arc<Vfs>,
+}
+
+/// Connection of a process, which finds a leader whenever it has none.
+struct Connection {
+    process: Rc<Process>,
+    link: Option<Link<Operation, Answer>>,
+}
+
+impl Process {
+    pub fn new(world: &mut World, scratch: Arc<Vfs>) -> Process {
+        let (random, settings) = (&mut world.random, &world.settings);
+        let election_us = settings.election_ms * 1000;
+        #[allow(unused_mut)]
+        let mut cache = Cache::new(random.one_of(&[4, 30, 1000, 1000]));
+        #[cfg(feature = "planted-bugs")]
+        if let Some(crate::Defect::Client(defect)) = world.defect {
+            cache.plant(defect);
+        }
+        let delay_us = random.one_of(&[(20, 200), (20, 200), (100, election_us / 30)]);
+        Process {
+            database: usize::from(random.permille(150)),
+            route: Rc::new(Route { delay_us, late_us: Cell::new(election_us), ..Route::default() }),
+            cache: RefCell::new(cache),
+            demand: RefCell::default(),
+            is_watched: Cell::new(false),
+            rate: random.one_of(&[900, 1000, 1100]),
+            patience_us: 3 * election_us,
+            think_us: (100, random.one_of(&[2000, 10_000])),
+            writes: if settings.is_quiet {
+                random.one_of(&[0, 0, 10])
+            } else {
+                random.one_of(&[0, 100, 600])
+            },
+            scratch,
+            sim: world.sim(),
+        }
+    }
+
+    /// Returns the time on the clock of this process at a true time.
+    fn clock_at(&self, now: u64) -> Duration {
+        Duration::from_nanos(now * self.rate)
+    }
+
+    fn clock(&self) -> Duration {
+        self.clock_at(self.sim.now())
+    }
+
+    /// Whether a transaction could begin without a message at this true time.
+    pub fn has_lease(&self, now: u64) -> bool {
+        self.cache.borrow().leased(self.clock_at(now)).is_some()
+    }
+
+    fn count(&self, what: &'static str) {
+        self.sim.tell(move |world| world.count(what));
+    }
+
+    /// Runs transactions until one is committed after the last fault.
+    pub async fn run_connection(self: Rc<Process>) {
+        let (sim, mut connection) = (&self.sim, Connection { process: self.clone(), link: None });
+        loop {
+            sim.sleep(sim.between(self.think_us)).await;
+            let is_last = sim.with(|world| world.recovering).await;
+            if !is_last && !sim.permille(self.writes) {
+                connection.read().await;
+            } else if connection.write().await.is_none() {
+                connection.unlock().await;
+            } else if is_last {
+                return sim.tell(|world| world.pages.unserved -= 1);
+            }
+        }
+    }
+
+    /// Holds and renews a lease, until one is refused or the connection fails.
+    async fn keep_lease(self: Rc<Process>) {
+        let mut connection = Connection { process: self.clone(), link: None };
+        while connection.hold_lease().await.is_some() {}
+        self.cache.borrow_mut().end_lease();
+        self.demand.borrow_mut().note_answer(false, self.clock());
+        self.is_watched.set(false);
+    }
+}
+
+impl Connection {
+    /// Sends a request to a server that regards itself as the leader. Sometimes the connection breaks.
+    async fn call(&mut self, operation: Operation) -> Result<Answer, Attempt> {
+        let (sim, route, name) =
+            (&self.process.sim, self.process.route.clone(), NAMES[self.process.database]);
+        let mut link = match self.link.take() {
+            Some(link) => link,
+            None => {
+                sim.sleep(sim.between((0, 3000))).await;
+                sim.with(move |world| world.connect_to_leader(&route, name)).await.ok_or(Attempt::NotSent)?
+            }
+        };
+        let risk = if matches!(operation, Operation::Commit(_)) { 200 } else { 10 };
+        let breaks = self.process.route.has_faults() && sim.permille(risk);
+        link.send(operation);
+        let limit_us = if breaks { sim.between((0, 3000)) } else { self.process.patience_us };
+        let answer = sim.within(limit_us, link.receive()).await.flatten().ok_or(Attempt::Lost)?;
+        if !matches!(answer, Answer::Failed(CODE_NOT_LEADER | CODE_LEADERSHIP_LOST)) {
+            self.link = Some(link);
+        }
+        match answer {
+            Answer::Failed(code) if EXPECTED.contains(&code) => Err(Attempt::Failed(code)),
+            Answer::Failed(code) => panic!("a page client gets the failure {code}"),
+            answer => Ok(answer),
+        }
+    }
+
+    async fn current(&mut self, operation: Operation) -> Option<Current> {
+        match self.call(operation).await.ok()? {
+            Answer::Current(current) => Some(current),
+            other => panic!("{other:?} in the place of a version"),
+        }
+    }
+
+    async fn unlock(&mut self) {
+        if self.link.is_some() {
+            let _ = self.call(Operation::Unlock).await;
+        }
+    }
+
+    /// Asks for a lease and holds it until it is due. The next request returns it.
+    async fn hold_lease(&mut self) -> Option<()> {
+        let process = self.process.clone();
+        let (sim, cache) = (&process.sim, &process.cache);
+        if self.link.is_none() {
+            // The lease counts from the sending, which the time for a new connection would hide.
+            self.current(Operation::Version { held: Version::NONE, max_age_ms: 0 }).await?;
+        }
+        let (held, sent) = (cache.borrow().snapshot(), process.clock());
+        let current = self.current(Operation::Watch { held: held.version }).await?;
+        let lease = Duration::from_micros(current.lease_us);
+        if cache.borrow_mut().apply(&held, &current).is_some() {
+            cache.borrow_mut().take_lease(current.version, lease, sent, process.clock());
+        }
+        process.count(if lease.is_zero() { "read lease refused" } else { "read lease" });
+        let link = self.link.as_mut().filter(|_| !lease.is_zero())?;
+        process.demand.borrow_mut().note_answer(true, process.clock());
+        let recall = sim.within(process.patience_us, link.receive()).await??;
+        assert!(matches!(recall, Answer::Empty), "{recall:?} in the place of a recall");
+        cache.borrow_mut().end_lease();
+        Some(())
+    }
+
+    /// Begins a transaction: under the lease, with VERSION, or with LOCK if it `waits_for_lock`.
+    async fn begin(&mut self, waits_for_lock: bool) -> Option<Snapshot> {
+        let process = self.process.clone();
+        let (sim, cache, database) = (&process.sim, &process.cache, process.database);
+        let since = sim.with(|world| world.reference.last()).await;
+        let mut snapshot = cache.borrow().leased(process.clock()).filter(|_| !waits_for_lock);
+        snapshot.iter().for_each(|_| process.count("page client begins under its lease"));
+        if snapshot.is_none() {
+            let held = cache.borrow().snapshot();
+            let operation = match waits_for_lock {
+                true => Operation::Lock { held: held.version, wait_us: process.patience_us / 2 },
+                false => Operation::Version { held: held.version, max_age_ms: 0 },
+            };
+            let current = self.current(operation).await?;
+            snapshot = cache.borrow_mut().apply(&held, &current);
+            let wants_lease =
+                process.demand.borrow_mut().note_read(snapshot?.stamp != held.stamp, process.clock());
+            if wants_lease && !process.is_watched.replace(true) {
+                let task = process.clone().keep_lease();
+                sim.tell(move |world| world.spawn(task));
+            }
+        }
+        let snapshot = snapshot?;
+        sim.with(move |world| world.check_snapshot(database, since, &snapshot)).await;
+        Some(snapshot)
+    }
+
+    /// Returns consecutive pages of a snapshot, from the cache or from the leader.
+    async fn pages(&mut self, snapshot: &Snapshot, first: u32, last: u32) -> Option<Vec<(u32, Page)>> {
+        let process = self.process.clone();
+        let (version, database, mut pages) = (snapshot.version, process.database, Vec::new());
+        while let Some(next) = Some(first + pages.len() as u32).filter(|next| *next <= last) {
+            if let Some(page) = process.cache.borrow().get(snapshot, next) {
+                pages.push((next, *page));
+                continue;
+            }
+            let count = (process.sim.between((1, 64)) as u32).min(last - next + 1);
+            let images = match self.call(Operation::Read { version, first: next, count }).await {
+                Ok(Answer::Pages(images)) if images.len() == count as usize * PAGE_SIZE => images,
+                Ok(other) => panic!("{other:?} in the place of {count} pages"),
+                Err(Attempt::Failed(517)) => {
+                    process.count("version of a page client lost");
+                    return None;
+                }
+                Err(_) => return None,
+            };
+            for (number, page) in (next..).zip(images.as_chunks().0) {
+                process.cache.borrow_mut().insert(snapshot, number, page);
+                pages.push((number, *page));
+            }
+        }
+        let check = move |world: &mut World| {
+            world.check_pages(database, version, &pages);
+            pages
+        };
+        Some(process.sim.with(check).await)
+    }
+
+    /// Reads some pages in one transaction, with pauses in which the database may change.
+    async fn read(&mut self) -> Option<()> {
+        let (sim, snapshot) = (self.process.sim.clone(), self.begin(false).await?);
+        loop {
+            let first = sim.between((1, snapshot.size.into())) as u32;
+            self.pages(&snapshot, first, (first + 1).min(snapshot.size)).await?;
+            if sim.permille(700) {
+                self.process.count("read of a page client");
+                return Some(());
+            }
+            sim.sleep(sim.between(self.process.think_us)).await;
+        }
+    }
+
+    /// Inserts a value. Returns `None` unless that is known to be committed.
+    async fn write(&mut self) -> Option<()> {
+        let process = self.process.clone();
+        let (sim, database) = (&process.sim, process.database);
+        let is_immediate = sim.permille(600);
+        let mut snapshot = self.begin(is_immediate).await?;
+        let pages = self.pages(&snapshot, 1, snapshot.size).await?;
+        // A lock may be lost at any time, so a commit must be safe without one.
+        if !is_immediate && sim.permille(600) {
+            snapshot.version =
+                self.current(Operation::Lock { held: snapshot.version, wait_us: 0 }).await?.version;
+        }
+        let draw = |world: &mut World| {
+            let value = world.number();
+            (world.number(), value, world.insert_sql(value))
+        };
+        let (id, value, insert) = sim.with(draw).await;
+        let other = if sim.permille(200) { "DELETE FROM filler" } else { "" };
+        let written =
+            execute_on(&process.scratch, NAMES[database], &pages, &format!("BEGIN; {insert}; {other}; END"));
+        let size = written
+            .get(&1)
+            .map_or(snapshot.size, |page| u32::from_be_bytes(page[28..32].try_into().unwrap()));
+        let images = written.values().flat_map(|page| page.iter().copied()).collect();
+        let commit =
+            Commit { base: snapshot.version, id, size, numbers: written.into_keys().collect(), images };
+        sim.with(move |world| world.note_commit(id, database, snapshot.version, value)).await;
+        process.demand.borrow_mut().note_write();
+        let told = self.commit(&snapshot, commit).await?;
+        sim.with(move |world| world.check_outcome(id, told)).await;
+        matches!(told, Told::Committed(_)).then_some(())
+    }
+
+    /// Sends a commit until its outcome is known. Returns `None` if it stays unknown.
+    async fn commit(&mut self, snapshot: &Snapshot, commit: Commit) -> Option<Told> {
+        let (process, mut repetition) = (self.process.clone(), Repetition::default());
+        for _ in 0..COPIES_MAX {
+            let attempt = match self.call(Operation::Commit(commit.clone())).await {
+                Ok(Answer::Committed(committed)) => {
+                    let pages = commit.pages().map(|(number, page)| (number, page.try_into().unwrap()));
+                    if let Some(version) = committed.version() {
+                        process.cache.borrow_mut().committed(snapshot, version, commit.size, pages);
+                    }
+                    process.count(if repetition.is_in_doubt() {
+                        "page commit repeated"
+                    } else {
+                        "page commit"
+                    });
+                    return Some(Told::Committed(committed.index));
+                }
+                Ok(other) => panic!("{other:?} in the place of the outcome of a commit"),
+                Err(attempt) => attempt,
+            };
+            match repetition.decide(attempt) {
+                Decision::Repeat => {
+                    process.sim.sleep(process.sim.between((0, process.patience_us / 10))).await
+                }
+                Decision::Conflict | Decision::Refused => {
+                    process.count("page commit refused");
+                    return Some(Told::Refused);
+                }
+                Decision::Unknown => break,
+            }
+        }
+        process.count("page commit given up");
+        (!repetition.is_in_doubt()).then_some(Told::Refused)
+    }
+}
+
+impl World {
+    fn connect_to_leader(
+        &mut self,
+        route: &Rc<Route>,
+        name: &'static str,
+    ) -> Option<Link<Operation, Answer>> {
+        let leaders = Some(self.leaders()).filter(|leaders| !leaders.is_empty())?;
+        let node = self.random.one_of(&leaders);
+        Some(self.connect(node, route, |resources, link| serve(resources, name, link)))
+    }
+}
