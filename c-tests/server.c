@@ -66,6 +66,11 @@ static void write_file(const char *name, const char *file_name, const char *text
         fclose(file);
 }
 
+static int says(dqlite_server *server, const char *words)
+{
+    return strstr(dqlite_server_errmsg(server), words) != NULL;
+}
+
 static void null_arguments_are_misuse(void)
 {
     dqlite_server *server = NULL;
@@ -211,12 +216,13 @@ static void *start(void *server)
 static void servers_with_one_list_found_their_cluster_together(void)
 {
     const char *all[] = {address, other_address};
-    const char *named = "localhost:9001";
+    const char *named = "localhost";
     dqlite_server *first = create("listed-1", address), *second = create("listed-2", other_address);
     pthread_t thread;
     void *result = NULL;
     CHECK(dqlite_server_set_cluster(first, &named, 1), DQLITE_OK);
-    CHECK(dqlite_server_start(first), DQLITE_ERROR); /* the C API looks up no names */
+    CHECK(dqlite_server_start(first), DQLITE_ERROR);
+    CHECK(says(first, "the port is missing"), 1);
     CHECK(dqlite_server_set_cluster(first, all, 2), DQLITE_OK);
     CHECK(dqlite_server_set_cluster(second, all, 2), DQLITE_OK);
     CHECK(dqlite_server_set_auto_bootstrap(first, true), DQLITE_OK);
@@ -232,11 +238,31 @@ static void servers_with_one_list_found_their_cluster_together(void)
     dqlite_server_destroy(second);
 }
 
+static void a_failure_leaves_its_reason(void)
+{
+    dqlite_server *server = create("reasons", address);
+    CHECK_TEXT(dqlite_server_errmsg(NULL), "server is NULL");
+    CHECK_TEXT(dqlite_server_errmsg(server), "");
+    CHECK(dqlite_server_stop(server), DQLITE_ERROR);
+    CHECK_TEXT(dqlite_server_errmsg(server), "the server does not run");
+    CHECK(dqlite_server_set_auto_bootstrap(server, true), DQLITE_OK);
+    CHECK(dqlite_server_set_metrics_address(server, "nonsense"), DQLITE_OK);
+    CHECK(dqlite_server_start(server) == DQLITE_ERROR && says(server, "nonsense"), 1);
+    CHECK(dqlite_server_set_tls_access(server, "reports", "all") == DQLITE_MISUSE && says(server, "read-only"), 1);
+    CHECK(dqlite_server_set_tls_access(server, "reports", "read-only"), DQLITE_OK);
+    CHECK(dqlite_server_start(server) == DQLITE_ERROR && says(server, "needs dqlite_server_set_tls"), 1);
+    CHECK(dqlite_server_set_tls(server, NULL, "key"), DQLITE_MISUSE);
+    CHECK(dqlite_server_set_tls(server, path("missing.crt"), "missing.key"), DQLITE_OK);
+    CHECK(dqlite_server_start(server) == DQLITE_ERROR && (says(server, "missing.") || says(server, "TLS")), 1);
+    dqlite_server_destroy(server);
+}
+
 int main(int argc, char **argv)
 {
     checks_begin(argc, argv);
     RUN(null_arguments_are_misuse);
     RUN(wrong_orders_are_refused);
+    RUN(a_failure_leaves_its_reason);
     RUN(damaged_files_are_refused);
     RUN(servers_found_join_and_come_back);
     RUN(servers_with_one_list_found_their_cluster_together);

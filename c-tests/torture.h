@@ -29,6 +29,8 @@
     X(dqlite_server_set_auto_bootstrap) X(dqlite_server_set_auto_join) X(dqlite_server_set_bind_address)          \
     X(dqlite_server_set_connect_func) X(dqlite_server_start) X(dqlite_server_get_id) X(dqlite_server_handover)    \
     X(dqlite_server_stop) X(dqlite_server_enable_role_management) X(dqlite_server_set_cluster)                    \
+    X(dqlite_server_set_tls) X(dqlite_server_set_tls_access) X(dqlite_server_set_metrics_address)                 \
+    X(dqlite_server_errmsg)                                                                                       \
     X(dqlite_vfs_init) X(dqlite_vfs_close) X(dqlite_vfs_poll) X(dqlite_vfs_apply) X(dqlite_vfs_abort)             \
     X(dqlite_vfs_snapshot) X(dqlite_vfs_restore) X(dqlite_vfs_num_pages) X(dqlite_vfs_shallow_snapshot)           \
     X(dqlite_vfs_enable_disk) X(dqlite_vfs_snapshot_disk) X(dqlite_vfs_restore_disk)

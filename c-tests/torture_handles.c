@@ -661,6 +661,10 @@ static void set_up_server_wrongly(dqlite_server *server)
         break;
     case 2:
         CODE(MISUSE, dqlite_server_set_auto_join, (server, addresses, 2));
+        CODE(MISUSE, dqlite_server_set_tls, (server, NULL, "b"));
+        CODE(MISUSE, dqlite_server_set_tls_access, (server, "a", "all"));
+        CODE(MISUSE, dqlite_server_set_metrics_address, (server, NULL));
+        CALL_VOID(dqlite_server_errmsg, (server));
         break;
     case 3:
         CODE(MISUSE, dqlite_server_set_bind_address, (server, chance(50) ? NULL : "\xff"));
@@ -787,6 +791,10 @@ static void call_with_null(void)
     CODE(MISUSE, dqlite_server_set_connect_func, (NULL, NULL, NULL));
     CODE(MISUSE, dqlite_server_enable_role_management, (NULL));
     CODE(MISUSE, dqlite_server_set_cluster, (NULL, &address, 1));
+    CODE(MISUSE, dqlite_server_set_tls, (NULL, "a", "b"));
+    CODE(MISUSE, dqlite_server_set_tls_access, (NULL, "a", "admin"));
+    CODE(MISUSE, dqlite_server_set_metrics_address, (NULL, address));
+    CALL_VOID(dqlite_server_errmsg, (NULL));
     CODE(MISUSE, dqlite_server_start, (NULL));
     CODE(MISUSE, dqlite_server_stop, (NULL));
     CODE(MISUSE, dqlite_server_handover, (NULL));

@@ -1,25 +1,30 @@
-//! `dqlite_server`: C API of [`Server`]. The C library has no function that returns the text of an error for
-//! this object, so errors are written to the log.
+//! `dqlite_server`: C API of [`Server`]. The text of an error stays in the handle. It is also written to the
+//! log, because programs for the C library cannot ask for it.
 
 use std::ffi::{OsStr, c_char, c_int, c_uint, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use parking_lot::Mutex;
+
 use super::node::{ConnectFunction, connect_func};
 use super::node_info::NodeId;
+use super::tls::{access_named, files};
 use super::tracing::enable_if_asked;
-use super::{Failure, Handle, OK, bytes, catch, give, guarded, object, take, text};
+use super::{Failure, Handle, OK, ShownText, bytes, catch, give, guarded, object, take, text};
 use crate::member::server::{self, Server};
 
 /// A server: a node that creates or joins its cluster by itself. It remembers the other servers in files of
 /// its own. Unlike a node it may be started again after a stop.
 ///
 /// Functions of type int return DQLITE_OK, DQLITE_ERROR, or DQLITE_MISUSE if the handle or a required pointer
-/// is NULL. The reason of an error is written to the log. All functions may be called from every thread.
+/// is NULL. dqlite_server_errmsg returns the reason of an error. All functions may be called from every thread.
 ///
 /// Since 1.15.1.
 pub struct ServerHandle {
     server: Server,
+    last_failure: Mutex<String>,
+    shown_failure: ShownText,
 }
 
 impl Handle for ServerHandle {
@@ -33,7 +38,7 @@ impl From<server::Error> for Failure {
     }
 }
 
-/// Calls the body of an exported function with the object, and logs an error.
+/// Calls the body of an exported function with the object, and stores and logs an error.
 ///
 /// # Safety
 /// `handle` must follow the module's contract for handles.
@@ -51,6 +56,7 @@ unsafe fn call(handle: *const ServerHandle, body: impl FnOnce(&Server) -> Result
         Ok(()) => OK,
         Err(Failure { code, text }) => {
             tracing::error!(path = %handle.server.path().display(), "dqlite_server: {text}");
+            *handle.last_failure.lock() = text;
             code
         }
     }
@@ -59,9 +65,6 @@ unsafe fn call(handle: *const ServerHandle, body: impl FnOnce(&Server) -> Result
 /// Creates a server that keeps its files in the existing directory `path`. The function reads and writes no
 /// file yet. It copies `path` and stores a handle in `*server`, which the caller must pass to
 /// dqlite_server_destroy.
-///
-/// dqlite_node_errmsg does not work for servers. To see the reasons of failures, set LIBDQLITE_TRACE=4 in the
-/// environment; from the first dqlite_server_start on they appear on standard error.
 ///
 /// Returns DQLITE_OK. Returns DQLITE_MISUSE and stores no handle if an argument is NULL.
 ///
@@ -75,7 +78,11 @@ pub unsafe extern "C" fn dqlite_server_create(path: *const c_char, server: *mut 
         }
         // SAFETY: the module's contract for texts.
         let path = Path::new(OsStr::from_bytes(unsafe { bytes(path, "path") }?));
-        let handle = ServerHandle { server: Server::new(path) };
+        let handle = ServerHandle {
+            server: Server::new(path),
+            last_failure: Mutex::default(),
+            shown_failure: ShownText::default(),
+        };
         // SAFETY: an output pointer, checked for NULL.
         unsafe { server.write(give(handle)) };
         Ok(OK)
@@ -96,8 +103,30 @@ pub unsafe extern "C" fn dqlite_server_destroy(server: *mut ServerHandle) {
     })
 }
 
-/// Sets the address at which the other servers reach this one, in the form of dqlite_node_set_bind_address.
-/// It is required before the first start. Later starts use the address of the first one.
+/// Returns the reason of the last call on this server that failed, in English. The result is "" if no call
+/// has failed, and "server is NULL" if `server` is NULL. A call that succeeds does not clear the text.
+///
+/// The string belongs to the server. It is valid until the next call of this function on the server, or until
+/// the server is destroyed.
+///
+/// Not in C.
+/// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_errmsg(server: *mut ServerHandle) -> *const c_char {
+    if server.is_null() {
+        return c"server is NULL".as_ptr();
+    }
+    guarded(|| {
+        // SAFETY: the module's contract for handles.
+        let handle = unsafe { object(server.cast_const()) }?;
+        let text = handle.last_failure.lock().clone();
+        Ok(handle.shown_failure.show(&text))
+    })
+}
+
+/// Sets the address at which the other servers reach this one, in the form of dqlite_node_set_bind_address
+/// or as "NAME:PORT". It is required before the first start. Later starts use the address of the first one.
+/// The name of a host is looked up for each connection. Servers of the C library accept numbers only.
 ///
 /// This setting and the others may be changed at any time. They take effect at the next start, which also
 /// checks their values.
@@ -208,7 +237,7 @@ unsafe fn addresses(addrs: *const *const c_char, n: c_uint) -> Result<Vec<String
     Ok(addresses)
 }
 
-/// Sets the address on which the server listens, in the form of dqlite_node_set_bind_address. It is needed
+/// Sets the address on which the server listens, in the form of dqlite_server_set_address. It is needed
 /// only if this is not the address of dqlite_server_set_address.
 ///
 /// Since 1.15.1.
@@ -259,6 +288,67 @@ pub unsafe extern "C" fn dqlite_server_set_connect_func(
 pub unsafe extern "C" fn dqlite_server_enable_role_management(server: *mut ServerHandle) -> c_int {
     let body = |server: &Server| {
         server.enable_role_management();
+        Ok(())
+    };
+    // SAFETY: the module's contract for handles.
+    unsafe { call(server, body) }
+}
+
+/// Encrypts all connections of the server, as dqlite_node_set_tls does. The next start reads the files.
+///
+/// Not in C.
+/// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_set_tls(
+    server: *mut ServerHandle,
+    certificate: *const c_char,
+    key: *const c_char,
+) -> c_int {
+    let body = |server: &Server| {
+        // SAFETY: the module's contract for texts.
+        let (certificate, key) = unsafe { files(certificate, key) }?;
+        server.set_tls(certificate, key);
+        Ok(())
+    };
+    // SAFETY: the module's contract for handles.
+    unsafe { call(server, body) }
+}
+
+/// Accepts clients with a certificate of their own, as dqlite_node_set_tls_access does. It takes effect at
+/// the next start, and needs dqlite_server_set_tls. Returns DQLITE_MISUSE for an unknown `access`.
+///
+/// Not in C.
+/// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_set_tls_access(
+    server: *mut ServerHandle,
+    name: *const c_char,
+    access: *const c_char,
+) -> c_int {
+    let body = |server: &Server| {
+        // SAFETY: the module's contract for texts.
+        let name = unsafe { text(name, "name") }?;
+        // SAFETY: the module's contract for texts.
+        server.set_tls_access(name, access_named(unsafe { text(access, "access") }?)?);
+        Ok(())
+    };
+    // SAFETY: the module's contract for handles.
+    unsafe { call(server, body) }
+}
+
+/// Makes the server answer HTTP requests for metrics and health, as dqlite_node_set_metrics_address does.
+/// `address` may have the name of a host. The next start binds it.
+///
+/// Not in C.
+/// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_server_set_metrics_address(
+    server: *mut ServerHandle,
+    address: *const c_char,
+) -> c_int {
+    let body = |server: &Server| {
+        // SAFETY: the module's contract for texts.
+        server.set_metrics_address(unsafe { text(address, "address") }?);
         Ok(())
     };
     // SAFETY: the module's contract for handles.

@@ -68,12 +68,15 @@ pub unsafe extern "C" fn dqlite_node_set_tls_access(
         // SAFETY: the module's contract for texts.
         let name = unsafe { text(name, "name") }?;
         // SAFETY: the module's contract for texts.
-        let access = unsafe { text(access, "access") }?;
-        let access = Access::from_name(access);
-        let access =
-            access.ok_or_else(|| Failure::misuse("access is not admin, read-write, read-only or dump"))?;
+        let access = access_named(unsafe { text(access, "access") }?)?;
         Ok(handle.node()?.set_tls_access(name, access)?)
     };
     // SAFETY: the module's contract for handles.
     unsafe { call(n, body) }
+}
+
+/// Returns the rights with this name.
+pub(super) fn access_named(name: &str) -> Result<Access, Failure> {
+    Access::from_name(name)
+        .ok_or_else(|| Failure::misuse("access is not admin, read-write, read-only or dump"))
 }

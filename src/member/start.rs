@@ -7,6 +7,7 @@
 //!
 //! The identity is on disk before the server joins. Otherwise it could be added twice after a crash.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
@@ -126,6 +127,10 @@ pub struct Started {
     pub observer: Observer,
     /// Identity with which it runs.
     pub identity: Identity,
+    /// Address on which it listens, unless that is a Unix socket.
+    pub listening: Option<SocketAddr>,
+    /// Address of its socket for metrics.
+    pub metrics: Option<SocketAddr>,
     /// Addresses of the servers that it knows.
     known: Vec<String>,
     refresh_period: Duration,
@@ -163,6 +168,14 @@ impl Setup {
     ) -> Result<Started, Error> {
         let directory = home.directory();
         let mut node = self.create_node(home, &identity.own)?;
+        let [listening, metrics] = node.bound_addresses();
+        // Port 0 becomes the port of the socket. But a connect function may give any meaning to an address.
+        let is_open = identity.is_new && self.connect.is_built_in();
+        let host = identity.own.address.strip_suffix(":0").filter(|_| is_open);
+        if let Some((host, bound)) = host.zip(listening) {
+            identity.own.address = format!("{host}:{}", bound.port());
+            node.set_address(&identity.own.address);
+        }
         if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
             let founding = Founding {
                 directory,
@@ -193,7 +206,15 @@ impl Setup {
             }
             home.write_identity(&identity)?;
         }
-        Ok(Started { node, observer, identity, known, refresh_period: self.refresh_period })
+        Ok(Started {
+            node,
+            observer,
+            identity,
+            listening,
+            metrics,
+            known,
+            refresh_period: self.refresh_period,
+        })
     }
 
     fn create_node(&self, home: &impl Home, own: &Server) -> Result<RawNode, Error> {

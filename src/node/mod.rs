@@ -50,6 +50,7 @@ use roles::manager::RoleSettings;
 use roles::rules::Metadata;
 use running::Running;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
@@ -251,6 +252,22 @@ impl RawNode {
             bound.map_err(|e| Error::failed(format!("cannot bind to '{address}' for metrics: {e}")))?;
         lifecycle.metrics = Some(bound);
         Ok(())
+    }
+
+    /// Returns the addresses of the sockets for clients and for metrics, with ports that the kernel has
+    /// chosen. Must be called before the start.
+    pub fn bound_addresses(&self) -> [Option<SocketAddr>; 2] {
+        let lifecycle = self.lifecycle.lock();
+        let main = if let Stage::Created(socket) = &lifecycle.stage { socket.as_ref() } else { None };
+        [main, lifecycle.metrics.as_ref()].map(|socket| match socket?.address() {
+            BindAddress::Tcp(address) => Some(*address),
+            BindAddress::Abstract(_) | BindAddress::Autobind => None,
+        })
+    }
+
+    /// Replaces the address of this server in its cluster. Takes effect at the start.
+    pub fn set_address(&mut self, address: &str) {
+        self.address = address.to_owned();
     }
 
     /// Returns the id of this server.

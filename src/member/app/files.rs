@@ -81,7 +81,9 @@ impl Files {
             }
             return new_identity(address, join);
         };
-        if own.address != address {
+        // Port 0 stands for the port that the kernel has chosen at the first start.
+        let host = own.address.rsplit_once(':').map(|(host, _)| host);
+        if own.address != address && (host.is_none() || host != address.strip_suffix(":0")) {
             return Err(self.moved(&own, address));
         }
         let must_join = self.path(JOIN).exists();

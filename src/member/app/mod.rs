@@ -17,6 +17,7 @@ mod events;
 mod files;
 mod start;
 
+use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,6 +98,7 @@ impl From<FileError> for NodeError {
 struct Running {
     id: u64,
     address: String,
+    metrics: Option<SocketAddr>,
     servers: ServerList,
     node: node::RawNode,
     observer: Observer,
@@ -110,6 +112,9 @@ impl Node {
     /// other servers reach it, as in `10.0.0.1:9001` or `db-1.example.org:9001`. Both stay the same at every
     /// start. Names are looked up for each connection; servers of the C library accept numbers only. The
     /// directory is created if it does not exist.
+    ///
+    /// With port 0, as in `127.0.0.1:0` for tests, the kernel chooses a free port at the first start.
+    /// [`Node::address`] returns it, and later starts with this directory use it again.
     pub fn builder(directory: impl AsRef<Path>, address: impl ToString) -> NodeBuilder {
         NodeBuilder::new(directory.as_ref(), address.to_string())
     }
@@ -126,6 +131,12 @@ impl Node {
     /// Returns the address of this server.
     pub fn address(&self) -> &str {
         &self.running().address
+    }
+
+    /// Returns the address on which the node answers requests for metrics, if it does. With port 0 in
+    /// [`NodeBuilder::metrics_on`], it has the port that the kernel has chosen.
+    pub fn metrics_address(&self) -> Option<SocketAddr> {
+        self.running().metrics
     }
 
     /// Returns the directory of this server.

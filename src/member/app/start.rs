@@ -15,12 +15,13 @@ use crate::member::founding;
 use crate::member::identity::Form;
 use crate::member::start::{self, Home, Identity, Started};
 use crate::net::advertised::{canonical, resolve};
-use crate::node::RawNode;
 
 /// Directory of a node during its start.
 struct AppHome<'a> {
     files: &'a Files,
     bind_address: Option<&'a str>,
+    /// Whether the application has given the own address with port 0.
+    has_open_port: bool,
     /// Addresses of the other servers that the application has named.
     others: &'a [String],
 }
@@ -34,7 +35,11 @@ impl Home for AppHome<'_> {
 
     fn listen_address(&self, address: &str) -> Result<String, String> {
         match self.bind_address {
-            Some(address) => resolve(address),
+            Some(bind) => match bind.strip_suffix(":0").zip(address.rsplit_once(':')) {
+                // If both addresses have port 0, later starts listen on the port of the first one.
+                Some((host, (_, port))) if self.has_open_port => resolve(&format!("{host}:{port}")),
+                _ => resolve(bind),
+            },
             None => resolve(address).map_err(|cause| {
                 format!(
                     "{cause}. If a router or a service leads from that name to this machine, give \
@@ -93,7 +98,8 @@ impl NodeBuilder {
             let latency_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
             self.member.settings.set_network_latency_ms(latency_ms)?;
         }
-        let home = AppHome { files: &files, bind_address: self.bind_address.as_deref(), others: &others };
+        let (bind_address, has_open_port) = (self.bind_address.as_deref(), self.address.ends_with(":0"));
+        let home = AppHome { files: &files, bind_address, has_open_port, others: &others };
         let started = self.member.start(&home, identity, is_cancelled)?;
         let Identity { known, is_new, must_join, .. } = &started.identity;
         // A server that the others have left, or that a recovery has made the only one, keeps its settings.
@@ -102,7 +108,7 @@ impl NodeBuilder {
             return Err(has_own_cluster(other, "join"));
         }
         let servers = ServerList::new(files, known.clone());
-        let client = self.client(&started.node, &others, &servers);
+        let client = self.client(&started, &others, &servers);
         let list = servers.clone();
         let store = Box::new(move |servers: &[_]| list.replace(servers));
         let join_timeout = must_join.then_some(self.member.founding_timeout);
@@ -111,9 +117,10 @@ impl NodeBuilder {
         if *must_join {
             servers.files().note_joined()?;
         }
-        let Started { node, observer, identity: Identity { own, .. }, .. } = started;
+        let Started { node, observer, identity: Identity { own, .. }, metrics, .. } = started;
         let contact = Mutex::new(Some(contact));
-        let running = Running { id: own.id, address: own.address, servers, node, observer, client, contact };
+        let running =
+            Running { id: own.id, address: own.address, metrics, servers, node, observer, client, contact };
         Ok(Node { running: Some(Arc::new(running)) })
     }
 
@@ -134,9 +141,10 @@ impl NodeBuilder {
     }
 
     /// Returns a client that asks this node first, which knows the leader as a rule.
-    fn client(&self, node: &RawNode, others: &[String], servers: &ServerList) -> Client {
-        let own = node.address();
-        let dialer = Dialer::of_node(node.connect(), own.to_owned(), node.bind_address(), Ok);
+    fn client(&self, started: &Started, others: &[String], servers: &ServerList) -> Client {
+        let (node, own) = (&started.node, started.node.address());
+        let listening = started.listening.map(|address| address.to_string()).or_else(|| node.bind_address());
+        let dialer = Dialer::of_node(node.connect(), own.to_owned(), listening, Ok);
         let addresses = iter::once(own).chain(others.iter().map(String::as_str));
         let client = Client::builder(addresses).dialer(dialer).store(servers.clone());
         match &self.setup {

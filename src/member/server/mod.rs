@@ -27,8 +27,9 @@ use crate::client::server_list::files::FileError;
 use crate::client::{self, Role};
 use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::addr::BindAddress;
+use crate::net::advertised::{canonical, resolve};
 use crate::net::connect::Connect;
-use crate::node::{self, ConnectFunc, RawNode, connect_with, generate_node_id};
+use crate::node::{self, Access, ConnectFunc, RawNode, connect_with, generate_node_id};
 use files::{Files, ServerInfo, is_line};
 
 /// Server of a cluster. All methods may be called in any thread.
@@ -121,11 +122,10 @@ impl Server {
             bind_address: None,
             auto_bootstrap: false,
             auto_join: Vec::new(),
-            member: Setup::new(Connect::Tcp),
+            member: Setup::new(Connect::TcpWithNames),
         };
         Server {
-            // The host may change its working directory later.
-            path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
+            path: absolute(path),
             settings: Mutex::new(settings),
             id: AtomicU64::new(0),
             process: AtomicU32::new(0),
@@ -167,7 +167,25 @@ impl Server {
 
     /// Replaces the built-in function for TCP connections. `None` restores it.
     pub fn set_connect_func(&self, connect: Option<ConnectFunc>) {
-        self.settings.lock().member.connect = connect_with(connect);
+        self.settings.lock().member.connect =
+            if connect.is_some() { connect_with(connect) } else { Connect::TcpWithNames };
+    }
+
+    /// Encrypts all connections: see [`RawNode::set_tls`].
+    pub fn set_tls(&self, certificate: &Path, key: &Path) {
+        self.settings.lock().member.tls = Some([certificate, key].map(absolute));
+    }
+
+    /// Gives rights to the clients with this name in their certificate: see [`RawNode::set_tls_access`].
+    pub fn set_tls_access(&self, name: &str, access: Access) {
+        let granted = &mut self.settings.lock().member.access;
+        granted.retain(|(other, _)| other != name);
+        granted.push((name.to_owned(), access));
+    }
+
+    /// Sets the address for metrics: see [`RawNode::set_metrics_address`].
+    pub fn set_metrics_address(&self, address: &str) {
+        self.settings.lock().member.metrics_address = Some(address.to_owned());
     }
 
     /// Enables the management of roles while this server is the leader: see
@@ -284,7 +302,15 @@ impl Home for ServerHome<'_> {
     }
 
     fn listen_address(&self, address: &str) -> Result<String, String> {
-        Ok(self.settings.bind_address.as_deref().unwrap_or(address).to_owned())
+        match &self.settings.bind_address {
+            Some(address) => resolve(address),
+            None => resolve(address).map_err(|cause| {
+                format!(
+                    "{cause}. If a router or a service leads from that name to this machine, give \
+                     dqlite_server_set_bind_address an address of this machine"
+                )
+            }),
+        }
     }
 
     fn also_known(&self) -> &[String] {
@@ -313,12 +339,19 @@ impl Settings {
         if !self.member.cluster.is_empty() && (self.auto_bootstrap || !self.auto_join.is_empty()) {
             return Err(Error::Settings("dqlite_server_set_cluster excludes auto-bootstrap and auto-join"));
         }
-        let is_numeric = |address: &String| matches!(address.parse(), Ok(BindAddress::Tcp(_)));
-        if self.member.connect.is_built_in() && !self.member.cluster.iter().all(is_numeric) {
-            return Err(Error::Settings(
-                "without a connect function, dqlite_server_set_cluster needs numeric addresses: IPV4:PORT or \
-                 [IPV6]:PORT",
-            ));
+        if self.member.tls.is_none() && !self.member.access.is_empty() {
+            return Err(Error::Settings("dqlite_server_set_tls_access needs dqlite_server_set_tls"));
+        }
+        for address in self.member.cluster.iter().filter(|_| self.member.connect.is_built_in()) {
+            let problem = match address.parse() {
+                Ok(BindAddress::Tcp(_)) => None,
+                Ok(_) => Some("a Unix socket needs a connect function"),
+                Err(_) => canonical(address).err(),
+            };
+            if let Some(why) = problem {
+                let text = format!("{address:?} in dqlite_server_set_cluster is not HOST:PORT: {why}");
+                return Err(Error::Address(text));
+            }
         }
         Ok(())
     }
@@ -334,6 +367,11 @@ impl Drop for Server {
         // Stops a running server. Its result cannot be returned here.
         let _ = self.stop();
     }
+}
+
+/// Returns a path that stays right if the host changes its working directory.
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
 /// Returns the identity of a new server according to the settings.
