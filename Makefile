@@ -20,7 +20,7 @@ BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised
 	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
@@ -115,6 +115,9 @@ sqllogictest: ## Play the *.test files below DIR= on a node and on plain SQLite,
 
 client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=)
 	@$(CAMPAIGN) tests/system/clients/test_our_clients.py
+
+waiters: deps stage ## Measure what 1000 waiters for commits cost, and how soon one of go-dqlite wakes: two minutes (WAITERS=, WAIT_NODES=)
+	@$(CAMPAIGN) tests/system/clients/test_waiting.py -k "go_dqlite or no_thread"
 
 kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)
 	@$(CAMPAIGN) tests/system/faults/test_kill9.py

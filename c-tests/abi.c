@@ -121,6 +121,7 @@ static const function functions[] = {
     F(server_set_connect_func), F(server_start), F(server_get_id), F(server_handover), F(server_stop),
     F(server_destroy), F(server_enable_role_management), F(set_log_func), F(node_set_memory_budget),
     F(node_set_read_leases),
+    F(server_set_tls), F(server_set_tls_access), F(server_set_metrics_address), F(server_errmsg),
 };
 
 /* Functions that C has withdrawn: they refuse, and look at nothing. */

@@ -348,6 +348,29 @@ static void *interrupt(void *arg)
     return NULL;
 }
 
+static void a_wait_reports_each_commit_once(void)
+{
+    pthread_t thread;
+    int changed = 0;
+    begin_with("wait");
+    CHECK(dqlite_client_wait(db, 60000, &changed) == DQLITE_OK && changed == 1, 1);
+    CHECK(dqlite_client_wait(db, 30, &changed) == DQLITE_OK && changed == 0, 1);
+    CHECK(dqlite_client_exec(db, "BEGIN"), DQLITE_OK);
+    CHECK(dqlite_client_exec(db, "INSERT INTO t (x) VALUES (1)"), DQLITE_OK);
+    FAILS(db, dqlite_client_wait(db, 0, &changed), DQLITE_MISUSE);
+    CHECK(dqlite_client_exec(db, "COMMIT"), DQLITE_OK);
+    CHECK(dqlite_client_wait(db, 0, &changed) == DQLITE_OK && changed == 1, 1);
+    stopped = 0;
+    pthread_create(&thread, NULL, interrupt, db);
+    FAILS(db, dqlite_client_wait(db, (unsigned)-1, &changed), DQLITE_CLIENT_NOT_COMMITTED);
+    stopped = 1;
+    pthread_join(thread, NULL);
+    CHECK(dqlite_client_wait(db, 0, &changed) == DQLITE_OK && changed == 0, 1);
+    FAILS(db, dqlite_client_wait(db, 0, NULL), DQLITE_MISUSE);
+    CHECK(dqlite_client_wait(NULL, 0, &changed), DQLITE_MISUSE);
+    end();
+}
+
 static void another_thread_can_interrupt_a_call(void)
 {
     pthread_t thread;
@@ -553,6 +576,7 @@ static void *run_all(void *with_tls)
         RUN(a_client_of_an_encrypted_node_connects_as_the_node_does);
     RUN(errors_say_what_happened);
     RUN(another_thread_can_interrupt_a_call);
+    RUN(a_wait_reports_each_commit_once);
     RUN(threads_write_with_a_client_each);
     RUN(every_handle_that_is_none_is_refused);
     RUN(wrong_arguments_are_refused);

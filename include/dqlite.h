@@ -178,7 +178,7 @@ typedef struct dqlite_node dqlite_node;
  * its own. Unlike a node it may be started again after a stop.
  *
  * Functions of type int return DQLITE_OK, DQLITE_ERROR, or DQLITE_MISUSE if the handle or a required pointer
- * is NULL. The reason of an error is written to the log. All functions may be called from every thread.
+ * is NULL. dqlite_server_errmsg returns the reason of an error. All functions may be called from every thread.
  *
  * Since 1.15.1.
  */
@@ -891,9 +891,6 @@ int dqlite_node_set_tls_access(struct dqlite_node *n,
  * file yet. It copies `path` and stores a handle in `*server`, which the caller must pass to
  * dqlite_server_destroy.
  *
- * dqlite_node_errmsg does not work for servers. To see the reasons of failures, set LIBDQLITE_TRACE=4 in the
- * environment; from the first dqlite_server_start on they appear on standard error.
- *
  * Returns DQLITE_OK. Returns DQLITE_MISUSE and stores no handle if an argument is NULL.
  *
  * Since 1.15.1.
@@ -912,8 +909,21 @@ DQLITE_API DQLITE_EXPERIMENTAL
 void dqlite_server_destroy(struct dqlite_server *server);
 
 /**
- * Sets the address at which the other servers reach this one, in the form of dqlite_node_set_bind_address.
- * It is required before the first start. Later starts use the address of the first one.
+ * Returns the reason of the last call on this server that failed, in English. The result is "" if no call
+ * has failed, and "server is NULL" if `server` is NULL. A call that succeeds does not clear the text.
+ *
+ * The string belongs to the server. It is valid until the next call of this function on the server, or until
+ * the server is destroyed.
+ *
+ * Not in C.
+ */
+DQLITE_API DQLITE_EXPERIMENTAL
+const char *dqlite_server_errmsg(struct dqlite_server *server);
+
+/**
+ * Sets the address at which the other servers reach this one, in the form of dqlite_node_set_bind_address
+ * or as "NAME:PORT". It is required before the first start. Later starts use the address of the first one.
+ * The name of a host is looked up for each connection. Servers of the C library accept numbers only.
  *
  * This setting and the others may be changed at any time. They take effect at the next start, which also
  * checks their values.
@@ -974,7 +984,7 @@ int dqlite_server_set_cluster(struct dqlite_server *server,
                               unsigned int n);
 
 /**
- * Sets the address on which the server listens, in the form of dqlite_node_set_bind_address. It is needed
+ * Sets the address on which the server listens, in the form of dqlite_server_set_address. It is needed
  * only if this is not the address of dqlite_server_set_address.
  *
  * Since 1.15.1.
@@ -1006,6 +1016,37 @@ int dqlite_server_set_connect_func(struct dqlite_server *server,
  */
 DQLITE_API DQLITE_EXPERIMENTAL
 int dqlite_server_enable_role_management(struct dqlite_server *server);
+
+/**
+ * Encrypts all connections of the server, as dqlite_node_set_tls does. The next start reads the files.
+ *
+ * Not in C.
+ */
+DQLITE_API DQLITE_EXPERIMENTAL
+int dqlite_server_set_tls(struct dqlite_server *server,
+                          const char *certificate,
+                          const char *key);
+
+/**
+ * Accepts clients with a certificate of their own, as dqlite_node_set_tls_access does. It takes effect at
+ * the next start, and needs dqlite_server_set_tls. Returns DQLITE_MISUSE for an unknown `access`.
+ *
+ * Not in C.
+ */
+DQLITE_API DQLITE_EXPERIMENTAL
+int dqlite_server_set_tls_access(struct dqlite_server *server,
+                                 const char *name,
+                                 const char *access);
+
+/**
+ * Makes the server answer HTTP requests for metrics and health, as dqlite_node_set_metrics_address does.
+ * `address` may have the name of a host. The next start binds it.
+ *
+ * Not in C.
+ */
+DQLITE_API DQLITE_EXPERIMENTAL
+int dqlite_server_set_metrics_address(struct dqlite_server *server,
+                                      const char *address);
 
 /**
  * Starts the server. It creates a cluster, joins one, or returns to the cluster that it belongs to.

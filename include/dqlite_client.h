@@ -175,6 +175,23 @@ int dqlite_client_exec(struct dqlite_client *client,
                        const char *sql);
 
 /**
+ * Waits until something is committed to the database that no earlier call of this function has reported, at
+ * most for `milliseconds`; with 0 it only looks. Sets `*changed` to 1 if so, and to 0 if the time is over.
+ * The first call reports a change at once. So a loop that waits and then reads misses no commit, also if the
+ * leader changes. One report may stand for several commits, and after a change of the leader for none.
+ *
+ * The wait uses a second connection. A leader that runs the C library or an earlier release is asked ten
+ * times a second.
+ *
+ * Returns DQLITE_OK; DQLITE_MISUSE in a transaction or if `changed` is NULL; DQLITE_CLIENT_NOT_COMMITTED if
+ * the call is interrupted, or no leader responds within the time limit of dqlite_client_set_timeout.
+ */
+DQLITE_API
+int dqlite_client_wait(struct dqlite_client *client,
+                       unsigned int milliseconds,
+                       int *changed);
+
+/**
  * Returns the row id of the last INSERT of this client, or 0.
  */
 DQLITE_API int64_t dqlite_client_last_insert_rowid(struct dqlite_client *client);

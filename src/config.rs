@@ -337,6 +337,8 @@ pub const LOG_READERS_MAX: usize = 4;
 pub const LOG_FOLLOWED_MS: u64 = 2 * CHANGES_WAIT_MAX_MS;
 /// Longest time for which a request for changes waits for the first one, in milliseconds.
 pub const CHANGES_WAIT_MAX_MS: u64 = 10_000;
+/// Longest time for which `PRAGMA dqlite_wait` waits for a commit, in milliseconds.
+pub const COMMIT_WAIT_MAX_MS: u64 = 10_000;
 
 /// Largest size of the text of a problem with another server, in bytes.
 pub const PROBLEM_SIZE_MAX: usize = 200;

@@ -82,7 +82,7 @@ pub use client::blocking;
 pub use client::{
     Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection, Database, Dialer, Dump,
     DumpPiece, Error, Executed, MemoryStore, Metadata, Position, ReadMode, Role, Row, RowStream, Server,
-    ServerStore, ServerView, SqlError, ToValue, Transaction, Transport, Value, YamlStore,
+    ServerStore, ServerView, SqlError, ToValue, Transaction, Transport, Value, Watch, YamlStore,
 };
 #[cfg(feature = "node")]
 pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};

@@ -23,7 +23,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{Error, Executed, Row, Value};
+use super::{Error, Executed, Row, Value, Watch};
 
 /// Blocking form of [`Database`](crate::Database), which describes the methods and their errors. Copies are
 /// cheap, and several threads may use them at the same time. It starts no thread: the one that calls does all
@@ -90,6 +90,16 @@ impl Database {
         params: impl AsRef<[Value]>,
     ) -> Result<Vec<T>, Error> {
         self.runtime.block_on(self.database.query_as(sql, params))
+    }
+
+    /// Waits until something is committed that `watch` has not seen.
+    pub fn changed(&self, watch: &mut Watch) -> Result<(), Error> {
+        self.runtime.block_on(self.database.changed(watch))
+    }
+
+    /// Does the same, but returns false if nothing is committed within `limit`.
+    pub fn changed_within(&self, watch: &mut Watch, limit: Duration) -> Result<bool, Error> {
+        self.runtime.block_on(self.database.changed_within(watch, limit))
     }
 
     /// Begins a transaction that may write.

@@ -43,6 +43,7 @@ mod tls;
 mod transaction;
 mod value;
 mod waiting;
+mod watch;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,6 +65,7 @@ pub use transaction::Transaction;
 pub use value::{ToValue, Value};
 #[cfg(feature = "node")]
 pub(crate) use waiting::WaitingStream;
+pub use watch::Watch;
 
 use crate::config::{CALL_TIMEOUT_MS, POOL_SIZE};
 pub use crate::wire::changes::{Change, Position};

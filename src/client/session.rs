@@ -26,7 +26,7 @@ use super::pool::Lease;
 use super::row::Pages;
 use super::sql::{Kind, Outline, is_plain_begin, outline};
 use super::step::{Step, Want};
-use super::{Cause, Client, Connection, Error, Executed, Row, Value};
+use super::{Cause, Client, Connection, Error, Executed, Row, Value, Watch};
 use crate::config::COLLECTED_SIZE_MAX;
 
 /// Longest time that closing a C client waits for a lookup of a host name or for a connect function, in
@@ -88,6 +88,7 @@ pub(crate) struct Session {
     /// Result whose further rows arrive on the socket of the connection.
     streaming: Option<Weak<Ticket>>,
     set_aside: Vec<SetAside>,
+    watch: Watch,
     /// Runtime of all sockets. It is taken out only when the session is dropped.
     runtime: Option<Runtime>,
 }
@@ -138,7 +139,14 @@ impl Session {
             .on_thread_start(prepare_thread)
             .build()?;
         let (connection, timeout) = (Connection::new(client.database(database), User::C), client.timeout);
-        Ok(Session { connection, timeout, streaming: None, set_aside: Vec::new(), runtime: Some(runtime) })
+        Ok(Session {
+            connection,
+            timeout,
+            streaming: None,
+            set_aside: Vec::new(),
+            watch: Watch::new(),
+            runtime: Some(runtime),
+        })
     }
 
     /// Sets the time limit of each call. An open transaction keeps its own.
@@ -159,6 +167,16 @@ impl Session {
             rows_affected: self.connection.changes(),
             last_insert_id: self.connection.last_insert_id(),
         }
+    }
+
+    /// Waits until something is committed that no earlier call has reported. Returns false after `limit`.
+    pub(crate) fn wait(&mut self, limit: Duration, interruption: Interruption<'_>) -> Result<bool, Error> {
+        if self.connection.is_in_transaction() {
+            let text = "a transaction sees no later commits: end it with COMMIT or ROLLBACK before you wait";
+            return Err(Error::Misuse(text.into()));
+        }
+        let waiting = self.connection.database().changed_within(&mut self.watch, limit);
+        run(&self.runtime, interruption, waiting).unwrap_or(Err(Error::NotCommitted(Cause::Interrupted)))
     }
 
     /// Executes a text of any number of statements, and drops their rows.
@@ -369,6 +387,7 @@ impl Drop for Session {
     fn drop(&mut self) {
         self.connection.disconnect();
         self.set_aside.clear();
+        self.watch = Watch::new();
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_millis(CLOSE_TIMEOUT_MS));
         }

@@ -20,6 +20,7 @@ pub use connection::DatabaseConnection;
 pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
 pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
+pub use connection::wait_pragma::WaitPragma;
 pub use fairness::budget::{Verdict, WatchedClient};
 pub use fairness::reserve::Reserve;
 pub use local_copy::{COPY_PATIENCE, LocalCopy, Question};

@@ -207,6 +207,37 @@ pub unsafe extern "C" fn dqlite_client_exec(client: *mut ClientHandle, sql: *con
     })
 }
 
+/// Waits until something is committed to the database that no earlier call of this function has reported, at
+/// most for `milliseconds`; with 0 it only looks. Sets `*changed` to 1 if so, and to 0 if the time is over.
+/// The first call reports a change at once. So a loop that waits and then reads misses no commit, also if the
+/// leader changes. One report may stand for several commits, and after a change of the leader for none.
+///
+/// The wait uses a second connection. A leader that runs the C library or an earlier release is asked ten
+/// times a second.
+///
+/// Returns DQLITE_OK; DQLITE_MISUSE in a transaction or if `changed` is NULL; DQLITE_CLIENT_NOT_COMMITTED if
+/// the call is interrupted, or no leader responds within the time limit of dqlite_client_set_timeout.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_client_wait(
+    client: *mut ClientHandle,
+    milliseconds: c_uint,
+    changed: *mut c_int,
+) -> c_int {
+    let mut has_changed = false;
+    let code = call(client, |session, interruption| {
+        if changed.is_null() {
+            return Err(Problem::misuse("changed is NULL"));
+        }
+        has_changed = session.wait(Duration::from_millis(milliseconds.into()), interruption)?;
+        Ok(())
+    });
+    if !changed.is_null() {
+        // SAFETY: an output pointer, checked for NULL.
+        unsafe { changed.write(has_changed.into()) };
+    }
+    code
+}
+
 /// Returns the row id of the last INSERT of this client, or 0.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_last_insert_rowid(client: *mut ClientHandle) -> i64 {

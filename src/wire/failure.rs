@@ -85,6 +85,15 @@ failures! {
     BIND_PARAMETERS = ERROR, "bind parameters";
     /// EXEC or EXEC_SQL with a statement that returns a row.
     ROWS_YIELDED = ERROR, "rows yielded when none expected for EXEC request";
+    /// `PRAGMA dqlite_wait` with something else than its one or two numbers.
+    WAIT_ARGUMENT = ERROR, "wrong use of dqlite_wait: write PRAGMA dqlite_wait='INDEX,MS' with two whole \
+        numbers and no parameters, or PRAGMA dqlite_wait for the current INDEX";
+    /// `PRAGMA dqlite_wait` in a text with other statements.
+    WAIT_NOT_ALONE = ERROR, "PRAGMA dqlite_wait must be the only statement of its request";
+    /// `PRAGMA dqlite_wait` on a connection that reads the copy of its node.
+    WAIT_ON_COPY = ERROR, "PRAGMA dqlite_wait needs the leader: send it without a read mode or a greatest age";
+    /// `PRAGMA dqlite_wait` in a transaction.
+    WAIT_IN_TRANSACTION = ERROR, "a transaction sees no later commits: end it before PRAGMA dqlite_wait";
     /// TRANSFER after which this node is still the leader.
     TRANSFER_FAILED = ERROR, "leadership transfer failed";
     /// OPEN on a connection that has already opened a database.

@@ -290,6 +290,26 @@ async fn the_right_dump_copies_and_follows_and_only_admin_writes_the_schema_tabl
     }
 }
 
+#[tokio::test]
+async fn with_port_0_the_kernel_chooses_a_port_that_later_starts_use_again() {
+    let [place, other] = [Place::new(), Place::new()];
+    let host = place.address.ip();
+    let any_port = |place: &Place| Node::builder(place.directory.path(), format!("{host}:0"));
+    let first = any_port(&place).metrics_on(format!("{host}:0")).start().await.unwrap();
+    let address = first.address().to_owned();
+    let joining = || any_port(&other).listen_on(format!("{host}:0")).join([&address]);
+    let second = joining().start().await.unwrap();
+    second.database("app").execute("CREATE TABLE t (n)", params![]).await.unwrap();
+    let servers = Client::new([second.address()]).servers().await.unwrap();
+    let addresses: Vec<String> = servers.into_iter().map(|server| server.address).collect();
+    assert_eq!(addresses, [first.address(), second.address()]);
+    assert_eq!(crate::metrics::ask(first.metrics_address().unwrap(), "GET /healthz").0, 200);
+    second.stop().await.unwrap();
+    let second = joining().start().await.unwrap();
+    assert_eq!(second.address(), addresses[1]);
+    assert_eq!(Client::new([second.address()]).leader().await.unwrap().address, address);
+}
+
 #[test]
 fn a_program_without_a_runtime_has_blocking_functions_for_the_same() {
     let place = Place::new();

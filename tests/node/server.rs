@@ -401,3 +401,31 @@ fn addresses_may_be_of_version_6() {
     server.set_auto_bootstrap(true);
     server.start().unwrap();
 }
+
+#[tokio::test]
+async fn servers_with_host_names_encrypt_and_have_metrics() {
+    let directories = [(); 3].map(|()| TempDir::new().unwrap());
+    let [certificate, key] = ["cluster.crt", "cluster.key"].map(|name| directories[2].path().join(name));
+    fs::write(&certificate, include_str!("tls/cluster.crt")).unwrap();
+    fs::write(&key, include_str!("tls/cluster.key")).unwrap();
+    let [first, second] = [0, 1].map(|n| Server::new(directories[n].path()));
+    for server in [&first, &second] {
+        server.set_address("localhost:0");
+        server.set_tls(&certificate, &key);
+    }
+    let metrics = free_address();
+    first.set_metrics_address(&metrics.to_string());
+    first.set_auto_bootstrap(true);
+    first.start().unwrap();
+    let info = fs::read_to_string(directories[0].path().join("server-info")).unwrap();
+    let address = info.lines().nth(1).unwrap();
+    second.add_auto_join(vec![address.to_owned()]);
+    second.start().unwrap();
+    let dialer = dqlite::Dialer::tls(directories[2].path()).unwrap();
+    let client = dqlite::Client::builder([address]).dialer(dialer).build();
+    assert!(client.servers().await.unwrap().iter().all(|server| server.address.starts_with("localhost:")));
+    // A voter must have caught up, so the leader has reached it by its name.
+    client.assign(second.id(), dqlite::Role::Voter).await.unwrap();
+    assert!(dqlite::Client::new([address]).with_timeout(Duration::from_millis(300)).leader().await.is_err());
+    assert_eq!(crate::metrics::ask(metrics, "GET /healthz").0, 200);
+}

@@ -31,7 +31,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("store", &["codec", "config", "histogram", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite"]),
     ("net", &["codec", "config", "lock_order", "raft", "wire"]),
-    ("db", &["codec", "config", "histogram", "lock_order", "vfs", "sqlite", "wire"]),
+    ("db", &["codec", "config", "histogram", "lock_order", "sql_tokens", "vfs", "sqlite", "wire"]),
     (
         "node",
         &[

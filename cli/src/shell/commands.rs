@@ -28,6 +28,7 @@ Statements end with a semicolon. Commands:
   .once FILE                 write the next result to a file
   .print TEXT                print a text
   .timer on|off              time of each statement
+  .watch SQL                 print the result of a query whenever a commit changes it, until Ctrl-C
   .dump [TABLE...]           print the database as SQL
   .import FILE TABLE         add the rows of a CSV file; .import alone lists the options
   .read FILE                 execute the statements of a file; --encoding NAME may precede it
@@ -80,6 +81,10 @@ impl Shell {
         // People end commands like statements. For a few, a semicolon can be the argument.
         let takes_text = [".separator", ".nullvalue", ".print"].contains(&name);
         let rest = if takes_text { rest } else { rest.trim_end_matches(';') }.trim();
+        if name == ".watch" {
+            self.may_commit = false;
+            return self.watch(rest).await.map(|()| Next::Continue);
+        }
         let arguments = words(rest)?;
         let words: Vec<&str> = [name].into_iter().chain(arguments.iter().map(String::as_str)).collect();
         self.may_commit = name == ".import" && !self.connection.is_in_transaction();

@@ -16,6 +16,7 @@ mod splitter;
 mod statements;
 mod terminal;
 mod text;
+mod watching;
 mod words;
 
 use std::fs::File;

@@ -275,3 +275,31 @@ fn endless_input_is_refused_within_a_gigabyte() {
         assert!(code(&output) == 1 && text(&output).contains(cause), "{input}: {}", text(&output));
     }
 }
+
+#[test]
+fn watch_prints_a_result_whenever_a_commit_changes_it() {
+    use std::io::{BufRead, BufReader};
+    use std::process::Stdio;
+
+    let site = Site::new();
+    site.rows("app", "CREATE TABLE t (n); CREATE TABLE other (n);");
+    let mut shell = Command::new(env!("CARGO_BIN_EXE_dqlite"));
+    shell.args(["-s", &site.node.address.to_string(), "app", ".watch SELECT 'it''s', count(*) FROM t;"]);
+    let mut shell = shell.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines().map(Result::unwrap);
+    for count in 0..3 {
+        assert_eq!(lines.next().unwrap(), format!("it's|{count}"));
+        let last = if count < 2 { "INSERT INTO t VALUES (1);" } else { "DROP TABLE t;" };
+        site.rows("app", format!("INSERT INTO other VALUES (1); {last}"));
+    }
+    assert_eq!(lines.next(), None);
+    let output = shell.wait_with_output().unwrap();
+    assert!(code(&output) == 1 && text(&output).contains("no such table: t"), "{}", text(&output));
+    for (script, words) in [
+        (".watch", "one statement that only reads"),
+        (".watch DELETE FROM other", "one statement that only reads"),
+        ("BEGIN;\n.watch SELECT 1", "sees no later commits"),
+    ] {
+        assert!(text(&site.shell("app", script)).contains(words), "{script}");
+    }
+}

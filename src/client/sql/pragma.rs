@@ -54,7 +54,8 @@ const NUMBERS: [&str; 4] = ["application_id", "default_cache_size", "schema_vers
 const ACTIONS: [&str; 4] = ["delete_database", "incremental_vacuum", "optimize", "wal_checkpoint"];
 /// Pragmas that return rows and change nothing, whatever their argument is. Replication determines the
 /// journal mode.
-const INSPECTIONS: [&str; 11] = [
+const INSPECTIONS: [&str; 12] = [
+    "dqlite_wait",
     "foreign_key_check",
     "foreign_key_list",
     "index_info",
@@ -129,11 +130,12 @@ impl<'a> Pragma<'a> {
 
     pub(super) fn may_lack_columns(&self) -> bool {
         let is_unknown = self.kind() == Kind::Read && self.may_change_connection();
-        is_unknown || is_one_of(self.name, &["incremental_vacuum", "optimize", "shrink_memory"])
+        is_unknown
+            || is_one_of(self.name, &["dqlite_wait", "incremental_vacuum", "optimize", "shrink_memory"])
     }
 
     pub(super) fn needs_autocommit(&self) -> bool {
-        self.sets(&OUTSIDE_OF_TRANSACTIONS) || self.is("wal_checkpoint")
+        self.sets(&OUTSIDE_OF_TRANSACTIONS) || is_one_of(self.name, &["dqlite_wait", "wal_checkpoint"])
     }
 
     /// Returns the name of the setting in small letters, with its schema if that matters.

@@ -1,6 +1,7 @@
 //! Compilation of statements. Those that may take long wait for each other: SQLite cannot be interrupted
 //! while it compiles, and many compilations at once would delay all other statements.
 
+use super::wait_pragma::WaitPragma;
 use super::{DatabaseConnection, interrupted};
 use crate::config::LONG_COMPILATION_SIZE;
 use crate::db::Failure;
@@ -107,6 +108,10 @@ impl DatabaseConnection {
     /// Compiles the first statement of a text without side effects. Skips blanks, comments and semicolons.
     /// Returns `None` if the text contains no statement.
     pub(super) fn compile_first(&self, sql: &[u8]) -> Result<(Option<Statement>, usize), Failure> {
+        if WaitPragma::first_in(sql).is_some() {
+            // It stands behind another statement of its request, and SQLite would ignore it.
+            return Err(failure::WAIT_NOT_ALONE.into());
+        }
         let mut offset = 0;
         loop {
             let sqlite = self.sqlite()?;

@@ -10,6 +10,7 @@
 use super::connection::progress::{Progress, Stage, shortened};
 use super::connection::query::Query;
 use super::connection::undo_point::{Ending, UndoPoint};
+use super::connection::wait_pragma::{STAND_IN, WaitPragma};
 use super::fairness::budget::{Budget, ClientWatch};
 use super::fairness::turns::{Stopped, blocking_runtime};
 use super::lane::LaneGuard;
@@ -36,6 +37,7 @@ pub mod query;
 mod state;
 pub mod timeouts;
 mod undo_point;
+pub mod wait_pragma;
 mod waiting;
 
 /// Time that a request with many statements may keep the write lane while others wait, in milliseconds. After
@@ -79,6 +81,8 @@ struct PreparedText {
     shown: Box<[u8]>,
     /// Version of the schema with which SQLite has compiled the statement.
     schema_version: u64,
+    /// Arguments of the statement if it is `PRAGMA dqlite_wait`, which the session executes.
+    wait: Option<WaitPragma>,
 }
 
 /// Connection of one client to a database. The order in which it is closed matters: see `drop`.
@@ -236,7 +240,10 @@ impl DatabaseConnection {
         }
         let place = self.place_to_compile(sql).await?;
         let schema_version = self.database.vfs.schema_version();
-        let (statement, tail_offset) = self.compile_or_confirm(sql).await?;
+        let wait = WaitPragma::first_in(sql).transpose()?;
+        let (statement, tail_offset) =
+            self.compile_or_confirm(if wait.is_some() { STAND_IN } else { sql }).await?;
+        let (wait, tail_offset) = wait.map_or((None, tail_offset), |(wait, tail)| (Some(wait), tail));
         drop(place);
         let statement = statement.ok_or(failure::EMPTY_STATEMENT)?;
         if !allow_tail && sqlite::has_statement(&sql[tail_offset..]) {
@@ -252,7 +259,7 @@ impl DatabaseConnection {
             }
         };
         self.statements[id] = Some(statement);
-        self.texts[id] = PreparedText { shown: shortened(sql).into(), schema_version };
+        self.texts[id] = PreparedText { shown: shortened(sql).into(), schema_version, wait };
         Ok(Prepared { id: id as u32, parameters, tail_offset })
     }
 

@@ -370,6 +370,22 @@ impl Client {
         self.dismissal.notified().await;
     }
 
+    /// Waits until the next request is an INTERRUPT, or the client sends no more.
+    pub async fn interrupted_or_ended(&self) {
+        loop {
+            let takes_no_more = self.read_ahead();
+            if self.is_interrupted() || self.input.lock().ended.is_some() {
+                return;
+            }
+            if takes_no_more {
+                return std::future::pending().await;
+            }
+            if self.readable().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Reads further requests into the buffer without waiting. Returns `true` if the buffer is full or the
     /// input has ended.
     fn read_ahead(&self) -> bool {

@@ -10,6 +10,7 @@ mod local;
 mod options;
 mod outcome;
 mod pages;
+mod wait;
 mod watch;
 
 pub use watch::LeasePermit;
@@ -425,6 +426,9 @@ impl Session {
         if self.period.has_changed().unwrap_or(false) {
             self.period.mark_unchanged();
             (self.connection, self.pages) = (None, None);
+        }
+        if let Some(wait) = self.wait_in(&request) {
+            return Box::pin(self.wait(wait)).await;
         }
         match request {
             Request::Query(_) | Request::QuerySql(_) => return self.answer_query(request).await,

@@ -1,0 +1,142 @@
+//! Syntax of `PRAGMA dqlite_wait`, with which a client waits for the next commit. SQLite would ignore it like
+//! every unknown pragma, so the node recognises it first.
+//!
+//! ```text
+//! PRAGMA [main.]dqlite_wait [= ARGUMENT | (ARGUMENT)]
+//! ARGUMENT: INDEX | 'INDEX' | 'INDEX,MS'
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::DatabaseConnection;
+use crate::config::COMMIT_WAIT_MAX_MS;
+use crate::db::registry::ReplicatedDatabase;
+use crate::sql_tokens::{Token, next_token};
+use crate::sqlite::has_statement;
+use crate::wire::failure::{self, Failure};
+
+/// Statement that SQLite compiles in the place of the pragma, so that it gets an id like any other.
+pub(super) const STAND_IN: &[u8] = b"SELECT 0";
+
+/// Arguments of `PRAGMA dqlite_wait`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct WaitPragma {
+    /// Index of the last change that the client knows. Without one, it does not wait.
+    pub seen: Option<u64>,
+    /// Longest wait.
+    pub limit: Duration,
+}
+
+impl WaitPragma {
+    /// Returns the pragma that is the only statement of a text, or `None` if the text begins with another.
+    pub fn alone_in(sql: &[u8]) -> Option<Result<WaitPragma, Failure>> {
+        Some(WaitPragma::first_in(sql)?.and_then(|(pragma, tail)| match has_statement(&sql[tail..]) {
+            true => Err(failure::WAIT_NOT_ALONE),
+            false => Ok(pragma),
+        }))
+    }
+
+    /// Returns the pragma with which a text begins, and the offset of the text behind it.
+    pub(super) fn first_in(sql: &[u8]) -> Option<Result<(WaitPragma, usize), Failure>> {
+        let mut rest = sql;
+        let is = |token: Token, name: &str| token.name().eq_ignore_ascii_case(name.as_bytes());
+        let first = std::iter::from_fn(|| next_token(&mut rest)).find(|token| token.text() != b";")?;
+        if !first.text().eq_ignore_ascii_case(b"PRAGMA") {
+            return None;
+        }
+        // The longest form has six tokens, so seven are a mistake.
+        let tokens = std::iter::from_fn(|| next_token(&mut rest)).take_while(|token| token.text() != b";");
+        let tokens: Vec<Token> = tokens.take(7).collect();
+        let (is_of_main, name, behind) = match &tokens[..] {
+            [schema, Token::Other(b"."), name, behind @ ..] => (is(*schema, "main"), *name, behind),
+            [name, behind @ ..] => (true, *name, behind),
+            [] => return None,
+        };
+        if !is(name, "dqlite_wait") {
+            return None;
+        }
+        let pragma = match behind {
+            _ if !is_of_main => None,
+            [] => Some(WaitPragma { seen: None, limit: Duration::ZERO }),
+            [Token::Other(b"=" | b"=="), value] | [Token::Other(b"("), value, Token::Other(b")")] => {
+                WaitPragma::of_argument(*value)
+            }
+            _ => None,
+        };
+        Some(pragma.map(|pragma| (pragma, sql.len() - rest.len())).ok_or(failure::WAIT_ARGUMENT))
+    }
+
+    fn of_argument(argument: Token) -> Option<WaitPragma> {
+        if matches!(argument, Token::Other([open, .., close]) if open != close && [*open, *close] != *b"[]") {
+            return None;
+        }
+        // The parser of the standard library would accept a sign.
+        let number = |text: &str| text.trim().parse::<u64>().ok().filter(|_| !text.contains('+'));
+        let text = std::str::from_utf8(argument.name()).ok()?;
+        let (seen, limit_ms) = match text.split_once(',') {
+            Some((seen, limit_ms)) => (number(seen)?, number(limit_ms)?),
+            None => (number(text)?, COMMIT_WAIT_MAX_MS),
+        };
+        Some(WaitPragma { seen: Some(seen), limit: Duration::from_millis(limit_ms.min(COMMIT_WAIT_MAX_MS)) })
+    }
+}
+
+impl DatabaseConnection {
+    /// Returns the arguments of a prepared statement if it is `PRAGMA dqlite_wait`.
+    pub fn prepared_wait(&self, id: u32) -> Option<WaitPragma> {
+        self.statements.get(id as usize)?.as_ref()?;
+        self.texts[id as usize].wait
+    }
+
+    /// Returns the database for whose commits that pragma waits.
+    pub fn waited_for(&self) -> Arc<ReplicatedDatabase> {
+        self.database.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(sql: &str) -> Option<Result<(Option<u64>, u128), Failure>> {
+        Some(WaitPragma::alone_in(sql.as_bytes())?.map(|pragma| (pragma.seen, pragma.limit.as_millis())))
+    }
+
+    #[test]
+    fn every_spelling_of_a_pragma_is_recognised() {
+        for sql in [
+            "PRAGMA dqlite_wait='7,50'",
+            "; /* a */ pragma\n\tDQLITE_Wait = \" 7 , 50 \" ; -- b",
+            "PRAGMA \"main\" . [dqlite_wait] ( '7,50' );;\0",
+        ] {
+            assert_eq!(parsed(sql), Some(Ok((Some(7), 50))), "{sql}");
+        }
+        for sql in ["PRAGMA dqlite_wait=7", "PRAGMA dqlite_wait('7')", "PRAGMA dqlite_wait='7,99999'"] {
+            assert_eq!(parsed(sql), Some(Ok((Some(7), 10_000))), "{sql}");
+        }
+        assert_eq!(parsed("PRAGMA dqlite_wait;"), Some(Ok((None, 0))));
+        for sql in
+            ["", "PRAGMA", "PRAGMA dqlite_waits", "PRAGMA a=dqlite_wait", "SELECT 'PRAGMA dqlite_wait'"]
+        {
+            assert_eq!(parsed(sql), None, "{sql}");
+        }
+    }
+
+    #[test]
+    fn wrong_arguments_are_errors() {
+        let too_large = "='18446744073709551616'";
+        for rest in [
+            "=", "=''", "=-1", "='1,-1'", "='+1'", "='1,'", "='1,2,3'", "=1.5", "=?", "(1,2)", "='17",
+            too_large,
+        ] {
+            assert_eq!(
+                parsed(&format!("PRAGMA dqlite_wait{rest}")),
+                Some(Err(failure::WAIT_ARGUMENT)),
+                "{rest}"
+            );
+        }
+        assert_eq!(parsed("PRAGMA temp.dqlite_wait=1"), Some(Err(failure::WAIT_ARGUMENT)));
+        assert_eq!(parsed("PRAGMA dqlite_wait=1; SELECT 1"), Some(Err(failure::WAIT_NOT_ALONE)));
+    }
+}

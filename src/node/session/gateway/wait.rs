@@ -1,0 +1,115 @@
+//! `PRAGMA dqlite_wait`: answers with the index of the database's last change, as soon as that differs from
+//! the index that the client knows.
+//!
+//! An index says that no later entry has changed the database. So if two answers are equal, nothing was
+//! committed between them, whichever leaders gave them. A server that has loaded a snapshot knows only the
+//! index of that, and gives another answer although nothing is new.
+//!
+//! The session holds no lock and no thread meanwhile, and has one timer.
+
+use std::mem::take;
+
+use tokio::time::{Instant, sleep_until};
+
+use super::{Closed, Failure, Session};
+use crate::db::{self, ReplicatedDatabase, WaitPragma};
+use crate::sqlite;
+use crate::wire::failure;
+use crate::wire::request::Request;
+use crate::wire::response::{self, ExecResult};
+use crate::wire::rows::{RowsEnd, RowsFrame};
+use crate::wire::tuple::Value;
+
+/// Request that executes the pragma.
+pub(super) struct Wait {
+    db: u64,
+    pragma: Result<WaitPragma, failure::Failure>,
+    is_query: bool,
+}
+
+impl Session {
+    /// Returns the wait for which a request asks, if it does.
+    pub(super) fn wait_in(&self, request: &Request) -> Option<Wait> {
+        let (db, pragma, params) = match request {
+            Request::ExecSql(text) | Request::QuerySql(text) => {
+                (text.db, WaitPragma::alone_in(&text.sql)?, &text.params)
+            }
+            Request::Exec(run) | Request::Query(run) => {
+                (run.db.into(), Ok(self.connection.as_ref()?.prepared_wait(run.statement)?), &run.params)
+            }
+            _ => return None,
+        };
+        let pragma = if params.len() == 0 { pragma } else { Err(failure::WAIT_ARGUMENT) };
+        Some(Wait { db, pragma, is_query: matches!(request, Request::Query(_) | Request::QuerySql(_)) })
+    }
+
+    /// Waits, and answers with a row, or with a result that has the index as its row id.
+    pub(super) async fn wait(&mut self, wait: Wait) -> Result<Result<(), Failure>, Closed> {
+        let index = match self.next_index(&wait).await {
+            Ok(Some(index)) => index.cast_signed(),
+            // As for other statements, a query and its INTERRUPT share one response.
+            Ok(None) if wait.is_query => {
+                self.client.take_interrupt()?;
+                response::empty(&mut self.out);
+                return Ok(Ok(()));
+            }
+            Ok(None) => return Ok(Err(sqlite::Error::from_code(db::INTERRUPT as i32).into())),
+            Err(failure) => return Ok(Err(failure)),
+        };
+        if wait.is_query {
+            let mut frame = RowsFrame::begin(take(&mut self.out), ["dqlite_wait"]);
+            frame.row(|row| row.push(Value::Integer(index)));
+            self.out = frame.finish(RowsEnd::Done).map_err(|_| Closed)?;
+        } else {
+            self.result(ExecResult { last_insert_id: index, rows_affected: 0 });
+        }
+        Ok(Ok(()))
+    }
+
+    /// Returns the index for the answer, or `None` if the client has interrupted the wait.
+    async fn next_index(&mut self, wait: &Wait) -> Result<Option<u64>, Failure> {
+        if self.local.is_some() {
+            return Err(failure::WAIT_ON_COPY.into());
+        }
+        if !self.gateway.resources.leadership.is_leading() {
+            return Err(failure::NOT_LEADER.into());
+        }
+        let connection = self.connection(wait.db)?;
+        let WaitPragma { seen, limit } = wait.pragma?;
+        if connection.is_in_transaction() {
+            return Err(failure::WAIT_IN_TRANSACTION.into());
+        }
+        let (database, deadline) = (connection.waited_for(), Instant::now() + limit);
+        let resources = self.gateway.resources.clone();
+        // The session must also see the end of the leadership, at which it closes its database.
+        let mut period = self.period.clone();
+        let last_change = || database.vfs.head().last_change;
+        loop {
+            let is_over = tokio::select! {
+                biased;
+                Ok(()) = period.changed() => return Err(failure::NOT_LEADER.into()),
+                () = until(&database, || Some(last_change()) != seen) => false,
+                () = sleep_until(deadline) => true,
+                // A client that has only closed its sending side still gets an answer.
+                () = self.client.interrupted_or_ended() => match self.client.is_interrupted() {
+                    true => return Ok(None),
+                    false => true,
+                },
+            };
+            if !resources.leadership.has_lease() {
+                resources.confirm_read().await?;
+            }
+            // Before the confirmation, a new leader may have had an older index.
+            let index = last_change();
+            if is_over || Some(index) != seen {
+                return Ok(Some(index));
+            }
+        }
+    }
+}
+
+/// Waits until a condition holds, which is checked after each transaction of the database.
+async fn until(database: &ReplicatedDatabase, holds: impl Fn() -> bool) {
+    // Transactions also become invalid while the leadership lasts, for instance on a full disk.
+    while database.wait_published(database.void_count(), |_| holds()).await.is_err() {}
+}
