@@ -23,7 +23,8 @@
 //! | [`blocking`] | programs without an async runtime |
 //!
 //! The feature `client` has everything except `Node`, and needs no SQLite. The feature `node` adds it. Both
-//! are on by default.
+//! are on by default. The features `chrono`, `jiff`, `time`, `uuid` and `serde_json` make the types of these
+//! crates parameters and values of rows.
 //!
 //! The crate also builds a drop-in replacement for Canonical's `libdqlite.so.0`, with the same C API, client
 //! protocol and data directory. Programs in C, Go, Python and Rust can share one cluster.
@@ -76,13 +77,16 @@ mod trace;
 mod vfs;
 mod wire;
 
+#[cfg(feature = "serde_json")]
+pub use client::Json;
 #[cfg(feature = "client")]
 pub use client::blocking;
 #[cfg(feature = "client")]
 pub use client::{
     Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection, Database, Dialer, Dump,
-    DumpPiece, Error, Executed, MemoryStore, Metadata, Position, ReadMode, Role, Row, RowStream, Server,
-    ServerStore, ServerView, SqlError, ToValue, Transaction, Transport, Value, Watch, YamlStore,
+    DumpPiece, Error, Executed, MemoryStore, Metadata, MigrationError, NamedParams, Params, Position,
+    ReadMode, Role, Row, RowStream, Server, ServerStore, ServerView, SqlError, ToValue, Transaction,
+    Transport, Value, Watch, YamlStore,
 };
 #[cfg(feature = "node")]
 pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};

@@ -23,7 +23,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
 
-use super::{Error, Executed, Row, Value, Watch};
+use super::{Error, Executed, Params, Row, Watch};
 
 /// Blocking form of [`Database`](crate::Database), which describes the methods and their errors. Copies are
 /// cheap, and several threads may use them at the same time. It starts no thread: the one that calls does all
@@ -69,7 +69,7 @@ impl Database {
     }
 
     /// Executes one statement that returns no rows.
-    pub fn execute(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
+    pub fn execute(&self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         self.runtime.block_on(self.database.execute(sql, params))
     }
 
@@ -79,17 +79,32 @@ impl Database {
     }
 
     /// Executes one statement and returns all its rows.
-    pub fn query(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
+    pub fn query(&self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
         self.runtime.block_on(self.database.query(sql, params))
     }
 
     /// Executes one statement and converts its rows.
-    pub fn query_as<T: DeserializeOwned>(
+    pub fn query_as<T: DeserializeOwned>(&self, sql: &str, params: impl Params) -> Result<Vec<T>, Error> {
+        self.runtime.block_on(self.database.query_as(sql, params))
+    }
+
+    /// Executes one statement and converts its only row.
+    pub fn query_one<T: DeserializeOwned>(&self, sql: &str, params: impl Params) -> Result<T, Error> {
+        self.runtime.block_on(self.database.query_one(sql, params))
+    }
+
+    /// Executes one statement and converts its row if it has one.
+    pub fn query_optional<T: DeserializeOwned>(
         &self,
         sql: &str,
-        params: impl AsRef<[Value]>,
-    ) -> Result<Vec<T>, Error> {
-        self.runtime.block_on(self.database.query_as(sql, params))
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        self.runtime.block_on(self.database.query_optional(sql, params))
+    }
+
+    /// Applies those migrations that the database lacks, and returns their number.
+    pub fn migrate<S: AsRef<str>>(&self, migrations: &[(i64, S)]) -> Result<usize, Error> {
+        self.runtime.block_on(self.database.migrate(migrations))
     }
 
     /// Waits until something is committed that `watch` has not seen.
@@ -117,7 +132,7 @@ impl Database {
 
 impl Connection {
     /// Executes one statement of any kind, and drops its rows.
-    pub fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
+    pub fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         self.runtime.block_on(self.connection.execute(sql, params))
     }
 
@@ -127,17 +142,27 @@ impl Connection {
     }
 
     /// Executes one statement of any kind, and returns all its rows.
-    pub fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
+    pub fn query(&mut self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
         self.runtime.block_on(self.connection.query(sql, params))
     }
 
     /// Executes one statement and converts its rows.
-    pub fn query_as<T: DeserializeOwned>(
+    pub fn query_as<T: DeserializeOwned>(&mut self, sql: &str, params: impl Params) -> Result<Vec<T>, Error> {
+        self.runtime.block_on(self.connection.query_as(sql, params))
+    }
+
+    /// Executes one statement and converts its only row.
+    pub fn query_one<T: DeserializeOwned>(&mut self, sql: &str, params: impl Params) -> Result<T, Error> {
+        self.runtime.block_on(self.connection.query_one(sql, params))
+    }
+
+    /// Executes one statement and converts its row if it has one.
+    pub fn query_optional<T: DeserializeOwned>(
         &mut self,
         sql: &str,
-        params: impl AsRef<[Value]>,
-    ) -> Result<Vec<T>, Error> {
-        self.runtime.block_on(self.connection.query_as(sql, params))
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        self.runtime.block_on(self.connection.query_optional(sql, params))
     }
 
     /// Sets the time limit of each call.
@@ -168,7 +193,7 @@ impl Connection {
 
 impl Transaction {
     /// Executes one statement that returns no rows.
-    pub fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
+    pub fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
         self.runtime.block_on(self.transaction.execute(sql, params))
     }
 
@@ -178,17 +203,27 @@ impl Transaction {
     }
 
     /// Executes one statement and returns all its rows.
-    pub fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
+    pub fn query(&mut self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
         self.runtime.block_on(self.transaction.query(sql, params))
     }
 
     /// Executes one statement and converts its rows.
-    pub fn query_as<T: DeserializeOwned>(
+    pub fn query_as<T: DeserializeOwned>(&mut self, sql: &str, params: impl Params) -> Result<Vec<T>, Error> {
+        self.runtime.block_on(self.transaction.query_as(sql, params))
+    }
+
+    /// Executes one statement and converts its only row.
+    pub fn query_one<T: DeserializeOwned>(&mut self, sql: &str, params: impl Params) -> Result<T, Error> {
+        self.runtime.block_on(self.transaction.query_one(sql, params))
+    }
+
+    /// Executes one statement and converts its row if it has one.
+    pub fn query_optional<T: DeserializeOwned>(
         &mut self,
         sql: &str,
-        params: impl AsRef<[Value]>,
-    ) -> Result<Vec<T>, Error> {
-        self.runtime.block_on(self.transaction.query_as(sql, params))
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        self.runtime.block_on(self.transaction.query_optional(sql, params))
     }
 
     /// Commits the transaction.

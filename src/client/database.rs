@@ -9,8 +9,9 @@ use tokio::time::{Instant, sleep};
 use super::connection::answer_margin;
 use super::dedicated::{Call, Connection, User};
 use super::error::{CallError, Cause, Error};
+use super::params::Params;
 use super::pool::{Lease, Pool};
-use super::row::{Pages, Row};
+use super::row::{Pages, Row, at_most_one};
 use super::sql::{Control, Kind, Outline, Pragma, outline, statements};
 use super::step::{Step, Want};
 use super::stream::{Holder, RowStream};
@@ -140,8 +141,9 @@ impl Database {
     ///
     /// # Errors
     /// See [`Error`]. Statements that begin or end a transaction are refused: use [`Database::begin`].
-    pub async fn execute(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::Nothing);
+    pub async fn execute(&self, sql: &str, params: impl Params) -> Result<Executed, Error> {
+        let values = params.values(sql)?;
+        let step = Step::new(sql, alone(sql)?, &values, Want::Nothing);
         if step.outline.returning {
             return Err(returns_rows());
         }
@@ -236,8 +238,9 @@ impl Database {
     /// # Errors
     /// See [`Error`]. A statement that only reads never fails because the leader changes, unless no leader
     /// responds within the time limit.
-    pub async fn query(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::Everything);
+    pub async fn query(&self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
+        let values = params.values(sql)?;
+        let step = Step::new(sql, alone(sql)?, &values, Want::Everything);
         let pages = if step.outline.kind == Kind::Setting {
             self.confirm_settings(&[step]).await?
         } else if step.outline.returning && !step.outline.only_reads {
@@ -269,9 +272,29 @@ impl Database {
     pub async fn query_as<T: DeserializeOwned>(
         &self,
         sql: &str,
-        params: impl AsRef<[Value]>,
+        params: impl Params,
     ) -> Result<Vec<T>, Error> {
         self.query(sql, params).await?.iter().map(Row::to).collect()
+    }
+
+    /// Executes one statement and converts its only row, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    pub async fn query_one<T: DeserializeOwned>(&self, sql: &str, params: impl Params) -> Result<T, Error> {
+        self.query_optional(sql, params).await?.ok_or(Error::NoRows)
+    }
+
+    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
+    pub async fn query_optional<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        at_most_one(&self.query(sql, params).await?)
     }
 
     /// Executes one statement and returns its rows as a stream, for results of any size.
@@ -288,8 +311,9 @@ impl Database {
     ///
     /// # Errors
     /// See [`Error`]. The call is repeated only until the first rows have arrived.
-    pub async fn stream(&self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'static>, Error> {
-        let step = Step::new(sql, alone(sql)?, params.as_ref(), Want::FirstFrame);
+    pub async fn stream(&self, sql: &str, params: impl Params) -> Result<RowStream<'static>, Error> {
+        let values = params.values(sql)?;
+        let step = Step::new(sql, alone(sql)?, &values, Want::FirstFrame);
         if !step.outline.only_reads {
             // A statement that writes commits at its end, which a stream may never reach.
             return Err(Error::Misuse("a stream cannot write: use `query`, or a transaction".into()));

@@ -1,5 +1,6 @@
 //! Errors of the client. They say what is known about the changes of a call that failed.
 
+use super::migration::MigrationError;
 use crate::wire::failure::{self, CODE_NOT_LEADER};
 
 /// Refusal of a request by SQLite or by the server.
@@ -22,7 +23,7 @@ pub struct SqlError {
 /// | [`Error::Sql`], [`Error::Misuse`] | none were made | useless without a correction |
 /// | [`Error::NotCommitted`] | none were made | safe; the client has already tried until its time limit |
 /// | [`Error::Unknown`] | made, or not, or made a moment later | look at the data first |
-/// | [`Error::Decode`] | made, if there are any | useless without a correction |
+/// | [`Error::Decode`], [`Error::NoRows`] | made, if there are any | useless without a correction |
 ///
 /// If the connection or the leadership ends during a commit, the client asks the next leader. The call then
 /// succeeds with its true result, or is repeated. So `Unknown` is rare.
@@ -61,6 +62,12 @@ pub enum Error {
     /// A value of the result does not fit into the requested type.
     #[error("{0}")]
     Decode(String),
+    /// The result of `query_one` has no row.
+    #[error("the result has no row")]
+    NoRows,
+    /// The migrations of the program do not fit those of the database.
+    #[error(transparent)]
+    Migration(MigrationError),
 }
 
 /// Event that interrupted a call.

@@ -19,16 +19,19 @@ mod changes;
 mod cluster;
 mod connection;
 mod database;
+mod decode;
 mod dedicated;
 mod dial;
 mod dump;
 mod error;
 pub mod leader;
+mod migration;
 mod nodes;
 mod outcome;
 #[cfg(target_os = "linux")]
 #[cfg_attr(not(feature = "internals"), allow(dead_code, unused_imports))]
 pub mod pages;
+mod params;
 mod pool;
 mod reads;
 mod row;
@@ -41,6 +44,7 @@ mod stream;
 #[cfg(any(feature = "tls", feature = "node"))]
 mod tls;
 mod transaction;
+mod types;
 mod value;
 mod waiting;
 mod watch;
@@ -55,6 +59,8 @@ pub use dedicated::Connection;
 pub use dial::{Dialer, Transport};
 pub use dump::{Dump, DumpPiece};
 pub use error::{Cause, Error, SqlError};
+pub use migration::MigrationError;
+pub use params::{NamedParams, Params};
 pub use reads::ReadMode;
 #[cfg(feature = "node")]
 pub(crate) use row::Cell;
@@ -62,6 +68,8 @@ pub use row::{ColumnIndex, Row};
 pub use server_list::store::{MemoryStore, ServerStore, YamlStore};
 pub use stream::RowStream;
 pub use transaction::Transaction;
+#[cfg(feature = "serde_json")]
+pub use types::json::Json;
 pub use value::{ToValue, Value};
 #[cfg(feature = "node")]
 pub(crate) use waiting::WaitingStream;

@@ -1,16 +1,14 @@
-//! Rows of a result, and their conversion into Rust types by `serde`.
+//! Rows of a result. [`decode`] converts them into Rust types.
 
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use serde::de::value::SeqDeserializer;
-use serde::de::{DeserializeOwned, DeserializeSeed, IntoDeserializer, MapAccess, SeqAccess, Visitor};
-use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+use serde::de::DeserializeOwned;
 
+use super::decode;
 use super::error::{CallError, Cause, Error};
-use super::value::Value;
 use crate::wire::rows::{Rows, RowsEnd, RowsStep};
 use crate::wire::tuple;
 
@@ -161,7 +159,7 @@ impl Row {
     }
 
     /// Returns the value of a column as any type that `serde` can create from it: numbers, `String`, `bool`,
-    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`]. NULL in a BOOLEAN column is
+    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`](super::Value). NULL in a BOOLEAN column is
     /// `false` or 0 for a type that has no NULL.
     ///
     /// ```
@@ -178,7 +176,7 @@ impl Row {
         let Some(index) = column.find(self) else {
             return Err(Error::Decode(format!("the result has no column {column}")));
         };
-        T::deserialize(CellDeserializer(&self.cells[index])).map_err(|problem| self.error(index, problem))
+        decode::column(self, index)
     }
 
     /// Returns the value of a blob without copying it, or `None` if the column does not exist or is not a
@@ -221,12 +219,7 @@ impl Row {
     /// # Errors
     /// [`Error::Decode`] if a column is missing or has a value of another type.
     pub fn to<T: DeserializeOwned>(&self) -> Result<T, Error> {
-        T::deserialize(RowDeserializer(self)).map_err(|problem| Error::Decode(problem.0))
-    }
-
-    fn error(&self, index: usize, problem: Problem) -> Error {
-        let name = String::from_utf8_lossy(&self.columns[index]);
-        Error::Decode(format!("column {name}: {}", problem.0))
+        decode::row(self)
     }
 }
 
@@ -236,282 +229,23 @@ impl fmt::Debug for Row {
     }
 }
 
-/// Value that does not fit, as `serde` describes it.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-struct Problem(String);
-
-impl serde::de::Error for Problem {
-    fn custom<T: fmt::Display>(text: T) -> Problem {
-        Problem(text.to_string())
-    }
-}
-
-/// Source of a whole row. Structs and maps see the names of the columns.
-struct RowDeserializer<'a>(&'a Row);
-
-impl<'a> RowDeserializer<'a> {
-    fn only_cell(self) -> Result<CellDeserializer<'a>, Problem> {
-        match &self.0.cells[..] {
-            [cell] => Ok(CellDeserializer(cell)),
-            cells => Err(Problem(format!(
-                "a row of {} columns is no single value: use a tuple or a struct",
-                cells.len()
-            ))),
-        }
-    }
-}
-
-macro_rules! from_only_cell {
-    ($($method:ident)*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-            self.only_cell()?.$method(visitor)
-        })*
-    };
-}
-
-impl<'de> Deserializer<'de> for RowDeserializer<'_> {
-    type Error = Problem;
-
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        let columns = self.0.columns.iter().zip(&self.0.cells);
-        visitor.visit_map(Columns { rest: columns, next: None })
-    }
-
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        visitor.visit_seq(Cells(self.0.cells.iter()))
-    }
-
-    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Problem> {
-        if len != self.0.len() {
-            return Err(Problem(format!("the row has {} columns, the tuple {len}", self.0.len())));
-        }
-        self.deserialize_seq(visitor)
-    }
-
-    fn deserialize_tuple_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        len: usize,
-        visitor: V,
-    ) -> Result<V::Value, Problem> {
-        self.deserialize_tuple(len, visitor)
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, Problem> {
-        visitor.visit_newtype_struct(self)
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        variants: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Problem> {
-        self.only_cell()?.deserialize_enum(name, variants, visitor)
-    }
-
-    from_only_cell! {
-        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
-        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32
-        deserialize_f64 deserialize_char deserialize_str deserialize_string deserialize_bytes
-        deserialize_byte_buf deserialize_option
-    }
-
-    forward_to_deserialize_any! { unit unit_struct map struct identifier ignored_any }
-}
-
-struct Cells<'a>(std::slice::Iter<'a, Cell>);
-
-impl<'de> SeqAccess<'de> for Cells<'_> {
-    type Error = Problem;
-
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Problem> {
-        self.0.next().map(|cell| seed.deserialize(CellDeserializer(cell))).transpose()
-    }
-
-    fn size_hint(&self) -> Option<usize> {
-        Some(self.0.len())
-    }
-}
-
-struct Columns<'a, I> {
-    rest: I,
-    next: Option<(&'a Bytes, &'a Cell)>,
-}
-
-impl<'de, 'a, I: Iterator<Item = (&'a Bytes, &'a Cell)>> MapAccess<'de> for Columns<'a, I> {
-    type Error = Problem;
-
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Problem> {
-        self.next = self.rest.next();
-        let Some((name, _)) = self.next else { return Ok(None) };
-        let name = String::from_utf8_lossy(name);
-        seed.deserialize(name.into_deserializer()).map(Some)
-    }
-
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Problem> {
-        let (name, cell) = self.next.take().ok_or_else(|| Problem("a value without a key".into()))?;
-        let value = seed.deserialize(CellDeserializer(cell));
-        value.map_err(|problem| Problem(format!("column {}: {}", String::from_utf8_lossy(name), problem.0)))
-    }
-}
-
-/// Source of a single value.
-struct CellDeserializer<'a>(&'a Cell);
-
-impl CellDeserializer<'_> {
-    /// Whether the value is NULL. In a column of dates, the protocol sends NULL as an empty text.
-    fn is_null(&self) -> bool {
-        match self.0 {
-            Cell::Null | Cell::NullBoolean => true,
-            Cell::Iso8601(text) => text.is_empty(),
-            _ => false,
-        }
-    }
-}
-
-/// Numbers, for which NULL in a BOOLEAN column is 0. C servers send 0 there, and programs rely on it.
-macro_rules! numbers {
-    ($($method:ident)*) => {
-        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-            match self.0 {
-                Cell::NullBoolean => visitor.visit_i64(0),
-                _ => self.deserialize_any(visitor),
-            }
-        })*
-    };
-}
-
-impl<'de> Deserializer<'de> for CellDeserializer<'_> {
-    type Error = Problem;
-
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        match self.0 {
-            _ if self.is_null() => visitor.visit_unit(),
-            Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => visitor.visit_i64(*n),
-            Cell::Float(x) => visitor.visit_f64(*x),
-            Cell::Text(text) | Cell::SizedText(text) | Cell::Iso8601(text) => match std::str::from_utf8(text)
-            {
-                Ok(text) => visitor.visit_str(text),
-                Err(_) => Err(Problem("the text is not valid UTF-8: read it as bytes".into())),
-            },
-            Cell::Blob(blob) => visitor.visit_bytes(blob),
-            Cell::Null | Cell::NullBoolean => visitor.visit_unit(),
-        }
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
-    }
-
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        match self.0 {
-            Cell::Integer(n) | Cell::Boolean(n) => visitor.visit_bool(*n != 0),
-            Cell::NullBoolean => visitor.visit_bool(false),
-            _ => self.deserialize_any(visitor),
-        }
-    }
-
-    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        match self.0 {
-            Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) if !self.is_null() => {
-                visitor.visit_bytes(bytes)
-            }
-            _ => self.deserialize_any(visitor),
-        }
-    }
-
-    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        self.deserialize_bytes(visitor)
-    }
-
-    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        match self.0 {
-            Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) if !self.is_null() => {
-                visitor.visit_seq(SeqDeserializer::new(bytes.iter().copied()))
-            }
-            _ => self.deserialize_any(visitor),
-        }
-    }
-
-    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Problem> {
-        self.deserialize_seq(visitor)
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, Problem> {
-        visitor.visit_newtype_struct(self)
-    }
-
-    fn deserialize_enum<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        variants: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Problem> {
-        match self.0 {
-            Cell::Text(text) => {
-                String::from_utf8_lossy(text).into_deserializer().deserialize_enum(name, variants, visitor)
-            }
-            _ => self.deserialize_any(visitor),
-        }
-    }
-
-    numbers! {
-        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u8
-        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32 deserialize_f64
-    }
-
-    forward_to_deserialize_any! {
-        char str string unit unit_struct tuple_struct map struct identifier ignored_any
-    }
-}
-
-impl<'de> Deserialize<'de> for Value {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
-        struct Any;
-        impl Visitor<'_> for Any {
-            type Value = Value;
-
-            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str("a value of SQLite")
-            }
-
-            fn visit_unit<E>(self) -> Result<Value, E> {
-                Ok(Value::Null)
-            }
-
-            fn visit_i64<E>(self, n: i64) -> Result<Value, E> {
-                Ok(Value::Integer(n))
-            }
-
-            fn visit_f64<E>(self, x: f64) -> Result<Value, E> {
-                Ok(Value::Float(x))
-            }
-
-            fn visit_str<E>(self, text: &str) -> Result<Value, E> {
-                Ok(Value::Text(text.to_owned()))
-            }
-
-            fn visit_bytes<E>(self, blob: &[u8]) -> Result<Value, E> {
-                Ok(Value::Blob(Bytes::copy_from_slice(blob)))
-            }
-        }
-        deserializer.deserialize_any(Any)
+/// Converts the only row of a result, if it has one.
+pub(crate) fn at_most_one<T: DeserializeOwned>(rows: &[Row]) -> Result<Option<T>, Error> {
+    match rows {
+        [] | [_] => rows.first().map(Row::to).transpose(),
+        _ => Err(Error::Decode(format!(
+            "the result has {} rows, not one: add LIMIT 1, or use `query_as`",
+            rows.len()
+        ))),
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use serde::Deserialize;
+
     use super::*;
+    use crate::client::Value;
 
     fn row(cells: Vec<Cell>) -> Row {
         let names = ["id", "name", "data", "at"];
@@ -551,5 +285,14 @@ mod tests {
         assert_eq!(text(full().get(9)), "the result has no column 9");
         assert!(text(row(vec![Cell::Integer(256)]).get(0)).contains("integer `256`, expected u8"));
         assert!(text(full().to()).contains("a row of 4 columns is no single value"));
+        let name = || Row { columns: ["name".into()].into(), cells: vec![Cell::Text("Ada".into())] };
+        assert!(text(name().to()).starts_with("column name: invalid type"));
+        let tuple = full().to::<(u8, u8, Value, Value)>().unwrap_err().to_string();
+        assert!(tuple.starts_with("column name: invalid type"), "{tuple}");
+        assert!(name().to::<Vec<bool>>().unwrap_err().to_string().starts_with("column name: invalid type"));
+        assert_eq!(
+            name().to::<Person>().unwrap_err().to_string(),
+            "missing field `id`; the columns are name"
+        );
     }
 }

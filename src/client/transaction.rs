@@ -10,12 +10,12 @@ use tokio::time::Instant;
 use super::database::{Executed, Repetition, check_single, execute, returns_rows};
 use super::dedicated::BEGIN;
 use super::error::{CallError, Cause, Error, SqlError};
+use super::params::Params;
 use super::pool::Lease;
-use super::row::{Pages, Row};
+use super::row::{Pages, Row, at_most_one};
 use super::sql::{Control, Outline, outline};
 use super::step::{Step, Want};
 use super::stream::{Holder, RowStream};
-use super::value::Value;
 
 /// Lock of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,14 +95,14 @@ impl Transaction {
     /// # Errors
     /// [`Error::Sql`] if SQLite refuses the statement; the transaction continues without it, unless SQLite
     /// has rolled it back. [`Error::NotCommitted`] if the transaction is lost.
-    pub async fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        let (outline, params) = (outline(sql), params.as_ref());
+    pub async fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
+        let (outline, params) = (outline(sql), params.values(sql)?);
         if outline.returning {
             return Err(returns_rows());
         }
         let deadline = self.prepare(&outline).await?;
         let result =
-            execute(&mut self.lease, &Step::new(sql, outline, params, Want::Nothing), deadline).await;
+            execute(&mut self.lease, &Step::new(sql, outline, &params, Want::Nothing), deadline).await;
         self.judge(result).map(Executed::from)
     }
 
@@ -110,8 +110,9 @@ impl Transaction {
     ///
     /// # Errors
     /// As for [`Transaction::execute`].
-    pub async fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let step = Step::new(sql, outline(sql), params.as_ref(), Want::Everything);
+    pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
+        let values = params.values(sql)?;
+        let step = Step::new(sql, outline(sql), &values, Want::Everything);
         let deadline = self.prepare(&step.outline).await?;
         let rows = self.lease.run(&step, deadline).await.and_then(Pages::into_rows);
         self.judge(rows)
@@ -124,9 +125,33 @@ impl Transaction {
     pub async fn query_as<T: DeserializeOwned>(
         &mut self,
         sql: &str,
-        params: impl AsRef<[Value]>,
+        params: impl Params,
     ) -> Result<Vec<T>, Error> {
         self.query(sql, params).await?.iter().map(Row::to).collect()
+    }
+
+    /// Executes one statement and converts its only row, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    pub async fn query_one<T: DeserializeOwned>(
+        &mut self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<T, Error> {
+        self.query_optional(sql, params).await?.ok_or(Error::NoRows)
+    }
+
+    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
+    pub async fn query_optional<T: DeserializeOwned>(
+        &mut self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        at_most_one(&self.query(sql, params).await?)
     }
 
     /// Executes one statement and returns its rows as a stream. A stream that is dropped before its end is
@@ -134,8 +159,9 @@ impl Transaction {
     ///
     /// # Errors
     /// As for [`Transaction::execute`].
-    pub async fn stream(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'_>, Error> {
-        let step = Step::new(sql, outline(sql), params.as_ref(), Want::FirstFrame);
+    pub async fn stream(&mut self, sql: &str, params: impl Params) -> Result<RowStream<'_>, Error> {
+        let values = params.values(sql)?;
+        let step = Step::new(sql, outline(sql), &values, Want::FirstFrame);
         let deadline = self.prepare(&step.outline).await?;
         let pages = self.lease.run(&step, deadline).await;
         // The stream may fail later, without notice to the transaction.

@@ -27,7 +27,8 @@ pub enum Value {
 /// `i64`.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be a parameter of a statement",
-    note = "SQLite knows i64, f64, texts, blobs and NULL (None): convert u64 and usize to i64"
+    note = "SQLite knows i64, f64, texts, blobs and NULL (None): convert u64 and usize to i64",
+    note = "dates, UUIDs and JSON need the feature chrono, jiff, time, uuid or serde_json of dqlite"
 )]
 pub trait ToValue {
     /// Returns the value for SQLite.

@@ -14,8 +14,9 @@ use serde::de::DeserializeOwned;
 
 use super::database::{Database, Executed, check_single};
 use super::error::{CallError, Error};
+use super::params::Params;
 use super::pool::Lease;
-use super::row::{Pages, Row};
+use super::row::{Pages, Row, at_most_one};
 use super::sql::outline;
 use super::step::{Step, Want};
 use super::stream::{Holder, RowStream};
@@ -143,8 +144,8 @@ impl Connection {
     /// # Errors
     /// See [`Error`]. As in SQLite, a transaction stays open after most errors, also after a COMMIT that a
     /// deferred constraint refuses: see [`Connection::is_in_transaction`].
-    pub async fn execute(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Executed, Error> {
-        self.statement(sql, params.as_ref(), Want::Nothing).await?;
+    pub async fn execute(&mut self, sql: &str, params: impl Params) -> Result<Executed, Error> {
+        self.statement(sql, &params.values(sql)?, Want::Nothing).await?;
         Ok(self.memory.counters.into())
     }
 
@@ -152,8 +153,8 @@ impl Connection {
     ///
     /// # Errors
     /// As for [`Connection::execute`].
-    pub async fn query(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<Vec<Row>, Error> {
-        let pages = self.statement(sql, params.as_ref(), Want::Everything).await?;
+    pub async fn query(&mut self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
+        let pages = self.statement(sql, &params.values(sql)?, Want::Everything).await?;
         pages.into_rows().map_err(CallError::for_write)
     }
 
@@ -164,9 +165,33 @@ impl Connection {
     pub async fn query_as<T: DeserializeOwned>(
         &mut self,
         sql: &str,
-        params: impl AsRef<[Value]>,
+        params: impl Params,
     ) -> Result<Vec<T>, Error> {
         self.query(sql, params).await?.iter().map(Row::to).collect()
+    }
+
+    /// Executes one statement and converts its only row, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    pub async fn query_one<T: DeserializeOwned>(
+        &mut self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<T, Error> {
+        self.query_optional(sql, params).await?.ok_or(Error::NoRows)
+    }
+
+    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
+    pub async fn query_optional<T: DeserializeOwned>(
+        &mut self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        at_most_one(&self.query(sql, params).await?)
     }
 
     /// Executes one statement of any kind, and returns its rows as a stream. A statement that writes is
@@ -175,8 +200,8 @@ impl Connection {
     ///
     /// # Errors
     /// As for [`Connection::execute`].
-    pub async fn stream(&mut self, sql: &str, params: impl AsRef<[Value]>) -> Result<RowStream<'_>, Error> {
-        let pages = self.statement(sql, params.as_ref(), Want::FirstFrame).await?;
+    pub async fn stream(&mut self, sql: &str, params: impl Params) -> Result<RowStream<'_>, Error> {
+        let pages = self.statement(sql, &params.values(sql)?, Want::FirstFrame).await?;
         let holder = self.lease.as_deref_mut().map_or(Holder::None, Holder::Borrowed);
         Ok(RowStream::new(holder, pages, self.database.timeout))
     }

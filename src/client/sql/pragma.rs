@@ -105,6 +105,11 @@ impl<'a> Pragma<'a> {
         is_one_of(self.name, &[name])
     }
 
+    /// Whether its argument means "off".
+    pub(crate) fn turns_off(&self) -> bool {
+        self.argument.is_some_and(|value| is_one_of(value, &["0", "off", "no", "false"]))
+    }
+
     fn sets(&self, names: &[&str]) -> bool {
         self.argument.is_some() && is_one_of(self.name, names)
     }
