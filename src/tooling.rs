@@ -40,6 +40,14 @@ pub mod log_lines {
     pub use crate::trace::install_for_program;
 }
 
+/// Copies of files, page by page.
+pub mod page_copy {
+    pub use crate::client::page_copy::{CommitError, PageCopy};
+    pub use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+    pub use crate::sqlite::check_definitions;
+    pub use crate::wire::pages::{Current, LOCK_BYTE_PAGE, Version};
+}
+
 /// Rules of role management.
 pub mod role_management {
     pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};

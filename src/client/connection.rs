@@ -592,8 +592,15 @@ impl Connection {
         self.stream.flush().await.map_err(|error| lost(&error))
     }
 
+    /// Sends a part of an encoded request that executes no SQL.
+    #[cfg(feature = "node")]
+    pub(crate) async fn send_part(&mut self, part: BytesMut) -> Result<(), CallError> {
+        self.out.unsplit(part);
+        self.send(false).await
+    }
+
     /// Reads the next response, and the state before it.
-    async fn response(&mut self) -> Result<Response, CallError> {
+    pub(crate) async fn response(&mut self) -> Result<Response, CallError> {
         let response = loop {
             let (header, body) = self.frame().await.map_err(|error| lost(&error))?;
             if header.kind == ResponseType::Rows as u8 {

@@ -28,6 +28,8 @@ pub mod leader;
 mod migration;
 mod nodes;
 mod outcome;
+#[cfg(feature = "node")]
+pub mod page_copy;
 #[cfg(target_os = "linux")]
 #[cfg_attr(not(feature = "internals"), allow(dead_code, unused_imports))]
 pub mod pages;

@@ -6,7 +6,7 @@
 #                     A campaign can therefore be interrupted, and can use what a busy machine has left.
 #                     Each run first repeats all inputs of the corpus, and that time counts. It can be two minutes
 #                     for `conversation`, so choose FUZZ_SECONDS much longer
-#     FUZZ_TARGETS    all: requests responses messages data-directory server-lists conversation handshake databases
+#     FUZZ_TARGETS    all: requests responses messages data-directory server-lists conversation pages handshake databases
 #     FUZZ_PROGRAM    none: a program that tests/fuzz/build.sh has compiled before
 #     FUZZ_DIR        build/fuzz: inputs are kept in `corpus`, and finds in `finds`
 #
@@ -80,7 +80,7 @@ campaign() {
 }
 
 failed=
-for name in ${FUZZ_TARGETS:-requests responses messages data-directory server-lists conversation handshake databases}; do
+for name in ${FUZZ_TARGETS:-requests responses messages data-directory server-lists conversation pages handshake databases}; do
     campaign "$name" || { failed=1; continue; }
     awk -v name="$name" '{ seconds += $1; executions += $2 } END {
         printf "fuzz: %s: %d s of processor time and %.0f executions without a find; ", name, seconds, executions

@@ -7,11 +7,13 @@ import io
 import json
 import os
 import random
+import sqlite3
 import ssl
 import struct
 import subprocess
 import sys
 import tarfile
+import tempfile
 
 # Larger inputs are slow, and have nothing that smaller ones do not have.
 SIZE_MAX = 64 << 10
@@ -77,6 +79,32 @@ options += struct.pack("<IBxH Q16s BB6xQ8s", 6, 9, 0, 0, b"SELECT ?", 1, 12, 3, 
 for target in "requests", "conversation":
     write(target, options)
 write("responses", struct.pack("<IBxH Q IBxH qQQ", 1, 129, 0, 3, 3, 130, 0, 7, 1, 1))
+# No recording has a page client either: each request, each response, and files as commits.
+held = struct.pack("<QQ", 3, 7)
+for name, fields in [
+    (b"version", held + bytes(8)),
+    (b"watch", held),
+    (b"read", held + struct.pack("<II", 1, 64)),
+    (b"lock", held + struct.pack("<Q", 1000)),
+    (b"unlock", b""),
+    (b"commit", held + struct.pack("<QIII4x", 9, 2, 1, 2) + bytes(4096)),
+]:
+    body = name.ljust(8, b"\0")[::-1] + b"app".ljust(8, b"\0") + fields
+    for target in "requests", "conversation":
+        write(target, struct.pack("<Q IBxH", 1, len(body) // 8, 16, 0) + body)
+for kind, body in [
+    (131, held + struct.pack("<QQIIII", 6, 0, 2, 2, 1, 2)),
+    (132, struct.pack("<Q", 1) + bytes(4096)),
+    (133, held + struct.pack("<Q", 1)),
+]:
+    write("responses", struct.pack("<IBxH", len(body) // 8, kind, 0) + body)
+for encoding, views, length in ("UTF-8", 1, 1), ("UTF-8", 3, 2000), ("UTF-16le", 1, 3000):
+    with tempfile.NamedTemporaryFile() as file:
+        script = "".join(f"CREATE VIEW v{n} AS SELECT '{'x' * length}';" for n in range(views))
+        sqlite3.connect(file.name).executescript(f"PRAGMA encoding = '{encoding}'; {script}")
+        images = file.read()
+    count = len(images) // 4096
+    write("pages", bytes([count, count, *range(1, count + 1)]) + images)
 for path in glob.glob(f"{CONFORMANCE}/raft-rpc/*.json"):
     for message in load(path).get("messages", []):
         write("messages", bytes.fromhex(message.get("hex") or ""))

@@ -1,5 +1,5 @@
 //! `dqlite load`: adds the tables and rows of a plain SQLite file to a database of a running cluster, in many
-//! short transactions.
+//! short transactions. An empty database gets the pages of the file instead.
 //!
 //! A load that was interrupted continues by its [`Plan`]. One that has ended leaves nothing but its rows, so
 //! a repeated one is recognised by them: no row of the file is added to a table that has an equal one.
@@ -11,15 +11,16 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
-use dqlite::{Database, Error, Transaction, params};
+use dqlite::{Client, Database, Error, Transaction, params};
 use rusqlite::ffi;
 use serde::Serialize;
 
 use super::existing::{self, RowIds};
 use super::full_text::{self, Changes};
+use super::pages::{Copied, Copy, Way, with_reason};
 use super::plan::{self, Plan, Step};
 use super::rows::{Batch, CONSTRAINT, Inserter};
-use super::schema::{VirtualRows, key};
+use super::schema::{MISSING_PARENTS, VirtualRows, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, about, begin};
 use super::{compare, reading};
@@ -37,6 +38,10 @@ const HOLD: Duration = Duration::from_millis(50);
 const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 
 /// Adds the tables and rows of a plain SQLite file to a database, while others use it
+///
+/// An empty database gets the pages of the file, as with `restore`: it stays empty until the end, and is then
+/// an exact copy. The rest of this text is about other databases, leaders of C dqlite, and clients without
+/// the right admin.
 ///
 /// This is not atomic: the rows are committed in many short transactions. Other clients see them appear, and
 /// other writers never wait for long. Tables that do not exist are created. Existing tables keep their rows
@@ -67,6 +72,8 @@ pub struct Arguments {
     /// Add rows although the table has equal ones. A repeated load then adds all rows again.
     #[arg(long)]
     duplicates: bool,
+    #[command(flatten)]
+    way: Way,
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
@@ -109,11 +116,12 @@ struct Loaded {
 
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Outcome {
-    let Arguments { cluster, database, file, conflicts, duplicates, json } = arguments;
+    let Arguments { cluster, database, file, conflicts, duplicates, way, json } = arguments;
     let loaded = Source::open(&file, !json).and_then(|source| {
-        let db = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build().database(&database);
-        let load = Load { db, source, conflicts, duplicates, shows_progress: !json };
-        runtime()?.block_on(load.run(&file)).map_err(|failure| failure.to_string())
+        let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
+        let load =
+            Load { db: client.database(&database), source, conflicts, duplicates, shows_progress: !json };
+        runtime()?.block_on(load.run(&client, &file, &way)).map_err(|failure| failure.to_string())
     });
     match loaded {
         Ok(loaded) if json => print_json(&loaded),
@@ -171,7 +179,7 @@ struct Compared {
 }
 
 impl Load {
-    async fn run(&self, path: &Path) -> Result<Loaded, Failure> {
+    async fn run(&self, client: &Client, path: &Path, way: &Way) -> Result<Loaded, Failure> {
         let (source, file) = (&self.source, path.display().to_string());
         if plan::names(&source.objects).contains(plan::TABLE) {
             return Err(format!(
@@ -179,15 +187,50 @@ impl Load {
             )
             .into());
         }
+        let loaded = Loaded { database: self.db.name().into(), file, ..Loaded::default() };
+        let copy = Copy { client, db: &self.db, source, path, way, replaces: false };
+        let copied = copy.run(&mut self.progress("loading")).await?;
+        let reason = match copied {
+            Copied::Done { was_there: true, .. } if self.duplicates => "--duplicates is given".into(),
+            Copied::Done { was_there, notes } => {
+                return Ok(self.summary(Loaded { notes, ..loaded }, was_there));
+            }
+            Copied::NeedsSql(reason) => reason,
+        };
+        source.check_for_sql(path, &reason)?;
+        Ok(self
+            .add_through_sql(path, loaded)
+            .await
+            .map_err(|failure| with_reason(failure.to_string(), &reason))?)
+    }
+
+    fn progress(&self, verb: &str) -> Progress {
+        Progress::new(&format!("{verb} {}", self.db.name()), self.shows_progress)
+    }
+
+    /// Completes the result for a database that has the pages of the file.
+    fn summary(&self, mut loaded: Loaded, was_there: bool) -> Loaded {
+        for table in self.source.user_tables() {
+            loaded.tables += 1;
+            if matches!(table.kind, Kind::Ordinary | Kind::Virtual(VirtualRows::Own)) {
+                loaded.rows += self.source.count_rows(table);
+            }
+        }
+        loaded.skipped = if was_there { loaded.rows } else { 0 };
+        let missing = missing_parents(self.source.missing_parents());
+        loaded.notes.extend(missing.err().map(|text| format!("As in the file: {text}")));
+        loaded
+    }
+
+    async fn add_through_sql(&self, path: &Path, mut loaded: Loaded) -> Result<Loaded, Failure> {
+        let source = &self.source;
         let identity = source.identity()?;
         repeat(async |_| self.read(async |reader| self.check_nulls(reader).await).await).await?;
         if self.conflicts == Conflicts::Stop && !self.duplicates {
             repeat(async |_| self.read(async |reader| self.check_overlap(reader).await).await).await?;
         }
         let plan = repeat(async |_| self.prepare(&identity, path).await).await?;
-        let progress = Progress::new(&format!("loading {}", self.db.name()), self.shows_progress);
-        let mut pace = Pace { progress, sent: 0, shortest: Duration::MAX };
-        let mut loaded = Loaded { database: self.db.name().into(), file, ..Loaded::default() };
+        let mut pace = Pace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
         for table in &source.tables {
             if let Some(step) = plan.step(table) {
                 let route = self.route(table, step).await?;
@@ -199,7 +242,7 @@ impl Load {
             }
         }
         drop(pace);
-        let _progress = Progress::new(&format!("comparing {}", self.db.name()), self.shows_progress);
+        let _progress = self.progress("comparing");
         // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
         let compared =
             repeat(async |_| self.read(async |reader| self.compare(reader, &plan).await).await).await?;
@@ -448,19 +491,13 @@ impl Load {
     async fn check_references(&self, plan: &Plan) -> Result<(), Failure> {
         let mut missing = Vec::new();
         for Table { name, .. } in self.source.tables.iter().filter(|table| plan.step(table).is_some()) {
-            let sql = "SELECT parent, count(*) FROM pragma_foreign_key_check(?) GROUP BY parent";
-            let found: Result<Vec<(String, i64)>, _> = self.db.query_as(sql, params![name]).await;
+            let found: Result<Vec<(String, i64)>, _> = self.db.query_as(MISSING_PARENTS, params![name]).await;
             let found = found.map_err(|error| {
                 format!("the foreign keys of {name} cannot be checked: {}", explain(&error))
             })?;
-            let tell = |(parent, rows)| format!("{rows} rows of {name} refer to missing rows of {parent}");
-            missing.extend(found.into_iter().map(tell));
+            missing.extend(found.into_iter().map(|(parent, rows)| (name.as_str(), parent, rows)));
         }
-        if missing.is_empty() {
-            return Ok(());
-        }
-        let missing = missing.join(", ");
-        Err(format!("{missing}. To list them: PRAGMA foreign_key_check").into())
+        Ok(missing_parents(missing)?)
     }
 
     /// Creates what needs no rows, compares the schema with that of the file, and removes the plan. Returns
@@ -517,6 +554,13 @@ impl Route<'_> {
         let restored = transaction.execute_batch("PRAGMA ignore_check_constraints = OFF").await;
         inserted.and(restored.map_err(Failure::from))
     }
+}
+
+/// Fails if there are tables, each with a parent and the number of its rows that refer to no row of that.
+fn missing_parents(missing: Vec<(&str, String, i64)>) -> Result<(), String> {
+    let tell = |(name, parent, rows)| format!("{rows} rows of {name} refer to missing rows of {parent}");
+    let told = missing.into_iter().map(tell).collect::<Vec<_>>().join(", ");
+    if told.is_empty() { Ok(()) } else { Err(format!("{told}. To list them: PRAGMA foreign_key_check")) }
 }
 
 /// Returns the advice for rows that SQLite has refused with this extended code.

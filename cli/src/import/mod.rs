@@ -1,13 +1,14 @@
 //! The way of plain SQLite files into a cluster: `dqlite restore` and `dqlite load`.
 //!
-//! Everything is copied through SQL, which every release of dqlite understands, and is then read back and
-//! compared with the file.
+//! Where it is possible, they copy the [`pages`] of the file. Otherwise everything is copied through SQL,
+//! which every release of dqlite understands, and is then read back and compared with the file.
 
 mod compare;
 mod existing;
 mod fingerprint;
 mod full_text;
 pub mod load;
+mod pages;
 mod plan;
 pub mod reading;
 pub mod restore;

@@ -1,12 +1,14 @@
 //! `dqlite restore`: replaces the whole content of a database of a running cluster by that of a plain SQLite
-//! file, in one transaction.
+//! file, at once: by its pages, or through SQL in one transaction.
 
 use std::collections::HashSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::{Database, Error, Transaction, params};
 use serde::Serialize;
 
+use super::pages::{Copied, Copy, Way, with_reason};
 use super::rows::{Batch, Inserter};
 use super::schema::{RELOAD, SEQUENCES, key};
 use super::source::{Kind, Source, Table, unreadable};
@@ -20,7 +22,7 @@ use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, failed, print_json};
 use crate::quoting::identifier;
 
-/// Largest content in bytes. Servers accept transactions of 127,000 pages, which is a little more.
+/// Largest content in bytes for SQL. Servers accept transactions of 127,000 pages, which is a little more.
 const SIZE_MAX: u64 = 480_000_000;
 /// Number of times that the transaction is tried. Each may wait for another leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -29,14 +31,15 @@ const BATCH_SIZE: usize = 1 << 20;
 
 /// Replaces the content of a database by that of a plain SQLite file, in one transaction
 ///
-/// Everything happens in one transaction: until its end all clients read the old content, and whatever
-/// interrupts the command, the database has either the old content or the new one. Other writers wait
-/// meanwhile, or fail with "database is locked". A damaged file is refused before anything changes.
+/// Until the last commit all clients read the old content, and whatever interrupts the command, the database
+/// has either the old content or the new one. Other writers wait meanwhile, or fail with "database is
+/// locked". A damaged file is refused before anything changes.
 ///
-/// Before the commit, the schema and all rows are read back and compared with the file.
+/// The pages of the file are copied as they are, whatever its schema uses. A file above 520 MB needs a new or
+/// empty database; if the command is interrupted, run it again, and it continues. With a leader of C dqlite
+/// or without the right admin, the content is copied through SQL and compared, up to 480 MB.
 ///
-/// To add tables and rows to a database while others write, use `load`. It also takes files above 480 MB,
-/// which are too large for one transaction.
+/// To add tables and rows to a database while others write, use `load`.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -49,6 +52,8 @@ pub struct Arguments {
     file: PathBuf,
     #[command(flatten)]
     moment: Moment,
+    #[command(flatten)]
+    way: Way,
     /// Replace a database with tables or views, or with --at or --index an existing file, without a question.
     #[arg(long)]
     yes: bool,
@@ -96,24 +101,13 @@ pub fn run(arguments: Arguments) -> Outcome {
 
 /// Restores the file. Returns `None` if the operator does not agree.
 fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
-    let Arguments { cluster, database, file, yes, json, .. } = arguments;
+    let Arguments { cluster, database, file, way, yes, json, .. } = arguments;
     let source = Source::open(file, !json)?;
-    if source.size > SIZE_MAX {
-        let (size, most, program) =
-            (megabytes(source.size), megabytes(SIZE_MAX), crate::output::program_name());
-        return Err(format!(
-            "{} has {size} MB, and one transaction can have {most}. Load it into a new database: \
-             {program} load --help",
-            file.display()
-        ));
-    }
     // The rows are copied as they are, also those that were stored in spite of a constraint.
     let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
-    let db = cluster.builder()?.setup(setup).build().database(database);
-    let runtime = runtime()?;
-    let sql = "SELECT type FROM sqlite_master WHERE type IN ('table', 'view')";
-    let kinds: Vec<String> =
-        runtime.block_on(db.query_as(sql, params![])).map_err(|error| explain(&error))?;
+    let client = cluster.builder()?.setup(setup).build();
+    let (db, runtime) = (client.database(database), runtime()?);
+    let kinds = runtime.block_on(kinds_of_content(&db))?;
     if !kinds.is_empty() && source.objects.is_empty() {
         // A copy that lacks its write-ahead log can look like this.
         return Err(format!("{}: the file has no tables, and would only empty {database}", file.display()));
@@ -124,17 +118,60 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     });
     let question =
         format!("All content of {database} will be replaced, {}.", counts.collect::<Vec<_>>().join(" and "));
-    if !kinds.is_empty() && !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
+    // A larger file replaces nothing, so that there is nothing to ask. The database may be a copy of it.
+    let fits = source.size <= SIZE_MAX.max(u64::from(way.replacing_pages_max()) * PAGE_SIZE as u64);
+    let replaces = fits && (*yes || !kinds.is_empty());
+    if replaces && !kinds.is_empty() && !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
         return Ok(None);
     }
-    let mut attempt = 1;
+    let progress = || Progress::new(&format!("restoring {database}"), !json);
+    let copy = Copy { client: &client, db: &db, source: &source, path: file, way, replaces };
+    let copied = runtime.block_on(copy.run(&mut progress()))?;
+    let notes = match copied {
+        Copied::Done { notes, .. } => notes,
+        Copied::NeedsSql(reason) if source.size > SIZE_MAX => return Err(too_large(&source, file, &reason)),
+        Copied::NeedsSql(_) if !replaces && !runtime.block_on(kinds_of_content(&db))?.is_empty() => {
+            return Err(format!(
+                "{database} was not restored: another client has created tables in it meanwhile"
+            ));
+        }
+        Copied::NeedsSql(reason) => {
+            source.check_for_sql(file, &reason)?;
+            let replaced = runtime.block_on(replace_through_sql(&db, &source, progress));
+            replaced.map_err(|problem| with_reason(problem, &reason))?
+        }
+    };
+    let (file, tables) = (file.display().to_string(), source.user_tables().count() as u64);
+    Ok(Some(Restored { database, file, tables, size: source.size, notes }))
+}
+
+/// Returns "table" or "view" for each of them in the database.
+async fn kinds_of_content(db: &Database) -> Result<Vec<String>, String> {
+    let sql = "SELECT type FROM sqlite_master WHERE type IN ('table', 'view')";
+    db.query_as(sql, params![]).await.map_err(|error| explain(&error))
+}
+
+/// Returns the refusal of a file that is too large for SQL, which is needed for this `reason`.
+fn too_large(source: &Source, file: &Path, reason: &str) -> String {
+    let (size, most, program) = (megabytes(source.size), megabytes(SIZE_MAX), crate::output::program_name());
+    format!(
+        "{} has {size} MB, and one transaction can have {most}. Its pages are not copied, because {reason}. \
+         Load it into a new database: {program} load --help",
+        file.display()
+    )
+}
+
+/// Replaces the content, and begins again after a change of the leader. Returns what [`replace`] returns.
+async fn replace_through_sql(
+    db: &Database,
+    source: &Source,
+    progress: impl Fn() -> Progress,
+) -> Result<Vec<String>, String> {
+    let (database, mut attempt) = (db.name(), 1);
     loop {
-        let mut progress = Progress::new(&format!("restoring {database}"), !json);
-        let error = match runtime.block_on(replace(&db, &source, &mut progress)) {
-            Ok(notes) => {
-                let (file, tables) = (file.display().to_string(), source.user_tables().count() as u64);
-                return Ok(Some(Restored { database, file, tables, size: source.size, notes }));
-            }
+        let mut progress = progress();
+        let error = match replace(db, source, &mut progress).await {
+            Ok(notes) => return Ok(notes),
             Err(Failure::Client(error)) => error,
             Err(failure) => return Err(failure.to_string()),
         };

@@ -25,6 +25,9 @@ pub const HAS_SEPARATE_ROWID: &str = "SELECT CASE \
     THEN NOT EXISTS (SELECT 1 FROM pragma_index_info(?1, 'main')) \
     ELSE NOT EXISTS (SELECT 1 FROM pragma_table_xinfo(?1, 'main') WHERE pk) END";
 
+/// Query for the tables of which rows are missing that the table `?1` refers to, and how many of its rows do.
+pub const MISSING_PARENTS: &str = "SELECT parent, count(*) FROM pragma_foreign_key_check(?1) GROUP BY parent";
+
 /// Table of SQLite with the highest ids that AUTOINCREMENT has used.
 pub const SEQUENCES: &str = "sqlite_sequence";
 /// Statements that make SQLite create [`SEQUENCES`], which it never drops.

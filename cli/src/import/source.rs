@@ -9,7 +9,8 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Statement, ffi};
 
 use super::fingerprint::{Fingerprint, row_hash};
 use super::schema::{
-    self, COLUMNS, Column, HAS_SEPARATE_ROWID, HEADER, OBJECTS, Object, SEQUENCES, STATISTICS,
+    self, COLUMNS, Column, HAS_SEPARATE_ROWID, HEADER, MISSING_PARENTS, OBJECTS, Object, SEQUENCES,
+    STATISTICS,
 };
 use super::schema::{VirtualRows, all, key};
 use crate::failure::Failure;
@@ -28,6 +29,12 @@ pub struct Source {
     pub header: [i64; 2],
     /// Size of the content in bytes.
     pub size: u64,
+    /// Size of a page in bytes.
+    pub page_size: u32,
+    /// Number of pages, the free ones included.
+    pub page_count: u32,
+    /// Reason why SQLite cannot check and read all of the file: it lacks a function or a module.
+    pub unchecked: Option<String>,
 }
 
 /// Table with all that is needed to copy its rows.
@@ -57,12 +64,13 @@ impl Source {
     /// Opens a file and checks all of it. An error says what is wrong with it.
     pub fn open(path: &Path, shows_progress: bool) -> Result<Source, String> {
         let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
-        let read =
-            connect(path).and_then(|db| Source::read(db).map_err(|error| unreadable(error).to_string()));
+        let read = connect(path).and_then(|(db, unchecked)| {
+            Source::read(db, unchecked).map_err(|error| unreadable(error).to_string())
+        });
         read.map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
-    fn read(db: Connection) -> rusqlite::Result<Source> {
+    fn read(db: Connection, unchecked: Option<String>) -> rusqlite::Result<Source> {
         let objects = all(&db, OBJECTS, [], |row| <(_, _, _, _, _)>::try_from(row).map(Object::from))?;
         let virtuals = schema::virtual_tables(&objects)?;
         let owners: HashMap<&String, &String> = virtuals
@@ -86,13 +94,44 @@ impl Source {
         tables.sort_by_key(|table| (table.kind == Kind::Internal, table.is_virtual()));
         let pragma = |name: &str| db.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0));
         let header = [pragma(HEADER[0])?, pragma(HEADER[1])?];
-        let size = ((pragma("page_count")? - pragma("freelist_count")?) * pragma("page_size")?) as u64;
-        Ok(Source { db, objects, tables, header, size })
+        let (page_size, page_count) = (pragma("page_size")? as u32, pragma("page_count")? as u32);
+        let size = (u64::from(page_count) - pragma("freelist_count")? as u64) * u64::from(page_size);
+        Ok(Source { db, objects, tables, header, size, page_size, page_count, unchecked })
+    }
+
+    /// Fails if the file at `path` cannot be copied through SQL, which is needed for this `reason`.
+    pub fn check_for_sql(&self, path: &Path, reason: &str) -> Result<(), String> {
+        let Some(missing) = &self.unchecked else { return Ok(()) };
+        let path = path.display();
+        Err(format!(
+            "{path}: only your program can read it: {missing}. Its pages are not copied, because {reason}"
+        ))
     }
 
     /// Returns the tables that the user has created.
     pub fn user_tables(&self) -> impl Iterator<Item = &Table> {
         self.tables.iter().filter(|table| matches!(table.kind, Kind::Ordinary | Kind::Virtual(_)))
+    }
+
+    /// Returns the number of rows of a table, or 0 if only the program of the file can read it.
+    pub fn count_rows(&self, table: &Table) -> u64 {
+        let sql = format!("SELECT count(*) FROM {} NOT INDEXED", identifier(&table.name));
+        self.db.query_row(&sql, [], |row| row.get(0)).map_or(0, i64::unsigned_abs)
+    }
+
+    /// Returns the tables with the results of [`MISSING_PARENTS`], as far as SQLite can tell without the
+    /// program of the file.
+    pub fn missing_parents(&self) -> Vec<(&str, String, i64)> {
+        let own = "SELECT 1 FROM pragma_collation_list WHERE name NOT IN ('BINARY', 'NOCASE', 'RTRIM')";
+        if self.db.prepare(own).and_then(|mut collations| collations.exists([])) != Ok(false) {
+            return Vec::new();
+        }
+        let mut missing = Vec::new();
+        for Table { name, .. } in self.tables.iter().filter(|table| table.kind == Kind::Ordinary) {
+            let found = all(&self.db, MISSING_PARENTS, [name], |row| Ok((&**name, row.get(0)?, row.get(1)?)));
+            missing.extend(found.unwrap_or_default());
+        }
+        missing
     }
 
     /// Returns a query for the rows of a table behind the first `skipped` ones. With `with_rowid`, the first
@@ -183,8 +222,9 @@ impl Table {
     }
 }
 
-/// Opens a file for reading, begins a transaction, and checks the file.
-fn connect(path: &Path) -> Result<Connection, String> {
+/// Opens a file for reading, begins a transaction, and checks the file. Also returns why the check is
+/// incomplete, if it is.
+fn connect(path: &Path) -> Result<(Connection, Option<String>), String> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
         Err(_) if path == Path::new("-") => return Err(NO_STREAM.into()),
@@ -202,11 +242,11 @@ fn connect(path: &Path) -> Result<Connection, String> {
     db.execute_batch("BEGIN").map_err(obstacle)?;
     // The first read takes the lock, and waits some seconds for it.
     db.query_row("SELECT count(*) FROM sqlite_master", [], |_| Ok(())).map_err(obstacle)?;
-    match check(&db, false) {
-        Ok(Verdict::Sound) => Ok(db),
-        Ok(Verdict::Uncheckable(reason)) => Err(format!("only your program can read it: {reason}")),
-        Err(problem) => Err(format!("the file is damaged: {problem}")),
-    }
+    let damaged = |problem| format!("the file is damaged: {problem}");
+    let Verdict::Uncheckable(reason) = check(&db, false).map_err(damaged)? else { return Ok((db, None)) };
+    // The quick check computes no keys of indexes.
+    check(&db, true).map_err(damaged)?;
+    Ok((db, Some(reason)))
 }
 
 /// Explains why the first read of a file has failed.

@@ -1,7 +1,12 @@
 //! Conversations of clients with a whole node in this process, which encrypts or not.
 
+use bytes::BytesMut;
+use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::node::RawNode;
-use dqlite::internals::wire::request::RequestType;
+use dqlite::internals::wire::frame::Header;
+use dqlite::internals::wire::pages::{Commit, Operation, PageRequest, Version};
+use dqlite::internals::wire::request::{Request, RequestType};
+use dqlite::internals::wire::response::{ClusterFormat, Response};
 use dqlite::{Client, Dialer, blocking, params};
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -68,6 +73,54 @@ pub fn run(bytes: &[u8]) {
     if RUNS.fetch_add(1, Ordering::Relaxed).is_multiple_of(CHECK_PERIOD) {
         ask_for_the_leader(address);
     }
+}
+
+/// Commits pages on the newest version of a database, which no input of [`run`] could guess, and reads them
+/// back. An input is the size, the number of pages, their numbers, a byte each, and then their images. Zeros
+/// complete these, and the header is made valid, so that the node gets to the schema.
+pub fn pages(bytes: &[u8]) {
+    static TARGET: OnceLock<Target> = OnceLock::new();
+    let [size, count, rest @ ..] = bytes else { return };
+    let Some((numbers, images)) = rest.split_at_checked(usize::from(count % 8)) else { return };
+    let (size, numbers) = (u32::from(size % 8), numbers.iter().map(|n| u32::from(n % 8)).collect::<Vec<_>>());
+    let mut images = images.to_vec();
+    images.resize(numbers.len() * PAGE_SIZE, 0);
+    if numbers.first() == Some(&1) {
+        images[..20].copy_from_slice(b"SQLite format 3\0\x10\0\x02\x02");
+        images[21..24].copy_from_slice(&[64, 32, 32]);
+        images[28..32].copy_from_slice(&size.to_be_bytes());
+        images.copy_within(24..28, 92);
+    }
+    let mut stream = TcpStream::connect(TARGET.get_or_init(|| start(false)).address).unwrap();
+    stream.set_read_timeout(Some(HEALTHY)).unwrap();
+    stream.set_nodelay(true).unwrap();
+    stream.write_all(&1u64.to_le_bytes()).unwrap();
+    let mut call =
+        |operation| call(&mut stream, Request::Pages(PageRequest { name: "pages".into(), operation }));
+    let read = |version, first| Operation::Read { version, first, count: 1 };
+    let lock = Operation::Lock { held: Version::NONE, wait_us: HEALTHY.as_micros() as u64 };
+    let Response::Version(before) = call(lock) else { panic!("no lock") };
+    let Response::Pages(old) = call(read(before.version, 1)) else { panic!("no page 1") };
+    let commit = Commit { base: before.version, id: 1, size, numbers, images: images.into() };
+    let after = match call(Operation::Commit(commit.clone())) {
+        Response::Committed(committed) => committed.version().expect("the digest is known"),
+        Response::Failure { code: 11, .. } => return,
+        other => panic!("{other:?}"),
+    };
+    for (number, image) in commit.pages() {
+        assert!(matches!(call(read(after, number)), Response::Pages(page) if page == image));
+    }
+    assert!(matches!(call(read(before.version, 1)), Response::Pages(page) if page == old));
+}
+
+fn call(stream: &mut TcpStream, request: Request) -> Response {
+    let (mut out, mut header) = (BytesMut::new(), [0; 8]);
+    request.encode(&mut out).unwrap();
+    stream.write_all(&out).and_then(|()| stream.read_exact(&mut header)).expect("the node answers");
+    let header = Header::decode(header);
+    let mut body = vec![0; header.body_size() as usize];
+    stream.read_exact(&mut body).expect("the node answers");
+    Response::decode(header, body.into(), ClusterFormat::V1).unwrap()
 }
 
 /// Sends what a stranger without a certificate may send to a node that encrypts.

@@ -16,13 +16,14 @@ use std::sync::LazyLock;
 /// Function that gets an input.
 type Target = fn(&[u8]);
 
-const TARGETS: [(&str, Target); 8] = [
+const TARGETS: [(&str, Target); 9] = [
     ("requests", wire::requests),
     ("responses", wire::responses),
     ("messages", wire::messages),
     ("data-directory", files::data_directory),
     ("server-lists", files::server_lists),
     ("conversation", conversation::run),
+    ("pages", conversation::pages),
     ("handshake", conversation::handshake),
     ("databases", databases::run),
 ];

@@ -79,10 +79,12 @@ fn a_restart_keeps_the_ids_of_the_log_and_forgets_those_before_a_snapshot() {
     assert_eq!(outcome(&cluster, &first), Ok(committed));
     cluster.exec("UPDATE t SET x = 0");
     let mut other = cluster.members[0].node.as_ref().unwrap().open("other");
-    for round in 0..70 {
-        other.exec(&format!("PRAGMA user_version = {round}")).unwrap();
+    other.exec(&format!("CREATE TABLE t (x); {}", insert_pages(50))).unwrap();
+    let begin = Instant::now();
+    while other.integer("SELECT snapshot_index FROM dqlite_status") == 0 {
+        other.exec("UPDATE t SET x = randomblob(4000)").unwrap();
+        assert!(begin.elapsed() < PATIENCE, "no snapshot");
     }
-    other.wait_for("SELECT snapshot_index > 0 FROM dqlite_status", 1);
     assert_eq!(outcome(&cluster, &first), Ok(committed), "taking a snapshot forgets nothing");
     restart(&mut cluster);
     for commit in [&created, &first] {

@@ -1,6 +1,8 @@
 //! Databases on their way into a cluster and out of it: `restore`, `load`, `backup` and `.dump`. Plain SQLite
 //! says whether the content is the same. `COPIES_SEEDS` sets the number of random databases.
 
+mod pages;
+
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -132,13 +134,20 @@ fn random_databases_are_the_same_after_each_kind_of_copy() {
         let (site, name) = (Site::new(), format!("seed-{seed}"));
         let file = site.path(&name);
         random_database::create(&file, seed);
-        // The restore replaces another random database.
+        // The restore replaces another random database. SQL keeps that in UTF-8, which can store any text.
         random_database::create(&site.path("before"), seed + 1);
-        site.bring("restore", &["restored", "before"], 0);
+        site.bring("restore", &["restored", "before", "--sql"], 0);
         assert_same(&file, &site.follow("restored", || drop(site.bring("restore", &["restored", &name], 0))));
         assert_same(&file, &site.backup("restored"));
-        site.bring("load", &["loaded", &name], 0);
-        assert_same(&file, &site.backup("loaded"));
+        site.bring("restore", &["rebuilt", "before", "--sql"], 0);
+        for (verb, database, way) in [
+            ("restore", "rebuilt", "--sql"),
+            ("load", "loaded", "--sql"),
+            ("load", "pieces", "--piece-pages=7"),
+        ] {
+            site.bring(verb, &[database, &name, way], 0);
+            assert_same(&file, &site.backup(database));
+        }
         site.read_back("loaded", ".dump").iter().for_each(|copy| assert_same(&file, copy));
     }
 }
@@ -168,7 +177,7 @@ fn a_copy_that_differs_from_the_file_is_an_error() {
          UPDATE sqlite_master SET sql = 'create table u (a INT)' WHERE name = 'u'",
     );
     site.shell("app", "CREATE TABLE old (a)");
-    let refusal = site.bring("restore", &["app", "file"], 1);
+    let refusal = site.bring("restore", &["app", "file", "--sql"], 1);
     assert_says(&refusal, "app keeps its old content: the copy differs from the file: u has other values");
     assert_eq!(site.shell("app", "SELECT name FROM sqlite_master"), "old\n");
     site.shell(
@@ -185,7 +194,7 @@ fn what_is_not_carried_over_is_said() {
     site.file("file", &format!("{settings}; CREATE TABLE t (a); CREATE INDEX i ON t (a)"));
     site.shell("load", "CREATE TABLE t (a)");
     for verb in ["restore", "load"] {
-        let said = site.bring(verb, &[verb, "file"], 0);
+        let said = site.bring(verb, &[verb, "file", "--sql"], 0);
         ["encoding is UTF-16be", "page_size is 1024", "auto_vacuum is 1"]
             .iter()
             .for_each(|part| assert_says(&said, part));
@@ -196,17 +205,17 @@ fn what_is_not_carried_over_is_said() {
 }
 
 #[test]
-fn restore_replaces_what_sqlite_cannot_drop_and_refuses_an_unknown_module() {
+fn a_restore_through_sql_replaces_what_sqlite_cannot_drop_and_refuses_an_unknown_module() {
     let site = Site::new();
     let damaged = "CREATE VIRTUAL TABLE f USING fts5 (a); DROP TABLE f_config;
                    CREATE TABLE a (id INTEGER PRIMARY KEY AUTOINCREMENT)";
     site.shell("app", damaged);
     let file = site.file("file", "CREATE VIEW v AS SELECT 1");
-    site.bring("restore", &["app", "file"], 0);
+    site.bring("restore", &["app", "file", "--sql"], 0);
     assert_same(&file, &site.backup("app"));
     let module = "UPDATE sqlite_master SET type = 'table', sql = 'CREATE VIRTUAL TABLE v USING own (a)'";
     site.file("file", &format!("PRAGMA writable_schema = ON; {module}"));
-    assert_says(&site.bring("restore", &["app", "file"], 1), "table v: no such module: own");
+    assert_says(&site.bring("restore", &["app", "file", "--sql"], 1), "table v: no such module: own");
 }
 
 #[test]
@@ -418,7 +427,7 @@ fn a_row_that_violates_a_check_is_copied_but_not_added_to_an_existing_table() {
         &format!("{first} {table} PRAGMA ignore_check_constraints = 1; INSERT INTO t VALUES (-1), (1)"),
     );
     for verb in ["restore", "load"] {
-        site.bring(verb, &[verb, "file"], 0);
+        site.bring(verb, &[verb, "file", "--sql"], 0);
         let copy = Connection::open(site.backup(verb)).unwrap();
         assert_eq!(copy.query_row("SELECT min(a) FROM t", [], |row| row.get(0)), Ok(-1));
     }

@@ -1,0 +1,317 @@
+//! Exact copy of a plain SQLite file into a database, page by page. Only the header changes, so nothing in
+//! the schema has to be understood. The digest of the database proves that the copy equals the file.
+//!
+//! One commit replaces a database. An empty one gets a larger file in [`pieces`], and a later run finds those
+//! of an interrupted one by the size and the digest of the database.
+
+mod header;
+mod image;
+mod pieces;
+
+use std::io;
+use std::path::Path;
+
+use dqlite::tooling::digests::digest_part;
+use dqlite::tooling::page_copy::{
+    CommitError, Current, LOCK_BYTE_PAGE, PAGE_SIZE, PageCopy, TRANSACTION_PAGES_MAX, Version,
+    check_definitions,
+};
+use dqlite::{Client, Database, Error};
+
+use super::source::Source;
+use crate::cluster::arguments::explain;
+use crate::output::progress::{Progress, megabytes};
+use header::{Header, Page};
+use image::Image;
+use pieces::{PIECE_PAGES, Pieces, used};
+
+/// Number of times that a copy begins again because the database has changed, without progress in between.
+const ATTEMPTS_MAX: u32 = 5;
+/// `SQLITE_NOMEM`, with which a leader refuses a commit beyond its memory budget.
+const NOMEM: i32 = 7;
+
+/// Options of `restore` and `load` for the way of the copy.
+#[derive(clap::Args)]
+pub struct Way {
+    /// Copy through SQL even if the pages can be copied. This leaves out free pages, and the database keeps
+    /// its text encoding and auto_vacuum.
+    #[arg(long)]
+    sql: bool,
+    /// Number of pages in each commit into an empty database, and in the one commit into another.
+    #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(2..=i64::from(PIECE_PAGES)))]
+    piece_pages: Option<u32>,
+}
+
+impl Way {
+    /// Returns the largest number of pages that can replace a database with tables.
+    pub fn replacing_pages_max(&self) -> u32 {
+        self.piece_pages.unwrap_or(TRANSACTION_PAGES_MAX)
+    }
+}
+
+/// Copy of a file.
+pub struct Copy<'a> {
+    pub client: &'a Client,
+    pub db: &'a Database,
+    pub source: &'a Source,
+    pub path: &'a Path,
+    pub way: &'a Way,
+    /// Whether the database may have tables or views, which are replaced.
+    pub replaces: bool,
+}
+
+/// Result of a copy.
+pub enum Copied {
+    /// The database equals the file.
+    Done {
+        /// Whether it did so before.
+        was_there: bool,
+        /// Sentences about what is not carried over or not checked.
+        notes: Vec<String>,
+    },
+    /// The file must be copied through SQL, for this reason. The database shows what it has shown before.
+    NeedsSql(String),
+}
+
+/// State of the database under its write lock.
+struct Target {
+    current: Current,
+    header: Header,
+}
+
+/// Next step of a copy.
+enum Step {
+    /// The database equals the file.
+    None,
+    /// One commit replaces the database.
+    Replace,
+    /// The database is empty, and has this number of pieces.
+    Append(u32),
+    /// The file must be copied through SQL, for this reason.
+    Sql(String),
+}
+
+/// Copy whose pages are at hand.
+struct Transfer<'a> {
+    copy: &'a Copy<'a>,
+    image: &'a Image,
+    pieces: Pieces<'a>,
+    link: PageCopy,
+    progress: &'a mut Progress,
+    /// Largest number of pieces that the database has had.
+    appended: u32,
+}
+
+impl Copy<'_> {
+    /// Copies the pages if that is possible.
+    pub async fn run(&self, progress: &mut Progress) -> Result<Copied, String> {
+        if self.way.sql {
+            return Ok(Copied::NeedsSql("--sql is given".into()));
+        }
+        // Preparing the pages may take long, so it is not done in vain, nor under the lock.
+        let Some(Target { header, current }) = lock(&mut PageCopy::new(self.db)).await? else {
+            return Ok(Copied::NeedsSql(NO_PAGES.into()));
+        };
+        let may_be_equal = current.size == self.source.page_count;
+        if !self.replaces && !header.is_empty() && !may_be_equal {
+            return Ok(Copied::NeedsSql(NOT_EMPTY.into()));
+        }
+        let statements = self.source.objects.iter().map(|object| &object.sql);
+        check_definitions(statements)
+            .map_err(|error| format!("{}: {}", self.path.display(), error.message))?;
+        let image = match Image::open(self.source, self.path) {
+            Ok(image) => image,
+            Err(reason) => return Ok(Copied::NeedsSql(reason)),
+        };
+        let pieces = Pieces::new(&image, self.way.piece_pages.unwrap_or(PIECE_PAGES));
+        let link = PageCopy::new(self.db);
+        Transfer { copy: self, image: &image, pieces, link, progress, appended: 0 }.run().await
+    }
+
+    /// Whether a server may run C dqlite, whose releases before 1.17.3 cannot shrink a database.
+    async fn may_have_c_server(&self) -> bool {
+        let Ok(leader) = self.client.leader().await else { return true };
+        let Ok(servers) = self.client.status_of(&leader.address, "dqlite_servers").await else { return true };
+        servers.iter().any(|server| match server.get::<Option<String>>("library") {
+            Ok(Some(library)) => library == "C",
+            // The leader does not know the library of a server to which it sends nothing.
+            _ => server.get::<String>("role").ok().is_none_or(|role| role != "spare"),
+        })
+    }
+}
+
+/// Adds to the error of a copy through SQL why the pages were not copied, if they would have helped.
+pub fn with_reason(problem: String, reason: &str) -> String {
+    let lacks = |what| problem.contains(&format!("no such {what}"));
+    let is_inexact = problem.contains("the copy differs");
+    match is_inexact || ["collation", "function", "module", "tokenizer"].into_iter().any(lacks) {
+        true => format!("{problem}. The pages of the file are not copied, because {reason}"),
+        false => problem,
+    }
+}
+
+const NO_PAGES: &str = "the leader is C dqlite or an older release, or the certificate lacks the right admin";
+const NOT_EMPTY: &str = "the database is not empty";
+
+async fn lock(link: &mut PageCopy) -> Result<Option<Target>, String> {
+    let locked = link.lock().await.map_err(|error| explain(&error))?;
+    Ok(locked.map(|(current, page)| Target { current, header: Header(page) }))
+}
+
+impl Transfer<'_> {
+    async fn run(&mut self) -> Result<Copied, String> {
+        let (name, mut attempts, mut doubt) = (self.copy.db.name(), 0, None);
+        // Reading the whole file takes long, so it is not done under the lock either.
+        let body = self.digest(self.image.size, |number, page| self.image.page(number, page))?;
+        while attempts < ATTEMPTS_MAX {
+            let Some(target) = lock(&mut self.link).await? else {
+                return Ok(Copied::NeedsSql(NO_PAGES.into()));
+            };
+            let (step, appended) = (self.next_step(&target, body).await?, self.appended);
+            let outcome = match (step, doubt.take()) {
+                (Step::None, doubt) => return Ok(self.done(doubt.is_none() && appended == 0)),
+                // Another client may have written since, to the new content.
+                (Step::Replace | Step::Sql(_), Some(cause)) => {
+                    let text = "has either all of the old content or all of the new one. Run it again";
+                    return Err(format!("{name} {text}: {cause}"));
+                }
+                (Step::Sql(reason), None) => return Ok(Copied::NeedsSql(reason)),
+                (Step::Replace, None) => {
+                    let numbers = used(1, self.image.size).collect();
+                    self.finish(target.current.version, &target.header, numbers, body).await
+                }
+                (Step::Append(count), _) => self.append(&target, count, body).await,
+            };
+            match outcome {
+                Ok(true) => return Ok(self.done(false)),
+                Ok(false) => {
+                    let text = "differs from the file, which has changed while it was read. Run it again";
+                    return Err(format!("{name} {text}"));
+                }
+                Err(CommitError::Conflict) => {}
+                Err(CommitError::Client(Error::Unknown(cause))) => doubt = Some(cause),
+                Err(CommitError::Client(Error::Sql(refusal))) if refusal.code == NOMEM => {
+                    return Ok(Copied::NeedsSql(refusal.message));
+                }
+                Err(CommitError::Client(error)) => return Err(self.kept(&explain(&error))),
+                Err(CommitError::Unreadable(error)) => return Err(self.unreadable(&error)),
+            }
+            attempts = if self.appended > appended { 0 } else { attempts + 1 };
+        }
+        Err(match doubt {
+            Some(cause) => format!("{name} has either no tables or all of the file. Run it again: {cause}"),
+            None => self.kept("other clients write to it all the time. Stop them, and run it again"),
+        })
+    }
+
+    async fn next_step(&self, target: &Target, body: u64) -> Result<Step, String> {
+        let (Target { current, header }, image) = (target, self.image);
+        let has = |body: u64| current.version.digest == body.wrapping_add(digest_part(1, &header.0));
+        if current.size == image.size && *header == image.header.following(header, 0, image.size) && has(body)
+        {
+            return Ok(Step::None);
+        }
+        if !header.is_empty() && !self.copy.replaces {
+            return Ok(Step::Sql(NOT_EMPTY.into()));
+        }
+        if !header.allows_encoding_of(&image.header) {
+            return Ok(Step::Sql("the database has another text encoding, unlike a new one".into()));
+        }
+        let found = self.pieces.count_in(current.size).filter(|count| *count > 0 && header.is_empty());
+        let is_intact =
+            |_: &u32| self.digest(current.size, |n, page| self.pieces.page(n, page)).is_ok_and(has);
+        let (step, next_size) = match found.filter(is_intact) {
+            Some(count) => (Step::Append(count), current.size),
+            None if header.is_empty() && self.pieces.count() > 0 => {
+                (Step::Append(0), self.pieces.size_with(1))
+            }
+            None => (Step::Replace, image.size),
+        };
+        let fits = image.size <= self.copy.way.replacing_pages_max();
+        let shrinks = |size| size < current.size || image.header.has_auto_vacuum();
+        if shrinks(next_size) && self.copy.may_have_c_server().await {
+            let reason = "the database would shrink, which is not safe while a server may run C dqlite";
+            return Ok(if fits && !shrinks(image.size) { Step::Replace } else { Step::Sql(reason.into()) });
+        }
+        Ok(match step {
+            Step::Replace if !fits && !header.is_empty() => Step::Sql(NOT_EMPTY.into()),
+            step => step,
+        })
+    }
+
+    /// Commits the pieces behind the first `count` ones, and then the rest. See [`Transfer::finish`].
+    async fn append(&mut self, target: &Target, count: u32, body: u64) -> Result<bool, CommitError> {
+        let (mut base, pieces) = (target.current.version, &self.pieces);
+        for count in count..pieces.count() {
+            let (header, size) = (pieces.header_with(count + 1, &target.header), pieces.size_with(count + 1));
+            let read = |number, page: &mut Page| {
+                *page = header.0;
+                if number == 1 { Ok(()) } else { pieces.page(number, page) }
+            };
+            let committed = self.link.commit(base, size, pieces.numbers_after(count), read).await?;
+            self.appended = self.appended.max(count + 1);
+            self.progress.update(bytes(size), bytes(self.image.size));
+            base = committed.version().ok_or(CommitError::Conflict)?;
+        }
+        self.finish(base, &target.header, self.pieces.numbers_after(self.pieces.count()), body).await
+    }
+
+    /// Commits the pages that make the database a copy of the file. Returns false if its digest is another.
+    async fn finish(
+        &mut self,
+        base: Version,
+        before: &Header,
+        numbers: Vec<u32>,
+        body: u64,
+    ) -> Result<bool, CommitError> {
+        let (image, header) = (self.image, self.image.header.following(before, 1, self.image.size));
+        let shows_all = self.appended == 0;
+        let read = |number, page: &mut Page| {
+            if shows_all {
+                self.progress.update(bytes(number), bytes(image.size));
+            }
+            *page = header.0;
+            if number == 1 { Ok(()) } else { image.page(number, page) }
+        };
+        let committed = self.link.commit(base, image.size, numbers, read).await?;
+        Ok(committed.digest.is_none_or(|digest| digest == body.wrapping_add(digest_part(1, &header.0))))
+    }
+
+    /// Returns the part that the pages from 2 to `size` have in the digest of a database.
+    fn digest(&self, size: u32, read: impl Fn(u32, &mut Page) -> io::Result<()>) -> Result<u64, String> {
+        let mut page = [0; PAGE_SIZE];
+        let mut digest = if size > LOCK_BYTE_PAGE { digest_part(LOCK_BYTE_PAGE, &page) } else { 0 };
+        for number in used(2, size) {
+            read(number, &mut page).map_err(|error| self.unreadable(&error))?;
+            digest = digest.wrapping_add(digest_part(number, &page));
+        }
+        Ok(digest)
+    }
+
+    fn done(&self, was_there: bool) -> Copied {
+        let unchecked = self.copy.source.unchecked.as_ref().map(|reason| {
+            format!("The file was not checked completely, because it needs your program: {reason}")
+        });
+        Copied::Done { was_there, notes: self.image.note.clone().into_iter().chain(unchecked).collect() }
+    }
+
+    fn unreadable(&self, error: &io::Error) -> String {
+        self.kept(&format!("the file cannot be read: {error}"))
+    }
+
+    /// Returns the text of an error after which clients see what they have seen before.
+    fn kept(&self, cause: &str) -> String {
+        let name = self.copy.db.name();
+        match self.appended {
+            0 => format!("{name} keeps its old content: {cause}"),
+            count => {
+                let done = megabytes(bytes(self.pieces.size_with(count)));
+                format!("{name} is still empty, and the same command continues after {done} MB: {cause}")
+            }
+        }
+    }
+}
+
+fn bytes(pages: u32) -> u64 {
+    u64::from(pages) * PAGE_SIZE as u64
+}

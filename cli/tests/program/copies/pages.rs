@@ -1,0 +1,192 @@
+//! Copies of the pages of a file: exact, in pieces, and interrupted.
+
+use std::process::Child;
+use std::time::{Duration, Instant};
+
+use dqlite::internals::wire::pages::{Operation, PageRequest, Version};
+use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::response::Response;
+
+use super::*;
+use crate::support::{Client, PATIENCE};
+
+const PAGE_SIZE: usize = 4096;
+/// Table of about 100 pages whose row ids have gaps, and free pages.
+const ROWS: &str = "CREATE TABLE t (a, b); CREATE INDEX i ON t (a);
+    WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)
+    INSERT INTO t SELECT i, randomblob(1200) FROM n; DELETE FROM t WHERE a < 30; PRAGMA user_version = 4";
+const PIECES: &str = "--piece-pages=5";
+
+impl Site {
+    fn connect(&self, database: &str) -> Client {
+        let mut client = Client::connect(self.node.address.parse().unwrap()).unwrap();
+        client.open(database).unwrap();
+        client
+    }
+
+    fn page_commits(&self) -> i64 {
+        self.connect("other").integer("SELECT page_commits FROM dqlite_status")
+    }
+
+    /// Checks that a database has the bytes of a file, but for journal mode, counters and schema cookie.
+    #[track_caller]
+    fn assert_exact(&self, file: &Path, database: &str) {
+        let dump = self.connect(database).call(Request::Dump { name: database.to_owned().into() });
+        let Ok(Response::Files(files)) = dump else { panic!("{dump:?}") };
+        let [mut wanted, mut found] = [fs::read(file).unwrap(), files[0].1.to_vec()];
+        for bytes in [18..20, 24..28, 40..44, 92..96] {
+            wanted[bytes.clone()].fill(0);
+            found[bytes].fill(0);
+        }
+        assert!(wanted == found, "{database} differs from {}", file.display());
+    }
+
+    /// Starts a copy into `app`, and lets it commit piece by piece until that has at least 20 pages. Returns
+    /// the program, and the connection whose lock stops it.
+    fn stop_halfway(&self, verb: &str, file: &str) -> (Child, Client) {
+        let request = |operation| Request::Pages(PageRequest { name: "app".into(), operation });
+        let lock = || request(Operation::Lock { held: Version::NONE, wait_us: 60_000_000 });
+        let (mut holder, mut next, mut watcher) =
+            (self.connect("app"), self.connect("app"), self.connect("app"));
+        let mut wait_for_waiters = |count| {
+            let begin = Instant::now();
+            while watcher.integer("SELECT count(*) FROM dqlite_statements WHERE waits_for = 'lane'") != count
+            {
+                assert!(begin.elapsed() < PATIENCE, "the copy does not wait for the lock");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+        };
+        holder.call(lock()).unwrap();
+        let mut command = self.command(&[verb], &["app", file, PIECES, "--timeout=2m"]);
+        let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        loop {
+            wait_for_waiters(1);
+            next.send(lock()).unwrap();
+            wait_for_waiters(2);
+            holder.call(request(Operation::Unlock)).unwrap();
+            let Ok(Response::Version(current)) = next.receive() else { panic!("no lock") };
+            std::mem::swap(&mut holder, &mut next);
+            if current.size >= 20 {
+                return (child, holder);
+            }
+        }
+    }
+}
+
+#[test]
+fn a_schema_that_only_its_program_understands_is_copied_exactly() {
+    let site = Site::new();
+    let program = Connection::open(site.path("file")).unwrap();
+    program.create_collation("backwards", |a, b| b.cmp(a)).unwrap();
+    let sql = "CREATE TABLE names (n TEXT COLLATE backwards PRIMARY KEY) WITHOUT ROWID;
+        INSERT INTO names VALUES ('a'), ('c'), ('b'); CREATE INDEX computed ON t (abs(a));
+        CREATE VIEW v AS SELECT 1; PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, 'abs', 'own') WHERE name = 'computed';
+        UPDATE sqlite_master SET type = 'table', sql = 'CREATE VIRTUAL TABLE v USING own (a)' WHERE name = 'v'";
+    program.execute_batch(&format!("{ROWS}; {sql}")).unwrap();
+    site.shell("used", "CREATE TABLE old (a); INSERT INTO old VALUES (zeroblob(2000000))");
+    let mut reader = site.connect("used");
+    assert_eq!(reader.integer("SELECT count(*) FROM old"), 1);
+    for (verb, database, way) in
+        [("restore", "used", "--json"), ("load", "new", "--json"), ("load", "pieces", PIECES)]
+    {
+        assert_says(&site.bring(verb, &[database, "file", way], 0), "not checked completely");
+        site.assert_exact(&site.path("file"), database);
+    }
+    assert_eq!(reader.integer("SELECT min(rowid) FROM t"), 30);
+    let commits = site.page_commits();
+    assert_says(&site.bring("load", &["new", "file", "--json"], 0), r#""tables":3,"rows":274,"skipped":274"#);
+    site.bring("restore", &["used", "file"], 0);
+    assert_eq!(site.page_commits(), commits, "a repetition writes nothing");
+    site.shell("full", "CREATE TABLE other (a)");
+    assert_says(&site.bring("load", &["full", "file"], 1), "not copied, because the database is not empty");
+}
+
+#[test]
+fn encoding_and_auto_vacuum_are_carried_over_and_another_page_size_is_converted() {
+    let site = Site::new();
+    let wide = site.file("wide", &format!("PRAGMA encoding = 'UTF-16be'; PRAGMA auto_vacuum = FULL; {ROWS}"));
+    let mut early = site.connect("wide");
+    assert_eq!(early.integer("SELECT count(*) FROM sqlite_master"), 0);
+    assert_says(&site.bring("restore", &["wide", "wide", PIECES, "--json"], 0), r#""notes":[]"#);
+    site.assert_exact(&wide, "wide");
+    assert_eq!(early.text("SELECT name FROM sqlite_master WHERE type = 'table'"), "t");
+    early.exec("DELETE FROM t WHERE a > 100").unwrap();
+    assert_eq!(early.text("PRAGMA integrity_check"), "ok");
+    // Connections that are open could not read another encoding.
+    site.shell("narrow", "CREATE TABLE old (a)");
+    assert_says(&site.bring("restore", &["narrow", "wide"], 0), "encoding is not carried over");
+    for (name, settings) in
+        [("small", "page_size = 1024"), ("large", "page_size = 65536; PRAGMA journal_mode = WAL")]
+    {
+        let file =
+            site.file(name, &format!("PRAGMA {settings}; {ROWS}; CREATE TABLE bare AS SELECT a FROM t"));
+        site.file(name, "DELETE FROM bare WHERE a % 2");
+        let commits = site.page_commits();
+        assert_says(&site.bring("load", &[name, name], 0), "page size is not carried over");
+        assert_eq!(site.page_commits(), commits + 1);
+        assert_same(&file, &site.backup(name));
+    }
+    let program = Connection::open(site.path("small")).unwrap();
+    program.create_collation("backwards", |a, b| b.cmp(a)).unwrap();
+    program.execute_batch("CREATE INDEX own ON t (a COLLATE backwards)").unwrap();
+    assert_says(&site.bring("restore", &["refused", "small"], 1), "VACUUM INTO");
+}
+
+#[test]
+fn a_file_in_use_is_copied_with_its_write_ahead_log() {
+    let site = Site::new();
+    let live = Connection::open(site.path("file")).unwrap();
+    live.execute_batch(&format!("PRAGMA journal_mode = WAL; {ROWS}; BEGIN; DELETE FROM t")).unwrap();
+    site.bring("restore", &["app", "file"], 0);
+    assert_eq!(site.page_commits(), 1);
+    drop(live);
+    assert_same(&site.path("file"), &site.backup("app"));
+}
+
+#[test]
+fn nobody_sees_a_part_of_a_copy_that_is_killed_and_the_next_run_continues_it() {
+    for verb in ["restore", "load"] {
+        let site = Site::new();
+        let file = site.file("file", ROWS);
+        let (mut child, holder) = site.stop_halfway(verb, "file");
+        child.kill().and_then(|()| child.wait()).unwrap();
+        let sql = "SELECT count(*) FROM sqlite_master; PRAGMA user_version; PRAGMA integrity_check";
+        assert_eq!(site.shell("app", sql), "0\n0\nok\n");
+        drop(holder);
+        site.bring(verb, &["app", "file", PIECES], 0);
+        site.assert_exact(&file, "app");
+        let pages = fs::metadata(&file).unwrap().len() as usize / PAGE_SIZE;
+        assert_eq!(site.page_commits() as usize, (pages - 1).div_ceil(5), "no piece is sent twice");
+    }
+}
+
+#[test]
+fn the_pieces_of_another_file_are_not_continued() {
+    let site = Site::new();
+    let [_, second] = ["first", "second"].map(|name| site.file(name, ROWS));
+    let (mut child, holder) = site.stop_halfway("load", "first");
+    child.kill().and_then(|()| child.wait()).unwrap();
+    drop(holder);
+    site.bring("load", &["app", "second", PIECES], 0);
+    site.assert_exact(&second, "app");
+}
+
+#[test]
+fn a_table_that_another_client_creates_between_two_pieces_stays() {
+    for (verb, expected) in [("restore", 1), ("load", 0)] {
+        let site = Site::new();
+        site.file("file", ROWS);
+        let (child, holder) = site.stop_halfway(verb, "file");
+        let mut writer = site.connect("app");
+        kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
+        drop(holder);
+        let written = writer.exec("CREATE TABLE mine AS SELECT zeroblob(9000) AS a");
+        kill_process(Pid::from_child(&child), Signal::CONT).unwrap();
+        let output = child.wait_with_output().unwrap();
+        written.unwrap();
+        assert_eq!(code(&output), expected, "{}", text(&output));
+        let sql = "SELECT group_concat(name) FROM sqlite_master WHERE type = 'table'; PRAGMA integrity_check";
+        assert_eq!(site.shell("app", sql), if verb == "load" { "mine,t\nok\n" } else { "mine\nok\n" });
+    }
+}
