@@ -20,6 +20,7 @@ mod leadership;
 mod metrics;
 mod migrations;
 mod pages;
+mod random_sql;
 mod read_leases;
 mod replication;
 mod roles;

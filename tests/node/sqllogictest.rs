@@ -1,15 +1,16 @@
-//! SQL that others wrote, on our nodes and on plain SQLite. Each statement must have the same result on both:
+//! Runs the same SQL on our nodes and on plain SQLite. Each statement must have the same result on both:
 //! rows with their types and column names, the last insert id and the number of changed rows, or the code and
 //! text of the error.
 //!
-//! The statements come from files in the format of SQLite's sqllogictest collection. `sqllogictest/` has a
-//! selection. `SQLLOGICTEST_DIR=` plays all `*.test` files below another directory, and `SQLLOGICTEST_NODES=`
+//! The statements come from files in the format of SQLite's sqllogictest collection. `random_sql.rs` writes
+//! some. `SQLLOGICTEST_DIR=` plays all `*.test` files below a directory instead, and `SQLLOGICTEST_NODES=`
 //! sets the number of nodes: see `make sqllogictest`. The results in the files are not used, because they are
 //! rounded and sorted.
 //!
 //! The crate `sqllogictest` cannot read the collection. It refuses a comment behind a condition, and it gives
 //! the condition of a `halt` to the next statement.
 
+use crate::random_sql;
 use crate::support::{self, Cell, Client, Failure, TestNode, free_address};
 use bytes::BytesMut;
 use dqlite::internals::wire::request::{Request, Server, Statement};
@@ -30,6 +31,9 @@ const LATENCY_MS: u64 = 200;
 const PIPELINE: usize = 50;
 /// Differences that are printed; the others are only counted.
 const PRINTED_MAX: usize = 100;
+/// Files that are generated unless `SQLLOGICTEST_SEEDS=` says otherwise, and the statements of each.
+const SEEDS: u64 = 6;
+const STATEMENTS: usize = 500;
 
 /// Statement of a file.
 #[derive(Debug, PartialEq)]
@@ -286,13 +290,11 @@ fn setting(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-#[test]
-fn sql_that_others_wrote_has_the_results_of_plain_sqlite() {
-    let selection = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/sqllogictest");
-    let directory = setting("SQLLOGICTEST_DIR").unwrap_or_else(|| selection.into());
+/// Plays the files below a directory, and demands that no result differs.
+fn play_all(directory: &Path) -> Totals {
     let size = setting("SQLLOGICTEST_NODES").map_or(1, |size| size.parse().unwrap());
     let mut files = Vec::new();
-    find(Path::new(&directory), &mut files);
+    find(directory, &mut files);
 
     let data = tempfile::tempdir().unwrap();
     let nodes = start(size, data.path());
@@ -305,6 +307,24 @@ fn sql_that_others_wrote_has_the_results_of_plain_sqlite() {
         node.node.stop().unwrap();
     }
     println!("sqllogictest: {} files on {size} nodes: {totals:?}", files.len());
-    assert!(totals.queries > 0 && totals.statements > 0, "{directory} has no statements");
+    assert!(totals.queries > 0 && totals.statements > 0, "{} has no statements", directory.display());
     assert_eq!(totals.differences, 0, "statements with other results than those of plain SQLite");
+    totals
+}
+
+#[test]
+fn every_statement_has_the_result_of_plain_sqlite() {
+    if let Some(directory) = setting("SQLLOGICTEST_DIR") {
+        play_all(Path::new(&directory));
+        return;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    for seed in 1..=setting("SQLLOGICTEST_SEEDS").map_or(SEEDS, |seeds| seeds.parse().unwrap()) {
+        let file = directory.path().join(format!("seed-{seed}.test"));
+        std::fs::write(file, random_sql::file(seed, STATEMENTS)).unwrap();
+    }
+    let totals = play_all(directory.path());
+    // Empty results and syntax errors would be equal on both sides, and prove nothing.
+    assert!(totals.rows > 5 * totals.queries, "{totals:?}");
+    assert!((1..(totals.queries + totals.statements) / 8).contains(&totals.refused), "{totals:?}");
 }
