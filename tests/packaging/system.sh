@@ -1,7 +1,6 @@
 # Read by other scripts at the project's root, which set NAME and WORK: makes a temporary Debian system in a directory,
 # and runs a scenario with it. Processes, network and mounts are its own and end with the script. Archives of the systems are
-# made once, by mmdebstrap from the usual mirror, and kept in $WORK.
-MIRROR=${MIRROR:-http://deb.debian.org/debian}
+# made once, by mmdebstrap from this machine's mirror, and kept in $WORK.
 
 skip() {
     echo "$NAME: skipped: $*"
@@ -40,6 +39,7 @@ make_system() {
     shift
     archive=$WORK/$suite.tar
     if [ ! -e "$archive" ]; then
+        MIRROR=$(sh tests/packaging/mirror.sh) || skip "$MIRROR"
         echo "$NAME: making a Debian $suite in $archive"
         setpriv --pdeathsig TERM mmdebstrap "$@" "$suite" "$WORK/part.tar" "$MIRROR" > "$WORK/mmdebstrap.log" 2>&1 &
         # In the background, or the shell would hear of signals only at its end.

@@ -5,7 +5,6 @@
 set -eu
 suite=$1 architecture=$2 directory=$3
 shift 3
-MIRROR=${MIRROR:-http://deb.debian.org/debian}
 KEYS=/usr/share/keyrings/debian-archive-keyring.gpg
 
 give_up() {
@@ -21,6 +20,7 @@ exec 9> "$directory.lock"
 flock 9
 [ ! -d "$directory" ] || exit 0
 
+MIRROR=$(sh "$(dirname "$0")/mirror.sh") || give_up "$MIRROR"
 PART=$(mktemp -d "$directory.part.XXXXXX")
 trap 'rm -rf "$PART"' EXIT
 mkdir -p "$PART/state/lists/partial" "$PART/cache/archives/partial" "$PART/packages" "$PART/root"
