@@ -79,10 +79,11 @@ demo-c: deps-build stage ## Run a small C program with a database inside, kill i
 test: ## Run unit tests, format check and clippy: after each change, about a minute
 	$(CARGO) fmt --all --check
 	$(CARGO) test --quiet --lib
-	$(CARGO) clippy --quiet --workspace --all-targets -- -D warnings
+	$(CARGO) clippy --quiet --workspace --lib --bins --tests --examples -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
-check: deps ## Run the gate: a short form of most tests, within 20 minutes. ALL=1: the long form, over an hour
+check: ## Run the gate: a short form of most tests, within 20 minutes. ALL=1: the long form, over an hour
+	@sh tests/deps.sh runner
 	@CARGO='$(CARGO)' $(PYTEST) tests/system --build --numprocesses=auto $(if $(filter-out 0,$(ALL)),--long)
 
 torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)
@@ -109,9 +110,9 @@ nightly: ## Look for new faults: 10,000 and 2,000 seeds of the simulators, ten m
 	@$(MAKE) --no-print-directory fuzz SECONDS=600
 	@$(MAKE) --no-print-directory chaos MINUTES=60
 
-sqllogictest: ## Play the *.test files below DIR= on a node and on plain SQLite, and compare (DIR=, NODES=)
+sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node and on plain SQLite, and compare (DIR=, NODES=)
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' SQLLOGICTEST_NODES='$(NODES)' $(CARGO) test -q \
-		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture sql_that_others_wrote
+		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture every_statement_has_the_result_of_plain_sqlite
 
 client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=)
 	@$(CAMPAIGN) tests/system/clients/test_our_clients.py
@@ -170,7 +171,7 @@ lxd: deps stage ## Run clusters of LXD with this library and with C, and change 
 
 fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all
-	UPDATE_HEADER=1 $(CARGO) test --test header committed
+	UPDATE_HEADER=1 $(CARGO) test --test tidy header
 
 deps: ## Install what is missing for the build and the tests
 	@sh tests/deps.sh

@@ -1,7 +1,8 @@
 #!/bin/sh
-# deps.sh [build|architectures]: installs what is missing of what the build and the demo need, and without "build" also what
+# deps.sh [build|runner|architectures]: installs what is missing of what the build and the demo need, and without "build" also what
 # the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
-# with its tests, and the S3 server MinIO. "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
+# with its tests, cargo-deny and the S3 server MinIO. "runner" stops after the packages and pytest.
+# "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
 # is there. Rust is installed if there is none and the distribution has one that is new enough; Go is not installed here.
 set -eu
 cd "$(dirname "$0")/.."
@@ -146,16 +147,16 @@ install_runner() {
     echo "$RUNNER" > build/pytest/versions
 }
 
-# Debian has no server for S3.
-install_minio() {
-    ! command -v minio > /dev/null && [ ! -x build/minio/bin/minio ] || return 0
+# install_from_conda PROGRAM PACKAGE
+install_from_conda() {
+    ! command -v "$1" > /dev/null && [ ! -x "build/$1/bin/$1" ] || return 0
     reason="there is no micromamba"
     if command -v micromamba > /dev/null; then
-        echo "deps: installing MinIO into build/minio"
-        ! micromamba create -y -q -p build/minio -c conda-forge minio-server > /dev/null 2>&1 || return 0
+        echo "deps: installing $2 into build/$1"
+        ! micromamba create -y -q -p "$PWD/build/$1" -c conda-forge "$2" > /dev/null 2>&1 || return 0
         reason="micromamba cannot install it"
     fi
-    echo "deps: no MinIO, because $reason: the test with S3 will be skipped"
+    echo "deps: no $1, because $reason: its test will be skipped"
 }
 
 download_go_modules() {
@@ -164,10 +165,10 @@ download_go_modules() {
 
 case ${1:-all} in
 build) packages=$BUILD_PACKAGES ;;
-all) packages="$BUILD_PACKAGES $TEST_PACKAGES" ;;
+all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES" ;;
 architectures) packages="$BUILD_PACKAGES $TEST_PACKAGES $CROSS_PACKAGES" ;;
 *)
-    echo "usage: deps.sh [build|architectures]" >&2
+    echo "usage: deps.sh [build|runner|architectures]" >&2
     exit 2
     ;;
 esac
@@ -180,10 +181,14 @@ else
     echo "deps: also a C++ compiler, valgrind, curl, Python 3.13, Debian's libdqlite0 and go-dqlite, and its tools to build packages."
 fi
 install_rust
+case ${1:-all} in
+all | runner) install_runner ;;
+esac
 if [ "${1:-all}" = all ]; then
-    install_runner
     install_python_clients
     install_linters
-    install_minio
+    # Debian has neither a server for S3 nor cargo-deny.
+    install_from_conda minio minio-server
+    install_from_conda cargo-deny cargo-deny=0.19
     download_go_modules
 fi

@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
 
+#[path = "vfs/support/mod.rs"]
 mod vfs_support;
 
 use rusqlite::ffi;

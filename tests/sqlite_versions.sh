@@ -46,7 +46,7 @@ run() {
     LD_LIBRARY_PATH=$libraries "$program" --quiet "$@" || failed="$failed $version"
 }
 
-if ! programs=$("$CARGO" test --color never --no-run --lib --test node --test vfs_behaviour 2>&1); then
+if ! programs=$("$CARGO" test --color never --no-run --lib --test node --test vfs 2>&1); then
     echo "$programs"
     exit 1
 fi
@@ -60,8 +60,8 @@ for version in ${SQLITE_VERSIONS:-3.34 3.36 newest}; do
     skipped=""
     [ "$version" != 3.34 ] || skipped=$WITH_RETURNING
     echo "== SQLite $version: $(basename "$(find "build/sqlite/$version/conda-meta" -name '*sqlite-*' | head -n 1)" .json)"
-    run dqlite sqlite:: db:: vfs:: node::gateway::
-    run vfs_behaviour
+    run dqlite sqlite:: db:: vfs:: node::session::gateway::
+    run vfs behaviour::
     run node connection:: edges:: effects:: schema:: single_node:: sqllogictest:: tables:: \
         statements_that_recurse definitions_that_refer
 done

@@ -358,7 +358,8 @@ impl Comparison<'_> {
 fn random_sessions_give_the_results_of_plain_sqlite() {
     let (directory, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = listener.local_addr().unwrap().to_string();
-    let behind = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
+    // No other test has this IP address, so none takes the port before the node has it.
+    let behind = TcpListener::bind("127.0.0.3:0").unwrap().local_addr().unwrap().to_string();
     let node = RawNode::create(1, &address, directory.path()).unwrap();
     node.set_bind_address(&behind).unwrap();
     node.start().unwrap();

@@ -1,4 +1,4 @@
-//! Tests of the limits of disk mode and of the slots of its file. `tests/vfs_disk_mode.rs` has those with
+//! Tests of the limits of disk mode and of the slots of its file. `tests/vfs/disk_mode.rs` has those with
 //! SQL.
 
 use std::ops::RangeInclusive;

@@ -74,8 +74,9 @@ SKIPPED="--skip memory_of_slots_that_nobody_has_goes_back_to_the_system
 # These tests start their own program again, which needs the emulator, or look at the memory of the process.
 SKIPPED="$SKIPPED --skip a_write_that_ends_inside_a_block --skip the_node_is_told_once_when_much_was_freed
     --skip glibc:: --skip a_dropped_arena_leaves_no_mapping"
-RECORDINGS="--test raft_scenarios --test store_fixtures --test datadir_conformance --test raft_rpc_conformance
-    --test wire_conformance --test vfs_behaviour --test vfs_memory"
+RECORDINGS="--test raft_scenarios --test store --test conformance --test vfs"
+# These modules of those programs compute for too long under the emulator.
+NO_RECORDINGS="--skip damage:: --skip digest:: --skip disk_mode:: --skip model:: --skip readers::"
 
 # try NAME COMMAND...: runs a test in a shell of its own, which `fail` ends, and counts it.
 try() {
@@ -158,7 +159,7 @@ try_architecture() {
     # shellcheck disable=SC2086
     cross test --lib -- $MODULES $SKIPPED > "$log" 2>&1 || status=1
     # shellcheck disable=SC2086
-    cross test --no-fail-fast $RECORDINGS -- $SKIPPED >> "$log" 2>&1 || status=1
+    cross test --no-fail-fast $RECORDINGS -- $SKIPPED $NO_RECORDINGS >> "$log" 2>&1 || status=1
     failed=$(count failed "$log")
     # A program that crashes has no result.
     [ "$status" -eq 0 ] || [ "$failed" -gt 0 ] || failed=1

@@ -5,9 +5,6 @@
 //! `raft-rpc/*.json` hold what a proxy between C servers saw, each message with the values that the recorder
 //! found in it. Payloads are shortened in samples.json, and large messages left out of the others.
 
-// A test reports a broken recording by panicking.
-#![allow(clippy::unwrap_used)]
-
 use std::io::Read;
 use std::path::PathBuf;
 

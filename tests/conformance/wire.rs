@@ -9,26 +9,19 @@
 //! variable names a program, which is called with node id, address, busy timeout in milliseconds and an empty
 //! directory; it starts a node, writes a line when it is up, and stops when its standard input ends.
 
-// A test reports a broken recording by panicking.
-#![allow(clippy::unwrap_used)]
-
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Mutex, PoisonError};
 
+use crate::replay::{Difference, Fixture, Instead, NodeSetup, Nodes, Op, replay};
+use crate::wire_differences::{
+    DIFFERENCES, IN_A_CLUSTER, InACluster, NEVER_THE_SAME, NotReplayed, SUPERSEDED_BY_1_18_6,
+};
 use bytes::Bytes;
 use dqlite::internals::node::RawNode;
 use dqlite::internals::wire::response::ClusterFormat;
-use replay::{Difference, Fixture, Instead, NodeSetup, Nodes, Op, replay};
 use tempfile::TempDir;
-use wire_differences::{
-    DIFFERENCES, IN_A_CLUSTER, InACluster, NEVER_THE_SAME, NotReplayed, SUPERSEDED_BY_1_18_6,
-};
-
-mod recode;
-mod replay;
-mod wire_differences;
 
 const REFERENCE: &str = "1.18.6";
 
@@ -260,9 +253,9 @@ fn recorded_requests_are_reproduced_by_our_encoder() {
         "text-padding-garbage",
     ]);
     for fixture in &fixtures {
-        for (header, body) in recode::requests(fixture) {
+        for (header, body) in crate::recode::requests(fixture) {
             let sent = Bytes::from([&header.encode()[..], &body].concat());
-            assert_eq!(recode::request(header, body), Ok(sent), "{}", fixture.case);
+            assert_eq!(crate::recode::request(header, body), Ok(sent), "{}", fixture.case);
         }
     }
 }
@@ -274,8 +267,8 @@ fn recorded_responses_are_reproduced_by_our_encoder() {
     for fixture in &fixtures {
         for step in fixture.steps.iter().filter(|step| step.op == Op::Recv) {
             // A transcript does not say which format was asked for.
-            let ours =
-                [ClusterFormat::V0, ClusterFormat::V1].map(|format| recode::response(&step.bytes, format));
+            let ours = [ClusterFormat::V0, ClusterFormat::V1]
+                .map(|format| crate::recode::response(&step.bytes, format));
             let reproduced = ours.iter().any(|ours| ours.as_ref().is_ok_and(|ours| *ours == step.bytes));
             assert!(reproduced, "{}: {:?} became {ours:?}", fixture.case, step.bytes);
         }
@@ -286,7 +279,7 @@ fn recorded_responses_are_reproduced_by_our_encoder() {
 fn replay_against_script(
     case: &str,
     tamper: impl Fn(usize, &mut Vec<u8>) + Send,
-) -> Result<(), replay::Mismatch> {
+) -> Result<(), crate::replay::Mismatch> {
     let mut fixture = fixtures().into_iter().find(|f| f.case == case && f.version == REFERENCE).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     fixture.node.address = listener.local_addr().unwrap().to_string();

@@ -38,8 +38,7 @@ ROOT = Path(__file__).resolve().parents[2]
 CARGO = os.environ.get("CARGO", "cargo")
 MUTATED = ("src/raft/*.rs", "src/store/*.rs", "src/vfs/*.rs", "src/db/lane.rs")
 # Programs of tests beside the unit tests.
-ALL_SUITES = """datadir_conformance node raft_scenarios sim store_damage store_fixtures vfs_behaviour vfs_digest
-    vfs_disk_mode vfs_memory vfs_model vfs_readers"""
+ALL_SUITES = "node raft_scenarios sim store vfs"
 SUITES = os.environ.get("MUTANTS_SUITES", ALL_SUITES).split()
 CORE_SEEDS, DATABASE_SEEDS = 200, 20
 # Only the library and its tests are optimised. The simulator has C servers with this feature.

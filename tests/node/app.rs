@@ -146,8 +146,8 @@ async fn the_last_server_of_a_cluster_stops_without_waiting_for_the_others() {
 #[tokio::test]
 async fn hosts_may_have_names() {
     let places = [Place::new(), Place::new()];
-    let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").unwrap());
-    let [first, second] = listeners.map(|free| format!("localhost:{}", free.local_addr().unwrap().port()));
+    let reserved = [(); 2].map(|()| crate::support::ReservedPort::of_localhost());
+    let [first, second] = reserved.each_ref().map(|reserved| format!("localhost:{}", reserved.port));
     let founder = Node::builder(places[0].directory.path(), &first).start().await.unwrap();
     let joiner = Node::builder(places[1].directory.path(), &second).join([&first]).start().await.unwrap();
     joiner.database("app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();

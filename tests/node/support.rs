@@ -31,6 +31,22 @@ pub fn free_address() -> SocketAddr {
     TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap()
 }
 
+/// A port of 127.0.0.1, which all tests share. A node can listen on it, but the kernel gives it to nobody
+/// else.
+pub struct ReservedPort {
+    pub port: u16,
+    _bound: tokio::net::TcpSocket,
+}
+
+impl ReservedPort {
+    pub fn of_localhost() -> ReservedPort {
+        let socket = tokio::net::TcpSocket::new_v4().unwrap();
+        socket.set_reuseaddr(true).unwrap();
+        socket.bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
+        ReservedPort { port: socket.local_addr().unwrap().port(), _bound: socket }
+    }
+}
+
 impl TestNode {
     /// Starts node 1 on `directory`.
     pub fn start(directory: &Path) -> TestNode {

@@ -1,9 +1,13 @@
 //! Rules for the source that no compiler checks: layers, sizes, documentation, the homes of `unsafe`, banned
 //! words. docs/ARCHITECTURE.md, section 3, has the layers; CONTRIBUTING.md has the rest. [`documents`] has
-//! the rules for documents and for files as a whole.
+//! the rules for documents and for files as a whole; the other modules check generated files and that the
+//! manual is complete.
 
 mod comments;
+mod compatibility;
 mod documents;
+mod header;
+mod rust_api;
 
 use std::collections::BTreeSet;
 use std::fs;

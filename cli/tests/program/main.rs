@@ -1,5 +1,5 @@
 //! The `dqlite` program: exit codes, texts and JSON of its commands, over recorded data directories of C
-//! releases, sound and damaged (see tests/store_fixtures.rs).
+//! releases, sound and damaged (see tests/store/fixtures.rs).
 
 #![allow(clippy::unwrap_used)]
 

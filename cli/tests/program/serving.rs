@@ -1,10 +1,10 @@
 //! `dqlite serve`: where it listens, its limits, and its warnings about certificates.
 
 use crate::served::{Served, sql, wait_until};
-use crate::support::{Client, free_address};
+use crate::support::{Client, ReservedPort, free_address};
 use crate::{run, shown, text};
 use std::fs;
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
@@ -13,7 +13,8 @@ use tempfile::TempDir;
 fn a_name_listens_only_where_it_resolves_to() {
     let folder = TempDir::new().unwrap();
     let mut node = Served::new(&folder, &[]);
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+    let reserved = ReservedPort::of_localhost();
+    let port = reserved.port;
     node.address = format!("localhost:{port}");
     node.start().unwrap();
     assert_eq!(sql(&format!("127.0.0.1:{port}"), "SELECT 1"), "1");

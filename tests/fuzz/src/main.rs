@@ -7,7 +7,7 @@
 mod conversation;
 mod databases;
 mod files;
-#[path = "../../vfs_support/mod.rs"]
+#[path = "../../vfs/support/mod.rs"]
 mod vfs_support;
 mod wire;
 

@@ -12,7 +12,7 @@ SUITES=${GO_SUITES-3}
 PREFIX=${GO_PREFIX:-$STAGE}
 LIBRARY_PATH=$PREFIX/lib
 # Without vet, which finds fault with comments of version 1 that its own Go let pass.
-FLAGS="-json -tags libsqlite3 -count=1 -timeout=500s -p=2 -vet=off"
+FLAGS="-tags libsqlite3 -p=2 -vet=off"
 [ -z "${GO_RACE:-}" ] || FLAGS="$FLAGS -race"
 RAFT=$PWD/build/go/raft
 export CGO_CFLAGS="-O1 -I$PREFIX/include -I$RAFT" CGO_LDFLAGS="-L$PREFIX/lib -L$RAFT"
@@ -45,20 +45,35 @@ app() {
 # cannot elect a leader within seconds: ours can. The others end their program, with the C library too, when a server
 # dials another one that the test has just closed.
 APART="benchmark/TestNew_ClusteredTimeout app/TestExternalConn app/TestExternalConnWithTCP app/TestExternalConnWithPipe"
-APART_PATTERN=$(echo "$APART" | sed 's|[a-z]*/|^|g; s/ /$|/g; s/$/$/')
 
 # suite MAJOR: the tests of a version of go-dqlite.
 suite() {
     results=$WORK/go-v$1.json
     say "the tests of go-dqlite, $(cat "build/go/v$1.version")"
+    # Each of these sleeps for up to 20 seconds, so they run by themselves too, all at the same time.
+    apart="$APART $(sed -n 's|^func \(TestRolesAdjustment_[A-Za-z_]*\)(.*|app/\1|p' "build/go/v$1/app/app_test.go" | xargs)"
+    pattern=$(echo "$apart" | sed 's|[a-z]*/|^|g; s/ /$|/g; s/$/$/')
     # Exit codes say nothing here: the results are compared with what is expected.
     # shellcheck disable=SC2086
-    (cd "build/go/v$1" && with_library 600 go test $FLAGS -exec "$ALONE" -skip "$APART_PATTERN" ./...) \
+    (cd "build/go/v$1" && with_library 600 go test -json -count=1 -timeout=500s $FLAGS -exec "$ALONE" -skip "$pattern" ./...) \
         > "$results" 2> "$WORK/go-v$1.log" || true
-    for test in $APART; do
+    for package in app benchmark; do
         # shellcheck disable=SC2086
-        (cd "build/go/v$1" && with_library 100 go test $FLAGS -exec "$ALONE" -run "^${test#*/}$" "./${test%/*}") \
-            >> "$results" 2>> "$WORK/go-v$1.log" || true
+        (cd "build/go/v$1" && go test $FLAGS -c -o "$WORK/$package.test" "./$package") || fail "$package cannot be built"
+    done
+    converter=$(go tool -n test2json)
+    module=$(sed -n 's/^module //p' "build/go/v$1/go.mod")
+    for test in $apart; do
+        # Through a pipe, a test that ends its program has no result, as with `go test`.
+        # shellcheck disable=SC2086
+        (cd "build/go/v$1/${test%/*}" \
+            && with_library 100 $ALONE "$WORK/${test%/*}.test" -test.v=test2json -test.run "^${test#*/}$") 2>&1 \
+            | "$converter" -t -p "$module/${test%/*}" > "$WORK/${test#*/}.json" &
+    done
+    wait
+    for test in $apart; do
+        grep -q -e '"Action":"run"' -e "no tests to run" "$WORK/${test#*/}.json" || fail "$test has not started"
+        cat "$WORK/${test#*/}.json" >> "$results"
     done
     python3 tests/system/compat/go_results.py "v$1" "$results" tests/system/compat/go_expected.txt || fail "see above"
 }

@@ -1,15 +1,53 @@
-"""Checks of the source that compile nothing."""
+"""Checks of the source, of its dependencies, and of the crates that would be published."""
+
+import re
+import shutil
 
 import pytest
 
-from harness import CARGO
+from harness import BUILD, CARGO, ROOT
 
 pytestmark = pytest.mark.busy
+
+
+@pytest.fixture
+def stage_output(builds):
+    if (output := builds.stage()) is None:
+        pytest.skip("only --build compiles the stage")
+    return output
 
 
 def test_format(run):
     run(*CARGO, "fmt", "--all", "--check")
 
 
-def test_scripts(run):
+def test_scripts(run, downloads):
     run("sh", "tests/lint.sh")
+
+
+def test_the_stage_compiles_without_warnings(stage_output):
+    """Only a build without the feature `internals` finds unused code."""
+    assert "Finished" in stage_output
+    assert not re.search(r"generated \d+ warning", stage_output), stage_output
+
+
+def test_dependencies_keep_the_rules(run, downloads):
+    """Advisories are left out, because they change without a change of the source."""
+    if not (deny := shutil.which("cargo-deny") or shutil.which(BUILD / "cargo-deny/bin/cargo-deny")):
+        pytest.skip("there is no cargo-deny (make deps installs it with micromamba)")
+    run(deny, "--locked", "check", "--hide-inclusion-graph", "licenses", "bans", "sources")
+
+
+@pytest.mark.parametrize(
+    ("package", "folder"), [("dqlite", "."), ("dqlite-cli", "cli")], ids=["library", "program"]
+)
+def test_a_crate_has_no_fixtures_and_no_private_keys(run, work, package, folder):
+    with open(work / "files", "w") as listed:
+        run(*CARGO, "package", "--list", "--locked", "--allow-dirty", "-p", package, stdout=listed)
+    names = (work / "files").read_text().splitlines()
+    assert "src/lib.rs" in names or "src/main.rs" in names
+    assert [name for name in names if re.search(r"tests/|fixtures|\.(key|pem|crt|zst|test)$", name)] == []
+    # Cargo generates a few of the files.
+    files = [path for name in names if (path := ROOT / folder / name).exists()]
+    key = re.compile(rb"-----BEGIN [A-Z ]*PRIVATE KEY-----(\s|\\n?)+[A-Za-z0-9+/]{16}")
+    assert [path for path in files if key.search(path.read_bytes())] == []

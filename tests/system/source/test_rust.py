@@ -14,9 +14,16 @@ from harness import CARGO, ROOT
 
 CARGO_GROUP = pytest.mark.xdist_group("cargo")
 COMPUTING_GROUP = pytest.mark.xdist_group("computing")
-NODES_GROUP = pytest.mark.xdist_group("nodes")
-# The programs whose tests wait for nodes most of the time. The longest is first.
-WITH_NODES = ["node", "program", "conformance", "wire_conformance"]
+# The programs whose tests wait for nodes most of the time have groups of their own, with the longest first
+# and short ones to fill them up. All other programs compute.
+WAITING = {
+    "node": "nodes",
+    "memory_budget": "nodes",
+    "sqlite_heap_limit": "nodes",
+    "program": "program",
+    "conformance": "program",
+    "unit-dqlite-cli": "program",
+}
 # The long form of the tests that have one. Each test explains its variable.
 LONG_SIZES = {
     "CRASH_IMAGES": 10000,
@@ -45,13 +52,9 @@ def programs():
             if target["test"] and package["name"] != "dqlite-testkit":
                 name = target["name"] if target["kind"] == ["test"] else f"unit-{package['name']}"
                 found[name] = target["src_path"], Path(package["manifest_path"]).parent
-    for name in [
-        *(name for name in WITH_NODES if name in found),
-        *(name for name in found if name not in WITH_NODES),
-    ]:
-        yield pytest.param(
-            *found[name], id=name, marks=NODES_GROUP if name in WITH_NODES else COMPUTING_GROUP
-        )
+    for name in WAITING | found:
+        group = pytest.mark.xdist_group(WAITING.get(name, "computing"))
+        yield pytest.param(*found[name], 4 if name in WAITING else 3, id=name, marks=group)
 
 
 @pytest.fixture
@@ -64,13 +67,20 @@ def simulator(builds):
     return builds.simulator()
 
 
-@pytest.mark.parametrize(("source", "folder"), list(programs()))
-def test_rust(request, run, built, seed, source, folder):
+@COMPUTING_GROUP
+def test_downloads(downloads):
+    """Comes first, because the worker of this group has nothing to do until the Rust tests are built."""
+    if missing := [line for line in downloads.splitlines() if "will be skipped" in line]:
+        pytest.skip(" ".join(missing))
+
+
+@pytest.mark.parametrize(("source", "folder", "threads"), list(programs()))
+def test_rust(request, run, built, seed, source, folder, threads):
     """Runs a program as `cargo test` does, which would wait for the lock that clippy holds."""
     is_long = request.config.option.long
     env = {
         "CARGO_MANIFEST_DIR": folder,
-        "RUST_TEST_THREADS": 4,
+        "RUST_TEST_THREADS": threads,
         "PROPTEST_RNG_SEED": seed("PROPTEST_RNG_SEED"),
     }
     # The optimised simulators have these seeds, too.
@@ -95,9 +105,9 @@ def test_other_releases_of_sqlite(run, built):
 @pytest.mark.parametrize(
     "selection",
     [
-        pytest.param("--workspace --all-targets", id="all"),
-        # Only this one finds unused code, because the tests open the inside of the library.
-        pytest.param("", id="unused"),
+        pytest.param("--workspace --lib --bins --tests --examples", id="all"),
+        # The tests open the inside of the library, which hides unused code. The gate finds it in the stage.
+        pytest.param("", id="shipped", marks=pytest.mark.long),
         pytest.param("-p dqlite --no-default-features --features client", id="client"),
         pytest.param(
             "-p dqlite --no-default-features --features tls", id="client-tls", marks=pytest.mark.long
@@ -136,7 +146,7 @@ def test_simulator_with_databases(run, simulator):
     run(simulator, "--nocapture", "databases::", env={"SIM_DB_RUNS": 60})
 
 
-@NODES_GROUP
+@pytest.mark.xdist_group("program")
 @pytest.mark.long
 def test_fuzz(run):
     run("sh", "tests/fuzz/run.sh", env={"FUZZ_SECONDS": 10})

@@ -15,13 +15,7 @@ from harness.processes import Runner, excerpt
 BUILD_S = 1800
 # Debug information and incremental state cost time, and a run of the gate uses neither.
 LEAN = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "false"}
-# Compiles in half the time, and on all processors.
-QUICK_RELEASE = {
-    "CARGO_PROFILE_RELEASE_LTO": "off",
-    "CARGO_PROFILE_RELEASE_CODEGEN_UNITS": "16",
-    "CARGO_PROFILE_RELEASE_OPT_LEVEL": "1",
-    "CARGO_PROFILE_RELEASE_DEBUG": "false",
-}
+QUICK_RELEASE = "--config=tests/system/support/quick.toml"
 
 
 def processor_s() -> float:
@@ -55,20 +49,19 @@ class Builds:
             pytest.fail(f"not run, because the build '{name}' has failed: see {log}", pytrace=False)
         return found["result"]
 
-    def stage(self) -> None:
-        """Library and program in build/stage. Only the gate builds them."""
+    def downloads(self) -> str:
+        """What `make deps` installs into build, which the gate downloads while the compilers run."""
+        if not self.is_gate:
+            return ""
+        return self.once("downloads", lambda run: run("sh", "tests/deps.sh", seconds=BUILD_S), niceness=0)
 
-        def build(run: Runner) -> None:
-            run(
-                "make",
-                "--no-print-directory",
-                "stage",
-                env={} if self.is_long else QUICK_RELEASE,
-                seconds=BUILD_S,
-            )
-
-        if self.is_gate:
-            self.once("stage", build)
+    def stage(self) -> str | None:
+        """Library and program in build/stage. Only the gate builds them. Returns what the build has printed."""
+        if not self.is_gate:
+            return None
+        cargo = " ".join(CARGO if self.is_long else [*CARGO, QUICK_RELEASE])
+        command = ["make", "--no-print-directory", "stage", f"CARGO={cargo}"]
+        return self.once("stage", lambda run: run(*command, seconds=BUILD_S))
 
     def rust(self) -> dict[str, str]:
         """Builds the Rust tests, the examples and testkit. Returns the test programs by their source files."""

@@ -41,7 +41,7 @@ RELEASES = [
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
-    if report.failed and WORK in item.stash and item.stash[WORK].exists():
+    if report.failed and WORK in item.stash and any(item.stash[WORK].glob("*")):
         item.stash[HAS_FAILED] = True
         work = item.stash[WORK]
         text = ""
@@ -116,6 +116,12 @@ def builds(request: pytest.FixtureRequest) -> Builds:
     return Builds(logs(request.config), request.config.option.build, request.config.option.long)
 
 
+@pytest.fixture
+def downloads(builds: Builds) -> str:
+    """The tools that `make deps` installs into build. `stage` includes them."""
+    return builds.downloads()
+
+
 @dataclass
 class Prefix:
     """An installation of library and program."""
@@ -130,6 +136,7 @@ class Prefix:
 def stage(builds: Builds) -> Prefix:
     """The installation under test, in build/stage."""
     builds.stage()
+    builds.downloads()
     prefix = Prefix(BUILD / "stage")
     if not (prefix.lib / "libdqlite.so.0").exists():
         pytest.fail("there is no library in build/stage; run: make stage", pytrace=False)
@@ -264,7 +271,7 @@ def python_with(builds: Builds) -> Callable[..., Path]:
 
 
 @pytest.fixture
-def clients_python() -> Path:
+def clients_python(downloads: str) -> Path:
     """A Python with the clients of dqlite from PyPI, which `make deps` has installed."""
     if not (python := BUILD / "venv/bin/python").exists():
         pytest.skip("no Python 3.13 or newer (make deps)")

@@ -17,7 +17,9 @@ from harness.processes import adopt_orphans, end_descendants
 
 IS_CI = os.environ.get("CI", "").lower() in ("true", "1")
 # The groups of tests/system/source, each of which occupies a worker for the whole run.
-LANES = 3
+LANES = 4
+# Above the port of the recordings in tests/conformance/wire, and below those that the kernel gives to clients.
+PORTS = range(20000, 32000)
 # Unused ports after those of a worker: some programs count up from the port that they are given.
 PORT_GAP = 10
 BEGUN = time.monotonic()
@@ -51,9 +53,10 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ |= {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(SUPPORT)}
     if config.option.build:
         os.environ |= LEAN
+    first = int(os.environ.setdefault("PORT_FIRST", str(PORTS.start)))
+    count = int(os.environ.setdefault("PORT_COUNT", str(PORTS.stop - first)))
     if worker := getattr(config, "workerinput", None):
         # Between the check that a port is free and its use, another worker could take it.
-        first, count = int(os.environ.get("PORT_FIRST", "10000")), int(os.environ.get("PORT_COUNT", "22000"))
         share = count // worker["workercount"]
         first += share * int(worker["workerid"].removeprefix("gw"))
         os.environ |= {"PORT_FIRST": str(first), "PORT_COUNT": str(share - PORT_GAP)}

@@ -1,10 +1,6 @@
 //! Digests of databases, by which servers are compared, and the pages that broken memory has changed.
 
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
-mod vfs_support;
-
-use vfs_support::{Bench, DELETE};
+use crate::support::{Bench, DELETE};
 
 /// Checks that two servers have the same digests wherever both know one. Returns the indices of which the
 /// first ones are known.

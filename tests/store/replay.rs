@@ -3,8 +3,6 @@
 //! Directories of clusters with several voters cannot be led by a single node, so the log is applied the way
 //! the Raft thread applies it, and the tables are read through the VFS.
 
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
 use dqlite::internals::config::{CHECKPOINT_THRESHOLD_FRAMES, PAGE_SIZE};
 use dqlite::internals::db::{Fsm, Registry, Snapshot};
 use dqlite::internals::raft::{EntryKind, Index};
@@ -14,9 +12,9 @@ use dqlite::internals::vfs::{Vfs, VfsConnection};
 use serde_json::Value as Json;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
-use tempfile::TempDir;
+
+use crate::unpack;
 
 fn fixtures() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conformance/datadir");
@@ -24,15 +22,6 @@ fn fixtures() -> Vec<PathBuf> {
     all.retain(|path| path.join("manifest.json").exists());
     all.sort();
     all
-}
-
-fn unpack(fixture: &Path) -> TempDir {
-    let directory = TempDir::new().unwrap();
-    let archive = fixture.join("data.tar.zst");
-    let mut tar = Command::new("tar");
-    let done = tar.arg("--zstd").arg("-xf").arg(archive).arg("-C").arg(directory.path()).status();
-    assert!(done.expect("tar and zstd are installed by `make deps`").success());
-    directory
 }
 
 /// Applies snapshot and log, whatever the configuration says about who leads.

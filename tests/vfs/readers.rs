@@ -1,9 +1,5 @@
 //! Readers that stay while much is written: they lose their view, and never see a mixture of two.
 
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
-mod vfs_support;
-
 use std::cell::OnceCell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
@@ -12,7 +8,7 @@ use std::time::Duration;
 use dqlite::internals::sqlite::{Error, Step, Value};
 use dqlite::internals::vfs::{Vfs, VfsConnection, VfsDatabase};
 
-use vfs_support::{Bench, Random, assert_intact, int, try_int};
+use crate::support::{Bench, Random, assert_intact, int, try_int};
 
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
 /// Pages that may be written while a reader stays, in the databases of these tests.

@@ -1,9 +1,5 @@
 //! Disk mode of the VFS: pages leave memory for a scratch file and nobody notices, except when the disk
-//! fails. `vfs_model.rs` has random histories in this mode.
-
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
-mod vfs_support;
+//! fails. `model.rs` has random histories in this mode.
 
 use std::fs::File;
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -11,7 +7,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use dqlite::internals::config::{PAGE_SIZE, SCRATCH_PAGES_FREE};
 use dqlite::internals::vfs::{self, Page, Vfs};
 
-use vfs_support::{Bench, assert_intact, assert_same_content, int, try_int};
+use crate::support::{Bench, assert_intact, assert_same_content, int, try_int};
 
 const PAGES_IN_FILE: &str = "CREATE TABLE t(a INTEGER PRIMARY KEY, b);
     INSERT INTO t VALUES(1, zeroblob(400000)), (2, zeroblob(400000))";

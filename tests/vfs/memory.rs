@@ -1,13 +1,9 @@
 //! Memory of the VFS: its budget, and its return to the allocator and the operating system.
 
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
-mod vfs_support;
-
 use dqlite::internals::config::{PAGE_SIZE, RETURNED_BYTES_MIN};
 use dqlite::internals::vfs;
 
-use vfs_support::{Bench, int};
+use crate::support::{Bench, int};
 
 const SQLITE_NOMEM: i32 = 7;
 
@@ -43,7 +39,10 @@ fn is_alone(test: &str, settings: &[(&str, &str)]) -> bool {
     for name in ["GLIBC_TUNABLES", "MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_"] {
         command.env_remove(name);
     }
-    command.args(["--exact", test]).env("VFS_TEST_IS_ALONE", "1").envs(settings.iter().copied());
+    command
+        .args(["--exact", &format!("memory::{test}")])
+        .env("VFS_TEST_IS_ALONE", "1")
+        .envs(settings.iter().copied());
     let output = String::from_utf8(command.output().unwrap().stdout).unwrap();
     assert!(output.contains(" 1 passed"), "{output}");
     false

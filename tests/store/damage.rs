@@ -12,11 +12,6 @@
 //! * **The content of a snapshot without compression** has no checksum, and an LZ4 frame whose magic number
 //!   is gone looks like such a one. The store gives it out as it is; `db::snapshot` checks its structure.
 //! * **Snapshot data of no bytes** does not count, as in C: then an older snapshot and the log have it all.
-//!
-//! One test in a process of its own: it starts programs, and a child holds the locks of all directories for a
-//! moment.
-
-#![allow(clippy::unwrap_used)]
 
 use dqlite::internals::store::fs::{Existing, File, Fs};
 use dqlite::internals::store::{AutoRecovery, Directory, Error, Loaded};
@@ -24,7 +19,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::{Arc, Mutex};
 
 /// Bytes of a segment before its first batch, of a batch before its entry headers, and of one of these.
@@ -152,14 +146,7 @@ fn fixtures() -> Vec<PathBuf> {
 }
 
 fn unpack(fixture: &Path) -> Files {
-    let dir = tempfile::tempdir().unwrap();
-    let status = Command::new("sh")
-        .args(["-c", "zstd -dcq \"$0\" | tar -xf - -C \"$1\""])
-        .arg(fixture.join("data.tar.zst"))
-        .arg(dir.path())
-        .status()
-        .unwrap();
-    assert!(status.success(), "zstd and tar must be installed (make deps)");
+    let dir = crate::unpack_at_once(fixture);
     let paths = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path());
     let mut files: Files = paths.map(|path| (name(&path), Arc::new(std::fs::read(&path).unwrap()))).collect();
     for (_, content) in files.iter_mut().filter(|(name, _)| name.starts_with("open-")) {
@@ -269,6 +256,7 @@ fn is_raw(content: &[u8]) -> bool {
 
 #[test]
 fn a_damaged_directory_is_refused_or_has_the_same_history() {
+    let _alone = crate::forbid_other_children();
     let (dir, mut random) = (tempfile::tempdir().unwrap(), Random(7));
     let (mut tried, mut refused) = (0, 0);
     let factor = std::env::var("DAMAGE").map_or(1, |factor| factor.parse().unwrap());

@@ -1,6 +1,6 @@
 //! The files in `include` are what cbindgen makes of `src/ffi`.
 //!
-//! `UPDATE_HEADER=1 cargo test --test header` rewrites them.
+//! `UPDATE_HEADER=1 cargo test --test tidy header` rewrites them.
 
 use std::path::Path;
 

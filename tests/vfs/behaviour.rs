@@ -1,14 +1,10 @@
 //! Promises of the VFS to the rest of the node, one test for each, through real SQLite statements.
 
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
-mod vfs_support;
-
 use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::sqlite::Step;
 use dqlite::internals::vfs::{self, Page, PageRef, Vfs, View};
 
-use vfs_support::{Bench, DELETE, assert_intact, assert_same_content, create_big, int, text, try_int};
+use crate::support::{Bench, DELETE, assert_intact, assert_same_content, create_big, int, text, try_int};
 
 const SQLITE_BUSY: i32 = 5;
 const SQLITE_CANTOPEN: i32 = 14;

@@ -1,8 +1,8 @@
 //! `docs/rust-api.txt` lists the public Rust API, so that a change of it is visible in a review.
 //!
 //! The list comes from the sources, which rustfmt keeps in one form: the items that `src/lib.rs` exports,
-//! their public fields and variants, and their public functions. `UPDATE_DOCS=1 cargo test --test rust_api`
-//! writes it.
+//! their public fields and variants, and their public functions. `UPDATE_DOCS=1 cargo test --test tidy
+//! rust_api` writes it.
 
 // A broken source tree ends the test; that is what a panic is for here.
 #![allow(clippy::unwrap_used)]
@@ -146,6 +146,6 @@ fn the_public_api_is_the_one_that_is_listed() {
     let changed = listing.lines().filter(|line| !current.contains(line)).collect::<Vec<_>>().join("\n");
     assert!(
         current == listing,
-        "the API has changed; run: UPDATE_DOCS=1 cargo test --test rust_api\n{changed}"
+        "the API has changed; run: UPDATE_DOCS=1 cargo test --test tidy rust_api\n{changed}"
     );
 }

@@ -3,8 +3,6 @@
 //! `tests/conformance/datadir/NAME/` holds `data.tar.zst` and `manifest.json`: an independent parse of the
 //! directory (`expected`) and what both C releases did with it (`observed`).
 
-#![allow(clippy::unwrap_used)]
-
 use bytes::Bytes;
 use dqlite::internals::raft::{Configuration, EntryKind, Role};
 use dqlite::internals::store::{AutoRecovery, Directory, Error, Loaded, LoadedSnapshot};
@@ -12,23 +10,13 @@ use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/conformance/datadir")
 }
 
 fn unpack(name: &str) -> tempfile::TempDir {
-    let dir = tempfile::tempdir().unwrap();
-    let archive = fixtures().join(name).join("data.tar.zst");
-    let status = Command::new("sh")
-        .args(["-c", "zstd -dcq \"$0\" | tar -xf - -C \"$1\""])
-        .arg(&archive)
-        .arg(dir.path())
-        .status()
-        .unwrap();
-    assert!(status.success(), "zstd and tar must be installed (make deps) to unpack {}", archive.display());
-    dir
+    crate::unpack(&fixtures().join(name))
 }
 
 fn manifest(name: &str) -> Value {
@@ -398,7 +386,7 @@ fn the_documented_differences_are_the_real_ones() {
         return;
     }
     let documented: Vec<&str> = document.lines().filter(is_row).collect();
-    assert_eq!(documented, rows, "UPDATE_DOCS=1 cargo test --test store_fixtures writes it again");
+    assert_eq!(documented, rows, "UPDATE_DOCS=1 cargo test --test store fixtures writes it again");
 }
 
 #[test]

@@ -1,10 +1,6 @@
 //! Random histories against simple models. `VFS_MODEL_ROUNDS=n` runs n times as many, `VFS_MODEL_SEED=n`
 //! starts elsewhere; a failure names its seed.
 
-#![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
-
-mod vfs_support;
-
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -12,8 +8,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use dqlite::internals::sqlite::{Step, Value};
 use dqlite::internals::vfs::{TransactionId, Vfs, VfsConnection, VfsDatabase, View};
 
-use vfs_support::sql::{Sql, dump, run_on_plain, run_on_vfs};
-use vfs_support::{Bench, Random, assert_intact, assert_same_content, int};
+use crate::support::sql::{Sql, dump, run_on_plain, run_on_vfs};
+use crate::support::{Bench, Random, assert_intact, assert_same_content, int};
 
 const SQLITE_IOERR_SHMLOCK: i32 = 10 | 20 << 8;
 

@@ -1,0 +1,113 @@
+"""Promises of the harness, tried with small suites in a pytest of their own."""
+
+import os
+import re
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from harness import ROOT
+
+PLUGINS = ["-p", "harness.rules", "-p", "harness.summary", "-p", "harness.fixtures"]
+
+
+@pytest.fixture
+def suite(run, work):
+    """suite(TEXT, *options, NAME=value) returns the exit code and the output."""
+
+    def play(text, *options, **env):
+        header = f"import os, time, pytest\nfrom pathlib import Path\nHERE = Path({str(work)!r})\n"
+        (work / "test_small.py").write_text(header + textwrap.dedent(text))
+        places = [
+            "-c",
+            ROOT / "tests/system/pytest.ini",
+            "--rootdir",
+            work,
+            "--logs",
+            work / "logs",
+            "--noconftest",
+        ]
+        env = {"CI": "", "CHECK_MINUTES": "", "CHECK_PATIENCE": 1} | env
+        command = [sys.executable, "-m", "pytest", *PLUGINS, *places, *options, work / "test_small.py"]
+        process = run.start(*command, env=env, stdout=subprocess.PIPE, text=True)
+        output = process.communicate()[0]
+        print(output)
+        return process.returncode, output
+
+    return play
+
+
+def closing(output):
+    return re.fullmatch(r"=+ (.*) in [\d.]+s.* =+", output.splitlines()[-1])[1]
+
+
+def test_with_ci_nothing_may_be_skipped(suite):
+    text = """
+        def test_passes(): pass
+        def test_skips(): pytest.skip("no reason")
+        def test_script_skips(run): run("sh", "-c", "echo 'skipped: no disk'; exit 77")
+        @pytest.mark.xfail
+        def test_known_failure(): assert False
+        @pytest.mark.long
+        def test_long(): assert False
+    """
+    code, output = suite(text)
+    assert (code, closing(output)) == (0, "1 passed, 2 skipped, 1 deselected, 1 xfailed")
+    code, output = suite(text, CI="true")
+    assert (code, closing(output)) == (1, "3 failed, 1 passed, 1 deselected")
+    assert "no disk (with CI=true, nothing may be skipped)" in output
+    assert suite("pytest.importorskip('nothing_of_this_name')", CI="true")[0] == pytest.ExitCode.INTERRUPTED
+
+
+def test_a_test_that_is_not_reached_fails_the_run(suite):
+    text = """
+        def test_ends_the_run(): pytest.exit("enough", returncode=0)
+        def test_other(): pass
+    """
+    code, output = suite(text)
+    assert code == 1 and "2 tests were not reached" in output
+    assert suite("def test_late(): pass", CI="true", CHECK_MINUTES="0")[0] == 1
+
+
+def test_a_test_that_hangs_ends_with_all_its_processes(suite, work):
+    """The process that is left has no parent, has a session of its own, is stopped, and ignores SIGTERM."""
+    text = """
+        @pytest.fixture
+        def orphan(run):
+            run("setsid", "-f", "sh", "-c", f"trap '' TERM; echo $$ > {HERE}/pid; kill -STOP $$; exec sleep 1000")
+            while not (HERE / "pid").exists() or not (HERE / "pid").read_text(): time.sleep(0.01)
+        @pytest.mark.timeout(0.5)
+        def test_hangs(run, orphan): run("sleep", 1000)
+        def test_next(): assert not Path("/proc", (HERE / "pid").read_text().strip()).exists()
+    """
+    code, output = suite(text)
+    assert (code, closing(output)) == (1, "1 failed, 1 passed")
+    assert "Timeout" in output and f"log {work}/logs/small.hangs.log" in output
+
+
+def test_workers_share_builds_but_no_ports_and_leave_a_test_alone(suite, work):
+    text = """
+        @pytest.mark.alone
+        def test_alone():
+            for _ in range(20):
+                assert not list(HERE.glob("running-*"))
+                time.sleep(0.01)
+        @pytest.mark.parametrize("number", range(4))
+        def test_builds(builds, number):
+            (HERE / f"running-{number}").touch()
+            builds.once("sound", lambda run: run("sh", "-c", f"sleep 0.5; echo x >> {HERE}/built"))
+            (HERE / f"ports-{os.getpid()}").write_text(os.environ["PORT_FIRST"])
+            time.sleep(0.2 * number)
+            (HERE / f"running-{number}").unlink()
+        @pytest.mark.parametrize("number", range(2))
+        def test_needs_a_broken_build(builds, number):
+            builds.once("broken", lambda run: run("sh", "-c", "echo the cause; false"))
+    """
+    code, output = suite(text, "-n2")
+    assert (code, closing(output)) == (1, "2 failed, 5 passed")
+    assert (work / "built").read_text() == "x\n" and "\nthe cause\n" in output
+    first, count = int(os.environ["PORT_FIRST"]), int(os.environ["PORT_COUNT"])
+    assert {int(text) for text in map(Path.read_text, work.glob("ports-*"))} == {first, first + count // 2}
