@@ -19,6 +19,7 @@ mod hostile;
 mod leadership;
 mod metrics;
 mod migrations;
+mod page_client;
 mod pages;
 mod random_sql;
 mod read_leases;

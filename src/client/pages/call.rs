@@ -8,12 +8,13 @@ use rustix::event::PollFlags;
 use super::database::Database;
 use super::link::{Link, Wait, until};
 use super::now;
-use super::route::{Known, cause};
+use super::route::cause;
 use super::socket::Socket;
 use crate::client::Server;
 use crate::client::connection::unexpected;
 use crate::client::error::{CallError, Cause};
 use crate::client::leader::search::{ANSWER_TIMEOUT, servers};
+use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
@@ -34,6 +35,9 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 pub(super) struct Call<'a> {
     database: &'a Database,
     deadline: Duration,
+    /// Time at which a link that is still silent is replaced, although its server leads and can be reached.
+    /// After a network has lost packets for long, TCP waits as long again before it repeats them.
+    renewal: Duration,
     /// Link of the last attempt, if it can take another request.
     link: Option<Link>,
     pause: Duration,
@@ -52,6 +56,7 @@ impl<'a> Call<'a> {
         Call {
             database,
             deadline: sent + limit,
+            renewal: sent + limit / 4,
             link,
             pause: Duration::ZERO,
             stand_ins: 0,
@@ -77,6 +82,10 @@ impl<'a> Call<'a> {
                 Ok(response)
             }
             Ok(other) => Err(unexpected(&other)),
+            // The node has done nothing, and has room again when other clients leave.
+            Err(CallError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
+                Err(CallError::NotSent(Cause::Refused(error)))
+            }
             Err(error) => Err(error),
         };
         match &answer {
@@ -176,6 +185,8 @@ impl<'a> Call<'a> {
         address: &'b Arc<str>,
     ) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
         let (database, deadline) = (self.database, self.deadline);
+        // Only once, because the request may just be slow.
+        let renewal = if now() < self.renewal { self.renewal } else { Duration::MAX };
         // The answer is not noticed during a search, so the first ones are short.
         let mut search_limit = DOUBT / 2;
         move |socket, events| loop {
@@ -191,7 +202,8 @@ impl<'a> Call<'a> {
             let known = database.with_entry(|entry| entry.known.clone());
             let leader = database.route.search(&known, deadline.min(now() + search_limit));
             search_limit = (search_limit + DOUBT / 2).min(2 * ANSWER_TIMEOUT);
-            if let Some(leader) = leader.ok().filter(|leader| leader != address) {
+            let leader = leader.ok().filter(|leader| leader != address || now() >= renewal);
+            if let Some(leader) = leader.filter(|_| until(Duration::ZERO)(socket, events).is_err()) {
                 return Err(Cause::Connection(format!("{address} does not answer, and {leader} leads")));
             }
         }

@@ -81,7 +81,7 @@ impl Mailbox {
             let [bell, ear] = Socket::pair().ok()?;
             let (mut ear, mut is_started) = (Some(ear), false);
             let mut start = || {
-                let builder = std::thread::Builder::new().name("dqlite-leases".into()).stack_size(STACK_SIZE);
+                let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
                 is_started = ear.take().is_some_and(|ear| builder.spawn(move || run(&ear)).is_ok());
             };
             match SIGNAL_BLOCKER.get() {

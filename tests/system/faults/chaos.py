@@ -4,7 +4,7 @@
 
 Clusters of three and five nodes take turns, or all have one node for each library, `ours` or `C`. Each goes
 through all faults (faults.py) on all kinds of victims, in random order, sometimes two at a time. The first
-half leaves the processes alone, so that they get old. Clients (workloads.py) run during each fault. Checked
+half leaves the processes alone, so that they get old. Clients (workloads.py, page_clients.py) run during each fault. Checked
 are their histories; that writes go on during a fault that leaves a majority alone; that the cluster is whole
 again within WHOLE_S: writes go on, all nodes vote and have what is new; then, that all hold the same
 databases; and that descriptors and memory of the nodes do not grow.
@@ -23,12 +23,13 @@ import shutil
 import statistics
 import sys
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 
 from cluster import C, OURS, Cluster, wait_for
 from disk_faults import LoopDisk
-from faults import FOLLOWER, KINDS, LEADER, choose, status, votes
+from faults import ALL, FOLLOWER, KINDS, LEADER, MOST, choose, status, votes
 from network import Switch
+from page_clients import PageClients
 from registers import Undecided
 from transactions import Wrong
 from workloads import BRANCHES, WHOLE_S, WORKLOADS, Bank, Clients, Reached
@@ -39,6 +40,9 @@ LONG = 2
 # Of a process, beyond what it had when clients had come to it and left for the first few times.
 WARM, DESCRIPTORS_GROWTH, MEMORY_GROWTH_MB = 6, 8, 32
 COUNT = int(os.environ.get("CHAOS_COUNT", "0"))
+# Further kinds of clients. Each is made for a round, begins before each fault and ends after it.
+GUESTS = (PageClients,)
+BRANCHES += [branch for guest in GUESTS for branch in guest.BRANCHES]
 
 
 def plan(source):
@@ -95,7 +99,7 @@ class Run:
         self.end = time.monotonic() + 60 * minutes
         self.reached, self.growth = Reached(), Growth()
         self.whole_s, self.during_s = defaultdict(list), []
-        self.checked = defaultdict(int)
+        self.checked, self.counted, self.guests = defaultdict(int), Counter(), []
 
     def round(self, libraries):
         """Whether there was time for all faults."""
@@ -109,6 +113,8 @@ class Run:
             for member, disk in zip(cluster.members, disks):
                 member.disk = disk
             bank, workloads = Bank(cluster, self.reached), [each(self.reached) for each in WORKLOADS]
+            guests = (guest(cluster, bank, workloads, self.reached) for guest in GUESTS)
+            self.guests = [stack.enter_context(contextlib.closing(guest)) for guest in guests]
             faults, done = list(plan(self.source)), 0
             if COUNT and faults:
                 while 2 * len(faults) < COUNT:
@@ -126,6 +132,8 @@ class Run:
     def episode(self, cluster, bank, workloads, together, seconds):
         with bank.at_rest():
             clients = Clients(cluster, workloads, self.reached)
+        for guest in self.guests:
+            guest.begin()
         if random.random() < 0.25:
             bank.rushing.set()
             self.reached("bank: a rush")
@@ -140,6 +148,9 @@ class Run:
         bank.arrives(begin + WHOLE_S - time.monotonic())
         whole_s = time.monotonic() - begin
         bank.rushing.clear()
+        restarted = [whom for name, whom in together if KINDS[name].restarts]
+        for guest in self.guests:
+            self.counted.update(guest.end(len(restarted) > 1 or bool({MOST, ALL} & set(restarted))))
         clients.stop()
         with bank.at_rest():
             cluster.converge(DURING_S)
@@ -187,6 +198,8 @@ class Run:
         print("branches of the generator")
         for branch in BRANCHES:
             print(f"{branch:50}{self.reached.counts[branch]:26}")
+        for name, count in self.counted.items():
+            print(f"{name:50}{count:26}")
         checked = ", ".join(f"{count} of {name}" for name, count in self.checked.items())
         descriptors, megabytes = self.growth.largest
         print(

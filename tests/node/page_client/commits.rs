@@ -1,0 +1,144 @@
+//! Write lock and commits, also if connections break and leaders change.
+
+use std::io::Write;
+
+use dqlite::internals::wire::pages::Operation;
+
+use super::proxy::Cut;
+use super::*;
+use crate::cluster::Cluster;
+
+#[test]
+fn a_commit_happens_once_wherever_its_connection_is_cut() {
+    let served = Proxied::start();
+    let (mut writer, mut reader) = (served.session(""), served.session("max_age=0"));
+    let cuts = [Cut::BeforeRequest, Cut::InRequest, Cut::AfterRequest, Cut::BeforeAnswer, Cut::InAnswer];
+    let pairs = cuts.iter().flat_map(|first| cuts.map(|second| vec![*first, second]));
+    for (count, cuts) in (1..).zip(cuts.map(|cut| vec![cut]).into_iter().chain(pairs)) {
+        served.proxy.state().cuts = cuts.clone().into();
+        served.proxy.state().seen.clear();
+        increment(&mut writer).unwrap();
+        assert_eq!([counter(&mut writer), counter(&mut reader)], [count; 2], "{cuts:?}");
+        assert_eq!(served.proxy.count(|seen| matches!(seen, Operation::Commit(_))), cuts.len() + 1);
+    }
+}
+
+#[test]
+fn a_repeated_commit_tells_the_truth_if_another_writer_came_between() {
+    let served = Proxied::start();
+    let (mut writer, node) = (served.session(""), served.node.address);
+    for (cut, code, count) in [(Cut::InRequest, Some(517), 0), (Cut::BeforeAnswer, None, 1)] {
+        served.proxy.state().cuts.push_back(cut);
+        served.proxy.state().meanwhile = Some(Box::new(move || write(node)));
+        assert_eq!(increment(&mut writer).err().map(|error| error.code), code);
+        assert_eq!(counter(&mut writer), count);
+    }
+    assert_eq!(served.node.open(NAME).integer("SELECT count(*) FROM other"), 2);
+}
+
+#[test]
+fn a_copy_that_arrives_late_changes_nothing_even_if_the_content_is_the_same_again() {
+    let served = Proxied::start();
+    let mut writer = served.session("");
+    served.proxy.state().cuts.push_back(Cut::Delay);
+    increment(&mut writer).unwrap();
+    let (size, mut page) = begin_write(&mut writer);
+    page[COUNTER] = 0;
+    commit(&mut writer, (size, page)).unwrap();
+    let mut late = served.node.connect();
+    late.stream.write_all(&served.proxy.state().delayed).unwrap();
+    late.receive().unwrap();
+    assert_eq!(counter(&mut writer), 0);
+}
+
+#[test]
+fn a_commit_is_unknown_only_if_a_copy_has_no_answer_at_the_time_limit() {
+    let served = Proxied::start();
+    let mut writer = served.session("timeout=2");
+    let written = begin_write(&mut writer);
+    served.proxy.state().cuts = [Cut::BeforeAnswer; 1000].into();
+    assert_fails(commit(&mut writer, written), 10506, "may or may not be committed");
+    served.proxy.state().cuts.clear();
+    assert_eq!(counter(&mut served.session("")), 1);
+}
+
+#[test]
+fn the_write_lock_is_refused_as_for_a_file_and_can_be_waited_for() {
+    let served = Proxied::start();
+    let (mut first, mut second) = (served.session(""), served.session(""));
+    let written = begin_write(&mut first);
+    second.begin_read().unwrap();
+    assert_fails(second.lock(), 5, "locked");
+    assert!(!served.session("").wait_for_lock(Duration::from_millis(5)).unwrap());
+    commit(&mut first, written).unwrap();
+    assert_fails(second.lock(), 517, "");
+    assert_eq!(page(&mut second, written.0).unwrap()[COUNTER], 0);
+    second.end();
+    begin_write(&mut second);
+    drop(second);
+    first.begin_read().unwrap();
+    first.lock().unwrap();
+}
+
+#[test]
+fn of_equal_pages_the_last_counts_and_a_writer_keeps_its_view() {
+    let served = Proxied::start();
+    let mut writer = served.session("");
+    let (size, new) = begin_write(&mut writer);
+    let spilled = [7; PAGE_SIZE];
+    let view = writer.commit(size, &[(size, &spilled), (size + 1, &spilled), (size, &new)]).unwrap();
+    // A statement that is still open writes again.
+    writer.lock().unwrap();
+    writer.end();
+    served.proxy.state().seen.clear();
+    assert_eq!(writer.begin_read().unwrap(), view);
+    assert_eq!(page(&mut writer, size).unwrap(), new);
+    assert_eq!(served.proxy.count(|seen| matches!(seen, Operation::Read { .. })), 0);
+    assert_eq!(served.node.open(NAME).text("PRAGMA integrity_check"), "ok");
+}
+
+#[test]
+fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
+    let served = Proxied::start();
+    let (mut writer, junk) = (served.session(""), [7; PAGE_SIZE]);
+    let (size, _) = begin_write(&mut writer);
+    assert_fails(writer.commit(size, &[(1, &junk)]), 11, "nothing was committed");
+    writer.end();
+    begin_write(&mut writer);
+    let pages: Vec<_> = (1..=127_001).map(|number| (number, &junk)).collect();
+    assert_fails(writer.commit(127_001, &pages), 13, "split it");
+    served.write();
+}
+
+#[test]
+fn threads_that_share_a_cache_lose_no_update_and_read_their_own() {
+    let served = Proxied::start();
+    let count = |mut session: Session| {
+        for _ in 0..25 {
+            let written = begin_write(&mut session);
+            commit(&mut session, written).unwrap();
+            (0..8).for_each(|_| assert!(counter(&mut session) >= written.1[COUNTER]));
+        }
+    };
+    std::thread::scope(|scope| {
+        for session in (0..4).map(|_| served.session("")) {
+            scope.spawn(move || count(session));
+        }
+    });
+    assert_eq!(counter(&mut served.session("")), 100);
+}
+
+#[test]
+fn open_transactions_go_on_with_the_next_leader() {
+    let mut cluster = Cluster::with_latency(3, 60);
+    cluster.exec(SCHEMA);
+    let leader = cluster.leader_index();
+    // The client learns the other servers from this one.
+    let mut writer = session(&[cluster.members[leader].address], "");
+    let written = begin_write(&mut writer);
+    cluster.members[leader].stop();
+    page(&mut writer, 100).unwrap();
+    commit(&mut writer, written).unwrap();
+    assert_eq!(counter(&mut writer), 1);
+    cluster.converge();
+}

@@ -1,0 +1,168 @@
+//! Proxy in front of a node, which counts the requests of page clients and spoils chosen ones.
+
+use std::collections::VecDeque;
+use std::io::{self, Read, Write};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::{Bytes, BytesMut};
+use dqlite::internals::wire::frame::{HEADER_SIZE, Header};
+use dqlite::internals::wire::pages::{Operation, PageRequest};
+use dqlite::internals::wire::request::Request;
+
+use crate::support::free_address;
+
+/// Fate of a COMMIT. Each one ends the connection of the client without an answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cut {
+    BeforeRequest,
+    InRequest,
+    /// The node gets the request, and the connection ends while it commits.
+    AfterRequest,
+    BeforeAnswer,
+    InAnswer,
+    /// The request stays in [`State::delayed`].
+    Delay,
+}
+
+/// Answer of a leader that serves no pages.
+#[derive(Debug, Clone, Copy)]
+pub enum Old {
+    /// The list of servers, as from C 1.11.
+    Servers,
+    /// The failure for an unknown format.
+    Failure,
+}
+
+#[derive(Default)]
+pub struct State {
+    /// Requests of page clients so far. COMMIT is without its images.
+    pub seen: Vec<Operation>,
+    /// Fates of the next COMMITs.
+    pub cuts: VecDeque<Cut>,
+    /// Function that runs after the next cut, before the client notices it.
+    pub meanwhile: Option<Box<dyn FnOnce() + Send>>,
+    pub delayed: Vec<u8>,
+    pub old: Option<Old>,
+    /// Whether every connection ends at its next request.
+    pub is_down: bool,
+    /// Whether the next request of a page client is dropped, and its connection stays open.
+    pub swallows: bool,
+}
+
+pub struct Proxy {
+    pub address: SocketAddr,
+    state: Arc<Mutex<State>>,
+    is_dropped: Arc<AtomicBool>,
+}
+
+impl Proxy {
+    pub fn to(node: SocketAddr) -> Proxy {
+        let address = free_address();
+        let listener = TcpListener::bind(address).unwrap();
+        let proxy = Proxy { address, state: Arc::default(), is_dropped: Arc::default() };
+        let (state, is_dropped) = (proxy.state.clone(), proxy.is_dropped.clone());
+        std::thread::spawn(move || {
+            for client in listener.incoming().flatten().take_while(|_| !is_dropped.load(Ordering::SeqCst)) {
+                let state = state.clone();
+                std::thread::spawn(move || {
+                    let Ok(node) = TcpStream::connect(node) else { return };
+                    let _ = forward(&client, &node, &state);
+                    let _ = [client, node].map(|stream| stream.shutdown(Shutdown::Both));
+                });
+            }
+        });
+        proxy
+    }
+
+    pub fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap()
+    }
+
+    /// Returns the number of requests of a kind so far.
+    pub fn count(&self, is_counted: fn(&Operation) -> bool) -> usize {
+        self.state().seen.iter().filter(|operation| is_counted(operation)).count()
+    }
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.is_dropped.store(true, Ordering::SeqCst);
+        let _ = TcpStream::connect(self.address);
+    }
+}
+
+fn frame(mut stream: &TcpStream) -> io::Result<(Header, Vec<u8>)> {
+    let mut frame = vec![0; HEADER_SIZE];
+    stream.read_exact(&mut frame)?;
+    let header = Header::decode(*frame.first_chunk().unwrap());
+    frame.resize(HEADER_SIZE + header.body_size() as usize, 0);
+    stream.read_exact(&mut frame[HEADER_SIZE..])?;
+    Ok((header, frame))
+}
+
+/// Forwards answers until the connection ends. After `cut` is set, it forwards that many bytes of the next.
+fn answer(node: &TcpStream, mut client: &TcpStream, cut: &Mutex<Option<usize>>) -> io::Result<()> {
+    loop {
+        let (_, answer) = frame(node).inspect_err(|_| drop(client.shutdown(Shutdown::Read)))?;
+        match *cut.lock().unwrap() {
+            Some(size) => return client.write_all(&answer[..size]),
+            None => client.write_all(&answer)?,
+        }
+    }
+}
+
+fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
+    [client, node].iter().try_for_each(|stream| stream.set_nodelay(true))?;
+    let mut protocol = [0; 8];
+    client.read_exact(&mut protocol)?;
+    node.write_all(&protocol)?;
+    let answer_cut = Arc::new(Mutex::new(None));
+    let (from, to, cut) = (node.try_clone()?, client.try_clone()?, answer_cut.clone());
+    let answering = std::thread::spawn(move || answer(&from, &to, &cut));
+    let (cut, request) = loop {
+        let (header, mut request) = frame(client)?;
+        let mut state = state.lock().unwrap();
+        if state.is_down {
+            return Ok(());
+        }
+        let body = Bytes::copy_from_slice(&request[HEADER_SIZE..]);
+        if let Ok(Request::Pages(PageRequest { mut operation, .. })) = Request::decode(header, body) {
+            let mut cut = None;
+            if let Operation::Commit(commit) = &mut operation {
+                (commit.images, cut) = (Bytes::new(), state.cuts.pop_front());
+            }
+            state.seen.push(operation);
+            if std::mem::take(&mut state.swallows) {
+                continue;
+            }
+            if let Some(cut) = cut {
+                break (cut, request);
+            }
+            if let Some(old) = state.old {
+                let mut out = BytesMut::new();
+                let format = if matches!(old, Old::Servers) { 1 } else { 77 };
+                Request::Cluster { format }.encode(&mut out).unwrap();
+                request = out.to_vec();
+            }
+        }
+        drop(state);
+        node.write_all(&request)?;
+    };
+    *answer_cut.lock().unwrap() = Some(if cut == Cut::InAnswer { HEADER_SIZE + 3 } else { 0 });
+    match cut {
+        Cut::BeforeRequest => {}
+        Cut::InRequest => node.write_all(&request[..request.len() - 1])?,
+        Cut::Delay => state.lock().unwrap().delayed = request,
+        Cut::AfterRequest => node.write_all(&request)?,
+        Cut::BeforeAnswer | Cut::InAnswer => {
+            node.write_all(&request)?;
+            answering.join().unwrap()?;
+        }
+    }
+    node.shutdown(Shutdown::Both)?;
+    let meanwhile = state.lock().unwrap().meanwhile.take();
+    meanwhile.into_iter().for_each(|run| run());
+    Ok(())
+}

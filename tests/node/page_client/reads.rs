@@ -1,0 +1,128 @@
+//! Cache, read-ahead, leases and greatest age.
+
+use dqlite::internals::wire::pages::Operation;
+use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::response::Response;
+
+use super::*;
+
+fn is_read(operation: &Operation) -> bool {
+    matches!(operation, Operation::Read { .. })
+}
+
+fn is_version(operation: &Operation) -> bool {
+    matches!(operation, Operation::Version { .. })
+}
+
+/// Reads all pages, compares them with the file of the node, and returns the number of READs.
+fn scan(served: &Proxied, session: &mut Session) -> usize {
+    let before = served.proxy.count(is_read);
+    let size = session.begin_read().unwrap().size;
+    let pages: Vec<u8> = (1..=size).flat_map(|number| page(session, number).unwrap()).collect();
+    session.end();
+    let Ok(Response::Files(files)) = served.node.connect().call(Request::Dump { name: NAME.into() }) else {
+        panic!("no dump")
+    };
+    assert!(files[0].1 == pages);
+    served.proxy.count(is_read) - before
+}
+
+/// Reads until a transaction sends nothing.
+fn await_lease(served: &Proxied, session: &mut Session) {
+    wait_until("a lease", || {
+        let before = served.proxy.count(is_version);
+        counter(session);
+        served.proxy.count(is_version) == before
+    });
+}
+
+#[test]
+fn a_scan_reads_ahead_and_later_ones_fetch_only_what_has_changed() {
+    let served = Proxied::start();
+    let mut session = served.session("");
+    assert!(scan(&served, &mut session) <= 10);
+    assert_eq!(scan(&served, &mut served.session("")), 0);
+    served.write();
+    assert_eq!(scan(&served, &mut session), 1);
+}
+
+#[test]
+fn a_scan_reads_ahead_without_a_cache_too() {
+    let served = Proxied::start();
+    let mut session = served.session("cache_size=0");
+    (0..2).for_each(|_| assert!((4..=10).contains(&scan(&served, &mut session))));
+}
+
+#[test]
+fn a_transaction_keeps_its_version_while_another_one_moves_the_cache() {
+    let served = Proxied::start();
+    let (mut reader, mut writer) = (served.session(""), served.session(""));
+    let old = reader.begin_read().unwrap();
+    increment(&mut writer).unwrap();
+    assert_eq!(page(&mut reader, old.size).unwrap()[COUNTER], 0);
+    assert_eq!(counter(&mut writer), 1);
+    reader.end();
+    let new = reader.begin_read().unwrap();
+    assert!(new.serial != old.serial && new.generation == old.generation);
+    assert_eq!(page(&mut reader, new.size).unwrap()[COUNTER], 1);
+}
+
+#[test]
+fn a_database_that_was_deleted_and_created_again_is_another_generation() {
+    let served = Proxied::start();
+    let mut session = served.session("");
+    scan(&served, &mut session);
+    let old = session.begin_read().unwrap();
+    session.end();
+    served.node.open(NAME).exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT").unwrap();
+    served.node.open(NAME).exec("CREATE TABLE a (n); CREATE TABLE b (n)").unwrap();
+    assert_ne!(session.begin_read().unwrap().generation, old.generation);
+    session.end();
+    scan(&served, &mut session);
+}
+
+#[test]
+fn a_reader_with_a_lease_sends_nothing_and_still_sees_every_commit() {
+    let served = Proxied::start();
+    let (mut reader, mut without) = (served.session(""), served.session("lease=0"));
+    for _ in 0..5 {
+        await_lease(&served, &mut reader);
+        let before = (reader.begin_read().unwrap().serial, served.proxy.count(is_version));
+        counter(&mut without);
+        assert_eq!(served.proxy.count(is_version), before.1 + 1);
+        reader.end();
+        served.write();
+        assert_ne!(reader.begin_read().unwrap().serial, before.0);
+        reader.end();
+    }
+}
+
+#[test]
+fn a_lease_that_nobody_uses_is_returned() {
+    let served = Proxied::start();
+    // A process that is slow enough loses a lease before it can return it.
+    wait_until("a return", || {
+        let mut reader = served.session("");
+        await_lease(&served, &mut reader);
+        drop(reader);
+        std::thread::sleep(Duration::from_millis(200));
+        served.proxy.state().seen.last() == Some(&Operation::Unlock)
+    });
+}
+
+#[test]
+fn a_cache_answers_until_its_greatest_age_also_without_a_server() {
+    let served = Proxied::start();
+    let sessions = ["max_age=1h", "max_age=any", "max_age=20&timeout=3"].map(|query| served.session(query));
+    let [mut patient, mut any, mut hasty] = sessions;
+    assert_eq!([&mut patient, &mut any, &mut hasty].map(counter), [0; 3]);
+    assert_fails(patient.wait_for_lock(PATIENCE), 8, "max_age");
+    increment(&mut served.session("")).unwrap();
+    std::thread::sleep(Duration::from_millis(20));
+    assert_eq!([counter(&mut patient), counter(&mut hasty)], [0, 1]);
+    wait_until("a refresh", || counter(&mut any) == 1);
+    served.proxy.state().is_down = true;
+    std::thread::sleep(Duration::from_millis(20));
+    assert_fails(hasty.begin_read(), 261, "no leader");
+    assert_eq!([counter(&mut patient), counter(&mut any)], [0, 1]);
+}
