@@ -3,6 +3,7 @@
 use crate::cluster::{Cluster, SPARE, STANDBY, VOTER};
 use crate::support::{self, PATIENCE};
 use dqlite::internals::wire::failure::{self, Failure};
+use dqlite::internals::wire::pages::{Operation, PageRequest, Version};
 use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadRequest};
 use dqlite::internals::wire::request::Request;
 use dqlite::internals::wire::response::Response;
@@ -173,6 +174,42 @@ fn without_a_majority_only_a_copy_that_is_young_enough_and_not_behind_the_client
     assert_eq!(rows(&database(&cluster, survivor).with_read_mode(ReadMode::AnyAge)), 1);
     let dumped = local(&cluster, survivor, ANY_AGE, 0).unwrap().call(Request::Dump { name: NAME.into() });
     assert!(matches!(dumped, Ok(Response::Files(files)) if files[0].1.len() == 3 * 4096));
+}
+
+#[test]
+fn a_page_client_with_a_greatest_age_gets_the_current_pages_of_a_node_without_a_leader() {
+    let mut cluster = cluster_of(&[VOTER, STANDBY]);
+    let mut client = cluster.members[1].node.as_ref().unwrap().connect();
+    let mut call = |name: &'static str, operation| {
+        client.call(Request::Pages(PageRequest { name: name.into(), operation }))
+    };
+    let version = |held, max_age_ms| Operation::Version { held, max_age_ms };
+    let mut current =
+        |name, held, max_age_ms| match until("a version", || call(name, version(held, max_age_ms)).ok()) {
+            Response::Version(current) => current,
+            other => panic!("{other:?}"),
+        };
+    assert!(!current("missing", Version::NONE, ANY_AGE).exists);
+    let old = current(NAME, Version::NONE, 1000).version;
+    cluster.exec("INSERT INTO t VALUES (1)");
+    let new = until("the change arrives", || {
+        Some(current(NAME, old, 1).version).filter(|new| new.digest != old.digest)
+    });
+    cluster.members[0].stop();
+    assert_eq!(current(NAME, new, ANY_AGE).version.digest, new.digest);
+    let read = |version| Operation::Read { version, first: 1, count: 9 };
+    assert!(matches!(call(NAME, read(new)), Ok(Response::Pages(pages)) if pages.len() == 3 * 4096));
+    assert_eq!(call(NAME, read(old)).unwrap_err().code, 517);
+    let later = Version { index: new.index + 100, digest: 1 };
+    for (name, operation) in [
+        (NAME, read(later)),
+        (NAME, version(later, ANY_AGE)),
+        (NAME, version(new, 0)),
+        (NAME, version(new, 1)),
+        ("missing", version(Version::NONE, ANY_AGE)),
+    ] {
+        assert_eq!(call(name, operation).unwrap_err().code, failure::CODE_NOT_LEADER);
+    }
 }
 
 #[test]

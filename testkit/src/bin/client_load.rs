@@ -1,8 +1,10 @@
 //! Load for benches/client/client.sh through the Rust client: the work of main.go in that folder.
 //!
 //! ```text
-//! client_load ADDRESS WORKLOAD CLIENTS SECONDS
+//! client_load ADDRESS WORKLOAD CLIENTS SECONDS [MODE]
 //! ```
+//!
+//! MODE says where to read: `leader`, `linearizable`, `any`, or a greatest age in milliseconds.
 //!
 //! Prints the calls in a second, and the median and the 99th percentile of their time in microseconds.
 
@@ -11,7 +13,7 @@
 
 use std::time::{Duration, Instant};
 
-use dqlite::{Client, Database, params};
+use dqlite::{Client, Database, ReadMode, params};
 
 /// Executes one call. The texts are those of main.go.
 async fn call(db: &Database, workload: &str, number: i64) {
@@ -53,11 +55,17 @@ async fn run(db: Database, workload: String, end: Instant) -> Vec<Duration> {
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [address, workload, clients, seconds, ..] = &arguments[..] else {
-        panic!("usage: client_load ADDRESS WORKLOAD CLIENTS SECONDS")
+        panic!("usage: client_load ADDRESS WORKLOAD CLIENTS SECONDS [MODE]")
     };
     let (clients, seconds): (usize, u64) = (clients.parse().unwrap(), seconds.parse().unwrap());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let db = Client::builder([address]).pool_size(clients).build().database("bench");
+        let db = db.with_read_mode(match arguments.get(4).map_or("leader", String::as_str) {
+            "leader" => ReadMode::Leader,
+            "linearizable" => ReadMode::Linearizable,
+            "any" => ReadMode::AnyAge,
+            age_ms => ReadMode::MaxAge(Duration::from_millis(age_ms.parse().unwrap())),
+        });
         call(&db, workload, 0).await;
         let end = Instant::now() + Duration::from_secs(seconds);
         let tasks: Vec<_> =

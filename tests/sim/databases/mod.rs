@@ -14,6 +14,7 @@
 mod campaign;
 mod clients;
 mod faults;
+mod follower_reads;
 mod link;
 mod pages;
 mod readers;
@@ -115,6 +116,7 @@ pub struct World {
     // Tasks, clients and readers are dropped before the databases that they use.
     tasks: Tasks,
     pages: pages::PageClients,
+    followers: follower_reads::FollowerReads,
     clients: Vec<Client>,
     readers: Vec<Reader>,
     servers: Vec<Server>,
@@ -160,6 +162,7 @@ impl World {
             clients: (0..settings.clients).map(|_| Client::default()).collect(),
             tasks: Tasks::new(seed),
             pages: Default::default(),
+            followers: follower_reads::FollowerReads::new(seed),
             readers: Vec::new(),
             servers: (0..settings.nodes).map(|_| Server::new(bootstrap.clone(), settings.nodes)).collect(),
             now: 0,
@@ -216,6 +219,7 @@ impl World {
             let Some(((time, _), event)) = self.events.pop_first() else { break };
             let passed = Duration::from_micros(time - self.now);
             self.now = time;
+            self.followers.set_time(time);
             // Wakes the sessions whose timeouts have passed.
             self.runtime.block_on(tokio::time::advance(passed));
             self.summary.events += 1;

@@ -97,6 +97,13 @@ impl World {
             None => self.begin_look(node, &mut connection),
             Some((seen, until)) => self.look_again(node, &mut connection, seen, until),
         };
+        // A snapshot takes the view from all readers of a database that has readers of the copy.
+        if looked.is_err()
+            && self.followers.is_on
+            && connection.sqlite().is_ok_and(VfsConnection::take_lost_view)
+        {
+            return self.count("view of a reader taken by a snapshot");
+        }
         self.readers[number].connection = Some(connection);
         self.judge(looked.map_err(|why| format!("reader {number} on server {}: {why}", node + 1)));
     }

@@ -205,6 +205,7 @@ impl World {
         }
         let now = Time(self.now / 1000);
         let started = replica.start(&mut Hands::of(self, node), now, start, snapshot);
+        self.start_follower_reads(node, &resources, &replica);
         self.after(node, replica, started);
     }
 
@@ -226,6 +227,7 @@ impl World {
 
     /// Takes over the results of an event, and checks the databases.
     fn after(&mut self, node: usize, replica: Box<Replica<Applier>>, result: Result<(), Fault>) {
+        self.publish_applied(node, &replica);
         let status = replica.core().status();
         let state = [status.term.0, status.last_index.0, status.commit_index.0, node as u64, self.now];
         state.into_iter().for_each(|value| self.mix(value));

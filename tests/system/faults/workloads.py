@@ -15,6 +15,7 @@ import threading
 import time
 from collections import Counter
 
+import follower_readers
 import transactions
 from cluster import BUSY, BUSY_RECOVERY, OURS, Client, Refused, Session, Work, wait_for
 from registers import NEVER, Operation, contradiction
@@ -229,6 +230,7 @@ BRANCHES = [
     *("without an answer", "without an answer, and had happened", "ahead: answered", "ahead: refused"),
     *(f"bank: {what}" for what in ("a row", "without an answer", "a look at a leader", "a rush")),
     *("bank: a look twice in a transaction", "bank: a look into a database"),
+    *follower_readers.BRANCHES,
 ]
 
 
@@ -243,6 +245,7 @@ class Clients:
         self.work = [Work(lambda i=i: self.follow(f"following {i}")) for i in range(FOLLOWING)]
         self.work += [Work(lambda m=m: self.stay(m)) for m in cluster.members]
         self.work.append(Work(self.read_ahead))
+        self.work += follower_readers.start(self, workloads[-1], 2 * ANSWER_S)
 
     def follow(self, name):
         with contextlib.closing(Session(self.cluster, ANSWER_S)) as session:

@@ -5,7 +5,8 @@ use super::Session;
 use crate::config::ROWS_CHUNK_SIZE;
 use crate::db::{DatabaseConnection, Failure};
 use crate::raft::{Role, ServerId};
-use crate::wire::reads::ReadRequest;
+use crate::wire::pages::{Current, Version};
+use crate::wire::reads::{Freshness, ReadRequest};
 use crate::wire::{failure, response};
 use bytes::{Bytes, BytesMut};
 use tokio::sync::watch;
@@ -49,6 +50,22 @@ impl Session {
         let Some(freshness) = self.local else { return Ok(()) };
         self.gateway.membership.probation_ended().await;
         self.gateway.resources.reach_database(name, freshness).await
+    }
+
+    /// Executes VERSION with a greatest age, which any node answers.
+    pub(super) async fn version_of_copy(
+        &mut self,
+        held: Version,
+        max_age_ms: u64,
+    ) -> Result<Current, Failure> {
+        let name = self.pages.as_ref().ok_or(failure::NOT_LEADER)?.database().name.clone();
+        match self.gateway.resources.reach_database(&name, Freshness { max_age_ms, seen: held.index }).await {
+            // Page clients try another server after this code.
+            Err(Failure { text, .. }) if text != failure::NO_SUCH_DATABASE.text => {
+                Err(Failure { code: failure::CODE_NOT_LEADER, text })
+            }
+            _ => Ok(self.pages.as_ref().ok_or(failure::NOT_LEADER)?.current(held)),
+        }
     }
 
     /// Checks that this node executes the SQL of this session.

@@ -24,7 +24,10 @@ impl Session {
                 return Ok(());
             }
             Operation::Version { .. } if name.is_empty() => return self.answer_index().await,
-            _ => self.open_pages(&name).await?,
+            Operation::Version { max_age_ms: 1.., .. } | Operation::Read { .. } => {
+                self.open_pages(&name, false).await?
+            }
+            _ => self.open_pages(&name, true).await?,
         }
         let start = self.out.len();
         let answered = self.execute_pages(operation).await;
@@ -43,11 +46,20 @@ impl Session {
         let pages = self.pages.as_mut().ok_or(failure::NOT_LEADER)?;
         pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
         let current = match operation {
-            Operation::Version { held, .. } => pages.version(held).await?,
+            Operation::Version { held, max_age_ms: 0 } => pages.version(held).await?,
+            Operation::Version { held, max_age_ms } => self.version_of_copy(held, max_age_ms).await?,
             Operation::Watch { held } => self.watch(held).await?,
             Operation::Lock { held, wait_us } => pages.lock(held, Duration::from_micros(wait_us)).await?,
             Operation::Read { version, first, count } => {
-                return pages.read(version, first, count, &mut self.out);
+                let read = pages.read(version, first, count, &mut self.out);
+                // A server that is behind this version cannot tell whether the leader has it.
+                let is_behind = || pages.database().vfs.head().last_change <= version.index;
+                return match read {
+                    Err(_) if !self.gateway.resources.leadership.is_leading() && is_behind() => {
+                        Err(failure::NOT_LEADER.into())
+                    }
+                    read => read,
+                };
             }
             Operation::Commit(commit) => {
                 return pages.commit(commit).await.map(|done| done.encode(&mut self.out));
@@ -76,16 +88,19 @@ impl Session {
     }
 
     /// Opens a database unless it is open.
-    async fn open_pages(&mut self, name: &Bytes) -> Result<(), Failure> {
+    async fn open_pages(&mut self, name: &Bytes, needs_leader: bool) -> Result<(), Failure> {
         if self.pages.as_ref().is_some_and(|pages| pages.is_open(name)) {
-            return self.require_leadership().map(drop);
+            return if needs_leader { self.require_leadership().map(drop) } else { Ok(()) };
         }
         self.pages = None;
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
         self.gateway.membership.probation_ended().await;
-        let pages = PageConnection::open(&self.require_leadership()?.gateway.resources, name)?;
+        if needs_leader {
+            self.require_leadership()?;
+        }
+        let pages = PageConnection::open(&self.gateway.resources, name)?;
         self.activity.open_pages(name, pages.progress());
         self.pages = Some(pages);
         Ok(())
