@@ -20,7 +20,7 @@ BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip stage book demo demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised
 	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
@@ -72,6 +72,10 @@ book: ## Make one searchable book of the documentation in build/book/html; needs
 demo: deps-build ## Kill the leader of three nodes three times while clients write over HTTP, and show that nothing is lost
 	$(CARGO) build --example demo --example keyvalue
 	@$(or $(CARGO_TARGET_DIR),target)/debug/examples/demo
+
+demo-django: deps-build stage ## Run an unchanged Django site under gunicorn, and kill the leader ten times while people log in and post
+	@python3 -m venv build/django && build/django/bin/pip -q --disable-pip-version-check install -r examples/django/requirements.txt
+	@build/django/bin/python examples/django/demo.py build/stage/bin/dqlite
 
 demo-c: deps-build stage ## Run a small C program with a database inside, kill it, and show that the data is still there
 	@sh examples/c/demo.sh
