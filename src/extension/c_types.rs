@@ -11,6 +11,8 @@ pub const NAMED_VFS: &CStr = c"dqlite";
 pub const DEFAULT_VFS: &CStr = c"dqlite-links";
 /// Name of SQLite's own VFS, which gets all local files.
 pub const LOCAL_VFS: &CStr = c"unix";
+/// Directory that cannot exist.
+pub const NOWHERE: &CStr = c"/dev/null/nowhere/";
 
 pub const OK: c_int = 0;
 pub const ERROR: c_int = 1;
@@ -76,6 +78,40 @@ pub struct Methods {
     pub lock_index: unsafe extern "C" fn(*mut File, c_int, c_int, c_int) -> c_int,
     pub barrier: unsafe extern "C" fn(*mut File),
     pub unmap_index: unsafe extern "C" fn(*mut File, c_int) -> c_int,
+}
+
+impl Vfs {
+    /// Returns a copy of SQLite's own VFS with another name.
+    ///
+    /// # Safety
+    ///
+    /// `local` is a VFS of version 3 or higher.
+    pub unsafe fn copy_of(local: *mut Vfs, name: &'static CStr) -> Vfs {
+        // SAFETY: promised by the caller.
+        Vfs { version: 3, next: std::ptr::null_mut(), name: name.as_ptr(), ..unsafe { *local } }
+    }
+
+    /// Lets SQLite's own VFS make a name absolute. A database of a cluster must also open from a working
+    /// directory that cannot be searched. So if that fails, the result is a path that no local file can have.
+    ///
+    /// # Safety
+    ///
+    /// The arguments are those of `full_path`.
+    pub unsafe fn resolve(local: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {
+        // SAFETY: promised by the caller.
+        let code = unsafe { ((*local).full_path)(local, name, room, path) };
+        if code & 0xff != CANTOPEN {
+            return code;
+        }
+        // SAFETY: the name is a string.
+        let nowhere = [NOWHERE.to_bytes(), unsafe { CStr::from_ptr(name) }.to_bytes_with_nul()].concat();
+        if nowhere.len() > room as usize {
+            return code;
+        }
+        // SAFETY: the buffer has room for it.
+        unsafe { path.copy_from(nowhere.as_ptr().cast(), nowhere.len()) };
+        OK
+    }
 }
 
 impl File {

@@ -1,20 +1,19 @@
-//! What one SQLite connection sees of a database of a cluster: a database in WAL mode, whose WAL and WAL-index
-//! are private memory, and whose main file is the state at the start of the read transaction.
+//! One SQLite connection to a database of a cluster. SQLite sees a database in WAL mode, whose WAL and
+//! WAL-index are private memory, and whose main file is the state at the start of the read transaction.
 //!
-//! | SQLite | the connection |
-//! |---|---|
-//! | takes its first read lock | gets the newest state. If that is another one, it changes the header of the index, so that SQLite drops its cache and locks again |
-//! | takes the write lock | takes the write lane, without waiting |
-//! | completes a commit frame | commits. An error makes SQLite roll back |
-//! | reports the end of a commit | the guard: fails if SQLite has committed frames that were not sent |
-//! | releases its last lock | marks the WAL as checkpointed |
+//! * The first read lock gets the newest state. If that is another one, the header of the index changes, so
+//!   that SQLite drops its cache and locks again.
+//! * The write lock takes the write lane, without waiting.
+//! * The write that completes a commit frame commits. An error makes SQLite roll back.
+//! * The guard fails the commit if SQLite reports it with frames that were not sent.
+//! * Releasing the last lock marks the WAL as checkpointed.
 //!
 //! It runs on the threads of the program, one at a time.
 
 use std::time::Instant;
 
-use super::busy::{self, Refusal};
-use super::c_types::{BUSY, IOERR_READ, IOERR_WRITE};
+use super::busy::Writer;
+use super::c_types::{BUSY, BUSY_SNAPSHOT, IOERR_READ, IOERR_WRITE};
 use super::first_page::{self, Cookie};
 use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
 use super::wal::{Commit, Wal};
@@ -37,7 +36,7 @@ pub struct Connection {
     has_write_lock: bool,
     /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
     is_relocking: bool,
-    refusal: Option<Refusal>,
+    writer: Writer,
 }
 
 impl Connection {
@@ -54,7 +53,7 @@ impl Connection {
             has_read_lock: false,
             has_write_lock: false,
             is_relocking: false,
-            refusal: None,
+            writer: Writer::new(),
         }
     }
 
@@ -69,7 +68,7 @@ impl Connection {
     }
 
     fn begin_read(&mut self) -> Result<(), Error> {
-        if let Some(limit) = self.refusal.take().and_then(busy::deferred) {
+        if let Some(limit) = self.writer.begin() {
             let start = Instant::now();
             // SQLite counts the time as slept. Whatever has gone wrong comes up again below.
             if !matches!(self.source.wait_for_lock(limit), Ok(true)) {
@@ -107,7 +106,9 @@ impl Connection {
         }
         self.view()?;
         if let Err(error) = self.source.lock() {
-            self.refusal = (error.code & 0xff == BUSY).then(busy::refuse);
+            if matches!(error.code, BUSY | BUSY_SNAPSHOT) {
+                self.writer.refuse();
+            }
             return Err(error);
         }
         // A checkpoint may have restarted the WAL.

@@ -3,11 +3,12 @@
 //! They only convert arguments and errors for [`Connection`], and catch panics. SQLite calls the two files of
 //! a connection from one thread at a time, and closes the WAL first.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::slice;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{ptr, slice};
 
 use super::c_types::{
     BUSY, BUSY_SNAPSHOT, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE, Methods, NOTFOUND, OK,
@@ -43,8 +44,6 @@ const CONTROL_COMMIT_PHASE_TWO: c_int = 22;
 struct Database {
     connection: Connection,
     routines: Routines,
-    /// Address of the path with which SQLite opens the WAL.
-    wal_path: usize,
     has_wal: bool,
     /// The answer to `PRAGMA dqlite_last_error`.
     last_error: String,
@@ -57,26 +56,29 @@ pub struct OpenFile {
     database: *mut Database,
 }
 
-/// Addresses of the open databases by their `wal_path`. `sqlite3_database_file_object` would return the file
-/// of another VFS if one is stacked on ours.
-static BY_WAL_PATH: Mutex<BTreeMap<usize, usize>> = Mutex::new(BTreeMap::new());
+/// Paths of the open databases by their addresses.
+static PATHS: Mutex<BTreeMap<usize, CString>> = Mutex::new(BTreeMap::new());
 
-fn by_wal_path() -> MutexGuard<'static, BTreeMap<usize, usize>> {
-    BY_WAL_PATH.lock().unwrap_or_else(PoisonError::into_inner)
+fn paths() -> MutexGuard<'static, BTreeMap<usize, CString>> {
+    PATHS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+thread_local! {
+    /// The database whose main file this thread has just locked, which SQLite does before it opens the WAL.
+    /// `sqlite3_database_file_object` would not do: it returns the file of a VFS that is stacked on ours.
+    static LOCKED: Cell<*mut Database> = const { Cell::new(ptr::null_mut()) };
 }
 
 /// Opens the main file.
 ///
 /// # Safety
 ///
-/// `path` and `file` are what SQLite has passed to `open` for a database.
-pub unsafe fn open_main(routines: Routines, path: *const c_char, file: *mut File, source: Box<dyn Source>) {
-    // SAFETY: promised by the caller.
-    let wal_path = unsafe { routines.wal_path(path) }.addr();
+/// `file` is what SQLite has passed to `open`.
+pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, source: Box<dyn Source>) {
     let connection = Connection::new(source);
-    let database = Database { connection, routines, wal_path, has_wal: false, last_error: String::new() };
+    let database = Database { connection, routines, has_wal: false, last_error: String::new() };
     let database = Box::into_raw(Box::new(database));
-    by_wal_path().insert(wal_path, database.expose_provenance());
+    paths().insert(database.addr(), path.into());
     // SAFETY: the VFS asks for at least this much memory.
     unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &MAIN }, database }) };
 }
@@ -85,11 +87,14 @@ pub unsafe fn open_main(routines: Routines, path: *const c_char, file: *mut File
 ///
 /// # Safety
 ///
-/// `path` and `file` are what SQLite has passed to `open`.
-pub unsafe fn open_wal(path: *const c_char, file: *mut File) -> bool {
-    let Some(address) = by_wal_path().get(&path.addr()).copied() else { return false };
-    let database = std::ptr::with_exposed_provenance_mut::<Database>(address);
-    // SAFETY: the path lives as long as its main file, so that is open and belongs to the calling connection.
+/// `file` is what SQLite has passed to `open`.
+pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
+    let database = LOCKED.replace(ptr::null_mut());
+    let is_its_wal = |main: &CString| path.to_bytes().strip_suffix(b"-wal") == Some(main.to_bytes());
+    if database.is_null() || !paths().get(&database.addr()).is_some_and(is_its_wal) {
+        return false;
+    }
+    // SAFETY: the database is open, and belongs to the calling connection.
     unsafe { (*database).has_wal = true };
     // SAFETY: the VFS asks for at least this much memory.
     unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &WAL }, database }) };
@@ -124,10 +129,10 @@ static MAIN: Methods = Methods {
     read: read_main,
     write: write_main,
     truncate,
-    sync: accept,
+    sync,
     size: size_of_main,
     lock,
-    unlock: accept,
+    unlock,
     is_reserved,
     control,
     sector_bytes,
@@ -152,7 +157,7 @@ unsafe extern "C" fn close(file: *mut File) -> c_int {
     // SAFETY: the main file owns the database, and SQLite closes it once.
     let database = unsafe { Box::from_raw((*file.cast::<OpenFile>()).database) };
     let closed = catch_unwind(AssertUnwindSafe(move || {
-        by_wal_path().remove(&database.wal_path);
+        paths().remove(&ptr::from_ref(&*database).addr());
         drop(database);
     }));
     closed.map_or(IOERR, |()| OK)
@@ -218,13 +223,23 @@ extern "C" fn truncate(_: *mut File, _: i64) -> c_int {
     OK
 }
 
-extern "C" fn accept(_: *mut File, _: c_int) -> c_int {
+extern "C" fn sync(_: *mut File, _: c_int) -> c_int {
     OK
 }
 
 /// Grants only the shared lock. SQLite needs a higher one to leave WAL mode, and to bypass the index's locks.
-extern "C" fn lock(_: *mut File, level: c_int) -> c_int {
-    if level > LOCK_SHARED { BUSY } else { OK }
+unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
+    if level > LOCK_SHARED {
+        return BUSY;
+    }
+    // SAFETY: the file is one of ours.
+    LOCKED.set(unsafe { (*file.cast::<OpenFile>()).database });
+    OK
+}
+
+extern "C" fn unlock(_: *mut File, _: c_int) -> c_int {
+    LOCKED.set(ptr::null_mut());
+    OK
 }
 
 /// Claims that a writer exists, so that SQLite leaves a local journal alone that happens to have our name.

@@ -1,9 +1,9 @@
 //! Page 1 as a connection shows it to SQLite.
 //!
 //! SQLite reloads its schema only if the schema cookie in page 1 has changed. But a cookie can return with
-//! another schema, after the database was deleted and created again or the cluster was recovered. SQLite would
-//! then write into the wrong b-trees. So whenever the history has a gap, the connection chooses an offset that
-//! makes the cookie higher than any that it has shown, and subtracts it again in commits.
+//! another schema, after the database was deleted and created again or the cluster was recovered. SQLite
+//! would then write into the wrong b-trees. So whenever the history has a gap, the connection chooses an
+//! offset that makes the cookie higher than any that it has shown, and subtracts it again in commits.
 
 use super::source::{PAGE_SIZE, Page};
 

@@ -27,8 +27,8 @@ use routines::Table;
 
 /// Entry point that SQLite looks for. Registers the VFSes for the whole life of the process.
 ///
-/// The linker keeps the library loaded. `SQLITE_OK_LOAD_PERMANENTLY` would do that too, but counts as an error
-/// with `sqlite3_auto_extension`.
+/// The linker keeps the library loaded. `SQLITE_OK_LOAD_PERMANENTLY` would do that too, but counts as an
+/// error with `sqlite3_auto_extension`.
 ///
 /// # Safety
 ///
@@ -43,7 +43,7 @@ pub unsafe extern "C" fn sqlite3_extension_init(
     unsafe { initialize(message, table) }
 }
 
-/// The same entry point, for drivers that demand its name.
+/// Second name of the entry point, for drivers that demand one.
 ///
 /// # Safety
 ///
@@ -75,7 +75,7 @@ unsafe fn initialize(message: *mut *mut c_char, table: *const c_void) -> c_int {
 fn load(table: Table) -> Result<(), String> {
     static LOADING: Mutex<()> = Mutex::new(());
     thread_local! {
-        /// As an automatic extension, this one is also loaded into the connections of its own trial.
+        /// Whether this thread runs the trial, whose connections also load automatic extensions.
         static IS_IN_TRIAL: Cell<bool> = const { Cell::new(false) };
     }
     let routines = table.routines()?;

@@ -1,7 +1,8 @@
 //! Tells people why a call has failed.
 //!
 //! A VFS can return only a code, for which SQLite has a general text such as "disk I/O error". Most programs
-//! never show SQLite's error log, so the reason also goes to standard error. `DQLITE_VFS_QUIET=1` prevents that.
+//! never show SQLite's error log, so the reason also goes to standard error. `DQLITE_VFS_QUIET=1` prevents
+//! that.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::io::Write;

@@ -25,7 +25,6 @@ pub struct Routines {
     log: unsafe extern "C" fn(c_int, *const c_char, ...),
     uri_parameter: unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char,
     uri_key: unsafe extern "C" fn(*const c_char, c_int) -> *const c_char,
-    filename_wal: unsafe extern "C" fn(*const c_char) -> *const c_char,
     /// The function that allocates texts.
     pub texts: Texts,
 }
@@ -82,7 +81,6 @@ impl Table {
                 log: self.function(167)?,
                 uri_parameter: self.function(189)?,
                 uri_key: self.function(245)?,
-                filename_wal: self.function(248)?,
                 texts: self.texts()?,
             })
         }
@@ -147,16 +145,6 @@ impl Routines {
         // SAFETY: promised by the caller. A key that exists has a value.
         let value = |key| unsafe { (self.uri_parameter)(path, key) };
         keys.take_while(|key| !key.is_null()).map(|key| (text(key), text(value(key)))).collect()
-    }
-
-    /// Returns the pointer that SQLite will pass to `open` for the WAL of a database.
-    ///
-    /// # Safety
-    ///
-    /// `path` is what SQLite has passed to `open` for the database.
-    pub unsafe fn wal_path(&self, path: *const c_char) -> *const c_char {
-        // SAFETY: promised by the caller.
-        unsafe { (self.filename_wal)(path) }
     }
 
     /// Opens a connection, executes statements and closes it. Returns the first column of the last row, or

@@ -1,7 +1,7 @@
 //! Tries a commit in memory before the extension accepts a copy of SQLite.
 //!
-//! The VFS recognises commits by the order of SQLite's calls, which is no documented interface. A release that
-//! changes it must be refused when the program starts, and not at some write.
+//! The VFS recognises commits by the order of SQLite's calls, which is no documented interface. A release
+//! that changes it must be refused when the program starts, and not at some write.
 
 use std::ffi::CStr;
 use std::sync::Arc;

@@ -1,11 +1,11 @@
 //! The VFSes of the extension, and the decision where a database is.
 //!
-//! Each is a copy of SQLite's own VFS with another `open`. A database is in a cluster if its URI has servers, or
-//! if its file is a link file. All other files are local, so `ATTACH`, `VACUUM INTO` and temporary files work.
+//! Each is a copy of SQLite's own VFS with another `open`. A database is in a cluster if its URI has servers,
+//! or if its file is a link file. All other files are local, so `ATTACH`, `VACUUM INTO` and temporary files
+//! work.
 //!
-//! * `dqlite` is the one that URIs and the preloaded library name. Its busy handler waits in the write lane.
-//! * `dqlite-links` becomes the default, for programs that can name neither a URI nor a VFS. It really sleeps,
-//!   because `sqlite3_sleep` uses the default VFS too.
+//! * `dqlite` is the one that URIs and the preloaded library name.
+//! * `dqlite-links` becomes the default, for programs that can name neither a URI nor a VFS.
 
 use std::cell::RefCell;
 use std::ffi::{CStr, CString, OsStr, c_char, c_int};
@@ -33,14 +33,16 @@ pub struct Registered {
     vfs: Vfs,
     /// SQLite's own VFS, which is never freed. Another default VFS might be, or might be stacked on ours.
     local: *mut Vfs,
+    /// Whether this is `dqlite`, which is never the default and so gets no calls of `sqlite3_sleep`.
+    is_named: bool,
     routines: Routines,
     /// Source of all databases, in place of a cluster.
     substitute: Option<Box<dyn Fn() -> Box<dyn Source>>>,
 }
 
 thread_local! {
-    /// The last name that this thread has resolved, and its path. SQLite passes only the path to `open`, but a
-    /// name in a cluster has nothing to do with the working directory or with symbolic links in it.
+    /// The last name that this thread has resolved, and its path. SQLite passes only the path to `open`, but
+    /// a name in a cluster has nothing to do with the working directory or with symbolic links in it.
     static RESOLVED: RefCell<(CString, CString)> = RefCell::default();
 }
 
@@ -54,20 +56,10 @@ impl Registered {
         // SAFETY: SQLite returns a valid VFS.
         let local = routines.find(Some(LOCAL_VFS)).filter(|&local| unsafe { (*local).version } >= 3);
         let local = local.ok_or("this SQLite has no VFS for the files of Unix")?;
-        // SAFETY: version 3 has all these members.
-        let mut vfs = Vfs {
-            version: 3,
-            next: ptr::null_mut(),
-            name: name.as_ptr(),
-            open,
-            full_path,
-            ..unsafe { *local }
-        };
+        // SAFETY: the version is checked.
+        let mut vfs = Vfs { open, full_path, sleep, ..unsafe { Vfs::copy_of(local, name) } };
         vfs.file_bytes = vfs.file_bytes.max(size_of::<OpenFile>() as c_int);
-        if name == NAMED_VFS {
-            vfs.sleep = sleep;
-        }
-        Ok(Box::new(Registered { vfs, local, routines, substitute }))
+        Ok(Box::new(Registered { vfs, local, is_named: name == NAMED_VFS, routines, substitute }))
     }
 }
 
@@ -97,20 +89,21 @@ pub fn register(routines: Routines) -> Result<(), String> {
 }
 
 unsafe extern "C" fn sleep(vfs: *mut Vfs, time_us: c_int) -> c_int {
-    if busy::defer(Duration::from_micros(time_us.max(0) as u64)) {
-        return time_us;
-    }
     // SAFETY: SQLite passes the VFS that was registered.
-    let local = unsafe { (*vfs.cast::<Registered>()).local };
-    // SAFETY: the call is passed on as it came.
-    unsafe { ((*local).sleep)(local, time_us) }
+    let Registered { local, is_named, .. } = *unsafe { &*vfs.cast::<Registered>() };
+    let really = || {
+        // SAFETY: the call is passed on as it came.
+        unsafe { ((*local).sleep)(local, time_us) };
+    };
+    busy::sleep(Duration::from_micros(time_us.max(0) as u64), is_named, really);
+    time_us
 }
 
 unsafe extern "C" fn full_path(vfs: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {
     // SAFETY: SQLite passes the VFS that was registered.
     let local = unsafe { (*vfs.cast::<Registered>()).local };
     // SAFETY: the call is passed on as it came.
-    let code = unsafe { ((*local).full_path)(local, name, room, path) };
+    let code = unsafe { Vfs::resolve(local, name, room, path) };
     if code & 0xff == OK {
         // SAFETY: both are strings.
         let resolved = unsafe { (CStr::from_ptr(name).into(), CStr::from_ptr(path).into()) };
@@ -145,15 +138,17 @@ unsafe extern "C" fn open(
 
 impl Opening<'_> {
     fn open(&self) -> c_int {
-        // SAFETY: these are the arguments of `open`.
-        if self.flags & OPEN_WAL != 0 && unsafe { file::open_wal(self.path, self.file) } {
-            return self.grant(self.flags);
-        }
-        if self.path.is_null() || self.flags & OPEN_MAIN_DB == 0 {
+        if self.path.is_null() {
             return self.open_local(self.flags);
         }
-        // SAFETY: the path is a string.
-        let path = unsafe { CStr::from_ptr(self.path) };
+        let path = self.path();
+        // SAFETY: this is the argument of `open`.
+        if self.flags & OPEN_WAL != 0 && unsafe { file::open_wal(path, self.file) } {
+            return self.grant(self.flags);
+        }
+        if self.flags & OPEN_MAIN_DB == 0 {
+            return self.open_local(self.flags);
+        }
         if let Some(substitute) = &self.vfs.substitute {
             return self.open_source(substitute(), self.flags);
         }
@@ -164,6 +159,13 @@ impl Opening<'_> {
             report(&self.vfs.routines, &error(code, format!("cannot open {name}: {message}")));
             code
         })
+    }
+
+    /// Returns the path of a file that is not temporary.
+    fn path(&self) -> &CStr {
+        assert!(!self.path.is_null());
+        // SAFETY: the path is a string.
+        unsafe { CStr::from_ptr(self.path) }
     }
 
     /// Opens a database, wherever it is. `name` is what the program has written.
@@ -232,8 +234,8 @@ impl Opening<'_> {
     }
 
     fn open_source(&self, source: Box<dyn Source>, flags: c_int) -> c_int {
-        // SAFETY: these are the arguments of `open` for a database.
-        unsafe { file::open_main(self.vfs.routines, self.path, self.file, source) };
+        // SAFETY: this is the argument of `open`.
+        unsafe { file::open_main(self.vfs.routines, self.path(), self.file, source) };
         self.grant(flags)
     }
 

@@ -2,13 +2,14 @@
 //!
 //! ```text
 //!   header (32 bytes) | frames of ended transactions | sent frames | open frames
-//!   frame: page number (4 bytes), size of the database if it commits or 0 (4), salts and checksums (16), page
+//!   frame: page number (4 bytes), size of the database if it commits or 0 (4), salts and checksums (16),
+//!   page
 //! ```
 //!
 //! SQLite reads no frame of an ended read transaction, because those are marked as checkpointed. It does read
-//! sent ones while a cursor keeps its read transaction open across commits. But it reads only the newest frame
-//! of a page, which equals the page of the database, so their page numbers are enough. The exception is the
-//! last transaction: after a repeated commit, the client may not know the state that it has led to.
+//! sent ones while a cursor keeps its read transaction open across commits. But it reads only the newest
+//! frame of a page, which equals the page of the database, so their page numbers are enough. The exception is
+//! the last transaction: after a repeated commit, the client may not know the state that it has led to.
 
 use super::c_types::{FULL, IOERR_WRITE};
 use super::source::{Error, PAGE_SIZE, Page, error};
@@ -57,7 +58,8 @@ pub struct Wal {
     last: Vec<Frame>,
     open: Vec<Frame>,
     /// The part that this SQLite writes first: up to 3.53 the header, later the page. The first write of a
-    /// transaction tells, because it appends. Later ones may overwrite pages, or frames that were rolled back.
+    /// transaction tells, because it appends. Later ones may overwrite pages, or frames that were rolled
+    /// back.
     first_part: Option<Part>,
     /// Position among the open frames of the header that the last write has stored.
     last_header: Option<usize>,

@@ -18,10 +18,10 @@ pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 
 /// Puts a link to a database where a SQLite program expects its file
 ///
-/// The link file has one line, with the servers, the certificate and the time limit. A program that is started
-/// with `dqlite run`, or has loaded the extension vfs.so, then uses the database of the cluster. Any other gets
-/// "file is not a database". The first write creates the database. Only another link file or an empty file is
-/// replaced.
+/// The link file has one line, with the servers, the certificate and the time limit. A program that is
+/// started with `dqlite run`, or has loaded the extension vfs.so, then uses the database of the cluster. Any
+/// other gets "file is not a database". The first write creates the database. Only another link file or an
+/// empty file is replaced.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -144,8 +144,8 @@ impl Arguments {
             ));
         }
         Err(format!(
-            "{shown} is a SQLite database, and stays as it is. To move it into the cluster, stop its program, \
-             copy it with `{} restore`, give the file another name, and repeat this command",
+            "{shown} is a SQLite database, and stays as it is. To move it into the cluster, stop its \
+             program, copy it with `{} restore`, give the file another name, and repeat this command",
             program_name()
         ))
     }

@@ -15,9 +15,10 @@ const EXTENSION: &str = "vfs.so";
 
 /// Runs a program so that its SQLite can open link files
 ///
-/// The program takes the place of this process, with preload.so in LD_PRELOAD, which its children inherit. That
-/// reaches a SQLite in a shared library. A program with a SQLite of its own must load the extension vfs.so
-/// instead. The exit code is that of the program, or 127 if it is not found, or 126 if it cannot be started.
+/// The program takes the place of this process, with preload.so in LD_PRELOAD, which its children inherit.
+/// That reaches a SQLite in a shared library. A program with a SQLite of its own must load the extension
+/// vfs.so instead. The exit code is that of the program, or 127 if it is not found, or 126 if it cannot be
+/// started.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Directory with preload.so and vfs.so. By default lib/dqlite in the prefix of this program
@@ -52,8 +53,8 @@ impl Arguments {
             |directory: &&PathBuf| [PRELOADED, EXTENSION].iter().all(|name| directory.join(name).is_file());
         candidates.iter().find(is_complete).cloned().ok_or_else(|| {
             format!(
-                "{} lacks {PRELOADED} or {EXTENSION}. `make install` and the package dqlite-vfs install them; \
-                 --libraries names another directory",
+                "{} lacks {PRELOADED} or {EXTENSION}. `make install` and the package dqlite-vfs install \
+                 them; --libraries names another directory",
                 printable(&candidates[0].to_string_lossy())
             )
         })

@@ -1,9 +1,9 @@
 //! The library that `dqlite run` preloads, so that unchanged programs can open link files.
 //!
-//! It takes the place of the functions that open a connection. They give the caller's SQLite stand-ins for the
-//! VFSes of the extension, and then call the real function. So SQLite itself interprets URIs, relative paths and
-//! symbolic links, and `ATTACH` works too. The extension is loaded when a stand-in first meets a database of a
-//! cluster.
+//! It takes the place of the functions that open a connection. They give the caller's SQLite stand-ins for
+//! the VFSes of the extension, and then call the real function. So SQLite itself interprets URIs, relative
+//! paths and symbolic links, and `ATTACH` works too. The extension is loaded when a stand-in first meets a
+//! database of a cluster.
 
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../../src/extension/c_types.rs"]
@@ -19,7 +19,7 @@ use std::io::Write;
 use std::panic::catch_unwind;
 use std::ptr;
 
-use c_types::{CANTOPEN, ERROR, NAMED_VFS, OK, OPEN_CREATE, OPEN_READWRITE};
+use c_types::{CANTOPEN, ERROR, NAMED_VFS, NOWHERE, OK, OPEN_CREATE, OPEN_READWRITE};
 use linker::Library;
 
 type OpenV2 = unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int;
@@ -61,10 +61,17 @@ unsafe fn open(path: *const c_char, connection: *mut *mut c_void, flags: c_int, 
         // SAFETY: the program passes a place for the connection.
         return unsafe { fail(connection) };
     };
-    // Both VFSes open the same files, but only the named one lets writers wait in the write lane.
+    // Both VFSes open the same files, but with the named one a refused writer enters the queue at once.
     let vfs = if stand_in::install(&sqlite) && vfs.is_null() { NAMED_VFS.as_ptr() } else { vfs };
+    // SAFETY: the path is a string or null.
+    let name = unsafe { path.as_ref().map(|path| CStr::from_ptr(path)) }.unwrap_or_default().to_bytes();
+    // Without a name SQLite makes a temporary database, and does not ask the VFS.
+    let is_unnamed = name.starts_with(b"file:?") && link_file::is_uri(name);
+    if is_unnamed {
+        report("the URI has no name of a database: write file:NAME?vfs=dqlite&servers=HOST:PORT");
+    }
     // SAFETY: the call is passed on.
-    unsafe { open(path, connection, flags, vfs) }
+    unsafe { open(if is_unnamed { NOWHERE.as_ptr() } else { path }, connection, flags, vfs) }
 }
 
 /// Takes the place of SQLite's function.
@@ -115,8 +122,8 @@ pub unsafe extern "C" fn sqlite3_open16(path: *const c_void, connection: *mut *m
 
 /// Takes the place of the function with which SQLite registers its VFSes when it starts.
 ///
-/// Programs that find their functions with `dlsym`, as ctypes does, bypass the functions above. SQLite's own call
-/// comes here all the same, unless its library was linked with `-Bsymbolic`.
+/// Programs that find their functions with `dlsym`, as ctypes does, bypass the functions above. SQLite's own
+/// call comes here all the same, unless its library was linked with `-Bsymbolic`.
 ///
 /// # Safety
 ///

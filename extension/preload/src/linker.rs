@@ -12,7 +12,7 @@ const RTLD_NOLOAD: c_int = 4;
 const RTLD_NEXT: *mut c_void = ptr::without_provenance_mut(usize::MAX);
 
 /// Most callers that are examined. Enough to get from the extension's trial back to the SQLite that loads it.
-const CALLERS_MAX: usize = 48;
+const CALLERS_MAX: usize = 64;
 
 /// `Dl_info`.
 #[repr(C)]
@@ -75,15 +75,16 @@ impl Library {
         let defining = |address| path_of(address).filter(|path| *path != own);
         let with = |path| defining(Library::loaded(path)?.address(name));
         let global = defining(address_in(RTLD_NEXT, name));
-        let mut callers = callers().into_iter().filter_map(defining);
-        let path = match global {
+        // The direct caller has no SQLite if it got the function as a pointer, or has jumped here.
+        let mut last = None;
+        let is_other = |path: &CString| last.replace(path.clone()).as_ref() != Some(path);
+        let private = callers().into_iter().filter_map(defining).filter(is_other).find_map(with);
+        let path = match (global, private) {
             // A library that became global after the caller had got its own does not count.
-            Some(global) => match callers.next().and_then(with).filter(|private| *private != global) {
-                Some(private) => all_paths().into_iter().find(|path| *path == private || *path == global),
-                None => Some(global),
-            },
-            // The direct caller has no SQLite if it got the function as a pointer, or jumped here.
-            None => callers.find_map(with).or_else(|| all_paths().into_iter().find_map(with)),
+            (Some(global), Some(private)) if global != private => {
+                all_paths().into_iter().find(|path| *path == private || *path == global)
+            }
+            (global, private) => global.or(private).or_else(|| all_paths().into_iter().find_map(with)),
         };
         Library::loaded(path?)
     }
@@ -123,12 +124,11 @@ impl Drop for Library {
 /// Returns the linker's last error and clears it, so that the program does not take it for its own.
 fn take_error() -> String {
     let text = dlerror();
-    // SAFETY: the linker returns a string or null.
     if text.is_null() {
-        String::new()
-    } else {
-        unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
+        return String::new();
     }
+    // SAFETY: the linker has returned a string.
+    unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned()
 }
 
 fn address_in(handle: *mut c_void, name: &CStr) -> *mut c_void {

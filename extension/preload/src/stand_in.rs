@@ -65,18 +65,8 @@ fn try_install(sqlite: &Library) -> Option<bool> {
             (sqlite.function(c"sqlite3_vfs_register")?, sqlite.function(c"sqlite3_uri_parameter")?)
         };
         let vfs = existing.unwrap_or_else(|| {
-            // SAFETY: version 3 has all these members. A local file is larger than one of the extension.
-            let mut vfs = Vfs {
-                version: 3,
-                next: ptr::null_mut(),
-                name: name.as_ptr(),
-                open,
-                full_path,
-                ..unsafe { *local }
-            };
-            if name == NAMED_VFS {
-                vfs.sleep = sleep;
-            }
+            // SAFETY: the version is checked. A local file is larger than one of the extension.
+            let vfs = Vfs { open, full_path, sleep, ..unsafe { Vfs::copy_of(local, name) } };
             Box::into_raw(Box::new(StandIn { vfs, local, sqlite: sqlite.path(), find, parameter })).cast()
         });
         // SAFETY: the VFS is never freed.
@@ -87,10 +77,10 @@ fn try_install(sqlite: &Library) -> Option<bool> {
 }
 
 impl StandIn {
-    /// Returns the VFS of the extension, if that is loaded.
+    /// Returns the VFS with the same name, if the extension is loaded.
     fn extension(&self) -> Option<*mut Vfs> {
         // SAFETY: the name is a string.
-        let vfs = unsafe { (self.find)(NAMED_VFS.as_ptr()) };
+        let vfs = unsafe { (self.find)(self.vfs.name) };
         // SAFETY: SQLite returns a valid VFS.
         (!vfs.is_null() && unsafe { (*vfs).open } as usize != self.vfs.open as usize).then_some(vfs)
     }
@@ -174,7 +164,7 @@ unsafe extern "C" fn full_path(vfs: *mut Vfs, name: *const c_char, room: c_int, 
     // SAFETY: SQLite passes the VFS that was registered.
     let local = unsafe { (*vfs.cast::<StandIn>()).local };
     // SAFETY: the call is passed on.
-    unsafe { ((*local).full_path)(local, name, room, path) }
+    unsafe { Vfs::resolve(local, name, room, path) }
 }
 
 unsafe extern "C" fn open(
