@@ -12,7 +12,7 @@ command -v mandoc > /dev/null || skip "mandoc is missing (make deps)"
 DEBS=$PWD/build/deb
 [ -e "$DEBS"/dqlite-tools_*.deb ] || skip "no packages in build/deb (make deb)"
 ROOT=$WORK/root
-for package in libdqlite0 libdqlite-dev dqlite-tools; do
+for package in libdqlite0 libdqlite-dev dqlite-tools dqlite-vfs; do
     dpkg-deb -x "$DEBS/$package"_*.deb "$ROOT"
 done
 MULTIARCH=$(dpkg-architecture -q DEB_HOST_MULTIARCH)
@@ -97,7 +97,7 @@ fi
 
 say "hardening, and nothing that should not be in there"
 readelf -h "$ROOT/usr/bin/dqlite" | grep -q "Type:.*DYN" || fail "dqlite is not position-independent"
-for file in "$ROOT/usr/bin/dqlite" "$LIBDIR/libdqlite.so.0.0.1"; do
+for file in "$ROOT/usr/bin/dqlite" "$LIBDIR/libdqlite.so.0.0.1" "$LIBDIR"/dqlite/*.so; do
     readelf -d -W "$file" | grep -q -E "BIND_NOW|FLAGS_1.*NOW" || fail "no bindnow: $file"
     readelf -l -W "$file" | grep -q GNU_RELRO || fail "no relro: $file"
     readelf -l -W "$file" | grep "GNU_STACK" | grep -q "RW " || fail "executable stack: $file"
@@ -126,6 +126,12 @@ within 20 "$ROOT/usr/bin/dqlite" check "$WORK/directory" | grep -q "^Sound" \
     || fail "check of a sound directory"
 "$ROOT/usr/bin/dqlite-dir" --help | grep -q "dqlite-dir check" \
     || fail "the program does not know its old name"
+
+say "the extension"
+if field dqlite-vfs Depends | grep qlite; then fail "dqlite-vfs needs a SQLite"; fi
+# The stand-ins must find vfs.so, which then finds the mistake.
+within 20 "$ROOT/usr/bin/dqlite" run sqlite3 "file:app?vfs=dqlite&servers=none" "SELECT 1" 2>&1 \
+    | grep -q "expected HOST:PORT" || fail "dqlite run does not load the extension"
 
 say "manual pages and licences"
 mandoc -T lint -W warning docs/man/* >&2 || fail "manual pages"
@@ -157,5 +163,5 @@ rm "$WORK/dev/usr/lib/$MULTIARCH/libdqlite.a"
 sed -i '/libdqlite\.a$/d' "$WORK/dev/DEBIAN/md5sums"
 dpkg-deb --root-owner-group -b "$WORK/dev" "$WORK" > /dev/null
 lintian --no-cfg --allow-root --fail-on error,warning "$WORK"/libdqlite-dev_*.deb "$DEBS"/libdqlite0*.deb \
-    "$DEBS"/dqlite-tools*.deb > "$WORK/lintian.log" 2>&1 || fail "lintian"
+    "$DEBS"/dqlite-tools*.deb "$DEBS"/dqlite-vfs*.deb > "$WORK/lintian.log" 2>&1 || fail "lintian"
 say "ok"
