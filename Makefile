@@ -20,7 +20,7 @@ BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised
 	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
@@ -118,6 +118,9 @@ sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node a
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' SQLLOGICTEST_NODES='$(NODES)' $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture every_statement_has_the_result_of_plain_sqlite
 
+sqlite-suites: deps stage ## Run random SQL and the tests of CPython, SQLAlchemy and APSW through the extension and on a WAL file, and compare (DIR= adds sqllogictest, MODEL_ROUNDS=, MODEL_SEED=)
+	@SQLLOGICTEST_DIR='$(abspath $(DIR))' $(CAMPAIGN) tests/system/sqlite/test_suites.py tests/system/sqlite/test_extension.py
+
 client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=)
 	@$(CAMPAIGN) tests/system/clients/test_our_clients.py
 
@@ -162,7 +165,7 @@ go: deps stage ## Run the tests of go-dqlite 3, and those of 2 and 1 that pass w
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
 	@$(CAMPAIGN) tests/system/faults/test_load.py::test_failover
 
-deb: deps ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools
+deb: deps ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs
 	@sh debian/build.sh
 
 dist: ## Make a Debian source package of the last commit with all crates, in build/deb

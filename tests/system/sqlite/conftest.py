@@ -1,0 +1,35 @@
+"""Fixtures for programs that use a cluster through their own SQLite."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+HERE = Path(__file__).parent
+# The release with the newest SQLite. It is linked statically, and writes the page of a frame before its header.
+APSW = "apsw==3.55.0.0"
+
+
+@pytest.fixture
+def vfs(stage):
+    return stage.lib / "dqlite/vfs.so"
+
+
+@pytest.fixture
+def apsw_python(python_with):
+    return python_with(APSW)
+
+
+@pytest.fixture
+def program(stage, run, work, vfs):
+    """program(FILE, servers, *arguments) runs a Python program of this folder in `work`, below `dqlite run`.
+
+    With `python`, it runs without the preloaded library.
+    """
+
+    def play(file, servers, *arguments, python=None, env=None, **options):
+        command = [python] if python else [stage.program, "run", "--", sys.executable]
+        settings = {"SERVERS": servers, "DQLITE": stage.program, "VFS": vfs, "PYTHONPATH": HERE}
+        return run(*command, HERE / file, *arguments, env=settings | (env or {}), cwd=work, **options)
+
+    return play

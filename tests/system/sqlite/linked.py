@@ -1,0 +1,30 @@
+"""What the programs of this folder share: link files to new databases, and the program `dqlite`."""
+
+import os
+import subprocess
+import uuid
+from pathlib import Path
+
+SERVERS = os.environ["SERVERS"]
+
+
+def new_name():
+    return uuid.uuid4().hex
+
+
+def uri(name, more=""):
+    return f"file:{name}?vfs=dqlite&servers={SERVERS}{more}"
+
+
+def link(path=None, name=None, more=""):
+    """Writes a link file, by default to a new database with the name of the file. Returns its path."""
+    name = name or new_name()
+    path = path or name
+    Path(os.fsdecode(path)).write_text(uri(name, more) + "\n")
+    return path
+
+
+def on_the_wire(name, sql):
+    """Executes SQL in the leader, and returns the output."""
+    command = [os.environ["DQLITE"], "-s", SERVERS, "--", name, sql]
+    return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()

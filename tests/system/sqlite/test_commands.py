@@ -1,0 +1,92 @@
+"""`dqlite link` and `dqlite run`."""
+
+import json
+import os
+import shutil
+import sqlite3
+import subprocess
+import sysconfig
+
+import pytest
+
+
+@pytest.fixture
+def dqlite(stage, work):
+    """dqlite(*arguments) returns the exit code, and both outputs as one text."""
+
+    def call(*arguments, program=stage.program, **env):
+        streams = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        done = subprocess.run([program, *arguments], cwd=work, env=os.environ | env, check=False, **streams)
+        return done.returncode, done.stdout
+
+    return call
+
+
+def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
+    cluster = serve(1)
+    servers = cluster.servers
+    code, output = dqlite("link", "a b?", "db", DQLITE_SERVERS=servers)
+    assert code == 0 and "which the first write will create" in output
+    assert (work / "db").read_text() == f"file:a%20b%3F?vfs=dqlite&servers={servers}\n"
+    assert dqlite("run", "--", "sqlite3", "db", "CREATE TABLE t AS SELECT 1 AS a") == (0, "")
+    assert cluster.query("SELECT a FROM t", "a b?") == [(1,)]
+
+    # Another link file is replaced, behind its symbolic link and with its permissions.
+    (work / "db").chmod(0o640)
+    (work / "symbolic").symlink_to("db")
+    shutil.copy(cluster.members[0].directory / "cluster.yaml", work)
+    options = ["-s", "file://cluster.yaml", "--timeout", "90", "-p", "cache_size=8MiB", "--json"]
+    result = json.loads(dqlite("link", *options, "a b?", "symbolic")[1])
+    uri = f"file:a%20b%3F?vfs=dqlite&servers=file://{work}/cluster.yaml&timeout=90000ms&cache_size=8MiB"
+    assert result == {"result": "done", "file": "symbolic", "uri": uri, "database_exists": True}
+    assert (work / "db").read_text() == f"{uri}\n" and (work / "db").stat().st_mode & 0o777 == 0o640
+    assert dqlite("run", "sqlite3", "-readonly", "symbolic", "SELECT a FROM t") == (0, "1\n")
+
+
+def test_link_refuses_without_changing_a_file(serve, dqlite, work, free_address):
+    servers, place = serve(1).servers, work / "place"
+    place.mkdir()
+    sqlite3.connect(place / "real").executescript("CREATE TABLE t(a)").connection.close()
+    (place / "notes").write_text("x")
+    (place / "moved-wal").write_text("frames")
+    before = {file: file.read_bytes() for file in place.iterdir()}
+    refusals = {
+        "dqlite restore": ["-s", servers, "app", "place/real"],
+        "no link file": ["-s", servers, "app", "place/notes"],
+        "moved-wal": ["-s", servers, "app", "place/moved"],
+        "not a regular file": ["-s", servers, "app", "place"],
+        "cannot write": ["-s", servers, "app", "place/missing/db"],
+        "reserved": ["-s", servers, "app-wal", "place/db"],
+        "cache_size": ["-s", servers, "-p", "cache_size=much", "app", "place/db"],
+        "No link file was written": ["-s", free_address(), "--timeout", "200ms", "app", "place/db"],
+    }
+    for reason, arguments in refusals.items():
+        code, output = dqlite("link", *arguments)
+        assert code == 1 and reason in output, output
+    assert {file: file.read_bytes() for file in place.iterdir()} == before
+
+
+def test_run_becomes_the_program_and_keeps_its_environment(dqlite, vfs, stage):
+    preload = vfs.with_name("preload.so").resolve()
+    script = 'echo "$PPID $LD_PRELOAD $1"; exit 3'
+    nested = ["run", stage.program, "run", "sh", "-c", script, "sh", "--help"]
+    assert dqlite(*nested, LD_PRELOAD="libm.so.6") == (3, f"{os.getpid()} libm.so.6:{preload} --help\n")
+    assert [dqlite("run", "./missing")[0], dqlite("run", "/")[0], dqlite("run")[0]] == [127, 126, 2]
+
+
+def test_run_finds_the_libraries_of_each_layout(serve, dqlite, stage, vfs, work):
+    dqlite("link", "-s", serve(1).servers, "app", "db")
+    debian = f"lib/{sysconfig.get_config_var('MULTIARCH')}"
+    for prefix, folder in (work / "usr", debian), (work / "a b", "lib64"):
+        program, libraries = prefix / "bin/dqlite", prefix / folder / "dqlite"
+        program.parent.mkdir(parents=True)
+        os.link(stage.program, program)
+        code, output = dqlite("run", "true", program=program)
+        assert code == 1 and "dqlite-vfs" in output
+        shutil.copytree(vfs.parent, libraries, copy_function=os.link)
+        assert dqlite("run", "sqlite3", "db", "PRAGMA journal_mode", program=program) == (0, "wal\n")
+
+    (work / "usr" / debian / "dqlite/vfs.so").unlink()
+    alone = str(work / "usr" / debian / "dqlite/preload.so")
+    code, output = dqlite("db", "CREATE TABLE t(a)", program="sqlite3", LD_PRELOAD=alone)
+    assert code != 0 and "unable to open database" in output and "vfs.so" in output

@@ -1,0 +1,109 @@
+"""Suites that others wrote. Each runs on WAL files and on a cluster; differences.toml explains what differs."""
+
+import importlib.util
+import json
+import os
+import re
+import shutil
+import sys
+import tarfile
+import tomllib
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import pytest
+
+from harness import BUILD, locked
+
+HERE = Path(__file__).parent
+DIFFERENCES = tomllib.loads((HERE / "differences.toml").read_text())
+SQLALCHEMY = "2.0.59"
+SQLALCHEMY_TESTS = ["test/dialect/sqlite", "test/dialect/test_suite.py", "test/engine/test_transaction.py"]
+
+
+@pytest.fixture
+def compare(serve, stage, run, vfs, work):
+    """compare(suite, python, passed_min, *arguments) runs a suite of redirect.py twice."""
+
+    def play(suite, python, passed_min, *arguments):
+        results = []
+        for place, servers in ("file", ""), ("cluster", serve(1).servers):
+            (work / place).mkdir()
+            preloading = [stage.program, "run"] if servers and suite != "apsw" else []
+            env = {"SERVERS": servers, "VFS": vfs}
+            run(*preloading, python, HERE / "redirect.py", suite, *arguments, env=env, cwd=work / place)
+            results.append(json.loads((work / place / "outcomes.json").read_text()))
+        file, cluster = (result["outcomes"] for result in results)
+        passed, databases = list(cluster.values()).count("passed"), results[1]["databases"]
+        different = {name for name in file | cluster if file.get(name) != cluster.get(name)}
+        print(
+            f"{suite}: {passed} of {len(cluster)} pass on {databases} databases; these differ: {sorted(different)}"
+        )
+        known = DIFFERENCES[suite]
+        assert not {name for name in different if not any(fnmatchcase(name, pattern) for pattern in known)}
+        assert passed >= passed_min and databases >= 50
+
+    return play
+
+
+def downloaded(name, fetch):
+    """Returns a folder of build/suites, which `fetch` fills the first time."""
+    folder = BUILD / "suites" / name
+    with locked(BUILD / f"suites/{name}.lock"):
+        if not (folder / "complete").exists():
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            fetch(folder)
+            (folder / "complete").touch()
+    return folder
+
+
+@pytest.mark.takes(20)
+def test_cpython(compare, run):
+    folders = []
+    if importlib.util.find_spec("test.test_sqlite3") is None:
+        # Debian has the tests of its Python in a package of their own.
+        python = f"python3.{sys.version_info.minor}"
+
+        def fetch(folder):
+            run("apt-get", "-o", "APT::Sandbox::User=root", "download", f"lib{python}-testsuite", cwd=folder)
+            run("dpkg-deb", "-x", *folder.glob("*.deb"), folder)
+
+        folders.append(downloaded(python, fetch) / "usr/lib" / python / "test")
+    compare("cpython", sys.executable, 400, *folders)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_sqlalchemy(compare, run, python_with, work):
+    def fetch(folder):
+        options = ["--no-deps", "--no-binary", "sqlalchemy", "--dest", folder]
+        run(sys.executable, "-m", "pip", "download", *options, f"sqlalchemy=={SQLALCHEMY}")
+
+    with tarfile.open(next(downloaded(f"sqlalchemy-{SQLALCHEMY}", fetch).glob("*.tar.gz"))) as archive:
+        archive.extractall(work, filter="data")
+    python = python_with("pytest==8.4.2", "greenlet==3.2.4", "typing-extensions==4.15.0")
+    compare("sqlalchemy", python, 1700, work / f"sqlalchemy-{SQLALCHEMY}", *SQLALCHEMY_TESTS)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1800)
+def test_apsw(compare, apsw_python):
+    compare("apsw", apsw_python, 150, *DIFFERENCES["apsw-left-out"])
+
+
+@pytest.mark.campaign
+@pytest.mark.timeout(7200)
+def test_sqllogictest(serve, program):
+    """The smallest file of each folder below SQLLOGICTEST_DIR, or with SQLLOGICTEST_FILES those that match."""
+    if not (top := os.environ.get("SQLLOGICTEST_DIR")):
+        pytest.skip("SQLLOGICTEST_DIR names no copy of the collection")
+    files = sorted(Path(top).rglob("*.test"), key=lambda file: file.stat().st_size, reverse=True)
+    if pattern := os.environ.get("SQLLOGICTEST_FILES"):
+        files = [file for file in files if re.search(pattern, str(file))]
+    else:
+        files = {file.parent: file for file in files}.values()
+    assert files
+    servers = serve(1).servers
+    for file in files:
+        program("sqllogictest.py", servers, file)
