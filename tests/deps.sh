@@ -127,9 +127,10 @@ install_python_clients() {
 install_linters() {
     [ "$(cat build/lint/versions 2> /dev/null)" != "$LINTERS" ] || return 0
     echo "deps: installing $LINTERS into build/lint"
+    rm -rf build/lint
     # The packages are separate words.
     # shellcheck disable=SC2086
-    if python3 -m venv --clear build/lint \
+    if python3 -m venv build/lint \
         && build/lint/bin/python -m pip --quiet --disable-pip-version-check install --no-compile $LINTERS; then
         echo "$LINTERS" > build/lint/versions
     else
@@ -140,7 +141,8 @@ install_linters() {
 install_runner() {
     [ "$(cat build/pytest/versions 2> /dev/null)" != "$RUNNER" ] || return 0
     echo "deps: installing $RUNNER into build/pytest"
-    python3 -m venv --clear build/pytest
+    rm -rf build/pytest
+    python3 -m venv build/pytest
     # The packages are separate words.
     # shellcheck disable=SC2086
     build/pytest/bin/python -m pip --quiet --disable-pip-version-check install --no-compile $RUNNER

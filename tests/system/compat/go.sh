@@ -50,8 +50,9 @@ APART="benchmark/TestNew_ClusteredTimeout app/TestExternalConn app/TestExternalC
 suite() {
     results=$WORK/go-v$1.json
     say "the tests of go-dqlite, $(cat "build/go/v$1.version")"
-    # Each of these sleeps for up to 20 seconds, so they run by themselves too, all at the same time.
-    apart="$APART $(sed -n 's|^func \(TestRolesAdjustment_[A-Za-z_]*\)(.*|app/\1|p' "build/go/v$1/app/app_test.go" | xargs)"
+    # Each of these sleeps for up to 20 seconds, so they run by themselves too, and sleep at the same time.
+    sleepers=$(sed -n 's|^func \(TestRolesAdjustment_[A-Za-z_]*\)(.*|app/\1|p' "build/go/v$1/app/app_test.go" | xargs)
+    apart="${sleepers:+$sleepers }$APART"
     pattern=$(echo "$apart" | sed 's|[a-z]*/|^|g; s/ /$|/g; s/$/$/')
     # Exit codes say nothing here: the results are compared with what is expected.
     # shellcheck disable=SC2086
@@ -69,6 +70,8 @@ suite() {
         (cd "build/go/v$1/${test%/*}" \
             && with_library 100 $ALONE "$WORK/${test%/*}.test" -test.v=test2json -test.run "^${test#*/}$") 2>&1 \
             | "$converter" -t -p "$module/${test%/*}" > "$WORK/${test#*/}.json" &
+        # A test must have set up its cluster before roles are first adjusted, so no two start together.
+        sleep 2
     done
     wait
     for test in $apart; do
