@@ -204,7 +204,8 @@ impl VfsDatabase {
             return Err(Error::Busy);
         }
         if state.is_deleted() {
-            // The leader may have begun with a new database, whose schema cookies repeat those of the old one.
+            // The leader may have begun with a new database, whose schema cookies repeat those of the old
+            // one.
             self.history.fetch_add(1, Ordering::AcqRel);
         }
         let first = state.committed + 1;

@@ -3,6 +3,7 @@
 mod commits;
 mod locks;
 mod malformed;
+mod rights;
 mod versions;
 
 use crate::support::{Client, Failure, PATIENCE};
