@@ -29,9 +29,9 @@ pub struct PageCopy {
 /// Reason why a commit has not succeeded.
 #[derive(Debug)]
 pub enum CommitError {
-    /// It is not committed, because the database has changed or may have.
+    /// The database has changed or may have. Nothing is committed.
     Conflict,
-    /// It is not committed, because its pages cannot be read.
+    /// The pages cannot be read. Nothing is committed.
     Unreadable(io::Error),
     /// Any other reason. [`Error::Unknown`] if it may be committed.
     Client(Error),

@@ -67,6 +67,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "trace",
             "raft",
             "sqlite",
+            "wire::pages",
             "store",
             "vfs",
             "net",

@@ -8,13 +8,16 @@ use crate::wire::failure;
 use crate::wire::pages::{Commit, LOCK_BYTE_PAGE};
 
 /// `SQLITE_CORRUPT`.
-const CORRUPT: u64 = 11;
+const CODE_MALFORMED: u64 = 11;
 /// Newest format of a schema, in bytes 44 to 47 of page 1.
 const SCHEMA_FORMAT_MAX: u32 = 4;
 
 /// Returns the refusal of a commit because of its pages.
 pub(super) fn malformed(reason: &str) -> Failure {
-    Failure { code: CORRUPT, text: format!("the pages of the transaction are refused: {reason}").into() }
+    Failure {
+        code: CODE_MALFORMED,
+        text: format!("the pages of the transaction are refused: {reason}").into(),
+    }
 }
 
 fn require(condition: bool, reason: &str) -> Result<(), Failure> {

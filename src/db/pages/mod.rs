@@ -1,5 +1,5 @@
 //! Connection of a page client, which runs its own SQLite: versions, pages, the write lane, and the
-//! conditional commit. See docs/ARCHITECTURE.md, section 6 (n).
+//! conditional commit. See docs/ARCHITECTURE.md, section 6 (o).
 //!
 //! A commit is proposed only under the lane, with an empty pipeline, and if the database has not changed
 //! since the version that it has read. Once a copy of it is applied, that can never hold again. So a client

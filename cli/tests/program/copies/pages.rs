@@ -82,7 +82,8 @@ fn a_schema_that_only_its_program_understands_is_copied_exactly() {
         INSERT INTO names VALUES ('a'), ('c'), ('b'); CREATE INDEX computed ON t (abs(a));
         CREATE VIEW v AS SELECT 1; PRAGMA writable_schema = ON;
         UPDATE sqlite_master SET sql = replace(sql, 'abs', 'own') WHERE name = 'computed';
-        UPDATE sqlite_master SET type = 'table', sql = 'CREATE VIRTUAL TABLE v USING own (a)' WHERE name = 'v'";
+        UPDATE sqlite_master SET type = 'table', sql = 'CREATE VIRTUAL TABLE v USING own (a)'
+        WHERE name = 'v'";
     program.execute_batch(&format!("{ROWS}; {sql}")).unwrap();
     site.shell("used", "CREATE TABLE old (a); INSERT INTO old VALUES (zeroblob(2000000))");
     let mut reader = site.connect("used");
