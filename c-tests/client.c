@@ -564,12 +564,37 @@ static void a_forked_process_cannot_use_the_client(void)
     end();
 }
 
+static void a_reader_sees_the_writes_of_its_client_and_writes_nothing(void)
+{
+    const int64_t ages_ms[] = {0, 60000, DQLITE_CLIENT_ANY_AGE};
+    dqlite_client *reader = NULL;
+    begin_with("reader");
+    for (int i = 0; i < 3; i++) {
+        dqlite_client_close(reader);
+        CHECK(dqlite_client_open_reader(db, ages_ms[i], &reader), DQLITE_OK);
+        CHECK(dqlite_client_exec(db, "INSERT INTO t (x) VALUES (1)"), DQLITE_OK);
+        CHECK(dqlite_client_exec(reader, "BEGIN"), DQLITE_OK);
+        CHECK(number(reader, "SELECT count(*) FROM t"), i + 1);
+        FAILS(reader, dqlite_client_exec(reader, "DELETE FROM t"), DQLITE_ERROR);
+        CHECK(dqlite_client_errcode(reader), 8);
+        CHECK(dqlite_client_exec(reader, "COMMIT"), DQLITE_OK);
+    }
+    dqlite_client_close(db);
+    CHECK(number(reader, "SELECT count(*) FROM t"), 3);
+    FAILS(reader, dqlite_client_open_reader(reader, 0, NULL), DQLITE_MISUSE);
+    FAILS(reader, dqlite_client_open_reader(reader, -2, &db), DQLITE_MISUSE);
+    CHECK(db == NULL, 1);
+    dqlite_client_close(reader);
+    end();
+}
+
 static void *run_all(void *with_tls)
 {
     RUN(values_of_all_types_return_as_they_were_bound);
     RUN(the_tables_about_the_node_can_be_read);
     RUN(a_statement_serves_again_after_a_reset);
     RUN(a_transaction_counts_as_a_whole_or_not_at_all);
+    RUN(a_reader_sees_the_writes_of_its_client_and_writes_nothing);
     RUN(several_statements_are_open_on_one_connection);
     RUN(values_are_not_changed_on_their_way);
     if (with_tls != NULL)

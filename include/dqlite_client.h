@@ -2,7 +2,8 @@
  * dqlite_client: SQL for clusters of dqlite, in the manner of SQLite's C API.
  *
  * The leader of a cluster executes all reads and writes. A client finds the leader, also when it changes. The
- * client needs the addresses of some servers, or a node in the same process.
+ * client needs the addresses of some servers, or a node in the same process. With dqlite_client_open_reader,
+ * any node reads its own copy instead.
  *
  *     #include <dqlite_client.h>
  *     #include <stdio.h>
@@ -83,6 +84,9 @@ enum {
     DQLITE_CLIENT_UNKNOWN = 103        /* the changes may be committed: look at the data first */
 };
 
+/* Age for dqlite_client_open_reader with which every committed state is accepted. */
+enum { DQLITE_CLIENT_ANY_AGE = -1 };
+
 /**
  * A connection to one database of a cluster.
  */
@@ -141,6 +145,27 @@ DQLITE_API
 int dqlite_client_open_node(dqlite_node *node,
                             const char *database,
                             struct dqlite_client **client);
+
+/**
+ * Opens a second client for the database of `client`, which only reads, and needs no leader to execute its
+ * statements. The first of the addresses answers from its own copy, or the node of dqlite_client_open_node;
+ * if that one cannot, another server does. `max_age_ms` says how old a result may be:
+ *
+ *     0                        it has every commit that was acknowledged before the call, as on the leader
+ *     a positive number        it has every commit that was acknowledged so many milliseconds before
+ *     DQLITE_CLIENT_ANY_AGE    any committed state, also without a leader or a majority
+ *
+ * The reader never sees an older state than `client` and its other readers have read or written. Statements
+ * that write return DQLITE_ERROR, and so do all if the database does not exist. The reader begins with the
+ * time limit of `client`. Each of the two may be used by another thread, and may be closed first.
+ *
+ * Returns DQLITE_OK; DQLITE_MISUSE if `reader` is NULL or the age is another negative number; DQLITE_ERROR
+ * if the system has no more file descriptors. `*reader` is NULL after a failure.
+ */
+DQLITE_API
+int dqlite_client_open_reader(struct dqlite_client *client,
+                              int64_t max_age_ms,
+                              struct dqlite_client **reader);
 
 /**
  * Closes a client. An open transaction is rolled back, and a call of another thread is interrupted. The

@@ -276,7 +276,7 @@ fn an_interrupted_call_is_unknown_only_if_it_may_be_committed() {
         (text, None, vec![Execute, Execute, Hang], true),
     ] {
         let cluster = Cluster::default();
-        let mut session = Session::new(&cluster.client(), "app", || {}).unwrap();
+        let mut session = Session::new(cluster.client().database("app"), || {}).unwrap();
         let interrupt = cluster.0.lock().interrupt.clone();
         session.execute("DELETE FROM u", interrupt.next()).unwrap();
         cluster.0.lock().unprepared = unprepared;
@@ -293,7 +293,7 @@ fn an_interrupted_call_is_unknown_only_if_it_may_be_committed() {
 #[test]
 fn an_interruption_while_rows_arrive_ends_their_call_and_no_later_one() {
     let cluster = Cluster::default();
-    let mut session = Session::new(&cluster.client(), "app", || {}).unwrap();
+    let mut session = Session::new(cluster.client().database("app"), || {}).unwrap();
     let interrupt = cluster.0.lock().interrupt.clone();
     cluster.will([Reaction::InterruptRows]);
     let error = session.execute("SELECT 1", interrupt.next()).unwrap_err();
@@ -305,7 +305,7 @@ fn an_interruption_while_rows_arrive_ends_their_call_and_no_later_one() {
 #[test]
 fn a_session_uses_one_connection_for_all_calls_and_replaces_it_if_it_was_closed() {
     let cluster = Cluster::default();
-    let mut session = Session::new(&cluster.client(), "app", || {}).unwrap();
+    let mut session = Session::new(cluster.client().database("app"), || {}).unwrap();
     let interrupt = Interrupter::default();
     let mut execute = |sql| session.execute(sql, interrupt.next()).unwrap();
     execute("SELECT 1");

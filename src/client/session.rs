@@ -26,7 +26,7 @@ use super::pool::Lease;
 use super::row::Pages;
 use super::sql::{Kind, Outline, is_plain_begin, outline};
 use super::step::{Step, Want};
-use super::{Cause, Client, Connection, Error, Executed, Row, Value, Watch};
+use super::{Cause, Connection, Database, Error, Executed, Row, Value, Watch};
 use crate::config::COLLECTED_SIZE_MAX;
 
 /// Longest time that closing a C client waits for a lookup of a host name or for a connect function, in
@@ -129,8 +129,7 @@ impl Session {
     /// Opens a session. Connects when the first call needs it. `prepare_thread` runs at the beginning of each
     /// further thread.
     pub(crate) fn new(
-        client: &Client,
-        database: &str,
+        database: Database,
         prepare_thread: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Session> {
         let runtime = Builder::new_current_thread()
@@ -138,7 +137,7 @@ impl Session {
             .thread_name("dqlite/connect")
             .on_thread_start(prepare_thread)
             .build()?;
-        let (connection, timeout) = (Connection::new(client.database(database), User::C), client.timeout);
+        let (timeout, connection) = (database.timeout, Connection::new(database, User::C));
         Ok(Session {
             connection,
             timeout,
@@ -147,6 +146,11 @@ impl Session {
             watch: Watch::new(),
             runtime: Some(runtime),
         })
+    }
+
+    /// Returns the database, with the time limit of later calls.
+    pub(crate) fn database(&self) -> Database {
+        self.connection.database().with_timeout(self.timeout)
     }
 
     /// Sets the time limit of each call. An open transaction keeps its own.

@@ -38,7 +38,8 @@ const PERIOD_MIN_MS: u64 = 5;
 /// Time between two questions for linearizable readers, in milliseconds. They keep the lease of the leader
 /// alive, without which its answer takes a round trip of its own.
 const LEASE_PERIOD_MS: u64 = 30;
-/// The same for readers of any age. The answers tell a server that it has become a spare.
+/// Time between two questions for readers of any age, in milliseconds. The answers tell a server that it has
+/// become a spare.
 const ANY_AGE_PERIOD_MS: u64 = 1000;
 /// Shortest time between two renewals of a leader's lease for its followers, in milliseconds.
 const RENEWAL_PERIOD_MS: u64 = 10;

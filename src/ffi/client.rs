@@ -11,8 +11,11 @@ use super::objects::{self, Problem, add_client, no_object, open};
 use super::tls::files;
 use super::{Failure, OK, catch, guarded, object, text};
 use crate::client::session::{Interruption, Session};
-use crate::client::{Client, ClientBuilder, Dialer, WaitingStream};
+use crate::client::{Client, ClientBuilder, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
+
+/// Value of `DQLITE_CLIENT_ANY_AGE`.
+const ANY_AGE: i64 = -1;
 
 /// A connection to one database of a cluster.
 pub struct ClientHandle {
@@ -63,7 +66,7 @@ unsafe fn open_client(
         unsafe { out.write(std::ptr::null_mut()) };
         // SAFETY: guaranteed by the caller.
         let database = unsafe { text(database, "database") }?;
-        let session = Session::new(&client()?, database, block_signals);
+        let session = Session::new(client()?.database(database), block_signals);
         let handle = add_client(session.map_err(|error| Failure::error(error.to_string()))?);
         // SAFETY: an output pointer, checked for NULL.
         unsafe { out.write(handle) };
@@ -154,6 +157,45 @@ pub unsafe extern "C" fn dqlite_client_open_node(
     };
     // SAFETY: the module's contract for texts and output pointers.
     unsafe { open_client(create, database, client) }
+}
+
+/// Opens a second client for the database of `client`, which only reads, and needs no leader to execute its
+/// statements. The first of the addresses answers from its own copy, or the node of dqlite_client_open_node;
+/// if that one cannot, another server does. `max_age_ms` says how old a result may be:
+///
+///     0                        it has every commit that was acknowledged before the call, as on the leader
+///     a positive number        it has every commit that was acknowledged so many milliseconds before
+///     DQLITE_CLIENT_ANY_AGE    any committed state, also without a leader or a majority
+///
+/// The reader never sees an older state than `client` and its other readers have read or written. Statements
+/// that write return DQLITE_ERROR, and so do all if the database does not exist. The reader begins with the
+/// time limit of `client`. Each of the two may be used by another thread, and may be closed first.
+///
+/// Returns DQLITE_OK; DQLITE_MISUSE if `reader` is NULL or the age is another negative number; DQLITE_ERROR
+/// if the system has no more file descriptors. `*reader` is NULL after a failure.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_client_open_reader(
+    client: *mut ClientHandle,
+    max_age_ms: i64,
+    reader: *mut *mut ClientHandle,
+) -> c_int {
+    let mut opened = std::ptr::null_mut();
+    let code = call(client, |session, _| {
+        let mode = match max_age_ms {
+            _ if reader.is_null() => return Err(Problem::misuse("reader is NULL")),
+            ANY_AGE => ReadMode::AnyAge,
+            0.. => ReadMode::MaxAge(Duration::from_millis(max_age_ms.unsigned_abs())),
+            _ => return Err(Problem::misuse("max_age_ms is negative, and not DQLITE_CLIENT_ANY_AGE")),
+        };
+        let session = Session::new(session.database().with_read_mode(mode), block_signals);
+        opened = add_client(session.map_err(|error| Failure::error(error.to_string()))?);
+        Ok(())
+    });
+    if !reader.is_null() {
+        // SAFETY: an output pointer, checked for NULL.
+        unsafe { reader.write(opened) };
+    }
+    code
 }
 
 /// Closes a client. An open transaction is rolled back, and a call of another thread is interrupted. The

@@ -382,16 +382,8 @@ fn start_raft(
     loaded: Loaded<Snapshot>,
     wiring: Wiring,
 ) -> Result<(JoinHandle<()>, oneshot::Sender<()>, store::Spools), Error> {
-    let (events, store_events) = mpsc::unbounded_channel();
-    // Sending fails only if the Raft thread has ended because of a fault. Without a fault, the Raft thread
-    // outlives the disk threads.
     let held = Arc::new(HeldMessages::default());
-    let reports = held.clone();
-    let report = Box::new(move |event: store::Event| {
-        if reports.report(&event, Held::send) {
-            drop(events.send(event));
-        }
-    });
+    let (report, store_events) = store_reports(held.clone());
     let options = store::Options { segment_size: settings.segment_size };
     let lease_mark = directory.lease_mark();
     let store = Store::start(directory, &loaded, options, report)?;
@@ -446,6 +438,19 @@ fn start_raft(
             Err(failure.ok().and_then(Result::err).unwrap_or_else(fault))
         }
     }
+}
+
+/// Returns the callback of the store, and the queue in which it passes events to the Raft thread.
+fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::UnboundedReceiver<store::Event>) {
+    let (events, store_events) = mpsc::unbounded_channel();
+    // Sending fails only if the Raft thread has ended because of a fault. Without a fault, the Raft thread
+    // outlives the disk threads.
+    let report = Box::new(move |event: store::Event| {
+        if held.report(&event, Held::send) {
+            drop(events.send(event));
+        }
+    });
+    (report, store_events)
 }
 
 fn raft_thread(

@@ -1,9 +1,9 @@
 //! Commits of which a server learns outside of AppendEntries: from the answer of its leader to a reader, or
 //! from its own disk after a start. Part of the core.
 //!
-//! Followers otherwise learn of a commit with the next message, up to a heartbeat later. Two logs with an entry
-//! of the same index and term are equal up to that entry (dissertation 3.5), so the position of a committed
-//! entry commits this server's log as far as it has that entry.
+//! Followers otherwise learn of a commit with the next message, up to a heartbeat later. Two logs with an
+//! entry of the same index and term are equal up to that entry (dissertation 3.5), so the position of a
+//! committed entry commits this server's log as far as it has that entry.
 
 use super::output::Outputs;
 use super::types::{Index, Term};

@@ -69,7 +69,7 @@ impl Version {
 /// Request of a page client.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageRequest {
-    /// Name of the database. VERSION with an empty name asks only for the index.
+    /// Name of the database.
     pub name: Bytes,
     /// Kind and fields of the request.
     pub operation: Operation,

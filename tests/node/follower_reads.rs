@@ -8,7 +8,7 @@ use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadRequest};
 use dqlite::internals::wire::request::Request;
 use dqlite::internals::wire::response::Response;
 use dqlite::internals::wire::tuple::Value;
-use dqlite::{Client, Error, ReadMode, blocking, params};
+use dqlite::{Access, Client, Dialer, Error, Node, ReadMode, Watch, blocking, params};
 use std::time::{Duration, Instant};
 
 const NAME: &str = "test.db";
@@ -131,6 +131,54 @@ fn a_handle_reads_on_its_first_address_and_never_misses_a_write_of_its_client() 
     for handle in &handles {
         until("the stand-by answers", || (executor(handle) == 1).then_some(()));
         assert_eq!(executor(&handle.with_read_mode(ReadMode::Leader)), 0);
+    }
+}
+
+#[test]
+fn a_read_after_a_wait_sees_the_commit_that_has_ended_the_wait() {
+    let cluster = cluster_of(&[VOTER, STANDBY]);
+    let (db, mut watch) = (database(&cluster, 1).with_read_mode(ReadMode::AnyAge), Watch::new());
+    for n in 1..=10 {
+        cluster.exec(&format!("REPLACE INTO t VALUES ({n})"));
+        db.changed(&mut watch).unwrap();
+        assert_eq!(rows(&db), n + 1);
+    }
+    let refused = reader(&cluster, 1, ANY_AGE).query("PRAGMA dqlite_wait").unwrap_err();
+    assert!(is(&refused, failure::WAIT_ON_COPY), "{refused:?}");
+}
+
+#[tokio::test]
+async fn an_embedded_node_reads_its_own_copy_and_certificates_keep_their_rights() {
+    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+    let addresses = [(); 3].map(|()| support::free_address().to_string());
+    let start = |place: usize| {
+        let folder = folders[place].path();
+        std::fs::write(folder.join("cluster.crt"), include_str!("tls/cluster.crt")).unwrap();
+        std::fs::write(folder.join("cluster.key"), include_str!("tls/cluster.key")).unwrap();
+        let builder =
+            Node::builder(folder, &addresses[place]).cluster(addresses.clone()).join_timeout(PATIENCE);
+        builder.tls().allow("client", Access::Dump).start()
+    };
+    let nodes = tokio::try_join!(start(0), start(1), start(2)).unwrap();
+    let nodes = [nodes.0, nodes.1, nodes.2];
+    nodes[0].database(NAME).execute("CREATE TABLE t (n)", params![]).await.unwrap();
+    for node in &nodes {
+        let (db, begin) = (node.database(NAME).with_read_mode(ReadMode::Linearizable), Instant::now());
+        let executor = async || db.query_as::<String>("SELECT address FROM dqlite_status", params![]).await;
+        while executor().await.unwrap() != [node.address()] {
+            assert!(begin.elapsed() < PATIENCE, "{} never answers", node.address());
+        }
+    }
+    let (certificate, key) = (folders[0].path().join("own.crt"), folders[0].path().join("own.key"));
+    std::fs::write(&certificate, [include_str!("tls/client.crt"), include_str!("tls/cluster.crt")].concat())
+        .unwrap();
+    std::fs::write(&key, include_str!("tls/client.key")).unwrap();
+    let client = Client::builder([&addresses[1]]).dialer(Dialer::tls_files(&certificate, &key).unwrap());
+    let db = client.timeout(PATIENCE).build().database(NAME).with_read_mode(HOUR);
+    assert_eq!(db.query("SELECT 1", params![]).await.unwrap_err().sql().map(|error| error.code), Some(23));
+    assert!(db.dump().await.unwrap().next().await.unwrap().is_some());
+    for node in nodes {
+        node.stop().await.unwrap();
     }
 }
 

@@ -10,7 +10,7 @@ use crate::backup::continuous::{self, ANSWER_TIMEOUT, Settings};
 use crate::backup::copy;
 use crate::backup::inspect::{self, Depth};
 use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
-use crate::cluster::arguments::ClusterArguments;
+use crate::cluster::arguments::{AgeArgument, ClusterArguments};
 use crate::output::{Outcome, failed, program_name};
 use crate::units;
 
@@ -22,8 +22,8 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 /// Copies a database into a plain SQLite file, or follows it with a continuous backup
 ///
 /// A copy has the state after a committed transaction, and every transaction that was committed before the
-/// command began. Clients read and write meanwhile. The file is written under another name, checked, and then
-/// renamed: an existing FILE is replaced by a whole copy or not at all.
+/// command began, unless --max-age allows less. Clients read and write meanwhile. The file is written under
+/// another name, checked, and then renamed: an existing FILE is replaced by a whole copy or not at all.
 ///
 /// `backup list PLACE` shows which states a continuous backup has, and its gaps. `backup verify PLACE` reads
 /// all its files back, and fails if it finds damage or a gap. PLACE is a directory or s3://BUCKET/PREFIX.
@@ -33,6 +33,8 @@ const USAGE: &str = "dqlite backup [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 pub struct Arguments {
     #[command(flatten)]
     cluster: OptionalCluster,
+    #[command(flatten)]
+    age: AgeArgument,
     /// Name of the database.
     #[arg(required_unless_present = "all")]
     database: Option<String>,
@@ -43,7 +45,7 @@ pub struct Arguments {
     /// Follow the database until the command is stopped, and store copies and all changes in this directory
     /// or bucket. `restore --at` then brings back the database of any moment. SIGTERM stores what is
     /// committed. The command may also be killed at any time, and continues where it has ended.
-    #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick"])]
+    #[arg(long, value_name = "DIR|s3://BUCKET/PREFIX", conflicts_with_all = ["file", "quick", "max_age"])]
     continuous: Option<String>,
     /// Follow all databases of the cluster, also those that are created later, each in a folder of its own.
     #[arg(long, requires = "continuous", conflicts_with = "database")]
@@ -138,7 +140,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
         eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
         Ok(Outcome::Unusable)
     } else if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
-        let copied = cluster.client().and_then(|client| copy::run(&client, database, file, *quick, *json));
+        let copied = cluster.client().and_then(|client| {
+            copy::run(&client.database(database), arguments.age.mode(), file, *quick, *json)
+        });
         copied.map(|()| Outcome::Good)
     } else {
         let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;

@@ -3,7 +3,7 @@
 use std::io::{self, Write};
 use std::path::Path;
 
-use dqlite::{Client, Database, DumpPiece, Error, Position};
+use dqlite::{Database, DumpPiece, Error, Position, ReadMode};
 use serde::Serialize;
 
 use crate::backup::partial::Partial;
@@ -35,10 +35,10 @@ struct Copied<'a> {
 }
 
 /// Copies a database into a file, and prints the result.
-pub fn run(client: &Client, database: &str, file: &Path, is_quick: bool, json: bool) -> Result<(), String> {
-    let partial = Partial::create(file)?;
+pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: bool) -> Result<(), String> {
+    let (database, partial) = (db.name(), Partial::create(file)?);
     signals::remove_at_the_end(partial.path.clone())?;
-    let position = copy(&client.database(database), &partial, !json, |_| ())?;
+    let position = copy(&db.with_read_mode(mode), &partial, !json, |_| ())?;
     let (size, verdict) = partial.complete(is_quick, !json)?;
     let unchecked = match verdict {
         Verdict::Sound => None,
@@ -50,6 +50,9 @@ pub fn run(client: &Client, database: &str, file: &Path, is_quick: bool, json: b
         return Ok(());
     }
     println!("{database} was copied to {file}: {} MB", megabytes(size));
+    if let Some(index) = index.filter(|_| mode == ReadMode::AnyAge) {
+        println!("It has the state of log entry {index}. The cluster may have committed later ones.");
+    }
     if let Some(reason) = unchecked {
         println!("The copy is complete, but SQLite cannot check it without your program: {reason}");
     }

@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use clap::builder::TypedValueParser;
 use dqlite::tooling::data_directory::canonical;
-use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, Role, Server, ServerStore, YamlStore};
+use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::survey::{self, Survey};
-use crate::units::positive_duration;
+use crate::units::{duration, positive_duration};
 
 /// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -45,6 +45,30 @@ pub struct TlsArguments {
     /// Private key of the certificate, as a PEM file
     #[arg(short = 'k', long, value_name = "FILE", requires = "certificate")]
     key: Option<PathBuf>,
+}
+
+/// Argument that lets any node read its own copy.
+#[derive(clap::Args)]
+pub struct AgeArgument {
+    /// Read the copy of the first server of -s instead of the leader's, if it is at most this old: seconds,
+    /// or as in 500ms. 0 is as new as the leader's. `any` also works without a leader. If that server cannot
+    /// answer, another one does. Nothing can be written
+    #[arg(long, value_name = "DURATION|any", value_parser = read_mode)]
+    max_age: Option<ReadMode>,
+}
+
+impl AgeArgument {
+    /// Returns where and how to read.
+    pub fn mode(&self) -> ReadMode {
+        self.max_age.unwrap_or_default()
+    }
+}
+
+fn read_mode(text: &str) -> Result<ReadMode, String> {
+    match text.trim() {
+        "any" => Ok(ReadMode::AnyAge),
+        age => duration(age).map(ReadMode::MaxAge).map_err(|problem| format!("{problem}; or any")),
+    }
 }
 
 impl TlsArguments {

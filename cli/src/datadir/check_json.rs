@@ -175,6 +175,7 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
             (CLAIM_MARK, _) => ("other_cluster_mark", "another cluster has counted this founder as a member"),
             ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
             (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
+            ("committed", _) => ("commit_position", "how much of the log readers may see without a leader"),
             _ => ("foreign", "not a file of dqlite, ignored"),
         },
     };

@@ -69,7 +69,7 @@ impl Shell {
 
     /// Continues with another database. If that cannot be opened, the connection stays as it is.
     pub async fn open(&mut self, database: &str) -> Result<(), Failure> {
-        let mut connection = self.client.database(database).connection();
+        let mut connection = self.client.database(database).with_read_mode(self.read_mode).connection();
         connection.query("SELECT 1", params![]).await?;
         self.close().await;
         self.connection = connection;

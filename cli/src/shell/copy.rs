@@ -19,7 +19,7 @@ impl Shell {
             return Err(format!("{database} is no name of a file: use the command backup").into());
         }
         self.check_replacement(&database)?;
-        let mut dump = self.client.database(&database).dump().await?;
+        let mut dump = self.client.database(&database).with_read_mode(self.read_mode).dump().await?;
         let partial = Partial(beside(Path::new(&database), ".partial"));
         remove(&partial.0);
         let (paths, mut files) = ([partial.0.clone(), beside(&partial.0, "-wal")], [None, None]);

@@ -24,11 +24,11 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
-use dqlite::params;
+use dqlite::{ReadMode, params};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
 
-use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::cluster::arguments::{AgeArgument, ClusterArguments, explain_read, runtime};
 use crate::failure::Failure;
 use crate::output::Outcome;
 use crate::output::progress::Progress;
@@ -47,6 +47,8 @@ const CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
+    #[command(flatten)]
+    age: AgeArgument,
     /// Format of rows: table, box, column, markdown, csv, tabs, quote, json, line, insert or tabular. The
     /// default is table in a terminal, and otherwise tabular, the format of go-dqlite.
     #[arg(short, long, value_name = "FORMAT")]
@@ -88,7 +90,7 @@ pub fn run(arguments: Arguments, is_command: fn(&str) -> bool) -> Outcome {
     let result = match &arguments.sql {
         // The nodes are stopped then.
         Some(sql) if sql.trim_start().starts_with(".reconfigure") => session.read_argument(sql),
-        sql => session.find_leader().and_then(|leader| match sql {
+        sql => session.make_contact().and_then(|leader| match sql {
             _ if is_terminal => terminal::run(&mut session, leader),
             Some(sql) => session.read_argument(sql),
             None => session.read_standard_input(),
@@ -126,6 +128,7 @@ fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>, String
         shell: Shell::new(
             arguments.cluster.client()?,
             &arguments.database,
+            arguments.age.mode(),
             Format::new(mode),
             arguments.encoding.unwrap_or_default(),
         ),
@@ -145,8 +148,19 @@ fn report(failure: &Failure) -> Outcome {
 }
 
 impl Session<'_> {
-    fn find_leader(&mut self) -> Result<String, Failure> {
-        let client = self.shell.client.with_timeout(CONTACT_TIMEOUT.min(self.cluster.timeout()));
+    /// Checks that the cluster answers. Returns what the prompt shows of it: the address of the leader, or
+    /// that some node reads its copy.
+    fn make_contact(&mut self) -> Result<String, Failure> {
+        let timeout = CONTACT_TIMEOUT.min(self.cluster.timeout());
+        if self.shell.read_mode != ReadMode::Leader {
+            let database = self.shell.connection.database().with_timeout(timeout);
+            let _searching = Progress::new("looking for a node with a copy", true);
+            self.runtime
+                .block_on(database.query("SELECT 1", params![]))
+                .map_err(|error| explain_read(&error))?;
+            return Ok("copy".into());
+        }
+        let client = self.shell.client.with_timeout(timeout);
         let _searching = Progress::new("looking for the leader", true);
         let leader = self.runtime.block_on(client.leader()).map_err(|error| explain_read(&error))?;
         Ok(leader.address)

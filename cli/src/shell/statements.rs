@@ -4,7 +4,7 @@ use std::io::Write;
 use std::time::Instant;
 
 use dqlite::tooling::sql_text::{first_words, outline};
-use dqlite::{Client, Connection, Error, Value, params};
+use dqlite::{Client, Connection, Error, ReadMode, Value, params};
 
 use super::output::{Format, Printer};
 use super::screen::{Destination, warn};
@@ -22,6 +22,8 @@ pub fn is_statement(name: &str) -> bool {
 pub struct Shell {
     pub client: Client,
     pub connection: Connection,
+    /// Place where all databases are read.
+    pub read_mode: ReadMode,
     pub out: Destination,
     /// Whether `out` is for the next statement or command only.
     pub is_output_once: bool,
@@ -36,9 +38,16 @@ pub struct Shell {
 }
 
 impl Shell {
-    pub fn new(client: Client, database: &str, format: Format, encoding: Encoding) -> Shell {
+    pub fn new(
+        client: Client,
+        database: &str,
+        read_mode: ReadMode,
+        format: Format,
+        encoding: Encoding,
+    ) -> Shell {
         Shell {
-            connection: client.database(database).connection(),
+            connection: client.database(database).with_read_mode(read_mode).connection(),
+            read_mode,
             client,
             out: Destination::stdout(),
             is_output_once: false,

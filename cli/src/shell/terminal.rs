@@ -75,9 +75,11 @@ pub fn run(session: &mut Session, leader: String) -> Result<(), Failure> {
 /// Returns the prompt: the database and the leader, which may have changed. As in psql, a star is an open
 /// transaction.
 fn prompt(session: &Session, leader: &mut String) -> String {
-    let Shell { client, connection, .. } = &session.shell;
+    let Shell { client, connection, read_mode, .. } = &session.shell;
     // Without a leader, the next statement says so.
-    if let Ok(found) = session.runtime.block_on(client.with_timeout(LEADER_TIMEOUT).leader()) {
+    if *read_mode == dqlite::ReadMode::Leader
+        && let Ok(found) = session.runtime.block_on(client.with_timeout(LEADER_TIMEOUT).leader())
+    {
         *leader = found.address;
     }
     let star = if connection.is_in_transaction() { "*" } else { "" };

@@ -15,6 +15,7 @@ mod tables;
 
 mod backup;
 mod copies;
+mod copy_reads;
 mod csv_import;
 mod environment;
 mod lost_disks;

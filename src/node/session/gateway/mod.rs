@@ -479,14 +479,7 @@ impl Session {
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Cluster { format } => self.cluster(format)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
-            Request::Describe { format } if format != 0 => return Err(failure::BAD_FORMAT.into()),
-            Request::Describe { .. } if self.gateway.records.is_leaving() => {
-                return Err(failure::SHUTTING_DOWN.into());
-            }
-            Request::Describe { .. } => {
-                let Metadata { failure_domain, weight } = *self.gateway.metadata.lock();
-                response::metadata(&mut self.out, failure_domain, weight);
-            }
+            Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => {
                 self.gateway.metadata.lock().weight = weight;
                 response::empty(&mut self.out);
@@ -576,6 +569,18 @@ impl Session {
 
     fn result(&mut self, result: ExecResult) {
         response::result(&mut self.out, result);
+    }
+
+    fn describe(&mut self, format: u64) -> Result<(), Failure> {
+        if format != 0 {
+            return Err(failure::BAD_FORMAT.into());
+        }
+        if self.gateway.records.is_leaving() {
+            return Err(failure::SHUTTING_DOWN.into());
+        }
+        let Metadata { failure_domain, weight } = *self.gateway.metadata.lock();
+        response::metadata(&mut self.out, failure_domain, weight);
+        Ok(())
     }
 
     fn cluster(&mut self, format: u64) -> Result<(), Failure> {

@@ -10,7 +10,7 @@ use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
 use crate::wire::access::Access;
 use crate::wire::failure;
-use crate::wire::pages::{Changed, Current, Operation, PageRequest, Version};
+use crate::wire::pages::{Current, Operation, PageRequest};
 use crate::wire::response;
 
 impl Session {
@@ -23,7 +23,6 @@ impl Session {
                 response::empty(&mut self.out);
                 return Ok(());
             }
-            Operation::Version { .. } if name.is_empty() => return self.answer_index().await,
             Operation::Version { max_age_ms: 1.., .. } | Operation::Read { .. } => {
                 self.open_pages(&name, false).await?
             }
@@ -73,18 +72,6 @@ impl Session {
     /// Appends the response VERSION, with the rights of the client.
     pub(super) fn put_current(&mut self, current: Current) {
         Current { may_write: self.client.access == Access::Admin, ..current }.encode(&mut self.out);
-    }
-
-    /// Answers VERSION without a name. No reader of this node has seen an entry behind the index.
-    async fn answer_index(&mut self) -> Result<(), Failure> {
-        let resources = &self.require_leadership()?.gateway.resources;
-        if !resources.leadership.has_lease() {
-            resources.confirm_read().await?;
-        }
-        let version = Version { index: resources.registry.vfs().index(), digest: 0 };
-        let changed = Changed::All;
-        self.put_current(Current { version, size: 0, changed, lease_us: 0, may_write: false, exists: false });
-        Ok(())
     }
 
     /// Opens a database unless it is open.
