@@ -10,6 +10,7 @@ import time
 from pathlib import Path
 
 import pytest
+
 from harness import BUILD, SUPPORT
 
 PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
