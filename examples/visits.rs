@@ -11,8 +11,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let db = node.database("mydb");
     db.execute("CREATE TABLE IF NOT EXISTS visits (at TEXT)", params![]).await?;
     db.execute("INSERT INTO visits VALUES (datetime())", params![]).await?;
-    let count: Vec<i64> = db.query_as("SELECT count(*) FROM visits", params![]).await?;
-    println!("visits: {}", count[0]);
+    let count: i64 = db.query_one("SELECT count(*) FROM visits", params![]).await?;
+    println!("visits: {count}");
 
     let mut terminated = unix::signal(unix::SignalKind::terminate())?;
     tokio::select! {

@@ -178,7 +178,8 @@ typedef struct dqlite_node dqlite_node;
  * its own. Unlike a node it may be started again after a stop.
  *
  * Functions of type int return DQLITE_OK, DQLITE_ERROR, or DQLITE_MISUSE if the handle or a required pointer
- * is NULL. dqlite_server_errmsg returns the reason of an error. All functions may be called from every thread.
+ * is NULL. dqlite_server_errmsg returns the reason of an error. All functions may be called from every
+ * thread.
  *
  * Since 1.15.1.
  */

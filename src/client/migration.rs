@@ -6,7 +6,7 @@ use super::database::Database;
 use super::dedicated::{BEGIN, Connection};
 use super::error::{Cause, Error, SqlError};
 use super::sql::{Kind, Pragma, statements};
-use crate::params;
+use super::value::ToValue;
 use crate::sql_tokens::next_token;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS main._dqlite_migrations \
@@ -70,23 +70,21 @@ impl<'a> Migration<'a> {
 
     /// Executes the migration in the open transaction, and records it.
     async fn apply(&self, connection: &mut Connection, checks_foreign_keys: bool) -> Result<(), Error> {
-        connection.execute(CREATE, params![]).await?;
+        connection.execute(CREATE, []).await?;
         connection.execute_batch(&self.body).await?;
         if checks_foreign_keys {
             let sql = "SELECT \"table\", parent FROM pragma_foreign_key_check LIMIT 1";
-            if let Some((child, parent)) =
-                connection.query_optional::<(String, String)>(sql, params![]).await?
-            {
+            if let Some((child, parent)) = connection.query_optional::<(String, String)>(sql, []).await? {
                 let message = format!(
                     "FOREIGN KEY constraint failed: rows of {child} would have no row in {parent}. Actions \
-                     such as ON DELETE CASCADE are off in this migration, so it must correct these rows itself"
+                     such as ON DELETE CASCADE are off in this migration, so it must correct these rows"
                 );
                 return Err(Error::Sql(SqlError { code: CONSTRAINT_FOREIGNKEY, message }));
             }
         }
         let sql = "INSERT INTO main._dqlite_migrations VALUES (?, ?, datetime())";
-        connection.execute(sql, params![self.version, self.text]).await?;
-        connection.execute("COMMIT", params![]).await.map(drop)
+        connection.execute(sql, [self.version.to_value(), self.text.to_value()]).await?;
+        connection.execute("COMMIT", []).await.map(drop)
     }
 
     fn named_in(&self, error: Error) -> Error {
@@ -110,11 +108,11 @@ fn is_about_table(sql: &str) -> bool {
 /// Returns how many of the migrations are applied.
 async fn count_applied(connection: &mut Connection, all: &[Migration<'_>]) -> Result<usize, Error> {
     let sql = "SELECT count(*) FROM main.sqlite_master WHERE name = '_dqlite_migrations'";
-    if connection.query_one::<i64>(sql, params![]).await? == 0 {
+    if connection.query_one::<i64>(sql, []).await? == 0 {
         return Ok(0);
     }
     let sql = "SELECT version, sql FROM main._dqlite_migrations ORDER BY version";
-    let applied: Vec<(i64, String)> = connection.query_as(sql, params![]).await?;
+    let applied: Vec<(i64, String)> = connection.query_as(sql, []).await?;
     for (position, (version, text)) in applied.iter().enumerate() {
         let error = match all.get(position) {
             None => MigrationError::Newer(*version),
@@ -184,12 +182,11 @@ impl Database {
         let mut connection = self.connection();
         let position = count_applied(&mut connection, all).await?;
         let Some(next) = all.get(position) else { return Ok(None) };
-        let checks =
-            next.suspends_foreign_keys && connection.query_one("PRAGMA foreign_keys", params![]).await?;
+        let checks = next.suspends_foreign_keys && connection.query_one("PRAGMA foreign_keys", []).await?;
         if checks {
-            connection.execute("PRAGMA foreign_keys = OFF", params![]).await?;
+            connection.execute("PRAGMA foreign_keys = OFF", []).await?;
         }
-        connection.execute(BEGIN, params![]).await?;
+        connection.execute(BEGIN, []).await?;
         if count_applied(&mut connection, all).await? != position {
             return Ok(Some(false));
         }

@@ -151,7 +151,8 @@ mod tests {
         fn placeholders_have_the_numbers_that_sqlite_gives_them(
             terms in prop::collection::vec(prop::sample::select(&TERMS[..]), 1..8)
         ) {
-            let (sql, sqlite) = (format!("SELECT {}", terms.join(",")), rusqlite::Connection::open_in_memory()?);
+            let sql = format!("SELECT {}", terms.join(","));
+            let sqlite = rusqlite::Connection::open_in_memory()?;
             let mut statement = sqlite.prepare(&sql)?;
             let numbers: Vec<usize> = placeholders(&sql)?.into_iter().map(|(_, number)| number).collect();
             prop_assert_eq!(numbers.iter().copied().max().unwrap_or(0), statement.parameter_count());
@@ -160,7 +161,8 @@ mod tests {
             }
             let mut rows = statement.raw_query();
             let row = rows.next()?.unwrap();
-            let bound = (0..terms.len()).filter_map(|column| usize::try_from(-row.get::<_, i64>(column).ok()?).ok());
+            let values = (0..terms.len()).filter_map(|column| row.get::<_, i64>(column).ok());
+            let bound = values.filter_map(|value| usize::try_from(-value).ok());
             prop_assert_eq!(numbers, bound.collect::<Vec<_>>());
         }
     }

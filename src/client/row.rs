@@ -159,8 +159,8 @@ impl Row {
     }
 
     /// Returns the value of a column as any type that `serde` can create from it: numbers, `String`, `bool`,
-    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`](super::Value). NULL in a BOOLEAN column is
-    /// `false` or 0 for a type that has no NULL.
+    /// `Vec<u8>` for a blob, `Option` for a value that may be NULL, or [`Value`](super::Value). NULL in a
+    /// BOOLEAN column is `false` or 0 for a type that has no NULL.
     ///
     /// ```
     /// # fn example(row: dqlite::Row) -> Result<(), dqlite::Error> {

@@ -142,9 +142,9 @@ impl Database {
     /// ```
     ///
     /// One return may stand for several commits, and after a change of the leader for none. The future may be
-    /// dropped at any time: the next call reports what was committed meanwhile. A leader that runs C dqlite or
-    /// an earlier release is asked ten times a second. With any [`ReadMode`], the wait needs the leader, and the
-    /// next read includes the commit.
+    /// dropped at any time: the next call reports what was committed meanwhile. A leader that runs C dqlite
+    /// or an earlier release is asked ten times a second. With any [`ReadMode`], the wait needs the leader,
+    /// and the next read includes the commit.
     ///
     /// # Errors
     /// The wait has no time limit. [`Error::NotCommitted`] means that no leader has responded for as long as
@@ -183,9 +183,12 @@ impl Database {
                 Ok(_) if begin.elapsed() >= limit => return Ok(false),
                 Ok(_) => (repetition, is_repeating) = (Repetition::new(self.timeout), false),
                 Err(error) => {
-                    // The time limit counts from the end of a wait.
-                    if !std::mem::replace(&mut is_repeating, true) && !wait.is_zero() && watch.seen.is_some()
-                    {
+                    // The time limit counts from the end of a wait, unless no leader was found for it.
+                    let has_waited = !wait.is_zero()
+                        && watch.seen.is_some()
+                        && !matches!(error, CallError::NotSent(Cause::NoLeader(_) | Cause::Timeout));
+                    is_repeating = true;
+                    if has_waited {
                         repetition = Repetition::new(self.timeout);
                     }
                     repetition.after(error.for_read()).await?;

@@ -29,6 +29,7 @@ mod testing;
 pub mod threads;
 
 pub use crate::raft::TrailingStrategy;
+pub use crate::store::AutoRecovery;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
 pub use lookout::Hints;
@@ -43,7 +44,7 @@ use crate::net::listen::BoundSocket;
 use crate::net::tls::Tls;
 use crate::raft::{Configuration, ServerId};
 use crate::sqlite;
-use crate::store::{self, AutoRecovery, Directory};
+use crate::store::{self, Directory};
 use crate::vfs::{self, Vfs};
 use parking_lot::Mutex;
 use roles::manager::RoleSettings;

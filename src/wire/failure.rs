@@ -91,7 +91,8 @@ failures! {
     /// `PRAGMA dqlite_wait` in a text with other statements.
     WAIT_NOT_ALONE = ERROR, "PRAGMA dqlite_wait must be the only statement of its request";
     /// `PRAGMA dqlite_wait` on a connection that reads the copy of its node.
-    WAIT_ON_COPY = ERROR, "PRAGMA dqlite_wait needs the leader: send it without a read mode or a greatest age";
+    WAIT_ON_COPY = ERROR, "PRAGMA dqlite_wait needs the leader: send it without a read mode or a greatest \
+        age";
     /// `PRAGMA dqlite_wait` in a transaction.
     WAIT_IN_TRANSACTION = ERROR, "a transaction sees no later commits: end it before PRAGMA dqlite_wait";
     /// TRANSFER after which this node is still the leader.

@@ -1,6 +1,6 @@
 //! Waiting for the next commit: `PRAGMA dqlite_wait`, and `Database::changed`.
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, Member};
 use crate::support::{Cell, Client, PATIENCE, TestNode, text};
 use crate::tables::wait_for;
 use dqlite::internals::wire::request::{Request, Statement};
@@ -136,20 +136,28 @@ fn the_index_means_the_same_on_the_next_leader_and_after_a_snapshot() {
     assert_eq!(cluster.integer(NOW), seen);
     cluster.exec("INSERT INTO t VALUES (1)");
     let last = cluster.integer(NOW);
-    for _ in 0..150 {
-        cluster.on_leader(|leader| {
-            Client::connect(leader.stream.peer_addr()?).map_err(Into::into).and_then(write)
-        });
+    let has_snapshot = |member: &Member| {
+        let mut files =
+            std::fs::read_dir(member.directory.path()).unwrap().map(|file| file.unwrap().file_name());
+        files.any(|name| {
+            name.to_string_lossy().starts_with("snapshot-") && !name.to_string_lossy().contains('.')
+        })
+    };
+    while !cluster.members.iter().all(has_snapshot) {
+        cluster.on_leader(|leader| write(Client::connect(leader.stream.peer_addr()?)?));
     }
     cluster.members.iter_mut().for_each(|member| member.stop());
     cluster.members.iter_mut().for_each(|member| member.start());
-    assert!(last > seen && cluster.integer(&format!("{NOW}={seen}")) >= last);
+    // The snapshot has forgotten when the database was changed, so its own index stands for that.
+    assert!(last > seen && cluster.integer(&format!("{NOW}={seen}")) > last);
 }
 
-/// Commits something to another database.
+/// Commits several transactions to another database.
 fn write(mut client: Client) -> Result<(), crate::support::Failure> {
     client.open("other")?;
-    client.exec("CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1)").map(drop)
+    client
+        .exec(&format!("CREATE TABLE IF NOT EXISTS t (n);{}", "INSERT INTO t VALUES (1);".repeat(32)))
+        .map(drop)
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 //!
 //! | value | meaning |
 //! |---|---|
-//! | `YYYY-MM-DD`, `HH:MM[:SS[.F]]`, or both with a blank or `T`; then maybe `Z` or `±HH:MM` | UTC without one |
+//! | `YYYY-MM-DD`, `HH:MM[:SS[.F]]`, both with a blank or `T`; then `Z` or `±HH:MM` | UTC by default |
 //! | integer | seconds since 1970 |
 //! | real | Julian day, as `julianday()` returns it; beyond the year 9999, seconds since 1970 |
 

@@ -11,8 +11,7 @@ use super::{Node, NodeError, on_thread};
 use crate::config::{NODE_BUSY_TIMEOUT_MS, NODE_STANDBYS};
 use crate::member::start::Setup;
 use crate::net::connect::Connect;
-use crate::node::Access;
-use crate::store::AutoRecovery;
+use crate::node::{Access, AutoRecovery};
 
 /// Time limit that stands for none. A longer one could not be added to the clock.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);

@@ -8,10 +8,12 @@
 //! The session holds no lock and no thread meanwhile, and has one timer.
 
 use std::mem::take;
+use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
 use super::{Closed, Failure, Session};
+use crate::config::COMMIT_WAIT_MAX_MS;
 use crate::db::{self, ReplicatedDatabase, WaitPragma};
 use crate::sqlite;
 use crate::wire::failure;
@@ -19,6 +21,11 @@ use crate::wire::request::Request;
 use crate::wire::response::{self, ExecResult};
 use crate::wire::rows::{RowsEnd, RowsFrame};
 use crate::wire::tuple::Value;
+
+/// Length from which waits end only at multiples of [`STEP_MS`], in milliseconds. Waking the node costs more
+/// than an answer, so many waiters of an idle node should be answered together.
+const LONG_WAIT_MS: u64 = 5000;
+const STEP_MS: u64 = 250;
 
 /// Request that executes the pragma.
 pub(super) struct Wait {
@@ -79,7 +86,7 @@ impl Session {
         if connection.is_in_transaction() {
             return Err(failure::WAIT_IN_TRANSACTION.into());
         }
-        let (database, deadline) = (connection.waited_for(), Instant::now() + limit);
+        let (database, deadline) = (connection.waited_for(), Instant::now() + aligned(limit, db::clock_ms()));
         let resources = self.gateway.resources.clone();
         // The session must also see the end of the leadership, at which it closes its database.
         let mut period = self.period.clone();
@@ -112,4 +119,27 @@ impl Session {
 async fn until(database: &ReplicatedDatabase, holds: impl Fn() -> bool) {
     // Transactions also become invalid while the leadership lasts, for instance on a full disk.
     while database.wait_published(database.void_count(), |_| holds()).await.is_err() {}
+}
+
+/// Returns how long a wait with this limit lasts if it begins at `now_ms`.
+fn aligned(limit: Duration, now_ms: u64) -> Duration {
+    let limit_ms = limit.as_millis() as u64;
+    if limit_ms < LONG_WAIT_MS {
+        return limit;
+    }
+    let longer_ms = (now_ms + limit_ms).next_multiple_of(STEP_MS) - now_ms;
+    Duration::from_millis(if longer_ms > COMMIT_WAIT_MAX_MS { longer_ms - STEP_MS } else { longer_ms })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_waits_end_together_and_never_behind_the_limit_of_all() {
+        let end_ms =
+            |(now_ms, limit_ms)| now_ms + aligned(Duration::from_millis(limit_ms), now_ms).as_millis() as u64;
+        let waits = [(1, 4999), (7, 100), (1, 5000), (250, 5000), (249, 10_000), (250, 10_000)];
+        assert_eq!(waits.map(end_ms), [5000, 107, 5250, 5250, 10_000, 10_250]);
+    }
 }
