@@ -766,6 +766,7 @@ impl Machine {
                 | Output::Send { .. }
                 | Output::SendSnapshot { .. }
                 | Output::ReadEntries { .. }
+                | Output::ReadLease { .. }
                 | Output::InstallSnapshot { .. } => panic!("a sole voter needs no {output:?}"),
             }
         }

@@ -1,6 +1,7 @@
 """The benchmark of reads on a follower. read_times.py has the details."""
 
 import pytest
+
 from harness import CARGO, TARGET
 from harness.builds import BUILD_S
 
