@@ -20,7 +20,7 @@ BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised
 	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
@@ -161,6 +161,9 @@ architectures: stage ## Run unit tests, recordings, a C program and a cluster fo
 
 go: deps stage ## Run the tests of go-dqlite 3, and those of 2 and 1 that pass with C 1.18 (GO_SUITES=, GO_RACE=1, GO_PREFIX=)
 	@GO_SUITES="$${GO_SUITES:-3 2 1}" sh tests/system/compat/go.sh
+
+read-times: deps stage ## Measure reads on a follower, with 20 ms between the nodes and on one machine: a minute (READS_SECONDS=)
+	@$(CAMPAIGN) tests/system/faults/test_read_times.py
 
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
 	@$(CAMPAIGN) tests/system/faults/test_load.py::test_failover
