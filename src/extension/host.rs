@@ -1,4 +1,4 @@
-//! Keeps the page client from disturbing the process of the program: signals and `fork`.
+//! Keeps the page client from disturbing the process of the program: signals, `fork` and `exit`.
 
 use std::mem::MaybeUninit;
 use std::sync::Once;
@@ -14,6 +14,8 @@ pub fn prepare() {
         unsafe {
             libc::pthread_atfork(Some(before_fork), Some(after_fork_in_parent), Some(after_fork_in_child))
         };
+        // SAFETY: this handler stays valid too.
+        unsafe { libc::atexit(before_exit) };
     });
 }
 
@@ -27,6 +29,10 @@ fn without_signals(start: &mut dyn FnMut()) {
     start();
     // SAFETY: the set was filled above.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, before.as_ptr(), std::ptr::null_mut()) };
+}
+
+extern "C" fn before_exit() {
+    let _ = std::panic::catch_unwind(pages::before_exit);
 }
 
 extern "C" fn before_fork() {
