@@ -320,8 +320,8 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
         CONTROL_COMMIT_PHASE_TWO => database.connection.confirm_commit().map(|()| OK),
         // SAFETY: the argument is an array of result, name and value.
         CONTROL_PRAGMA => Ok(unsafe { pragma(database, &mut *argument.cast()) }),
-        // SAFETY: the argument is a place for a text.
         CONTROL_VFS_NAME => {
+            // SAFETY: the argument is a place for a text.
             Ok(unsafe { answer(argument.cast(), database.routines.texts.allocate(VFS_NAME)) })
         }
         // SAFETY: the argument is a place for a size.
@@ -343,8 +343,8 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
 ///
 /// The name is a string, and the value a string or null.
 unsafe fn pragma(database: &Database, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
-    // SAFETY: promised by the caller.
     let is = |text: *mut c_char, word: &str| {
+        // SAFETY: promised by the caller.
         unsafe { CStr::from_ptr(text) }.to_bytes().eq_ignore_ascii_case(word.as_bytes())
     };
     let answer = match () {

@@ -177,8 +177,8 @@ impl Opening<'_> {
             return self.open_cluster(text().map_err(String::from).and_then(Uri::parse).map_err(refuse)?);
         }
         // SAFETY: this is the path of a database.
-        let given =
-            Uri { name: String::new(), parameters: unsafe { self.vfs.routines.parameters(self.path) } };
+        let parameters = unsafe { self.vfs.routines.parameters(self.path) };
+        let given = Uri { name: String::new(), parameters };
         // The singular is a likely slip, and must not create a local database.
         if given.parameter("servers").or(given.parameter("server")).is_some() {
             return self
