@@ -161,7 +161,7 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
         };
         unused.push((state.replace(pages, random_word()), database.histories.interrupt(database.serial)));
         state.restart_digest(database.index.load(Ordering::Relaxed));
-        database.note_schema(state, 1);
+        database.note_schema(state, 1, true);
         database.history.fetch_add(1, Ordering::AcqRel);
     }
     drop(states);

@@ -231,20 +231,23 @@ impl VfsDatabase {
         self.history.load(Ordering::Acquire) << 32 | u64::from(cookie)
     }
 
-    /// Must be called after the frames from `first` on were committed, or all pages were replaced.
-    pub(super) fn note_schema(&self, state: &DatabaseState, first: u32) {
+    /// Must be called after the frames from `first` on were committed, or all pages were replaced. `existed`
+    /// says whether the database existed before.
+    pub(super) fn note_schema(&self, state: &DatabaseState, first: u32, existed: bool) {
         let mut frames = state.wal.range(first, state.committed);
         if state.committed == 0 || frames.any(|(number, _)| number == 1) {
             let cookie = schema_cookie(state.newest_page1(state.committed));
-            self.note_next_cookie(cookie);
+            self.note_next_cookie(cookie, existed);
             self.schema_cookie.store(cookie, Ordering::Release);
         }
     }
 
-    /// Makes all connections read the schema again if its cookie goes back, as when a database is created
-    /// anew. It could otherwise reach a value for which a connection has another schema in its cache.
-    pub(super) fn note_next_cookie(&self, cookie: u32) {
-        if cookie < self.schema_cookie.load(Ordering::Acquire) {
+    /// Makes all connections read the schema again if its cookie begins anew, as in a deleted database that
+    /// is created again. It could otherwise have a value for which a connection has another schema in its
+    /// cache.
+    pub(super) fn note_next_cookie(&self, cookie: u32, existed: bool) {
+        let before = self.schema_cookie.load(Ordering::Acquire);
+        if cookie < before || cookie == before && cookie > 0 && !existed {
             self.history.fetch_add(1, Ordering::AcqRel);
         }
     }

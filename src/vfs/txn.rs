@@ -124,7 +124,7 @@ impl VfsDatabase {
             return Err(Error::Busy);
         }
         if let Some(page1) = newest_page1_of(&images) {
-            self.note_next_cookie(schema_cookie(page1));
+            self.note_next_cookie(schema_cookie(page1), state.digest.current().is_some());
         }
         let (first, mut header) = (state.committed + 1, Header { size, ..state.committed_header() });
         for (number, page) in pages {
@@ -220,12 +220,12 @@ impl VfsDatabase {
 
     /// Must be called after the frames from `first` on were committed.
     fn note_commit(&self, state: &mut DatabaseState, first: u32) {
-        let index = self.index.load(Ordering::Relaxed);
+        let (index, existed) = (self.index.load(Ordering::Relaxed), state.digest.current().is_some());
         state.update_digest(first, index);
         if state.digest.current().is_none() {
             self.last_deletion.store(index, Ordering::Release);
         }
-        self.note_schema(state, first);
+        self.note_schema(state, first, existed);
     }
 }
 

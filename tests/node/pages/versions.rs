@@ -109,6 +109,11 @@ fn a_database_that_is_new_or_deleted_is_one_empty_page_and_is_not_created_by_rea
     // The schema cookie is the one for which the idle connection knows another table.
     client.write("CREATE TABLE t (y, x); INSERT INTO t VALUES (1, 2)").unwrap();
     assert_eq!(idle.integer("SELECT x FROM t"), 2);
+    // It is the one for which that connection knows the empty schema of the deleted database.
+    sql.delete_database();
+    assert_eq!(idle.integer("SELECT count(*) FROM sqlite_master"), 0);
+    client.write("CREATE TABLE t (x); CREATE TABLE u AS SELECT 3 AS x").unwrap();
+    assert_eq!(idle.integer("SELECT x FROM u"), 3);
 }
 
 #[test]
