@@ -43,6 +43,7 @@ impl Site {
 
     /// Starts a copy into `app`, and lets it commit piece by piece until that has at least 20 pages. Returns
     /// the program, and the connection whose lock stops it.
+    #[allow(clippy::zombie_processes)] // The caller waits for the program.
     fn stop_halfway(&self, verb: &str, file: &str) -> (Child, Client) {
         let request = |operation| Request::Pages(PageRequest { name: "app".into(), operation });
         let lock = || request(Operation::Lock { held: Version::NONE, wait_us: 60_000_000 });
