@@ -4,6 +4,7 @@
  *
  *     client sqlite URI EXTENSION WORKLOAD ROWS PERIOD_US
  *     client wire ADDRESSES DATABASE WORKLOAD ROWS PERIOD_US
+ *     client copy ADDRESS DATABASE read ROWS PERIOD_US       linearizable reads on that node, leader or not
  *
  * WORKLOAD is fill, read, scan, cold (one scan, without a warm-up) or write. An operation begins every
  * PERIOD_US, or with 0 at once. The client warms up, prints "ready", reads the seconds to run from its input,
@@ -17,8 +18,11 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/socket.h>
 #include <time.h>
 #include <unistd.h>
+
+#include "../../c-tests/wire_client.h"
 
 enum { VALUE_SIZE = 100, WRITES_MAX = 1 << 20, CALLS_PER_CLOCK = 64 };
 enum workload { FILL, READ, SCAN, COLD, WRITE, WORKLOADS };
@@ -38,6 +42,8 @@ static sqlite3 *local;
 static sqlite3_stmt *local_statement;
 static dqlite_client *remote;
 static dqlite_client_stmt *remote_statement;
+static struct wire_client copy = {.fd = -1};
+static uint32_t copy_statement;
 static volatile sig_atomic_t is_stopped;
 static double write_times[WRITES_MAX];
 
@@ -51,7 +57,8 @@ static double now_s(void)
 static void expect(int worked)
 {
     if (!worked) {
-        fprintf(stderr, "client: %s\n", remote ? dqlite_client_errmsg(remote) : sqlite3_errmsg(local));
+        const char *text = remote ? dqlite_client_errmsg(remote) : local ? sqlite3_errmsg(local) : copy.error;
+        fprintf(stderr, "client: %s\n", text);
         exit(1);
     }
 }
@@ -88,10 +95,32 @@ static void open_remote(const char *addresses, const char *database, enum worklo
     expect(dqlite_client_prepare(remote, TEXTS[workload], &remote_statement) == DQLITE_OK);
 }
 
+/* The C client always reads on the leader, so this sends the request LOCAL itself. The name has at most 7 bytes. */
+static void open_copy(const char *address, const char *database, enum workload workload)
+{
+    unsigned char request[40] = {4, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 'l', 'a', 'c', 'o', 'l'}, empty[16];
+    snprintf((char *)request + 32, 8, "%s", database);
+    expect(wire_connect(&copy, address, 30000) == WIRE_OK);
+    expect(write(copy.fd, request, sizeof request) == sizeof request);
+    expect(recv(copy.fd, empty, sizeof empty, MSG_WAITALL) == sizeof empty && empty[4] == 8);
+    expect(wire_open(&copy, database) == WIRE_OK);
+    expect(wire_prepare(&copy, TEXTS[workload], &copy_statement) == WIRE_OK);
+}
+
+static void take_row(void *value, size_t count, const char *const *columns, const struct wire_value *values)
+{
+    (void)columns;
+    *(int64_t *)value = count == 1 ? values[0].integer : 0;
+}
+
 /* Executes the statement. Returns the value of its row, or the number of rows that it has changed. */
 static int64_t execute(int64_t parameter, int has_row)
 {
     int64_t value = 0;
+    if (copy.fd >= 0) {
+        expect(wire_query_prepared(&copy, copy_statement, 1, &parameter, take_row, &value) == WIRE_OK);
+        return value;
+    }
     if (remote) {
         expect(dqlite_client_bind_int64(remote_statement, 1, parameter) == DQLITE_OK);
         if (has_row) {
@@ -159,7 +188,10 @@ int main(int argc, char **argv)
     int64_t rows = atoll(argv[5]);
     srandom((unsigned)getpid());
     signal(SIGTERM, stop);
-    (strcmp(argv[1], "wire") == 0 ? open_remote : open_local)(argv[2], argv[3], workload);
+    if (strcmp(argv[1], "copy") == 0)
+        open_copy(argv[2], argv[3], workload);
+    else
+        (strcmp(argv[1], "wire") == 0 ? open_remote : open_local)(argv[2], argv[3], workload);
     if (local && workload == READ)
         expect(sqlite3_exec(local, "SELECT sum(length(value)) FROM rows", 0, 0, 0) == SQLITE_OK);
     int warm_up = workload == READ ? 200 : workload == SCAN || workload == WRITE ? 2 : 0;

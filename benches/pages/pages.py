@@ -18,6 +18,7 @@ import re
 import signal
 import socket
 import statistics
+import struct
 import subprocess
 import tempfile
 import time
@@ -122,7 +123,8 @@ def cluster(prefix: Path, directory: Path) -> Iterator[str]:
             joining = ["--join", addresses[0]] if addresses else []
             addresses.append(free_address())
             options = ["--dir", str(directory / f"node{number}"), "--address", addresses[-1], *joining]
-            node = subprocess.Popen([program, "serve", *options], stderr=subprocess.DEVNULL)
+            quiet = subprocess.DEVNULL
+            node = subprocess.Popen([program, "serve", *options], stdout=quiet, stderr=quiet)
             stack.enter_context(node)
             stack.callback(node.kill)
             wait_for(f"count(*) = {number}")
@@ -211,6 +213,17 @@ def sql_rows(wire: Job, base: Job) -> Iterator[Row]:
         yield Row(f"{workload}s of {copies} SQL clients, no page client / base", "/s", ">= 0.98", own, other)
 
 
+def follower_row(program: str, servers: str) -> Row:
+    host, port = servers.split(",")[0].split(":")
+    with socket.create_connection((host, int(port))) as connection:
+        # The version of the protocol, and the request LEADER. Its answer has a header, an id and the address.
+        connection.sendall(struct.pack("<QQQ", 1, 1, 0))
+        leader = connection.recv(4096)[16:].rstrip(b"\0").decode()
+    follower = next(address for address in servers.split(",") if address != leader)
+    own, other = (rate(Job((program, "copy", at, "{}")).doing("read", "small")) for at in (follower, leader))
+    return Row("reads of a SQL client on a follower / on the leader", "/s", ">= 0.4", own, other)
+
+
 def run(rows: Sequence[Row]) -> None:
     chosen = [row for row in rows if re.search(os.environ.get("PAGES_ONLY", ""), row.name)]
     for row in chosen:
@@ -222,10 +235,9 @@ def run(rows: Sequence[Row]) -> None:
 def main(work: Path) -> None:
     program = str(work / "client")
     libraries = [f"-I{STAGE}/include", f"-L{STAGE}/lib", f"-Wl,-rpath,{STAGE}/lib", "-ldqlite", "-lsqlite3"]
-    source = ROOT / "benches/pages/client.c"
-    subprocess.run(
-        ["cc", "-std=gnu11", "-O2", "-Wall", "-Wextra", "-o", program, source, *libraries], check=True
-    )
+    sources = [str(ROOT / "benches/pages/client.c"), str(ROOT / "c-tests/wire_client.c")]
+    flags = ["-std=gnu11", "-O2", "-Wall", "-Wextra"]
+    subprocess.run(["cc", *flags, "-o", program, *sources, *libraries], check=True)
 
     def sqlite(uri: str) -> Job:
         return Job((program, "sqlite", uri, f"{STAGE}/lib/dqlite/vfs"))
@@ -245,6 +257,7 @@ def main(work: Path) -> None:
                 run([*sql_rows(wire, filled(Job((program, "wire", base, "{}")), ["small"]))])
         else:
             print("SQL clients / base: not measured; set BASE_PREFIX to an earlier installation", flush=True)
+        run([follower_row(program, servers)])
         filled(wire, ["large"])
         uri = f"file:{{}}?vfs=dqlite&servers={servers}"
         file = filled(sqlite(f"{work}/{{}}.db"))

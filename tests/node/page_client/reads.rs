@@ -5,6 +5,7 @@ use dqlite::internals::wire::request::Request;
 use dqlite::internals::wire::response::Response;
 
 use super::*;
+use crate::cluster::Cluster;
 
 fn is_read(operation: &Operation) -> bool {
     matches!(operation, Operation::Read { .. })
@@ -125,4 +126,20 @@ fn a_cache_answers_until_its_greatest_age_also_without_a_server() {
     std::thread::sleep(Duration::from_millis(20));
     assert_fails(hasty.begin_read(), 261, "no leader");
     assert_eq!([counter(&mut patient), counter(&mut any)], [0, 1]);
+}
+
+#[test]
+fn without_a_majority_a_node_serves_those_who_accept_its_age() {
+    let mut cluster = Cluster::of(3);
+    cluster.exec(SCHEMA);
+    cluster.converge();
+    let servers: Vec<_> = cluster.members.iter().map(|member| member.address).collect();
+    let leader = cluster.leader_index();
+    cluster.members[(leader + 1) % 3].stop();
+    cluster.members[leader].stop();
+    assert_eq!(counter(&mut session(&servers, "max_age=any")), 0);
+    wait_until("the age to pass", || {
+        let refusal = session(&servers, "max_age=1&timeout=1").begin_read().err();
+        refusal.is_some_and(|error| error.code == 261)
+    });
 }
