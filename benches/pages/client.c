@@ -1,6 +1,6 @@
 /*
- * One client of pages.py. It runs the same statements with SQLite, on a file or through the extension, or with
- * the client of dqlite_client.h. Every answer is checked.
+ * One client of pages.py. It runs the same statements with SQLite, on a file or through the extension, or
+ * with the client of dqlite_client.h. Every answer is checked.
  *
  *     client sqlite URI EXTENSION WORKLOAD ROWS PERIOD_US
  *     client wire ADDRESSES DATABASE WORKLOAD ROWS PERIOD_US
@@ -95,7 +95,7 @@ static void open_remote(const char *addresses, const char *database, enum worklo
     expect(dqlite_client_prepare(remote, TEXTS[workload], &remote_statement) == DQLITE_OK);
 }
 
-/* The C client always reads on the leader, so this sends the request LOCAL itself. The name has at most 7 bytes. */
+/* Sends the request LOCAL itself, so that it stays with this node. The name has at most 7 bytes. */
 static void open_copy(const char *address, const char *database, enum workload workload)
 {
     unsigned char request[40] = {4, 0, 0, 0, 16, 0, 0, 0, 0, 0, 0, 'l', 'a', 'c', 'o', 'l'}, empty[16];

@@ -2,8 +2,8 @@
 //! closes the links of databases that nobody uses, and ends when it has nothing to do.
 //!
 //! ```text
-//! WATCH -> answer with a lease -> EMPTY, at a recall or at half of the lease -> WATCH, if the lease was used
-//!                                                                            -> UNLOCK, which only returns it
+//! WATCH -> lease -> EMPTY, at a recall or at half of the lease -> WATCH, if the lease was used
+//!                                                              -> UNLOCK, which only returns it
 //! ```
 //!
 //! The thread never connects and never waits for one server, which would delay the recalls of other

@@ -1,7 +1,7 @@
 """The page clients of chaos.py: processes with their own SQLite on the database of the SQL clients.
 
-They run the same workloads into the same histories, and look at the bank often enough to get read leases. They
-keep their caches from fault to fault, unless they are killed. They are also stopped and forked, between
+They run the same workloads into the same histories, and look at the bank often enough to get read leases.
+They keep their caches from fault to fault, unless they are killed. They are also stopped and forked, between
 transactions and in the middle of them.
 """
 
@@ -110,7 +110,8 @@ class PageClients:
         # A C leader serves no pages for as long as it leads.
         self.is_mixed = any(member.library != OURS for member in cluster.members)
         servers = ",".join(member.address for member in cluster.members)
-        uri = f"file:{cluster.database}?vfs=dqlite&servers={servers}&timeout={1 if self.is_mixed else TIMEOUT_S}"
+        timeout_s = 1 if self.is_mixed else TIMEOUT_S
+        uri = f"file:{cluster.database}?vfs=dqlite&servers={servers}&timeout={timeout_s}"
         self.writers = [PageClient(uri + parameters, reached) for parameters in PARAMETERS]
         self.reader = PageClient(uri, reached)
         self.clients = [*self.writers, self.reader]

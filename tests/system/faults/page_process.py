@@ -19,7 +19,7 @@ database = None
 
 
 def commit_in_child():
-    """A transaction that is open at a fork belongs to the parent, so the history shows if this has an effect."""
+    """A transaction that is open at a fork belongs to the parent. The history shows any effect of this."""
     if (child := os.fork()) == 0:
         try:
             database.execute("COMMIT")

@@ -14,7 +14,7 @@ const IOERR: u64 = 10;
 pub enum Attempt {
     /// The server has not received it completely.
     NotSent,
-    /// It was sent and has no answer.
+    /// The copy was sent and has no answer.
     Lost,
     /// The server has returned a failure with this code.
     Failed(u64),
@@ -25,9 +25,9 @@ pub enum Attempt {
 pub enum Decision {
     /// Send it again, to the current leader. At the time limit, ask [`Repetition::is_in_doubt`].
     Repeat,
-    /// It is not committed and never will be, because the database has changed or may have.
+    /// Not committed, now or later, because the database has changed or may have.
     Conflict,
-    /// It is not committed and never will be, for the reason in the failure.
+    /// Not committed, now or later, for the reason in the failure.
     Refused,
     /// Nobody can tell whether it is committed.
     Unknown,

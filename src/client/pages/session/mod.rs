@@ -230,8 +230,8 @@ impl Session {
         }
     }
 
-    /// Sends a request that changes no data until a leader answers it. `operation` is told whether it goes to a
-    /// stand-in. Returns the answer, and the time at which its request was sent if that went to the leader.
+    /// Sends a request that changes no data until a leader answers it. `operation` is told whether it goes to
+    /// a stand-in. Returns the answer, and the time at which its request was sent if that went to the leader.
     fn ask<T>(
         &mut self,
         stage: Stage,

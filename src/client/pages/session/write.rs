@@ -12,7 +12,7 @@ use crate::client::error::CallError;
 use crate::client::pages::call::Call;
 use crate::client::pages::core::{Attempt, Cache, Decision, Repetition, Snapshot};
 use crate::client::pages::error::{
-    AUTH, BUSY, BUSY_SNAPSHOT, CORRUPT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN,
+    AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, SQLITE_CORRUPT, UNKNOWN,
 };
 use crate::client::pages::link::until;
 use crate::client::pages::{Page, now, process};
@@ -200,7 +200,7 @@ impl Session {
             (Decision::Refused, CallError::Refused(refusal)) => {
                 let code = match refusal.code {
                     AUTH => return self.missing_right(),
-                    code @ (FULL | CORRUPT | NOMEM | READONLY) => code,
+                    code @ (FULL | SQLITE_CORRUPT | NOMEM | READONLY) => code,
                     _ => IOERR_WRITE,
                 };
                 (code, format!("nothing was committed: {}", refusal.message))
