@@ -83,11 +83,13 @@ impl Holders {
     /// Removes the leases that are over, and the one that is returned now. A recalled one starts the pause.
     /// This does not depend on the writer, which may have given up.
     fn remove(&mut self, returned: Option<u64>, now: Instant) {
-        for holder in self.all.extract_if(.., |holder| holder.end <= now || Some(holder.number) == returned) {
+        let leaves = |holder: &Holder| holder.end <= now || Some(holder.number) == returned;
+        for holder in self.all.iter().filter(|holder| leaves(holder)) {
             let left_at = now.min(holder.end);
             let took = holder.recalled_at.map(|at| left_at.saturating_duration_since(at));
             self.paused_until = self.paused_until.max(took.map(|took| left_at + took * RECALL_PAUSE_FACTOR));
         }
+        self.all.retain(|holder| !leaves(holder));
     }
 }
 
@@ -193,8 +195,9 @@ pub struct ReadLease {
     runtime: Handle,
 }
 
-/// Place of a lease among the holders, which ends when this is dropped. It keeps the database in the registry.
-/// Otherwise an empty one would be replaced by a new object, whose writers know nothing of the lease.
+/// Place of a lease among the holders, which ends when this is dropped. It keeps the database in the
+/// registry. Otherwise an empty one would be replaced by a new object, whose writers know nothing of the
+/// lease.
 struct Tenure {
     database: Arc<ReplicatedDatabase>,
     registry: Arc<Registry>,

@@ -553,12 +553,12 @@ pub unsafe extern "C" fn dqlite_node_set_memory_budget(n: *mut NodeHandle, bytes
     unsafe { set(n, |node| node.set_memory_budget(bytes)) }
 }
 
-/// Sets whether the node, while it leads, grants read leases to programs that run their own SQLite on the pages
-/// of a database. The default is true.
+/// Sets whether the node, while it leads, grants read leases to programs that run their own SQLite on the
+/// pages of a database. The default is true.
 ///
-/// With a lease, a program reads without a message, and a write waits for it for up to 150 ms if it is stopped
-/// or cut off. Without leases, each read transaction begins with a round trip, and nothing depends on the clocks
-/// of clients.
+/// With a lease, a program reads without a message, and a write waits for it for up to 150 ms if it is
+/// stopped or cut off. Without leases, each read transaction begins with a round trip, and nothing depends on
+/// the clocks of clients.
 ///
 /// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
 ///

@@ -1,5 +1,5 @@
-//! Read leases on real nodes: the conversation behind WATCH, and everything that must wait for a lease. No test
-//! depends on a short time, because a busy machine only makes the waits longer.
+//! Read leases on real nodes: the conversation behind WATCH, and everything that must wait for a lease. No
+//! test depends on a short time, because a busy machine only makes the waits longer.
 
 use crate::cluster::{Cluster, STANDBY};
 use crate::support::{Client, PATIENCE, TestNode};

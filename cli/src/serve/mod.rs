@@ -79,8 +79,8 @@ pub struct Arguments {
     /// Keep the databases in a file and not in memory
     #[arg(long)]
     disk_mode: bool,
-    /// Grant no read leases to programs with their own SQLite: their reads take a round trip, and no write waits
-    /// for them. The setting of the leader applies
+    /// Grant no read leases to programs with their own SQLite: their reads take a round trip, and no write
+    /// waits for them. The setting of the leader applies
     #[arg(long)]
     no_read_leases: bool,
     /// Address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz

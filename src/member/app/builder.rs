@@ -209,8 +209,8 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets whether programs with their own SQLite get read leases while this node leads. The default is true.
-    /// Without leases, each of their read transactions takes a round trip, and no write waits for them.
+    /// Sets whether programs with their own SQLite get read leases while this node leads. The default is
+    /// true. Without leases, each of their read transactions takes a round trip, and no write waits for them.
     pub fn read_leases(mut self, enabled: bool) -> NodeBuilder {
         self.member.settings.read_leases = enabled;
         self

@@ -43,8 +43,9 @@ pub trait StateMachine {
     fn apply(&mut self, command: &Bytes) -> Result<bool, Fault>;
     /// Reports the result of a read or an order.
     fn answer(&mut self, reply_to: Self::ReplyTo, result: Result<(), Refusal>);
-    /// Reports that the read of a [`ReplicaRequest::ReadLease`] is confirmed, and for how many milliseconds no
-    /// other server or process commits anything. A state machine that gives no leases needs only the former.
+    /// Reports that the read of a [`ReplicaRequest::ReadLease`] is confirmed, and for how many milliseconds
+    /// no other server or process commits anything. A state machine that gives no leases needs only the
+    /// former.
     fn grant(&mut self, reply_to: Self::ReplyTo, _duration_ms: u64) {
         self.answer(reply_to, Ok(()));
     }

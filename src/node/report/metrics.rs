@@ -31,7 +31,7 @@ enum Value {
     Sum(&'static str),
     /// Largest number in a column, which never decreases.
     Total(&'static str),
-    /// The same for milliseconds, as seconds.
+    /// Largest number of milliseconds in a column, which never decreases, as seconds.
     TotalSeconds(&'static str),
     /// Largest number of milliseconds in a column as seconds.
     LongestSeconds(&'static str),

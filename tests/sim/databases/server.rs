@@ -274,7 +274,8 @@ impl World {
     fn compare(&mut self, node: usize) {
         let running = self.running(node);
         let applied = running.replica().applied();
-        if std::mem::replace(&mut running.compared, applied) == applied {
+        // After a failure, the reference may lack entries.
+        if std::mem::replace(&mut running.compared, applied) == applied || self.failure.is_some() {
             return;
         }
         let running = self.servers[node].running.as_ref().expect("the caller knows that it runs");

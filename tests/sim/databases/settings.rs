@@ -82,8 +82,8 @@ impl Settings {
         }
     }
 
-    /// Adds page clients if the seed has any. Half of these worlds are quiet, and so fast that an election fits
-    /// in a lease.
+    /// Adds page clients if the seed has any. Half of these worlds are quiet, and so fast that an election
+    /// fits in a lease.
     pub fn for_seed(self, seed: u64, random: &mut Random) -> Settings {
         if !seed.is_multiple_of(PAGE_CLIENTS_EVERY) {
             return self;

@@ -2,8 +2,8 @@
 //! without a value stand for writes to other databases.
 //!
 //! A holder returns its lease at once when the process that granted it wants to append. Nobody else can
-//! recall it, so no value may be committed until it is over. The holder is granted the whole duration, without
-//! the margin that a real one keeps for its clock.
+//! recall it, so no value may be committed until it is over. The holder is granted the whole duration,
+//! without the margin that a real one keeps for its clock.
 
 use super::ports::Proposal;
 use super::{Event, World, trace};
@@ -19,7 +19,7 @@ use dqlite::internals::raft::{Entry, EntryKind, Index, Raft, ServerState, Time};
 pub struct Granted {
     /// True time at which the last lease of the running process ends.
     until: u64,
-    /// The same for earlier processes.
+    /// True time at which the last lease of earlier processes ends.
     inherited_until: u64,
     /// Time on the server's clock since which an order waits for read leases.
     awaited_since: Option<Time>,

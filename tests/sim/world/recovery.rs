@@ -27,7 +27,10 @@ impl World {
             event.take_if(|event| matches!(event, Event::Deliver { .. }));
         }
         branch.nodes.iter_mut().for_each(|node| node.inbox.clear());
-        branch.lose_a_minority();
+        // The same holds for a change that waits for read leases.
+        if !self.nodes.iter().filter_map(Node::raft).any(Raft::awaits_read_leases) {
+            branch.lose_a_minority();
+        }
         branch.faults_end = self.now;
         branch.recover();
         match branch.run() {

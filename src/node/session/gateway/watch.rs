@@ -5,8 +5,8 @@
 //! node            VERSION with a lease     EMPTY: at a recall, or at half of the lease
 //! ```
 //!
-//! Exactly one EMPTY follows each lease. If the next request comes first, EMPTY precedes its response. The end
-//! of the connection returns nothing, because the client may not have noticed it.
+//! Exactly one EMPTY follows each lease. If the next request comes first, EMPTY precedes its response. The
+//! end of the connection returns nothing, because the client may not have noticed it.
 
 use super::{Closed, Session};
 use crate::db::{Failure, ReadLease};
@@ -66,8 +66,8 @@ impl LeasePermit {
 }
 
 impl Session {
-    /// Executes WATCH on the open database. A session with a SQL connection gets no lease, because it may have
-    /// a transaction whose timeout must be watched.
+    /// Executes WATCH on the open database. A session with a SQL connection gets no lease, because it may
+    /// have a transaction whose timeout must be watched.
     pub(super) async fn watch(&mut self, held: Version) -> Result<Current, Failure> {
         let pages = self.pages.as_ref().ok_or(failure::NOT_LEADER)?;
         let permit = self.gateway.lease_permit.as_ref().filter(|_| self.connection.is_none());

@@ -1,5 +1,5 @@
-//! Faults that endanger read leases. A holder that hears from its leader returns its lease at once, so most of
-//! them also cut the clients off.
+//! Faults that endanger read leases. A holder that hears from its leader returns its lease at once, so most
+//! of them also cut the clients off.
 
 use crate::databases::reference::NAMES;
 use crate::databases::{Event, Fate, World, trace};

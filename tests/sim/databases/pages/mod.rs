@@ -3,7 +3,8 @@
 //! The code that ships decides on both sides: `PageConnection` and `ReadLease` on the servers, and `Cache`,
 //! `Demand` and `Repetition` in the clients. The loops around them, which have sockets and threads in the
 //! product, are those of `session.rs` and `process.rs`. The VFS of the extension blocks and cannot be polled.
-//! In its place, a writer gives all pages of its snapshot to a real SQLite, and a reader looks at some of them.
+//! In its place, a writer gives all pages of its snapshot to a real SQLite, and a reader looks at some of
+//! them.
 //!
 //! The log is the serial order, so a history is strictly serializable if:
 //!
