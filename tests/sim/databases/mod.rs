@@ -229,6 +229,10 @@ impl World {
             if !self.recovering || !matches!(event, Event::Fault) {
                 self.happen(event);
             }
+            // The last check has removed all events. A task that is still woken would make new ones for ever.
+            if self.events.is_empty() {
+                break;
+            }
             self.wake();
             self.wake_tasks();
         }
