@@ -192,13 +192,14 @@ failures! {
     /// Read of the copy of a node that has stopped or is fenced.
     COPY_CLOSED = CODE_NOT_LEADER, "this node has stopped working: try another node";
     /// Read of the copy of a server to which leaders send no entries.
-    NO_COPY = CODE_NOT_LEADER, "this node keeps no copy, because it is no voter or stand-by: try another node";
+    NO_COPY = CODE_NOT_LEADER, "this node keeps no copy, because it is no voter or stand-by: \
+        try another node";
     /// Read of a database that the copy of a node without a leader does not have.
-    DATABASE_NOT_HERE = CODE_NOT_FOUND, "this node has no committed state of this database, and no leader can \
-        tell whether it exists: check the name, or try another node";
+    DATABASE_NOT_HERE = CODE_NOT_FOUND, "this node has no committed state of this database, and no leader \
+        can tell whether it exists: check the name, or try another node";
     /// Read that needs an answer of a leader that does not know INDEX.
-    LEADER_TOO_OLD = ERROR, "the leader runs C dqlite or an earlier release, and cannot tell how old the copy \
-        of this node is: read on the leader, or accept any age";
+    LEADER_TOO_OLD = ERROR, "the leader runs C dqlite or an earlier release, and cannot tell how old the \
+        copy of this node is: read on the leader, or accept any age";
     /// Unknown request type. HEARTBEAT is one of them.
     UNKNOWN_TYPE = CODE_PARSE, "unrecognized request type";
     /// Schema other than 0 for a request that exists in schema 0 only.
