@@ -3,6 +3,7 @@
 
 #![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
 
+use dqlite::tooling::page_copy::{CommitError, PAGE_SIZE, PageCopy};
 use dqlite::{Database, Error, Node, params};
 use std::fmt::Debug;
 use std::time::Duration;
@@ -29,6 +30,21 @@ async fn receive(db: &Database, mib: i64) -> Result<(), Error> {
     db.query("SELECT zeroblob(?)", params![mib * MIB]).await.map(drop)
 }
 
+/// Commits this number of pages as a page client.
+async fn commit_pages(db: &Database, count: u32) -> Result<(), Error> {
+    let mut client = PageCopy::new(db);
+    let (current, mut first) = client.lock().await?.unwrap();
+    first[28..32].copy_from_slice(&count.to_be_bytes());
+    let read = |number, page: &mut [u8; PAGE_SIZE]| {
+        *page = if number == 1 { first } else { [0; PAGE_SIZE] };
+        Ok(())
+    };
+    match client.commit(current.version, count, (1..=count).collect(), read).await {
+        Err(CommitError::Client(error)) => Err(error),
+        committed => committed.map(drop).map_err(|error| panic!("{error:?}")),
+    }
+}
+
 #[tokio::test]
 async fn whatever_exceeds_the_budget_is_refused_without_an_effect_and_its_memory_is_free_again() {
     let directory = tempfile::tempdir().unwrap();
@@ -50,6 +66,12 @@ async fn whatever_exceeds_the_budget_is_refused_without_an_effect_and_its_memory
     assert_refused(db.query(&wide, params![vec![0_u8; 600_000]]).await.map(drop), "memory budget");
     let temporary = "PRAGMA temp_store = MEMORY; CREATE TEMP TABLE x AS SELECT zeroblob(1 << 20) FROM many";
     assert_refused(db.execute_batch(temporary).await, "out of memory");
+
+    // The first commit has no room for its entry, the second none for its request.
+    let pages = node.database("pages").with_timeout(Duration::from_secs(120));
+    assert_refused(commit_pages(&pages, 3000).await, "memory budget");
+    assert_refused(commit_pages(&pages, 8500).await, "memory budget");
+    commit_pages(&pages, 200).await.unwrap();
 
     // An open transaction takes most of one half. Others are refused unless they need little.
     let mut transaction = other.begin().await.unwrap();

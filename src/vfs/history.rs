@@ -20,7 +20,7 @@ use super::scratch::Page;
 
 /// Largest size of all histories of a node, in bytes.
 const HISTORY_SIZE_MAX: usize = 64 << 20;
-/// Largest share of the memory budget that they take: a quarter.
+/// Largest share that they take of the budget for requests, rows and transactions: a quarter.
 const BUDGET_DIVISOR: u64 = 4;
 /// Number of calls of [`Histories::expire`] for which a history outlives its last client, so that a client
 /// whose connection breaks can continue its transaction.

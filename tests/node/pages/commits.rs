@@ -146,18 +146,3 @@ fn page_writers_and_sql_writers_lose_no_increment() {
     });
     assert_eq!(node.open(NAME).integer("SELECT x FROM t"), 5 * ROUNDS);
 }
-
-#[test]
-fn a_commit_beyond_the_memory_budget_is_refused_and_leaves_the_lane_free() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_memory_budget(32 << 20).unwrap());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
-    client.write(COUNTER).unwrap();
-    // The first has no room for its entry, the second none for its request.
-    for pages in [3000, 8500] {
-        assert_eq!(client.write(&insert_pages(pages)), refusal(failure::OVER_BUDGET));
-        sql.exec(INCREMENT).unwrap();
-    }
-    client.write(&insert_pages(500)).unwrap();
-    assert_eq!(sql.integer("SELECT count(*) FROM t"), 501);
-}

@@ -68,18 +68,18 @@ fn the_history_works_in_disk_mode() {
 #[test]
 fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_is_lost() {
     let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_memory_budget(32 << 20).unwrap());
+    let node = TestNode::start(directory.path());
     let (mut sql, mut client) = (node.open(NAME), node.connect());
-    sql.exec(&format!("CREATE TABLE t (x); {}", insert_pages(200))).unwrap();
+    sql.exec(&format!("CREATE TABLE t (x); {}", insert_pages(1000))).unwrap();
     assert_eq!(sql.integer("SELECT history_size + commit_ids FROM dqlite_status"), 0);
     let old = client.version(Version::NONE);
     assert_eq!(old.changed, Changed::All);
     let mut recent = old.version;
-    for round in 0..12 {
+    for round in 0..17 {
         recent = client.version(recent).version;
         sql.exec(&format!("UPDATE t SET x = printf('%4000d', {round} - rowid)")).unwrap();
     }
-    assert!((1..=8 << 20).contains(&sql.integer("SELECT history_size FROM dqlite_status")));
+    assert!((1..=64 << 20).contains(&sql.integer("SELECT history_size FROM dqlite_status")));
     assert_eq!(sql.integer("SELECT page_clients FROM dqlite_databases"), 1);
     assert_eq!(client.version(old.version).changed, Changed::All);
     assert_eq!(client.file(old.version), refusal(failure::VERSION_LOST));
