@@ -139,7 +139,6 @@ pub const DATABASES: &[Required] = &[
             "transactions proposed together",
             "transfer",
             "undone",
-            "version of a page client lost",
         ],
     },
     Required {
