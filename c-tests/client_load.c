@@ -1,11 +1,14 @@
 /*
  * Load of the C client for rust_client.py, which kills, pauses and replaces the leaders meanwhile.
  *
- *     client_load load 0 SEED ADDRESS...
+ *     client_load load|count 0 SEED ADDRESS...
  *
  * Threads insert numbers that are used once, and note what the client says about each of them, until the
  * input ends. Then the program compares this with the tables: a committed number is there once, one that was
  * not committed is missing, and no number is there twice. Reads must not fail.
+ *
+ * With "count", threads increment counters instead. No increment may fail, and each counter must equal the
+ * number of its increments.
  */
 #include <dqlite_client.h>
 
@@ -17,13 +20,14 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { THREADS = 9, KINDS = 3, NUMBERS_MAX = 1 << 20, PAUSE_NS = 1000000 };
+enum { THREADS = 9, WRITERS = 16, KINDS = 3, NUMBERS_MAX = 1 << 20, PAUSE_NS = 1000000 };
 
 #define NEWEST "SELECT ifnull(max(rowid), 0) FROM single"
 #define TABLES "CREATE TABLE single (n); CREATE TABLE first (n); CREATE TABLE second (n)"
+#define COUNTERS "CREATE TABLE counters (writer, n)"
 
 static char addresses[1024];
-static atomic_int next_number, over, reads;
+static atomic_int next_number, over, reads, increments;
 /* The code of the call that inserted each number. */
 static int codes[NUMBERS_MAX];
 static unsigned char found[NUMBERS_MAX][2];
@@ -100,6 +104,30 @@ static void *work(void *arg)
     return NULL;
 }
 
+static void *increment(void *arg)
+{
+    int writer = (int)(intptr_t)arg, acknowledged = 0;
+    dqlite_client *client = open_client();
+    dqlite_client_stmt *stmt;
+    char sql[100];
+    snprintf(sql, sizeof sql, "INSERT INTO counters (rowid, writer, n) VALUES (%d, %d, 0)", writer + 1, writer);
+    check(dqlite_client_exec(client, sql) == DQLITE_OK, sql, client);
+    snprintf(sql, sizeof sql, "UPDATE counters SET n = n + 1 WHERE writer = %d", writer);
+    for (; !over; acknowledged++) {
+        check(dqlite_client_exec(client, sql) == DQLITE_OK, sql, client);
+        check(dqlite_client_changes(client) == 1, "wrong number of changes", client);
+        check(dqlite_client_last_insert_rowid(client) == writer + 1, "wrong row id", client);
+    }
+    snprintf(sql, sizeof sql, "SELECT n FROM counters WHERE writer = %d", writer);
+    check(dqlite_client_prepare(client, sql, &stmt) == DQLITE_OK, sql, client);
+    check(dqlite_client_step(stmt) == DQLITE_CLIENT_ROW, sql, client);
+    check(dqlite_client_column_int64(stmt, 0) == acknowledged, "wrong counter", client);
+    increments += acknowledged;
+    dqlite_client_finalize(stmt);
+    dqlite_client_close(client);
+    return NULL;
+}
+
 static void count_numbers(dqlite_client *client, const char *sql, int table)
 {
     dqlite_client_stmt *stmt;
@@ -135,24 +163,28 @@ static void audit(dqlite_client *client)
 
 int main(int argc, char **argv)
 {
-    pthread_t threads[THREADS];
+    pthread_t threads[WRITERS];
+    int counts = strcmp(argv[1], "count") == 0, started = counts ? WRITERS : THREADS;
     dqlite_client *client;
     char input[64];
     intptr_t i;
     for (i = 4; i < argc; i++)
         snprintf(addresses + strlen(addresses), sizeof addresses - strlen(addresses), "%s,", argv[i]);
     client = open_client();
-    check(dqlite_client_exec(client, TABLES) == DQLITE_OK, "create", client);
-    for (i = 0; i < THREADS; i++)
-        pthread_create(&threads[i], NULL, work, (void *)i);
+    check(dqlite_client_exec(client, counts ? COUNTERS : TABLES) == DQLITE_OK, "create", client);
+    for (i = 0; i < started; i++)
+        pthread_create(&threads[i], NULL, counts ? increment : work, (void *)i);
     printf("ready\n");
     fflush(stdout);
     while (read(STDIN_FILENO, input, sizeof input) > 0)
         ;
     over = 1;
-    for (i = 0; i < THREADS; i++)
+    for (i = 0; i < started; i++)
         pthread_join(threads[i], NULL);
-    audit(client);
+    if (counts)
+        printf("%d increments without an error, and the counters are right\n", increments);
+    else
+        audit(client);
     dqlite_client_close(client);
     return 0;
 }

@@ -84,6 +84,7 @@ build lifecycle cc c-tests/lifecycle.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build threads cc c-tests/threads.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build server cc c-tests/server.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build client cc c-tests/client.c $PROGRAM_FLAGS $FLAGS -lsqlite3
+build outcome cc c-tests/outcome.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build forks cc c-tests/forks.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build refusals cc c-tests/refusals.c $PROGRAM_FLAGS $FLAGS -lsqlite3
 build integration cc c-tests/integration/*.c $PROGRAM_FLAGS $FLAGS -lsqlite3
@@ -130,6 +131,7 @@ run_quietly threads threads
 run_quietly server server
 run_quietly refusals refusals
 run_quietly client client
+run_quietly outcome outcome
 run_quietly forks forks
 run_quietly integration integration
 say "people"

@@ -102,3 +102,49 @@ impl Resources {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::db::Verdict;
+    use crate::wire::request::Request;
+    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::time::Duration;
+
+    #[derive(Default)]
+    struct Dismissed(AtomicBool);
+
+    impl WatchedClient for Dismissed {
+        fn verdict(&self) -> Verdict {
+            Verdict::Waiting
+        }
+
+        fn has_input(&self) -> bool {
+            false
+        }
+
+        fn dismiss(&self) {
+            self.0.store(true, Ordering::Relaxed);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_session_is_ended_only_with_its_first_id_and_its_rights() {
+        let question = Request::Outcome(Ticket { first_id: 7, id: 8, index: 0 });
+        assert_eq!(Access::ALL.map(|access| access.permits(&question)), [false, false, true, true]);
+        let (all, client) = (Arc::new(TrackedConnections::default()), Arc::new(Dismissed::default()));
+        let watch: ClientWatch = client.clone();
+        let registration = all.register(7, Access::Admin, &watch).unwrap();
+        assert!(all.register(7, Access::ReadWrite, &watch).is_none());
+        assert_eq!(all.end(8, Access::Admin).await, Ok(()));
+        assert_eq!(all.end(7, Access::ReadWrite).await, Err(failure::NOT_PERMITTED.into()));
+        assert!(!client.0.load(Ordering::Relaxed));
+
+        let mut ending = std::pin::pin!(all.end(7, Access::Admin));
+        assert!(tokio::time::timeout(Duration::from_secs(1), &mut ending).await.is_err());
+        assert!(client.0.load(Ordering::Relaxed));
+        drop(registration);
+        assert_eq!(ending.await, Ok(()));
+        assert!(all.0.lock().is_empty());
+    }
+}

@@ -2,12 +2,16 @@
 //!
 //! ```text
 //! rust_client load CANCELLED SEED ADDRESS...    until its input ends and that many calls are cancelled
+//! rust_client count 0 0 ADDRESS...              increments counters until its input ends
 //! rust_client stream MEGABYTES ADDRESS          reads a result of that size
 //! ```
 //!
 //! The load inserts numbers that are used once, and notes what the client says about each of them. At the end
 //! it compares this with the tables: a committed number is there once, one that was not committed is missing,
 //! and of no number are there two. Reads must not fail, and never go back in time.
+//!
+//! The counters have no keys that would show a repetition. No increment may fail, and each counter must equal
+//! the number of its increments.
 
 // A broken promise ends the program.
 #![allow(clippy::unwrap_used)]
@@ -26,6 +30,8 @@ use tokio::time::{sleep, timeout};
 
 /// Number of tasks of each kind.
 const TASKS: u64 = 3;
+/// Number of tasks that increment counters.
+const WRITERS: i64 = 16;
 /// Longest time after which a call is cancelled, in microseconds.
 const CANCEL_US_MAX: u64 = 4000;
 /// Longest time for which a new transaction may wait at the end. An open one would hold the lock for ever.
@@ -209,6 +215,38 @@ async fn load(cancelled_min: u64, seed: u64, addresses: &[String]) {
     println!("the write lock was free after {locked_ms} ms");
 }
 
+/// Increments the counters of a writer until the end, and returns how often. Neighbours have different numbers
+/// of counters, so that the result of another writer would be noticed.
+async fn increment(db: Database, writer: i64, is_over: Arc<AtomicBool>) -> i64 {
+    let (counters, mut acknowledged) = (1 + writer as usize % 3, 0);
+    for _ in 0..counters {
+        db.execute("INSERT INTO counters VALUES (?, 0)", params![writer]).await.unwrap();
+    }
+    while !is_over.load(Ordering::Relaxed) {
+        let done = db.execute("UPDATE counters SET n = n + 1 WHERE writer = ?", params![writer]).await;
+        assert_eq!(done.unwrap().rows_affected, counters as u64);
+        acknowledged += 1;
+    }
+    let found: Vec<i64> =
+        db.query_as("SELECT n FROM counters WHERE writer = ?", params![writer]).await.unwrap();
+    assert_eq!(found, vec![acknowledged; counters], "writer {writer}");
+    acknowledged
+}
+
+async fn count(addresses: &[String]) {
+    let (db, is_over) = (Client::new(addresses).database("test.db"), Arc::new(AtomicBool::default()));
+    db.execute("CREATE TABLE counters (writer, n)", params![]).await.unwrap();
+    let writers: JoinSet<i64> =
+        (0..WRITERS).map(|writer| increment(db.clone(), writer, is_over.clone())).collect();
+    println!("ready");
+    std::thread::spawn(move || {
+        let _ = std::io::stdin().read_to_end(&mut Vec::new());
+        is_over.store(true, Ordering::Relaxed);
+    });
+    let acknowledged: i64 = writers.join_all().await.into_iter().sum();
+    println!("{acknowledged} increments without an error, and the counters are right");
+}
+
 /// Reads rows of 100 kB, and returns the largest memory of this process in kilobytes.
 async fn stream(megabytes: u64, address: &str) {
     let db = Client::new([address]).database("test.db");
@@ -235,6 +273,7 @@ fn main() {
             [mode, cancelled, seed, addresses @ ..] if mode == "load" => {
                 load(cancelled.parse().unwrap(), seed.parse().unwrap(), addresses).await;
             }
+            [mode, _, _, addresses @ ..] if mode == "count" => count(addresses).await,
             [mode, megabytes, address] if mode == "stream" => {
                 stream(megabytes.parse().unwrap(), address).await
             }

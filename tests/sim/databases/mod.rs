@@ -16,6 +16,7 @@ mod clients;
 mod faults;
 mod follower_reads;
 mod link;
+mod outcomes;
 mod pages;
 mod readers;
 mod recovery;
@@ -205,6 +206,9 @@ impl World {
             world.schedule(1000, Event::Client { client });
         }
         world.start_page_clients();
+        if !world.settings.is_quiet {
+            world.spawn(outcomes::write_in_vain(world.sim()));
+        }
         world.schedule(world.settings.election_ms * 3000, Event::Fault);
         let end = world.settings.duration_us + world.settings.election_ms * 3000;
         world.schedule(end, Event::Recover);

@@ -1,12 +1,13 @@
 """The Rust client while leaders are killed, replaced and paused (rust_client.rs).
 
-    rust_client.py DIRECTORY PROGRAM LIBRARIES KILLS TRANSFERS PAUSES CANCELLED SEED
+    rust_client.py DIRECTORY PROGRAM LIBRARIES KILLS TRANSFERS PAUSES CANCELLED SEED [load|count]
     rust_client.py DIRECTORY PROGRAM stream MEGABYTES
 
 LIBRARIES are those of the nodes, as in ours,C,ours.
 """
 
 import random
+import re
 import subprocess
 import sys
 import time
@@ -36,13 +37,13 @@ def pause(cluster, leader):
     leader.resume()
 
 
-def load(directory, program, libraries, kills, transfers, pauses, cancelled, seed):
+def load(directory, program, libraries, kills, transfers, pauses, cancelled, seed, mode="load"):
     random.seed(int(seed))
     faults = [kill] * int(kills) + [transfer] * int(transfers) + [pause] * int(pauses)
     random.shuffle(faults)
     with Cluster(directory).form(libraries.split(",")) as cluster:
         addresses = [member.address for member in cluster.members]
-        command = [program, "load", cancelled, seed, *addresses]
+        command = [program, mode, cancelled, seed, *addresses]
         client = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         assert client.stdout.readline() == "ready\n", "the client has failed"
         for fault in faults:
@@ -56,6 +57,8 @@ def load(directory, program, libraries, kills, transfers, pauses, cancelled, see
         cluster.converge(2 * PATIENCE_S)
         print(f"{libraries}, {kills} kills, {transfers} transfers, {pauses} pauses:", flush=True)
         print(report, end="", flush=True)
+        if set(libraries.split(",")) == {OURS}:
+            assert not re.search(r"(?im)^unknown: [1-9]", report), "an outcome has stayed unknown"
 
 
 def stream(directory, program, megabytes):

@@ -1,0 +1,403 @@
+//! Outcome of commits whose answer is lost, through the client of this crate and on the wire.
+
+use crate::cluster::{Cluster, VOTER};
+use crate::saboteur::{Fault, Saboteur, executes, nth};
+use crate::support::{self, Cell, PATIENCE, TestNode, text};
+use dqlite::internals::wire::options::Options;
+use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket, Tracking};
+use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::response::{ExecResult, Response};
+use dqlite::{Cause, Client, Database, Error, blocking, params};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+const INSERT: &str = "INSERT INTO t VALUES (?1), (?1)";
+const ENDLESS_INSERT: &str =
+    "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
+
+/// Cluster with the table `t`, and a proxy in front of it.
+struct Stage {
+    cluster: Arc<Mutex<Cluster>>,
+    saboteur: Saboteur,
+}
+
+impl Stage {
+    fn new(voters: u64) -> Stage {
+        Stage::of(Cluster::of(voters))
+    }
+
+    /// Starts one node that takes snapshots often, and keeps so many entries before them.
+    fn with_log<const TRAILING: u32>() -> Stage {
+        Stage::of(Cluster::with_roles(&[VOTER], |_, node| {
+            node.set_snapshot_params(1, TRAILING, Default::default()).unwrap();
+            node.set_segment_size(64 << 10).unwrap();
+        }))
+    }
+
+    fn of(cluster: Cluster) -> Stage {
+        cluster.exec("CREATE TABLE IF NOT EXISTS t (n CHECK (n >= 0))");
+        Stage { cluster: Arc::new(Mutex::new(cluster)), saboteur: Saboteur::default() }
+    }
+
+    /// Returns the database of a new client.
+    fn database(&self) -> Database {
+        let addresses: Vec<String> =
+            self.cluster.lock().unwrap().members.iter().map(|member| member.address.to_string()).collect();
+        Client::builder(addresses)
+            .dialer(self.saboteur.dialer())
+            .timeout(PATIENCE)
+            .build()
+            .database("test.db")
+    }
+
+    fn blocking(&self) -> blocking::Database {
+        blocking::Database::new(self.database()).unwrap()
+    }
+
+    /// Sets a trap for the next statement, during which something happens to the cluster.
+    fn during_next(&self, fault: Fault, event: impl FnOnce(&mut Cluster) + Send + 'static) {
+        let cluster = self.cluster.clone();
+        self.saboteur.trap(executes, fault, move || event(&mut cluster.lock().unwrap()));
+    }
+
+    fn integer(&self, sql: &str) -> i64 {
+        self.cluster.lock().unwrap().integer(sql)
+    }
+
+    /// Checks that [`INSERT`] has happened once with this value, also after the delayed requests have arrived,
+    /// and that the caller has got its row id.
+    #[track_caller]
+    fn assert_once(&self, value: i64, row_id: i64, what: &str) {
+        self.saboteur.deliver_late();
+        let sql = format!("SELECT count(*), max(rowid) FROM t WHERE n = {value}");
+        let rows = self.cluster.lock().unwrap().on_leader(|leader| leader.query(&sql));
+        assert_eq!(rows, [[Cell::Integer(2), Cell::Integer(row_id)]], "{what}");
+    }
+}
+
+fn transfer(cluster: &mut Cluster) {
+    let old = cluster.leader_index();
+    while cluster.leader_index() == old {
+        let _ = cluster.members[old].node.as_ref().unwrap().connect().call(Request::Transfer { id: 0 });
+    }
+}
+
+fn stop_leader(cluster: &mut Cluster) {
+    let leader = cluster.leader_index();
+    cluster.members[leader].stop();
+}
+
+/// Restarts the only node after it has stored so many snapshots with later entries.
+fn restart_after(cluster: &mut Cluster, snapshots: usize) {
+    let (mut client, begin) = (cluster.members[0].node.as_ref().unwrap().open("other"), Instant::now());
+    client.exec("CREATE TABLE IF NOT EXISTS filler (n)").unwrap();
+    for _ in 0..snapshots {
+        let newest = client.integer("SELECT applied_index FROM dqlite_status");
+        while client.integer("SELECT snapshot_index FROM dqlite_status") <= newest {
+            assert!(begin.elapsed() < PATIENCE, "no snapshot");
+            client.exec("DELETE FROM filler; INSERT INTO filler VALUES (zeroblob(1000000))").unwrap();
+        }
+    }
+    cluster.members[0].stop();
+    cluster.members[0].start();
+}
+
+/// Repeats a transaction as a program must: only if it is known not to be committed.
+fn repeated<T>(mut transaction: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    loop {
+        match transaction() {
+            Err(Error::NotCommitted(_)) => {}
+            result => return result,
+        }
+    }
+}
+
+/// Way to execute [`INSERT`] with a value. It returns the last row id.
+type Path = fn(Database, i64) -> Result<i64, Error>;
+
+fn counted(done: dqlite::Executed) -> i64 {
+    assert_eq!(done.rows_affected, 2);
+    done.last_insert_id
+}
+
+fn in_transaction(db: Database, value: i64, begin: &str, end: &str) -> Result<i64, Error> {
+    let mut connection = blocking::Database::new(db).unwrap().connection();
+    repeated(|| {
+        if connection.is_in_transaction() {
+            connection.execute("ROLLBACK", params![])?;
+        }
+        connection.execute(begin, params![])?;
+        connection.execute(INSERT, params![value])?;
+        connection.execute(end, params![])
+    })
+    .inspect(|_| assert!(!connection.is_in_transaction()))
+    .map(counted)
+}
+
+fn in_batch(db: Database, value: i64, batch: &str) -> Result<i64, Error> {
+    let mut connection = blocking::Database::new(db).unwrap().connection();
+    connection.execute_batch(&batch.replace("?1", &value.to_string()))?;
+    Ok(connection.last_insert_id())
+}
+
+const PATHS: [(&str, Path); 10] = [
+    ("pool", |db, value| blocking::Database::new(db).unwrap().execute(INSERT, params![value]).map(counted)),
+    ("returning", |db, value| {
+        let sql = format!("{INSERT} RETURNING rowid");
+        let ids: Vec<i64> = blocking::Database::new(db).unwrap().query_as(&sql, params![value])?;
+        assert_eq!(ids.len(), 2);
+        Ok(ids[1])
+    }),
+    ("query without rows", |db, value| {
+        let db = blocking::Database::new(db).unwrap();
+        assert!(db.query(INSERT, params![value])?.is_empty());
+        Ok(db.query_as("SELECT max(rowid) FROM t", params![])?[0])
+    }),
+    ("transaction", |db, value| {
+        let db = blocking::Database::new(db).unwrap();
+        repeated(|| {
+            let mut transaction = db.begin()?;
+            let done = transaction.execute(INSERT, params![value])?;
+            transaction.commit().map(|()| counted(done))
+        })
+    }),
+    ("closure", |db, value| {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        let insert = |mut tx: dqlite::Transaction| async move { tx.execute(INSERT, params![value]).await };
+        runtime.block_on(db.transaction(insert)).map(counted)
+    }),
+    ("connection", |db, value| {
+        let mut connection = blocking::Database::new(db).unwrap().connection();
+        let row_id = counted(connection.execute(INSERT, params![value])?);
+        assert_eq!(connection.query_as::<i64>("SELECT last_insert_rowid()", params![])?, [row_id]);
+        Ok(row_id)
+    }),
+    ("BEGIN", |db, value| in_transaction(db, value, "BEGIN IMMEDIATE", "COMMIT")),
+    ("SAVEPOINT", |db, value| in_transaction(db, value, "SAVEPOINT s", "RELEASE s")),
+    ("batch", |db, value| in_batch(db, value, "INSERT INTO t VALUES (?1); INSERT INTO t VALUES (?1)")),
+    ("script", |db, value| {
+        in_batch(db, value, "INSERT INTO t VALUES (?1) RETURNING n; BEGIN; INSERT INTO t VALUES (?1); END")
+    }),
+];
+
+#[test]
+fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connection_breaks() {
+    let (stage, mut value) = (Stage::new(1), 0);
+    let is_sql = |request: &Request| executes(request) || matches!(request, Request::Prepare { .. });
+    for (name, path) in PATHS {
+        for fault in [Fault::Delay, Fault::Cut, Fault::LoseAnswer] {
+            for step in 1.. {
+                value += 1;
+                let what = format!("{name}, {fault:?} at request {step}");
+                stage.saboteur.trap(nth(step, is_sql), fault, || {});
+                let row_id = path(stage.database(), value).unwrap_or_else(|error| panic!("{what}: {error}"));
+                let has_broken = stage.saboteur.disarm();
+                stage.assert_once(value, row_id, &what);
+                if !has_broken {
+                    break;
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn the_question_is_repeated_if_it_is_lost_too() {
+    let stage = Stage::new(1);
+    for (value, fault) in [(1, Fault::Delay), (2, Fault::LoseAnswer)] {
+        stage.saboteur.trap(executes, fault, || {});
+        for fault in [Fault::Delay, Fault::Cut, Fault::LoseAnswer] {
+            stage.saboteur.trap(|request| matches!(request, Request::Outcome(_)), fault, || {});
+        }
+        let done = stage.blocking().execute(INSERT, params![value]).unwrap();
+        assert!(stage.saboteur.disarm());
+        stage.assert_once(value, counted(done), "");
+    }
+}
+
+#[test]
+fn the_next_leader_knows_the_outcome_and_the_result() {
+    let stage = Stage::new(3);
+    let there_and_back = |cluster: &mut Cluster| {
+        let old = cluster.leader_index();
+        transfer(cluster);
+        let id = cluster.members[old].id;
+        while cluster.leader_index() != old {
+            cluster.on_leader(|leader| Ok(leader.call(Request::Transfer { id }).is_ok()));
+        }
+    };
+    let events: [(Fault, fn(&mut Cluster)); 5] = [
+        (Fault::LoseAnswer, transfer),
+        (Fault::Delay, transfer),
+        (Fault::Delay, there_and_back),
+        (Fault::Silence, transfer),
+        (Fault::LoseAnswer, stop_leader),
+    ];
+    for (value, (fault, event)) in (1..).zip(events) {
+        stage.during_next(fault, event);
+        let done = stage.blocking().execute(INSERT, params![value]).unwrap();
+        assert!(stage.saboteur.disarm());
+        stage.assert_once(value, counted(done), &format!("event {value}"));
+    }
+}
+
+#[test]
+fn after_a_restart_from_a_newer_snapshot_the_outcome_is_known_as_far_as_the_log_reaches_back() {
+    let stage = Stage::with_log::<8192>();
+    for (value, fault) in [(1, Fault::LoseAnswer), (2, Fault::Delay)] {
+        stage.during_next(fault, |cluster| restart_after(cluster, 1));
+        let done = stage.blocking().execute(INSERT, params![value]).unwrap();
+        stage.assert_once(value, counted(done), "");
+    }
+    let stage = Stage::with_log::<4>();
+    stage.during_next(Fault::LoseAnswer, |cluster| restart_after(cluster, 3));
+    let error = stage.blocking().execute(INSERT, params![3]).unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)) && error.to_string().contains("too short"), "{error}");
+    assert_eq!(stage.integer("SELECT count(*) FROM t WHERE n = 3"), 2);
+}
+
+#[test]
+fn with_a_leader_that_does_not_know_the_question_the_outcome_is_unknown_and_nothing_is_repeated() {
+    let stage = Stage::new(1);
+    stage.saboteur.hides_outcomes.store(true, Ordering::SeqCst);
+    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    let error = stage.blocking().execute(INSERT, params![1]).unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)) && error.to_string().contains("C dqlite"), "{error}");
+    assert_eq!(stage.integer("SELECT count(*) FROM t"), 2);
+}
+
+#[test]
+fn without_an_answer_the_outcome_is_unknown_at_the_time_limit() {
+    let stage = Stage::new(1);
+    stage.saboteur.drops_questions.store(true, Ordering::SeqCst);
+    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    let db = blocking::Database::new(stage.database().with_timeout(Duration::from_secs(1))).unwrap();
+    // On a busy machine, the time may be over before the statement is sent.
+    let error = repeated(|| db.execute(INSERT, params![1])).unwrap_err();
+    assert!(matches!(error, Error::Unknown(_)), "{error}");
+}
+
+#[test]
+fn a_statement_that_has_failed_and_kept_some_rows_is_neither_a_success_nor_repeated() {
+    let stage = Stage::new(1);
+    let mut connection = stage.blocking().connection();
+    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    let error = connection.execute("INSERT OR FAIL INTO t VALUES (1), (-1), (1)", params![]).unwrap_err();
+    assert!(matches!(&error, Error::Sql(error) if error.code == 275), "{error}");
+    assert_eq!((connection.last_insert_id(), connection.changes()), (1, 1));
+    assert_eq!(stage.integer("SELECT count(*) FROM t"), 1);
+}
+
+#[test]
+fn temporary_tables_are_reported_as_lost_after_a_commit_without_an_answer() {
+    let stage = Stage::new(1);
+    let mut connection = stage.blocking().connection();
+    connection.execute_batch("BEGIN; CREATE TEMP TABLE t (n); INSERT INTO main.t VALUES (1)").unwrap();
+    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    connection.execute("COMMIT", params![]).unwrap();
+    let error = connection.execute("DELETE FROM t", params![]).unwrap_err();
+    assert!(error.to_string().contains("temporary"), "{error}");
+    assert_eq!(stage.integer("SELECT count(*) FROM t"), 1);
+}
+
+/// Opens a connection whose requests have ids.
+fn tracked(node: &TestNode) -> (support::Client, Tracking) {
+    let (mut client, options) = (node.open("app"), Options { tracks_commits: true, ..Options::default() });
+    let Response::Tracking(tracking) = client.call(Request::Options { options, last_insert_id: 0 }).unwrap()
+    else {
+        panic!("no ids")
+    };
+    assert!(matches!(client.receive(), Ok(Response::Options(granted)) if granted == options));
+    (client, tracking)
+}
+
+/// Sends a request, and returns the response behind TRACKING.
+fn call(client: &mut support::Client, request: Request) -> Result<Response, support::Failure> {
+    match client.call(request)? {
+        Response::Tracking(_) => client.receive(),
+        response => Ok(response),
+    }
+}
+
+fn ask(node: &TestNode, ticket: Ticket) -> Outcome {
+    match node.connect().call(Request::Outcome(ticket)).unwrap() {
+        Response::Outcome(outcome) => outcome,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let (mut client, tracking) = tracked(&node);
+    let texts =
+        ["CREATE TABLE t (n)", "nonsense", "INSERT INTO t VALUES (1), (2)", "DELETE FROM t; SELECT x"];
+    for sql in texts {
+        let _ = call(&mut client, Request::ExecSql(text(sql, &[])));
+        let guess = Ticket { first_id: tracking.first_id + 1, id: 1, ..tracking.ticket(0) };
+        assert_eq!(ask(&node, guess), Outcome::NotCommitted);
+    }
+    assert!(call(&mut client, Request::Leader).is_ok());
+    let committed = |last_insert_id, rows_affected, code| {
+        Outcome::Committed(Receipt::new(ExecResult { last_insert_id, rows_affected }, code))
+    };
+    let (done, part, no) = (Receipt::DONE, Receipt::PART, Outcome::NotCommitted);
+    let outcomes = [1, 2, 3, 4, 5].map(|number| ask(&node, tracking.ticket(number)));
+    assert_eq!(outcomes, [committed(0, 0, done), no, committed(2, 2, done), committed(2, 2, part), no]);
+    assert_eq!(client.call(Request::Leader).unwrap_err(), support::disconnected());
+    // An index that the cluster has not reached belongs to another history.
+    assert_eq!(ask(&node, Ticket { index: u64::MAX, ..tracking.ticket(5) }), Outcome::Forgotten);
+    assert_ne!(tracked(&node).1.first_id, tracking.first_id);
+}
+
+#[test]
+fn a_client_that_does_not_ask_for_ids_gets_no_further_frames() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let (mut client, options) = (node.open("app"), Options { limits_waits: true, ..Options::default() });
+    assert!(matches!(client.call(Request::Options { options, last_insert_id: 0 }), Ok(Response::Options(_))));
+    client.exec("CREATE TABLE t (n)").unwrap();
+    assert!(matches!(client.call(Request::Leader), Ok(Response::Server { .. })));
+}
+
+#[test]
+fn a_statement_whose_time_is_over_is_stopped_and_not_committed() {
+    let stage = Stage::new(1);
+    let db = blocking::Database::new(stage.database().with_timeout(Duration::from_millis(300))).unwrap();
+    let begin = Instant::now();
+    // On a busy machine, the question may take longer than it is allowed to.
+    while !matches!(db.execute(ENDLESS_INSERT, params![]), Err(Error::NotCommitted(Cause::Timeout))) {
+        assert!(begin.elapsed() < PATIENCE);
+    }
+    assert_eq!(stage.blocking().execute(INSERT, params![1]).map(counted).unwrap(), 2);
+}
+
+#[test]
+fn the_question_ends_a_statement_that_runs_or_waits_for_the_lane() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start_with(directory.path(), |node| node.set_busy_timeout(u32::MAX >> 1).unwrap());
+    let mut observer = node.open("app");
+    observer.exec("CREATE TABLE t (n)").unwrap();
+    let clients = [ENDLESS_INSERT, "INSERT INTO t VALUES (1)"].map(|sql| {
+        let (mut client, tracking) = tracked(&node);
+        client.send(Request::ExecSql(text(sql, &[]))).unwrap();
+        let (begin, running) = (Instant::now(), "SELECT count(*) FROM dqlite_statements WHERE ");
+        let state = if sql == ENDLESS_INSERT {
+            "sql LIKE 'INSERT%' AND running_ms > 50"
+        } else {
+            "waits_for = 'lane'"
+        };
+        while observer.integer(&format!("{running}{state}")) == 0 {
+            assert!(begin.elapsed() < PATIENCE);
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        (client, tracking)
+    });
+    for (_, tracking) in clients.iter().rev() {
+        assert_eq!(ask(&node, tracking.ticket(1)), Outcome::NotCommitted);
+    }
+    observer.exec("INSERT INTO t VALUES (2)").unwrap();
+    assert_eq!(observer.integer("SELECT count(*) FROM t"), 1);
+}
