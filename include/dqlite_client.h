@@ -40,9 +40,11 @@
  *     DQLITE_CLIENT_NOT_COMMITTED   nothing was changed, and the call can be repeated
  *     DQLITE_CLIENT_UNKNOWN         the changes may be committed, or become so a moment later
  *
- * The client repeats a call that the cluster has certainly not executed, until the time limit of the call. It
- * never repeats a call whose changes may be committed: after DQLITE_CLIENT_UNKNOWN, look at the data before
- * you repeat it.
+ * The client repeats a call that the cluster has certainly not executed, until the time limit of the call. If
+ * the connection or the leader is lost during a commit, it asks the next leader, and then succeeds with the
+ * true result or repeats the call. DQLITE_CLIENT_UNKNOWN remains if no leader answers in time, if its history
+ * does not reach back, if it runs C dqlite or an earlier release, and after an interruption. Then look at the
+ * data before you repeat the call.
  *
  * Transactions: pass "BEGIN", and at the end "COMMIT" or "ROLLBACK", to dqlite_client_exec. Nothing is
  * committed before COMMIT, so only COMMIT can return DQLITE_CLIENT_UNKNOWN. If any other call of a

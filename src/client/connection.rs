@@ -562,6 +562,7 @@ impl Connection {
             let text = format!("the request has {size} bytes, and servers accept at most {REQUEST_SIZE_MAX}");
             return Err(CallError::Misuse(text));
         }
+        self.tracker.count(&self.out[start..]);
         Ok(())
     }
 

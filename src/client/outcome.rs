@@ -11,6 +11,7 @@ use super::error::{CallError, Cause, SqlError};
 use super::pool::Pool;
 use super::sql::Pragma;
 use super::step::{Step, Want};
+use crate::wire::frame::Header;
 use crate::wire::outcome::{Outcome, Receipt, Ticket, Tracking};
 use crate::wire::request::Request;
 use crate::wire::response::{ExecResult, Response};
@@ -31,9 +32,14 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
-    /// Notes that a request which executes SQL was sent completely.
+    /// Counts an encoded request as the server does: by its type alone.
+    pub(super) fn count(&mut self, frame: &[u8]) {
+        let header = frame.first_chunk().map(|header| Header::decode(*header));
+        self.statements += u64::from(header.is_some_and(Header::executes_sql));
+    }
+
+    /// Notes that the last request executes SQL and was sent completely.
     pub(super) fn note_statement(&mut self) {
-        self.statements += 1;
         self.open = self.tracking.map(|tracking| tracking.ticket(self.statements));
     }
 }

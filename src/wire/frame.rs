@@ -62,6 +62,12 @@ impl Header {
         self.kind == RequestType::Interrupt as u8
     }
 
+    /// Whether this is the header of a request that executes SQL.
+    pub fn executes_sql(self) -> bool {
+        use RequestType::{Exec, ExecSql, Query, QuerySql};
+        matches!(RequestType::from_u8(self.kind), Some(Exec | ExecSql | Query | QuerySql))
+    }
+
     /// Returns the length of the body in bytes.
     pub fn body_size(self) -> u64 {
         u64::from(self.words) * 8

@@ -124,7 +124,8 @@ async fn dial_without_patience(address: String) -> std::io::Result<tokio::io::Du
     tokio::spawn(async move {
         let mut is_flags = false;
         while let Ok(word) = from_client.read_u64_le().await {
-            let without = Options { limits_waits: false, ..Options::from_bits(word) }.bits();
+            let without =
+                Options { limits_waits: false, tracks_commits: false, ..Options::from_bits(word) }.bits();
             to_node.write_u64_le(if is_flags { without } else { word }).await?;
             is_flags = word == OPTIONS_FORMAT;
         }

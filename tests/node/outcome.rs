@@ -65,8 +65,8 @@ impl Stage {
         self.cluster.lock().unwrap().integer(sql)
     }
 
-    /// Checks that [`INSERT`] has happened once with this value, also after the delayed requests have arrived,
-    /// and that the caller has got its row id.
+    /// Checks that [`INSERT`] has happened once with this value, also after the delayed requests have
+    /// arrived, and that the caller has got its row id.
     #[track_caller]
     fn assert_once(&self, value: i64, row_id: i64, what: &str) {
         self.saboteur.deliver_late();

@@ -215,8 +215,8 @@ async fn load(cancelled_min: u64, seed: u64, addresses: &[String]) {
     println!("the write lock was free after {locked_ms} ms");
 }
 
-/// Increments the counters of a writer until the end, and returns how often. Neighbours have different numbers
-/// of counters, so that the result of another writer would be noticed.
+/// Increments the counters of a writer until the end, and returns how often. Neighbours have different
+/// numbers of counters, so that the result of another writer would be noticed.
 async fn increment(db: Database, writer: i64, is_over: Arc<AtomicBool>) -> i64 {
     let (counters, mut acknowledged) = (1 + writer as usize % 3, 0);
     for _ in 0..counters {

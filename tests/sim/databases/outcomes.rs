@@ -1,5 +1,5 @@
-//! Clients that lose the answers to their writes and ask for the outcome, some at once and some much later. The
-//! node does not notice that such a client is gone, and its request may arrive long after the question.
+//! Clients that lose the answers to their writes and ask for the outcome, some at once and some much later.
+//! The node does not notice that such a client is gone, and its request may arrive long after the question.
 //!
 //! An outcome decides the fate of the value, which the end of the run compares with the databases.
 

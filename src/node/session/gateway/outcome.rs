@@ -9,7 +9,6 @@ use crate::node::session::log_reader::Found;
 use crate::raft::EntryKind;
 use crate::wire::frame::Header;
 use crate::wire::outcome::{Outcome, Ticket, Tracking};
-use crate::wire::request::RequestType;
 
 impl Session {
     /// Gives the requests of the database connection ids. Returns `None` if that is not possible.
@@ -24,10 +23,7 @@ impl Session {
 
     /// Counts a request as the client does: by its type alone.
     pub(super) fn count_request(&mut self, header: Header) {
-        use RequestType::{Exec, ExecSql, Query, QuerySql};
-        if let (Some(connection), Some(Exec | ExecSql | Query | QuerySql)) =
-            (&mut self.connection, RequestType::from_u8(header.kind))
-        {
+        if let Some(connection) = self.connection.as_mut().filter(|_| header.executes_sql()) {
             connection.count_request();
         }
     }
