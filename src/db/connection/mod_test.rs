@@ -1,9 +1,9 @@
 use super::*;
 use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, PIPELINE_BYTES_MAX};
-use crate::db::Verdict;
 use crate::db::connection::query::Fill;
 use crate::db::lane::Claim;
 use crate::db::replication::leadership::Leadership;
+use crate::db::{SessionRequest, Verdict};
 use crate::vfs::Vfs;
 use bytes::BytesMut;
 use std::future::Future;
@@ -290,12 +290,12 @@ fn a_transaction_that_is_dropped_before_it_is_proposed_is_not_acknowledged() {
         assert!(poll(pin!(exec(&mut session, "BEGIN IMMEDIATE; INSERT INTO t VALUES (1)"))).is_ready());
         session.sqlite().unwrap().execute(b"COMMIT").unwrap();
         if is_partly_committed {
-            session.propose();
+            session.propose(|| Receipt::DONE);
             assert_eq!(leader.commit(), 1);
             session.sqlite().unwrap().execute(b"INSERT INTO t VALUES (2)").unwrap();
         }
         leader.database().void_speculation();
-        session.propose();
+        session.propose(|| Receipt::DONE);
         let Poll::Ready(Err(failure)) = poll(pin!(session.settle())) else { panic!("nothing has it") };
         assert_eq!(failure.code, code);
     }

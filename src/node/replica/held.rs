@@ -171,14 +171,14 @@ mod tests {
     #[test]
     fn messages_leave_in_order_and_not_before_their_request_is_durable() {
         let (held, left) = held(&[1, 2, 2]);
-        assert_eq!(left.take(), []);
+        assert!(left.take().is_empty());
         assert!(held.report(&persisted(2), send));
         assert_eq!(left.take(), [1, 2, 2]);
         held.keep(Seq(2), Note(2, Some(left.clone())), send);
         assert_eq!(left.take(), [2], "its request is durable already");
         held.keep(Seq(5), Note(5, Some(left.clone())), send);
         held.report(&persisted(4), send);
-        assert_eq!(left.take(), []);
+        assert!(left.take().is_empty());
         held.report(&persisted(9), send);
         assert_eq!(left.take(), [5]);
     }

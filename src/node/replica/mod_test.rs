@@ -456,7 +456,7 @@ fn a_snapshot_is_in_memory_then_on_disk_then_in_the_state_machine() {
     let (content, snapshot) = ((), Ok(vec![1, 2]));
     scene.handle(Event::SnapshotRead(SnapshotRead { point: point.clone(), content, snapshot }));
     assert_eq!(scene.asked(), [Asked::Install(point.clone())]);
-    assert_eq!(scene.replica.machine().values, [], "the snapshot is stored on disk first");
+    assert!(scene.replica.machine().values.is_empty(), "the snapshot is stored on disk first");
     scene.replica.machine_mut().is_busy = true;
     scene.disk_reports(store::Event::SnapshotInstalled { index: point.index });
     assert!(scene.replica.is_installing() && scene.replica.awaits(true).retry);

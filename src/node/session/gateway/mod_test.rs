@@ -1,8 +1,9 @@
 use super::*;
 use crate::config::CLIENT_DEAD_AFTER_MS;
 use crate::node::raft_thread::orders::Order;
+use crate::node::replica::OrderKind;
 use crate::node::testing::{NodeWithoutRaft, PATIENCE, TestClient, open, pass, peer, text};
-use crate::raft::Role;
+use crate::raft::{Refusal, Role};
 use crate::wire::access::Access;
 use crate::wire::request::{STATUS_FORMAT, Server, Statement};
 use crate::wire::response::Response;
