@@ -16,6 +16,7 @@
 #![allow(clippy::missing_safety_doc)]
 
 mod client;
+mod connect;
 mod log;
 // The IPv6 address in the documentation for C is no link.
 #[allow(rustdoc::broken_intra_doc_links)]

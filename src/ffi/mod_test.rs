@@ -5,6 +5,7 @@
 
 use super::*;
 use crate::raft::types::Role;
+use connect::connect_func;
 use node::*;
 use node_info::{NodeInfo, NodeInfoExt, read_infos, read_infos_ext};
 use server::*;

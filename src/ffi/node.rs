@@ -4,17 +4,17 @@
 //! that the caller can get this text. Such a handle contains no node, and only `errmsg` and `destroy` accept
 //! it.
 
-use std::ffi::{CString, OsStr, c_char, c_int, c_uint, c_ulonglong, c_void};
-use std::os::fd::{FromRawFd, OwnedFd};
+use std::ffi::{OsStr, c_char, c_int, c_uint, c_ulonglong, c_void};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use parking_lot::Mutex;
 
+use super::connect::connect_func;
 use super::node_info::{NodeId, NodeInfo, NodeInfoExt, read_infos, read_infos_ext};
 use super::tracing::enable_if_asked;
 use super::{Failure, Handle, OK, ShownText, bytes, catch, give, guarded, object, take, text};
-use crate::node::{self, ConnectFunc, RawNode, TrailingStrategy, Warning};
+use crate::node::{self, RawNode, TrailingStrategy, Warning};
 use crate::trace::tell;
 
 /// A node: one server of a dqlite cluster, which runs inside this process. A process may have several nodes.
@@ -246,37 +246,6 @@ pub unsafe extern "C" fn dqlite_node_get_bind_address(n: *mut NodeHandle) -> *co
 /// numeric IPv4 or IPv6 address, with a timeout of 2 seconds.
 pub type ConnectFunction =
     Option<unsafe extern "C" fn(arg: *mut c_void, address: *const c_char, fd: *mut c_int) -> c_int>;
-
-/// Connect function of the application with its argument.
-struct Callback {
-    function: unsafe extern "C" fn(*mut c_void, *const c_char, *mut c_int) -> c_int,
-    arg: *mut c_void,
-}
-
-// SAFETY: according to the header, the library calls the function with this argument in its own threads.
-unsafe impl Send for Callback {}
-// SAFETY: according to the header, several threads may call the function at the same time.
-unsafe impl Sync for Callback {}
-
-impl Callback {
-    fn connect(&self, address: &str) -> Option<OwnedFd> {
-        let address = CString::new(address).ok()?;
-        let mut fd: c_int = -1;
-        // SAFETY: the function gets its own argument, and a text and an output that exist during the call.
-        let code = unsafe { (self.function)(self.arg, address.as_ptr(), &mut fd) };
-        if code != 0 || fd < 0 {
-            return None;
-        }
-        // SAFETY: according to the header, the descriptor is open and belongs to the library now.
-        Some(unsafe { OwnedFd::from_raw_fd(fd) })
-    }
-}
-
-/// Converts the connect function of the application for the node.
-pub(super) fn connect_func(function: ConnectFunction, arg: *mut c_void) -> Option<ConnectFunc> {
-    let callback = Callback { function: function?, arg };
-    Some(Box::new(move |address| callback.connect(address)))
-}
 
 /// Makes the node connect to other servers through `f`, for instance with TLS. NULL restores plain TCP. See
 /// dqlite_connect_func.

@@ -7,7 +7,8 @@ use std::path::Path;
 
 use parking_lot::Mutex;
 
-use super::node::{ConnectFunction, connect_func};
+use super::connect::connect_func;
+use super::node::ConnectFunction;
 use super::node_info::NodeId;
 use super::tls::{access_named, files};
 use super::tracing::enable_if_asked;
