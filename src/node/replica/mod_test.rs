@@ -506,7 +506,7 @@ fn nothing_happens_after_a_fault() {
     let mut handle = |event| scene.replica.handle(&mut scene.ports, Time(0), event);
     assert_eq!(handle(Event::Deadline), fault);
     assert_eq!(handle(Event::Request(ReplicaRequest::Propose(7))), fault);
-    assert_eq!(scene.asked(), []);
+    assert_eq!(scene.asked().len(), 0);
 }
 
 /// Starts the only server of a cluster with the commands 2 to 6, of which only the last one is in memory.

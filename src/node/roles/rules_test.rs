@@ -264,6 +264,6 @@ fn successors_are_online_have_less_than_the_role_and_come_best_first() {
     assert_eq!(of(1, Voter), [5, 4, 3]);
     assert_eq!(of(2, Voter), [3, 4, 5]);
     assert_eq!(of(4, Standby), [3, 5]);
-    assert_eq!(of(3, Spare), []);
+    assert_eq!(of(3, Spare).len(), 0);
     assert_eq!(successors(&members[..1], LEADER, Voter), []);
 }

@@ -277,7 +277,10 @@ mod tests {
         ] {
             assert_eq!(definitions(sql), both, "{sql}");
         }
-        assert_eq!(definitions("SELECT ' AS (', \"AS (\", [AS (], `AS (` -- AS (\n /* AS ( */, 1 AS x"), []);
+        assert_eq!(
+            definitions("SELECT ' AS (', \"AS (\", [AS (], `AS (` -- AS (\n /* AS ( */, 1 AS x").len(),
+            0
+        );
         assert_eq!(link(b"CREATE VIEW IF NOT EXISTS \"V\"(a) AS SELECT 1").name, name_hash(b"v"));
         assert_eq!(link(b"CREATE VIRTUAL TABLE v USING fts5(a)").name, name_hash(b"v"));
     }
