@@ -4,6 +4,7 @@ import subprocess
 import threading
 
 import pytest
+
 from cluster import wait_for
 
 pytestmark = pytest.mark.timeout(400)
