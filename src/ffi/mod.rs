@@ -1,8 +1,8 @@
 //! C API: the exported symbols of the library, with one file per object.
 //!
 //! An exported function checks its arguments and then calls one method of the object. The comments of these
-//! functions are the documentation in `include/dqlite.h`, which `tests/tidy/header.rs` generates. So they have no
-//! `# Safety` sections. Instead, this contract applies to all of them:
+//! functions are the documentation in `include/dqlite.h`, which `tests/tidy/header.rs` generates. So they
+//! have no `# Safety` sections. Instead, this contract applies to all of them:
 //!
 //! * A handle is NULL, or `create` returned it and it was not destroyed. NULL returns `DQLITE_MISUSE`. A
 //!   destroyed handle often does, too, as long as its memory still contains the mark of `destroy`.
