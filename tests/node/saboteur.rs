@@ -108,7 +108,7 @@ impl Saboteur {
     }
 
     /// Passes requests on, until the client disconnects or a trap takes the connection to the node.
-    fn relay(&self, mut client: &UnixStream, mut node: &TcpStream) -> io::Result<()> {
+    fn relay(&self, client: &UnixStream, mut node: &TcpStream) -> io::Result<()> {
         let sprung = Arc::new(Mutex::new(None));
         let (from, to, answered) = (node.try_clone()?, client.try_clone()?, sprung.clone());
         std::thread::spawn(move || relay_answers(from, to, &answered));
