@@ -5,8 +5,8 @@
 //! request 16     u64 format, text name, and then
 //!   "version\0"  version held, u64 greatest age in milliseconds
 //!   "watch\0.."  version held
-//!   "read\0..."  version, u32 first page, u32 count
-//!   "lock\0..."  version held, u64 microseconds to wait
+//!   "readpage"   version, u32 first page, u32 count
+//!   "lockpage"   version held, u64 microseconds to wait
 //!   "unlock\0."  nothing
 //!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page
 //! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros
@@ -26,10 +26,11 @@ use super::response::{self, ResponseType};
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::PAGE_SIZE;
 
+// C 1.11 looks at the low 32 bits of a format. If they are zero, its list of servers has another layout.
 const VERSION_FORMAT: u64 = u64::from_be_bytes(*b"version\0");
 const WATCH_FORMAT: u64 = u64::from_be_bytes(*b"watch\0\0\0");
-const READ_FORMAT: u64 = u64::from_be_bytes(*b"read\0\0\0\0");
-const LOCK_FORMAT: u64 = u64::from_be_bytes(*b"lock\0\0\0\0");
+const READ_FORMAT: u64 = u64::from_be_bytes(*b"readpage");
+const LOCK_FORMAT: u64 = u64::from_be_bytes(*b"lockpage");
 const UNLOCK_FORMAT: u64 = u64::from_be_bytes(*b"unlock\0\0");
 const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
 

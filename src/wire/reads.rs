@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! LOCAL        u64 "local", u64 greatest age ms, u64 seen index, text name     response EMPTY
-//! AGE          u64 "age", u64 greatest age ms, u64 seen index                  no response
+//! AGE          u64 "maxage", u64 greatest age ms, u64 seen index               no response
 //! INDEX        u64 "index", u64 id of the asker, u64 id of its leader
 //! 150 SEEN     u64 index, u64 flags: 1 the seen index of the client is behind the end of the log
 //! 151 INDEX    u64 index, u64 term, u64 flags: 1 the leader has a lease
@@ -23,8 +23,8 @@ use crate::codec::{Reader, Truncated, Writer};
 
 /// Format of CLUSTER that makes it the request LOCAL: "local" in ASCII.
 pub const LOCAL_FORMAT: u64 = 0x6c6f_6361_6c00_0000;
-/// Format of CLUSTER that makes it the request AGE: "age" in ASCII.
-pub const AGE_FORMAT: u64 = 0x6167_6500_0000_0000;
+/// Format of CLUSTER that makes it the request AGE: "maxage" in ASCII.
+pub const AGE_FORMAT: u64 = 0x6d61_7861_6765_0000;
 /// Format of CLUSTER that makes it the request INDEX: "index" in ASCII.
 pub const INDEX_FORMAT: u64 = 0x696e_6465_7800_0000;
 

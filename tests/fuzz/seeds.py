@@ -84,8 +84,8 @@ held = struct.pack("<QQ", 3, 7)
 for name, fields in [
     (b"version", held + bytes(8)),
     (b"watch", held),
-    (b"read", held + struct.pack("<II", 1, 64)),
-    (b"lock", held + struct.pack("<Q", 1000)),
+    (b"readpage", held + struct.pack("<II", 1, 64)),
+    (b"lockpage", held + struct.pack("<Q", 1000)),
     (b"unlock", b""),
     (b"commit", held + struct.pack("<QIII4x", 9, 2, 1, 2) + bytes(4096)),
 ]:
