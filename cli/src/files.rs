@@ -2,9 +2,11 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
-use std::io;
+use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+
+use dqlite::tooling::link_files::{LINK_BYTES_MAX, is_link};
 
 /// Creates a file for data that only its owner may read.
 pub fn create(path: &Path) -> io::Result<File> {
@@ -29,4 +31,11 @@ pub fn remove_companions(path: &Path) {
     for suffix in ["-wal", "-shm", "-journal"] {
         let _ = fs::remove_file(beside(path, suffix));
     }
+}
+
+/// Whether a path leads to a link file, as `dqlite link` writes it.
+pub fn is_link_file(path: &Path) -> bool {
+    let mut start = Vec::new();
+    let mut read = |file: File| file.take(LINK_BYTES_MAX as u64).read_to_end(&mut start);
+    path.is_file() && File::open(path).and_then(&mut read).is_ok() && is_link(&start)
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use rusqlite::{Connection, OpenFlags};
 use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
-use crate::files::{beside, remove, remove_companions};
+use crate::files::{beside, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
 use crate::sqlite_file::{Verdict, check};
 
@@ -56,6 +56,12 @@ pub fn resolve(name: &Path) -> Result<PathBuf, String> {
         }
         Ok(found) if !found.is_file() => return no_file("a pipe or a device"),
         Ok(found) if is_output(&found) => return no_file("the output of this command"),
+        Ok(_) if is_link_file(name) => {
+            return Err(format!(
+                "{shown} is a link to a database of a cluster. With a copy in its place, its program would \
+                 leave the cluster: name another file. `restore -s` brings a copy into the cluster"
+            ));
+        }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(format!("{shown}: {error}")),
         _ => {}
     }
@@ -97,7 +103,10 @@ impl Partial {
             let other = beside(&target, suffix);
             if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
                 let (other, target) = (other.display(), target.display());
-                return Err(format!("{other} belongs to the old {target}, which a program may use"));
+                return Err(format!(
+                    "{other} belongs to the old {target}, which a program may use. It may have transactions, \
+                     so keep it, and name another file"
+                ));
             }
         }
         let is_taken = is_foreign(&beside(&target, ".partial"));

@@ -14,6 +14,7 @@ use super::schema::{
 };
 use super::schema::{VirtualRows, all, key};
 use crate::failure::Failure;
+use crate::files::is_link_file;
 use crate::output::progress::Progress;
 use crate::quoting::identifier;
 use crate::sqlite_file::{Verdict, check};
@@ -63,6 +64,10 @@ pub enum Kind {
 impl Source {
     /// Opens a file and checks all of it. An error says what is wrong with it.
     pub fn open(path: &Path, shows_progress: bool) -> Result<Source, String> {
+        if is_link_file(path) {
+            let problem = "is a link to a database of a cluster, and has no data: `backup` copies that";
+            return Err(format!("{} {problem}", path.display()));
+        }
         let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
         let read = connect(path).and_then(|(db, unchecked)| {
             Source::read(db, unchecked).map_err(|error| unreadable(error).to_string())

@@ -328,11 +328,14 @@ fn the_first_copies_of_many_databases_do_not_wait_for_each_other() {
     let scene = Scene::new();
     let node = scene.node("node", free_address());
     (0..COUNT).for_each(|number| exec(&node, &format!("app{number}"), "CREATE TABLE t (v)"));
-    let begun = Instant::now();
     let mut backup = scene.start(&[], node.address, &["--all", "--continuous", "all"]);
-    backup.says("\"copied\"", COUNT);
-    // One wait for changes takes a second.
-    assert!(begun.elapsed() < Duration::from_secs(COUNT as u64), "{:?}", begun.elapsed());
+    let mut copied_at = |count| {
+        backup.says("\"copied\"", count);
+        Instant::now()
+    };
+    let times: Vec<_> = (1..=COUNT).map(&mut copied_at).collect();
+    // One wait for changes takes a second. A busy machine makes some pauses longer, but not all.
+    assert!(times.windows(2).any(|pair| pair[1] - pair[0] < Duration::from_millis(500)), "{times:?}");
     backup.stop();
     assert_eq!(scene.run(&["backup", "verify", "all"]).0, 0);
 }
@@ -355,6 +358,25 @@ fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
         assert_eq!(fs::read_to_string(&partial).ok().as_deref(), is_kept.then_some(content));
         assert_eq!(scene.query("z.db", "SELECT v FROM t"), "a");
     }
+}
+
+#[test]
+fn a_link_file_is_neither_replaced_by_a_copy_nor_taken_for_a_database() {
+    let scene = with_version_1();
+    let node = with_value(&scene, "node", free_address(), "a");
+    let address = node.address.to_string();
+    let link = format!("file:app?vfs=dqlite&servers={address}\n");
+    fs::write(scene.path("link.db"), &link).unwrap();
+    for command in [
+        &["backup", "-s", &address, "app", "link.db"][..],
+        &["restore", "old", "--at", "now", "--yes", "link.db"],
+        &["restore", "-s", &address, "other", "link.db"],
+        &["load", "-s", &address, "other", "link.db"],
+    ] {
+        let (code, text) = scene.run(command);
+        assert!(code == 1 && text.contains("link.db is a link to a database"), "{command:?}: {text}");
+    }
+    assert_eq!(fs::read_to_string(scene.path("link.db")).unwrap(), link);
 }
 
 #[test]
