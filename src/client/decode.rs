@@ -85,7 +85,8 @@ impl<'a> RowDeserializer<'a> {
         if types::json::is_any::<T>() {
             return self.0.len() == 1;
         }
-        types::is::<T, Vec<u8>>() && matches!(self.0.cells(), [Cell::Blob(_) | Cell::Text(_)])
+        types::is::<T, Vec<u8>>()
+            && matches!(self.0.cells(), [Cell::Blob(_) | Cell::Text(_) | Cell::SizedText(_)])
     }
 
     fn columns(&self) -> Columns<'a> {
@@ -94,6 +95,7 @@ impl<'a> RowDeserializer<'a> {
 
     /// Returns the columns for a map or a list of them. If its values may be any JSON, no type says which
     /// columns have JSON, so texts stay texts.
+    #[cfg_attr(not(feature = "serde_json"), allow(clippy::extra_unused_type_parameters))]
     fn columns_for<T>(&self) -> Columns<'a> {
         #[cfg(feature = "serde_json")]
         if types::json::contains_any::<T>() {
@@ -327,7 +329,9 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
         match self.0 {
-            Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) if !self.is_null() => {
+            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes)
+                if !self.is_null() =>
+            {
                 visitor.visit_bytes(bytes)
             }
             _ => self.deserialize_any(visitor),
@@ -344,8 +348,10 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
             return self.visit_json(visitor);
         }
         match self.0 {
-            Cell::Text(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) if !self.is_null() => {
-                visitor.visit_seq(SeqDeserializer::new(bytes.iter().copied()))
+            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes)
+                if !self.is_null() =>
+            {
+                SeqDeserializer::new(bytes.iter().copied().map(Byte)).deserialize_any(visitor)
             }
             _ => self.deserialize_any(visitor),
         }
@@ -389,6 +395,45 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
 
     forward_to_deserialize_any! {
         char string unit unit_struct tuple_struct identifier ignored_any
+    }
+}
+
+/// Byte of a text or a blob that is read as a list. It is no wider number: a list of those would be the codes
+/// of the characters of `[1,2]`.
+struct Byte(u8);
+
+impl IntoDeserializer<'_, Problem> for Byte {
+    type Deserializer = Byte;
+
+    fn into_deserializer(self) -> Byte {
+        self
+    }
+}
+
+macro_rules! wider_numbers {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Problem> {
+            let remedy = "read it as Vec<u8>, or JSON from text with the feature serde_json";
+            Err(Problem::Value(format!("the value is a list of bytes: {remedy}")))
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for Byte {
+    type Error = Problem;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        visitor.visit_u8(self.0)
+    }
+
+    wider_numbers! {
+        deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u16 deserialize_u32
+        deserialize_u64 deserialize_u128 deserialize_f32 deserialize_f64
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 u8 char str string bytes byte_buf option unit unit_struct newtype_struct seq tuple
+        tuple_struct map struct enum identifier ignored_any
     }
 }
 

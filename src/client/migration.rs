@@ -43,11 +43,19 @@ struct Migration<'a> {
     body: String,
     /// Whether foreign keys are checked at the end instead of being enforced.
     suspends_foreign_keys: bool,
+    /// Whether the text asks for foreign keys, which the setup of the client may have turned off.
+    wants_foreign_keys: bool,
 }
 
 impl<'a> Migration<'a> {
     fn new(version: i64, text: &'a str) -> Result<Migration<'a>, Error> {
-        let mut migration = Migration { version, text, body: String::new(), suspends_foreign_keys: false };
+        let mut migration = Migration {
+            version,
+            text,
+            body: String::new(),
+            suspends_foreign_keys: false,
+            wants_foreign_keys: false,
+        };
         let refuse = |what: &str| Err(Error::Misuse(format!("migration {version} {what}")));
         if text.contains('\0') {
             return refuse("contains a NUL");
@@ -56,6 +64,7 @@ impl<'a> Migration<'a> {
             let pragma = Pragma::parse(sql).filter(|pragma| pragma.is("foreign_keys"));
             if let Some(pragma) = pragma {
                 migration.suspends_foreign_keys |= pragma.turns_off();
+                migration.wants_foreign_keys |= pragma.turns_on();
             } else if outline.needs_autocommit || outline.kind == Kind::Rollback {
                 let sql = sql.trim();
                 return refuse(&format!("is one transaction, so this must be executed by itself: {sql}"));
@@ -182,6 +191,9 @@ impl Database {
         let mut connection = self.connection();
         let position = count_applied(&mut connection, all).await?;
         let Some(next) = all.get(position) else { return Ok(None) };
+        if next.wants_foreign_keys {
+            connection.execute("PRAGMA foreign_keys = ON", []).await?;
+        }
         let checks = next.suspends_foreign_keys && connection.query_one("PRAGMA foreign_keys", []).await?;
         if checks {
             connection.execute("PRAGMA foreign_keys = OFF", []).await?;

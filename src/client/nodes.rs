@@ -189,7 +189,13 @@ impl Search<'_> {
         }
         self.nodes.note_servers(servers);
         connection.sight = Sight::new(self.nodes.horizon.clone(), Some(self.max_age_ms));
-        timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database)).await.map_err(silent)??;
+        let unconfirmed = |_| {
+            let text = "it runs, but has not confirmed its copy in time; only any age needs no leader";
+            CallError::NotSent(Cause::Connection(text.into()))
+        };
+        timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database))
+            .await
+            .map_err(unconfirmed)??;
         Ok(connection)
     }
 

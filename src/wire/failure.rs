@@ -115,7 +115,8 @@ failures! {
         another client: try again when that has ended; the table dqlite_connections shows the client";
     /// Writer that waited in vain for a statement of another client.
     LOCKED_BY_STATEMENT = BUSY, "database is locked: the write has waited for a statement that another \
-        client is executing: try again when that has ended; the table dqlite_statements shows it";
+        client is executing, or for the transaction of a SQLite program: try again when that has ended; the \
+        tables dqlite_statements and dqlite_connections show it";
     /// Writer that waited in vain for a client that reads the rows of a write, or rows in its transaction.
     LOCKED_BY_ROWS = BUSY, "database is locked: the write has waited for another client to read the rows of \
         its statement: try again; the table dqlite_connections shows the client";

@@ -92,3 +92,12 @@ fn a_table_is_rebuilt_without_losing_the_rows_that_refer_to_it() {
     assert!(error.sql().unwrap().code == 787 && error.to_string().contains("rows of book"), "{error}");
     assert_eq!(count(&db, "author"), 2);
 }
+
+#[test]
+fn a_migration_gets_the_foreign_keys_that_it_asks_for() {
+    let (_directory, node, _) = start();
+    let client = Client::builder([node.address.to_string()]).setup("PRAGMA foreign_keys = OFF").build();
+    let db = Database::new(client.database("app")).unwrap();
+    db.migrate(&[(1, LIBRARY), (2, "PRAGMA foreign_keys = ON; DELETE FROM author WHERE id = 2")]).unwrap();
+    assert_eq!(count(&db, "book"), 1);
+}

@@ -7,7 +7,7 @@ use dqlite::{Error, Json, ToValue, Value, named_params, params};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 
 fn read<T: DeserializeOwned>(db: &Database, expression: &str) -> Result<T, Error> {
@@ -106,7 +106,7 @@ fn every_form_of_sqlites_date_functions_is_read_as_sqlite_reads_it() {
         forms(s, v) AS (SELECT s, s FROM d UNION ALL SELECT s, d FROM d
             UNION ALL SELECT s, julianday(d) FROM d
             UNION ALL SELECT strftime('%s', t) + 0, t FROM texts
-            UNION ALL VALUES (1709168523, 1709168523.0))
+            UNION ALL VALUES (1709168523, 1709168523.0), (1798286400, 2461401))
         SELECT s, v, v, v, v FROM forms";
     for (seconds, a, b, c, d) in db.query_as::<Instants>(sql, []).unwrap() {
         assert_eq!([a.timestamp(), b.as_second(), c.unix_timestamp(), d.unix_timestamp()], [seconds; 4]);
@@ -162,4 +162,15 @@ fn json_text_is_parsed_wherever_a_type_asks_for_json() {
     let row = json!({"name": "Ada", "it": "[1]"});
     assert_eq!(read::<serde_json::Value>(&db, "'Ada' AS name, '[1]'").unwrap(), row);
     assert_eq!(json!(read::<BTreeMap<String, serde_json::Value>>(&db, "'Ada' AS name, '[1]'").unwrap()), row);
+}
+
+#[test]
+fn bytes_are_neither_cut_nor_taken_for_wider_numbers() {
+    let (_directory, _node, db) = start();
+    assert_eq!(read::<([u8; 2],)>(&db, "x'0102'").unwrap().0, [1, 2]);
+    assert_says(read::<([u8; 2],)>(&db, "x'010203'"), "column it: invalid length 3");
+    assert_eq!(read::<Vec<u8>>(&db, "CAST(x'610062' AS TEXT)").unwrap(), b"a\0b");
+    assert_says(read::<(Vec<i64>,)>(&db, "x'0102'"), "column it: the value is a list of bytes");
+    assert_eq!(read::<(BTreeSet<i64>,)>(&db, "'[2,1]'").unwrap().0, BTreeSet::from([1, 2]));
+    assert_eq!(read::<((f64, f64),)>(&db, "'[1.5,2.5]'").unwrap().0, (1.5, 2.5));
 }

@@ -110,6 +110,11 @@ impl<'a> Pragma<'a> {
         self.argument.is_some_and(|value| is_one_of(value, &["0", "off", "no", "false"]))
     }
 
+    /// Whether it has another argument than "off".
+    pub(crate) fn turns_on(&self) -> bool {
+        self.argument.is_some() && !self.turns_off()
+    }
+
     fn sets(&self, names: &[&str]) -> bool {
         self.argument.is_some() && is_one_of(self.name, names)
     }

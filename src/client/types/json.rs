@@ -60,10 +60,10 @@ pub(crate) fn contains_any<T>() -> bool {
     type_name::<T>().contains(type_name::<serde_json::Value>())
 }
 
-/// Whether `T` is a `Vec` of other things than bytes.
+/// Whether the list or tuple `T` has other things than bytes.
 pub(crate) fn is_list<T>() -> bool {
-    let bytes = type_name::<Vec<u8>>();
-    type_name::<T>() != bytes && type_name::<T>().starts_with(bytes.trim_end_matches("u8>"))
+    let (name, bytes) = (type_name::<T>(), type_name::<Vec<u8>>());
+    !name.contains("u8") || name != bytes && name.starts_with(bytes.trim_end_matches("u8>"))
 }
 
 /// Returns the JSON in a text or a blob, or `None` for other values.

@@ -3,7 +3,7 @@
 //! | value | meaning |
 //! |---|---|
 //! | `YYYY-MM-DD`, `HH:MM[:SS[.F]]`, both with a blank or `T`; then `Z` or `±HH:MM` | UTC by default |
-//! | integer | seconds since 1970 |
+//! | integer | seconds since 1970; from 1,721,060 to 5,373,484 a Julian day of the years 0 to 9999 |
 //! | real | Julian day, as `julianday()` returns it; beyond the year 9999, seconds since 1970 |
 
 use crate::client::row::Cell;
@@ -12,6 +12,9 @@ const DAY_S: i64 = 86_400;
 /// Julian days of 1970-01-01 and of 10000-01-01.
 const JULIAN_1970: f64 = 2_440_587.5;
 const JULIAN_END: f64 = 5_373_484.5;
+/// Julian days of noon, which a column of type DATETIME stores as integers. As seconds they would be six
+/// weeks of early 1970; SQLite's modifier `auto` decides the same way.
+const JULIAN_NOONS: std::ops::Range<i64> = 1_721_060..5_373_485;
 /// Seconds since 1970 within the years -9999 to 9999. A larger number is mostly one of milliseconds.
 const SECONDS: std::ops::Range<i64> = -377_705_116_800..253_402_300_800;
 
@@ -49,6 +52,9 @@ impl Moment {
         let moment = match cell {
             Cell::Text(text) | Cell::Iso8601(text) => Moment::parse(text, form != Form::Time)?,
             _ if form == Form::Time => return None,
+            Cell::Integer(day) | Cell::UnixTime(day) if JULIAN_NOONS.contains(day) => {
+                return Moment::of(&Cell::Float(*day as f64), form);
+            }
             Cell::Integer(seconds) | Cell::UnixTime(seconds) => Moment::after_1970(*seconds, 0)?,
             Cell::Float(x) => {
                 let seconds =

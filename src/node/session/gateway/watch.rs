@@ -44,12 +44,11 @@ impl LeasePermit {
         if self.is_marked.load(Ordering::Acquire) {
             return true;
         }
-        if let Some(mut tried_at) = self.tried_at.try_lock() {
-            if tried_at.is_none_or(|at| at.elapsed() >= MARK_RETRY) {
-                *tried_at = Some(Instant::now());
-                let permit = self.clone();
-                tokio::task::spawn_blocking(move || permit.set_mark());
-            }
+        let is_due = |tried_at: &Option<Instant>| tried_at.is_none_or(|at| at.elapsed() >= MARK_RETRY);
+        if let Some(mut tried_at) = self.tried_at.try_lock().filter(|tried_at| is_due(tried_at)) {
+            *tried_at = Some(Instant::now());
+            let permit = self.clone();
+            tokio::task::spawn_blocking(move || permit.set_mark());
         }
         false
     }
