@@ -227,7 +227,8 @@ fn the_next_leader_knows_the_outcome_and_the_result() {
             cluster.on_leader(|leader| Ok(leader.call(Request::Transfer { id }).is_ok()));
         }
     };
-    let events: [(Fault, fn(&mut Cluster)); 5] = [
+    type Event = fn(&mut Cluster);
+    let events: [(Fault, Event); 5] = [
         (Fault::LoseAnswer, transfer),
         (Fault::Delay, transfer),
         (Fault::Delay, there_and_back),

@@ -9,6 +9,7 @@ import json
 import os
 import sqlite3
 import sys
+import time
 
 BUSY_TIMEOUT_S = 1.0
 extension, uri = sys.argv[1:]
@@ -29,8 +30,12 @@ def commit_in_child():
 
 
 def continue_in_child():
-    """The parent stays, with its connection and its lease, as the master of a web server does."""
+    """The parent stays, as the master of a web server does, and keeps connection and lease for a second.
+
+    If it kept them longer, its sockets would look like a leak of the leader."""
     if child := os.fork():
+        time.sleep(1)
+        database.close()
         sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
 
 

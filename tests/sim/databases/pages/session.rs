@@ -34,7 +34,10 @@ pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link
     let mut session = Session { resources, name, pages: None, lease: None };
     let mut owes_empty = false;
     loop {
-        let due = async { session.lease.as_ref().filter(|_| owes_empty)?.due().await.into() };
+        let due = async {
+            session.lease.as_ref().filter(|_| owes_empty)?.due().await;
+            Some(())
+        };
         let operation = tokio::select! {
             biased;
             operation = link.receive() => match operation {
