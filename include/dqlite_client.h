@@ -153,9 +153,9 @@ int dqlite_client_open_node(dqlite_node *node,
  * statements. The first of the addresses answers from its own copy, or the node of dqlite_client_open_node;
  * if that one cannot, another server does. `max_age_ms` says how old a result may be:
  *
- *     0                        it has every commit that was acknowledged before the call, as on the leader
- *     a positive number        it has every commit that was acknowledged so many milliseconds before
- *     DQLITE_CLIENT_ANY_AGE    any committed state, also without a leader or a majority
+ * * 0: it has every commit that was acknowledged before the call, as on the leader.
+ * * A positive number: it has every commit that was acknowledged so many milliseconds before.
+ * * DQLITE_CLIENT_ANY_AGE: any committed state, also without a leader or a majority.
  *
  * The reader never sees an older state than `client` and its other readers have read or written. Statements
  * that write return DQLITE_ERROR, and so do all if the database does not exist. The reader begins with the
