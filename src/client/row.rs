@@ -234,8 +234,8 @@ pub(crate) fn at_most_one<T: DeserializeOwned>(rows: &[Row]) -> Result<Option<T>
     match rows {
         [] | [_] => rows.first().map(Row::to).transpose(),
         _ => Err(Error::Decode(format!(
-            "the result has {} rows, not one: add LIMIT 1, or use `query_as`. If the statement writes, it has \
-             been executed",
+            "the result has {} rows, not one: add LIMIT 1, or use `query_as`. If the statement writes, it \
+             has been executed",
             rows.len()
         ))),
     }
