@@ -131,7 +131,12 @@ impl Raft {
         let Some(progress) = leader.progress.get_mut(&id) else { return };
         // The refusal of a heartbeat at the snapshot's index does not refuse the snapshot.
         let of_heartbeat = stamp.is_some_and(|stamp| stamp > Stamp(0));
-        if of_heartbeat && matches!(progress.mode, Mode::Snapshot { .. }) {
+        if let (true, Mode::Snapshot { index, .. }) = (of_heartbeat, progress.mode) {
+            // A log that ends with the snapshot shows that it is installed, and that the answer to it was
+            // lost. Answers travel on the follower's connection, of whose loss the leader hears nothing.
+            if result.last_index == index && !progress.is_sending_snapshot {
+                progress.connection_lost(self.now, self.options.heartbeat_timeout_ms);
+            }
             return;
         }
         if !(progress.mode == Mode::Pipeline && ignores_refusal) {
