@@ -11,6 +11,7 @@ from cluster import Client, text, wait_for
 
 PAGE_SIZE = 4096
 HEADER_SIZE = 100
+LOCK_BYTE = 1 << 30
 DATABASE = "restored"
 DUMP, FILES = 15, 9
 
@@ -45,10 +46,15 @@ def file_of(member, path: Path) -> Path:
 
 
 def hash_of(path: Path) -> str:
-    """Returns the hash of a database without its header."""
+    """Returns the hash of a database without its header and the page of SQLite's locks.
+
+    Nothing reads that page, and C dqlite leaves it uninitialised."""
+    digest = hashlib.sha256()
     with path.open("rb") as file:
         file.seek(HEADER_SIZE)
-        return hashlib.file_digest(file, "sha256").hexdigest()
+        digest.update(file.read(LOCK_BYTE - HEADER_SIZE))
+        file.seek(LOCK_BYTE + PAGE_SIZE)
+        return hashlib.file_digest(file, lambda: digest).hexdigest()
 
 
 @pytest.mark.takes(10)
