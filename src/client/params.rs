@@ -34,7 +34,7 @@ pub struct NamedParams {
 
 /// Parameters of a statement, for placeholders such as `:name`, `@name`, `$name` and `?1`. Each name is
 /// written as in the statement, with its first character. A placeholder without a value, and a value without
-/// a placeholder, are [`Error::Misuse`](crate::Error::Misuse).
+/// a placeholder, are [`Error::Misuse`].
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
