@@ -122,7 +122,7 @@ impl Log {
             Some(Term(0))
         } else if index == self.snapshot_index {
             Some(self.snapshot_term)
-        } else if index.next() == self.first_index {
+        } else if index.0.checked_add(1) == Some(self.first_index.0) {
             self.term_before
         } else {
             self.header(index).map(|header| header.term)

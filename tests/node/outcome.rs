@@ -351,6 +351,7 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
     // An index that the cluster has not reached belongs to another history.
     assert_eq!(ask(&node, Ticket { index: u64::MAX, ..tracking.ticket(5) }), Outcome::Forgotten);
     assert_ne!(tracked(&node).1.first_id, tracking.first_id);
+    node.open("app").exec("INSERT INTO t VALUES (3)").expect("the node goes on");
 }
 
 #[test]
