@@ -73,5 +73,8 @@ fn the_end_of_the_leadership_releases_the_lane_and_ends_the_wait_for_it() {
     assert_eq!(waiter.receive().map(drop), refusal(failure::NOT_LEADER));
     cluster.on_leader(|leader| leader.call(Request::Transfer { id: 1 }));
     cluster.on_leader(|leader| leader.write("CREATE TABLE t (x)"));
-    assert_eq!(cluster.integer(HOLDERS), 0);
+    // A session updates its row only after it has answered.
+    watcher = connect(cluster.leader_index());
+    watcher.open(NAME).unwrap();
+    watcher.wait_for(HOLDERS, 0);
 }
