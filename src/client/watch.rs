@@ -157,7 +157,7 @@ impl Database {
     /// zero it only looks.
     ///
     /// # Errors
-    /// As for [`Database::changed`].
+    /// The errors are those of [`Database::changed`].
     pub async fn changed_within(&self, watch: &mut Watch, limit: Duration) -> Result<bool, Error> {
         let leader = self.with_read_mode(ReadMode::Leader);
         let pool = Arc::downgrade(&leader.pool);

@@ -16,7 +16,7 @@ const EXTENSION: &str = "vfs.so";
 /// Runs a program so that its SQLite can open link files
 ///
 /// The program takes the place of this process, with preload.so in LD_PRELOAD, which its children inherit.
-/// That reaches a SQLite in a shared library. A program with a SQLite of its own must load the extension
+/// Preloading reaches a SQLite in a shared library. A program with its own SQLite must load the extension
 /// vfs.so instead. The exit code is that of the program, or 127 if it is not found, or 126 if it cannot be
 /// started.
 #[derive(clap::Args)]

@@ -78,7 +78,7 @@ unsafe fn open(path: *const c_char, connection: *mut *mut c_void, flags: c_int, 
 ///
 /// # Safety
 ///
-/// As for that function.
+/// The arguments are valid for that function of SQLite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_open_v2(
     path: *const c_char,
@@ -94,7 +94,7 @@ pub unsafe extern "C" fn sqlite3_open_v2(
 ///
 /// # Safety
 ///
-/// As for that function.
+/// The arguments are valid for that function of SQLite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_open(path: *const c_char, connection: *mut *mut c_void) -> c_int {
     // SAFETY: the call is passed on, with the flags that SQLite uses for it.
@@ -106,7 +106,7 @@ pub unsafe extern "C" fn sqlite3_open(path: *const c_char, connection: *mut *mut
 ///
 /// # Safety
 ///
-/// As for that function.
+/// The arguments are valid for that function of SQLite.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn sqlite3_open16(path: *const c_void, connection: *mut *mut c_void) -> c_int {
     type Open16 = unsafe extern "C" fn(*const c_void, *mut *mut c_void) -> c_int;
