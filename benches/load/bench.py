@@ -12,6 +12,7 @@ import functools
 import json
 import os
 import platform
+import resource
 import shutil
 import signal
 import subprocess
@@ -24,7 +25,7 @@ import report
 from cluster import C, LIBRARIES, OURS, Cluster
 from network import Loopback, Switch, Treatment, both_ways
 
-WORKLOADS = "insert transaction batch upsert read scan mix large kine beside"
+WORKLOADS = "insert transaction batch upsert read scan mix large kine beside juju juju-4"
 BESIDE_CLIENTS = [1, 17]
 # Longest time that a cell may need after its measured time, because the last operations may wait for sixteen
 # long SELECTs.
@@ -39,12 +40,24 @@ def setting(name, default):
     return float(os.environ.get(name, default))
 
 
+def library_named(word):
+    """Returns the name in a word of BENCH_LIBRARIES. NAME=PREFIX adds a library."""
+    name, _, prefix = word.partition("=")
+    if prefix:
+        LIBRARIES[name] = os.path.abspath(f"{prefix}/lib")
+    if not os.path.exists(f"{LIBRARIES.get(name)}/libdqlite.so.0"):
+        sys.exit(f"bench: BENCH_LIBRARIES: there is no library for {word}")
+    return name
+
+
 class Settings:
     def __init__(self):
         self.workloads = words("BENCH_WORKLOADS", WORKLOADS)
         self.clients = [int(word) for word in words("BENCH_CLIENTS", "1 4 16 64")]
         self.nodes = [int(word) for word in words("BENCH_NODES", "1 3")]
-        self.libraries = words("BENCH_LIBRARIES", f"{OURS} {C}")
+        self.libraries = [library_named(word) for word in words("BENCH_LIBRARIES", f"{OURS} {C}")]
+        self.rate = setting("BENCH_RATE", 0)
+        self.perf = os.environ.get("BENCH_PERF")
         self.rounds = int(setting("BENCH_ROUNDS", 3))
         self.seconds = setting("BENCH_SECONDS", 5)
         self.warm_up_ms = setting("BENCH_WARM_UP_MS", 1000)
@@ -120,24 +133,36 @@ def usage(cluster):
     return {member.id: Usage(member.process.pid) for member in cluster.members}
 
 
+def record(settings, leader, name):
+    """Starts `perf record` on the leader for the measured time."""
+    output = f"build/bench/{leader.library}-{name}.perf"
+    command = ["perf", "record", "-q", *settings.perf.split(), "-o", output, "-p", str(leader.process.pid)]
+    return subprocess.Popen([*command, "--", "sleep", str(settings.seconds)])
+
+
 def measure(settings, cluster, workload, clients):
     """Measures one cell. Members of the result that end in _op are averages per operation."""
     leader = cluster.leader().id
     command = [
-        *(os.environ["LOAD"], workload, str(clients), str(settings.warm_up_ms), str(settings.seconds * 1000)),
+        *(os.environ["LOAD"], *(["-r", str(settings.rate)] if settings.rate else [])),
+        *(workload, str(clients), str(settings.warm_up_ms), str(settings.seconds * 1000)),
         *(f"{workload}-{clients}", *(member.address for member in cluster.members)),
     ]
     errors = tempfile.TemporaryFile("w+")
     load = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors, text=True)
     patience = threading.Timer(settings.seconds + PATIENCE_S, load.kill)
     patience.start()
-    samples = []
+    samples, perf = [], None
     for mark in ("begin", "end"):
         if load.stdout.readline().strip() == mark:
             samples.append((usage(cluster), device_bytes(cluster.directory)))
+            if mark == "begin" and settings.perf is not None:
+                perf = record(settings, cluster.member(leader), f"{workload}-{clients}")
     output = load.stdout.read()
     status = load.wait()
     patience.cancel()
+    if perf:
+        perf.wait()
     if status != 0:
         errors.seek(0)
         return {
@@ -278,8 +303,9 @@ def machine(directory):
 def main():
     directory, path = sys.argv[1:]
     settings = Settings()
-    for library in settings.libraries:
-        assert library in LIBRARIES, f"BENCH_LIBRARIES: {library} is not one of {', '.join(LIBRARIES)}"
+    # Nodes and clients inherit this. Some workloads have thousands of connections.
+    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (descriptors, descriptors))
     # After an interruption, the tables show the completed cells.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     run = Run(settings, directory, path)
@@ -288,7 +314,7 @@ def main():
         run.everything()
     finally:
         print(report.tables(run.results), flush=True)
-    failed = [cell for cell in run.results["cells"] if cell["library"] == OURS and "failed" in cell]
+    failed = [cell for cell in run.results["cells"] if cell["library"] != C and "failed" in cell]
     sys.exit(1 if failed else 0)
 
 

@@ -2,14 +2,16 @@
 # Measures this library and Debian's C library in turns, with the same host program (c-tests/member.c) and the
 # same load generator (load.c). Prints a comparison, and which targets are met. Writes all numbers to a file.
 #
-#     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside
+#     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside juju juju-4
 #                      (load.h, workloads.c)
 #     BENCH_CLIENTS    1 4 16 64; beside has 1 and 17: a writer, and sixteen long SELECTs beside it
 #     BENCH_NODES      1 3
 #     BENCH_ROUNDS     3; the results are their medians
 #     BENCH_SECONDS    5, the measured time of a cell; BENCH_WARM_UP_MS (1000) before it
 #     BENCH_DIR        where the data directories are made, for example /dev/shm for a tmpfs; build without it
-#     BENCH_LIBRARIES  ours C
+#     BENCH_LIBRARIES  ours C; NAME=PREFIX is the library of another installation
+#     BENCH_RATE       operations a second that an open loop offers; a closed loop without it
+#     BENCH_PERF       options of `perf record`, which then writes profiles of the leader to build/bench
 #     BENCH_RESULTS    build/bench/results.json
 #     BENCH_ROUND_TRIP_MS  0; the time that a message and its answer need between two nodes, as over a long distance
 #     BENCH_LIMITS     1: measure also the disk and plain SQLite; 0: only the libraries
@@ -48,7 +50,7 @@ if [ "${BENCH_ROUND_TRIP_MS:-0}" != 0 ]; then
     ENTER="sh tests/system/support/namespaces.sh"
 fi
 RESULTS=${BENCH_RESULTS:-build/bench/results.json}
-mkdir -p "$(dirname "$RESULTS")"
+mkdir -p build/bench "$(dirname "$RESULTS")"
 status=0
 (trap - EXIT; scenario 43200 ../../benches/load/bench "$DATA" "$RESULTS") || status=$?
 [ "$DATA" = "$WORK" ] || rm -rf "$DATA"

@@ -1,8 +1,8 @@
 /*
- * Load generator of `make bench`. Each client has its own thread and its own connection to the leader, and
- * executes one operation after the other.
+ * Load generator of `make bench`. Each client has its own connection to the leader, and executes one
+ * operation after the other. It also has its own thread, unless the workload has a fixed number of clients.
  *
- *     load WORKLOAD CLIENTS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
+ *     load [-r RATE] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
  *
  * The addresses are those of the servers 1, 2, ... The database must be new. The program creates the tables,
  * and prints "begin" and "end" when the measured time begins and ends. Then it waits for the last operations,
@@ -12,6 +12,10 @@
  * An operation that is refused because of another writer (SQLITE_BUSY) is repeated after a pause that grows
  * from 50 us to 12.8 ms and is random, as in a patient program; the pauses are part of its latency. Latencies
  * include all operations that began in the measured time, and the throughput all that ended in it.
+ *
+ * With RATE the loop is open: so many operations a second are planned at equal distances, and the threads
+ * take them in turns. A latency counts from the planned time, so a stall also delays what should have begun
+ * meanwhile. Latencies include all operations that were planned for the measured time.
  *
  * Each client uses a blocking socket, with one send and one receive for each request. An epoll loop would
  * need as many system calls, and would be harder to read. The result contains the processor time of this
@@ -25,13 +29,14 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/prctl.h>
 #include <sys/resource.h>
 #include <time.h>
 #include <unistd.h>
 
 #include "load.h"
 
-enum { CLIENTS_MAX = 1024, STACK_SIZE = 256 << 10 };
+enum { THREADS_MAX = 1024, STACK_SIZE = 256 << 10 };
 enum { TIMEOUT_MS = 60000, LEADER_WAIT_MS = 120000, DRAIN_MS = 20000 };
 enum { PAUSE_MIN_US = 50, PAUSE_DOUBLINGS = 8 };
 enum { WARMING_UP, MEASURED, OVER };
@@ -40,7 +45,9 @@ static char **addresses;
 static int address_count;
 static const char *database;
 static atomic_int phase;
-static double over_since_us;
+static unsigned client_count, thread_count;
+static double offered_rate; /* 0: a closed loop */
+static double started_at_us, measured_from_us, measured_until_us;
 
 static double now_us(void)
 {
@@ -49,12 +56,17 @@ static double now_us(void)
     return (double)time.tv_sec * 1e6 + (double)time.tv_nsec / 1e3;
 }
 
-static void sleep_us(double us)
+static void sleep_until(double us)
 {
     struct timespec time;
     time.tv_sec = (time_t)(us / 1e6);
     time.tv_nsec = (long)((us - (double)time.tv_sec * 1e6) * 1e3);
-    nanosleep(&time, NULL);
+    clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &time, NULL);
+}
+
+static void sleep_us(double us)
+{
+    sleep_until(now_us() + us);
 }
 
 /* xorshift64* */
@@ -103,12 +115,14 @@ static int connect_to_leader(struct client *client, int first)
 static int reconnect(struct client *client)
 {
     double end = now_us() + LEADER_WAIT_MS * 1e3;
+    char name[256];
     int attempt, i;
+    snprintf(name, sizeof name, client->database == 0 ? "%s" : "%s-%u", database, client->database);
     wire_close(&client->wire);
     for (attempt = 0; now_us() < end; attempt++) {
         if (connect_to_leader(client, attempt)) {
             const char *const *statements = client->workload->statements;
-            int result = wire_open(&client->wire, database);
+            int result = wire_open(&client->wire, name);
             for (i = 0; result == WIRE_OK && i < STATEMENTS_MAX && statements[i] != NULL; i++)
                 result = wire_prepare(&client->wire, statements[i], &client->statements[i]);
             if (result == WIRE_OK)
@@ -148,7 +162,7 @@ static int operate_until_done(struct client *client)
     for (attempt = 0;; attempt++) {
         enum outcome outcome;
         int at = atomic_load(&phase);
-        if (at == OVER && now_us() > over_since_us + DRAIN_MS * 1e3)
+        if (at == OVER && now_us() > measured_until_us + DRAIN_MS * 1e3)
             return 0;
         client->wire.code = 0;
         outcome = client->workload->operate(client);
@@ -180,29 +194,44 @@ static void note_latency(struct client *client, double us)
     client->latencies_us[client->latency_count++] = us;
 }
 
-static void *run_client(void *arg)
+/* Runs the clients of a thread: the given one, and each that follows at a distance of `thread_count`. */
+static void *run_clients(void *arg)
 {
-    struct client *client = arg;
-    int at;
-    while ((at = atomic_load(&phase)) != OVER) {
-        double begin = now_us();
-        int done = operate_until_done(client);
+    struct client *first = arg;
+    unsigned own = (client_count - first->index + thread_count - 1) / thread_count;
+    uint64_t turn;
+    /* By default a sleep may take 50 us longer, which an open loop would count as latency. */
+    if (offered_rate > 0)
+        prctl(PR_SET_TIMERSLACK, 1UL);
+    for (turn = first->index;; turn += thread_count) {
+        struct client *client = own == 1 ? first : first + next_random(first) % own * thread_count;
+        double now = now_us();
+        double begin = offered_rate > 0 ? started_at_us + (double)turn * 1e6 / offered_rate : now;
+        int done;
+        if (begin >= measured_until_us)
+            return NULL;
+        if (begin > now)
+            sleep_until(begin);
+        done = operate_until_done(client);
+        now = now_us();
         client->operations++;
-        if (at == MEASURED)
-            note_latency(client, now_us() - begin);
-        if (done && atomic_load(&phase) == MEASURED)
-            client->done++;
+        if (begin >= measured_from_us)
+            note_latency(client, now - begin);
+        client->done += done && now >= measured_from_us && now < measured_until_us;
     }
-    return NULL;
 }
 
 /* ---- before and after ---- */
 
-static void prepare(struct client *clients, unsigned count)
+static unsigned database_count(const struct workload *workload)
 {
-    unsigned i;
-    struct client maker = clients[0];
+    return workload->databases > 0 ? workload->databases : 1;
+}
+
+static void create_tables(struct client maker)
+{
     struct workload nothing = *maker.workload;
+    unsigned i;
     nothing.statements[0] = NULL;
     maker.workload = &nothing;
     if (!reconnect(&maker))
@@ -211,7 +240,14 @@ static void prepare(struct client *clients, unsigned count)
         if (wire_exec(&maker.wire, nothing.schema[i]) != WIRE_OK)
             wrong(&maker, "%s: %s", nothing.schema[i], maker.wire.error);
     wire_close(&maker.wire);
-    for (i = 0; i < count; i++)
+}
+
+static void prepare(struct client *clients)
+{
+    unsigned i;
+    for (i = 0; i < database_count(clients->workload); i++)
+        create_tables(clients[i]);
+    for (i = 0; i < client_count; i++)
         if (!reconnect(&clients[i]))
             wrong(&clients[i], "no leader: %s", clients[i].wire.error);
 }
@@ -231,26 +267,36 @@ static void take_held(void *arg, size_t count, const char *const *columns, const
     held->sum = held->has_sum ? values[1].integer : 0;
 }
 
-/* Checks that the database has all acknowledged writes, and otherwise only those whose outcome is unknown. */
-static void compare(struct client *clients, unsigned count)
+/* Checks that the database of a client has all acknowledged writes, and otherwise only those whose outcome is
+ * unknown. The client is the first one of that database. */
+static void compare(struct client *first)
 {
     struct held held = {0, 0, 0};
     int64_t written = 0, sum = 0, unknown = 0;
     unsigned i;
-    for (i = 0; i < count; i++) {
-        written += clients[i].written;
-        sum += clients[i].written_sum;
-        unknown += clients[i].unknown;
+    for (i = 0; first->index + i < client_count; i += database_count(first->workload)) {
+        written += first[i].written;
+        sum += first[i].written_sum;
+        unknown += first[i].unknown;
     }
-    if (!reconnect(&clients[0])
-        || wire_query(&clients[0].wire, clients[0].workload->held, take_held, &held) != WIRE_OK)
-        wrong(&clients[0], "the database cannot be compared: %s", clients[0].wire.error);
+    if (!reconnect(first) || wire_query(&first->wire, first->workload->held, take_held, &held) != WIRE_OK)
+        wrong(first, "the database cannot be compared: %s", first->wire.error);
     if (held.written < written || held.written > written + unknown)
-        wrong(&clients[0], "%" PRId64 " in the database, %" PRId64 " acknowledged, %" PRId64 " unknown",
+        wrong(first, "%" PRId64 " in the database, %" PRId64 " acknowledged, %" PRId64 " unknown",
               held.written, written, unknown);
     if (held.has_sum && unknown == 0 && held.sum != sum)
-        wrong(&clients[0], "the row ids in the database have the sum %" PRId64 ", those acknowledged %"
-              PRId64, held.sum, sum);
+        wrong(first, "the row ids in the database have the sum %" PRId64 ", those acknowledged %" PRId64,
+              held.sum, sum);
+}
+
+static void print_writes(const struct client *clients, unsigned count)
+{
+    int64_t written = 0, unknown = 0;
+    unsigned i;
+    for (i = 0; i < count; i++) {
+        written += clients[i].written;
+        unknown += clients[i].unknown;
+    }
     printf("\"written\": %" PRId64 ", \"unknown\": %" PRId64 ", ", written, unknown);
 }
 
@@ -324,72 +370,88 @@ static void say(const char *word)
 }
 
 /* Runs the clients, and prints the first members of the result. */
-static void run(struct client *clients, unsigned count, double warm_up_ms, double duration_ms)
+static void run(struct client *clients, double warm_up_ms, double duration_ms)
 {
-    pthread_t *threads = calloc(count, sizeof *threads);
+    static pthread_t threads[THREADS_MAX];
     pthread_attr_t attributes;
-    double begin, end, processor;
+    double processor;
     uint64_t done = 0, busy = 0, surroundings = 0;
-    unsigned i, measured = clients->workload->beside ? 1 : count;
+    unsigned i, measured = clients->workload->beside ? 1 : client_count;
     pthread_attr_init(&attributes);
     pthread_attr_setstacksize(&attributes, STACK_SIZE);
-    for (i = 0; i < count; i++)
-        if (threads == NULL || pthread_create(&threads[i], &attributes, run_client, &clients[i]) != 0)
+    started_at_us = now_us();
+    measured_from_us = started_at_us + warm_up_ms * 1e3;
+    measured_until_us = measured_from_us + duration_ms * 1e3;
+    for (i = 0; i < thread_count; i++)
+        if (pthread_create(&threads[i], &attributes, run_clients, &clients[i]) != 0)
             wrong(&clients[i], "no thread");
-    sleep_us(warm_up_ms * 1e3);
+    sleep_until(measured_from_us);
     processor = processor_us();
-    begin = now_us();
     atomic_store(&phase, MEASURED);
     say("begin");
-    sleep_us(duration_ms * 1e3);
-    end = now_us();
-    over_since_us = end;
+    sleep_until(measured_until_us);
     atomic_store(&phase, OVER);
     processor = processor_us() - processor;
     say("end");
-    for (i = 0; i < count; i++)
+    for (i = 0; i < thread_count; i++)
         pthread_join(threads[i], NULL);
-    for (i = 0; i < count; i++) {
+    for (i = 0; i < client_count; i++) {
         *(i < measured ? &done : &surroundings) += clients[i].done;
         busy += clients[i].busy;
     }
     printf("{\"seconds\": %.6f, \"done\": %" PRIu64 ", \"busy\": %" PRIu64 ", \"beside\": %" PRIu64
            ", \"load_cpu_us\": %.0f, ",
-           (end - begin) / 1e6, done, busy, surroundings, processor);
+           duration_ms / 1e3, done, busy, surroundings, processor);
     print_latencies(clients, measured);
-    free(threads);
+}
+
+static int usage(void)
+{
+    fprintf(stderr, "usage: load [-r RATE] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...\n"
+                    "workloads:");
+    print_workloads();
+    fprintf(stderr, "\n");
+    return 2;
 }
 
 int main(int argc, char **argv)
 {
+    const struct workload *workload;
     struct client *clients;
-    unsigned count = argc > 6 ? (unsigned)atoi(argv[2]) : 0, i;
-    const struct workload *workload = argc > 6 ? find_workload(argv[1]) : NULL;
-    if (workload == NULL || count < 1 || count > CLIENTS_MAX) {
-        fprintf(stderr, "usage: load WORKLOAD CLIENTS WARM_UP_MS DURATION_MS DATABASE ADDRESS...\n"
-                        "workloads:");
-        print_workloads();
-        fprintf(stderr, "\n");
-        return 2;
+    unsigned i;
+    if (argc > 2 && strcmp(argv[1], "-r") == 0) {
+        offered_rate = atof(argv[2]);
+        if (!(offered_rate > 0))
+            return usage();
+        argc -= 2;
+        argv += 2;
     }
+    workload = argc > 6 ? find_workload(argv[1]) : NULL;
+    thread_count = argc > 6 ? (unsigned)atoi(argv[2]) : 0;
+    if (workload == NULL || thread_count < 1 || thread_count > THREADS_MAX)
+        return usage();
     signal(SIGPIPE, SIG_IGN);
     database = argv[5];
     addresses = argv + 6;
     address_count = argc - 6;
-    clients = calloc(count, sizeof *clients);
+    client_count = workload->clients > 0 ? workload->clients : thread_count;
+    clients = calloc(client_count, sizeof *clients);
     if (clients == NULL)
         return 1;
-    for (i = 0; i < count; i++) {
+    for (i = 0; i < client_count; i++) {
         clients[i].workload = workload;
         clients[i].index = i;
+        clients[i].database = i % database_count(workload);
         clients[i].wire.fd = -1;
         clients[i].random = UINT64_C(88172645463325252) + i * UINT64_C(0x9E3779B97F4A7C15);
     }
-    prepare(clients, count);
-    run(clients, count, atof(argv[3]), atof(argv[4]));
-    compare(clients, count);
-    print_refusals(clients, count);
-    for (i = 0; i < count; i++) {
+    prepare(clients);
+    run(clients, atof(argv[3]), atof(argv[4]));
+    for (i = 0; i < database_count(workload); i++)
+        compare(&clients[i]);
+    print_writes(clients, client_count);
+    print_refusals(clients, client_count);
+    for (i = 0; i < client_count; i++) {
         wire_close(&clients[i].wire);
         free(clients[i].latencies_us);
     }

@@ -7,7 +7,7 @@
 
 #include "../../c-tests/wire_client.h"
 
-enum { STATEMENTS_MAX = 8, CODES_MAX = 16 };
+enum { STATEMENTS_MAX = 8, CODES_MAX = 16, KEYS_MAX = 20 };
 
 /* Result of an operation. */
 enum outcome {
@@ -16,17 +16,20 @@ enum outcome {
     REFUSED /* any other refusal, or a broken connection; the client searches for the leader */
 };
 
-/* Client with its own thread and connection, which executes one operation at a time. */
+/* Client with its own connection, which executes one operation at a time. */
 struct client {
     const struct workload *workload;
     unsigned index;
+    unsigned database; /* number of the one that it opens */
     struct wire_client wire;
     uint32_t statements[STATEMENTS_MAX];
     uint64_t random;     /* state of the generator */
     uint64_t operations; /* started so far, without repetitions */
     int64_t last_id;     /* greatest row id of this client, or last revision that it read */
     uint64_t rows;       /* rows that the current operation has read so far */
-    int64_t sum;
+    int64_t sum;         /* of their first column */
+    uint64_t bytes;      /* in their last column */
+    int64_t versions[KEYS_MAX]; /* newest one that it knows of each of its keys */
     /* Expected rows at the end: those that were acknowledged, and those that may or may not be there. */
     int64_t written;
     int64_t written_sum;
@@ -54,6 +57,10 @@ struct workload {
     const char *held;
     /* Whether only the first client writes and is measured, while the others produce load. */
     int beside;
+    /* Number of clients, among which the threads take turns; 0: one for each thread. */
+    unsigned clients;
+    /* Number of databases, over which the clients are spread evenly; 0: one. */
+    unsigned databases;
 };
 
 const struct workload *find_workload(const char *name);

@@ -1,6 +1,6 @@
 """Prints the tables of `make bench` from its results.
 
-    report.py [--markdown] RESULTS
+    report.py RESULTS
 
 They contain the medians of the rounds for both libraries, and whether each target of the project is met.
 """
@@ -55,33 +55,30 @@ def number(value):
     return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
-def pair(both, column, scale=1):
-    return " / ".join(number(values and values[column] / scale) for values in both)
-
-
-def ratio(both, column):
-    ours, c = both
-    return f"{ours[column] / c[column]:.2f}" if ours and c and c[column] else "-"
-
-
 def rows(medians):
+    """Yields a row for each cell and library. The ratio is that to the first library."""
     for key in medians.keys:
-        both = medians.both(*key)
-        errors = [medians.refusals.get((*key, library)) for library in (OURS, C)]
-        cells = [title(*key), pair(both, "rate"), ratio(both, "rate")]
-        for column in ("p50_us", "p99_us", "p999_us"):
-            cells += [pair(both, column, 1000)]
-        cells += [ratio(both, "p99_us"), pair(both, "busy_op"), pair(both, "leader_cpu_us_op")]
-        cells += [pair(both, "follower_cpu_us_op") if key[0] > 1 else "", pair(both, "load_cpu_us_op")]
-        cells += [pair(both, "leader_bytes_op", 1000), pair(both, "device_bytes_op", 1000)]
-        cells += [pair(both, "leader_mb")]
-        cells += [" ".join(f"{name}: {error}" for name, error in zip((OURS, C), errors) if error)]
-        yield cells
+        measured = {full[3]: values for full, values in medians.values.items() if full[:3] == key}
+        for place, (library, values) in enumerate(measured.items()):
+            first = next(iter(measured.values()))["rate"]
+            cells = ["" if place else title(*key), library, number(values["rate"])]
+            cells += [f"{values['rate'] / first:.2f}" if first else "-"]
+            cells += [number(values[column] / scale) for column, scale in SHOWN.values()]
+            yield [*cells, str(medians.refusals.get((*key, library), ""))]
 
 
-HEAD = ["ours / C", "operations/s", "ratio", "p50, ms", "p99, ms", "p99.9, ms", "p99 ratio", "BUSY/op"]
-HEAD += ["leader CPU us/op", "follower CPU us/op", "clients CPU us/op"]
-HEAD += ["leader kB/op", "disk kB/op", "leader MB", "other refusals"]
+SHOWN = {
+    "p50 ms": ("p50_us", 1000),
+    "p99 ms": ("p99_us", 1000),
+    "p99.9 ms": ("p999_us", 1000),
+    "leader us/op": ("leader_cpu_us_op", 1),
+    "follower": ("follower_cpu_us_op", 1),
+    "clients": ("load_cpu_us_op", 1),
+    "BUSY/op": ("busy_op", 1),
+    "disk kB/op": ("device_bytes_op", 1000),
+    "leader MB": ("leader_mb", 1),
+}
+HEAD = ["", "library", "per second", "ratio", *SHOWN, "other refusals"]
 
 
 def table(medians):
@@ -90,24 +87,6 @@ def table(medians):
     return "\n".join(
         "  ".join(f"{text:<{width}}" for text, width in zip(line, widths)).rstrip() for line in lines
     )
-
-
-def markdown(results):
-    """Prints tables for docs/performance.md, with fewer columns than on the terminal."""
-    medians = Medians(results)
-    lines = [
-        "| | operations/s, ours | C | ratio | p50 ms | C | p99 ms | C | leader CPU us/op | C | follower | C |"
-    ]
-    lines += ["|---" + "|---:" * 11 + "|"]
-    for key in medians.keys:
-        both = medians.both(*key)
-        cells = [title(*key)]
-        for column, scale in (("rate", 1), ("p50_us", 1000), ("p99_us", 1000), ("leader_cpu_us_op", 1)):
-            cells += [number(values and values[column] / scale) for values in both]
-            cells += [ratio(both, "rate")] if column == "rate" else []
-        cells += [number(values and values["follower_cpu_us_op"]) if key[0] > 1 else "" for values in both]
-        lines += ["| " + " | ".join(cells) + " |"]
-    return "\n".join([surroundings(results), "", *lines, "", "```", limits(results), "```"])
 
 
 def surroundings(results):
@@ -226,7 +205,7 @@ def main():
     arguments = sys.argv[1:]
     with open(arguments[-1]) as file:
         results = json.load(file)
-    print(markdown(results) if "--markdown" in arguments else tables(results))
+    print(tables(results))
 
 
 if __name__ == "__main__":

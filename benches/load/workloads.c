@@ -8,6 +8,7 @@
 #include "load.h"
 
 #include <inttypes.h>
+#include <stdatomic.h>
 #include <stdio.h>
 #include <string.h>
 
@@ -22,7 +23,8 @@ enum {
     UPSERT_KEYS = 5000,
     LARGE_SIZE = 64 << 10,
     JOINED_ROWS = 2000,
-    KINE_KEYS = 20,          /* of each client */
+    KINE_KEYS = KEYS_MAX,    /* of each client */
+    KINE_VALUE_SIZE = 1024,
     KINE_EVENTS = 500,       /* a watcher reads at most so many at once */
     KINE_COMPACT_EVERY = 256 /* operations of the first client */
 };
@@ -114,9 +116,9 @@ static void sum_first_column(void *arg, size_t count, const char *const *columns
                              const struct wire_value *values)
 {
     struct client *client = arg;
-    (void)count;
     (void)columns;
     client->rows++;
+    client->bytes += values[count - 1].size;
     client->sum += values[0].kind == WIRE_INTEGER ? values[0].integer : 0;
 }
 
@@ -125,13 +127,22 @@ static enum outcome query(struct client *client, int statement, size_t count, co
     int result;
     client->rows = 0;
     client->sum = 0;
+    client->bytes = 0;
     result = wire_query_values(&client->wire, client->statements[statement], count, values, sum_first_column,
                                client);
     return result == WIRE_OK ? DONE : refused(client, result);
 }
 
-static void expect_read(const struct client *client, uint64_t rows, int64_t sum)
+/* Checks the size of the last column in the rows that were read. */
+static void expect_size(const struct client *client, uint64_t size)
 {
+    if (client->bytes != client->rows * size)
+        wrong(client, "%" PRIu64 " bytes in %" PRIu64 " rows", client->bytes, client->rows);
+}
+
+static void expect_read(const struct client *client, uint64_t rows, int64_t sum, uint64_t size)
+{
+    expect_size(client, size);
     if (client->rows != rows || client->sum != sum)
         wrong(client, "%" PRIu64 " rows with the sum %" PRId64 " instead of %" PRIu64 " with %" PRId64,
               client->rows, client->sum, rows, sum);
@@ -227,7 +238,7 @@ static enum outcome read_row(struct client *client, int statement)
     struct wire_value value = integer(id);
     enum outcome outcome = query(client, statement, 1, &value);
     if (outcome == DONE)
-        expect_read(client, 1, id * 7);
+        expect_read(client, 1, id * 7, 100);
     return outcome;
 }
 
@@ -248,7 +259,7 @@ static enum outcome scan(struct client *client)
     enum outcome outcome = query(client, 0, 1, &value);
     if (outcome == DONE)
         expect_read(client, SCANNED_ROWS,
-                    SCANNED_ROWS * first + (int64_t)SCANNED_ROWS * (SCANNED_ROWS - 1) / 2);
+                    SCANNED_ROWS * first + (int64_t)SCANNED_ROWS * (SCANNED_ROWS - 1) / 2, 100);
     return outcome;
 }
 
@@ -260,7 +271,7 @@ static enum outcome beside(struct client *client)
         return insert(client);
     outcome = query(client, 1, 0, NULL);
     if (outcome == DONE)
-        expect_read(client, 1, (int64_t)JOINED_ROWS * JOINED_ROWS);
+        expect_read(client, 1, (int64_t)JOINED_ROWS * JOINED_ROWS, 0);
     return outcome;
 }
 
@@ -300,50 +311,66 @@ enum { KINE_INSERT, KINE_GET, KINE_LIST, KINE_AFTER, KINE_MAX, KINE_COMPACT };
 #define KINE_COLUMNS \
     "kv.id, kv.name, kv.created, kv.deleted, kv.create_revision, kv.prev_revision, kv.lease, kv.value"
 
-static enum outcome kine_get(struct client *client, const char *name)
+#define TEXT_500 TEXT_100 TEXT_100 TEXT_100 TEXT_100 TEXT_100
+static const char KINE_VALUE[] = TEXT_500 TEXT_500 TEXT_100;
+
+/* Reads the newest revision of one of the client's keys. */
+static enum outcome kine_get(struct client *client, unsigned key)
 {
-    struct wire_value value = text(name);
-    enum outcome outcome = query(client, KINE_GET, 1, &value);
-    if (outcome == DONE && client->rows > 1)
-        wrong(client, "%" PRIu64 " newest revisions of %s", client->rows, name);
+    struct wire_value value;
+    enum outcome outcome;
+    char name[64];
+    snprintf(name, sizeof name, KINE_NAME, client->index, key);
+    value = text(name);
+    outcome = query(client, KINE_GET, 1, &value);
+    if (outcome == DONE && client->unknown == 0)
+        expect_read(client, client->versions[key] != 0, client->versions[key], KINE_VALUE_SIZE);
     return outcome;
 }
 
 /* Reads the newest revision of one of the client's keys, and adds the next one. */
 static enum outcome kine_update(struct client *client)
 {
+    unsigned key = (unsigned)(next_random(client) % KINE_KEYS);
+    enum outcome outcome = kine_get(client, key);
+    int64_t previous = client->sum;
     struct wire_value values[8];
     char name[64];
-    enum outcome outcome;
-    int64_t previous;
-    snprintf(name, sizeof name, KINE_NAME, client->index, (unsigned)(next_random(client) % KINE_KEYS));
-    outcome = kine_get(client, name);
     if (outcome != DONE)
         return outcome;
-    previous = client->sum;
+    snprintf(name, sizeof name, KINE_NAME, client->index, key);
     values[0] = text(name);
     values[1] = integer(previous == 0);
     values[2] = integer(0);
     values[3] = integer(previous);
     values[4] = integer(previous);
     values[5] = integer(0);
-    values[6] = blob(TEXT_100 TEXT_100 TEXT_100, 300);
-    values[7] = blob(TEXT_100 TEXT_100 TEXT_100, previous == 0 ? 0 : 300);
-    return add_rows(client, KINE_INSERT, 8, values, 1);
+    values[6] = blob(KINE_VALUE, KINE_VALUE_SIZE);
+    values[7] = blob(KINE_VALUE, previous == 0 ? 0 : KINE_VALUE_SIZE);
+    outcome = add_rows(client, KINE_INSERT, 8, values, 1);
+    if (outcome == DONE)
+        client->versions[key] = client->last_id;
+    return outcome;
 }
 
 static enum outcome kine_list(struct client *client)
 {
     struct wire_value values[2];
     char first[64], last[64];
+    unsigned key, keys = 0;
+    int64_t sum = 0;
     enum outcome outcome;
     snprintf(first, sizeof first, KINE_FIRST, client->index);
     snprintf(last, sizeof last, KINE_LAST, client->index);
     values[0] = text(first);
     values[1] = text(last);
     outcome = query(client, KINE_LIST, 2, values);
-    if (outcome == DONE && client->rows > KINE_KEYS)
-        wrong(client, "a list of %" PRIu64 " keys", client->rows);
+    for (key = 0; key < KINE_KEYS; key++) {
+        keys += client->versions[key] != 0;
+        sum += client->versions[key];
+    }
+    if (outcome == DONE && client->unknown == 0)
+        expect_read(client, keys, sum, KINE_VALUE_SIZE);
     return outcome;
 }
 
@@ -358,9 +385,12 @@ static enum outcome kine_poll(struct client *client)
         wrong(client, "the greatest id is %" PRId64 " after %" PRId64, client->sum, client->last_id);
     value = integer(client->sum - KINE_EVENTS / 10);
     outcome = query(client, KINE_AFTER, 1, &value);
-    if (outcome == DONE && client->rows > KINE_EVENTS)
+    if (outcome != DONE)
+        return outcome;
+    if (client->rows > KINE_EVENTS || (client->rows == 0 && client->last_id > 0))
         wrong(client, "%" PRIu64 " events", client->rows);
-    return outcome;
+    expect_size(client, KINE_VALUE_SIZE);
+    return DONE;
 }
 
 /* Removes old revisions that have a newer one. */
@@ -370,9 +400,9 @@ static enum outcome kine_compact(struct client *client)
     return change(client, KINE_COMPACT, 1, &value, -1);
 }
 
+/* Of ten operations, four are updates, three gets, two lists and one a poll. */
 static enum outcome kine(struct client *client)
 {
-    char name[64];
     if (client->index == 0 && client->operations % KINE_COMPACT_EVERY == KINE_COMPACT_EVERY - 1)
         return kine_compact(client);
     switch (client->operations % 10) {
@@ -387,9 +417,92 @@ static enum outcome kine(struct client *client)
     case 4:
         return kine_poll(client);
     default:
-        snprintf(name, sizeof name, KINE_NAME, client->index, (unsigned)(next_random(client) % KINE_KEYS));
-        return kine_get(client, name);
+        return kine_get(client, (unsigned)(next_random(client) % KINE_KEYS));
     }
+}
+
+/* ---- models with a log of changes, as Juju has them ---- */
+
+/* Each model has three clients that write and three that poll. Only the number of databases differs between
+ * the two workloads: clients, statements and the rows that they write and read are the same. */
+enum { JUJU_MODELS = 400, JUJU_WRITERS = 3, JUJU_POLLERS = 3 };
+enum { JUJU_CLIENTS = JUJU_MODELS * (JUJU_WRITERS + JUJU_POLLERS) };
+enum { JUJU_WRITE, JUJU_POLL };
+
+#define JUJU_TRIGGER(event) \
+    "CREATE TRIGGER log_" event " AFTER " event " ON unit BEGIN " \
+    "INSERT INTO change_log (model, unit, version) VALUES (new.model, new.number, new.version); END"
+static const char *const JUJU_SCHEMA[] = {
+    "BEGIN",
+    "CREATE TABLE unit (model INTEGER, number INTEGER, version INTEGER, status TEXT, "
+    "PRIMARY KEY (model, number)) WITHOUT ROWID",
+    "CREATE TABLE change_log (id INTEGER PRIMARY KEY AUTOINCREMENT, model INTEGER, unit INTEGER, "
+    "version INTEGER)",
+    "CREATE INDEX change_log_model ON change_log (model, id)",
+    JUJU_TRIGGER("insert"),
+    JUJU_TRIGGER("update"),
+    "COMMIT",
+    NULL,
+};
+#define JUJU_STATEMENTS \
+    {"INSERT INTO unit VALUES (?, ?, 1, ?) " \
+     "ON CONFLICT (model, number) DO UPDATE SET status = excluded.status, version = version + 1", \
+     "SELECT id, unit, version FROM change_log WHERE model = ? AND id > ? ORDER BY id"}
+#define JUJU_HELD "SELECT count(*), NULL FROM change_log"
+
+/* Number of acknowledged writes of each unit. */
+static _Atomic int64_t juju_versions[JUJU_MODELS][JUJU_WRITERS];
+
+static enum outcome juju_write(struct client *client, unsigned model, unsigned unit)
+{
+    struct wire_value values[3];
+    enum outcome outcome;
+    values[0] = integer(model);
+    values[1] = integer(unit);
+    values[2] = text(TEXT_100);
+    client->under_way = 1;
+    outcome = change(client, JUJU_WRITE, 3, values, 1);
+    client->under_way = 0;
+    if (outcome == DONE)
+        atomic_store(&juju_versions[model][unit], ++client->written);
+    return outcome;
+}
+
+static void take_change(void *arg, size_t count, const char *const *columns, const struct wire_value *values)
+{
+    struct client *client = arg;
+    int64_t id = values[0].integer, unit = values[1].integer, version = values[2].integer;
+    (void)count;
+    (void)columns;
+    if (id <= client->last_id || unit < 0 || unit >= JUJU_WRITERS || version != client->versions[unit] + 1)
+        wrong(client, "change %" PRId64 " has version %" PRId64 " of unit %" PRId64, id, version, unit);
+    client->last_id = id;
+    client->versions[unit] = version;
+}
+
+/* Reads the changes since the last poll. It must get each once, and all that were acknowledged before. */
+static enum outcome juju_poll(struct client *client, unsigned model)
+{
+    struct wire_value values[2];
+    int64_t acknowledged[JUJU_WRITERS];
+    int unit, result;
+    for (unit = 0; unit < JUJU_WRITERS; unit++)
+        acknowledged[unit] = atomic_load(&juju_versions[model][unit]);
+    values[0] = integer(model);
+    values[1] = integer(client->last_id);
+    result = wire_query_values(&client->wire, client->statements[JUJU_POLL], 2, values, take_change, client);
+    if (result != WIRE_OK)
+        return refused(client, result);
+    for (unit = 0; unit < JUJU_WRITERS; unit++)
+        if (client->versions[unit] < acknowledged[unit])
+            wrong(client, "version %" PRId64 " of unit %d is missing", acknowledged[unit], unit);
+    return DONE;
+}
+
+static enum outcome juju(struct client *client)
+{
+    unsigned model = client->index % JUJU_MODELS, role = client->index / JUJU_MODELS;
+    return role < JUJU_WRITERS ? juju_write(client, model, role) : juju_poll(client, model);
 }
 
 /* ---- list of all workloads ---- */
@@ -397,31 +510,31 @@ static enum outcome kine(struct client *client)
 #define TEN_ROWS "(?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?)"
 
 static const struct workload WORKLOADS[] = {
-    {"insert", ROWS_SCHEMA, {INSERT_ROW}, insert, ROWS_HELD, 0},
-    {"transaction", ROWS_SCHEMA, {INSERT_ROW}, transaction, ROWS_HELD, 0},
+    {"insert", ROWS_SCHEMA, {INSERT_ROW}, insert, ROWS_HELD, 0, 0, 0},
+    {"transaction", ROWS_SCHEMA, {INSERT_ROW}, transaction, ROWS_HELD, 0, 0, 0},
     {"batch",
      ROWS_SCHEMA,
      {"INSERT INTO rows (client, value) VALUES " TEN_ROWS ", " TEN_ROWS ", " TEN_ROWS ", " TEN_ROWS
       ", " TEN_ROWS ", " TEN_ROWS ", " TEN_ROWS ", " TEN_ROWS ", " TEN_ROWS ", " TEN_ROWS},
      batch,
      ROWS_HELD,
-     0},
+     0, 0, 0},
     {"upsert",
      KEYS_SCHEMA,
      {"INSERT INTO keys (key, value, version) VALUES (?, ?, 1) "
       "ON CONFLICT (key) DO UPDATE SET value = excluded.value, version = version + 1"},
      upsert,
      "SELECT coalesce(sum(version), 0), NULL FROM keys",
-     0},
-    {"read", ROWS_SCHEMA, {READ_ROW}, point_read, ROWS_HELD, 0},
+     0, 0, 0},
+    {"read", ROWS_SCHEMA, {READ_ROW}, point_read, ROWS_HELD, 0, 0, 0},
     {"scan",
      ROWS_SCHEMA,
      {"SELECT id, number, value FROM seeded WHERE id >= ? ORDER BY id LIMIT 1000"},
      scan,
      ROWS_HELD,
-     0},
-    {"mix", ROWS_SCHEMA, {INSERT_ROW, READ_ROW}, mix, ROWS_HELD, 0},
-    {"large", ROWS_SCHEMA, {INSERT_ROW}, large, ROWS_HELD, 0},
+     0, 0, 0},
+    {"mix", ROWS_SCHEMA, {INSERT_ROW, READ_ROW}, mix, ROWS_HELD, 0, 0, 0},
+    {"large", ROWS_SCHEMA, {INSERT_ROW}, large, ROWS_HELD, 0, 0, 0},
     {"kine",
      KINE_SCHEMA,
      {"INSERT INTO kine (name, created, deleted, create_revision, prev_revision, lease, value, old_value) "
@@ -437,7 +550,7 @@ static const struct workload WORKLOADS[] = {
      kine,
      /* AUTOINCREMENT counts every row that was committed, also those that a compaction removed. */
      "SELECT coalesce((SELECT seq FROM sqlite_sequence WHERE name = 'kine'), 0), NULL",
-     0},
+     0, 0, 0},
     {"beside",
      ROWS_SCHEMA,
      {INSERT_ROW,
@@ -445,7 +558,9 @@ static const struct workload WORKLOADS[] = {
       "(SELECT number FROM seeded LIMIT 2000) AS b WHERE a.id + b.number > 0"},
      beside,
      ROWS_HELD,
-     1},
+     1, 0, 0},
+    {"juju", JUJU_SCHEMA, JUJU_STATEMENTS, juju, JUJU_HELD, 0, JUJU_CLIENTS, JUJU_MODELS},
+    {"juju-4", JUJU_SCHEMA, JUJU_STATEMENTS, juju, JUJU_HELD, 0, JUJU_CLIENTS, 4},
 };
 
 const struct workload *find_workload(const char *name)
