@@ -52,6 +52,9 @@ fi
 RESULTS=${BENCH_RESULTS:-build/bench/results.json}
 mkdir -p build/bench "$(dirname "$RESULTS")"
 status=0
-(trap - EXIT; scenario 43200 ../../benches/load/bench "$DATA" "$RESULTS") || status=$?
+# Like `scenario`, but in the session of the caller, from which the scheduler may take the priority.
+PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$PWD/tests/system/support setpriv --pdeathsig TERM timeout -k 5 43200 \
+    ${ENTER:-} python3 benches/load/bench.py "$DATA" "$RESULTS" &
+wait $! || status=$?
 [ "$DATA" = "$WORK" ] || rm -rf "$DATA"
 exit "$status"
