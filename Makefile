@@ -20,7 +20,7 @@ BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip cowsql install-cowsql stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised
 	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
@@ -62,9 +62,29 @@ install-strip: install ## Do the same without debug information, which is most o
 		$(DESTDIR)$(LIBDIR)/dqlite/vfs.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
 	strip --strip-debug $(DESTDIR)$(LIBDIR)/libdqlite.a
 
-stage: all ## Build, and install into build/stage, for the tests and the demo
-	@$(MAKE) -s --no-print-directory install DESTDIR= PREFIX=$(STAGE) LIBDIR=$(STAGE)/lib BINDIR=$(STAGE)/bin \
-		INCLUDEDIR=$(STAGE)/include MANDIR=$(STAGE)/share/man
+cowsql: all ## Also build libcowsql.so.0, which is this library with the interface of cowsql, for Incus
+	@$(MAKE) -s --no-print-directory $(BUILT)/libcowsql.so
+
+$(BUILT)/libcowsql.so: packaging/cowsql/cowsql.c packaging/cowsql/cowsql.h $(BUILT)/libdqlite.a
+	$(CC) -O2 -Wall -Wextra $(CPPFLAGS) $(CFLAGS) -Ipackaging/cowsql -Iinclude $$(pkg-config --cflags sqlite3) -shared -fPIC \
+		$(LDFLAGS) -Wl,-soname,libcowsql.so.0,--exclude-libs,ALL,--gc-sections,-z,defs,-z,nodelete,-z,relro,-z,now \
+		-o $@ $< $(BUILT)/libdqlite.a -Wl,--as-needed $$(pkg-config --libs sqlite3) -lutil -lrt -lpthread -lm -ldl
+
+# Not a part of `install`, because an Incus on this machine would use the library from its next start on.
+install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.h, cowsql.pc (DESTDIR=, PREFIX=, LIBDIR=)
+	@test -f $(BUILT)/libcowsql.so || { echo "There is nothing to install yet: run make cowsql first." >&2; exit 1; }
+	install -d $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(INCLUDEDIR)
+	install -m 755 $(BUILT)/libcowsql.so $(DESTDIR)$(LIBDIR)/libcowsql.so.0.0.1
+	ln -sf libcowsql.so.0.0.1 $(DESTDIR)$(LIBDIR)/libcowsql.so.0
+	ln -sf libcowsql.so.0 $(DESTDIR)$(LIBDIR)/libcowsql.so
+	install -m 644 packaging/cowsql/cowsql.h $(DESTDIR)$(INCLUDEDIR)
+	sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
+		packaging/cowsql/cowsql.pc.in > $(DESTDIR)$(LIBDIR)/pkgconfig/cowsql.pc
+	chmod 644 $(DESTDIR)$(LIBDIR)/pkgconfig/cowsql.pc
+
+stage: cowsql ## Build, and install into build/stage, for the tests and the demo
+	@$(MAKE) -s --no-print-directory install install-cowsql DESTDIR= PREFIX=$(STAGE) LIBDIR=$(STAGE)/lib \
+		BINDIR=$(STAGE)/bin INCLUDEDIR=$(STAGE)/include MANDIR=$(STAGE)/share/man
 
 book: ## Make one searchable book of the documentation in build/book/html; needs mdbook (cargo install mdbook --locked)
 	@sh docs/book/build.sh
@@ -168,7 +188,7 @@ read-times: deps stage ## Measure reads on a follower, with 20 ms between the no
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
 	@$(CAMPAIGN) tests/system/faults/test_load.py::test_failover
 
-deb: deps ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs
+deb: deps ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev
 	@sh debian/build.sh
 
 dist: ## Make a Debian source package of the last commit with all crates, in build/deb
