@@ -40,7 +40,7 @@ impl MemoryBudget {
     pub fn charge(self: &Arc<MemoryBudget>, charge: &mut Option<Charge>, size: usize) -> bool {
         let more = (size as u64).saturating_sub(charge.as_ref().map_or(0, |charge| charge.size));
         let add = |used: u64| used.checked_add(more).filter(|sum| *sum <= self.limit.load(Relaxed));
-        let fits = self.used.try_update(Relaxed, Relaxed, add).is_ok();
+        let fits = self.used.fetch_update(Relaxed, Relaxed, add).is_ok();
         if fits {
             charge.get_or_insert_with(|| Charge { budget: self.clone(), size: 0 }).size += more;
         }

@@ -114,17 +114,13 @@ impl<S: Subscriber> Layer<S> for Destinations {
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let line = LogLine::of(event);
-        if let Some(StandardError { level, is_json, switch }) = STANDARD_ERROR.get()
-            && line.level <= *level
-            && switch.load(Ordering::Relaxed)
-        {
+        let is_wanted = |to: &&StandardError| line.level <= to.level && to.switch.load(Ordering::Relaxed);
+        if let Some(StandardError { is_json, .. }) = STANDARD_ERROR.get().filter(is_wanted) {
             let text = if *is_json { line.json() } else { line.text(event.metadata()) };
             // This output accepts everything.
             let _ = LogOutput(io::stderr()).write_all(text.as_bytes());
         }
-        if let Some((level, receive)) = &*RECEIVER.read()
-            && line.level <= *level
-        {
+        if let Some((_, receive)) = RECEIVER.read().as_ref().filter(|(level, _)| line.level <= *level) {
             receive(line);
         }
     }

@@ -77,7 +77,7 @@ impl Client {
         let asking = async {
             match self.pool.locator.dial(address).await?.call(&request).await {
                 Ok(Response::Result(result)) if result.rows_affected > 0 => {
-                    Ok(Some(result.last_insert_id.cast_unsigned()))
+                    Ok(Some(result.last_insert_id as u64))
                 }
                 Err(CallError::Refused(error)) if error.is_unknown_format() => Ok(None),
                 answer => answer.map(|_| None),

@@ -307,7 +307,7 @@ impl Session {
             false => run(&self.runtime, interruption, lease.next_page(deadline)),
         };
         let page = page.unwrap_or(Err(CallError::Lost(Cause::Interrupted)));
-        if is_own && let Err(CallError::Lost(_)) = page {
+        if is_own && matches!(page, Err(CallError::Lost(_))) {
             self.connection.disconnect();
         }
         pages.push(page.map_err(CallError::for_read)?);

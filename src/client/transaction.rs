@@ -48,9 +48,8 @@ pub(crate) type Owner = Arc<Mutex<Option<Transaction>>>;
 
 impl Drop for Transaction {
     fn drop(&mut self) {
-        if let Some(owner) = self.owner.take()
-            && !self.is_ended
-        {
+        let Some(owner) = self.owner.take() else { return };
+        if !self.is_ended {
             let Transaction { timeout, is_doubtful, keeps_state, is_ended, .. } = *self;
             let lease = self.lease.take();
             *owner.lock() =

@@ -175,7 +175,7 @@ impl Database {
                 Ok(state) if watch.seen.replace(state) != Some(state) => {
                     // A handle that reads on another node must not read an older state next.
                     match state {
-                        Seen::Index(index) => self.pool.nodes.horizon.note(index.cast_unsigned()),
+                        Seen::Index(index) => self.pool.nodes.horizon.note(index as u64),
                         Seen::DataVersion(_) => self.pool.nodes.horizon.note_unknown(),
                     }
                     return Ok(true);

@@ -262,9 +262,10 @@ impl LaneState {
     /// Gives the next session that continues a place in the queue, if no other one has it.
     fn let_one_continue(&mut self) {
         let has_place = |number| self.queue.iter().any(|waiter| waiter.number == number);
-        if !self.continuing.is_some_and(has_place)
-            && let Some(next) = self.later.pop_front()
-        {
+        if self.continuing.is_some_and(has_place) {
+            return;
+        }
+        if let Some(next) = self.later.pop_front() {
             self.continuing = Some(next.number);
             self.queue.push_back(next);
         }

@@ -48,10 +48,11 @@ pub struct NodeInfoExt {
 /// `DQLITE_NODE_INFO_EXT_SZ_ORIG` of the header.
 const INFO_EXT_SIZE: u64 = 32;
 
-/// A number of 64 bits and a pointer, which some 32-bit processors align like the number.
-const INFO_SIZE: usize = (size_of::<NodeId>() + size_of::<usize>()).next_multiple_of(align_of::<NodeId>());
-
-const _: () = assert!(size_of::<NodeInfo>() == INFO_SIZE);
+// A number of 64 bits and a pointer, which some 32-bit processors align like the number.
+const _: () = {
+    let fields = size_of::<NodeId>() + size_of::<usize>();
+    assert!(size_of::<NodeInfo>() == fields.next_multiple_of(align_of::<NodeId>()));
+};
 const _: () = assert!(size_of::<NodeInfoExt>() as u64 == INFO_EXT_SIZE);
 
 /// Makes an id for a new server from its address and the current time in nanoseconds. The chance that two

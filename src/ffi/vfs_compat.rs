@@ -29,8 +29,8 @@ pub struct Buffer {
     pub len: usize,
 }
 
-const TWO_WORDS: usize = 2 * size_of::<usize>();
-const _: () = assert!(size_of::<VfsFrame>() == TWO_WORDS && size_of::<Buffer>() == TWO_WORDS);
+const _: () = assert!(size_of::<VfsFrame>() == 2 * size_of::<usize>());
+const _: () = assert!(size_of::<Buffer>() == 2 * size_of::<usize>());
 
 /// Returns DQLITE_ERROR and does nothing. The symbol exists so that programs built for 1.6.0 to 1.18.1 can be
 /// loaded; C removed the function in 1.18.2.

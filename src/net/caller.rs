@@ -124,9 +124,8 @@ impl Caller {
 
     async fn next_frame(&mut self) -> Result<Frame, CallError> {
         loop {
-            if let Some(size) = self.received.peek_header().map(|header| header.body_size())
-                && size > ANSWER_SIZE_MAX
-            {
+            let size = self.received.peek_header().map_or(0, |header| header.body_size());
+            if size > ANSWER_SIZE_MAX {
                 return Err(TooLarge { size, limit: ANSWER_SIZE_MAX }.into());
             }
             if let Some(frame) = self.received.next_frame()? {

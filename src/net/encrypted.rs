@@ -30,9 +30,8 @@ pub struct Encrypted<S: AsFd> {
 
 impl<S: AsFd> Drop for Encrypted<S> {
     fn drop(&mut self) {
-        if let Some(socket) = &self.socket
-            && Arc::strong_count(&self.connection) == 1
-        {
+        let Some(socket) = &self.socket else { return };
+        if Arc::strong_count(&self.connection) == 1 {
             // Otherwise programs in Go report an unexpected end instead of a closed connection.
             let mut connection = self.connection.lock();
             connection.send_close_notify();

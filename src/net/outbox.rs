@@ -220,10 +220,8 @@ impl Outbox {
     /// Moves all messages up to the first snapshot to `writing`, which must be empty.
     pub fn take(&self, writing: &mut Writing) {
         let mut state = self.state.lock();
-        while writing.payload.is_none()
-            && state.is_ready()
-            && let Some(parcel) = state.parcels.pop_front()
-        {
+        while writing.payload.is_none() && state.is_ready() {
+            let Some(parcel) = state.parcels.pop_front() else { break };
             writing.add(parcel);
         }
     }

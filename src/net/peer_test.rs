@@ -110,9 +110,7 @@ impl Other {
         let mut version = None;
         loop {
             version = version.or_else(|| buffer.next_version());
-            if version.is_some()
-                && let Some(frame) = buffer.next_frame().unwrap()
-            {
+            if let Some(frame) = version.and_then(|_| buffer.next_frame().unwrap()) {
                 assert_eq!(version.and_then(Protocol::decode), Some(Protocol::Current));
                 let Ok(Request::Connect(from)) = Request::decode(frame.header, frame.body) else { panic!() };
                 return Accepted { stream, from, received: buffer.take_rest() };

@@ -96,9 +96,8 @@ impl Lookout {
     async fn ask_all(&self, mut addresses: Vec<String>, own: ServerId) -> Option<(Peer, Vec<Server>)> {
         let mut asked = JoinSet::new();
         loop {
-            while asked.len() < POLLED_SERVERS_MAX
-                && let Some(address) = addresses.pop()
-            {
+            while asked.len() < POLLED_SERVERS_MAX {
+                let Some(address) = addresses.pop() else { break };
                 asked.spawn(find_leader(self.connect.clone(), address, own));
             }
             if let Ok(Some(found)) = asked.join_next().await? {

@@ -657,9 +657,7 @@ fn check_random_numbers() -> Result<(), Error> {
 fn occupy_standard_descriptors() {
     let open = || std::fs::File::options().read(true).write(true).open("/dev/null");
     // The system always assigns the lowest free number.
-    while let Ok(null) = open()
-        && null.as_raw_fd() <= 2
-    {
+    while let Some(null) = open().ok().filter(|null| null.as_raw_fd() <= 2) {
         let _ = null.into_raw_fd();
     }
 }

@@ -189,9 +189,7 @@ impl Raft {
 
     /// Requests the file that marks amnesia, before anything else is written.
     pub(super) fn mark_amnesia(&mut self, out: &mut Outputs) {
-        if let Some(amnesia) = &mut self.amnesia
-            && !amnesia.marked
-        {
+        if let Some(amnesia) = self.amnesia.as_mut().filter(|amnesia| !amnesia.marked) {
             amnesia.marked = true;
             let seq = self.persistence.write_metadata();
             out.push(Output::PersistAmnesia { has_amnesia: true, seq });
@@ -306,10 +304,7 @@ impl Raft {
             self.become_amnesiac(out);
         }
         let term = self.term;
-        if let Some(amnesia) = &mut self.amnesia
-            && amnesia.term == term
-            && amnesia.asked.is_some()
-        {
+        if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.term == term && it.asked.is_some()) {
             let (nonce, is_refusal) = (amnesia.nonce, !result.granted && result.log_end.is_none());
             let returned_term = Term(term.0 + 2 + u64::from(nonce.0));
             amnesia.end = match result.log_end {
@@ -455,10 +450,10 @@ impl Raft {
             }
             *proven = index.max(*proven);
         }
-        if *proven == last_index
-            && let Some(amnesia) = &mut self.amnesia
-        {
-            amnesia.proven = None;
+        if *proven == last_index {
+            if let Some(amnesia) = &mut self.amnesia {
+                amnesia.proven = None;
+            }
         }
         HistoryComparison::Same
     }

@@ -63,8 +63,8 @@ impl Raft {
         if !matches!(self.state, StateData::Leader(_)) {
             return;
         }
-        if let Some(index) = self.quorum_index(self.match_index(self.options.id))
-            && index > self.commit_index
+        let Some(index) = self.quorum_index(self.match_index(self.options.id)) else { return };
+        if index > self.commit_index
             && (self.log.term_at(index) == Some(self.term) || self.has(RaftDefect::CommitOlderTerm))
         {
             self.advance_commit(index, out);

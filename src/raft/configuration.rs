@@ -173,7 +173,8 @@ impl Configuration {
 fn decode_server(reader: &mut Reader) -> Result<Server, ConfigurationError> {
     let id = ServerId(reader.u64()?);
     let address = reader.cstring()?;
-    let address = str::from_utf8(&address).map_err(|_| ConfigurationError::AddressNotText(id))?.to_owned();
+    let address =
+        std::str::from_utf8(&address).map_err(|_| ConfigurationError::AddressNotText(id))?.to_owned();
     let role = match reader.u8()? {
         0 => Role::Standby,
         1 => Role::Voter,

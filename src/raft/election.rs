@@ -417,9 +417,7 @@ impl Raft {
             return;
         }
         self.note_lease_support(candidate, request.supports_lease);
-        if let Some(nonce) = request.asks_log_end
-            && !self.has(RaftDefect::NoLeaseSupport)
-        {
+        if let Some(nonce) = request.asks_log_end.filter(|_| !self.has(RaftDefect::NoLeaseSupport)) {
             self.send_log_end(&from, &request, nonce, out);
             return;
         }

@@ -170,10 +170,8 @@ impl Log {
 
     /// Evicts the oldest entries, none behind `through`, until the others use at most `size_max` bytes.
     pub fn evict(&mut self, through: Index, size_max: usize) {
-        while self.entries_size > size_max
-            && self.first_in_memory() <= through
-            && let Some(entry) = self.entries.pop_front()
-        {
+        while self.entries_size > size_max && self.first_in_memory() <= through {
+            let Some(entry) = self.entries.pop_front() else { break };
             self.entries_size -= entry.size_in_memory();
             self.headers.push_back(EntryHeader::of(&entry));
         }

@@ -57,10 +57,10 @@ impl Raft {
         change: MembershipChange,
         out: &mut Outputs,
     ) -> Result<(), StepError> {
-        if let MembershipChange::Add { address, .. } = &change
-            && address.contains('\0')
-        {
-            return Err(StepError::AddressWithNul { address: address.clone() });
+        if let MembershipChange::Add { address, .. } = &change {
+            if address.contains('\0') {
+                return Err(StepError::AddressWithNul { address: address.clone() });
+            }
         }
         self.start_change(token, change, out);
         Ok(())

@@ -178,12 +178,24 @@ pub struct InstallSnapshot {
 pub struct SnapshotData(Arc<dyn SnapshotSource>);
 
 /// Content to which [`SnapshotData`] refers.
-pub trait SnapshotSource: Any + Send + Sync {
+pub trait SnapshotSource: IntoAny {
     /// Returns the uncompressed size in bytes.
     fn size(&self) -> u64;
     /// Opens the content for reading from its beginning. The reader returns [`size`](SnapshotSource::size)
     /// bytes, or an error if the content is damaged.
     fn open(&self) -> io::Result<Box<dyn Read + Send>>;
+}
+
+/// Turns a trait object into `Any`, which the language itself does only from Rust 1.86 on.
+pub trait IntoAny: Any + Send + Sync {
+    /// Returns the same object.
+    fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync>;
+}
+
+impl<T: Any + Send + Sync> IntoAny for T {
+    fn into_any(self: Arc<Self>) -> Arc<dyn Any + Send + Sync> {
+        self
+    }
 }
 
 impl SnapshotData {
@@ -204,8 +216,7 @@ impl SnapshotData {
 
     /// Returns the content if it has this type.
     pub fn downcast<T: SnapshotSource>(self) -> Option<Arc<T>> {
-        let source: Arc<dyn Any + Send + Sync> = self.0;
-        source.downcast().ok()
+        self.0.into_any().downcast().ok()
     }
 }
 

@@ -210,7 +210,7 @@ impl Raft {
     /// Returns by how many servers a quorum is too small.
     pub(super) fn servers_missing_from_quorum(&self) -> usize {
         let voters = self.configurations.current().voters().count();
-        usize::from(self.has(RaftDefect::HalfIsQuorum) && voters > 0 && voters.is_multiple_of(2))
+        usize::from(self.has(RaftDefect::HalfIsQuorum) && voters > 0 && voters % 2 == 0)
     }
 
     /// Puts configurations into effect when they are committed: those behind the index `before`.

@@ -422,10 +422,8 @@ impl Progress {
         if self.loss_stamp == Stamp(0) || stamp > self.loss_stamp {
             return false;
         }
-        if let Mode::Snapshot { index, .. } = self.mode
-            && self.answers.is_snapshot_sent()
-            && last_index >= index
-        {
+        let Mode::Snapshot { index, .. } = self.mode else { return true };
+        if self.answers.is_snapshot_sent() && last_index >= index {
             self.probe_from(index.next());
             // The server has the snapshot, so refusals of earlier messages do not prove another loss.
             self.match_index_rose(newest);

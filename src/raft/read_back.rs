@@ -30,7 +30,8 @@ impl Raft {
         let through = self.wrong_eviction_end().unwrap_or(through);
         self.log.evict(through, self.options.log_memory_bytes);
         let is_followed = self.followed_at.is_some_and(|at| self.now.0 < at.0 + LOG_FOLLOWED_MS);
-        if !is_followed && let StateData::Leader(leader) = &self.state {
+        let StateData::Leader(leader) = &self.state else { return };
+        if !is_followed {
             let everywhere = leader.progress.values().map(|other| other.match_index).min();
             let through = everywhere.map_or(through, |index| index.min(through));
             self.log.evict(through, self.options.log_memory_bytes / UNNEEDED_LOG_PART);

@@ -91,10 +91,7 @@ impl Raft {
         progress.last_contact = self.now;
         progress.lacks_stamps = stamp.is_none();
         progress.has_amnesia = result.features.has_amnesia();
-        if let Some(stamp) = stamp
-            && !progress.has_amnesia
-            && progress.loss_notice.is_none()
-        {
+        if let Some(stamp) = stamp.filter(|_| !progress.has_amnesia && progress.loss_notice.is_none()) {
             progress.answered_stamp = progress.answered_stamp.max(stamp);
         }
         let is_refusal = result.rejected > Index(0);
@@ -186,9 +183,8 @@ impl Raft {
     }
 
     pub(super) fn peer_unreachable(&mut self, id: ServerId) {
-        if let StateData::Leader(leader) = &mut self.state
-            && let Some(progress) = leader.progress.get_mut(&id)
-        {
+        let StateData::Leader(leader) = &mut self.state else { return };
+        if let Some(progress) = leader.progress.get_mut(&id) {
             progress.connection_lost(self.now, self.options.heartbeat_timeout_ms);
         }
     }
@@ -221,9 +217,8 @@ impl Raft {
     }
 
     pub(super) fn snapshot_sent(&mut self, to: ServerId, ok: bool) {
-        if let StateData::Leader(leader) = &mut self.state
-            && let Some(progress) = leader.progress.get_mut(&to)
-        {
+        let StateData::Leader(leader) = &mut self.state else { return };
+        if let Some(progress) = leader.progress.get_mut(&to) {
             (progress.is_sending_snapshot, progress.last_contact) = (false, self.now);
             match ok {
                 true => progress.snapshot_sent(),
@@ -239,9 +234,8 @@ impl Raft {
         self.read_tick(out);
         if let StateData::Leader(leader) = &mut self.state {
             for progress in leader.progress.values_mut() {
-                if let Mode::Snapshot { since, .. } = progress.mode
-                    && self.now.0 >= since.0 + INSTALL_SNAPSHOT_TIMEOUT_MS
-                {
+                let Mode::Snapshot { since, .. } = progress.mode else { continue };
+                if self.now.0 >= since.0 + INSTALL_SNAPSHOT_TIMEOUT_MS {
                     progress.messages_lost();
                 }
             }

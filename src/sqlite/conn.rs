@@ -454,7 +454,7 @@ impl Connection {
         let _guard = self.inner.enter();
         // SAFETY: the handle is open and locked.
         let changes = unsafe { ffi::sqlite3_total_changes(self.inner.handle) };
-        u64::from(changes.cast_unsigned())
+        u64::from(changes as u32)
     }
 
     /// Returns code and message of the last error on this connection.

@@ -34,7 +34,7 @@ impl<T: Into<Cell>> From<Option<T>> for Cell {
 impl From<u64> for Cell {
     fn from(number: u64) -> Cell {
         // Ids of servers use all 64 bits. Clients and SQLite convert them in this way, too.
-        Cell::Integer(number.cast_signed())
+        Cell::Integer(number as i64)
     }
 }
 

@@ -40,8 +40,8 @@ fn encode(index: Index, term: Term) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Option<(Index, Term)> {
-    let ([index, term, _], []) = bytes.as_chunks::<8>() else { return None };
-    let (index, term) = (Index(u64::from_le_bytes(*index)), Term(u64::from_le_bytes(*term)));
+    let (index, rest) = bytes.split_first_chunk()?;
+    let (index, term) = (Index(u64::from_le_bytes(*index)), Term(u64::from_le_bytes(*rest.first_chunk()?)));
     (encode(index, term) == bytes).then_some((index, term))
 }
 

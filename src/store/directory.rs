@@ -53,8 +53,10 @@ impl Directory {
         // Locking creates a file, so it is avoided if there is nothing to remove.
         let needs_tidying =
             Listing::scan(&*directory.fs, path).is_ok_and(|found| !found.leftovers.is_empty());
-        if needs_tidying && let Ok(_lock) = lock(path) {
-            tidy(&*directory.fs, path);
+        if needs_tidying {
+            if let Ok(_lock) = lock(path) {
+                tidy(&*directory.fs, path);
+            }
         }
         Metadata::read(&*directory.fs, path)?;
         Ok(directory)

@@ -5,7 +5,7 @@ use super::blocks::BLOCK_SIZE;
 use super::error::synced;
 use super::list::TEMPORARY_PREFIX;
 use crate::raft::Index;
-use rustix::fs::{Advice, OFlags, fadvise, fcntl_getfl, fcntl_setfl};
+use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, fcntl_getfl, fcntl_setfl, flock};
 use rustix::io::{Errno, ReadWriteFlags, pwritev2};
 use std::cell::Cell;
 use std::ffi::OsString;
@@ -167,7 +167,7 @@ impl Fs for Disk {
     fn open_read(&self, path: &Path) -> io::Result<Arc<dyn ReadAt>> {
         let file = open_existing(fs::OpenOptions::new().read(true), path)?;
         // The lock shows `size_if_unused` that the file has a reader. Where locks fail, its own fails too.
-        let _ = file.try_lock_shared();
+        let _ = flock(&file, FlockOperation::NonBlockingLockShared);
         Ok(Arc::new(file))
     }
 
@@ -369,7 +369,8 @@ impl File for DiskFile {
 
     fn size_if_unused(&self) -> Option<u64> {
         let metadata = self.file.metadata().ok()?;
-        (metadata.nlink() == 0 && self.file.try_lock().is_ok()).then_some(metadata.len())
+        let has_no_reader = || flock(&self.file, FlockOperation::NonBlockingLockExclusive).is_ok();
+        (metadata.nlink() == 0 && has_no_reader()).then_some(metadata.len())
     }
 
     fn note_first_index(&self, index: Index) {

@@ -89,9 +89,7 @@ impl RepairPlan {
         let lock = lock_if_present(path)?;
         let (steps, last_index) = (Vec::new(), Index(0));
         let mut plan = RepairPlan { steps, last_index, fs, path: path.to_owned(), lock };
-        if let Ok(contents) = &found.contents
-            && !contents.is_lossy()
-        {
+        if let Some(contents) = found.contents.as_ref().ok().filter(|contents| !contents.is_lossy()) {
             plan.last_index = contents.last_index;
             return Ok(plan);
         }
@@ -329,9 +327,7 @@ impl LogSelection<'_> {
         for (position, name) in closed.iter().enumerate() {
             // The names are sorted by first and then last index. A truncation leaves the shorter one of two
             // segments with the same first index; the longer one is its original.
-            if let Some(shorter) = position.checked_sub(1).map(|before| closed[before])
-                && shorter.first == name.first
-            {
+            if let Some(shorter) = closed[..position].last().filter(|before| before.first == name.first) {
                 let reason = format!("it was truncated to {shorter}");
                 self.steps.push(RepairStep::Move { file: name.to_string(), reason });
                 continue;

@@ -138,9 +138,8 @@ pub(super) struct FileToRemove {
 
 impl Drop for FileToRemove {
     fn drop(&mut self) {
-        if let Err(error) = self.shared.fs.remove(&self.path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        let failure = self.shared.fs.remove(&self.path).err();
+        if let Some(error) = failure.filter(|error| error.kind() != io::ErrorKind::NotFound) {
             tracing::warn!(path = %self.path.display(), %error, "cannot remove an unfinished file");
         }
         self.shared.is_taken.store(false, Ordering::Release);

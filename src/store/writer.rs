@@ -194,11 +194,11 @@ impl Writer {
             let (written, begin) = (self.group.entries.len(), Instant::now());
             self.flush()?;
             self.segments.failure().map_or(Ok(()), Err)?;
-            if written > 0
-                && let Some(wait) =
-                    self.group_commit.wait_after(written, self.queued_at_sync, begin.elapsed())
-            {
-                self.group_commit.note_result(self.queue.wait_for_entries(wait.entries, wait.limit));
+            if written > 0 {
+                let wait = self.group_commit.wait_after(written, self.queued_at_sync, begin.elapsed());
+                if let Some(wait) = wait {
+                    self.group_commit.note_result(self.queue.wait_for_entries(wait.entries, wait.limit));
+                }
             }
         }
     }

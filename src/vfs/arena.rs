@@ -58,10 +58,10 @@ impl Source {
             let copy = remap(probe.address, os_page_size);
             copy.and_then(|copy| remap_to(probe.address, os_page_size, &copy)).is_err()
         };
-        if Source::Anonymous.create(0, os_page_size).is_ok_and(is_refused)
-            && let Ok(file) = rustix::fs::memfd_create("dqlite-index", MemfdFlags::CLOEXEC)
-        {
-            return Source::File(file);
+        if Source::Anonymous.create(0, os_page_size).is_ok_and(is_refused) {
+            if let Ok(file) = rustix::fs::memfd_create("dqlite-index", MemfdFlags::CLOEXEC) {
+                return Source::File(file);
+            }
         }
         Source::Anonymous
     }

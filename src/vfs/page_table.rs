@@ -66,9 +66,8 @@ impl PageTable {
     pub(super) fn resize(&mut self, size: usize) -> Vec<Page> {
         let parts = self.parts.split_off(size.div_ceil(PART).min(self.parts.len()));
         let mut removed: Vec<Page> = PageTable { parts }.into_pages().collect();
-        if let Some(excess) = self.len().checked_sub(size).filter(|excess| *excess > 0)
-            && let Some(last) = self.parts.last_mut()
-        {
+        let excess = self.len().saturating_sub(size);
+        if let Some(last) = self.parts.last_mut().filter(|_| excess > 0) {
             let kept = last.len() - excess;
             removed.extend(Arc::make_mut(last).drain(kept..));
         }

@@ -322,9 +322,9 @@ impl DatabaseState {
     /// Requests a call of [`Vfs::move_pages`] if there is something to do. `threshold` is that of
     /// checkpoints.
     pub(super) fn request_move(&self, threshold: u32) {
-        if let Some(movable) = &self.movable
-            && (movable.file.movable.load(Ordering::Relaxed) > SCRATCH_PAGES_KEPT
-                || self.has_frames_to_move(frames_kept(threshold)))
+        let Some(movable) = &self.movable else { return };
+        if movable.file.movable.load(Ordering::Relaxed) > SCRATCH_PAGES_KEPT
+            || self.has_frames_to_move(frames_kept(threshold))
         {
             movable.file.work.notify_one();
         }

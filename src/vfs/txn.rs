@@ -243,7 +243,7 @@ impl DatabaseState {
     /// still roll the transaction back.
     pub(super) fn has_memory(&mut self, budget: &Arc<MemoryBudget>) -> bool {
         let frames = self.wal.frame_count();
-        if !frames.is_multiple_of(MEMORY_LOOK_PAGES) {
+        if frames % MEMORY_LOOK_PAGES != 0 {
             return true;
         }
         let written = frames - self.writer.map_or(frames, |writer| writer.base);

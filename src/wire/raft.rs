@@ -418,7 +418,7 @@ fn decode_entry_headers(header: &mut Reader) -> Result<(Vec<Entry>, Vec<u32>), M
         };
         header.take(3)?;
         let size = header.u32()?;
-        if !size.is_multiple_of(8) {
+        if size % 8 != 0 {
             return Err(MessageError::EntrySize(size));
         }
         entries.push(Entry { term, kind, payload: Bytes::new() });

@@ -254,7 +254,7 @@ pub fn metadata(out: &mut BytesMut, failure_domain: u64, weight: u64) {
 pub fn files_head(out: &mut BytesMut, files: &[FileEntry<'_>]) -> Result<(), TooLarge> {
     let mut body = 8u64;
     for file in files {
-        assert!(file.size.is_multiple_of(8), "a file of {} bytes is not a whole number of words", file.size);
+        assert!(file.size % 8 == 0, "a file of {} bytes is not a whole number of words", file.size);
         let head = (pad8(file.name.len() + 1) + 8) as u64;
         body = body.saturating_add(head).saturating_add(file.size);
     }
@@ -430,9 +430,7 @@ fn decode_failure_behind_rows(mut body: Reader) -> Option<(u64, Bytes)> {
     let mut row = Vec::new();
     loop {
         let mut ahead = body.clone();
-        if let (Ok(code), Ok(message)) = (ahead.u64(), ahead.text())
-            && ahead.remaining() == 0
-        {
+        if let (Ok(code), Ok(message), 0) = (ahead.u64(), ahead.text(), ahead.remaining()) {
             return Some((code, message));
         }
         if columns == 0 {

@@ -1,5 +1,6 @@
 //! Real nodes in this process, over real sockets and disks, seen by their clients.
 
+#![allow(clippy::incompatible_msrv, reason = "tests have the Rust of the workspace")]
 #![allow(clippy::unwrap_used)] // the tools outside of test functions panic too
 
 mod abuse;

@@ -10,6 +10,7 @@
 //! `optimised.toml`. A seed gives the same run there if both builds have the feature `planted-bugs`, or
 //! neither has it: with this feature, some servers vote like C servers.
 
+#![allow(clippy::incompatible_msrv, reason = "tests have the Rust of the workspace")]
 // An unexpected state must end the test.
 #![allow(clippy::unwrap_used)]
 

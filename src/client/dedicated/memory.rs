@@ -123,7 +123,10 @@ impl Temporary {
         match kind {
             Kind::CreateTemporary => {
                 self.is_outdated = true;
-                self.uncommitted.extend(self.lost.extract_if(.., |name| is_created(step, name)));
+                let (created, lost): (Vec<_>, _) =
+                    self.lost.drain(..).partition(|name| is_created(step, name));
+                self.uncommitted.extend(created);
+                self.lost = lost;
             }
             Kind::Attach => self.exists = true,
             // ROLLBACK TO may have undone any of them.

@@ -99,10 +99,8 @@ impl<'a> Search<'a> {
         let mut led_since = None;
         loop {
             let patience = self.patience();
-            while self.answers.len() < ASKED_SERVERS_MAX
-                && patience != Some(Duration::ZERO)
-                && let Some(address) = self.waiting.pop_front()
-            {
+            while self.answers.len() < ASKED_SERVERS_MAX && patience != Some(Duration::ZERO) {
+                let Some(address) = self.waiting.pop_front() else { break };
                 let dialer = self.dialer.clone();
                 self.answers.spawn(async move { (address.clone(), ask(&dialer, &address).await) });
             }
@@ -246,7 +244,7 @@ pub fn server_in(row: &Row) -> Option<Server> {
         "spare" => Role::Spare,
         _ => Role::Standby,
     };
-    Some(Server { id: row.get::<i64>("id").ok()?.cast_unsigned(), address: row.get("address").ok()?, role })
+    Some(Server { id: row.get::<i64>("id").ok()? as u64, address: row.get("address").ok()?, role })
 }
 
 /// Asks a server for its list of servers.

@@ -176,9 +176,8 @@ pub fn first_words(sql: &str) -> [String; 2] {
 /// which are then removed from the text.
 fn command<'a>(first: &'a [u8], text: &mut &'a [u8]) -> &'a [u8] {
     let (mut command, mut rest) = (first, *text);
-    while is_one_of(command, &["EXPLAIN", "QUERY", "PLAN"])
-        && let Some(Token::Word(word)) = next_token(&mut rest)
-    {
+    while is_one_of(command, &["EXPLAIN", "QUERY", "PLAN"]) {
+        let Some(Token::Word(word)) = next_token(&mut rest) else { break };
         (command, *text) = (word, rest);
     }
     if !is_one_of(command, &["WITH"]) {

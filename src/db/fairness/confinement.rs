@@ -62,10 +62,11 @@ impl Confinement {
         }
         // The lock keeps each thread in its call, so that its id stays valid.
         for (thread, state) in self.0.lock().iter_mut() {
-            if let CallState::Free { since } = *state
-                && now.saturating_duration_since(since) >= Duration::from_millis(CONFINED_AFTER_MS)
-                && let Some(processors) = take_first_processor(*thread)
-            {
+            let CallState::Free { since } = *state else { continue };
+            if now.saturating_duration_since(since) < Duration::from_millis(CONFINED_AFTER_MS) {
+                continue;
+            }
+            if let Some(processors) = take_first_processor(*thread) {
                 *state = CallState::Confined(processors);
             }
         }

@@ -150,15 +150,20 @@ fn page_number(bytes: &[u8]) -> Option<u32> {
 
 /// Takes an integer of one to nine bytes from the front of `bytes`.
 fn varint(bytes: &mut &[u8]) -> Option<u64> {
+    let mut next = || {
+        let (first, rest) = bytes.split_first()?;
+        *bytes = rest;
+        Some(*first)
+    };
     let mut value = 0;
     for _ in 0..8 {
-        let byte = *bytes.split_off_first()?;
+        let byte = next()?;
         value = value << 7 | u64::from(byte & 0x7f);
         if byte < 0x80 {
             return Some(value);
         }
     }
-    Some(value << 8 | u64::from(*bytes.split_off_first()?))
+    Some(value << 8 | u64::from(next()?))
 }
 
 /// Returns the number of bytes of a value with this serial type.

@@ -242,7 +242,7 @@ impl Content<'_> {
         let mut pages = Vec::with_capacity(count.min(PAGES_EXPECTED_MAX) as usize);
         for _ in 0..count {
             pages.push(Page::new(self.page()?));
-            if pages.len().is_multiple_of(MOVED_PAGES_MAX) {
+            if pages.len() % MOVED_PAGES_MAX == 0 {
                 let begin = pages.len() - MOVED_PAGES_MAX;
                 self.store(&mut pages[begin.max(1)..])?;
             }

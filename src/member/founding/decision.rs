@@ -118,9 +118,7 @@ impl Locator<'_> {
         // Only a leader knows the current id of this address.
         let leaders: Vec<_> = self.clusters().filter(|(_, _, leads)| *leads).collect();
         let mut own = leaders.iter().filter_map(|(_, servers, _)| Some((self.id_in(servers)?, *servers)));
-        if let Some((id, servers)) = own.next()
-            && own.all(|(other, _)| other == id)
-        {
+        if let Some((id, servers)) = own.next().filter(|(id, _)| own.all(|(other, _)| other == *id)) {
             return Step::Join(place(id, servers));
         }
         let Some((leader, servers, _)) = leaders.first() else {

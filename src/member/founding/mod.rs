@@ -104,7 +104,7 @@ pub fn default_voters(own: &str, listed: &[String]) -> u32 {
     addresses.sort_unstable();
     addresses.dedup();
     let count = u32::try_from(addresses.len()).unwrap_or(u32::MAX);
-    let odd = count - u32::from(count.is_multiple_of(2));
+    let odd = count - u32::from(count % 2 == 0);
     odd.clamp(NODE_VOTERS, DEFAULT_VOTERS_MAX)
 }
 

@@ -141,7 +141,7 @@ impl<'a> Certificate<'a> {
 /// Parses YYMMDDHHMMSSZ or YYYYMMDDHHMMSSZ.
 fn moment(time: Element<'_>) -> Option<Moment> {
     let digits = time.content.strip_suffix(b"Z").filter(|digits| digits.iter().all(u8::is_ascii_digit))?;
-    let pairs = digits.as_chunks().0.iter().map(|[tens, ones]| i64::from((tens - b'0') * 10 + (ones - b'0')));
+    let pairs = digits.chunks_exact(2).map(|pair| i64::from((pair[0] - b'0') * 10 + (pair[1] - b'0')));
     let mut numbers: Vec<i64> = pairs.collect();
     if time.tag == UTC_TIME {
         numbers.insert(0, if *numbers.first()? < 50 { 20 } else { 19 });

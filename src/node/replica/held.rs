@@ -127,9 +127,8 @@ impl<M> HeldMessages<M> {
 impl<M> HeldState<M> {
     fn release(&mut self, durable: Seq, mut send: impl FnMut(M) -> Option<M>) {
         self.durable = self.durable.max(durable);
-        while self.messages.front().is_some_and(|(after, _)| *after <= self.durable)
-            && let Some((_, message)) = self.messages.pop_front()
-        {
+        let due = self.messages.iter().take_while(|(after, _)| *after <= self.durable).count();
+        for (_, message) in self.messages.drain(..due) {
             self.undelivered.extend(send(message));
         }
     }

@@ -34,8 +34,7 @@ pub use proposals::refused;
 use crate::config::APPEND_BYTES_MAX;
 use crate::raft::message::InstallSnapshot;
 use crate::raft::{
-    Entry, EntryKind, Index, Input, Output, Outputs, Raft, Seq, ServerState, SnapshotPoint, Start, Time,
-    Token,
+    EntryKind, Index, Input, Output, Outputs, Raft, Seq, ServerState, SnapshotPoint, Start, Time, Token,
 };
 use crate::store;
 use contract::Tokens;
@@ -491,9 +490,7 @@ impl<M: StateMachine> Replica<M> {
             self.machine.set_index(index);
             if let Some(own) = self.proposals.take_own(index, entry) {
                 self.machine.publish(own).map_err(at)?;
-            } else if let Entry { kind: EntryKind::Command, payload, .. } = entry
-                && !self.machine.apply(payload).map_err(at)?
-            {
+            } else if entry.kind == EntryKind::Command && !self.machine.apply(&entry.payload).map_err(at)? {
                 self.is_blocked = true;
                 break;
             }

@@ -6,7 +6,8 @@ use crate::db::Refused;
 use crate::node::testing::core_options;
 use crate::raft::message::{AppendEntries, Message};
 use crate::raft::{
-    Configuration, Options, Peer, Refusal, Role, Server, ServerId, SnapshotData, Stamp, StoredLog, Term,
+    Configuration, Entry, Options, Peer, Refusal, Role, Server, ServerId, SnapshotData, Stamp, StoredLog,
+    Term,
 };
 use bytes::Bytes;
 use std::cell::RefCell;

@@ -112,7 +112,8 @@ impl Elections {
 
     /// Notes why a message of a server could not be used.
     pub fn note_problem(&mut self, id: ServerId, mut problem: String) {
-        problem.truncate(problem.floor_char_boundary(PROBLEM_SIZE_MAX));
+        let end = (0..=PROBLEM_SIZE_MAX).rfind(|end| problem.is_char_boundary(*end));
+        problem.truncate(end.unwrap_or(0));
         self.problems.insert(id, problem);
     }
 

@@ -185,9 +185,7 @@ impl Facts<'_> {
             let asked = campaign.asked.iter().take(SERVERS_NAMED_MAX);
             texts.extend(asked.map(|(id, answer)| self.answer(campaign, *id, *answer)));
         }
-        if let Some(refused) = &elections.refused
-            && refused.at >= self.view.leaderless_since
-        {
+        if let Some(refused) = elections.refused.as_ref().filter(|it| it.at >= self.view.leaderless_since) {
             let why = refused.why.map(own_reason).unwrap_or_else(|| "the reason has passed".into());
             let ago = self.seconds_since(refused.at);
             texts.push(format!("It refused its own vote to server {} {ago} ago: {why}.", refused.candidate));
@@ -209,8 +207,9 @@ impl Facts<'_> {
                 "{name} refused: its log is newer, it has voted for another server, or it still has a \
                  leader, which may have removed this one. Its own status says which."
             ),
-            (None, _) if let Some(address) = self.view.moved.get(&id) => format!(
-                "{name} did not answer: it runs with the address {address}, which the cluster does not know."
+            (None, _) if self.view.moved.contains_key(&id) => format!(
+                "{name} did not answer: it runs with the address {}, which the cluster does not know.",
+                self.view.moved[&id]
             ),
             (None, Some(problem)) => format!("{name} did not answer: {problem}."),
             (None, None) if is_heard => format!(

@@ -401,9 +401,8 @@ pub fn answer(table: &Table, out: &mut BytesMut) -> Result<(), Failure> {
     let mut rows = table.rows().into_iter().map(convert).peekable();
     loop {
         let mut frame = RowsFrame::begin(std::mem::take(out), table.columns());
-        while !frame.is_full()
-            && let Some(row) = rows.next()
-        {
+        while !frame.is_full() {
+            let Some(row) = rows.next() else { break };
             frame.row(|encoder| row.iter().for_each(|cell| encoder.push(value(cell))));
         }
         let end = if rows.peek().is_some() { RowsEnd::Part } else { RowsEnd::Done };

@@ -99,10 +99,10 @@ impl Watcher {
             heard.insert(from, now);
         }
         // The first message of a leader arrives before this server follows it.
-        if let Message::AppendEntries(append) = message
-            && self.view.leader.is_none_or(|leader| leader == from)
-        {
-            self.view.leader_commit = append.leader_commit;
+        if let Message::AppendEntries(append) = message {
+            if self.view.leader.is_none_or(|leader| leader == from) {
+                self.view.leader_commit = append.leader_commit;
+            }
         }
         self.view.elections.received(from, message);
     }

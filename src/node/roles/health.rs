@@ -48,9 +48,8 @@ impl Poller {
         let mut checks = JoinSet::new();
         let mut waiting = servers.iter().filter(|server| server.id != self.id);
         loop {
-            while checks.len() < POLLED_SERVERS_MAX
-                && let Some(server) = waiting.next()
-            {
+            while checks.len() < POLLED_SERVERS_MAX {
+                let Some(server) = waiting.next() else { break };
                 let (id, address, connect) = (server.id, server.address.clone(), self.connect.clone());
                 checks.spawn(async move { (id, describe(&connect, &address).await) });
             }

@@ -166,11 +166,10 @@ impl Plan<'_> {
     fn keep_odd(&mut self, target: usize) {
         let voters = self.holders(Role::Voter).count();
         let mut offline = self.members.iter().map(|m| m.role == Role::Voter && m.online.is_none());
-        if voters < target
-            && voters.is_multiple_of(2)
-            && let Some(position) = offline.position(|is_kept| is_kept)
-        {
-            self.roles[position] = Role::Voter;
+        if voters < target && voters % 2 == 0 {
+            if let Some(position) = offline.position(|is_kept| is_kept) {
+                self.roles[position] = Role::Voter;
+            }
         }
     }
 

@@ -195,10 +195,8 @@ impl Input {
     /// Returns what the next request needs first.
     fn missing(&mut self) -> Missing {
         let Some(header) = self.buffer.peek_header() else { return Missing::Header };
-        if let Ok(size) = header.request_size()
-            && size > LARGE_ALLOCATION
-            && self.reserved.is_none()
-        {
+        let large = header.request_size().ok().filter(|size| *size > LARGE_ALLOCATION);
+        if let (Some(size), None) = (large, &self.reserved) {
             return Missing::Memory { size };
         }
         let size = self.buffer.size();

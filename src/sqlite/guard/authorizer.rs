@@ -169,7 +169,7 @@ impl Noticed {
     fn is_hook_due(&self) -> bool {
         let calls = self.authorizations.load(Ordering::Relaxed).wrapping_add(1);
         self.authorizations.store(calls, Ordering::Relaxed);
-        calls.is_multiple_of(CHECKED_AUTHORIZATIONS)
+        calls % CHECKED_AUTHORIZATIONS == 0
     }
 
     fn note(&self, change: impl FnOnce(&mut Properties)) -> c_int {

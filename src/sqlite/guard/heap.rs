@@ -14,9 +14,10 @@ use std::path::Path;
 pub fn limit() {
     // SAFETY: SQLite is initialised; a negative argument changes nothing.
     let current = unsafe { ffi::sqlite3_hard_heap_limit64(-1) };
-    if current == 0
-        && let Some(memory) = available_memory()
-    {
+    if current != 0 {
+        return;
+    }
+    if let Some(memory) = available_memory() {
         // SAFETY: SQLite is initialised.
         unsafe { ffi::sqlite3_hard_heap_limit64(i64::try_from(memory / 2).unwrap_or(i64::MAX)) };
     }

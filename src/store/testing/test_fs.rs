@@ -135,9 +135,7 @@ impl TestFs {
             self.shared.1.wait(&mut state);
         }
         let failing = state.failing.is_some_and(|failing| operation.starts_with(failing));
-        if let Some((done, failing)) = state.failing_after
-            && operation.starts_with(done)
-        {
+        if let Some((_, failing)) = state.failing_after.filter(|(done, _)| operation.starts_with(done)) {
             (state.failing, state.failing_after) = (Some(failing), None);
         }
         if state.short_after.as_ref().is_some_and(|(done, _)| operation.starts_with(done)) {

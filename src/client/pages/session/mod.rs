@@ -216,7 +216,8 @@ impl Session {
                 }
             })?;
         self.database.change_cache(|cache| {
-            (first..).zip(images.as_chunks().0).for_each(|(at, page)| cache.insert(&self.snapshot, at, page));
+            let pages = images.chunks(PAGE_SIZE).filter_map(<[u8]>::first_chunk);
+            (first..).zip(pages).for_each(|(at, page)| cache.insert(&self.snapshot, at, page));
         });
         self.ahead = ReadAhead { first, count, images };
         Ok(())
@@ -292,7 +293,7 @@ fn current(response: Response) -> Result<Current, CallError> {
 
 impl ReadAhead {
     fn page(&self, number: u32) -> Option<&[u8; PAGE_SIZE]> {
-        self.images.as_chunks().0.get(number.checked_sub(self.first)? as usize)
+        self.images.chunks(PAGE_SIZE).nth(number.checked_sub(self.first)? as usize)?.first_chunk()
     }
 
     /// Returns how many pages a miss fetches. A scan skips the pages of other trees and those in the cache,

@@ -39,10 +39,10 @@ impl Session {
     ) -> Result<Result<(), Failure>, Closed> {
         if is_newest && self.local.is_none() {
             let resources = &self.gateway.resources;
-            if !resources.leadership.has_lease()
-                && let Err(refused) = resources.confirm_read().await
-            {
-                return Ok(Err(refused.into()));
+            if !resources.leadership.has_lease() {
+                if let Err(refused) = resources.confirm_read().await {
+                    return Ok(Err(refused.into()));
+                }
             }
             if resources.registry.get(name).is_some_and(|found| found.vfs.is_new() || found.vfs.is_deleted())
             {
@@ -56,7 +56,7 @@ impl Session {
     pub(super) fn past_digest(&mut self, index: u64, database: &Bytes) {
         let database = self.gateway.resources.registry.get(database);
         let digest = database.and_then(|database| database.vfs.past_digest(index));
-        let (last_insert_id, rows_affected) = digest.map_or((0, 0), |digest| (digest.cast_signed(), 1));
+        let (last_insert_id, rows_affected) = digest.map_or((0, 0), |digest| (digest as i64, 1));
         response::result(&mut self.out, ExecResult { last_insert_id, rows_affected });
     }
 
@@ -156,9 +156,8 @@ fn transactions(entries: &CommittedEntries, database: &Bytes) -> Result<Vec<Tran
             tracing::error!(index = position.index, %error, "the log has a command that cannot be read");
             Closed
         })?;
-        if let Command::Frames(frames) = command
-            && frames.database == *database
-        {
+        let Command::Frames(frames) = command else { continue };
+        if frames.database == *database {
             let age = Duration::from_millis(now_ms.saturating_sub(applied_ms));
             found.push(Transaction { position, time: now.checked_sub(age).unwrap_or(now), frames });
         }

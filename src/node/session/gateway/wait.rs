@@ -53,7 +53,7 @@ impl Session {
     /// Waits, and answers with a row, or with a result that has the index as its row id.
     pub(super) async fn wait(&mut self, wait: Wait) -> Result<Result<(), Failure>, Closed> {
         let index = match self.next_index(&wait).await {
-            Ok(Some(index)) => index.cast_signed(),
+            Ok(Some(index)) => index as i64,
             // As for other statements, a query and its INTERRUPT share one response.
             Ok(None) if wait.is_query => {
                 self.client.take_interrupt()?;
