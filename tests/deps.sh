@@ -18,7 +18,7 @@ greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"
 PYTHON_SUITES="dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0"
 RUNNER="pytest==9.2.0 pytest-timeout==2.4.0 pytest-xdist==3.9.0"
 LINTERS="ruff==0.17.8 mypy==2.5.0"
-RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 
 as_root() {
     if [ "$(id -u)" -eq 0 ]; then

@@ -8,7 +8,7 @@ NAME=build_in
 WORK=$PWD/build/build-in
 . tests/packaging/system.sh
 
-RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+RUST=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
 for suite in ${BUILD_SUITES:-trixie sid}; do
     make_system "$suite" --variant=buildd --include=debhelper,libsqlite3-dev,pkg-config,python3,cargo,rustc
     git archive --prefix=dqlite/ HEAD | tar -x -C "$ROOT/ours"
