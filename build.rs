@@ -11,7 +11,8 @@ fn main() {
     require_system_sqlite();
     if env::var("CARGO_CFG_TARGET_OS").as_deref() == Ok("linux") {
         for argument in ["-soname,libdqlite.so.0", "-z,defs", "-z,nodelete"] {
-            println!("cargo:rustc-cdylib-link-arg=-Wl,{argument}");
+            // Not rustc-cdylib-link-arg, which cargo also applies to the libraries of dependent crates.
+            println!("cargo:rustc-link-arg=-Wl,{argument}");
         }
     }
 }
@@ -21,6 +22,10 @@ fn main() {
 fn require_system_sqlite() {
     /// `sqlite3_txn_state` appeared in this release.
     const SQLITE_VERSION_MIN: &str = "3.34";
+    // Another crate of the host has asked `libsqlite3-sys` for its private copy, which is new enough.
+    if env::var_os("DEP_SQLITE3_LIB_DIR").is_some() {
+        return;
+    }
     let probe = pkg_config::Config::new()
         .atleast_version(SQLITE_VERSION_MIN)
         .cargo_metadata(false)
