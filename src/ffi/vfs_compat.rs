@@ -7,9 +7,8 @@
 
 use std::ffi::{c_char, c_int, c_uint, c_ulong, c_void};
 
-use libsqlite3_sys::sqlite3_vfs;
-
 use super::ERROR;
+use crate::sqlite::ffi::sqlite3_vfs;
 
 /// A page of a transaction, for the withdrawn functions dqlite_vfs_poll and dqlite_vfs_apply.
 #[repr(C)]

@@ -2,7 +2,7 @@
 
 use std::ffi::CStr;
 
-use libsqlite3_sys as ffi;
+use super::ffi;
 
 /// Whether a text ends with a semicolon that is in no quote, comment or trigger. Reads the whole text.
 pub fn is_complete(sql: &CStr) -> bool {

@@ -7,13 +7,12 @@ use std::ptr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use libsqlite3_sys as ffi;
 use parking_lot::{Mutex, ReentrantMutex};
 
 use super::guard::authorizer::{self, Noticed};
 use super::guard::json_paths;
 use super::guard::schema_check::Checked;
-use super::{Error, Guard, Prepared, Statement, Step};
+use super::{Error, Guard, Prepared, Statement, Step, ffi};
 use super::{connection_guard, copy_text, initialize, version_number};
 use crate::config::{COMPOUND_TERMS_MAX, EXPRESSION_DEPTH_MAX, LIKE_PATTERN_MAX, TRIGGER_DEPTH_MAX};
 use crate::lock_order::{CONNECTION, Ordered};

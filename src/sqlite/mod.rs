@@ -9,6 +9,7 @@
 
 mod complete;
 mod conn;
+pub(crate) mod ffi;
 mod guard;
 mod stmt;
 mod table;
@@ -28,7 +29,6 @@ use std::ffi::{CStr, c_char, c_int};
 use std::sync::OnceLock;
 
 use crate::lock_order::{self, CONNECTION, Ordered};
-use libsqlite3_sys as ffi;
 use parking_lot::{ReentrantMutex, ReentrantMutexGuard};
 
 /// Longest error text of SQLite that is sent to a client, in bytes. It may quote the statement.

@@ -5,13 +5,11 @@ use std::ptr;
 use std::slice;
 use std::sync::Arc;
 
-use libsqlite3_sys as ffi;
-
 use super::conn::Inner;
 use super::guard::authorizer::Properties;
 use super::guard::nesting;
 use super::guard::pragma::Pragma;
-use super::{Error, Guard, tokens};
+use super::{Error, Guard, ffi, tokens};
 
 const TOO_NESTED: &str = "statement is nested too deeply: use fewer common table expressions, generated \
                           columns or subqueries in each other";

@@ -10,9 +10,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 use std::sync::Arc;
 
-use libsqlite3_sys as ffi;
-
-use super::{Connection, Error};
+use super::{Connection, Error, ffi};
 
 /// Value in a row of a [`Table`].
 #[derive(Debug, Clone, PartialEq, Eq)]

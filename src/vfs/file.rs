@@ -11,9 +11,8 @@ use std::slice;
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 
-use libsqlite3_sys as ffi;
-
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+use crate::sqlite::ffi;
 
 use super::Fault;
 use super::handle::MainHandle;

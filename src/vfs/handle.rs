@@ -4,7 +4,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use libsqlite3_sys as ffi;
 use parking_lot::Mutex;
 use std::ffi::{c_int, c_void};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +15,7 @@ use super::shm::ViewMapping;
 use super::txn::Deletion;
 use super::{DatabaseDefect, Error, Registration, View};
 use crate::lock_order::{OPEN_FILE, Ordered};
-use crate::sqlite::SchemaEpoch;
+use crate::sqlite::{SchemaEpoch, ffi};
 
 const DELETE_NEEDS_WRITE: &str =
     "PRAGMA delete_database must be run in a write transaction. Use BEGIN IMMEDIATE to start one.";

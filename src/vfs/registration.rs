@@ -10,12 +10,12 @@ use std::ptr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
-use libsqlite3_sys as ffi;
 use parking_lot::RwLock;
 
 use crate::config::DATABASE_NAME_MAX;
 use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
+use crate::sqlite::ffi;
 
 use super::arena::Arena;
 use super::database::{Limits, VfsDatabase};

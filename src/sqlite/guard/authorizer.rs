@@ -11,14 +11,13 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
-use libsqlite3_sys as ffi;
 use parking_lot::Mutex;
 
 use super::pragma::Pragma;
 use super::stack;
 use crate::config::STATEMENT_STACK_RESERVE;
 use crate::sqlite::conn::{Activity, Inner};
-use crate::sqlite::{Error, Table};
+use crate::sqlite::{Error, Table, ffi};
 
 /// Number of calls of the authorizer between two checks whether the compilation of a statement must end. An
 /// ordinary statement needs fewer calls.

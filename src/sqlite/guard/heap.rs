@@ -5,9 +5,10 @@
 //! `sqlite3_limit` prevents that, and the process would end for lack of memory. With a limit for its heap,
 //! SQLite fails the statement with `SQLITE_NOMEM`.
 
-use libsqlite3_sys as ffi;
 use std::fs;
 use std::path::Path;
+
+use crate::sqlite::ffi;
 
 /// Limits the heap of SQLite to half of the memory that this process can have, unless the application has set
 /// a limit. Databases are not in this heap.

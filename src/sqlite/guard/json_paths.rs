@@ -11,9 +11,8 @@ use std::ptr;
 use std::slice;
 use std::sync::OnceLock;
 
-use libsqlite3_sys as ffi;
-
 use crate::config::JSON_PATH_STEPS_MAX;
+use crate::sqlite::ffi;
 
 /// Functions that create missing parts of a path, including those of SQLite 3.45 and later.
 const CREATORS: [&CStr; 6] =

@@ -7,13 +7,12 @@
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
 
-use libsqlite3_sys as ffi;
 use twox_hash::XxHash3_64;
 
 use super::chain::{self, Link};
 use super::nesting::{self, STACK_MAX};
 use crate::sqlite::tokens::{Tokens, name_hash};
-use crate::sqlite::{Connection, Error, Step, Value};
+use crate::sqlite::{Connection, Error, Step, Value, ffi};
 
 const TOO_DEEP: &str = "the schema would be nested too deeply: use fewer views, generated columns or \
                         subqueries in each other";

@@ -1,0 +1,57 @@
+//! SQLite's C API, the same with every version of `libsqlite3-sys` that `Cargo.toml` accepts.
+//!
+//! Before 0.36 that crate describes SQLite 3.14. What the library uses of later releases is declared here,
+//! and hides the crate's own declarations where it has them.
+
+use std::ffi::{c_char, c_int, c_uint};
+
+pub use libsqlite3_sys::*;
+
+pub const SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE: c_int = 1006;
+pub const SQLITE_DBCONFIG_DEFENSIVE: c_int = 1010;
+pub const SQLITE_DBCONFIG_WRITABLE_SCHEMA: c_int = 1011;
+pub const SQLITE_INNOCUOUS: c_int = 0x20_0000;
+pub const SQLITE_PREPARE_NO_VTAB: c_uint = 4;
+pub const SQLITE_SUBTYPE: c_int = 0x10_0000;
+pub const SQLITE_TXN_NONE: c_int = 0;
+pub const SQLITE_TXN_READ: c_int = 1;
+pub const SQLITE_TXN_WRITE: c_int = 2;
+pub const SQLITE_VTAB_DIRECTONLY: c_int = 3;
+
+// SAFETY: the signatures are those of sqlite3.h, and `libsqlite3-sys` links the library.
+unsafe extern "C" {
+    pub fn sqlite3_database_file_object(name: *const c_char) -> *mut sqlite3_file;
+    pub fn sqlite3_hard_heap_limit64(limit: i64) -> i64;
+    pub fn sqlite3_prepare_v3(
+        db: *mut sqlite3,
+        sql: *const c_char,
+        size: c_int,
+        flags: c_uint,
+        statement: *mut *mut sqlite3_stmt,
+        tail: *mut *const c_char,
+    ) -> c_int;
+    pub fn sqlite3_set_last_insert_rowid(db: *mut sqlite3, rowid: i64);
+    pub fn sqlite3_stmt_isexplain(statement: *mut sqlite3_stmt) -> c_int;
+    pub fn sqlite3_txn_state(db: *mut sqlite3, schema: *const c_char) -> c_int;
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_declarations_are_those_of_the_newer_bindings() {
+        // The elements of an array have one type, so a function with another signature does not compile.
+        macro_rules! compare {
+            ($($name:ident)*) => {$(
+                let [ours, theirs] = [super::$name, libsqlite3_sys::$name];
+                assert_eq!(ours as usize, theirs as usize, stringify!($name));
+            )*};
+        }
+        compare! {
+            SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE SQLITE_DBCONFIG_DEFENSIVE SQLITE_DBCONFIG_WRITABLE_SCHEMA
+            SQLITE_INNOCUOUS SQLITE_PREPARE_NO_VTAB SQLITE_SUBTYPE SQLITE_VTAB_DIRECTONLY
+            SQLITE_TXN_NONE SQLITE_TXN_READ SQLITE_TXN_WRITE
+            sqlite3_database_file_object sqlite3_hard_heap_limit64 sqlite3_prepare_v3
+            sqlite3_set_last_insert_rowid sqlite3_stmt_isexplain sqlite3_txn_state
+        }
+    }
+}
