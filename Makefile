@@ -17,32 +17,35 @@ API_VERSION  := 1.18.7
 LIBRARY_FILE := libdqlite.so.0.0.1
 STAGE        := $(CURDIR)/build/stage
 BUILT        := $(or $(CARGO_TARGET_DIR),target)/release
+WITH_PROGRAM := $(if $(filter-out 0,$(LIBRARIES_ONLY)),,yes)
+# Byte 4 of an ELF file is 1 for 32 bits and 2 for 64.
+POINTER_SIZE  = $$((4 * $$(od -An -tu1 -j4 -N1 $(BUILT)/libdqlite.so)))
+# $(call install_template,FILE,FOLDER): writes FILE below LIBDIR from the template of that name in FOLDER.
+install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
+	-e 's|@VERSION@|$(API_VERSION)|' -e "s|@POINTER_SIZE@|$(POINTER_SIZE)|" $(2)/$(notdir $(1)).in \
+	> $(DESTDIR)$(LIBDIR)/$(1) && chmod 644 $(DESTDIR)$(LIBDIR)/$(1)
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
 .PHONY: all help install install-strip cowsql install-cowsql stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
 
-all: ## Build the shared and the static library, the program and the SQLite extension, optimised
-	$(CARGO) build --release -p dqlite -p dqlite-cli -p dqlite-vfs -p dqlite-preload --lib --bin dqlite
+all: ## Build the shared and the static library, the program and the SQLite extension, optimised (LIBRARIES_ONLY=1)
+	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
+	$(CARGO) build --release -p dqlite -p dqlite-vfs -p dqlite-preload --lib $(if $(WITH_PROGRAM),-p dqlite-cli --bin dqlite)
+ifneq ($(WITH_PROGRAM),)
 	@for shell in bash zsh fish; do $(BUILT)/dqlite completions $$shell > $(BUILT)/dqlite.$$shell || exit 1; done
 	@$(BUILT)/dqlite completions --manual > $(BUILT)/dqlite.1
+endif
 
 help: ## List the targets
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 16
 
 # Builds nothing, so that it can be run with rights and a PATH of its own.
-install: ## Install what `make` has built: library, header, dqlite.pc, program, extension, manual pages (DESTDIR=, PREFIX=, LIBDIR=)
+install: ## Install what `make` has built: libraries, headers, files for pkg-config and CMake, program, manual pages (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1)
 	@test -f $(BUILT)/libdqlite.so || { echo "There is nothing to install yet: run make first." >&2; exit 1; }
-	install -d $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(LIBDIR)/dqlite $(DESTDIR)$(INCLUDEDIR) $(DESTDIR)$(BINDIR) \
-		$(DESTDIR)$(MANDIR)/man1 $(DESTDIR)$(MANDIR)/man3 $(DESTDIR)$(MANDIR)/man5 \
-		$(DESTDIR)$(BASHDIR) $(DESTDIR)$(ZSHDIR) $(DESTDIR)$(FISHDIR)
-	install -m 755 $(BUILT)/libdqlite.so $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE)
-	ln -sf $(LIBRARY_FILE) $(DESTDIR)$(LIBDIR)/libdqlite.so.0
-	ln -sf libdqlite.so.0 $(DESTDIR)$(LIBDIR)/libdqlite.so
-	install -m 644 $(BUILT)/libdqlite.a $(DESTDIR)$(LIBDIR)/libdqlite.a
-	install -m 644 $(BUILT)/libdqlite_vfs.so $(DESTDIR)$(LIBDIR)/dqlite/vfs.so
-	install -m 644 $(BUILT)/libdqlite_preload.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
-	install -m 644 include/dqlite.h include/dqlite_client.h $(DESTDIR)$(INCLUDEDIR)
+ifneq ($(WITH_PROGRAM),)
+	@test -f $(BUILT)/dqlite.1 || { echo "The program is not built: run make, or add LIBRARIES_ONLY=1 here too." >&2; exit 1; }
+	install -d $(DESTDIR)$(BINDIR) $(DESTDIR)$(MANDIR)/man1 $(DESTDIR)$(BASHDIR) $(DESTDIR)$(ZSHDIR) $(DESTDIR)$(FISHDIR)
 	install -m 755 $(BUILT)/dqlite $(DESTDIR)$(BINDIR)/dqlite
 	install -m 644 $(BUILT)/dqlite.1 $(DESTDIR)$(MANDIR)/man1/dqlite.1
 	ln -sf dqlite $(DESTDIR)$(BINDIR)/dqlite-dir
@@ -50,15 +53,24 @@ install: ## Install what `make` has built: library, header, dqlite.pc, program, 
 	install -m 644 $(BUILT)/dqlite.bash $(DESTDIR)$(BASHDIR)/dqlite
 	install -m 644 $(BUILT)/dqlite.zsh $(DESTDIR)$(ZSHDIR)/_dqlite
 	install -m 644 $(BUILT)/dqlite.fish $(DESTDIR)$(FISHDIR)/dqlite.fish
+endif
+	install -d $(DESTDIR)$(LIBDIR)/pkgconfig $(DESTDIR)$(LIBDIR)/cmake/dqlite $(DESTDIR)$(LIBDIR)/dqlite \
+		$(DESTDIR)$(INCLUDEDIR) $(DESTDIR)$(MANDIR)/man3 $(DESTDIR)$(MANDIR)/man5
+	install -m 755 $(BUILT)/libdqlite.so $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE)
+	ln -sf $(LIBRARY_FILE) $(DESTDIR)$(LIBDIR)/libdqlite.so.0
+	ln -sf libdqlite.so.0 $(DESTDIR)$(LIBDIR)/libdqlite.so
+	install -m 644 $(BUILT)/libdqlite.a $(DESTDIR)$(LIBDIR)/libdqlite.a
+	install -m 644 $(BUILT)/libdqlite_vfs.so $(DESTDIR)$(LIBDIR)/dqlite/vfs.so
+	install -m 644 $(BUILT)/libdqlite_preload.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
+	install -m 644 include/dqlite.h include/dqlite_client.h $(DESTDIR)$(INCLUDEDIR)
 	install -m 644 docs/man/libdqlite.3 $(DESTDIR)$(MANDIR)/man3/libdqlite.3
 	install -m 644 docs/man/dqlite-data.5 $(DESTDIR)$(MANDIR)/man5/dqlite-data.5
-	sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
-		-e 's|@VERSION@|$(API_VERSION)|' pkgconfig/dqlite.pc.in \
-		> $(DESTDIR)$(LIBDIR)/pkgconfig/dqlite.pc
-	chmod 644 $(DESTDIR)$(LIBDIR)/pkgconfig/dqlite.pc
+	$(call install_template,pkgconfig/dqlite.pc,pkgconfig)
+	$(call install_template,cmake/dqlite/dqlite-config.cmake,packaging/cmake)
+	$(call install_template,cmake/dqlite/dqlite-config-version.cmake,packaging/cmake)
 
 install-strip: install ## Do the same without debug information, which is most of the size
-	strip --strip-unneeded $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE) $(DESTDIR)$(BINDIR)/dqlite \
+	strip --strip-unneeded $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE) $(if $(WITH_PROGRAM),$(DESTDIR)$(BINDIR)/dqlite) \
 		$(DESTDIR)$(LIBDIR)/dqlite/vfs.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
 	strip --strip-debug $(DESTDIR)$(LIBDIR)/libdqlite.a
 
@@ -188,13 +200,14 @@ read-times: deps stage ## Measure reads on a follower, with 20 ms between the no
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
 	@$(CAMPAIGN) tests/system/faults/test_load.py::test_failover
 
-deb: deps ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev
+deb: ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev
+	@sh tests/deps.sh deb
 	@sh debian/build.sh
 
 dist: ## Make a Debian source package of the last commit with all crates, in build/deb
 	@sh debian/dist.sh
 
-deb-swap: deb ## Move a running cluster from Debian's C packages to ours and back, in a temporary Debian system
+deb-swap: deps deb ## Move a running cluster from Debian's C packages to ours and back, in a temporary Debian system
 	@sh tests/packaging/swap.sh
 
 lxd: deps stage ## Run clusters of LXD with this library and with C, and change each to the other library (LXD_SUITES=)

@@ -1,7 +1,7 @@
 #!/bin/sh
 # toolchains.sh oldest|macos|miri: checks that need another Rust than the one that builds the library.
 #
-#   oldest  compiles library and program with the oldest Rust that Cargo.toml allows
+#   oldest  compiles the program with the oldest Rust that it allows
 #   macos   compiles the Rust client for macOS, without linking it
 #   miri    runs unit tests in Miri, which finds undefined behaviour. It cannot call SQLite or map files, so
 #           these are the tests of the C API and of the VFS that need neither
@@ -16,7 +16,7 @@ skip() {
 command -v rustup > /dev/null || skip "rustup is missing, which installs other toolchains"
 case ${1:-} in
 oldest)
-    version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
+    version=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)
     rustup toolchain install "$version" --profile minimal --no-self-update \
         || skip "Rust $version cannot be installed"
     rustup run "$version" cargo check --lib --bin dqlite --features cli

@@ -119,6 +119,10 @@ cc -o "$WORK/static" c-tests/link.c "-I$ROOT/usr/include" "$LIBDIR/libdqlite.a" 
 LD_LIBRARY_PATH=$LIBDIR within 20 "$WORK/shared" || fail "a program with the shared library"
 within 20 "$WORK/static" || fail "a program with the static library"
 
+cmake -S tests/system/packages/cmake -B "$WORK/cmake" "-DCMAKE_PREFIX_PATH=$ROOT/usr" > "$WORK/cmake.log" 2>&1 \
+    || fail "CMake does not find the package"
+cmake --build "$WORK/cmake" --target shared > "$WORK/cmake.log" 2>&1 || fail "a program that CMake builds"
+
 say "the program"
 mkdir "$WORK/directory"
 tar --zstd -x -C "$WORK/directory" -f tests/conformance/datadir/v1_11_1-segments/data.tar.zst

@@ -15,6 +15,7 @@ from harness.processes import Runner, excerpt
 BUILD_S = 1800
 # Debug information and incremental state cost time, and a run of the gate uses neither.
 LEAN = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "false"}
+UNOPTIMISED = {"CARGO_PROFILE_RELEASE_OPT_LEVEL": "0", "CARGO_PROFILE_RELEASE_LTO": "off"}
 QUICK_RELEASE = "--config=tests/system/support/quick.toml"
 
 

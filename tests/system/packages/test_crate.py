@@ -1,0 +1,140 @@
+"""The crate as others get it: beside their crates, with the oldest Rust, and from a registry.
+
+The builds are not optimised, and share the folders below build/crate.
+"""
+
+import os
+import re
+import shutil
+import subprocess
+import tarfile
+import tomllib
+
+import pytest
+
+from harness import BUILD, ROOT
+from harness.builds import LEAN, UNOPTIMISED
+from harness.processes import succeeds
+
+pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(1200), pytest.mark.xdist_group("crate")]
+MANIFEST = tomllib.loads((ROOT / "Cargo.toml").read_text())
+OLDEST = MANIFEST["package"]["rust-version"]
+CURRENT = LEAN | {"CARGO_TARGET_DIR": BUILD / "crate/current"}
+DQLITE = f'dqlite = {{ path = "{ROOT}" }}'
+TOKIO = 'tokio = { version = "1", features = ["macros", "rt-multi-thread"] }'
+NEIGHBOURS = {f"rusqlite-0.{minor}": f'rusqlite = "0.{minor}"' for minor in range(32, 42)} | {
+    f"sqlx-{version}-{database}": f'sqlx = {{ version = "{version}", features = ["{database}"] }}'
+    for version in ("=0.8.0", "0.8", "0.9")
+    for database in ("postgres", "sqlite")
+}
+
+
+class Host:
+    """A new crate with the program host/main.rs."""
+
+    def __init__(self, run, work, address):
+        self.run, self.work, self.address = run, work, address
+        (work / "src").mkdir()
+        shutil.copy(ROOT / "tests/system/packages/host/main.rs", work / "src")
+
+    def depend(self, *lines, env=CURRENT):
+        """Writes the manifest and a new lock file. Returns the versions in it, by the names of the crates."""
+        head = ["[workspace]", "[package]", 'name = "host"', 'edition = "2024"', "[dependencies]"]
+        (self.work / "Cargo.toml").write_text("\n".join([*head, *lines, ""]))
+        self.cargo("generate-lockfile", env=env)
+        locked = tomllib.loads((self.work / "Cargo.lock").read_text())
+        return {package["name"]: package["version"] for package in locked["package"]}
+
+    def cargo(self, *arguments, env=CURRENT):
+        return self.run("cargo", *arguments, cwd=self.work, env=env)
+
+    def works(self, *options, env=CURRENT):
+        """Runs the program, and returns the version of its SQLite."""
+        output = self.cargo("run", *options, self.address, env=env)
+        assert re.findall(r"(?m)^run (\d)", output) == ["1", "2"]
+        return output.split()[-1]
+
+
+@pytest.fixture
+def host(run, work, free_address):
+    return Host(run, work, free_address())
+
+
+@pytest.fixture
+def oldest():
+    """The environment in which cargo is the oldest one that the library allows."""
+    if not succeeds("rustup", "toolchain", "install", OLDEST, "--profile", "minimal", "--no-self-update"):
+        pytest.skip(f"rustup cannot install Rust {OLDEST}")
+    return LEAN | UNOPTIMISED | {"RUSTUP_TOOLCHAIN": OLDEST, "CARGO_TARGET_DIR": BUILD / "crate/oldest"}
+
+
+@pytest.mark.parametrize("neighbour", NEIGHBOURS.values(), ids=NEIGHBOURS)
+def test_resolves_beside(host, neighbour):
+    name = neighbour.split()[0]
+    # The resolver could also get there with an older release of the neighbour.
+    assert host.depend(neighbour)[name] == host.depend(neighbour, DQLITE)[name]
+
+
+@pytest.mark.parametrize("version", ["0.30", "0.35"])
+def test_compiles_with_libsqlite3_sys(host, version):
+    """One of each set of bindings that the ends of the range and Cargo.lock do not have."""
+    host.depend(DQLITE, TOKIO, f'libsqlite3-sys = "{version}"')
+    host.cargo("check")
+
+
+@pytest.mark.parametrize("end", ["lowest", "highest"])
+def test_works_with_libsqlite3_sys(run, host, end):
+    lowest, above = re.findall(r"0\.(\d+)", MANIFEST["dependencies"]["libsqlite3-sys"]["version"])
+    host.depend(DQLITE, TOKIO, f'libsqlite3-sys = "0.{lowest if end == "lowest" else int(above) - 1}"')
+    assert host.works() == run("pkg-config", "--modversion", "sqlite3").strip()
+
+
+def test_a_shared_library_does_not_get_our_name(run, host, work):
+    (work / "src/lib.rs").write_text("pub use dqlite::Node;\n")
+    host.depend(DQLITE, TOKIO, "[lib]", 'crate-type = ["cdylib"]')
+    host.cargo("build", "--lib")
+    assert "libdqlite" not in run("readelf", "--dynamic", CURRENT["CARGO_TARGET_DIR"] / "debug/libhost.so")
+
+
+def test_works_with_the_bundled_sqlite_of_rusqlite(host, work):
+    """The system then needs no SQLite."""
+    host.depend(DQLITE, TOKIO, 'rusqlite = { version = "0.32", features = ["bundled"], optional = true }')
+    assert host.works("--features=rusqlite", env=CURRENT | {"PKG_CONFIG_LIBDIR": work}) == "3.46.0"
+
+
+@pytest.mark.parametrize("features", ["client", "bundled-sqlite chrono jiff serde_json time tls uuid"])
+def test_oldest_rust_compiles_a_dependency(host, oldest, features):
+    """With the newest crates that this compiler can use."""
+    chosen = f"default-features = false, features = {features.split()}"
+    host.depend(f'dqlite = {{ path = "{ROOT}", {chosen} }}', env=oldest)
+    host.cargo("check", "--package=dqlite", env=oldest)
+
+
+def test_oldest_rust_builds_the_libraries(run, oldest, work, free_address):
+    """As a packager does it, with Cargo.lock."""
+    make = ["make", "CARGO=cargo --locked", f"PREFIX={work}"]
+    env = os.environ | {name: str(value) for name, value in oldest.items()}
+    refusal = subprocess.run(make, env=env, capture_output=True, text=True, check=False)
+    assert refusal.returncode != 0 and "LIBRARIES_ONLY=1" in refusal.stderr
+    assert "warning" not in run(*make, "LIBRARIES_ONLY=1", env=oldest)
+    run(*make, "LIBRARIES_ONLY=1", "install-strip", env=oldest)
+    assert (work / "lib/dqlite/vfs.so").exists() and not (work / "bin").exists()
+    flags = run("pkg-config", "--cflags", "--libs", work / "lib/pkgconfig/dqlite.pc").split()
+    run("cc", "-o", work / "host", "examples/c/host.c", *flags, f"-Wl,-rpath,{work}/lib")
+    (work / "script.sql").write_text("SELECT 6 * 7\n")
+    with open(work / "script.sql") as script:
+        assert run(work / "host", free_address(), work / "data", stdin=script).split() == ["ready", "42"]
+
+
+def test_cargo_package(run):
+    """cargo builds each crate from its archive."""
+    packages = ["--package=dqlite", "--package=dqlite-cli"]
+    run("cargo", "package", "--locked", "--allow-dirty", *packages, env=CURRENT)
+    for crate in "dqlite", "dqlite-cli":
+        name = f"{crate}-{MANIFEST['workspace']['package']['version']}"
+        path = CURRENT["CARGO_TARGET_DIR"] / f"package/{name}.crate"
+        assert path.stat().st_size < 10 << 20, "the limit of crates.io"
+        with tarfile.open(path) as archive:
+            assert {f"{name}/LICENSE", f"{name}/README.md"} <= set(archive.getnames())
+            package = tomllib.load(archive.extractfile(f"{name}/Cargo.toml"))["package"]
+        assert {"categories", "description", "keywords", "license", "readme", "rust-version"} <= set(package)
