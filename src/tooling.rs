@@ -24,9 +24,21 @@ pub mod census {
     pub use crate::client::leader::search::server_in;
 }
 
+/// Certificates and keys in files.
+#[cfg(feature = "tls")]
+pub mod certificates {
+    pub use crate::net::tls::credentials::read;
+    pub use crate::net::tls::x509::{Certificate, Element, elements};
+}
+
 /// Digests of databases.
 pub mod digests {
     pub use crate::vfs::digest_part;
+}
+
+/// Loadable extensions of SQLite.
+pub mod extensions {
+    pub use crate::sqlite::load_extension;
 }
 
 /// Link files, and the page client that checks their cluster.
@@ -38,6 +50,13 @@ pub mod link_files {
 /// Log lines on standard error.
 pub mod log_lines {
     pub use crate::trace::install_for_program;
+}
+
+/// Defaults and ranges of the settings of a node.
+pub mod node_settings {
+    pub use crate::config::{
+        CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
+    };
 }
 
 /// Copies of files, page by page.

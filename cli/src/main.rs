@@ -10,10 +10,12 @@ mod output;
 
 mod backup;
 mod bench;
+mod certificate;
 mod cluster;
 mod completions;
 mod datadir;
 mod environment;
+mod extensions;
 mod failure;
 mod files;
 mod import;
@@ -24,6 +26,7 @@ mod shell;
 mod sqlite_file;
 mod units;
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::error::ErrorKind;
@@ -41,6 +44,8 @@ use output::{Outcome, printing, program_name};
 #[derive(Subcommand)]
 enum Command {
     Serve(serve::Arguments),
+    Probe(serve::probe::Arguments),
+    Certificate(certificate::Arguments),
     Status(status::Arguments),
     Describe(duties::Describe),
     Add(members::Add),
@@ -73,7 +78,7 @@ const DESCRIPTION: &str = "If the first argument is no command, the program is a
 
 /// Commands in the order of the help text, with their headings.
 const GROUPS: &[(&str, &[&str])] = &[
-    ("Nodes", &["serve"]),
+    ("Nodes", &["serve", "probe", "certificate"]),
     (
         "Running clusters",
         &["status", "describe", "add", "remove", "assign", "transfer", "drain", "weight", "reconfigure"],
@@ -139,8 +144,23 @@ fn help(command: &clap::Command) -> String {
     )
 }
 
+/// Moves the option for the servers to the front if the first word is `probe` or `certificate`. These
+/// commands have no such option, so the word is the name of a database.
+fn servers_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
+    let is_servers =
+        |word: &OsString| ["-s", "--servers"].iter().any(|start| word.to_string_lossy().starts_with(start));
+    if arguments.get(1).is_some_and(|word| word == "probe" || word == "certificate")
+        && let Some(at) = arguments.iter().skip(1).position(is_servers).map(|at| at + 1)
+    {
+        let has_value = arguments[at] == "-s" || arguments[at] == "--servers";
+        let end = (at + 1 + usize::from(has_value)).min(arguments.len());
+        arguments[1..end].rotate_right(end - at);
+    }
+    arguments
+}
+
 fn main() -> ExitCode {
-    let arguments: Vec<_> = std::env::args_os().collect();
+    let arguments = servers_first(std::env::args_os().collect());
     let WithEnvironment { definition, variables } = environment::apply(definition(), &arguments);
     // The shell takes any word for the name of a database, also a command with a typing error.
     let word = arguments.get(1).map(|first| first.to_string_lossy().into_owned());
@@ -170,6 +190,8 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     Ok(printing::judge(match Command::from_arg_matches(matches)? {
         // A node has done its work, whoever has read its output.
         Command::Serve(arguments) => return Ok(serve::run(&arguments)),
+        Command::Probe(arguments) => serve::probe::run(&arguments),
+        Command::Certificate(arguments) => certificate::run(&arguments),
         Command::Status(arguments) => status::run(&arguments),
         Command::Describe(arguments) => arguments.run(),
         Command::Add(arguments) => arguments.run(),

@@ -11,6 +11,7 @@ use crate::backup::copy;
 use crate::backup::inspect::{self, Depth};
 use crate::backup::storage::{PART_SIZE_MAX, PART_SIZE_MIN};
 use crate::cluster::arguments::{AgeArgument, ClusterArguments};
+use crate::extensions::ExtensionArguments;
 use crate::output::{Outcome, failed, program_name};
 use crate::units;
 
@@ -71,6 +72,8 @@ pub struct Arguments {
     /// compare indexes with their tables.
     #[arg(long)]
     quick: bool,
+    #[command(flatten)]
+    extensions: ExtensionArguments,
     /// Print the result as JSON. A continuous backup prints a line for each event.
     #[arg(long)]
     json: bool,
@@ -133,7 +136,9 @@ impl Arguments {
 pub fn run(arguments: &Arguments) -> Outcome {
     let Arguments { database, file, quick, json, .. } = arguments;
     let cluster = &arguments.cluster.arguments;
-    let done = if let Some((place, depth)) = arguments.inspection() {
+    let done = if let Err(problem) = arguments.extensions.load() {
+        Err(problem)
+    } else if let Some((place, depth)) = arguments.inspection() {
         inspect::run(&place.to_string_lossy(), depth, *json)
     } else if arguments.cluster.source.is_none() {
         let program = program_name();

@@ -91,6 +91,21 @@ pub fn versions(reports: &[Report]) -> HashMap<String, String> {
     reports.iter().filter_map(version).collect()
 }
 
+/// Returns a warning if the servers have different SQLite extensions, from their tables `status`. It is no
+/// problem of the cluster, because a rolling restart that adds one passes through this state.
+pub fn different_extensions(reports: &[Report]) -> Option<String> {
+    let names = |report: &Report| report.rows.as_ref().ok()?.first()?.get::<String>("extensions").ok();
+    let known: Vec<_> = reports.iter().filter_map(|report| Some((&report.address, names(report)?))).collect();
+    let (_, first) = known.first()?;
+    known.iter().any(|(_, names)| names != first).then(|| {
+        let each = known.iter().map(|(address, names)| {
+            format!("{address} has {}", if names.is_empty() { "none" } else { names })
+        });
+        let each = each.collect::<Vec<_>>().join("; ");
+        format!("The servers have different SQLite extensions, so SQL may fail with another leader: {each}")
+    })
+}
+
 /// Returns how many entries servers lack, by their ids, from the table `servers` of the leader.
 pub fn lags(reports: &[Report]) -> HashMap<u64, u64> {
     let lag = |row: &Row| {

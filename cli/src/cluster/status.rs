@@ -40,6 +40,8 @@ struct Details {
     explanations: Vec<Explanation>,
     /// Whether the servers have the same data.
     comparison: Comparison,
+    /// Findings that do not change the exit code.
+    warnings: Vec<String>,
 }
 
 /// Executes the command.
@@ -64,6 +66,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
     let tables = reports::collect(client, addresses(&mut online), "status").await;
     let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
+    details.warnings.extend(reports::different_extensions(&tables));
     match &survey.leader {
         Some(leader) => {
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
@@ -115,6 +118,7 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
         println!("\nProblems:");
         problems.iter().for_each(|problem| println!("  {}", printable(problem)));
     }
+    details.warnings.iter().for_each(|warning| println!("\n{}", printable(warning)));
     if !details.explanations.is_empty() {
         println!("\nWhat the servers say:");
         for Explanation { address, text } in &details.explanations {
@@ -261,6 +265,7 @@ struct StatusJson<'a> {
     leader: Option<&'a str>,
     servers: Vec<RowJson<'a>>,
     problems: &'a [String],
+    warnings: &'a [String],
     explanations: &'a [Explanation],
     two_clusters: bool,
     clusters: Vec<ClusterJson<'a>>,
@@ -297,6 +302,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
         leader: survey.leader.as_ref().map(|leader| &*leader.address),
         servers: servers.collect(),
         problems,
+        warnings: &details.warnings,
         explanations: &details.explanations,
         two_clusters: survey.clusters.len() > 1,
         clusters: clusters.collect(),

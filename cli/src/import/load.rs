@@ -25,6 +25,7 @@ use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, about, begin};
 use super::{compare, reading};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::extensions::ExtensionArguments;
 use crate::failure::Failure;
 use crate::output::progress::{Progress, counted};
 use crate::output::{Outcome, failed, print_json};
@@ -74,6 +75,8 @@ pub struct Arguments {
     duplicates: bool,
     #[command(flatten)]
     way: Way,
+    #[command(flatten)]
+    extensions: ExtensionArguments,
     /// Print the result as JSON.
     #[arg(long)]
     json: bool,
@@ -116,8 +119,8 @@ struct Loaded {
 
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Outcome {
-    let Arguments { cluster, database, file, conflicts, duplicates, way, json } = arguments;
-    let loaded = Source::open(&file, !json).and_then(|source| {
+    let Arguments { cluster, database, file, conflicts, duplicates, way, extensions, json } = arguments;
+    let loaded = extensions.load().and_then(|()| Source::open(&file, !json)).and_then(|source| {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
         let load =
             Load { db: client.database(&database), source, conflicts, duplicates, shows_progress: !json };

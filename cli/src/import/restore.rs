@@ -16,6 +16,7 @@ use super::target::{self, Method, about, begin, edit_schema};
 use super::{compare, reading};
 use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::extensions::ExtensionArguments;
 use crate::failure::Failure;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
@@ -54,6 +55,8 @@ pub struct Arguments {
     moment: Moment,
     #[command(flatten)]
     way: Way,
+    #[command(flatten)]
+    extensions: ExtensionArguments,
     /// Replace a database with tables or views, or with --at or --index an existing file, without a question.
     #[arg(long)]
     yes: bool,
@@ -76,6 +79,9 @@ struct Restored<'a> {
 
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Outcome {
+    if let Err(problem) = arguments.extensions.load() {
+        return failed(arguments.json, &problem);
+    }
     if let Some(target) = arguments.moment.target() {
         let consent = Consent { yes: arguments.yes, json: arguments.json };
         return state::run(&arguments.database, &arguments.file, target, &consent);

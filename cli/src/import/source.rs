@@ -109,7 +109,8 @@ impl Source {
         let Some(missing) = &self.unchecked else { return Ok(()) };
         let path = path.display();
         Err(format!(
-            "{path}: only your program can read it: {missing}. Its pages are not copied, because {reason}"
+            "{path}: only your program can read it: {missing}. Its pages are not copied, because {reason}. \
+             If an SQLite extension has what is missing, name it with --extension"
         ))
     }
 

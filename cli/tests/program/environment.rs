@@ -1,5 +1,6 @@
 //! Options from the environment, units, and mistyped commands.
 
+use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
@@ -35,6 +36,45 @@ fn options_come_from_the_environment_and_the_command_line_wins() {
     }
     let (code, output) = run(&[servers, ("DQLITE_TIMEOUT", "soon")], &["status"]);
     assert!(code == 2 && output.contains("DQLITE_TIMEOUT") && output.contains("as in 500ms"), "{output}");
+}
+
+#[test]
+fn serve_calls_every_setting_of_the_builder() {
+    // `tls` is `tls_files` with fixed names. The other two need code in the process of the node.
+    const WITHOUT_OPTION: [&str; 4] = ["tls", "connect_with", "setup", "start_blocking"];
+    let (builder, serve) =
+        (include_str!("../../../src/member/app/builder.rs"), include_str!("../../src/serve/arguments.rs"));
+    let methods =
+        builder.lines().filter_map(|line| line.strip_prefix("    pub fn ")?.split(['(', '<']).next());
+    let (called, missing): (Vec<_>, Vec<_>) = methods.partition(|name| serve.contains(&format!(".{name}(")));
+    assert!(called.contains(&"network_latency"));
+    assert_eq!(missing.into_iter().collect::<BTreeSet<_>>(), WITHOUT_OPTION.into());
+}
+
+#[test]
+fn every_option_of_serve_has_a_variable_and_is_in_the_manual() {
+    let (_, help) = run(&[], &["serve", "--help"]);
+    let options = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
+    let options = options.filter_map(|line| line.split_whitespace().find(|word| word.starts_with("--")));
+    let options: Vec<_> =
+        options.filter(|option| !["--help", "--version", "--json"].contains(option)).collect();
+    assert!(options.contains(&"--network-latency") && options.contains(&"--cert"), "{help}");
+    for option in options {
+        let variable = format!("DQLITE_{}", option[2..].to_uppercase().replace('-', "_"));
+        // One option is never enough, so no node starts.
+        let (code, output) = run(&[(&variable, "1")], &["serve"]);
+        assert!(code == 2 && output.ends_with(&format!("count as options: {variable}\n")), "{output}");
+        assert!(include_str!("../../../docs/settings.md").contains(&format!("`{option}`")), "{option}");
+    }
+}
+
+#[test]
+fn a_database_may_have_the_name_of_a_command_that_takes_no_servers() {
+    let directory = TempDir::new().unwrap();
+    let node = TestNode::start(directory.path());
+    let address = node.address.to_string();
+    assert_eq!(run(&[], &["probe", "-s", &address, "SELECT 7"]), (0, "7\n".into()));
+    assert_eq!(run(&[], &["certificate", "SELECT 7", &format!("--servers={address}")]), (0, "7\n".into()));
 }
 
 #[test]

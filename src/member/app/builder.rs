@@ -57,7 +57,8 @@ impl NodeBuilder {
     }
 
     /// Names all servers of the cluster, as `HOST:PORT`. Each of them gets the same list at every start, and
-    /// they may start in any order. The own address may be left out.
+    /// they may start in any order. The own address may be left out, and a name may stand for several
+    /// servers.
     ///
     /// A node with a new directory asks all of them. If they have a cluster, it joins that, and takes the
     /// place of the server that had its address before. If every one answers that it has none, they found it
@@ -119,12 +120,8 @@ impl NodeBuilder {
     /// in the directory. All servers of a cluster have the same two files. Connections without this
     /// certificate are refused, those of clients too. Needs the feature `tls`.
     ///
-    /// Programs in Go do the same with `WithTLS` and `SimpleTLSConfig`. The certificate needs a DNS name:
-    ///
-    /// ```sh
-    /// openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -days 3650 -nodes \
-    ///     -keyout cluster.key -out cluster.crt -subj /CN=myapp -addext subjectAltName=DNS:myapp
-    /// ```
+    /// Programs in Go do the same with `WithTLS` and `SimpleTLSConfig`. The command
+    /// `dqlite certificate cluster` makes both files.
     pub fn tls(self) -> NodeBuilder {
         let (certificate, key) = (self.directory.join("cluster.crt"), self.directory.join("cluster.key"));
         self.tls_files(certificate, key)

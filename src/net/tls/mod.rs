@@ -11,9 +11,9 @@
 //!
 //! The certificate is checked for each connection, because sessions are never resumed.
 
-mod credentials;
+pub mod credentials;
 mod trust;
-mod x509;
+pub mod x509;
 
 use std::io;
 use std::os::unix::fs::MetadataExt;

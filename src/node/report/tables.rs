@@ -84,6 +84,7 @@ const STATUS: &[(&str, &str)] = &[
     ("page_commits_repeated", "INTEGER"),
     ("page_commits_conflicting", "INTEGER"),
     ("page_commits_malformed", "INTEGER"),
+    ("extensions", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -243,6 +244,7 @@ fn status(sources: &Sources) -> Rows {
         commits.repeated.load(Relaxed).into(),
         commits.conflicts.load(Relaxed).into(),
         commits.malformed.load(Relaxed).into(),
+        sqlite::extension_names().join(",").into(),
     ]]
 }
 

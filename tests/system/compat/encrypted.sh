@@ -1,6 +1,6 @@
 #!/bin/sh
-# A node in Rust and two in Go form a cluster with encrypted connections. They have the same certificate, that
-# of the tests in tests/node. The node in Rust is testkit/src/bin/encrypted.rs.
+# A node in Rust and two in Go form a cluster with encrypted connections. They have the same certificate, from
+# `dqlite certificate`. The node in Rust is testkit/src/bin/encrypted.rs.
 set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
@@ -13,8 +13,8 @@ export CGO_CFLAGS="-O1 -I$STAGE/include" CGO_LDFLAGS="-L$STAGE/lib"
 (cd tests/system/support/go-app && go build -tags libsqlite3 -o "$WORK/go-app" .)
 
 mkdir "$WORK/1" "$WORK/2" "$WORK/3"
-cp tests/node/tls/cluster.crt tests/node/tls/cluster.key "$WORK"
-cp tests/node/tls/cluster.crt tests/node/tls/cluster.key "$WORK/3"
+"$STAGE/bin/dqlite" certificate cluster --out "$WORK/cluster" > /dev/null
+cp "$WORK/cluster.crt" "$WORK/cluster.key" "$WORK/3"
 # The program in Go counts its ports up from the first one.
 port=$(free_port)
 address=127.0.0.1:$((port + 2))

@@ -1,0 +1,166 @@
+//! Certificate and key of a cluster as the signer of clients. They are read as a node reads them, so every
+//! format and kind of key that a node takes works here too.
+//!
+//! ```text
+//! Name        SEQUENCE OF SET { SEQUENCE { OID, text } }                            RFC 5280, 4.1
+//! extensions  [3] { SEQUENCE OF SEQUENCE { OID, critical (optional), OCTET STRING { value } } }
+//! ```
+
+use std::path::Path;
+use std::sync::Arc;
+
+use dqlite::tooling::certificates::{Certificate, Element, elements, read};
+use rcgen::{
+    CertificateParams, DistinguishedName, DnType, DnValue, Issuer, KeyIdMethod, KeyPair, PublicKeyData,
+    SignatureAlgorithm, SigningKey,
+};
+use tokio_rustls::rustls::SignatureScheme;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::sign::{CertifiedKey, Signer};
+
+use super::cannot_sign;
+
+// Tags of DER.
+const BOOLEAN: u8 = 0x01;
+const PRINTABLE_STRING: u8 = 0x13;
+const TELETEX_STRING: u8 = 0x14;
+const IA5_STRING: u8 = 0x16;
+const DNS_NAME: u8 = 0x82;
+const EXTENSIONS: u8 = 0xa3;
+
+// Object identifiers of extensions.
+const KEY_IDENTIFIER: &[u8] = b"\x55\x1d\x0e";
+const ALTERNATIVE_NAMES: &[u8] = b"\x55\x1d\x11";
+const BASIC_CONSTRAINTS: &[u8] = b"\x55\x1d\x13";
+
+/// Signatures for the kinds of keys, in the names of both libraries.
+static ALGORITHMS: [(SignatureScheme, &SignatureAlgorithm); 4] = [
+    (SignatureScheme::ECDSA_NISTP256_SHA256, &rcgen::PKCS_ECDSA_P256_SHA256),
+    (SignatureScheme::ECDSA_NISTP384_SHA384, &rcgen::PKCS_ECDSA_P384_SHA384),
+    (SignatureScheme::ED25519, &rcgen::PKCS_ED25519),
+    (SignatureScheme::RSA_PKCS1_SHA256, &rcgen::PKCS_RSA_SHA256),
+];
+
+/// Signer of clients.
+pub struct Authority {
+    /// DNS names of its certificate.
+    pub names: Vec<String>,
+    /// End of its validity, in seconds since 1970.
+    pub end_s: i64,
+    /// Its key, and all certificates of the file, the own one first.
+    files: Arc<CertifiedKey>,
+}
+
+impl Authority {
+    /// Reads the files. Fails unless the certificate may sign others at the time `now_s`.
+    pub fn read(certificate: &Path, key: &Path, now_s: i64) -> Result<Authority, String> {
+        if !certificate.exists() && !key.exists() {
+            return Err(format!(
+                "there is no {}. Name the files of the cluster with --cert and --key. For a new cluster, \
+                 `certificate cluster` makes them",
+                certificate.display()
+            ));
+        }
+        // The library has this provider anyway. See its `net::tls` for the reason.
+        #[allow(deprecated)]
+        let files = read(certificate, key, &ring::default_provider())?;
+        let (own, path) = (&*files.cert[0], certificate.display());
+        let end = facts(own)?.not_after;
+        if end.unix_s <= now_s {
+            return Err(format!("{path} has expired on {}: replace it first", end.text));
+        }
+        let constraints = extension(own, BASIC_CONSTRAINTS).map(|value| value.parts()).unwrap_or_default();
+        if !constraints.first().is_some_and(|is_ca| is_ca.tag == BOOLEAN && is_ca.content != [0]) {
+            return Err(format!(
+                "{path} may not sign others, because it lacks CA:TRUE. Name the certificate of the cluster \
+                 or of its authority"
+            ));
+        }
+        let names = extension(own, ALTERNATIVE_NAMES).map(|value| value.parts()).unwrap_or_default();
+        let names = names.iter().filter(|name| name.tag == DNS_NAME);
+        let names = names.map(|name| String::from_utf8_lossy(name.content).into_owned()).collect();
+        Ok(Authority { names, end_s: end.unix_s, files })
+    }
+
+    /// Returns a certificate for this key in PEM, followed by all that its owner must trust.
+    pub fn sign(&self, mut params: CertificateParams, key: &KeyPair) -> Result<String, String> {
+        const UNUSUAL: &str = "the subject of the cluster's certificate has repeated or unusual parts: sign \
+                               the client with the tool that has made that certificate";
+        let own = &*self.files.cert[0];
+        let Certificate { subject, key: public, .. } = facts(own)?;
+        let mut issuer = CertificateParams::default();
+        issuer.distinguished_name = distinguished_name(subject).ok_or(UNUSUAL)?;
+        // While a certificate is replaced, this tells the two of one name apart.
+        if let Some(identifier) = extension(own, KEY_IDENTIFIER) {
+            issuer.key_identifier_method = KeyIdMethod::PreSpecified(identifier.content.to_vec());
+            params.use_authority_key_identifier_extension = true;
+        }
+        let signing_key = ALGORITHMS.iter().find_map(|(scheme, algorithm)| {
+            let public = public.parts().get(1)?.content.get(1..)?;
+            Some(Key { signer: self.files.key.choose_scheme(&[*scheme])?, algorithm, public })
+        });
+        let signing_key = signing_key.ok_or("the key of the cluster cannot sign certificates")?;
+        let signed = params.signed_by(key, &Issuer::new(issuer, signing_key)).map_err(cannot_sign)?;
+        // Those who verify compare the bytes.
+        if facts(signed.der())?.issuer != subject {
+            return Err(UNUSUAL.into());
+        }
+        let chain = [signed.der()].into_iter().chain(&self.files.cert);
+        let config = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
+        Ok(chain.map(|der| pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), config)).collect())
+    }
+}
+
+/// Key of the TLS library, with the interface that rcgen needs.
+struct Key<'a> {
+    signer: Box<dyn Signer>,
+    algorithm: &'static SignatureAlgorithm,
+    public: &'a [u8],
+}
+
+impl PublicKeyData for Key<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.public
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        self.algorithm
+    }
+}
+
+impl SigningKey for Key<'_> {
+    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
+        self.signer.sign(message).map_err(|_| rcgen::Error::RingUnspecified)
+    }
+}
+
+fn facts(certificate: &[u8]) -> Result<Certificate<'_>, &'static str> {
+    Certificate::parse(certificate).ok_or("the certificate is damaged")
+}
+
+/// Returns the value of an extension of a certificate.
+fn extension<'a>(certificate: &'a [u8], oid: &[u8]) -> Option<Element<'a>> {
+    let fields = elements(certificate).next()?.parts().first()?.parts();
+    let all = fields.iter().find(|field| field.tag == EXTENSIONS)?.parts().first()?.parts();
+    let parts =
+        all.iter().map(Element::parts).find(|parts| parts.first().is_some_and(|id| id.content == oid))?;
+    elements(parts.last()?.content).next()
+}
+
+/// Converts the content of a Name.
+fn distinguished_name(encoded: &[u8]) -> Option<DistinguishedName> {
+    let mut name = DistinguishedName::new();
+    for part in elements(encoded) {
+        let [oid, value] = part.parts().first()?.parts()[..] else { return None };
+        let oid = yasna::parse_der(oid.whole, |reader| reader.read_oid()).ok()?;
+        let text = str::from_utf8(value.content).ok()?;
+        let value = match value.tag {
+            PRINTABLE_STRING => DnValue::PrintableString(text.try_into().ok()?),
+            TELETEX_STRING => DnValue::TeletexString(text.try_into().ok()?),
+            IA5_STRING => DnValue::Ia5String(text.try_into().ok()?),
+            _ => DnValue::Utf8String(text.to_owned()),
+        };
+        name.push(DnType::from_oid(oid.components()), value);
+    }
+    Some(name)
+}

@@ -1,0 +1,211 @@
+//! `dqlite certificate`: makes the certificate of a cluster, and those of its clients. All keys are P-256.
+//!
+//! | | cluster | client |
+//! |---|---|---|
+//! | signed by | itself | the cluster |
+//! | may act as | server, client, authority | client |
+//! | DNS names | the given ones | the first one of the cluster, then its own |
+//!
+//! go-dqlite expects the first name of its own certificate in that of a server. Hence the first name of a
+//! client.
+
+mod authority;
+mod pair;
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use dqlite::Access;
+use jiff::Timestamp;
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, date_time_ymd,
+};
+use serde::Serialize;
+use tokio_rustls::rustls::pki_types::DnsName;
+
+use crate::output::{Outcome, failed, print_json, printable};
+use crate::units::duration_in;
+use authority::Authority;
+use pair::Pair;
+
+/// Time for which a new certificate has been valid already, for machines whose clocks are behind.
+const BACKDATED_S: i64 = 3600;
+/// Longest common name in X.509.
+const COMMON_NAME_LEN_MAX: usize = 64;
+
+/// Makes the certificate of a cluster, or one for a client
+///
+/// The command writes a certificate and its private key, which only their owner can read. It never replaces a
+/// file.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(subcommand)]
+    kind: Kind,
+}
+
+#[derive(clap::Subcommand)]
+enum Kind {
+    Cluster(ClusterArguments),
+    Client(ClientArguments),
+}
+
+/// Makes cluster.crt and cluster.key, which all nodes of a cluster share
+///
+/// Whoever has both files may do everything. They also work with go-dqlite.
+#[derive(clap::Args)]
+struct ClusterArguments {
+    /// DNS name in the certificate. It need not exist. Further names and IP addresses serve clients that
+    /// compare them with the address of the server
+    #[arg(long, value_name = "NAME,...", default_value = "dqlite", value_delimiter = ',')]
+    #[arg(value_parser = name_or_address)]
+    name: Vec<String>,
+    /// Time until it expires, as in 90d. A number alone is days
+    #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = days)]
+    valid_for: Duration,
+    /// Path of the new files, without .crt and .key
+    #[arg(long, value_name = "PATH", default_value = "cluster")]
+    out: PathBuf,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Makes NAME.crt and NAME.key for a client, signed with the key of the cluster
+///
+/// The certificate has the name, and the nodes have the rights of that name: `serve --allow NAME=RIGHTS`.
+#[derive(clap::Args)]
+struct ClientArguments {
+    /// Name of the client, in the form of a DNS name, as in reports
+    #[arg(value_parser = name)]
+    name: String,
+    /// Rights in the option --allow that the command prints for the nodes: dump, read-only, read-write or
+    /// admin. They are not in the certificate
+    #[arg(long, value_name = "RIGHTS", default_value = "read-only", value_parser = rights)]
+    rights: String,
+    /// Certificate of the cluster. The client will trust all certificates in this file
+    #[arg(short = 'c', long = "cert", value_name = "FILE", default_value = "cluster.crt")]
+    certificate: PathBuf,
+    /// Private key of the cluster
+    #[arg(short = 'k', long, value_name = "FILE", default_value = "cluster.key")]
+    key: PathBuf,
+    /// Time until it expires, as in 90d, but no longer than the certificate of the cluster. A number alone is
+    /// days
+    #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = days)]
+    valid_for: Duration,
+    /// Path of the new files, without .crt and .key. The default is NAME
+    #[arg(long, value_name = "PATH")]
+    out: Option<PathBuf>,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Result of the command.
+#[derive(Serialize)]
+struct Made {
+    certificate: String,
+    key: String,
+    expires: String,
+    /// Value for `serve --allow`, for a client.
+    allow: Option<String>,
+}
+
+fn name(text: &str) -> Result<String, String> {
+    if DnsName::try_from(text).is_err() || text.ends_with('.') {
+        return Err("expected a DNS name: letters, digits, hyphens and dots, as in reports".into());
+    }
+    Ok(text.to_ascii_lowercase())
+}
+
+fn name_or_address(text: &str) -> Result<String, String> {
+    if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { name(text) }
+}
+
+fn rights(text: &str) -> Result<String, String> {
+    Access::from_name(text).ok_or("the rights are admin, read-write, read-only or dump")?;
+    Ok(text.to_owned())
+}
+
+fn days(text: &str) -> Result<Duration, String> {
+    let duration = duration_in(text, Duration::from_secs(24 * 3600))?;
+    if duration.as_secs() == 0 { Err("it must be at least 1s".into()) } else { Ok(duration) }
+}
+
+/// Executes the command.
+pub fn run(arguments: &Arguments) -> Outcome {
+    let now_s = Timestamp::now().as_second();
+    let (made, json) = match &arguments.kind {
+        Kind::Cluster(arguments) => (cluster(arguments, now_s), arguments.json),
+        Kind::Client(arguments) => (client(arguments, now_s), arguments.json),
+    };
+    match made {
+        Ok(made) if json => print_json(&made),
+        Ok(Made { certificate, key, expires, allow }) => {
+            let (certificate, key) = (printable(&certificate), printable(&key));
+            println!("Wrote {certificate} and {key}, valid until {expires}.");
+            match allow {
+                None => println!("Give both to every node, with --cert {certificate} --key {key}"),
+                Some(allow) => println!("Give both to the client, and start every node with --allow {allow}"),
+            }
+        }
+        Err(problem) => return failed(json, &printable(&problem)),
+    }
+    Outcome::Good
+}
+
+fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made, String> {
+    let first = arguments.name.iter().find(|name| name.parse::<IpAddr>().is_err());
+    let first = first.ok_or("go-dqlite needs a DNS name in the certificate: add --name dqlite")?;
+    let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs());
+    let mut params = parameters(first, arguments.name.clone(), now_s, end_s)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages.push(KeyUsagePurpose::KeyCertSign);
+    params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
+    let certificate = params.self_signed(&key).map_err(cannot_sign)?;
+    store(&Pair::at(&arguments.out)?, &certificate.pem(), &key, end_s)
+}
+
+fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
+    let ClientArguments { name, rights, .. } = arguments;
+    let authority = Authority::read(&arguments.certificate, &arguments.key, now_s)?;
+    // The first name of the cluster is in every client's certificate, so its rights would be everybody's.
+    if authority.names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
+        return Err(format!("{name} is a name of the cluster itself: choose another one for the client"));
+    }
+    let names = authority.names.first().into_iter().chain([name]).cloned().collect();
+    let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs()).min(authority.end_s);
+    let mut params = parameters(name, names, now_s, end_s)?;
+    // With the subject of the cluster, the certificate would count as one that signs itself.
+    params.distinguished_name.push(DnType::OrganizationalUnitName, "dqlite clients");
+    params.is_ca = IsCa::ExplicitNoCa;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
+    let chain = authority.sign(params, &key)?;
+    let pair = Pair::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
+    Ok(Made { allow: Some(format!("{name}={rights}")), ..store(&pair, &chain, &key, end_s)? })
+}
+
+/// Returns what both kinds of certificates have.
+fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result<CertificateParams, String> {
+    let moment = |unix_s: i64| date_time_ymd(1970, 1, 1) + Duration::from_secs(unix_s.max(0).unsigned_abs());
+    let mut params = CertificateParams::new(names).map_err(cannot_sign)?;
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, owner.get(..COMMON_NAME_LEN_MAX).unwrap_or(owner));
+    (params.not_before, params.not_after) = (moment(now_s - BACKDATED_S), moment(end_s));
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    Ok(params)
+}
+
+fn store(pair: &Pair, certificates: &str, key: &KeyPair, end_s: i64) -> Result<Made, String> {
+    let expires = Timestamp::from_second(end_s).map_err(|error| error.to_string())?.to_string();
+    pair.create(certificates, &key.serialize_pem())?;
+    let [certificate, key] = [&pair.certificate, &pair.key].map(|path| path.display().to_string());
+    Ok(Made { certificate, key, expires, allow: None })
+}
+
+fn cannot_sign(error: rcgen::Error) -> String {
+    format!("cannot make the certificate: {error}")
+}

@@ -1,0 +1,47 @@
+//! Files of a new certificate and its key: both are created, or none.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+use crate::files::beside;
+
+/// Paths of both files.
+pub struct Pair {
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
+impl Pair {
+    /// Returns the paths that begin with `stem`.
+    pub fn at(stem: &Path) -> Result<Pair, String> {
+        if stem.as_os_str().as_bytes().ends_with(b"/") || stem.file_name().is_none() {
+            let example = stem.join("NAME");
+            return Err(format!("--out needs the name of the files too, as in {}", example.display()));
+        }
+        Ok(Pair { certificate: beside(stem, ".crt"), key: beside(stem, ".key") })
+    }
+
+    /// Writes both files to the disk. Fails if one of the names exists, also as a symbolic link.
+    pub fn create(&self, certificates: &str, key: &str) -> Result<(), String> {
+        create(&self.key, key, 0o600)?;
+        create(&self.certificate, certificates, 0o644).inspect_err(|_| drop(fs::remove_file(&self.key)))
+    }
+}
+
+fn create(path: &Path, text: &str, mode: u32) -> Result<(), String> {
+    let explain = |error: io::Error| match error.kind() {
+        ErrorKind::AlreadyExists => format!(
+            "{} exists already, and nothing was written. For another certificate, name new files with --out",
+            path.display()
+        ),
+        _ => format!("cannot write {}: {error}", path.display()),
+    };
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(path).map_err(explain)?;
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    let written = written.and_then(|()| File::open(directory.unwrap_or(Path::new(".")))?.sync_all());
+    written.map_err(explain).inspect_err(|_| drop(fs::remove_file(path)))
+}

@@ -1,0 +1,68 @@
+//! Option `--extension`: SQLite extensions for a node, and for the commands that read plain SQLite files.
+
+use std::path::{Path, PathBuf};
+
+use dqlite::tooling::extensions::load_extension;
+
+use crate::output::printable;
+
+/// Extensions for all connections of this process.
+#[derive(clap::Args)]
+pub struct ExtensionArguments {
+    /// SQLite extension to load: a shared library, and its entry point if that has no usual name. May be
+    /// repeated. All servers of a cluster need the same ones
+    #[arg(long = "extension", value_name = "FILE[:ENTRY]")]
+    extensions: Vec<String>,
+}
+
+impl ExtensionArguments {
+    /// Loads them in their order. Must be called before a connection is opened.
+    pub fn load(&self) -> Result<(), String> {
+        if cfg!(target_feature = "crt-static") && !self.extensions.is_empty() {
+            return Err(
+                "this program is linked statically, and so cannot load extensions: use the one of a \
+                        package or of `make install`"
+                    .into(),
+            );
+        }
+        for argument in &self.extensions {
+            let (file, entry) = split(argument.trim());
+            load_extension(&locate(file), entry).map_err(|problem| {
+                let hint = if problem.starts_with("it has no function") { ENTRY_HINT } else { "" };
+                printable(&format!("cannot load the extension {argument}: {problem}{hint}"))
+            })?;
+        }
+        Ok(())
+    }
+}
+
+const ENTRY_HINT: &str = ". If it is an SQLite extension, name its entry point: --extension FILE:ENTRY";
+
+/// Separates the name of a C function from the end of a path, which may have colons too.
+fn split(argument: &str) -> (&str, Option<&str>) {
+    let is_function =
+        |name: &str| !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_');
+    match argument.rsplit_once(':') {
+        Some((file, entry)) if is_function(entry) => (file, Some(entry)),
+        _ => (argument, None),
+    }
+}
+
+/// Makes the name of a file in the working directory a path. The dynamic linker searches for other names
+/// among the libraries of the system.
+fn locate(file: &str) -> PathBuf {
+    let is_here = [file, &format!("{file}.so")].iter().any(|name| Path::new(name).is_file());
+    if is_here && !file.contains('/') { Path::new(".").join(file) } else { file.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_name_of_a_function_is_an_entry_point() {
+        assert_eq!(split("/a:b/geo.so:geo_init"), ("/a:b/geo.so", Some("geo_init")));
+        assert_eq!(split("/a:b/geo"), ("/a:b/geo", None));
+        assert_eq!(split("geo:1.so"), ("geo:1.so", None));
+    }
+}

@@ -1,0 +1,212 @@
+//! Options of `dqlite serve`: one for each setting of [`NodeBuilder`].
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use dqlite::tooling::node_settings::{
+    CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
+};
+use dqlite::{Access, Node, NodeBuilder};
+
+use super::own_address;
+use crate::cluster::arguments::{TlsArguments, address, positive};
+use crate::extensions::ExtensionArguments;
+use crate::units::{duration, duration_in, positive_duration, size_in};
+
+/// Runs a node, which creates a cluster or joins one
+///
+/// It runs until SIGTERM or Ctrl-C, and then hands leadership and vote over to another server. It tells
+/// systemd when it is ready (Type=notify).
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Directory of this node, which is created if it does not exist
+    #[arg(long, value_name = "DIR")]
+    pub(super) dir: PathBuf,
+    /// Address at which the other servers and the clients reach this node, as in 10.0.0.1:9001. If it
+    /// changes, the node tells its cluster. With the name of a host, the node listens on the address of that
+    /// name. The default is the entry of --cluster that has the host name or a numeric address of this
+    /// machine
+    #[arg(long, value_name = "ADDRESS", value_parser = address, required_unless_present = "cluster")]
+    address: Option<String>,
+    /// All servers of the cluster: the same list for every node and every start. They found the cluster when
+    /// all of them run. A node with a new directory joins it, and takes the place of its former self. A name
+    /// may stand for several servers
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    pub(super) cluster: Vec<String>,
+    /// Servers of an existing cluster that this node joins. Without --cluster and --join, a node with a new
+    /// directory creates a cluster alone
+    #[arg(long, value_name = "ADDRESS,...", value_delimiter = ',', value_parser = address)]
+    #[arg(conflicts_with = "cluster")]
+    pub(super) join: Vec<String>,
+    /// Time limit for founding or joining at the first start. A number alone is seconds. The default is 30s
+    /// with --join, and no limit with --cluster
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    join_timeout: Option<Duration>,
+    /// Address on which the node listens, if it is another one. 0.0.0.0:PORT means all interfaces
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    pub(super) listen: Option<String>,
+    #[command(flatten)]
+    pub(super) tls: TlsArguments,
+    /// Rights of a client whose certificate has this name and is signed with the key of the cluster: admin,
+    /// read-write, read-only or dump. May be repeated
+    #[arg(long, value_name = "NAME=RIGHTS", requires = "certificate", value_parser = rights)]
+    allow: Vec<(String, Access)>,
+    /// Number of voters that the cluster should have. The same for all servers. The default is 3, or 5 or 7
+    /// if --cluster has that many servers
+    #[arg(long, value_name = "NUMBER", value_parser = positive())]
+    voters: Option<u64>,
+    /// Number of stand-bys that the cluster should have. The same for all servers
+    #[arg(long, value_name = "NUMBER", default_value_t = 3)]
+    standbys: u64,
+    /// Leave the roles of the servers to `assign`. A server that joins then remains a spare
+    #[arg(long)]
+    no_role_management: bool,
+    /// Time that a message takes to another server, from 1ms to 1h. A number alone is milliseconds. An
+    /// election begins 15 to 30 times this long after the leader has fallen silent; by default after 3 to 6
+    /// seconds. The same for all servers
+    #[arg(long, value_name = "DURATION", value_parser = latency)]
+    network_latency: Option<Duration>,
+    /// Number of the rack or zone. Voters are spread over different ones
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    failure_domain: u64,
+    /// Weight. Servers with a lower weight become voters first
+    #[arg(long, value_name = "NUMBER", default_value_t = 0)]
+    weight: u64,
+    /// Memory that requests, statements, rows and transactions of all clients may take, as in 2GiB. A number
+    /// alone is MiB. 0: no limit
+    #[arg(long, value_name = "SIZE", default_value = "0", value_parser = mebibytes)]
+    memory_budget: u64,
+    /// Keep the databases in a file and not in memory
+    #[arg(long)]
+    disk_mode: bool,
+    /// Least number of transactions between two snapshots. The default is 1024, or --snapshot-trailing if
+    /// that is less
+    #[arg(long, value_name = "NUMBER")]
+    snapshot_threshold: Option<u32>,
+    /// Number of transactions that the log keeps before a snapshot, for servers that are behind. The default
+    /// is 8192, or --snapshot-threshold if that is more
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(4..))]
+    snapshot_trailing: Option<u32>,
+    /// Write snapshots without compression
+    #[arg(long)]
+    no_snapshot_compression: bool,
+    /// Refuse to start with damaged files at the end of the log, instead of setting them aside
+    #[arg(long)]
+    no_auto_recovery: bool,
+    /// Number of threads that execute SQL. The default is the number of processors, but at most 4
+    #[arg(long, value_name = "NUMBER")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=i64::from(CLIENT_THREADS_MAX)))]
+    client_threads: Option<u32>,
+    #[command(flatten)]
+    pub(super) extensions: ExtensionArguments,
+    /// Grant no read leases to programs with their own SQLite: their reads take a round trip, and no write
+    /// waits for them. The setting of the leader applies
+    #[arg(long)]
+    no_read_leases: bool,
+    /// Address at which the node answers HTTP requests: /metrics for Prometheus, /healthz and /readyz
+    #[arg(long, value_name = "ADDRESS")]
+    metrics: Option<String>,
+    /// Time that a write waits for the open transaction of another client, as in 500ms or 30s. The default is
+    /// 5s. The setting of the leader applies
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    busy_timeout: Option<Duration>,
+    /// Time without a request after which an open transaction is rolled back, so that others can write. The
+    /// default, 0, is no limit
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    transaction_timeout: Option<Duration>,
+    /// Time after which a request is reported as slow in the log. A number alone is milliseconds. 0 turns
+    /// this off
+    #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = milliseconds)]
+    slow_requests: Duration,
+    /// Keep the text of SQL out of the log and of the tables about this node
+    #[arg(long)]
+    hide_sql: bool,
+    /// Print each event and each line of the log as a JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Returns a number in 32 bits. More servers than a cluster can have means all of them.
+fn number(count: u64) -> u32 {
+    u32::try_from(count).unwrap_or(u32::MAX)
+}
+
+fn milliseconds(text: &str) -> Result<Duration, String> {
+    duration_in(text, Duration::from_millis(1))
+}
+
+fn latency(text: &str) -> Result<Duration, String> {
+    let range = Duration::from_millis(1)..=Duration::from_millis(NETWORK_LATENCY_MAX_MS);
+    Some(milliseconds(text)?)
+        .filter(|latency| range.contains(latency))
+        .ok_or("it must be from 1ms to 1h".into())
+}
+
+fn mebibytes(text: &str) -> Result<u64, String> {
+    size_in(text, 1 << 20)
+}
+
+/// Parses a name and its rights, as in `reports=read-only`.
+fn rights(argument: &str) -> Result<(String, Access), String> {
+    let (name, access) = argument.split_once('=').ok_or("expected NAME=RIGHTS")?;
+    let access = Access::from_name(access).ok_or("the rights are admin, read-write, read-only or dump")?;
+    Ok((name.to_owned(), access))
+}
+
+/// Calls a method of the builder if its option is given.
+trait IfGiven: Sized {
+    fn if_given<T>(self, value: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
+        match value {
+            Some(value) => set(self, value),
+            None => self,
+        }
+    }
+}
+
+impl IfGiven for NodeBuilder {}
+
+impl Arguments {
+    /// Returns the address of this node.
+    pub(super) fn own_address(&self) -> Result<String, String> {
+        self.address.clone().map_or_else(|| own_address::find(&self.cluster), Ok)
+    }
+
+    /// Returns the settings of the node with this address.
+    pub(super) fn node(&self, address: &str) -> NodeBuilder {
+        // The machines of a new cluster may be set up hours apart.
+        let join_timeout = self.join_timeout.or((!self.cluster.is_empty()).then_some(Duration::MAX));
+        let (threshold, trailing) = self.snapshots();
+        let node = Node::builder(&self.dir, address)
+            .cluster(&self.cluster)
+            .join(&self.join)
+            .if_given(join_timeout, |node, timeout| node.join_timeout(timeout))
+            .if_given(self.listen.as_ref(), |node, address| node.listen_on(address))
+            .if_given(self.tls.files(), |node, (certificate, key)| node.tls_files(certificate, key))
+            .standbys(number(self.standbys))
+            .if_given(self.voters, |node, voters| node.roles(number(voters), number(self.standbys)))
+            .if_given(self.no_role_management.then_some(()), |node, ()| node.without_role_management())
+            .if_given(self.network_latency, |node, latency| node.network_latency(latency))
+            .failure_domain(self.failure_domain)
+            .weight(self.weight)
+            .memory_budget(self.memory_budget)
+            .disk_mode(self.disk_mode)
+            .snapshots(threshold, trailing)
+            .snapshot_compression(!self.no_snapshot_compression)
+            .auto_recovery(!self.no_auto_recovery)
+            .if_given(self.client_threads, |node, count| node.client_threads(count))
+            .read_leases(!self.no_read_leases)
+            .if_given(self.metrics.as_ref(), |node, address| node.metrics_on(address))
+            .if_given(self.busy_timeout, |node, timeout| node.busy_timeout(timeout))
+            .if_given(self.transaction_timeout, |node, timeout| node.transaction_timeout(timeout))
+            .slow_requests(self.slow_requests)
+            .if_given(self.hide_sql.then_some(()), |node, ()| node.hide_sql());
+        self.allow.iter().fold(node, |node, (name, access)| node.allow(name, *access))
+    }
+
+    /// Returns threshold and trailing entries. The default of each gives way to the other one.
+    fn snapshots(&self) -> (u32, u32) {
+        let least = self.snapshot_threshold.unwrap_or(0);
+        let trailing = self.snapshot_trailing.unwrap_or(number(SNAPSHOT_TRAILING).max(least));
+        (self.snapshot_threshold.unwrap_or(number(SNAPSHOT_THRESHOLD).min(trailing)), trailing)
+    }
+}

@@ -1,0 +1,67 @@
+//! `dqlite probe`: the check of one node, for containers that have no other program.
+
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::time::Duration;
+
+use ureq::Agent;
+
+use crate::cluster::arguments::address;
+use crate::output::{Outcome, failed, printable};
+use crate::units::positive_duration;
+
+/// Largest answer that is read. A node answers with one line.
+const ANSWER_SIZE_MAX: u64 = 4096;
+
+/// Asks one node whether it is ready for clients, as a health check of a container
+///
+/// This requests /readyz at the address for metrics. The exit code is 0 if the node is ready, and 1
+/// otherwise. To check a whole cluster, use `status`.
+#[derive(clap::Args)]
+pub struct Arguments {
+    /// Address that `serve` has in its option of this name. 0.0.0.0 means this machine
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
+    metrics: String,
+    /// Only ask whether the node works, with or without a leader: /healthz
+    #[arg(long)]
+    alive: bool,
+    /// Time limit for the answer: seconds, or as in 500ms
+    #[arg(long, value_name = "DURATION", default_value = "3s", value_parser = positive_duration)]
+    timeout: Duration,
+}
+
+/// Executes the command.
+pub fn run(arguments: &Arguments) -> Outcome {
+    let Arguments { metrics, alive, .. } = arguments;
+    let (path, state) = if *alive { ("healthz", "alive") } else { ("readyz", "ready") };
+    let problem = match ask(arguments, path) {
+        Ok((200, _)) => {
+            println!("{state}");
+            return Outcome::Good;
+        }
+        Ok((503, reason)) => format!("the node is not {state}: {}", reason.trim()),
+        Ok((status, _)) => format!("{metrics} is no node: it answers with the HTTP status {status}"),
+        Err(error) => format!(
+            "no answer from {metrics}: {error}. A node answers at the address of its --metrics, from when it \
+             has found its cluster"
+        ),
+    };
+    failed(false, &printable(&problem))
+}
+
+/// Returns status and body of the answer. Asks no proxy and follows no redirect.
+fn ask(arguments: &Arguments, path: &str) -> Result<(u16, String), ureq::Error> {
+    let host = match arguments.metrics.parse() {
+        Ok(SocketAddr::V4(all)) if all.ip().is_unspecified() => {
+            format!("{}:{}", Ipv4Addr::LOCALHOST, all.port())
+        }
+        Ok(SocketAddr::V6(all)) if all.ip().is_unspecified() => {
+            format!("[{}]:{}", Ipv6Addr::LOCALHOST, all.port())
+        }
+        _ => arguments.metrics.clone(),
+    };
+    let config = Agent::config_builder().proxy(None).max_redirects(0).http_status_as_error(false);
+    let agent = Agent::from(config.timeout_global(Some(arguments.timeout)).build());
+    let mut answer = agent.get(format!("http://{host}/{path}")).call()?;
+    let body = answer.body_mut().with_config().limit(ANSWER_SIZE_MAX).read_to_string();
+    Ok((answer.status().as_u16(), body.unwrap_or_default()))
+}

@@ -1,0 +1,83 @@
+"""The option --extension of `serve`, `backup`, `restore` and `load`."""
+
+import json
+import subprocess
+
+import pytest
+
+SCHEMA = """CREATE TABLE t (a, name COLLATE backwards, b AS (twice(a)) CHECK (twice(a) < 100));
+    CREATE INDEX by_twice ON t (twice(a)); CREATE INDEX by_name ON t (name);
+    CREATE VIEW v AS SELECT name, twice(b) FROM t ORDER BY name; INSERT INTO t VALUES (1, 'a'), (2, 'b');"""
+ROWS = "b|8\na|4\n"
+
+
+@pytest.fixture
+def twice(cc):
+    return cc("libtwice0.so", "-shared", "-fPIC", "tests/system/cli/twice.c")
+
+
+def test_all_connections_have_it_and_clients_load_none(serve, dqlite, twice):
+    cluster = serve(1, "--extension", twice.with_suffix(""), "--extension", f"{twice}:permanent")
+    shell = ["-s", cluster.servers, "app"]
+    dqlite(*shell, SCHEMA)
+    assert dqlite(*shell, "SELECT doubled(4)") == "8\n"
+    assert "not authorized" in dqlite(*shell, f"SELECT load_extension('{twice}')", code=1)
+    cluster.members[0].restart()
+    assert dqlite(*shell, "SELECT * FROM v") == dqlite("--max-age=any", *shell, "SELECT * FROM v") == ROWS
+    assert dqlite(*shell, "SELECT extensions FROM dqlite_status") == "libtwice0,libtwice0:permanent\n"
+
+
+def test_a_wrong_one_ends_the_start_before_anything_is_written(dqlite, twice, work, free_address):
+    (work / "text.so").write_text("no library")
+    for extension, cause in [
+        ("./none.so", "./none.so: cannot open shared object file"),
+        ("text.so", "./text.so: "),
+        (f"{twice.name}:none", "it has no function none"),
+        (f"{twice.name}:failing", "no dictionary"),
+    ]:
+        output = dqlite("serve", "--dir=node", "--address", free_address(), "--extension", extension, code=1)
+        assert f"cannot load the extension {extension}: " in output and cause in output
+    assert not (work / "node").exists()
+
+
+def test_a_server_without_it_keeps_the_data_and_status_names_it(serve, dqlite, stage, twice):
+    from cluster import wait_for
+
+    cluster = serve(2, "--extension", twice)
+    lacking = cluster.serve(stage.program)
+    cluster.wait_for_voters(3)
+    shell = ["-s", cluster.servers, "app"]
+    cluster.lead(cluster.members[0])
+    dqlite(*shell, SCHEMA)
+    cluster.lead(lacking)
+    assert "no such collation sequence" in dqlite(*shell, "SELECT name FROM t ORDER BY name", code=1)
+    dqlite(*shell, "INSERT INTO t VALUES (3, 'c')", code=1)
+    dqlite(*shell, "CREATE TABLE other (a)")
+    status = [stage.program, "status", "--json", "-s", cluster.servers]
+
+    def sound():
+        done = subprocess.run(status, capture_output=True, check=False)
+        return done.returncode == 0 and json.loads(done.stdout)["warnings"]
+
+    (warning,) = wait_for("a sound status with a warning", sound)
+    assert (
+        f"{lacking.address} has none" in warning and f"{cluster.members[0].address} has libtwice0" in warning
+    )
+    cluster.lead(cluster.members[1])
+    assert dqlite(*shell, "SELECT * FROM v; PRAGMA integrity_check") == f"{ROWS}ok\n"
+
+
+def test_copies_need_it_only_for_the_full_check_and_for_sql(serve, dqlite, twice):
+    cluster = serve(1, "--extension", twice)
+    servers, extension = ["-s", cluster.servers], ["--extension", twice]
+    dqlite(*servers, "app", SCHEMA)
+    assert "cannot check it" in dqlite("backup", *servers, "app", "copy.db")
+    assert "cannot check it" not in dqlite("backup", *servers, *extension, "app", "copy.db")
+    for command in "restore", "load":
+        dqlite(command, *servers, f"{command}-pages", "copy.db")
+        assert "--extension" in dqlite(command, *servers, "--sql", f"{command}-sql", "copy.db", code=1)
+        dqlite(command, *servers, *extension, "--sql", f"{command}-sql", "copy.db")
+        for way in "pages", "sql":
+            assert dqlite(*servers, f"{command}-{way}", "SELECT * FROM v") == ROWS
+    cluster.members[0].stop()
+    assert "Sound." in dqlite("check", cluster.members[0].directory)
