@@ -8,6 +8,7 @@ MANDIR     ?= $(PREFIX)/share/man
 BASHDIR    ?= $(PREFIX)/share/bash-completion/completions
 ZSHDIR     ?= $(PREFIX)/share/zsh/site-functions
 FISHDIR    ?= $(PREFIX)/share/fish/vendor_completions.d
+SYSCONFDIR ?= /etc
 DESTDIR    ?=
 CARGO      ?= cargo
 PYTEST     ?= build/pytest/bin/pytest
@@ -27,7 +28,7 @@ install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip cowsql install-cowsql stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip cowsql install-cowsql install-systemd stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised (LIBRARIES_ONLY=1)
 	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
@@ -93,6 +94,15 @@ install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.
 	sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
 		packaging/cowsql/cowsql.pc.in > $(DESTDIR)$(LIBDIR)/pkgconfig/cowsql.pc
 	chmod 644 $(DESTDIR)$(LIBDIR)/pkgconfig/cowsql.pc
+
+install-systemd: ## Install the units for systemd, their user, and their settings unless these exist (DESTDIR=, PREFIX=, SYSCONFDIR=)
+	install -d $(DESTDIR)$(PREFIX)/lib/systemd/system $(DESTDIR)$(SYSCONFDIR)/default
+	install -D -m 644 packaging/systemd/dqlite.sysusers $(DESTDIR)$(PREFIX)/lib/sysusers.d/dqlite.conf
+	for unit in dqlite.service dqlite-backup@.service; do file=$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit; \
+		sed -e 's|/usr/bin/|$(BINDIR)/|' -e 's|/etc/|$(SYSCONFDIR)/|g' packaging/systemd/$$unit > $$file \
+		&& chmod 644 $$file || exit 1; done
+	for name in dqlite dqlite-backup; do file=$(DESTDIR)$(SYSCONFDIR)/default/$$name; \
+		[ -e $$file ] || install -m 644 packaging/systemd/$$name.env $$file || exit 1; done
 
 stage: cowsql ## Build, and install into build/stage, for the tests and the demo
 	@$(MAKE) -s --no-print-directory install install-cowsql DESTDIR= PREFIX=$(STAGE) LIBDIR=$(STAGE)/lib \

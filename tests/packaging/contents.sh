@@ -73,7 +73,12 @@ package -r go-dqlite
 expect "dqlite-tools alone" "$(names)" "$our_names"
 package -i "$WORK"/go-dqlite_*.deb
 expect "go-dqlite after dqlite-tools" "$(names)" "$both_names"
+kept="var/lib/dqlite/metadata1 var/lib/dqlite-backup/app/format etc/dqlite/cluster.key"
+for file in $kept; do install -D /dev/null "$SYSTEM/$file"; done
+[ -e "$SYSTEM/usr/lib/systemd/system/dqlite.service" ] || fail "no unit"
+grep -q "^dqlite:" "$SYSTEM/etc/passwd" || fail "no user for the units"
 package -P dqlite-tools
+for file in $kept; do [ -e "$SYSTEM/$file" ] || fail "the purge has deleted $file"; done
 expect "without dqlite-tools" "$(names)" "$debian_names"
 expect "diversions" "$(dpkg-divert --root "$SYSTEM" --list)" ""
 

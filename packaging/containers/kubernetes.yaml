@@ -1,0 +1,123 @@
+# Three nodes with TLS. Push the image of the Containerfile to your registry and name it below. Then:
+#
+#     dqlite certificate cluster
+#     kubectl create secret tls dqlite --cert cluster.crt --key cluster.key
+#     kubectl apply -f kubernetes.yaml
+apiVersion: v1
+kind: Service
+metadata:
+  name: dqlite
+spec:
+  clusterIP: None
+  # A pod is ready only when there is a leader, and to elect one, the pods must find each other.
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/name: dqlite
+  ports:
+    - {name: dqlite, port: 9001}
+    - {name: metrics, port: 9101}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: dqlite
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dqlite
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: dqlite
+spec:
+  serviceName: dqlite
+  replicas: 3
+  # The first pod does not become ready without the others. Updates still replace one pod at a time.
+  podManagementPolicy: Parallel
+  minReadySeconds: 10
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: dqlite
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: dqlite
+    spec:
+      # The handover may take 16 s, and the stop 20 s.
+      terminationGracePeriodSeconds: 60
+      # Service links are variables whose names begin with DQLITE_, as those of options do.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 65532
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels:
+                    app.kubernetes.io/name: dqlite
+      containers:
+        - name: dqlite
+          image: dqlite
+          imagePullPolicy: IfNotPresent
+          args:
+            - serve
+            - --address=$(POD).$(DOMAIN):9001
+            - --cluster=dqlite-0.$(DOMAIN):9001,dqlite-1.$(DOMAIN):9001,dqlite-2.$(DOMAIN):9001
+          env:
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            # Clients are sent to the address of the leader, so it must also work in other namespaces.
+            - {name: DOMAIN, value: dqlite.$(NAMESPACE).svc}
+            # As variables, these also serve commands such as: kubectl exec dqlite-0 -- dqlite status
+            - {name: DQLITE_CERT, value: /tls/tls.crt}
+            - {name: DQLITE_KEY, value: /tls/tls.key}
+            - {name: DQLITE_SERVERS, value: "$(POD).$(DOMAIN):9001"}
+          ports:
+            - {name: dqlite, containerPort: 9001}
+            - {name: metrics, containerPort: 9101}
+          # A node answers only after it has found its cluster and loaded its databases.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 1800
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 5
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            periodSeconds: 2
+            timeoutSeconds: 2
+          resources:
+            requests: {cpu: 250m, memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /data}
+            - {name: tmp, mountPath: /tmp}
+            - {name: tls, mountPath: /tls, readOnly: true}
+      volumes:
+        - name: tmp
+          emptyDir: {}
+        - name: tls
+          secret: {secretName: dqlite, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}
