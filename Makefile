@@ -172,8 +172,8 @@ waiters: deps stage ## Measure what 1000 waiters for commits cost, and how soon 
 kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)
 	@$(CAMPAIGN) tests/system/faults/test_kill9.py
 
-bench: deps stage ## Measure throughput, latency and processor time beside Debian's C library, and page clients beside a file: an hour (BASE_PREFIX=, BENCH_WORKLOADS=, BENCH_CLIENTS=, BENCH_NODES=)
-	@python3 benches/pages/pages.py
+bench: deps stage ## Measure the table of docs/performance.md beside the C library and plain SQLite: ten minutes (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
+	@[ '$(BENCH_LONG)' != 1 ] || python3 benches/pages/pages.py
 	@sh benches/load/bench.sh
 
 copies: deps stage ## Measure how long writers wait while a file of 1 GB is loaded into their database, and while it is copied (COPIES_MB=)

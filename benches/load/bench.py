@@ -8,9 +8,9 @@ interrupted run is not lost."""
 
 import contextlib
 import datetime
-import functools
 import json
 import os
+import pathlib
 import platform
 import resource
 import shutil
@@ -21,12 +21,20 @@ import tempfile
 import threading
 import time
 
+import publish
 import report
-from cluster import C, LIBRARIES, OURS, Cluster
+import scenarios
+import table
+from cluster import C, LIBRARIES, OURS, Cluster, Refused
 from network import Loopback, Switch, Treatment, both_ways
+from table import BASE, SQLITE
 
 WORKLOADS = "insert transaction batch upsert read scan mix large kine beside juju juju-4"
 BESIDE_CLIENTS = [1, 17]
+# Each of these replaces the rows of the table by all combinations of workloads, clients and nodes.
+MATRIX = "BENCH_LONG BENCH_WORKLOADS BENCH_CLIENTS BENCH_NODES BENCH_RATE BENCH_ROUND_TRIP_MS"
+# No target compares these rows of the table with the earlier release.
+WITHOUT_BASE = ["scan", "program-read", "program-insert", "failover"]
 # Longest time that a cell may need after its measured time, because the last operations may wait for sixteen
 # long SELECTs.
 PATIENCE_S = 400
@@ -45,31 +53,54 @@ def library_named(word):
     name, _, prefix = word.partition("=")
     if prefix:
         LIBRARIES[name] = os.path.abspath(f"{prefix}/lib")
-    if not os.path.exists(f"{LIBRARIES.get(name)}/libdqlite.so.0"):
+    if name != SQLITE and not os.path.exists(f"{LIBRARIES.get(name)}/libdqlite.so.0"):
         sys.exit(f"bench: BENCH_LIBRARIES: there is no library for {word}")
     return name
 
 
 class Settings:
     def __init__(self):
+        self.is_table = not any(os.environ.get(name) for name in MATRIX.split())
         self.workloads = words("BENCH_WORKLOADS", WORKLOADS)
         self.clients = [int(word) for word in words("BENCH_CLIENTS", "1 4 16 64")]
         self.nodes = [int(word) for word in words("BENCH_NODES", "1 3")]
-        self.libraries = [library_named(word) for word in words("BENCH_LIBRARIES", f"{OURS} {C}")]
-        self.rate = setting("BENCH_RATE", 0)
+        if self.is_table:
+            self.workloads = list(dict.fromkeys(row.workload.partition("@")[0] for row in table.ROWS))
+            self.nodes = [table.NODES]
+        if prefix := os.environ.get("BENCH_PREFIX"):
+            library_named(f"{OURS}={prefix}")
+        default = f"{OURS} {C} {SQLITE}" if self.is_table else f"{OURS} {C}"
+        self.libraries = [library_named(word) for word in words("BENCH_LIBRARIES", default)]
+        if prefix := os.environ.get("BASE_PREFIX"):
+            self.libraries.insert(0, library_named(f"{BASE}={prefix}"))
+        self.rate = os.environ.get("BENCH_RATE", "")
+        if (self.is_table or self.rate.endswith("%")) and C not in self.libraries:
+            sys.exit("bench: BENCH_LIBRARIES needs C for a load at a part of its rate")
         self.perf = os.environ.get("BENCH_PERF")
         self.rounds = int(setting("BENCH_ROUNDS", 3))
-        self.seconds = setting("BENCH_SECONDS", 5)
-        self.warm_up_ms = setting("BENCH_WARM_UP_MS", 1000)
-        self.limits = os.environ.get("BENCH_LIMITS", "1") != "0"
+        self.seconds = setting("BENCH_SECONDS", 1.5 if self.is_table else 5)
+        self.warm_up_ms = setting("BENCH_WARM_UP_MS", 300 if self.is_table else 1000)
+        self.limits = os.environ.get("BENCH_LONG") == "1"
         self.round_trip_ms = setting("BENCH_ROUND_TRIP_MS", 0)
 
-    def clients_of(self, workload):
-        return BESIDE_CLIENTS if workload == "beside" else self.clients
+    def cells_of(self, workload):
+        """Returns names and numbers of clients. The name of an open loop is WORKLOAD@RATE."""
+        if self.is_table:
+            return [row[:2] for row in table.ROWS if row.workload.partition("@")[0] == workload]
+        names = [f"{workload}@{self.rate}" if self.rate else workload]
+        if self.rate.endswith("%"):
+            names.insert(0, workload)
+        counts = BESIDE_CLIENTS if workload == "beside" else self.clients
+        return [(name, clients) for name in names for clients in counts]
 
-    def cells(self):
-        each = sum(len(self.clients_of(workload)) for workload in self.workloads)
-        return each * len(self.nodes) * self.rounds * len(self.libraries)
+    def libraries_of(self, workload, round):
+        """Returns the libraries that can do a workload. Every second round has them in reverse order."""
+        without = {BASE} if self.is_table and workload in WITHOUT_BASE else set()
+        if workload.startswith(("client-", "program-")):
+            without.add(C)
+        if workload.startswith("client-") or workload in scenarios.SCENARIOS:
+            without.add(SQLITE)
+        return [library for library in self.libraries if library not in without][:: 1 if round % 2 else -1]
 
     @contextlib.contextmanager
     def network(self, nodes):
@@ -113,11 +144,6 @@ class Usage:
         return sum(ns - before.threads.get(thread, 0) for thread, ns in self.threads.items()) / 1000
 
 
-def resident_mb(pid):
-    line = next(line for line in read(f"/proc/{pid}/status").splitlines() if line.startswith("VmRSS"))
-    return int(line.split()[1]) / 1024
-
-
 def device_bytes(directory):
     """Returns the bytes that all processes have written to the disk of a directory; 0 if the file system has
     no disk. /proc/PID/io is not exact: if the page cache uses large folios, a written page counts like its
@@ -140,14 +166,41 @@ def record(settings, leader, name):
     return subprocess.Popen([*command, "--", "sleep", str(settings.seconds)])
 
 
-def measure(settings, cluster, workload, clients):
+class Files:
+    """Stands in for a cluster where plain SQLite is measured."""
+
+    members = ()
+
+    def __init__(self, directory):
+        self.directory = tempfile.mkdtemp(dir=directory)
+
+    def __exit__(self):
+        pass
+
+
+def load_command(settings, cluster, library, workload, clients, rate):
+    """Returns the command line of the load generator."""
+    program, name = [os.environ["LOAD"]], f"{workload.replace('@', '-').rstrip('%')}-{clients}"
+    addresses = [member.address for member in cluster.members]
+    if library == SQLITE:
+        program = [f"{program[0]}-sqlite"]
+        addresses = [pathlib.Path(cluster.directory).resolve().as_uri() + "/{}"]
+    elif workload.startswith("program-"):
+        program = ["env", f"LOAD_EXTENSION={LIBRARIES[library]}/dqlite/vfs", f"{program[0]}-sqlite"]
+        addresses = ["file:{}?vfs=dqlite&servers=" + ",".join(addresses)]
+    elif workload.startswith("client-"):
+        program = ["env", f"LD_LIBRARY_PATH={LIBRARIES[library]}", f"{program[0]}-client"]
+        addresses = [",".join(addresses)]
+    workload = workload.partition("@")[0].removeprefix("program-").removeprefix("client-")
+    times_ms = [str(settings.warm_up_ms), str(settings.seconds * 1000)]
+    options = ["-r", str(rate)] if rate else []
+    return [*program, *options, workload, str(clients), *times_ms, name, *addresses]
+
+
+def measure(settings, cluster, library, workload, clients, rate):
     """Measures one cell. Members of the result that end in _op are averages per operation."""
-    leader = cluster.leader().id
-    command = [
-        *(os.environ["LOAD"], *(["-r", str(settings.rate)] if settings.rate else [])),
-        *(workload, str(clients), str(settings.warm_up_ms), str(settings.seconds * 1000)),
-        *(f"{workload}-{clients}", *(member.address for member in cluster.members)),
-    ]
+    leader = cluster.leader().id if cluster.members else None
+    command = load_command(settings, cluster, library, workload, clients, rate)
     errors = tempfile.TemporaryFile("w+")
     load = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors, text=True)
     patience = threading.Timer(settings.seconds + PATIENCE_S, load.kill)
@@ -156,7 +209,7 @@ def measure(settings, cluster, workload, clients):
     for mark in ("begin", "end"):
         if load.stdout.readline().strip() == mark:
             samples.append((usage(cluster), device_bytes(cluster.directory)))
-            if mark == "begin" and settings.perf is not None:
+            if mark == "begin" and leader and settings.perf is not None:
                 perf = record(settings, cluster.member(leader), f"{workload}-{clients}")
     output = load.stdout.read()
     status = load.wait()
@@ -177,12 +230,13 @@ def measure(settings, cluster, workload, clients):
     result["rate"] = result["done"] / result["seconds"]
     result["busy_op"] = result["busy"] / done
     result["load_cpu_us_op"] = result["load_cpu_us"] / done
-    result["leader_cpu_us_op"] = cpu[leader]
-    result["follower_cpu_us_op"] = sum(followers) / len(followers) if followers else 0
-    result["leader_bytes_op"] = (after[leader].bytes - before[leader].bytes) / done
     result["device_bytes_op"] = (device_after - device_before) / done
-    result["leader_mb"] = resident_mb(cluster.member(leader).process.pid)
-    result["leader_changed"] = cluster.leader().id != leader
+    if leader:
+        result["leader_cpu_us_op"] = cpu[leader]
+        result["follower_cpu_us_op"] = sum(followers) / len(followers) if followers else 0
+        result["leader_bytes_op"] = (after[leader].bytes - before[leader].bytes) / done
+        result["leader_mb"] = scenarios.resident_bytes(cluster.member(leader).process.pid) / 2**20
+        result["leader_changed"] = cluster.leader().id != leader
     return result
 
 
@@ -192,7 +246,9 @@ def say(line):
 
 def brief(result):
     if "failed" in result:
-        return "failed"
+        return f"failed: {result['failed']}"
+    if "value" in result:
+        return report.number(result["value"])
     return f"{result['rate']:,.0f}/s, p99 {result['p99_us'] / 1000:,.2f} ms"
 
 
@@ -200,14 +256,15 @@ class Run:
     def __init__(self, settings, directory, path):
         self.settings, self.directory, self.path = settings, directory, path
         self.begun = time.monotonic()
-        self.finished = 0
         self.results = {
             "date": datetime.date.today().isoformat(),
             "command": settings.command(),
+            "commit": commit(),
             "machine": machine(directory),
             "seconds": settings.seconds,
             "rounds": settings.rounds,
             "cells": [],
+            "figures": [],
             "limits": [],
         }
 
@@ -220,26 +277,39 @@ class Run:
         for round in range(1, self.settings.rounds + 1):
             if self.settings.limits:
                 self.limits(round)
-            for nodes in self.settings.nodes:
-                for workload in self.settings.workloads:
+            for workload in self.settings.workloads:
+                if workload in scenarios.SCENARIOS:
+                    self.scenario(round, workload)
+                    continue
+                for nodes in self.settings.nodes:
                     self.workload(round, nodes, workload)
 
     def limits(self, round):
-        limits = [os.environ["LIMITS"], self.directory, str(self.settings.seconds * 200)]
         execute = [os.environ["EXECUTE"], self.directory]
-        run = functools.partial(
-            subprocess.run, stdout=subprocess.PIPE, text=True, check=True, timeout=PATIENCE_S
-        )
-        for line in "".join(run(command).stdout for command in (limits, execute)).splitlines():
+        done = subprocess.run(execute, stdout=subprocess.PIPE, text=True, check=True, timeout=PATIENCE_S)
+        for line in done.stdout.splitlines():
             name, rate, p99_us = line.split()
             self.results["limits"].append(
                 dict(round=round, name=name, rate=float(rate), p99_us=float(p99_us))
             )
         self.save()
 
+    def scenario(self, round, name):
+        figures = {}
+        for library in self.settings.libraries_of(name, round):
+            try:
+                figures[library] = {"value": scenarios.SCENARIOS[name](library, self.directory)}
+            except (AssertionError, OSError, Refused) as error:
+                figures[library] = {"failed": repr(error)}
+        if name == "start" and any("value" in figure for figure in figures.values()):
+            figures[table.READING] = {"value": scenarios.reading(self.directory)}
+        for library, figure in figures.items():
+            self.results["figures"].append(dict(round=round, workload=name, library=library, **figure))
+        self.save()
+        self.progress(round, name, figures)
+
     def workload(self, round, nodes, workload):
-        # Each round begins with another library.
-        libraries = self.settings.libraries if round % 2 else self.settings.libraries[::-1]
+        libraries = self.settings.libraries_of(workload, round)
         # A switch has one cluster.
         turns = [[library] for library in libraries] if self.settings.round_trip_ms else [libraries]
         for libraries in turns:
@@ -247,20 +317,35 @@ class Run:
                 self.cells(round, nodes, workload, libraries, network)
 
     def cells(self, round, nodes, workload, libraries, network):
-        clusters = {library: Cluster(self.directory, latency_ms=0, network=network) for library in libraries}
+        clusters = {}
         try:
             for library in libraries:
-                clusters[library].form([library] * nodes)
-            for clients in self.settings.clients_of(workload):
-                cells = {}
-                for library in libraries:
-                    cells[library] = measure(self.settings, clusters[library], workload, clients)
-                    self.note(round, nodes, workload, clients, library, cells[library])
-                self.progress(round, nodes, workload, clients, cells)
+                if library == SQLITE:
+                    clusters[library] = Files(self.directory)
+                else:
+                    clusters[library] = Cluster(self.directory, latency_ms=0, network=network)
+                    clusters[library].form([library] * nodes)
+            for name, clients in self.settings.cells_of(workload):
+                cells, rate = {}, self.offered_rate(round, nodes, name)
+                for library in libraries if rate != 0 else []:
+                    cells[library] = measure(self.settings, clusters[library], library, name, clients, rate)
+                    self.note(round, nodes, name, clients, library, cells[library])
+                    if "failed" not in cells[library]:
+                        scenarios.settle(clusters[library])
+                self.progress(round, report.title(nodes, name, clients), cells)
         finally:
             for cluster in clusters.values():
                 cluster.__exit__()
                 shutil.rmtree(cluster.directory, ignore_errors=True)
+
+    def offered_rate(self, round, nodes, name):
+        """Returns None for a closed loop, and 0 for a part of C's highest rate if this round has none."""
+        workload, _, rate = name.partition("@")
+        if not rate.endswith("%"):
+            return float(rate) if rate else None
+        key = dict(round=round, nodes=nodes, workload=workload, library=C).items()
+        rates = [cell.get("rate", 0) for cell in self.results["cells"] if key <= cell.items()]
+        return max(rates, default=0) * float(rate[:-1]) / 100
 
     def note(self, round, nodes, workload, clients, library, result):
         cell = dict(round=round, nodes=nodes, workload=workload, clients=clients, library=library, **result)
@@ -268,35 +353,43 @@ class Run:
         self.results["cells"].append(cell)
         self.save()
 
-    def progress(self, round, nodes, workload, clients, cells):
-        self.finished += len(cells)
-        took = time.monotonic() - self.begun
-        left = took / self.finished * (self.settings.cells() - self.finished)
-        both = "; ".join(f"{library} {brief(cells[library])}" for library in cells)
-        title = report.title(nodes, workload, clients)
-        say(f"round {round}, {title}: {both} (about {left / 60:.0f} min left)")
-        for library, cell in cells.items():
-            if "failed" in cell:
-                say(f"{library}: {cell['failed']}")
+    def progress(self, round, title, cells):
+        each = "; ".join(f"{library} {brief(cells[library])}" for library in cells)
+        took_s = time.monotonic() - self.begun
+        say(f"{took_s:.0f} s, round {round} of {self.settings.rounds}, {title}: {each}")
+
+
+def output_of(*command):
+    """Returns nothing if the program is missing or fails."""
+    with contextlib.suppress(OSError):
+        return subprocess.run(command, capture_output=True, text=True).stdout.strip()
+    return ""
+
+
+def commit():
+    changes = output_of("git", "status", "--porcelain", "--", ":!*.md", ":!docs")
+    name = output_of("git", "rev-parse", "--short", "HEAD") or "unknown"
+    return f"{name} with changes" if changes else name
+
+
+def c_version():
+    if os.environ.get("PEER_RELEASE") or os.environ.get("PEER_LIBRARY"):
+        return os.environ.get("PEER_RELEASE") or "library"
+    return output_of("dpkg-query", "-W", "-f", "${Version}", "libdqlite0").partition("-")[0] or "library"
 
 
 def machine(directory):
     lines = read("/proc/cpuinfo").splitlines()
     model = next((line.split(": ")[1] for line in lines if line.startswith("model name")), "?")
-    kind = subprocess.run(
-        ["stat", "-f", "-c", "%T", directory], stdout=subprocess.PIPE, text=True
-    ).stdout.strip()
-    memory_gb = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 1e9
-    package = subprocess.run(
-        ["dpkg-query", "-W", "-f", "${Version}", "libdqlite0"], stdout=subprocess.PIPE, text=True
-    )
+    memory_gb = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES") / 2**30
     return {
         "processors": f"{os.cpu_count()} x {model}",
         "memory_gb": round(memory_gb),
-        "file_system": kind,
-        "kernel": platform.release(),
+        "file_system": output_of("findmnt", "-n", "-f", "-o", "FSTYPE", "-T", directory),
+        "kernel": platform.release().partition("-")[0],
+        "sqlite": output_of("pkg-config", "--modversion", "sqlite3") or "?",
         "nice": os.nice(0),
-        "c_version": package.stdout or "?",
+        "c_version": c_version(),
     }
 
 
@@ -309,12 +402,15 @@ def main():
     # After an interruption, the tables show the completed cells.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     run = Run(settings, directory, path)
-    say(f"{settings.cells()} cells of {settings.seconds:g} s, results in {path}")
+    say(f"cells of {settings.seconds:g} s, results in {path}")
     try:
         run.everything()
     finally:
-        print(report.tables(run.results), flush=True)
-    failed = [cell for cell in run.results["cells"] if cell["library"] != C and "failed" in cell]
+        print(report.tables(run.results, with_targets=not settings.is_table), flush=True)
+    if settings.is_table:
+        publish.main(pathlib.Path(path))
+    cells = run.results["cells"] + run.results["figures"]
+    failed = [cell for cell in cells if cell["library"] != C and "failed" in cell]
     sys.exit(1 if failed else 0)
 
 

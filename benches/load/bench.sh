@@ -1,41 +1,62 @@
 #!/bin/sh
-# Measures this library and Debian's C library in turns, with the same host program (c-tests/member.c) and the
-# same load generator (load.c). Prints a comparison, and which targets are met. Writes all numbers to a file.
+# Measures this library, the C library and plain SQLite in turns, with the same host program
+# (c-tests/member.c) and the same load generator (load.c). Writes all numbers to a file. Fails only if an
+# answer is wrong or a write is lost.
 #
+# The short form measures and prints the table of docs/performance.md, and draws its chart, in ten minutes.
+#
+#     BASE_PREFIX      an installation of an earlier release, measured too for the ratios of targets.py
+#     UPDATE_DOCS      1: writes table and chart into the documents
+#     BENCH_PREFIX     the installation that is measured as ours; build/stage without it
+#     PEER_RELEASE     1.18.7, the release of the C library; empty for the one that is installed
+#     BENCH_ROUNDS     3; the results are their medians
+#     BENCH_SECONDS    1.5, the measured time of a cell; BENCH_WARM_UP_MS (300) before it
+#     BENCH_DIR        where the data directories are made, for example /dev/shm for a tmpfs; build without it
+#     BENCH_RESULTS    build/bench/results.json
+#     BENCH_PERF       options of `perf record`, which then writes profiles of the leader to build/bench
+#     BENCH_LIBRARIES  ours C sqlite; NAME=PREFIX is the library of another installation
+#
+# With one of the following, it measures all their combinations instead, 5 s after 1000 ms, and sqlite only
+# on request:
+#
+#     BENCH_LONG       1: takes about two hours, and also measures the execution without a log (execute.rs)
 #     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside juju juju-4
-#                      (load.h, workloads.c)
+#                      (workloads.c), and memory start failover (scenarios.py). client-read is read through
+#                      the C client, and program-read through the SQLite extension; likewise the others.
 #     BENCH_CLIENTS    1 4 16 64; beside has 1 and 17: a writer, and sixteen long SELECTs beside it
 #     BENCH_NODES      1 3
-#     BENCH_ROUNDS     3; the results are their medians
-#     BENCH_SECONDS    5, the measured time of a cell; BENCH_WARM_UP_MS (1000) before it
-#     BENCH_DIR        where the data directories are made, for example /dev/shm for a tmpfs; build without it
-#     BENCH_LIBRARIES  ours C; NAME=PREFIX is the library of another installation
-#     BENCH_RATE       operations a second that an open loop offers; a closed loop without it
-#     BENCH_PERF       options of `perf record`, which then writes profiles of the leader to build/bench
-#     BENCH_RESULTS    build/bench/results.json
+#     BENCH_RATE       operations a second that an open loop offers, or with % a part of C's highest rate
 #     BENCH_ROUND_TRIP_MS  0; the time that a message and its answer need between two nodes, as over a long distance
-#     BENCH_LIMITS     1: measure also the disk and plain SQLite; 0: only the libraries
-#
-# Everything together takes an hour. It fails only if an answer is wrong or a write is lost.
 set -eu
 cd "$(dirname "$0")/../.."
+case " ${BENCH_LIBRARIES:-C} " in
+*" C "*) WITH_C=1 ;;
+*) WITH_C="" ;;
+esac
+if [ -n "$WITH_C" ] && [ -z "${PEER_RELEASE+set}${PEER_LIBRARY:-}" ]; then
+    if reason=$(sh tests/system/support/peer.sh 1.18.7); then
+        export PEER_RELEASE=1.18.7
+    else
+        echo "bench: measuring the installed C library, because 1.18.7 cannot be fetched: $reason"
+    fi
+fi
 . tests/system/support/setup.sh
 . tests/system/support/members.sh
 
-case " ${BENCH_LIBRARIES:-ours C} " in
-*" C "*) [ -e "$C_LIBRARY_PATH/libdqlite.so.0" ] || skip "Debian's libdqlite0 is not installed (make deps)" ;;
-esac
+[ -z "$WITH_C" ] || [ -e "$C_LIBRARY_PATH/libdqlite.so.0" ] \
+    || skip "Debian's libdqlite0 is not installed (make deps)"
 LOAD=$WORK/load
-LIMITS=$WORK/limits
 # This program needs the inside of the library. Without a directory of its own, its build would replace the
 # library that `make` has built.
 TARGET=${CARGO_TARGET_DIR:-target}/measurements
 EXECUTE=$TARGET/release/execute
-export LOAD LIMITS EXECUTE
-cc -std=gnu11 -O2 -Wall -Wextra -pthread -o "$LOAD" \
-    benches/load/load.c benches/load/workloads.c c-tests/wire_client.c
-cc -std=gnu11 -O2 -Wall -Wextra -o "$LIMITS" benches/load/limits.c -lsqlite3
-[ "${BENCH_LIMITS:-1}" = 0 ] || ${CARGO:-cargo} build --release --quiet -p dqlite-testkit --bin execute \
+export LOAD EXECUTE
+COMPILE="cc -std=gnu11 -O2 -Wall -Wextra -pthread -Iinclude"
+$COMPILE -r -nostdlib -o "$LOAD.o" benches/load/load.c benches/load/workloads.c
+$COMPILE -o "$LOAD" "$LOAD.o" c-tests/wire_client.c
+$COMPILE -o "$LOAD-sqlite" "$LOAD.o" benches/load/via_sqlite.c -lsqlite3
+$COMPILE -o "$LOAD-client" "$LOAD.o" benches/load/via_client.c "$STAGE/lib/libdqlite.so.0"
+[ "${BENCH_LONG:-}" != 1 ] || ${CARGO:-cargo} build --release --quiet -p dqlite-testkit --bin execute \
     --target-dir "$TARGET"
 
 # Data outside of WORK must be removed here, also after an interruption.

@@ -11,7 +11,9 @@
  *
  * An operation that is refused because of another writer (SQLITE_BUSY) is repeated after a pause that grows
  * from 50 us to 12.8 ms and is random, as in a patient program; the pauses are part of its latency. Latencies
- * include all operations that began in the measured time, and the throughput all that ended in it.
+ * include all operations that were under way in the measured time, and the throughput all that ended in it.
+ *
+ * Its requests go through c-tests/wire_client.c, or through via_client.c or via_sqlite.c in its place.
  *
  * With RATE the loop is open: so many operations a second are planned at equal distances, and the threads
  * take them in turns. A latency counts from the planned time, so a stall also delays what should have begun
@@ -215,7 +217,7 @@ static void *run_clients(void *arg)
         done = operate_until_done(client);
         now = now_us();
         client->operations++;
-        if (begin >= measured_from_us)
+        if ((offered_rate > 0 ? begin : now) >= measured_from_us)
             note_latency(client, now - begin);
         client->done += done && now >= measured_from_us && now < measured_until_us;
     }

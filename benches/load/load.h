@@ -7,7 +7,7 @@
 
 #include "../../c-tests/wire_client.h"
 
-enum { STATEMENTS_MAX = 8, CODES_MAX = 16, KEYS_MAX = 20 };
+enum { STATEMENTS_MAX = 8, COLUMNS_MAX = 16, CODES_MAX = 16, KEYS_MAX = 20 };
 
 /* Result of an operation. */
 enum outcome {

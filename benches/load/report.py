@@ -2,14 +2,16 @@
 
     report.py RESULTS
 
-They contain the medians of the rounds for both libraries, and whether each target of the project is met.
+They contain the medians of the rounds for each library, and whether each target of the project is met.
 """
 
 import json
 import statistics
 import sys
 
-OURS, C = "ours", "C"
+import targets as ratios
+from table import OURS, C, Results, number
+
 PLAIN, SPECULATIVE = "execute-sqlite-off", "execute-speculative"
 COLUMNS = ["rate", "p50_us", "p99_us", "p999_us", "busy_op", "leader_cpu_us_op", "follower_cpu_us_op"]
 COLUMNS += ["leader_bytes_op", "device_bytes_op", "leader_mb", "load_cpu_us_op"]
@@ -47,12 +49,6 @@ def title(nodes, workload, clients):
     else:
         clients = f"{clients} client{'s' * (clients > 1)}"
     return f"{nodes} node{'s' * (nodes > 1)}, {workload}, {clients}"
-
-
-def number(value):
-    if value is None:
-        return "-"
-    return f"{value:,.0f}" if value >= 100 else f"{value:.1f}" if value >= 10 else f"{value:.2f}"
 
 
 def rows(medians):
@@ -190,13 +186,24 @@ def targets(medians):
             )
 
 
-def tables(results):
+def figures(results):
+    """Prints the medians of scenarios.py."""
+    keys = dict.fromkeys((figure["workload"], figure["library"]) for figure in results["figures"])
+    median = Results(results).median
+    return "\n".join(
+        f"{name:<10}{library:<10}{number(median(name, 0, library, 'value')):>8}" for name, library in keys
+    )
+
+
+def tables(results, with_targets=True):
     medians = Medians(results)
     parts = [
         surroundings(results),
-        table(medians),
+        table(medians) if medians.keys else "",
         limits(results),
-        "\n".join([*executing(results), *targets(medians)]),
+        figures(results),
+        "\n".join([*executing(results), *targets(medians)]) if with_targets else "",
+        ratios.markdown(Results(results)),
     ]
     return "\n\n".join(["", *(part for part in parts if part)])
 

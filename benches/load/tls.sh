@@ -1,6 +1,5 @@
 #!/bin/sh
 # Measures what encryption costs: three nodes of `dqlite serve` with certificates and three without, in turns.
-# Prints tables for docs/performance.md.
 #
 #     TLS_ROUNDS       3; the results are their medians
 #     TLS_SECONDS      5, for the writes and for the reads of each number of clients

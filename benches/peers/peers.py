@@ -102,7 +102,6 @@ def whole_library(settings, nodes, directory):
         BENCH_ROUNDS="1",
         BENCH_SECONDS=str(settings.seconds),
         BENCH_WARM_UP_MS=str(settings.warm_up_ms),
-        BENCH_LIMITS="0",
         BENCH_RESULTS=results,
         BENCH_DIR=directory,
     )

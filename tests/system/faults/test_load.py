@@ -1,5 +1,7 @@
 """Clients that abuse a node, the time of a failover, and the load generator of the benchmarks."""
 
+import json
+
 import pytest
 
 
@@ -26,16 +28,30 @@ def test_failover(scenario, setting, c_library):
 
 
 @pytest.mark.takes(15)
-def test_bench_gets_right_answers(script, work):
+@pytest.mark.parametrize(
+    ("libraries", "workloads", "rate"),
+    [
+        ("ours", "insert transaction upsert scan kine client-transaction", ""),
+        ("ours sqlite", "program-mix", "200"),
+        pytest.param("ours sqlite", "juju juju-4 memory start failover", "", marks=pytest.mark.long),
+    ],
+)
+def test_bench_gets_right_answers(script, work, libraries, workloads, rate):
     script(
         "benches/load/bench.sh",
-        BENCH_LIBRARIES="ours",
-        BENCH_WORKLOADS="insert transaction upsert scan kine",
+        BENCH_LIBRARIES=libraries,
+        BENCH_WORKLOADS=workloads,
+        BENCH_RATE=rate,
         BENCH_CLIENTS=4,
         BENCH_NODES=3,
         BENCH_ROUNDS=1,
-        BENCH_SECONDS=1,
-        BENCH_WARM_UP_MS=200,
-        BENCH_LIMITS=0,
+        BENCH_SECONDS=0.5,
+        BENCH_WARM_UP_MS=0,
         BENCH_RESULTS=work / "results.json",
     )
+    results = json.loads((work / "results.json").read_text())
+    measured = [cell for cell in results["cells"] + results["figures"] if cell["library"] == "ours"]
+    assert [cell["workload"].partition("@")[0] for cell in measured] == workloads.split()
+    if rate:
+        # An open loop counts all that it has planned, however slow the machine is.
+        assert [cell["samples"] for cell in results["cells"]] == [100, 100]

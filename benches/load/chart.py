@@ -1,0 +1,81 @@
+"""The chart of the README: some rows of the table as bars, in SVG.
+
+It has a background of its own, so it can be read on light and dark pages. Each workload has its own scale,
+because their rates differ by a factor of a thousand.
+"""
+
+from collections.abc import Iterator
+from html import escape
+
+from table import OURS, ROWS, SQLITE, C, Results, Row, number
+
+CLIENTS = 64
+SHOWN = [
+    row
+    for row in ROWS
+    if row.clients == CLIENTS and row.workload in ("insert", "transaction", "read", "mix", "kine", "juju")
+]
+HEADING = f"Operations per second with {CLIENTS} clients"
+# These differ also in brightness, for readers who cannot tell colours apart.
+COLOURS = {OURS: "#0a58a8", C: "#e8912d", SQLITE: "#c3c9d0"}
+WIDTH, MARGIN, BARS_LEFT, BAR_LENGTH_MAX = 680, 16, 200, 400
+BARS_TOP, BAR_PITCH, GROUP_PITCH = 68, 14, 54
+
+
+def names(results: Results) -> dict[str, str]:
+    return {OURS: "this library", C: results.c_name, SQLITE: "plain SQLite"}
+
+
+def rates(results: Results, row: Row) -> dict[str, float | None]:
+    return {library: results.median(row.workload, row.clients, library, "rate") for library in COLOURS}
+
+
+def alternative(results: Results) -> str:
+    """Returns the contents of the chart as a text."""
+    ours, c, sqlite = names(results).values()
+    rows = (f"{row.title}: {' / '.join(map(number, rates(results, row).values()))}" for row in SHOWN)
+    return f"{HEADING}, for {ours} / {c} / {sqlite}. {'; '.join(rows)}."
+
+
+def text(x: float, y: float, words: str, attributes: str = "") -> str:
+    return f'<text x="{x:.0f}" y="{y:.0f}"{attributes}>{escape(words)}</text>'
+
+
+def bar(x: float, y: float, length: float, library: str) -> str:
+    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{length:.1f}" height="12" fill="{COLOURS[library]}"/>'
+
+
+def legend(results: Results) -> Iterator[str]:
+    for place, (library, name) in enumerate(names(results).items()):
+        x = MARGIN + place * 215
+        yield bar(x, 40, 12, library)
+        yield text(x + 18, 50, f"{name}, {'local' if library == SQLITE else 'three nodes'}")
+
+
+def group(results: Results, row: Row, top: int) -> Iterator[str]:
+    measured = rates(results, row)
+    highest = max(rate or 1 for rate in measured.values())
+    yield text(MARGIN, top + BAR_PITCH + 10, row.title)
+    for place, (library, rate) in enumerate(measured.items()):
+        y, length = top + place * BAR_PITCH, (rate or 0) / highest * BAR_LENGTH_MAX
+        yield bar(BARS_LEFT, y, length, library)
+        weight = ' font-weight="bold"' if library == OURS else ""
+        yield text(BARS_LEFT + length + 6, y + 10, number(rate), f' font-size="12"{weight}')
+
+
+def svg(results: Results) -> str:
+    height = BARS_TOP + len(SHOWN) * GROUP_PITCH + 4
+    size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
+    style = 'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328"'
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" {size} role="img" {style}>',
+        f"<title>{HEADING}</title>",
+        f"<desc>{escape(alternative(results))}</desc>",
+        f'<rect width="{WIDTH}" height="{height}" rx="6" fill="#f6f8fa"/>',
+        text(MARGIN, 26, HEADING, ' font-size="15" font-weight="bold"'),
+        text(WIDTH - MARGIN, 26, "each group has its own scale", ' font-size="12" text-anchor="end"'),
+        *legend(results),
+    ]
+    for place, row in enumerate(SHOWN):
+        lines += group(results, row, BARS_TOP + place * GROUP_PITCH)
+    return "\n".join([*lines, "</svg>", ""])

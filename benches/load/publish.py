@@ -1,0 +1,51 @@
+"""Prints the table of docs/performance.md from the results of `make bench`, and draws the chart beside them.
+
+    publish.py RESULTS
+
+With UPDATE_DOCS=1 it also writes both into the documents, between two lines that mark the place.
+"""
+
+import json
+import os
+import sys
+from pathlib import Path
+
+import chart
+import table
+
+ROOT = Path(__file__).resolve().parents[2]
+CHART = "docs/performance.svg"
+BEGIN, END = "<!-- begin of what make bench writes -->\n", "<!-- end of what make bench writes -->\n"
+
+
+def replace_marked(page: Path, text: str) -> None:
+    before, begin, rest = page.read_text().partition(BEGIN)
+    _, end, after = rest.partition(END)
+    if not end:
+        raise SystemExit(f"{page} does not have the lines {BEGIN.strip()} and {END.strip()}")
+    page.write_text(f"{before}{begin}\n{text}\n\n{end}{after}")
+
+
+def update_documents(results: table.Results) -> None:
+    for row in table.ROWS:
+        rounds = results.rounds(row.workload, row.clients, table.OURS, "round")
+        if len(rounds) != results.saved["rounds"]:
+            raise SystemExit(f"the documents stay as they are: not all rounds of {row.workload} have worked")
+    (ROOT / CHART).write_text(chart.svg(results))
+    replace_marked(ROOT / "docs/performance.md", table.markdown(results))
+    replace_marked(ROOT / "README.md", table.filled(f"![{chart.alternative(results)}]({CHART})"))
+
+
+def main(path: Path) -> None:
+    results = table.Results(json.loads(path.read_text()))
+    drawing = path.with_suffix(".svg")
+    drawing.write_text(chart.svg(results))
+    print(f"\n{table.markdown(results)}\n\nThe chart is in {drawing}.")
+    if os.environ.get("UPDATE_DOCS") == "1":
+        update_documents(results)
+
+
+if __name__ == "__main__":
+    if len(sys.argv) != 2:
+        raise SystemExit(__doc__)
+    main(Path(sys.argv[1]))
