@@ -15,12 +15,13 @@ pub const SHORT_ADDRESSES: bool = usize::BITS == 32;
 /// function sets one.
 pub const PAGE_SIZE: usize = 4096;
 
-/// Number of committed WAL frames at which a database is checkpointed.
-pub const CHECKPOINT_THRESHOLD_FRAMES: u32 = 1000;
+/// Number of committed WAL frames at which a database is checkpointed. A checkpoint only moves references,
+/// so it is done early: hundreds of databases then keep few old pages, and new pages reuse warm memory.
+pub const CHECKPOINT_THRESHOLD_FRAMES: u32 = 16;
 
 /// Multiple of [`CHECKPOINT_THRESHOLD_FRAMES`] at which new readers are delayed so that a checkpoint can run.
 /// Without it, overlapping readers could let the WAL grow without bound.
-pub const CHECKPOINT_OVERDUE_FACTOR: u32 = 4;
+pub const CHECKPOINT_OVERDUE_FACTOR: u32 = 250;
 
 /// Number of pages that may be written while a reader of a database is active, unless the database itself is
 /// larger: 128 MiB. All of them stay in memory, and twice as many if readers overlap without a gap. At a

@@ -75,6 +75,8 @@ mod trace;
 #[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod vfs;
+#[cfg(any(extension, feature = "node"))]
+mod wal_index;
 mod wire;
 
 #[cfg(feature = "serde_json")]

@@ -20,17 +20,15 @@ pub const DATABASE: usize = 1;
 pub const CONNECTION: usize = 2;
 /// Level of the files that SQLite has open: `vfs/handle.rs`.
 pub const OPEN_FILE: usize = 3;
-/// Level of `vfs::VfsDatabase`: pages, WAL and WAL-index.
+/// Level of `vfs::VfsDatabase`: pages and WAL.
 pub const PAGES: usize = 4;
-/// Level of `vfs::Arena`: the memory of all WAL-indexes.
-pub const ARENA: usize = 5;
 /// Level of the messages that wait for the disk: `node/replica/held.rs`.
-pub const HELD_MESSAGES: usize = 6;
+pub const HELD_MESSAGES: usize = 5;
 /// Level of the messages that wait for the socket of another server: `net/outbox.rs`.
-pub const OUTBOX: usize = 7;
+pub const OUTBOX: usize = 6;
 
-const NAMES: [&str; 8] =
-    ["registry", "database", "connection", "open file", "pages", "arena", "held messages", "outbox"];
+const NAMES: [&str; 7] =
+    ["registry", "database", "connection", "open file", "pages", "held messages", "outbox"];
 
 thread_local! {
     /// Number of locks of each level that this thread holds. Used by debug builds only.

@@ -17,7 +17,7 @@ use super::c_types::{BUSY, BUSY_SNAPSHOT, IOERR_READ, IOERR_WRITE};
 use super::first_page::{self, Cookie};
 use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
 use super::wal::{Commit, Wal};
-use super::wal_index::WalIndex;
+use crate::wal_index::WalIndex;
 
 /// State of a connection.
 pub struct Connection {
@@ -126,7 +126,7 @@ impl Connection {
         }
         self.source.unlock();
         self.wal.end_write();
-        if self.index.frames() != self.wal.committed_frames() {
+        if self.index.frames() as usize != self.wal.committed_frames() {
             self.invalidate();
         }
         self.end_if_unlocked();
@@ -155,7 +155,7 @@ impl Connection {
     /// Checks that the commit which SQLite is about to report was sent. The order of SQLite's calls is no
     /// documented interface, so a new release could commit in a way that is not recognised.
     pub fn confirm_commit(&self) -> Result<(), Error> {
-        if self.index.frames() > self.wal.committed_frames() {
+        if self.index.frames() as usize > self.wal.committed_frames() {
             return Err(error(
                 IOERR_WRITE,
                 "nothing is committed: this SQLite writes its WAL in an unknown way",

@@ -17,8 +17,8 @@ use super::connection::Connection;
 use super::reasons::report;
 use super::routines::Routines;
 use super::source::{Error, PAGE_SIZE, Source, error};
-use super::wal_index::REGION_BYTES;
 use crate::link_file::VFS_NAME;
+use crate::wal_index::REGION_BYTES;
 
 const LOCK_SHARED: c_int = 1;
 /// Without it, SQLite would repeat the commit frame up to the end of a sector.

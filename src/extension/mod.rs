@@ -15,7 +15,6 @@ mod source;
 mod trial;
 mod vfs;
 mod wal;
-mod wal_index;
 
 use std::cell::Cell;
 use std::ffi::{c_char, c_int, c_void};

@@ -10,10 +10,8 @@ use crate::{sqlite, vfs};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of committed WAL frames at which an idle node checkpoints a database, to free old versions of
-/// pages.
-const IDLE_CHECKPOINT_FRAMES: u32 = 64;
-/// Number of sessions that must have ended, more than have begun, for the same. An idle one takes 5 KiB.
+/// Number of sessions that must have ended, more than have begun, before their memory is returned. An idle
+/// one takes 5 KiB.
 const RETURNED_SESSIONS_MIN: usize = 256;
 /// Longest pause between attempts of an idle process to return memory, if they do not help, in intervals of
 /// [`RETURN_MEMORY_PERIOD_MS`].
@@ -33,7 +31,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Ar
         if idle.is_due(reserve.calls(), resident_bytes()) {
             fence.guard("for freed memory", || {
                 for database in vfs.databases() {
-                    database.shrink(IDLE_CHECKPOINT_FRAMES);
+                    database.checkpoint();
                 }
             });
             vfs::return_memory();

@@ -341,6 +341,13 @@ impl Connection {
         }
     }
 
+    /// Lets SQLite ask the VFS for the addresses of pages (`xFetch`) instead of copies. Nothing is mapped, so
+    /// any size above 0 does.
+    pub(crate) fn read_pages_in_place(&self) -> Result<(), Error> {
+        let _guard = self.inner.enter();
+        self.inner.check(self.inner.execute_own(c"PRAGMA main.mmap_size=1"))
+    }
+
     /// Sets whether the client may set `writable_schema` and `schema_version`, and write to the tables behind
     /// virtual tables. Such a client can corrupt its database, as with plain SQLite.
     pub fn set_may_write_schema(&self, may_write_schema: bool) -> Result<(), Error> {

@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::config::PAGE_SIZE;
 
-use super::database::{DatabaseState, VfsDatabase, random_word};
-use super::locks::ALL;
+use super::database::{DatabaseState, VfsDatabase};
 use super::page_table::PageTable;
 use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages};
 use super::scratch::Page;
-use super::{DatabaseDefect, Error, View, shm::Header};
+use super::{DatabaseDefect, Error, View};
 
 /// Multiple of `PINNED_PAGES_MAX` that may be written during a DUMP, unless the database itself is larger:
 /// 1 GiB. The old images of all these pages stay in memory until the response is sent.
@@ -74,14 +73,12 @@ impl VfsDatabase {
         let state = self.state.read();
         let speculative = self.has(DatabaseDefect::CaptureIsSpeculative) && state.writer.is_none();
         let view = if speculative { View::Speculative } else { View::Committed };
-        let header = state.index.header(view);
+        let revision = state.revision_of(view);
         let mut pages = state.pages.clone();
-        pages.resize(header.size as usize);
-        if header.last_frame > 0 {
-            for (number, page) in state.wal.range(1, header.last_frame) {
-                if let Some(place) = pages.get_mut(number as usize - 1) {
-                    *place = page.clone();
-                }
+        pages.resize(revision.size as usize);
+        for (number, page) in state.wal.range(1, revision.last_frame) {
+            if let Some(place) = pages.get_mut(number as usize - 1) {
+                *place = page.clone();
             }
         }
         Image { pages, damage: Arc::clone(&self.damage) }
@@ -146,7 +143,7 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
         state.locks.begin_generation();
     }
     let is_in_use = |state: &DatabaseState| {
-        !state.locks.are_free(ALL) && !state.planted.has(DatabaseDefect::RestoreUnderReaders)
+        !state.locks.are_free() && !state.planted.has(DatabaseDefect::RestoreUnderReaders)
     };
     if let Some(position) = states.iter().position(|state| is_in_use(state)) {
         return Err((position, Error::Busy));
@@ -159,7 +156,7 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
                 PageTable::from_iter([Page::new(deleted_database(state.newest_page1(state.committed)))])
             }
         };
-        unused.push((state.replace(pages, random_word()), database.histories.interrupt(database.serial)));
+        unused.push((state.replace(pages), database.histories.interrupt(database.serial)));
         state.restart_digest(database.index.load(Ordering::Relaxed));
         database.note_schema(state, 1, true);
         database.history.fetch_add(1, Ordering::AcqRel);
@@ -177,21 +174,16 @@ fn check(replacement: &Replacement) -> Result<(), Error> {
 }
 
 impl DatabaseState {
-    fn replace(&mut self, pages: PageTable, salt: u32) -> (Vec<Page>, PageTable) {
+    fn replace(&mut self, pages: PageTable) -> (Vec<Page>, PageTable) {
         let size = u32::try_from(pages.len()).expect("the number of pages was checked before");
         let frames = self.wal.truncate(0);
         let pages = std::mem::replace(&mut self.pages, pages);
         self.note_replaced();
         self.pipeline.clear();
         self.written += pages.len() as u64;
-        self.committed = 0;
         self.generation_began = 0;
-        self.is_new = false;
-        let newest = self.speculative_header();
-        let salts = [newest.salts[0].wrapping_add(1), salt];
-        let mut header = Header { last_frame: 0, size, salts, ..newest };
-        self.stamp(&mut header, newest.change_counter);
-        self.index.reset(&header, &header);
+        let revision = self.new_revision(0, size);
+        self.commit(revision);
         note_freed_pages(frames.len() + pages.len());
         (frames, pages)
     }

@@ -14,12 +14,10 @@ use std::time::{Duration, Instant};
 
 use crate::config::CHECKPOINT_OVERDUE_FACTOR;
 
-use super::database::{DatabaseState, VfsDatabase, random_word};
-use super::locks::{ALL, WRITE};
+use super::DatabaseDefect;
+use super::database::{DatabaseState, VfsDatabase};
 use super::pages::note_freed_pages;
 use super::scratch::Page;
-use super::shm::Header;
-use super::{DatabaseDefect, View};
 
 /// Longest delay of new readers for a checkpoint, in milliseconds. If older readers are still active then,
 /// the attempt has failed.
@@ -72,20 +70,14 @@ impl Reclaimed {
 }
 
 impl VfsDatabase {
-    /// Checkpoints all committed frames, however few they are. Returns `false` if a connection holds a lock.
-    #[cfg(feature = "internals")]
+    /// Frees what past writes have left: checkpoints all committed frames, however few they are, and frees
+    /// unused room in queues. Does nothing and returns `false` if a connection holds a lock.
     pub fn checkpoint(&self) -> bool {
-        self.shrink(1)
-    }
-
-    /// Frees what past writes have left: old versions of pages if at least `frames_min` frames are committed,
-    /// and unused room in queues. Does nothing and returns `false` if a connection holds a lock.
-    pub fn shrink(&self, frames_min: u32) -> bool {
         let mut state = self.state.write();
-        if !state.locks.are_free(ALL) {
+        if !state.locks.are_free() {
             return false;
         }
-        let unused = state.checkpoint_if_due(frames_min);
+        let unused = state.checkpoint_if_due(1);
         state.request_move(self.checkpoint_threshold);
         state.pipeline.shrink_to_fit();
         state.wal.shrink_to_fit();
@@ -100,7 +92,7 @@ impl DatabaseState {
     /// `first_attempt` is the time at which this reader was first delayed.
     pub(super) fn must_delay_reader(&mut self, threshold: u32, first_attempt: Option<Instant>) -> bool {
         self.committed >= threshold.saturating_mul(CHECKPOINT_OVERDUE_FACTOR)
-            && !self.locks.are_free(ALL)
+            && !self.locks.are_free()
             && self.reader_delay.is_active(Instant::now(), first_attempt)
     }
 
@@ -137,24 +129,22 @@ impl DatabaseState {
     /// replaced pages, which the caller must drop after it has released all locks.
     #[must_use]
     pub(super) fn checkpoint_if_due(&mut self, threshold: u32) -> Vec<Page> {
-        let in_the_way = if self.planted.has(DatabaseDefect::CheckpointUnderReaders) { WRITE } else { ALL };
-        if self.committed < threshold.max(1) || !self.locks.are_free(in_the_way) {
-            return Vec::new();
-        }
-        let committed = self.committed_header();
-        let newest = self.speculative_header().change_counter;
+        let ignores_readers = self.planted.has(DatabaseDefect::CheckpointUnderReaders);
+        let is_free = self.write_is_free() && (ignores_readers || self.locks.are_free());
         // Without enough memory, the WAL grows until the next attempt.
-        if self.pages.try_reserve(committed.size as usize).is_err() {
+        if self.committed < threshold.max(1)
+            || !is_free
+            || self.pages.try_reserve(self.size as usize).is_err()
+        {
             return Vec::new();
         }
-        let moved = self.committed;
-        let unused = self.move_committed_pages(committed.size as usize);
-        let forgets = self.planted.has(DatabaseDefect::CheckpointForgetsSpeculation);
-        for frame in 1..=if forgets { 0 } else { self.wal.frame_count() } {
-            let page = self.wal.frame(frame).0;
-            self.index.extend(frame, page);
+        for speculative in &mut self.pipeline {
+            speculative.result.last_frame -= self.committed;
         }
-        self.rebase_headers(committed, newest, moved, random_word());
+        let unused = self.move_committed_pages(self.size as usize);
+        if self.planted.has(DatabaseDefect::CheckpointForgetsSpeculation) {
+            self.wal.forget_index();
+        }
         self.checkpoints += 1;
         self.reader_delay = ReaderDelay::default();
         unused
@@ -188,35 +178,12 @@ impl DatabaseState {
         note_freed_pages(unused.len());
         unused
     }
-
-    /// Writes the headers for a WAL from which the first `moved` frames were removed. The first salt counts
-    /// these changes, so that no header of a later generation equals one of an earlier generation.
-    fn rebase_headers(&mut self, mut committed: Header, newest: u32, moved: u32, salt: u32) {
-        let salts = [committed.salts[0].wrapping_add(1), salt];
-        committed.salts = salts;
-        committed.last_frame = 0;
-        self.stamp(&mut committed, newest);
-        let mut last = committed;
-        for speculative in &mut self.pipeline {
-            speculative.first -= moved;
-            speculative.last -= moved;
-            let header = &mut speculative.header;
-            header.last_frame -= moved;
-            header.salts = salts;
-            header.change_counter = last.change_counter.wrapping_add(1);
-            last = *header;
-        }
-        assert_eq!(last.last_frame, self.wal.frame_count(), "the pipeline must cover all speculative frames");
-        self.index.reset(&committed, &last);
-        debug_assert_eq!(self.index.header(View::Speculative), last);
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::vfs::Vfs;
-    use crate::vfs::locks::READ;
 
     #[test]
     fn readers_are_held_back_for_a_small_part_of_the_time() {
@@ -245,9 +212,9 @@ mod tests {
         vfs.set_pinned_pages_max(20);
         let database = vfs.create_database("test.db").unwrap();
         let mut state = database.state.write();
-        state.locks.acquire_shared(0, READ).unwrap();
+        state.locks.acquire(0);
         state.committed = 40;
         assert_eq!(state.reclaim_frames(&database).evicted_at, Some(40));
-        assert!(state.locks.are_free(ALL));
+        assert!(state.locks.are_free());
     }
 }

@@ -1,9 +1,8 @@
-//! Replicated database: its pages, WAL frames, WAL-index, locks and pipeline. One lock protects them and is
+//! Replicated database: its pages, WAL frames, locks and pipeline. One lock protects them and is
 //! held for microseconds. Every thread may call the methods. Transactions are in `txn`, checkpoints in
 //! `checkpoint`, images in `capture`.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -14,21 +13,19 @@ use crate::lock_order::{Ordered, PAGES};
 use crate::memory_budget::{Charge, MemoryBudget};
 use crate::sqlite;
 
-use super::arena::{Arena, Slot};
 use super::capture::Damage;
 use super::checkpoint::ReaderDelay;
 use super::digest::Digest;
 use super::history::Histories;
-use super::locks::{Locks, WRITE};
+use super::locks::Locks;
 use super::page_table::PageTable;
-use super::pages::{PageRef, declared_size, empty_database, schema_cookie};
+use super::pages::{PageNumber, PageRef, declared_size, empty_database, schema_cookie};
 use super::planted::Planted;
 use super::registration::Registration;
 use super::scratch::{Movable, Page, ScratchFile};
-use super::shm::{Header, WalIndex};
 use super::txn::{OpenWrite, Speculative};
 use super::wal::Wal;
-use super::{Error, Fault, View};
+use super::{Fault, View};
 
 /// Database of a [`Vfs`](super::Vfs).
 #[derive(Debug)]
@@ -38,8 +35,6 @@ pub struct VfsDatabase {
     pub(super) serial: u64,
     pub(super) checkpoint_threshold: u32,
     pub(super) pinned_pages_max: u32,
-    /// Memory for the WAL-index, which exists while a connection is open.
-    arena: Arc<Arena>,
     /// Scratch file of disk mode.
     pub(super) file: Option<Arc<ScratchFile>>,
     pub(super) fault: Arc<Fault>,
@@ -82,11 +77,14 @@ pub(super) struct DatabaseState {
     pub(super) wal: Wal,
     /// Number of frames in the committed view.
     pub(super) committed: u32,
+    /// Size of the committed database in pages.
+    pub(super) size: u32,
+    /// Id of the committed revision.
+    pub(super) revision: RevisionId,
     /// Number of pages that transactions have written since the database was created.
     pub(super) written: u64,
     /// Value of `committed` when the current generation of readers began.
     pub(super) generation_began: u32,
-    pub(super) index: WalIndex,
     /// Speculative transactions, oldest first.
     pub(super) pipeline: VecDeque<Speculative>,
     /// Number of open files that hold a lock in the speculative view.
@@ -98,12 +96,26 @@ pub(super) struct DatabaseState {
     /// Charge for that buffer and for the pages of the transaction.
     pub(super) charge: Option<Charge>,
     pub(super) next_transaction: u64,
-    headers_written: u64,
+    /// Highest id that a revision has got.
+    last_revision: RevisionId,
     pub(super) checkpoints: u64,
     pub(super) reader_delay: ReaderDelay,
     /// Whether a snapshot takes the view from readers instead of waiting for them.
     pub(super) readers_yield: bool,
     pub(super) planted: Planted,
+}
+
+/// Number of a revision. No other revision of the database ever has it, not even after an abort.
+pub(super) type RevisionId = u64;
+
+/// Content of a database between two transactions: the main file, and the WAL up to a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Revision {
+    pub(super) id: RevisionId,
+    /// Number of the last frame, which a checkpoint changes.
+    pub(super) last_frame: u32,
+    /// Size of the database in pages.
+    pub(super) size: u32,
 }
 
 /// Transactions that were executed and are not committed.
@@ -122,17 +134,9 @@ impl VfsDatabase {
         serial: u64,
         limits: Limits,
         registration: &Registration,
-        arena: Arc<Arena>,
         file: Option<Arc<ScratchFile>>,
         planted: Planted,
     ) -> VfsDatabase {
-        let header = Header {
-            change_counter: 0,
-            last_frame: 0,
-            size: 1,
-            frame_checksum: [0; 2],
-            salts: [random_word(), random_word()],
-        };
         let mut state = DatabaseState {
             locks: Locks::default(),
             pages: PageTable::from_iter([Page::new(empty_database(sqlite::version_number()))]),
@@ -141,24 +145,22 @@ impl VfsDatabase {
             digest: Digest::default(),
             wal: Wal::default(),
             committed: 0,
+            size: 1,
+            revision: 0,
             written: 0,
             generation_began: 0,
-            index: WalIndex::new(header),
             pipeline: VecDeque::new(),
             speculative_holders: 0,
             writer: None,
             room: Vec::new(),
             charge: None,
             next_transaction: 1,
-            headers_written: 0,
+            last_revision: 0,
             checkpoints: 0,
             reader_delay: ReaderDelay::default(),
             readers_yield: false,
             planted,
         };
-        let mut header = header;
-        state.stamp(&mut header, 0);
-        state.index.reset(&header, &header);
         state.digest.replace(&state.pages);
         let (history, state) = (Arc::default(), Ordered::new(RwLock::new(state)));
         let (fault, index) = (Arc::clone(&registration.fault), Arc::clone(&registration.index));
@@ -169,7 +171,6 @@ impl VfsDatabase {
             serial,
             checkpoint_threshold,
             pinned_pages_max,
-            arena,
             file,
             fault,
             history,
@@ -199,19 +200,19 @@ impl VfsDatabase {
     /// Returns the size of the committed database in pages.
     #[cfg(feature = "internals")]
     pub fn committed_size(&self) -> u32 {
-        self.state.read().committed_header().size
+        self.state.read().size
     }
 
     /// Returns the number of pages of the committed database, and how many committed frames are in the WAL.
     pub fn committed_pages(&self) -> (u32, u32) {
         let state = self.state.read();
-        (state.committed_header().size, state.committed)
+        (state.size, state.committed)
     }
 
     /// Returns the size of the pipeline.
     pub fn pipeline(&self) -> Pipeline {
         let state = self.state.read();
-        let frames = state.pipeline.back().map_or(0, |newest| newest.last - state.committed);
+        let frames = state.pipeline.back().map_or(0, |newest| newest.result.last_frame - state.committed);
         Pipeline { count: state.pipeline.len(), bytes: (frames as usize).saturating_mul(PAGE_SIZE) }
     }
 
@@ -273,139 +274,72 @@ impl VfsDatabase {
     pub fn checkpoints(&self) -> u64 {
         self.state.read().checkpoints
     }
-
-    /// Returns the number of regions of the WAL-index, which is 0 while no connection has mapped it.
-    #[cfg(feature = "internals")]
-    pub fn index_regions(&self) -> usize {
-        self.state.read().index.region_count()
-    }
-
-    /// Returns the memory of the WAL-index for one more open file. Each call must be followed by
-    /// [`VfsDatabase::detach`].
-    pub(super) fn attach(&self) -> Result<Arc<Slot>, Error> {
-        let state = &mut *self.state.write();
-        let frames = state.wal.range(1, state.wal.frame_count()).map(|(page, _)| page);
-        Ok(state.index.attach(&self.arena, frames)?)
-    }
-
-    /// Releases the WAL-index for an open file that has unmapped it.
-    pub(super) fn detach(&self) {
-        let unused = self.state.write().index.detach();
-        drop(unused);
-    }
 }
 
 impl DatabaseState {
-    pub(super) fn committed_header(&self) -> Header {
-        self.index.header(View::Committed)
+    /// Returns the revision that a view shows.
+    pub(super) fn revision_of(&self, view: View) -> Revision {
+        match self.pipeline.back() {
+            Some(newest) if view == View::Speculative => newest.result,
+            _ => Revision { id: self.revision, last_frame: self.committed, size: self.size },
+        }
     }
 
-    /// Returns the speculative header. No other thread may hold the WRITE lock, because its connection writes
-    /// this header.
-    pub(super) fn speculative_header(&self) -> Header {
-        self.index.header(View::Speculative)
+    /// Returns a revision with a new id.
+    pub(super) fn new_revision(&mut self, last_frame: u32, size: u32) -> Revision {
+        self.last_revision += 1;
+        Revision { id: self.last_revision, last_frame, size }
     }
 
-    /// Gives a header values that no earlier header of this database had, so that no page cache takes the new
-    /// state for an old one. `change_counter` is the highest one in use, from which SQLite continues in the
-    /// speculative view.
-    pub(super) fn stamp(&mut self, header: &mut Header, change_counter: u32) {
-        self.headers_written += 1;
-        let sequence = self.headers_written;
-        header.change_counter = change_counter.wrapping_add(1);
-        header.frame_checksum = [sequence as u32, (sequence >> 32) as u32];
+    /// Lets the committed view show a revision.
+    pub(super) fn commit(&mut self, revision: Revision) {
+        (self.revision, self.committed, self.size) = (revision.id, revision.last_frame, revision.size);
+        self.is_new = false;
+    }
+
+    /// Returns the newest image of a page in the frames up to `last_frame`, or in the main file.
+    pub(super) fn page(&self, number: PageNumber, last_frame: u32) -> Option<&Page> {
+        match self.wal.find(number, last_frame) {
+            Some(frame) => Some(self.wal.frame(frame).1),
+            None => self.pages.get((number as usize).checked_sub(1)?),
+        }
     }
 
     /// Whether no write transaction is open, so that the speculative state may change.
     pub(super) fn write_is_free(&self) -> bool {
-        self.locks.are_free(WRITE)
+        self.writer.is_none()
     }
 
     /// Whether the committed state is that of a deleted database.
     pub(super) fn is_deleted(&self) -> bool {
-        self.committed_header().size == 1 && declared_size(self.newest_page1(self.committed)) == 0
+        self.size == 1 && declared_size(self.newest_page1(self.committed)) == 0
     }
 
     /// Returns the newest image of page 1 in the frames up to `last_frame`, or in the main file.
     pub(super) fn newest_page1(&self, last_frame: u32) -> &PageRef {
-        (1..=last_frame)
-            .rev()
-            .map(|frame| self.wal.frame(frame))
-            .find_map(|(number, page)| (number == 1).then_some(page))
-            .unwrap_or(&self.pages[0])
-            .in_memory()
-            .expect("page 1 never leaves memory")
-    }
-}
-
-/// Returns four random bytes. If the system call is refused, as in some sandboxes, uses the random keys of
-/// the standard library. The bytes need not be unpredictable.
-pub(super) fn random_word() -> u32 {
-    let mut bytes = [0; 4];
-    match rustix::rand::getrandom(&mut bytes, rustix::rand::GetRandomFlags::empty()) {
-        Ok(4) => u32::from_ne_bytes(bytes),
-        _ => RandomState::new().build_hasher().finish() as u32,
+        self.page(1, last_frame).and_then(Page::in_memory).expect("page 1 never leaves memory")
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::collections::HashSet;
-
     use super::*;
     use crate::vfs::Vfs;
 
     #[test]
-    fn no_operation_ever_repeats_a_header() {
+    fn the_revision_changes_with_the_content_and_only_then() {
         let vfs = Vfs::register(u32::MAX).unwrap();
         let database = vfs.create_database("test.db").unwrap();
-        let page = database.capture().pages[0].load();
-        let mut seen = HashSet::new();
-        let mut assert_unseen = |what: &str| {
-            let state = database.state.read();
-            assert_eq!(state.committed_header(), state.speculative_header());
-            let Header { change_counter, last_frame, size, frame_checksum, salts } = state.committed_header();
-            let fresh = seen.insert((change_counter, last_frame, size, frame_checksum, salts));
-            assert!(fresh, "{what} repeated a header: a page cache could believe in pages of another state");
-        };
-        assert_unseen("creation");
-        for _ in 0..5 {
-            database.append(&[(1, PageRef::clone(&page))]).unwrap();
-            assert_unseen("append");
-            database.abort().unwrap();
-            assert_unseen("abort");
-            assert!(database.checkpoint());
-            assert_unseen("checkpoint");
-            database.restore(database.capture()).unwrap();
-            assert_unseen("restore");
-            database.abort().unwrap();
-            assert_unseen("abort");
-        }
-    }
-
-    #[test]
-    fn headers_differ_even_when_the_change_counter_has_wrapped_around() {
-        let vfs = Vfs::register(u32::MAX).unwrap();
-        let database = vfs.create_database("test.db").unwrap();
-        let mut state = database.state.write();
-        let [first, next, after_wrap] = [0, 0, u64::from(u32::MAX)].map(|skipped| {
-            let mut header = state.committed_header();
-            state.headers_written += skipped;
-            state.stamp(&mut header, 7);
-            header
-        });
-        assert!(first != next && next != after_wrap, "{first:?} {next:?} {after_wrap:?}");
-    }
-
-    #[test]
-    fn the_first_salt_counts_how_often_the_wal_has_begun_again() {
-        let vfs = Vfs::register(1).unwrap();
-        let database = vfs.create_database("test.db").unwrap();
-        let salt = || database.state.read().committed_header().salts[0];
-        let first = salt();
-        database.append(&[(1, database.capture().pages[0].load())]).unwrap();
-        assert_eq!(salt(), first.wrapping_add(1), "after a checkpoint");
+        let id = |view| database.state.read().revision_of(view).id;
+        let page = database.capture().pages[0].clone();
+        database.append(&[(1, page.load())]).unwrap();
+        assert_eq!(id(View::Committed), 1);
+        database.add_transaction(vec![(1, page)], 1, None).unwrap();
+        assert!(database.checkpoint());
+        assert_eq!((id(View::Committed), id(View::Speculative)), (1, 2));
+        database.abort().unwrap();
+        assert_eq!(id(View::Speculative), 1);
         database.restore(database.capture()).unwrap();
-        assert_eq!(salt(), first.wrapping_add(2));
+        assert_eq!(id(View::Committed), 3, "a page cache may have pages of the dropped revision");
     }
 }

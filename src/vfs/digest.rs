@@ -142,7 +142,7 @@ impl Digest {
 impl DatabaseState {
     /// Must be called after the frames from `first` on were committed by the entry `index`.
     pub(super) fn update_digest(&mut self, first: u32, index: u64) {
-        let size = self.committed_header().size;
+        let size = self.size;
         self.digest.begin_change(index);
         self.digest.resize(size as usize);
         for (number, page) in self.wal.range(first, self.committed) {
@@ -190,8 +190,7 @@ impl VfsDatabase {
     #[cfg(feature = "internals")]
     pub fn damage(&self, number: PageNumber) {
         let state = &mut *self.state.write();
-        let newest = (1..=state.committed).rev().find(|frame| state.wal.frame(*frame).0 == number);
-        let page = match newest {
+        let page = match state.wal.find(number, state.committed) {
             Some(frame) => state.wal.page_mut(frame),
             None => state.pages.get_mut(number as usize - 1),
         };

@@ -5,19 +5,21 @@
 //! nothing; the WAL locks are sufficient.
 
 use std::ffi::{CStr, c_char, c_int, c_void};
+use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 use std::slice;
 use std::sync::Arc;
-use std::sync::atomic::{Ordering, fence};
 
 use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
 use crate::sqlite::ffi;
+use crate::wal_index::REGION_BYTES;
 
 use super::Fault;
+use super::database::{DatabaseState, VfsDatabase};
 use super::handle::MainHandle;
+use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, FilePage};
-use super::shm::REGION_SIZE;
 use super::wal::ReadError;
 
 /// Memory layout of an open file: the `sqlite3_file` for SQLite, followed by a pointer.
@@ -120,8 +122,7 @@ unsafe extern "C" fn main_close(file: *mut ffi::sqlite3_file) -> c_int {
     unsafe { leave_closed(file) };
     let fault = Arc::clone(&handle.database.fault);
     guarded(&fault, ffi::SQLITE_IOERR_CLOSE, || {
-        handle.release_all();
-        handle.unmap();
+        handle.close_wal();
         drop(handle);
         ffi::SQLITE_OK
     })
@@ -135,41 +136,54 @@ unsafe extern "C" fn main_read(
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
     let handle = unsafe { main(file) };
-    // SAFETY: SQLite passes a buffer of `amount` bytes.
-    let request = unsafe { read_request(buffer, amount, offset) };
-    guarded(&handle.database.fault, ffi::SQLITE_IOERR_READ, || match request {
-        Some((out, offset)) => read_main_page(handle, out, offset),
-        None => ffi::SQLITE_IOERR_READ,
+    guarded(&handle.database.fault, ffi::SQLITE_IOERR_READ, || {
+        let Some((number, part)) = part_of_page(amount, offset) else { return ffi::SQLITE_IOERR_READ };
+        let Ok(page) = handle.page(number) else { return ffi::SQLITE_BUSY_SNAPSHOT };
+        if let Some(Content::Memory(page)) = &page {
+            let bytes = &page[part];
+            // SAFETY: SQLite passes a buffer of its own with `amount` bytes.
+            unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), buffer.cast(), bytes.len()) };
+            return ffi::SQLITE_OK;
+        }
+        // SAFETY: SQLite passes a buffer of `amount` bytes. It expects zeros after the end of the file.
+        match (unsafe { read_request(buffer, amount, offset) }, page) {
+            (Some((out, _)), Some(Content::File(page))) => read_from_disk(&page, out, part.start),
+            _ => ffi::SQLITE_IOERR_SHORT_READ,
+        }
     })
 }
 
-/// Reads a part of one page. `out` already contains zeros, which SQLite expects for bytes after the end of
-/// the file.
-fn read_main_page(handle: &MainHandle, out: &mut [u8], offset: u64) -> c_int {
-    let page_size = PAGE_SIZE as u64;
-    let (Ok(index), start) = (usize::try_from(offset / page_size), (offset % page_size) as usize) else {
-        return ffi::SQLITE_IOERR_READ;
-    };
-    let state = handle.database.state.read();
-    if !handle.has_view(&state) {
-        return ffi::SQLITE_BUSY_SNAPSHOT;
+/// Returns the page and the part of it that an access means, unless that is not within one page.
+fn part_of_page(amount: c_int, offset: i64) -> Option<(PageNumber, Range<usize>)> {
+    let (amount, offset) = (usize::try_from(amount).ok()?, u64::try_from(offset).ok()?);
+    let number = PageNumber::try_from(offset / PAGE_SIZE as u64 + 1).ok()?;
+    let start = (offset % PAGE_SIZE as u64) as usize;
+    (amount <= PAGE_SIZE - start).then_some((number, start..start + amount))
+}
+
+/// Lends SQLite a page until [`main_unfetch`], or returns NULL. SQLite takes it for a read-only mapping.
+unsafe extern "C" fn main_fetch(
+    file: *mut ffi::sqlite3_file,
+    offset: i64,
+    amount: c_int,
+    out: *mut *mut c_void,
+) -> c_int {
+    // SAFETY: SQLite passes an open file of this VFS.
+    let handle = unsafe { main(file) };
+    let whole = part_of_page(amount, offset).filter(|(_, part)| part.len() == PAGE_SIZE);
+    let page = guarded(&handle.database.fault, None, || handle.fetch(whole?.0));
+    // SAFETY: SQLite passes the address of its own variable.
+    unsafe { out.write(page.map_or(ptr::null(), PageRef::into_raw).cast_mut().cast()) };
+    ffi::SQLITE_OK
+}
+
+unsafe extern "C" fn main_unfetch(_: *mut ffi::sqlite3_file, _: i64, page: *mut c_void) -> c_int {
+    // NULL only says that the database has changed.
+    if !page.is_null() {
+        // SAFETY: SQLite returns each address of `main_fetch` once.
+        drop(unsafe { PageRef::from_raw(page.cast_const().cast()) });
     }
-    let page = match state.pages.get(index).map(|page| &page.content) {
-        Some(Content::Memory(page)) => page,
-        Some(Content::File(page)) => {
-            let page = Arc::clone(page);
-            drop(state);
-            return read_from_disk(&page, out, start);
-        }
-        None => return ffi::SQLITE_IOERR_SHORT_READ,
-    };
-    match page.get(start..start + out.len()) {
-        Some(bytes) => {
-            out.copy_from_slice(bytes);
-            ffi::SQLITE_OK
-        }
-        None => ffi::SQLITE_IOERR_READ,
-    }
+    ffi::SQLITE_OK
 }
 
 /// Reads a part of a page in the scratch file. Must be called without a lock, because the disk may be slow.
@@ -189,9 +203,9 @@ unsafe extern "C" fn main_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> 
     // SAFETY: SQLite passes an open file of this VFS.
     let handle = unsafe { main(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_FSTAT, || {
-        let pages = handle.database.state.read().pages.len();
+        let pages = handle.size();
         // SAFETY: SQLite passes the address of its own variable.
-        unsafe { size.write(pages as i64 * PAGE_SIZE as i64) };
+        unsafe { size.write(i64::from(pages) * PAGE_SIZE as i64) };
         ffi::SQLITE_OK
     })
 }
@@ -248,26 +262,18 @@ unsafe extern "C" fn main_shm_map(
     file: *mut ffi::sqlite3_file,
     region: c_int,
     size: c_int,
-    extend: c_int,
+    _extend: c_int,
     out: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
     let handle = unsafe { main(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_SHMMAP, || {
-        if size != REGION_SIZE as c_int {
+        let (Ok(region), Ok(REGION_BYTES)) = (usize::try_from(region), usize::try_from(size)) else {
             return ffi::SQLITE_IOERR_SHMMAP;
-        }
-        match handle.map_region(region, extend != 0) {
-            Ok(address) => {
-                // SAFETY: SQLite passes the address of its own variable.
-                unsafe { out.write(address) };
-                ffi::SQLITE_OK
-            }
-            Err(error) => {
-                tracing::warn!(%error, region, "cannot map the WAL-index");
-                ffi::SQLITE_NOMEM
-            }
-        }
+        };
+        // SAFETY: SQLite passes the address of its own variable.
+        unsafe { out.write(handle.map_region(region)) };
+        ffi::SQLITE_OK
     })
 }
 
@@ -282,16 +288,14 @@ unsafe extern "C" fn main_shm_lock(
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_SHMLOCK, || handle.lock(first, count, flags))
 }
 
-unsafe extern "C" fn main_shm_barrier(_: *mut ffi::sqlite3_file) {
-    fence(Ordering::SeqCst);
-}
+/// Does nothing, because no other connection uses the WAL-index.
+unsafe extern "C" fn main_shm_barrier(_: *mut ffi::sqlite3_file) {}
 
 unsafe extern "C" fn main_shm_unmap(file: *mut ffi::sqlite3_file, _delete: c_int) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
     let handle = unsafe { main(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR, || {
-        handle.release_all();
-        handle.unmap();
+        handle.close_wal();
         ffi::SQLITE_OK
     })
 }
@@ -319,17 +323,13 @@ unsafe extern "C" fn wal_read(
     let request = unsafe { read_request(buffer, amount, offset) };
     guarded(&database.fault, ffi::SQLITE_IOERR_READ, || {
         let Some((out, offset)) = request else { return ffi::SQLITE_IOERR_READ };
-        let state = database.state.read();
-        if !handle.has_view(&state) {
-            return ffi::SQLITE_BUSY_SNAPSHOT;
-        }
-        match state.wal.read(out, offset) {
+        // Of earlier frames, SQLite reads only the last checksum, and nobody checks the result.
+        let read = handle.access_wal(offset, |state, at| at.map_or(Ok(()), |at| state.wal.read(out, at)));
+        let Ok(read) = read else { return ffi::SQLITE_BUSY_SNAPSHOT };
+        match read {
             Ok(()) => ffi::SQLITE_OK,
             Err(ReadError::PastEnd) => ffi::SQLITE_IOERR_SHORT_READ,
-            Err(ReadError::InFile(page)) => {
-                drop(state);
-                read_from_disk(&page, out, 0)
-            }
+            Err(ReadError::InFile(page)) => read_from_disk(&page, out, 0),
             Err(ReadError::Bad(access)) => {
                 database.fault.record(&access.to_string());
                 ffi::SQLITE_IOERR_READ
@@ -345,32 +345,42 @@ unsafe extern "C" fn wal_write(
     offset: i64,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let database = &unsafe { wal(file) }.database;
+    let handle = unsafe { wal(file) };
     let (Ok(amount), Ok(offset)) = (usize::try_from(amount), u64::try_from(offset)) else {
         return ffi::SQLITE_IOERR_WRITE;
     };
     // SAFETY: SQLite passes a buffer of `amount` bytes.
     let bytes = unsafe { slice::from_raw_parts(buffer.cast::<u8>(), amount) };
-    guarded(&database.fault, ffi::SQLITE_IOERR_WRITE, || {
-        let mut state = database.state.write();
-        let Some(writer) = state.writer else {
-            database.fault.record("SQLite writes to the WAL without the WRITE lock");
-            return ffi::SQLITE_IOERR_WRITE;
-        };
-        if state.wal.frame_count() - writer.base >= TRANSACTION_PAGES_MAX && state.wal.extends(offset) {
-            return ffi::SQLITE_FULL;
-        }
-        if state.wal.extends(offset) && !state.has_memory(&database.budget) {
-            return ffi::SQLITE_IOERR_NOMEM;
-        }
-        match state.wal.write(bytes, offset, writer.base) {
-            Ok(()) => ffi::SQLITE_OK,
-            Err(access) => {
-                database.fault.record(&access.to_string());
-                ffi::SQLITE_IOERR_WRITE
-            }
-        }
+    guarded(&handle.database.fault, ffi::SQLITE_IOERR_WRITE, || {
+        let written = handle.access_wal(offset, |state, at| write_frame(&handle.database, state, bytes, at));
+        written.unwrap_or(ffi::SQLITE_IOERR_WRITE)
     })
+}
+
+/// Writes a part of a frame of the open write transaction.
+fn write_frame(
+    database: &VfsDatabase,
+    state: &mut DatabaseState,
+    bytes: &[u8],
+    offset: Option<u64>,
+) -> c_int {
+    let (Some(writer), Some(offset)) = (state.writer, offset) else {
+        database.fault.record("SQLite writes to the WAL outside of its transaction");
+        return ffi::SQLITE_IOERR_WRITE;
+    };
+    if state.wal.frame_count() - writer.base >= TRANSACTION_PAGES_MAX && state.wal.extends(offset) {
+        return ffi::SQLITE_FULL;
+    }
+    if state.wal.extends(offset) && !state.has_memory(&database.budget) {
+        return ffi::SQLITE_IOERR_NOMEM;
+    }
+    match state.wal.write(bytes, offset, writer.base) {
+        Ok(()) => ffi::SQLITE_OK,
+        Err(access) => {
+            database.fault.record(&access.to_string());
+            ffi::SQLITE_IOERR_WRITE
+        }
+    }
 }
 
 /// Does nothing. SQLite may truncate the WAL after its last commit (`journal_size_limit`), but the frames
@@ -379,15 +389,11 @@ unsafe extern "C" fn wal_truncate(_: *mut ffi::sqlite3_file, _: i64) -> c_int {
     ffi::SQLITE_OK
 }
 
-unsafe extern "C" fn wal_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> c_int {
-    // SAFETY: SQLite passes an open file of this VFS.
-    let database = &unsafe { wal(file) }.database;
-    guarded(&database.fault, ffi::SQLITE_IOERR_FSTAT, || {
-        let bytes = database.state.read().wal.file_size();
-        // SAFETY: SQLite passes the address of its own variable.
-        unsafe { size.write(bytes as i64) };
-        ffi::SQLITE_OK
-    })
+/// Returns 0. SQLite asks only for a recovery, which never happens, and before it truncates the WAL.
+unsafe extern "C" fn wal_size(_: *mut ffi::sqlite3_file, size: *mut i64) -> c_int {
+    // SAFETY: SQLite passes the address of its own variable.
+    unsafe { size.write(0) };
+    ffi::SQLITE_OK
 }
 
 unsafe extern "C" fn wal_control(_: *mut ffi::sqlite3_file, _: c_int, _: *mut c_void) -> c_int {
@@ -422,7 +428,7 @@ unsafe extern "C" fn device_characteristics(_: *mut ffi::sqlite3_file) -> c_int 
 }
 
 static MAIN_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
-    iVersion: 2,
+    iVersion: 3,
     xClose: Some(main_close),
     xRead: Some(main_read),
     xWrite: Some(main_write),
@@ -439,8 +445,8 @@ static MAIN_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xShmLock: Some(main_shm_lock),
     xShmBarrier: Some(main_shm_barrier),
     xShmUnmap: Some(main_shm_unmap),
-    xFetch: None,
-    xUnfetch: None,
+    xFetch: Some(main_fetch),
+    xUnfetch: Some(main_unfetch),
 };
 
 static WAL_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {

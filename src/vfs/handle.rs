@@ -1,21 +1,49 @@
-//! Open main file: the view that it shows, the locks that it holds, and whether it may write. SQLite calls it
-//! in the thread that executes a statement; the owner of the connection calls it between statements.
+//! Open main file: the revision that it shows, its locks, and whether it may write. SQLite calls it in the
+//! thread that executes a statement; the owner of the connection calls it between statements.
+//!
+//! SQLite believes that it shares a WAL and a WAL-index with other connections. In fact each connection has a
+//! WAL-index of its own, which contains only the frames that it has written itself. The read lock fixes a
+//! revision of the database, and the main file shows all pages of that revision. So a change of the view costs
+//! nothing, and SQLite can read every page in place.
+//!
+//! ```text
+//! WAL of the connection    1 ... checkpointed | frames written under the current read lock
+//! WAL of the database   1 ... revision's last | the same frames
+//! ```
+//!
+//! SQLite keeps its page cache as long as the header of its WAL-index stays the same. It reads the header,
+//! takes the read lock, and begins again if the header has changed meanwhile. So if the cache belongs to
+//! another revision, the first request for the lock changes the header, and the second one gets the revision.
 
+use std::ffi::{c_int, c_void};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use parking_lot::Mutex;
-use std::ffi::{c_int, c_void};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use super::database::{DatabaseState, VfsDatabase};
-use super::locks::{CHECKPOINT, FOR_GOOD, LockMask, READ, WRITE, mask_of};
-use super::scratch::Page;
-use super::shm::ViewMapping;
+use super::database::{DatabaseState, Revision, RevisionId, VfsDatabase};
+use super::locks::{FOR_GOOD, Generation};
+use super::pages::{PageNumber, PageRef};
+use super::scratch::{Content, Page};
 use super::txn::Deletion;
+use super::wal::shared_offset;
 use super::{DatabaseDefect, Error, Registration, View};
 use crate::lock_order::{OPEN_FILE, Ordered};
 use crate::sqlite::{SchemaEpoch, ffi};
+use crate::wal_index::WalIndex;
+
+/// Number of pages that a transaction reads in place. Each access takes the lock of the database, and a large
+/// join visits its pages many times, so later ones go through SQLite's page cache.
+const FETCHES_MAX: u32 = 256;
+/// Number of frames from which SQLite may begin the WAL of a connection again. It then clears 32 KiB of the
+/// WAL-index, which is too much for every transaction.
+const RESTART_FRAMES_MIN: u32 = 256;
+
+/// Numbers of SQLite's locks for writing and, up to 7, for reading. Those between are for checkpoints and for
+/// the recovery.
+const WRITE: c_int = 0;
+const READ_FIRST: c_int = 3;
 
 const DELETE_NEEDS_WRITE: &str =
     "PRAGMA delete_database must be run in a write transaction. Use BEGIN IMMEDIATE to start one.";
@@ -30,11 +58,7 @@ pub(super) struct MainHandle {
     _registration: Arc<Registration>,
     /// State of the database that the schema in the connection's cache belongs to.
     pub(super) schema_epoch: Arc<SchemaEpoch>,
-    /// Generation of the shared locks. Changed only while both `state` and the state of the database are
-    /// locked.
-    generation: AtomicU64,
-    /// Whether SQLite was refused an access because its shared locks were released; see
-    /// [`Self::take_lost_view`].
+    /// Whether SQLite was refused an access because its lock was released; see [`Self::take_lost_view`].
     lost_view: AtomicBool,
     state: Ordered<Mutex<HandleState>, OPEN_FILE>,
 }
@@ -46,17 +70,34 @@ struct HandleState {
     permit: bool,
     /// Whether the WRITE lock switched the view, so that it must switch back when the last lock is released.
     reverts: bool,
-    shared: LockMask,
-    exclusive: LockMask,
-    /// Whether SQLite has released the WRITE lock of a transaction that deletes the database, and this handle
-    /// keeps it until it knows whether the transaction was committed.
-    undecided: bool,
-    /// Whether the database counts this handle among those that hold locks in the speculative view.
-    counted: bool,
+    reading: Option<Reading>,
+    writing: Writing,
+    /// Revision whose pages are in SQLite's cache; `None` if SQLite drops them before it reads.
+    cached: Option<RevisionId>,
     /// Time at which the read transaction that SQLite tries to begin was first delayed for a checkpoint.
     delayed_at: Option<Instant>,
-    /// Mapping of region 0, after SQLite has asked for it.
-    mapping: Option<ViewMapping>,
+    index: WalIndex,
+}
+
+/// Open read transaction, which every write transaction also has.
+#[derive(Debug)]
+struct Reading {
+    /// Revision that the main file shows.
+    revision: Revision,
+    generation: Generation,
+    /// Number of pages that were read in place.
+    fetches: u32,
+}
+
+/// State of the write transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Writing {
+    No,
+    /// SQLite holds the WRITE lock.
+    Open,
+    /// SQLite has released the WRITE lock of a transaction that deletes the database, and this handle keeps it
+    /// until it knows whether the transaction was committed.
+    Undecided,
 }
 
 impl MainHandle {
@@ -65,32 +106,30 @@ impl MainHandle {
             view: View::Committed,
             permit: false,
             reverts: false,
-            shared: 0,
-            exclusive: 0,
-            undecided: false,
-            counted: false,
+            reading: None,
+            writing: Writing::No,
+            cached: None,
             delayed_at: None,
-            mapping: None,
+            index: WalIndex::default(),
         };
         let schema_epoch = Arc::new(SchemaEpoch::new(Arc::clone(&database.history)));
         MainHandle {
             database,
             _registration: registration,
             schema_epoch,
-            generation: AtomicU64::new(FOR_GOOD),
             lost_view: AtomicBool::new(false),
             state: Ordered::new(Mutex::new(state)),
         }
     }
 
-    /// Whether the view of the transaction still exists. Otherwise every access must be refused until the
+    /// Checks that the view of the transaction still exists. Otherwise every access must be refused until the
     /// transaction ends, because newer pages have replaced those of the view.
-    pub(super) fn has_view(&self, state: &DatabaseState) -> bool {
-        let taken = state.locks.were_taken(self.generation.load(Ordering::Relaxed));
-        if taken {
+    fn check_view(&self, reading: &Reading, state: &DatabaseState) -> Result<(), Error> {
+        if state.locks.were_taken(reading.generation) {
             self.lost_view.store(true, Ordering::Relaxed);
+            return Err(Error::LostView);
         }
-        !taken
+        Ok(())
     }
 
     /// Whether an access was refused because the view was lost, since the last call.
@@ -101,32 +140,34 @@ impl MainHandle {
     /// Switches to a view. Writing is permitted exactly in the speculative view. Fails inside a transaction.
     pub(super) fn set_view(&self, view: View) -> Result<(), Error> {
         let mut handle = self.state.lock();
-        if handle.holds_locks() {
+        if handle.reading.is_some() {
             return Err(Error::InTransaction);
         }
-        handle.switch(&self.database, view)?;
+        if view == View::Speculative || !self.database.has(DatabaseDefect::ReaderStaysSpeculative) {
+            handle.view = view;
+        }
         handle.permit = view == View::Speculative;
         Ok(())
     }
 
     /// Continues a read transaction of the speculative view in the committed one, which must contain
-    /// everything that the transaction sees. The speculative view can then be dropped, and the locks can be
-    /// taken as those of any other reader.
+    /// everything that the transaction sees. The speculative view can then be dropped, and the lock can be
+    /// taken as that of any other reader.
     pub(super) fn continue_committed(&self) -> Result<(), Error> {
         let mut handle = self.state.lock();
         if handle.view == View::Committed {
             return Ok(());
         }
-        if handle.exclusive != 0 || handle.undecided {
+        if handle.writing != Writing::No {
             return Err(Error::InTransaction);
         }
-        handle.switch(&self.database, View::Committed)?;
-        handle.permit = false;
-        let mut state = self.database.state.write();
-        if handle.shared != 0 {
-            self.generation.store(state.locks.lend_shared(handle.shared), Ordering::Relaxed);
+        (handle.view, handle.permit) = (View::Committed, false);
+        if let Some(reading) = &mut handle.reading {
+            let mut state = self.database.state.write();
+            let generation = state.locks.last_generation();
+            state.locks.transfer(&mut reading.generation, generation);
+            state.speculative_holders -= 1;
         }
-        handle.recount(&mut state);
         Ok(())
     }
 
@@ -138,60 +179,67 @@ impl MainHandle {
         self.state.lock().permit = permit;
     }
 
-    /// Returns the address of a WAL-index region for SQLite, or NULL if it does not exist and `create` is
-    /// false.
-    pub(super) fn map_region(&self, region: c_int, create: bool) -> Result<*mut c_void, Error> {
-        match usize::try_from(region) {
-            Ok(0) => {
-                let mut handle = self.state.lock();
-                let view = match self.database.has(DatabaseDefect::ReaderIsSpeculative) {
-                    true => View::Speculative,
-                    false => handle.view,
-                };
-                let mapping = match handle.mapping.take() {
-                    Some(mapping) => mapping,
-                    None => self.new_mapping(view)?,
-                };
-                Ok(handle.mapping.insert(mapping).address())
-            }
-            Ok(region) => Ok(self.database.state.write().index.region_address(region, create)),
-            Err(_) => Err(Error::System(rustix::io::Errno::INVAL)),
-        }
-    }
-
-    /// Maps region 0.
-    fn new_mapping(&self, view: View) -> Result<ViewMapping, Error> {
-        let slot = self.database.attach()?;
-        let mapped = ViewMapping::new(slot, view);
-        Ok(mapped.inspect_err(|_| self.database.detach())?)
-    }
-
-    /// Unmaps region 0. SQLite no longer uses its address.
-    pub(super) fn unmap(&self) {
-        let mapping = self.state.lock().mapping.take();
-        if let Some(mapping) = mapping {
-            drop(mapping);
-            self.database.detach();
-        }
-    }
-
-    /// Releases all locks. Rolls an open write transaction back unless SQLite has committed it.
-    pub(super) fn release_all(&self) {
-        let (shared, exclusive) = {
-            let handle = self.state.lock();
-            (handle.shared, handle.exclusive)
+    /// Returns a page of the main file, or `None` behind its end. Without a transaction, SQLite reads only
+    /// the header of the database.
+    pub(super) fn page(&self, number: PageNumber) -> Result<Option<Content>, Error> {
+        let handle = self.state.lock();
+        let state = self.database.state.read();
+        let last_frame = match &handle.reading {
+            Some(reading) => self.check_view(reading, &state).map(|()| reading.revision.last_frame)?,
+            None if number == 1 => state.committed,
+            None => panic!("SQLite reads page {number} without a lock"),
         };
-        self.unlock_exclusive(exclusive);
-        self.unlock_shared(shared);
+        Ok(state.page(number, last_frame).map(|page| page.content.clone()))
+    }
+
+    /// Returns a page that SQLite may read in place, or `None` if it must ask for a copy.
+    pub(super) fn fetch(&self, number: PageNumber) -> Option<PageRef> {
         let mut handle = self.state.lock();
-        if handle.undecided {
-            handle.undecided = false;
-            let mut state = self.database.state.write();
-            let unused = state.end_write();
-            handle.recount(&mut state);
-            drop(state);
-            drop(unused);
+        let reading = handle.reading.as_mut().filter(|reading| reading.fetches < FETCHES_MAX)?;
+        reading.fetches += 1;
+        let state = self.database.state.read();
+        if number > reading.revision.size || state.locks.were_taken(reading.generation) {
+            return None;
         }
+        state.page(number, reading.revision.last_frame)?.in_memory().cloned()
+    }
+
+    /// Returns the size of the main file in pages.
+    pub(super) fn size(&self) -> u32 {
+        let handle = self.state.lock();
+        let committed = || self.database.state.read().size;
+        handle.reading.as_ref().map_or_else(committed, |reading| reading.revision.size)
+    }
+
+    /// Calls `access` with the offset in the WAL of the database that belongs to an offset in that of the
+    /// connection. Passes `None` for the frames of earlier transactions, which are gone.
+    pub(super) fn access_wal<T>(
+        &self,
+        offset: u64,
+        access: impl FnOnce(&mut DatabaseState, Option<u64>) -> T,
+    ) -> Result<T, Error> {
+        let handle = self.state.lock();
+        let reading = handle.reading.as_ref().expect("SQLite uses the WAL only with a lock");
+        let mut state = self.database.state.write();
+        self.check_view(reading, &state)?;
+        Ok(access(
+            &mut state,
+            shared_offset(offset, handle.index.checkpointed(), reading.revision.last_frame),
+        ))
+    }
+
+    /// Returns the address of a region of the WAL-index for SQLite.
+    pub(super) fn map_region(&self, region: usize) -> *mut c_void {
+        self.state.lock().index.map(region)
+    }
+
+    /// Releases all locks and the WAL-index, whose address SQLite no longer uses. Rolls an open write
+    /// transaction back unless SQLite has committed it.
+    pub(super) fn close_wal(&self) {
+        self.unlock_write();
+        self.unlock_read();
+        let mut handle = self.state.lock();
+        (handle.index, handle.cached) = (WalIndex::default(), None);
     }
 
     /// Executes a call of `xShmLock`.
@@ -200,174 +248,136 @@ impl MainHandle {
         const LOCK_EXCLUSIVE: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
         const UNLOCK_SHARED: c_int = ffi::SQLITE_SHM_UNLOCK | ffi::SQLITE_SHM_SHARED;
         const UNLOCK_EXCLUSIVE: c_int = ffi::SQLITE_SHM_UNLOCK | ffi::SQLITE_SHM_EXCLUSIVE;
-        let Some(mask) = mask_of(first, count) else { return ffi::SQLITE_IOERR_SHMLOCK };
-        let granted = match flags {
-            LOCK_SHARED => self.lock_shared(mask),
-            LOCK_EXCLUSIVE => self.lock_exclusive(mask),
-            UNLOCK_SHARED => {
-                self.unlock_shared(mask);
-                Ok(())
-            }
-            UNLOCK_EXCLUSIVE => {
-                self.unlock_exclusive(mask);
-                Ok(())
-            }
+        let mut granted = Ok(());
+        match (flags, first) {
+            (LOCK_SHARED, READ_FIRST..) => granted = self.lock_read(),
+            (UNLOCK_SHARED, READ_FIRST..) => self.unlock_read(),
+            (LOCK_EXCLUSIVE, WRITE) => granted = self.lock_write(),
+            (UNLOCK_EXCLUSIVE, WRITE) => self.unlock_write(),
+            // With one lock for reading, SQLite sets a read mark. With several, it begins the WAL again.
+            (LOCK_EXCLUSIVE, READ_FIRST..) if count == 1 => {}
+            (LOCK_EXCLUSIVE, READ_FIRST..) if self.state.lock().index.frames() >= RESTART_FRAMES_MIN => {}
+            (UNLOCK_EXCLUSIVE, READ_FIRST..) => {}
+            // This includes the lock for checkpoints, because the database checkpoints itself.
+            (LOCK_EXCLUSIVE, _) => granted = Err(Error::Busy),
             _ => return ffi::SQLITE_IOERR_SHMLOCK,
-        };
+        }
         match granted {
             Ok(()) => ffi::SQLITE_OK,
             Err(Error::Busy) => ffi::SQLITE_BUSY,
-            Err(Error::LostView) => ffi::SQLITE_BUSY_SNAPSHOT,
-            Err(Error::System(_)) => ffi::SQLITE_NOMEM,
+            Err(Error::LostView | Error::Outdated) => ffi::SQLITE_BUSY_SNAPSHOT,
             Err(_) => ffi::SQLITE_IOERR_SHMLOCK,
         }
     }
 
-    fn lock_shared(&self, mask: LockMask) -> Result<(), Error> {
+    fn lock_read(&self) -> Result<(), Error> {
         let mut handle = self.state.lock();
-        if handle.shared & mask != 0 {
+        if handle.reading.is_some() {
+            // A writer changes its read mark before its first frame.
             return Ok(());
         }
-        // SQLite reads the header again after it has taken this lock, so it notices if it has read that of
-        // the other view.
-        handle.map_view(&self.database)?;
         let mut state = self.database.state.write();
-        if handle.shared == 0 && self.schema_epoch.is_stale() {
+        if self.schema_epoch.is_stale() {
             // The state was dropped after the check that precedes every statement.
             return Err(Error::HistoryAbandoned);
         }
-        let starts_to_read = handle.shared == 0 && mask & READ != 0 && handle.view == View::Committed;
-        if starts_to_read && state.must_delay_reader(self.database.checkpoint_threshold, handle.delayed_at) {
+        let peeks = self.database.has(DatabaseDefect::ReaderIsSpeculative);
+        let revision = state.revision_of(if peeks { View::Speculative } else { handle.view });
+        let is_outdated = handle.cached.is_some_and(|cached| cached != revision.id);
+        if is_outdated && !self.database.has(DatabaseDefect::CacheOutlivesCommit) {
+            handle.cached = None;
+            handle.index.announce_change();
+            return Ok(());
+        }
+        let is_reader = handle.view == View::Committed;
+        if is_reader && state.must_delay_reader(self.database.checkpoint_threshold, handle.delayed_at) {
             handle.delayed_at.get_or_insert_with(Instant::now);
             return Err(Error::Busy);
         }
-        handle.delayed_at = None;
-        if !self.has_view(&state) {
-            return Err(Error::LostView);
-        }
-        let generation = match (handle.shared, handle.view) {
-            (0, View::Committed) => state.locks.last_generation(),
-            (0, View::Speculative) => FOR_GOOD,
-            _ => self.generation.load(Ordering::Relaxed),
-        };
-        state.locks.acquire_shared(generation, mask).map_err(|_| Error::Busy)?;
-        self.generation.store(generation, Ordering::Relaxed);
-        handle.shared |= mask;
-        handle.recount(&mut state);
+        let generation = if is_reader { state.locks.last_generation() } else { FOR_GOOD };
+        state.locks.acquire(generation);
+        state.speculative_holders += u32::from(!is_reader);
+        handle.reading = Some(Reading { revision, generation, fetches: 0 });
+        (handle.cached, handle.delayed_at) = (Some(revision.id), None);
         Ok(())
     }
 
-    fn lock_exclusive(&self, mask: LockMask) -> Result<(), Error> {
-        if mask & CHECKPOINT != 0 {
+    fn unlock_read(&self) {
+        let mut handle = self.state.lock();
+        if handle.writing == Writing::Open {
+            return;
+        }
+        let Some(reading) = handle.reading.take() else { return };
+        // The next transaction finds the pages of these frames in the main file.
+        handle.index.mark_checkpointed();
+        let mut state = self.database.state.write();
+        // Without a call of `commit_announced`, the transaction was rolled back.
+        let unused = handle.end_undecided(&mut state);
+        state.locks.release(reading.generation);
+        state.speculative_holders -= u32::from(handle.view == View::Speculative);
+        let reclaimed = state.reclaim_frames(&self.database);
+        drop(state);
+        if std::mem::take(&mut handle.reverts) {
+            (handle.view, handle.permit) = (View::Committed, false);
+        }
+        drop((handle, unused));
+        reclaimed.finish(&self.database);
+    }
+
+    fn lock_write(&self) -> Result<(), Error> {
+        // Declared first, so that the pages are freed after the locks were released.
+        let _unused: Vec<Page>;
+        let mut handle = self.state.lock();
+        let handle = &mut *handle;
+        let mut state = self.database.state.write();
+        _unused = handle.end_undecided(&mut state);
+        let reading = handle.reading.as_mut().ok_or(Error::Busy)?;
+        self.check_view(reading, &state)?;
+        // A reader of the committed view may write when both views are equal.
+        let is_reader = handle.view == View::Committed;
+        if !handle.permit || !state.write_is_free() || is_reader && !state.pipeline.is_empty() {
             return Err(Error::Busy);
         }
-        let mut handle = self.state.lock();
-        let mut unused = Vec::new();
-        let mut state = self.database.state.write();
-        if !self.has_view(&state) {
-            return Err(Error::LostView);
+        if handle.cached != Some(state.revision_of(View::Speculative).id) {
+            return Err(Error::Outdated);
         }
-        if mask & WRITE != 0 {
-            if handle.undecided {
-                handle.undecided = false;
-                unused = state.end_write();
-            }
-            if !handle.permit || !state.write_is_free() {
-                return Err(Error::Busy);
-            }
-            if handle.view == View::Committed {
-                // A connection without a read lock may be here because it read a header during a change and
-                // wants to repair it. It must not see the other view. A connection with a read lock has a
-                // read transaction that becomes a write transaction. This is possible if both views are
-                // equal, so that the content that it has read does not change.
-                if handle.shared == 0 || !state.pipeline.is_empty() {
-                    return Err(Error::Busy);
-                }
-                handle.switch(&self.database, View::Speculative)?;
-                handle.reverts = true;
-            }
+        if is_reader {
+            (handle.view, handle.reverts) = (View::Speculative, true);
+            state.speculative_holders += 1;
         }
-        state.locks.acquire_exclusive(mask).map_err(|_| Error::Busy)?;
-        handle.exclusive |= mask;
-        if mask & WRITE != 0 {
-            // Only this connection can write now, so its view cannot prevent a checkpoint of other writes.
-            let generation = self.generation.swap(FOR_GOOD, Ordering::Relaxed);
-            let kept = state.locks.keep_shared(generation, handle.shared);
-            assert!(kept.is_ok(), "a handle that has lost its view does not write");
-            state.begin_write();
-        }
-        handle.recount(&mut state);
-        drop(state);
-        drop(unused);
+        // Only this connection can write now, so its view cannot prevent a checkpoint of other writes.
+        state.locks.transfer(&mut reading.generation, FOR_GOOD);
+        state.begin_write();
+        handle.writing = Writing::Open;
         Ok(())
     }
 
-    fn unlock_shared(&self, mask: LockMask) {
+    fn unlock_write(&self) {
         let mut handle = self.state.lock();
-        let held = handle.shared & mask;
-        handle.shared &= !mask;
+        let Some(reading) = handle.reading.as_ref().filter(|_| handle.writing == Writing::Open) else {
+            return;
+        };
+        let last = reading.revision.last_frame + (handle.index.frames() - handle.index.checkpointed());
         let mut state = self.database.state.write();
-        state.locks.release_shared(self.generation.load(Ordering::Relaxed), held);
-        if handle.shared == 0 {
-            self.generation.store(FOR_GOOD, Ordering::Relaxed);
+        handle.cached = Some(state.note_outcome(last, handle.index.pages()));
+        if state.writer.is_some_and(|writer| writer.deletion == Deletion::Requested) {
+            handle.writing = Writing::Undecided;
+            return;
         }
-        let mut unused = Vec::new();
-        if handle.undecided && handle.shared == 0 {
-            // The transaction ended without a call of `commit_announced`, so it was rolled back.
-            handle.undecided = false;
-            unused = state.end_write();
-        }
-        handle.recount(&mut state);
-        let reclaimed = state.reclaim_frames(&self.database);
-        drop(state);
-        handle.revert_if_idle(&self.database);
-        drop(handle);
-        drop(unused);
-        reclaimed.finish(&self.database);
-    }
-
-    fn unlock_exclusive(&self, mask: LockMask) {
-        let mut handle = self.state.lock();
-        let held = handle.exclusive & mask;
-        handle.exclusive &= !mask;
-        let mut state = self.database.state.write();
-        let mut unused = Vec::new();
-        if held & WRITE != 0 {
-            if state.writer.is_some_and(|writer| writer.deletion == Deletion::Requested) {
-                handle.undecided = true;
-            } else {
-                unused = state.end_write();
-            }
-        }
-        state.locks.release_exclusive(held & !WRITE);
-        handle.recount(&mut state);
-        let reclaimed = state.reclaim_frames(&self.database);
-        drop(state);
-        handle.revert_if_idle(&self.database);
-        drop(handle);
-        drop(unused);
-        reclaimed.finish(&self.database);
+        handle.writing = Writing::No;
+        let unused = state.end_write();
+        drop((state, handle, unused));
     }
 
     /// Handles `SQLITE_FCNTL_COMMIT_PHASETWO`, which SQLite sends after it has committed and released the
     /// WRITE lock.
     pub(super) fn commit_announced(&self) {
         let mut handle = self.state.lock();
-        if !handle.undecided {
-            return;
+        if handle.writing == Writing::Undecided {
+            let mut state = self.database.state.write();
+            let unused = [state.write_deletion(), handle.end_undecided(&mut state)];
+            drop((state, handle, unused));
         }
-        handle.undecided = false;
-        let mut state = self.database.state.write();
-        let mut unused: Vec<Page> = Vec::new();
-        // If the transaction has written after the pragma, it is committed as it is, because the client has
-        // been told that its writes succeeded.
-        if !state.has_written() {
-            unused = state.write_deletion();
-        }
-        unused.append(&mut state.end_write());
-        handle.recount(&mut state);
-        drop(state);
-        drop(unused);
     }
 
     /// Handles `PRAGMA delete_database`, which runs while the statement is compiled.
@@ -376,7 +386,7 @@ impl MainHandle {
         let mut state = self.database.state.write();
         let frames = state.wal.frame_count();
         match &mut state.writer {
-            Some(writer) if handle.exclusive & WRITE != 0 => {
+            Some(writer) if handle.writing == Writing::Open => {
                 if frames > writer.base {
                     return Err(DELETE_MUST_BE_ALONE);
                 }
@@ -389,51 +399,14 @@ impl MainHandle {
 }
 
 impl HandleState {
-    fn holds_locks(&self) -> bool {
-        self.shared != 0 || self.exclusive != 0 || self.undecided
-    }
-
-    /// Updates the number of handles that hold locks in the speculative view. Must be called after every
-    /// change of locks.
-    fn recount(&mut self, state: &mut DatabaseState) {
-        let counts = self.view == View::Speculative && self.holds_locks();
-        if counts != self.counted {
-            self.counted = counts;
-            if counts {
-                state.speculative_holders += 1;
-            } else {
-                state.speculative_holders -= 1;
-            }
+    /// Ends the write transaction if it is undecided. Returns pages, which the caller must drop after it has
+    /// released all locks.
+    fn end_undecided(&mut self, state: &mut DatabaseState) -> Vec<Page> {
+        if self.writing != Writing::Undecided {
+            return Vec::new();
         }
-    }
-
-    /// Switches to another view. Keeps the current one if it fails.
-    fn switch(&mut self, database: &VfsDatabase, view: View) -> Result<(), Error> {
-        let before = std::mem::replace(&mut self.view, view);
-        self.map_view(database).inspect_err(|_| self.view = before)
-    }
-
-    /// Maps the current view of this handle.
-    fn map_view(&mut self, database: &VfsDatabase) -> Result<(), Error> {
-        let stays = database.has(DatabaseDefect::ReaderIsSpeculative)
-            || self.view == View::Committed && database.has(DatabaseDefect::ReaderStaysSpeculative);
-        match &mut self.mapping {
-            Some(mapping) if !stays => Ok(mapping.show(self.view)?),
-            _ => Ok(()),
-        }
-    }
-
-    /// Returns to the committed view, and withdraws the permission to write, after a write transaction that
-    /// had switched the view. If the kernel has no memory for this, the next transaction repeats it.
-    fn revert_if_idle(&mut self, database: &VfsDatabase) {
-        if self.reverts && !self.holds_locks() {
-            self.reverts = false;
-            self.permit = false;
-            self.view = View::Committed;
-            if let Err(error) = self.map_view(database) {
-                tracing::warn!(%error, "cannot map the committed view, trying again later");
-            }
-        }
+        self.writing = Writing::No;
+        state.end_write()
     }
 }
 

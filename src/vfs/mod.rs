@@ -14,11 +14,9 @@
 //! | `database`, `txn`, `checkpoint`, `capture` | one database and its operations |
 //! | `digest` | comparison of the databases of several servers |
 //! | `versions`, `history` | the committed state and earlier ones, for page clients |
-//! | `pages`, `wal`, `shm`, `locks` | the parts of a database |
-//! | `arena` | the memory that connections share |
+//! | `pages`, `wal`, `locks` | the parts of a database |
 //! | `scratch` | disk mode: the file for pages that need not be in memory |
 
-mod arena;
 mod capture;
 mod checkpoint;
 mod database;
@@ -32,7 +30,6 @@ mod pages;
 mod planted;
 mod registration;
 mod scratch;
-mod shm;
 mod txn;
 mod versions;
 mod wal;
@@ -63,7 +60,6 @@ use crate::config::{DATABASE_NAME_MAX, PINNED_PAGES_MAX};
 use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 
-use arena::Arena;
 use database::Limits;
 use handle::MainHandle;
 use history::Histories;
@@ -89,6 +85,9 @@ pub enum Error {
     /// The transaction lost its view, because it prevented a checkpoint for too long.
     #[error("the view of the transaction was given up")]
     LostView,
+    /// A read transaction cannot become a write transaction, because others have written since it began.
+    #[error("the transaction has read an earlier state")]
+    Outdated,
     /// The view of a connection can change only between transactions.
     #[error("the connection is inside a transaction")]
     InTransaction,
@@ -119,16 +118,9 @@ pub enum Error {
     /// The main database of the connection does not belong to this VFS.
     #[error("the connection does not use this VFS")]
     Foreign,
-    /// The system does not support a second mapping of the same memory, as some sandboxes and emulations of
-    /// Linux.
-    #[error("this system refuses to map memory a second time (mremap): {0}")]
-    NoSecondMapping(rustix::io::Errno),
     /// SQLite was built without its `unix` VFS.
     #[error("SQLite has no VFS named unix")]
     NoUnixVfs,
-    /// System call that failed.
-    #[error("cannot allocate the WAL-index: {0}")]
-    System(#[from] rustix::io::Errno),
     /// Error of SQLite.
     #[error(transparent)]
     Sqlite(#[from] sqlite::Error),
@@ -158,7 +150,6 @@ pub struct Vfs {
     registration: Arc<Registration>,
     checkpoint_threshold: u32,
     pinned_pages_max: AtomicU32,
-    arena: Arc<Arena>,
     /// Scratch file, in disk mode.
     file: Mutex<Option<Arc<ScratchFile>>>,
     planted: Planted,
@@ -170,20 +161,12 @@ impl Vfs {
     /// Registers a VFS with a unique name. Its databases are checkpointed after `checkpoint_threshold`
     /// committed frames.
     pub fn register(checkpoint_threshold: u32) -> Result<Vfs, Error> {
-        Vfs::register_for_os_pages(checkpoint_threshold, rustix::param::page_size())
-    }
-
-    /// Registers a VFS that works as on a machine whose memory pages have another size, for tests. The size
-    /// must be a multiple of the real one.
-    pub fn register_for_os_pages(checkpoint_threshold: u32, os_page_size: usize) -> Result<Vfs, Error> {
-        let arena = Arc::new(Arena::new(os_page_size, shm::REGION_SIZE));
-        arena.check_system().map_err(Error::NoSecondMapping)?;
         let number = REGISTERED.fetch_add(1, Ordering::Relaxed) + 1;
         let name = CString::new(format!("dqlite-{number}")).map_err(|_| Error::BadName)?;
         let registration = Registration::register(name)?;
         let pinned_pages_max = AtomicU32::new(PINNED_PAGES_MAX);
         let (file, planted) = (Mutex::default(), Planted::default());
-        Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, arena, file, planted })
+        Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, file, planted })
     }
 
     /// Sets the number of pages that may be written while a reader prevents a checkpoint, instead of
@@ -211,7 +194,7 @@ impl Vfs {
             pinned_pages_max: self.pinned_pages_max.load(Ordering::Relaxed),
         };
         let file = self.file.lock().clone();
-        self.registration.create_database(name.as_ref(), limits, &self.arena, file, self.planted)
+        self.registration.create_database(name.as_ref(), limits, file, self.planted)
     }
 
     /// Returns the database with this name.
@@ -290,6 +273,7 @@ impl VfsConnection {
         let handle = unsafe { file::main_handle(file) }.ok_or(Error::Foreign)?;
         drop(guard);
         sqlite.follow(Arc::clone(&handle.schema_epoch));
+        sqlite.read_pages_in_place()?;
         Ok(VfsConnection { sqlite, handle })
     }
 

@@ -41,8 +41,8 @@ defects! {
     WriterSkipsRecall,
     /// Reads are not confirmed.
     ReadUnconfirmed,
-    /// Publishing does not copy the page numbers of the frames to the committed view.
-    PublishForgetsPages,
+    /// A connection keeps its page cache although others have written.
+    CacheOutlivesCommit,
     /// An abort does not remove the frames of the newest transaction.
     AbortKeepsNewestFrames,
     /// Connections stay in the speculative view after a write.
@@ -51,7 +51,7 @@ defects! {
     ReaderIsSpeculative,
     /// Checkpoints do not wait for readers.
     CheckpointUnderReaders,
-    /// Checkpoints do not add the speculative frames to the WAL-index again.
+    /// Checkpoints remove the speculative frames from the index of the WAL.
     CheckpointForgetsSpeculation,
     /// Images contain speculative transactions.
     CaptureIsSpeculative,

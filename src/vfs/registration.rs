@@ -17,7 +17,6 @@ use crate::memory_budget::MemoryBudget;
 use crate::sqlite;
 use crate::sqlite::ffi;
 
-use super::arena::Arena;
 use super::database::{Limits, VfsDatabase};
 use super::file::{self, File, guarded};
 use super::handle::MainHandle;
@@ -115,7 +114,6 @@ impl Registration {
         &self,
         name: &[u8],
         limits: Limits,
-        arena: &Arc<Arena>,
         file: Option<Arc<ScratchFile>>,
         planted: Planted,
     ) -> Result<Arc<VfsDatabase>, Error> {
@@ -126,9 +124,7 @@ impl Registration {
         if databases.by_name.contains_key(name) {
             return Err(Error::Exists);
         }
-        let (serial, arena) = (databases.created, Arc::clone(arena));
-        let database = VfsDatabase::create(name, serial, limits, self, arena, file, planted);
-        let database = Arc::new(database);
+        let database = Arc::new(VfsDatabase::create(name, databases.created, limits, self, file, planted));
         databases.created += 1;
         databases.by_name.insert(name.to_vec(), Arc::clone(&database));
         Ok(database)

@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! WAL frames   1 ......... committed | speculative 1 | speculative 2 | open transaction (spilled) |
-//! C.mxFrame    --------------------^                                 |
-//! S.mxFrame    ------------------------------------------------------^
+//! committed view ------------------^                                 |
+//! speculative view --------------------------------------------------^
 //! ```
 
 use std::sync::Arc;
@@ -13,11 +13,9 @@ use std::sync::atomic::Ordering;
 use crate::config::PAGE_SIZE;
 use crate::memory_budget::{Charge, MemoryBudget};
 
-use super::database::{DatabaseState, VfsDatabase};
-use super::locks::WRITE;
+use super::database::{DatabaseState, Revision, RevisionId, VfsDatabase};
 use super::pages::{PageNumber, PageRef, declared_size, deleted_database, schema_cookie};
 use super::scratch::Page;
-use super::shm::Header;
 use super::{DatabaseDefect, Error, View};
 
 /// Largest size of a command without its pages, in bytes: the name of a database and some fields.
@@ -34,6 +32,8 @@ const MEMORY_SPARE: usize = 64 << 20;
 pub(super) struct OpenWrite {
     /// Last frame before the transaction.
     pub(super) base: u32,
+    /// Revision after the commit of SQLite; until then that on which the transaction builds.
+    result: Revision,
     pub(super) deletion: Deletion,
 }
 
@@ -52,10 +52,10 @@ pub(super) enum Deletion {
 #[derive(Debug)]
 pub(super) struct Speculative {
     pub(super) id: TransactionId,
-    pub(super) first: u32,
-    pub(super) last: u32,
-    /// Header of the committed view after the transaction was published.
-    pub(super) header: Header,
+    /// Number of its frames.
+    frames: u32,
+    /// Revision after the transaction.
+    pub(super) result: Revision,
     taken: bool,
     deletes: bool,
     room: Vec<u8>,
@@ -98,8 +98,9 @@ impl VfsDatabase {
         speculative.taken = true;
         // The deletion makes all earlier frames of the transaction obsolete, and C accepts a deletion only as
         // a single page.
-        let first = if speculative.deletes { speculative.last } else { speculative.first };
-        let frames = state.wal.range(first, speculative.last);
+        let last = speculative.result.last_frame;
+        let frames =
+            state.wal.range(if speculative.deletes { last } else { last + 1 - speculative.frames }, last);
         let in_memory =
             |page: &Page| page.in_memory().cloned().expect("uncommitted pages never leave memory");
         let pages = frames.map(|(number, page)| (number, in_memory(page))).collect();
@@ -126,28 +127,11 @@ impl VfsDatabase {
         if let Some(page1) = newest_page1_of(&images) {
             self.note_next_cookie(schema_cookie(page1), state.digest.current().is_some());
         }
-        let (first, mut header) = (state.committed + 1, Header { size, ..state.committed_header() });
-        for (number, page) in pages {
-            header.last_frame += 1;
-            state.wal.push_hashed(number, page);
-            state.index.extend(header.last_frame, number);
-        }
-        let newest = state.speculative_header().change_counter;
-        state.stamp(&mut header, newest);
-        state.index.set_header(View::Speculative, &header);
-        let (id, last) = (TransactionId(state.next_transaction), header.last_frame);
-        state.next_transaction += 1;
-        let (taken, deletes, room) = (true, false, Vec::new());
-        state.pipeline.push_back(Speculative {
-            id,
-            first,
-            last,
-            header,
-            taken,
-            deletes,
-            room,
-            _charge: charge,
-        });
+        pages.into_iter().for_each(|(number, page)| state.wal.push_hashed(number, page));
+        let result = state.new_revision(state.wal.frame_count(), size);
+        let speculative = state.add_speculative(result);
+        (speculative.taken, speculative._charge) = (true, charge);
+        let id = speculative.id;
         Ok(Transaction { id, pages: images, room: Vec::new() })
     }
 
@@ -159,20 +143,12 @@ impl VfsDatabase {
             oldest => return Err(Error::NotOldest { expected: oldest.map(|s| s.id), given: id }),
         }
         let Some(oldest) = state.pipeline.pop_front() else { return Ok(()) };
-        assert_eq!(
-            oldest.first,
-            state.committed + 1,
-            "a published transaction must follow the committed frames"
-        );
-        let forgotten = self.record(&state, oldest.last, oldest.header.size, oldest.deletes);
-        if !self.has(DatabaseDefect::PublishForgetsPages) {
-            state.index.publish_entries(oldest.first, oldest.last);
-        }
-        state.index.set_header(View::Committed, &oldest.header);
-        state.written += u64::from(oldest.last - state.committed);
-        state.committed = oldest.last;
-        state.is_new = false;
-        self.note_commit(&mut state, oldest.first);
+        let (first, last) = (state.committed + 1, oldest.result.last_frame);
+        assert_eq!(state.committed + oldest.frames, last, "a transaction must follow the committed frames");
+        let forgotten = self.record(&state, last, oldest.result.size, oldest.deletes);
+        state.written += u64::from(oldest.frames);
+        state.commit(oldest.result);
+        self.note_commit(&mut state, first);
         let reclaimed = state.reclaim_frames(self);
         drop((state, forgotten));
         reclaimed.finish(self);
@@ -230,22 +206,33 @@ impl VfsDatabase {
 }
 
 impl DatabaseState {
-    /// Begins a write transaction. Must be called after the WRITE lock was acquired.
+    /// Begins a write transaction. No other one may be open.
     pub(super) fn begin_write(&mut self) {
-        let base = self.speculative_header().last_frame;
+        let (result, frames) = (self.revision_of(View::Speculative), self.wal.frame_count());
+        assert_eq!(result.last_frame, frames, "frames of nobody lie above the speculative view");
+        self.writer = Some(OpenWrite { base: frames, result, deletion: Deletion::None });
+    }
+
+    /// Records what SQLite regards as committed when it releases the WRITE lock: the frames up to `last`, and
+    /// a database of `size` pages. Returns the revision that its page cache has.
+    pub(super) fn note_outcome(&mut self, last: u32, size: u32) -> RevisionId {
+        let mut writer = self.writer.expect("the WRITE lock is held exactly while `writer` is set");
         let frames = self.wal.frame_count();
-        assert_eq!(base, frames, "frames of nobody lie above the speculative view");
-        self.writer = Some(OpenWrite { base, deletion: Deletion::None });
+        assert!(writer.base <= last && last <= frames, "base {}, last {last}, {frames} frames", writer.base);
+        if last > writer.base {
+            writer.result = self.new_revision(last, size);
+        }
+        self.writer.insert(writer).result.id
     }
 
     /// Whether there is enough memory for another frame of the open write transaction, and for the steps
     /// after its commit, which cannot fail. Checks this every [`MEMORY_LOOK_PAGES`] frames, while SQLite can
     /// still roll the transaction back.
     pub(super) fn has_memory(&mut self, budget: &Arc<MemoryBudget>) -> bool {
-        let frames = self.wal.frame_count();
-        if frames % MEMORY_LOOK_PAGES != 0 {
+        if self.wal.frames_ever() % u64::from(MEMORY_LOOK_PAGES) != 0 {
             return true;
         }
+        let frames = self.wal.frame_count();
         let written = frames - self.writer.map_or(frames, |writer| writer.base);
         if written > 0 {
             let size = COMMAND_HEAD_MAX + (written + MEMORY_LOOK_PAGES) as usize * (PAGE_SIZE + 8);
@@ -263,94 +250,68 @@ impl DatabaseState {
         spare.try_reserve_exact(std::hint::black_box(MEMORY_SPARE)).is_ok()
     }
 
-    /// Ends the open write transaction and releases the WRITE lock. The header that SQLite has written
-    /// determines which frames are committed. Frames after its last one belong to a savepoint or transaction
-    /// that was rolled back. Returns their pages, which the caller must drop after it has released all locks.
+    /// Ends the open write transaction. Frames after its result belong to a savepoint or transaction that was
+    /// rolled back. Returns their pages, which the caller must drop after it has released all locks.
     #[must_use]
     pub(super) fn end_write(&mut self) -> Vec<Page> {
         let writer = self.writer.take().expect("the WRITE lock is held exactly while `writer` is set");
-        let header = self.speculative_header();
-        let last = header.last_frame;
-        let frames = self.wal.frame_count();
-        assert!(writer.base <= last && last <= frames, "base {}, last {last}, {frames} frames", writer.base);
-        let unused = self.wal.truncate(last);
-        let (room, _charge) = (std::mem::take(&mut self.room), self.charge.take());
-        if last > writer.base {
-            let id = TransactionId(self.next_transaction);
-            self.next_transaction += 1;
-            let first = writer.base + 1;
-            let deletes = writer.deletion == Deletion::Written;
-            let closed = Speculative { id, first, last, header, taken: false, deletes, room, _charge };
-            self.pipeline.push_back(closed);
+        let unused = self.wal.truncate(writer.result.last_frame);
+        let (room, charge) = (std::mem::take(&mut self.room), self.charge.take());
+        if writer.result.last_frame > writer.base {
+            let closed = self.add_speculative(writer.result);
+            (closed.deletes, closed.room, closed._charge) =
+                (writer.deletion == Deletion::Written, room, charge);
         }
-        self.locks.release_exclusive(WRITE);
         unused
     }
 
-    /// Whether SQLite has committed frames of the open write transaction.
-    pub(super) fn has_written(&self) -> bool {
-        let last = self.speculative_header().last_frame;
-        self.writer.is_some_and(|writer| last > writer.base)
+    /// Adds the frames behind the speculative view to the pipeline, as one transaction.
+    fn add_speculative(&mut self, result: Revision) -> &mut Speculative {
+        let frames = result.last_frame - self.revision_of(View::Speculative).last_frame;
+        let id = TransactionId(self.next_transaction);
+        self.next_transaction += 1;
+        self.wal.index_new_frames();
+        let (taken, deletes, room) = (false, false, Vec::new());
+        self.pipeline.push_back(Speculative { id, frames, result, taken, deletes, room, _charge: None });
+        self.pipeline.back_mut().expect("it was added above")
     }
 
-    /// Adds page 1 of a deleted database to the open write transaction. Returns pages, which the caller must
-    /// drop after it has released all locks.
+    /// Lets the open write transaction delete the database, by a frame with page 1 of a deleted database. If
+    /// the transaction has written after the pragma, it stays as it is, because the client has been told that
+    /// its writes succeeded. Returns pages, which the caller must drop after it has released all locks.
     pub(super) fn write_deletion(&mut self) -> Vec<Page> {
-        let mut header = self.speculative_header();
-        let unused = self.wal.truncate(header.last_frame);
-        let page = deleted_database(self.newest_page1(header.last_frame));
-        header.last_frame += 1;
-        header.size = 1;
-        self.wal.push(1, page);
-        self.index.extend(header.last_frame, 1);
-        let change_counter = header.change_counter;
-        self.stamp(&mut header, change_counter);
-        self.index.set_header(View::Speculative, &header);
-        if let Some(writer) = &mut self.writer {
-            writer.deletion = Deletion::Written;
-        }
+        let unchanged = self.writer.filter(|writer| writer.result.last_frame == writer.base);
+        let Some(OpenWrite { base, .. }) = unchanged else { return Vec::new() };
+        let unused = self.wal.truncate(base);
+        self.wal.push(1, deleted_database(self.newest_page1(base)));
+        let result = self.new_revision(base + 1, 1);
+        self.writer = Some(OpenWrite { base, result, deletion: Deletion::Written });
         unused
     }
 
-    /// Makes the speculative view equal to the committed one. Both get a new header, so that no page cache
-    /// takes the state for an old one.
+    /// Makes the speculative view equal to the committed one.
     fn drop_speculation(&mut self) -> Vec<Page> {
-        let newest =
-            self.pipeline.back().filter(|_| self.planted.has(DatabaseDefect::AbortKeepsNewestFrames));
-        let unused = self.wal.truncate(newest.map_or(self.committed, |newest| newest.last));
+        let keeps = self.planted.has(DatabaseDefect::AbortKeepsNewestFrames);
+        let kept = self.revision_of(if keeps { View::Speculative } else { View::Committed });
         self.pipeline.clear();
-        let mut header = self.committed_header();
-        let newest = self.speculative_header().change_counter;
-        self.stamp(&mut header, newest);
-        self.index.set_header(View::Speculative, &header);
-        self.index.set_header(View::Committed, &header);
-        unused
+        self.wal.truncate(kept.last_frame)
     }
 
     fn append(&mut self, pages: &[(PageNumber, PageRef)]) {
         if pages.is_empty() {
             return;
         }
-        let mut header = self.committed_header();
         for (number, page) in pages {
-            header.last_frame += 1;
             self.wal.push(*number, PageRef::clone(page));
-            self.index.extend(header.last_frame, *number);
         }
-        self.index.publish_entries(self.committed + 1, header.last_frame);
-        if let Some(page1) = newest_page1_of(pages) {
-            // SQLite writes every page that it adds, except the lock-byte page. The limit protects against a
-            // wrong size, which would take memory for all pages up to it at every start.
-            let most = header.size.saturating_add(u32::try_from(pages.len() * 2).unwrap_or(u32::MAX));
-            header.size = declared_size(page1).clamp(1, most);
-        }
-        let newest = self.speculative_header().change_counter;
-        self.stamp(&mut header, newest);
-        self.index.set_header(View::Speculative, &header);
-        self.index.set_header(View::Committed, &header);
+        self.wal.index_new_frames();
+        // SQLite writes every page that it adds, except the lock-byte page. The limit protects against a wrong
+        // size, which would take memory for all pages up to it at every start.
+        let most = self.size.saturating_add(u32::try_from(pages.len() * 2).unwrap_or(u32::MAX));
+        let size = newest_page1_of(pages).map_or(self.size, |page1| declared_size(page1).clamp(1, most));
+        let revision = self.new_revision(self.wal.frame_count(), size);
         self.written += pages.len() as u64;
-        self.committed = header.last_frame;
-        self.is_new = false;
+        self.commit(revision);
     }
 }
 

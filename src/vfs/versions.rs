@@ -54,9 +54,7 @@ impl VfsDatabase {
 
     fn head_of(&self, state: &DatabaseState) -> Head {
         match state.digest.current() {
-            Some((last_change, digest)) => {
-                Head { last_change, digest, size: state.committed_header().size, exists: true }
-            }
+            Some((last_change, digest)) => Head { last_change, digest, size: state.size, exists: true },
             None => {
                 let last_change = self.last_deletion.load(Ordering::Acquire);
                 Head { last_change, digest: digest_of_first_page(&ABSENT), size: 1, exists: false }
@@ -143,26 +141,9 @@ impl VfsDatabase {
 }
 
 impl DatabaseState {
-    /// Completes `pages` by the committed images of the pages with these numbers, which must ascend.
-    fn committed_images(&self, numbers: &[PageNumber], mut pages: Vec<Option<Page>>) -> Vec<Page> {
-        let (Some(lowest), Some(highest)) = (numbers.first(), numbers.last()) else { return Vec::new() };
-        let mut missing = pages.iter().filter(|page| page.is_none()).count();
-        for frame in (1..=self.committed).rev() {
-            if missing == 0 {
-                break;
-            }
-            let (number, page) = self.wal.frame(frame);
-            let position = (*lowest..=*highest).contains(&number).then(|| numbers.binary_search(&number));
-            if let Some(place @ None) = position.and_then(Result::ok).map(|position| &mut pages[position]) {
-                (*place, missing) = (Some(page.clone()), missing - 1);
-            }
-        }
-        let in_main_file =
-            |number: PageNumber| self.pages.get(number as usize - 1).map_or_else(zeros, Page::clone);
-        numbers
-            .iter()
-            .zip(pages)
-            .map(|(number, page)| page.unwrap_or_else(|| in_main_file(*number)))
-            .collect()
+    /// Completes `pages` by the committed images of the pages with these numbers.
+    fn committed_images(&self, numbers: &[PageNumber], pages: Vec<Option<Page>>) -> Vec<Page> {
+        let committed = |number| self.page(number, self.committed).map_or_else(zeros, Page::clone);
+        numbers.iter().zip(pages).map(|(number, page)| page.unwrap_or_else(|| committed(*number))).collect()
     }
 }

@@ -6,6 +6,8 @@
 //! frame header: page number u32, size after commit u32, salts 2 x u32, checksums 2 x u32, all big-endian
 //! ```
 
+use std::collections::BTreeSet;
+use std::ops::Range;
 use std::sync::Arc;
 
 use crate::config::PAGE_SIZE;
@@ -56,6 +58,21 @@ enum Place {
 pub(super) struct Wal {
     header: [u8; FILE_HEADER_SIZE],
     frames: Vec<Frame>,
+    /// Number of frames that checkpoints have removed.
+    removed: u64,
+    /// Page number and serial number of each frame, except those of the open write transaction. The serial
+    /// number also counts the removed frames, so a checkpoint does not change it.
+    index: BTreeSet<(PageNumber, u64)>,
+}
+
+/// Converts an offset in the WAL of a connection, whose frame after `own` is the one after `shared` in the
+/// WAL of the database. Returns `None` for earlier frames.
+pub(super) fn shared_offset(offset: u64, own: u32, shared: u32) -> Option<u64> {
+    let start_after = |frame: u32| FILE_HEADER_SIZE as u64 + u64::from(frame) * FRAME_SIZE as u64;
+    match offset < FILE_HEADER_SIZE as u64 {
+        true => Some(offset),
+        false => offset.checked_sub(start_after(own))?.checked_add(start_after(shared)),
+    }
 }
 
 fn place(offset: u64) -> Option<Place> {
@@ -72,12 +89,40 @@ impl Wal {
         u32::try_from(self.frames.len()).expect("frame numbers are u32 and `write` refuses more")
     }
 
-    /// Returns the size of the WAL file in bytes.
-    pub(super) fn file_size(&self) -> u64 {
-        match self.frames.len() {
-            0 => 0,
-            count => FILE_HEADER_SIZE as u64 + count as u64 * FRAME_SIZE as u64,
+    /// Returns the number of frames since the database was created, without those that were dropped.
+    pub(super) fn frames_ever(&self) -> u64 {
+        self.removed + self.frames.len() as u64
+    }
+
+    /// Returns the number of the newest frame of a page up to the frame `last`.
+    pub(super) fn find(&self, page: PageNumber, last: u32) -> Option<u32> {
+        let newest = self.index.range(..=(page, self.removed + u64::from(last))).next_back();
+        newest.filter(|(found, _)| *found == page).map(|(_, serial)| (serial - self.removed) as u32)
+    }
+
+    /// Lets [`Wal::find`] see all frames. Must be called when a transaction is complete.
+    pub(super) fn index_new_frames(&mut self) {
+        let indexed = self.index.len();
+        for (serial, frame) in (self.removed + indexed as u64 + 1..).zip(&self.frames[indexed..]) {
+            self.index.insert((page_number(&frame.header), serial));
         }
+    }
+
+    /// Removes the frames at these positions from the index, as far as it has them.
+    fn unindex(&mut self, positions: Range<usize>) {
+        let indexed = self.index.len();
+        if positions.start == 0 && positions.end >= indexed {
+            return self.index.clear();
+        }
+        for position in positions.start..positions.end.min(indexed) {
+            let serial = self.removed + position as u64 + 1;
+            self.index.remove(&(page_number(&self.frames[position].header), serial));
+        }
+    }
+
+    /// Empties the index, for a planted defect.
+    pub(super) fn forget_index(&mut self) {
+        self.index.clear();
     }
 
     /// Returns page number and image of a frame. The first frame has number 1.
@@ -114,11 +159,14 @@ impl Wal {
     #[must_use]
     pub(super) fn truncate(&mut self, last: u32) -> Vec<Page> {
         let keep = (last as usize).min(self.frames.len());
+        self.unindex(keep..self.frames.len());
         self.frames.drain(keep..).map(|f| f.page).collect()
     }
 
     /// Removes and returns the first `count` frames. The others are renumbered from 1.
     pub(super) fn take_first(&mut self, count: u32) -> impl Iterator<Item = (PageNumber, Page)> {
+        self.unindex(0..count as usize);
+        self.removed += u64::from(count);
         self.frames.drain(..count as usize).map(|f| (page_number(&f.header), f.page))
     }
 
@@ -228,11 +276,9 @@ mod tests {
     #[test]
     fn what_sqlite_writes_it_reads_back_in_every_shape_it_uses() {
         let mut wal = Wal::default();
-        assert_eq!(wal.file_size(), 0);
         wal.write(&[5; 32], 0, 0).unwrap();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         append(&mut wal, 2, 9, 2, 0).unwrap();
-        assert_eq!(wal.file_size(), 32 + 2 * 4120);
         let mut checksum = [0; 8];
         wal.read(&mut checksum, 24).unwrap();
         assert_eq!(checksum, [5; 8]);
@@ -293,6 +339,24 @@ mod tests {
         assert_eq!(wal.range(1, 2).map(|(n, _)| n).collect::<Vec<_>>(), [14, 15]);
         assert_eq!(wal.truncate(1).len(), 1);
         assert_eq!(wal.frame_count(), 1);
+    }
+
+    #[test]
+    fn the_newest_frame_of_a_page_is_found_after_checkpoints_and_aborts() {
+        let mut wal = Wal::default();
+        for page in [7, 8, 7, 9, 7] {
+            wal.push(page, Arc::new([0; PAGE_SIZE]));
+        }
+        assert_eq!(wal.find(7, 5), None, "the transaction is open");
+        wal.index_new_frames();
+        assert_eq!([0, 1, 2, 4, 5].map(|last| wal.find(7, last)), [None, Some(1), Some(1), Some(3), Some(5)]);
+        assert_eq!([6, 9, 10].map(|page| wal.find(page, 3)), [None; 3]);
+        assert_eq!(wal.take_first(2).count(), 2);
+        assert_eq!([7, 8, 9].map(|page| wal.find(page, 3)), [Some(3), None, Some(2)]);
+        drop(wal.truncate(1));
+        wal.push(8, Arc::new([0; PAGE_SIZE]));
+        wal.index_new_frames();
+        assert_eq!([7, 8, 9].map(|page| wal.find(page, 2)), [Some(1), Some(2), None]);
     }
 
     #[test]

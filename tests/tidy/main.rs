@@ -30,10 +30,11 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("lock_order", &[]),
     ("memory_budget", &[]),
     ("sql_tokens", &[]),
+    ("wal_index", &["config"]),
     ("sqlite", &["config", "lock_order", "sql_tokens"]),
     ("wire", &["codec", "config", "raft"]),
     ("store", &["codec", "config", "histogram", "raft"]),
-    ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite"]),
+    ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite", "wal_index"]),
     ("net", &["codec", "config", "lock_order", "raft", "wire"]),
     ("db", &["codec", "config", "histogram", "lock_order", "sql_tokens", "vfs", "sqlite", "wire"]),
     (
@@ -55,7 +56,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["codec", "config", "sql_tokens", "wire", "net"]),
-    ("extension", &["config", "link_file", "client::pages"]),
+    ("extension", &["config", "link_file", "wal_index", "client::pages"]),
     ("member", &["codec", "config", "raft", "wire", "net", "node", "client"]),
     ("ffi", &["codec", "config", "trace", "raft", "sqlite", "wire::role", "node", "client", "member"]),
     (

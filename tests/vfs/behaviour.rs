@@ -461,7 +461,6 @@ fn thousands_of_databases_take_no_descriptors_and_no_mappings() {
         database.append(&[(1, PageRef::clone(&page.1))]).unwrap();
         if i % 100 == 0 {
             assert_eq!(int(&bench.vfs.connect(&name).unwrap(), "PRAGMA page_count"), 1);
-            assert_eq!(database.index_regions(), 0, "a closed database keeps its WAL-index");
         }
     }
     // Other tests of this process run beside this one.
@@ -482,7 +481,7 @@ fn a_wal_of_many_index_regions_opens_from_any_side() {
     bench.commit(&writer, &create_big("one", 9000));
     bench.commit(&writer, &create_big("two", 9000));
     bench.commit(&writer, "INSERT INTO t VALUES(2)");
-    assert!(bench.database.index_regions() >= 5);
+    assert!(bench.database.frame_count() > 18_000);
     let fresh = bench.connect();
     assert_eq!(int(&fresh, "SELECT count(*) FROM one") + int(&fresh, "SELECT count(*) FROM two"), 18_000);
     assert_eq!(int(&pinned, "SELECT count(*) FROM t"), 1);

@@ -8,16 +8,6 @@ use crate::support::{Bench, int};
 const SQLITE_NOMEM: i32 = 7;
 
 #[test]
-fn the_last_connection_that_closes_frees_the_wal_index() {
-    let bench = Bench::new();
-    let connection = bench.connect();
-    bench.commit(&connection, "CREATE TABLE t(a)");
-    assert_eq!(bench.database.index_regions(), 1);
-    drop(connection);
-    assert_eq!(bench.database.index_regions(), 0);
-}
-
-#[test]
 fn a_transaction_beyond_the_memory_budget_fails_and_a_small_one_does_not() {
     let bench = Bench::new();
     let writer = bench.connect();

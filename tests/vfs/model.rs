@@ -73,16 +73,11 @@ struct History {
 impl History {
     fn new(seed: u64) -> History {
         let mut random = Random(seed);
-        let thresholds = [random.below(3), random.below(3)].map(|i| [30, 600, 5000][i as usize]);
-        // Each of the four combinations of memory and disk mode. In two of three, one node has memory pages
-        // of 64 KiB.
+        let thresholds = [random.below(3), random.below(3)].map(|i| [1, 30, 5000][i as usize]);
+        // Each of the four combinations of memory and disk mode.
         let on_disk = [seed & 1 == 1, seed & 2 == 2];
-        let large_pages = [seed % 3 == 1, seed % 3 == 2];
         let nodes = [0, 1].map(|i| {
-            let vfs = match large_pages[i] {
-                true => Vfs::register_for_os_pages(thresholds[i], 64 << 10).unwrap(),
-                false => Vfs::register(thresholds[i]).unwrap(),
-            };
+            let vfs = Vfs::register(thresholds[i]).unwrap();
             if on_disk[i] {
                 vfs.use_file(tempfile::tempfile().unwrap());
             }
