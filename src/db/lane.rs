@@ -11,6 +11,9 @@
 //! thread of the application may be behind both. A request that has arrived ends the pause, even if a busy
 //! machine has not read it yet.
 //!
+//! Only the first session in the queue watches for such a pause, and wakes the others when it has lasted long
+//! enough. Otherwise each request of a transaction would cost more with each writer that waits.
+//!
 //! A request with many statements gives the lane back from time to time, and then *continues*. Of the waiting
 //! sessions that continue, only one has a place in the queue, and the others get it one after the other. So a
 //! new request waits for one of them, however many there are.
@@ -78,11 +81,18 @@ enum Holder {
 
 struct Waiter {
     number: u64,
-    /// Whether the session must be notified when the holder starts to wait for its client, because its
-    /// deadline then changes.
-    notify_when_idle: bool,
+    /// Whether the session sleeps without regard to a pause of the holder, so that it must be told of one.
+    needs_notice: bool,
     /// Wakes the session.
     signal: Arc<Notify>,
+}
+
+impl Waiter {
+    fn give_notice(&mut self) {
+        if std::mem::take(&mut self.needs_notice) {
+            self.signal.notify_one();
+        }
+    }
 }
 
 /// Kind of request for the lane.
@@ -155,7 +165,7 @@ impl Lane {
                 return Ok(guard);
             }
             let signal = Arc::new(Notify::new());
-            let waiter = Waiter { number, notify_when_idle: false, signal: signal.clone() };
+            let waiter = Waiter { number, needs_notice: false, signal: signal.clone() };
             match claim {
                 Claim::First | Claim::Within(_) => state.queue.push_back(waiter),
                 Claim::Continued => {
@@ -271,6 +281,13 @@ impl LaneState {
         }
     }
 
+    /// Lets the first session watch for a pause, if the holder waits for its client.
+    fn wake_watcher(&mut self) {
+        if let (Some(Holder::Idle(_)), Some(first)) = (self.holder, self.queue.front_mut()) {
+            first.give_notice();
+        }
+    }
+
     fn waiters(&mut self) -> impl Iterator<Item = &mut Waiter> {
         self.queue.iter_mut().chain(&mut self.later)
     }
@@ -287,11 +304,19 @@ impl LaneState {
         }
         let (now, stalls_at) = (Instant::now(), self.stalls_at(waiting));
         let has_many_requests = self.request_ended_at.is_some_and(|at| at > waiting.requested_at);
+        let is_first = self.queue.front().is_some_and(|first| first.number == waiting.number);
+        let pause_ends_at = match self.holder {
+            Some(Holder::Idle(since)) => Some(since + Duration::from_millis(TRANSACTION_PAUSE_MS)),
+            _ => None,
+        };
+        if is_first && pause_ends_at.is_some_and(|at| at <= now) {
+            self.waiters().skip(1).for_each(Waiter::give_notice);
+        }
         let (until, busy) = match self.holder {
-            Some(Holder::Idle(since)) if now < stalls_at => {
-                (since + Duration::from_millis(TRANSACTION_PAUSE_MS), Busy::Transaction)
-            }
-            Some(Holder::Idle(_)) => (stalls_at, Busy::LongTransaction),
+            Some(Holder::Idle(_)) => match pause_ends_at.filter(|_| now < stalls_at) {
+                Some(at) => (at, Busy::Transaction),
+                None => (stalls_at, Busy::LongTransaction),
+            },
             Some(Holder::Backlog) => (stalls_at, Busy::Backlog),
             Some(Holder::Rows) => (stalls_at, Busy::Rows),
             _ if has_many_requests => (stalls_at, Busy::LongTransaction),
@@ -302,11 +327,15 @@ impl LaneState {
             self.refused_for_rows |= busy == Busy::Rows && stalls_at <= now;
             return Decision::GiveUp(busy);
         }
-        let is_idle = matches!(self.holder, Some(Holder::Idle(_)));
+        let pause_ends_at = pause_ends_at.filter(|at| *at > now);
         if let Some(waiter) = self.waiters().find(|waiter| waiter.number == waiting.number) {
-            waiter.notify_when_idle = !is_idle;
+            waiter.needs_notice = !is_first || pause_ends_at.is_none();
         }
-        Decision::Wait(until)
+        Decision::Wait(match pause_ends_at {
+            Some(at) if is_first => at.min(until),
+            Some(_) => waiting.gives_up_at(stalls_at, busy_timeout),
+            None => until,
+        })
     }
 }
 
@@ -363,10 +392,7 @@ impl LaneGuard {
         let now = Instant::now();
         (state.holder, state.client) = (Some(Holder::Idle(now)), Some(client));
         state.request_ended_at = Some(now);
-        for waiter in state.waiters().filter(|waiter| waiter.notify_when_idle) {
-            waiter.notify_when_idle = false;
-            waiter.signal.notify_one();
-        }
+        state.wake_watcher();
     }
 }
 
@@ -379,6 +405,7 @@ impl Drop for LaneGuard {
             state.queue.retain(|w| w.number != self.number);
             state.later.retain(|w| w.number != self.number);
             state.let_one_continue();
+            state.wake_watcher();
         }
     }
 }
