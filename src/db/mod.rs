@@ -32,7 +32,7 @@ pub use replication::command::{
 };
 pub use replication::fsm::{Error as FsmError, Fsm};
 pub use replication::leadership::{Leadership, clock_ms};
-pub use replication::proposal_group::GroupedRequests;
+pub use replication::proposal_group::{GroupedRequests, ProposalGroup};
 pub use replication::snapshot::Snapshot;
 pub use resources::{DiskSpace, Resources};
 

@@ -70,6 +70,11 @@ impl Resources {
         }
     }
 
+    /// Replaces the group of transactions by one that knows the client threads.
+    pub fn with_group(self, group: Arc<ProposalGroup>) -> Resources {
+        Resources { group, ..self }
+    }
+
     /// Sets the tables about the node. Later calls have no effect.
     pub fn set_tables(&self, tables: Vec<Arc<Table>>) {
         self.tables.get_or_init(|| tables);
@@ -87,11 +92,9 @@ impl Resources {
 
     /// Sends a request to the Raft thread. If the node has stopped, the result of the request reports it.
     pub(super) fn send(&self, request: SessionRequest) {
-        let ends_group = request.waits_since().is_none();
+        let may_wait = request.waits_since().is_some();
         let _ = self.requests.send(request);
-        if ends_group {
-            self.group.note_last_request();
-        }
+        self.group.note_sent(may_wait);
     }
 
     /// Waits for a place in the queue of reads to the Raft thread.

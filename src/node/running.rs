@@ -84,13 +84,15 @@ impl Running {
     ) -> Result<Running, Error> {
         check_threads(settings)?;
         let mut directory = prepare_directory(node, settings)?;
-        let clients = client_runtime(settings.client_threads)
+        let group = Arc::new(db::ProposalGroup::with_client_threads());
+        let clients = client_runtime(settings.client_threads, &group)
             .map_err(|e| Error::failed(format!("cannot start the client threads: {e}")))?;
         let spare_thread = occupy_thread(&clients);
         let listener = listen(&clients, socket)?;
         let (requests, requests_in) = mpsc::unbounded_channel();
         let (leadership, timeouts) = (node.leadership.clone(), node.timeouts.clone());
-        let resources = Arc::new(Resources::new(node.vfs.clone(), leadership, timeouts, requests));
+        let resources =
+            Arc::new(Resources::new(node.vfs.clone(), leadership, timeouts, requests).with_group(group));
         let records = Arc::<Records>::default();
         let fence = Arc::new(Fence::new(records.clone()));
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
@@ -528,13 +530,15 @@ fn core_options(node: &RawNode, settings: &Settings) -> Options {
 }
 
 /// Creates the runtime for clients, with `threads` workers and another one in reserve.
-fn client_runtime(threads: u32) -> std::io::Result<Runtime> {
-    let number = AtomicUsize::new(0);
+fn client_runtime(threads: u32, group: &Arc<db::ProposalGroup>) -> std::io::Result<Runtime> {
+    let (number, sleeping, waking) = (AtomicUsize::new(0), group.clone(), group.clone());
     runtime::Builder::new_multi_thread()
         .worker_threads(threads.clamp(1, CLIENT_THREADS_MAX) as usize + 1)
         .max_blocking_threads(config::LONG_STATEMENTS_MAX + BLOCKING_THREADS_MAX)
         .thread_stack_size(config::STATEMENT_STACK_SIZE)
         .on_thread_start(|| crate::sqlite::thread_begins(config::STATEMENT_STACK_SIZE))
+        .on_thread_park(move || sleeping.thread_sleeps())
+        .on_thread_unpark(move || waking.thread_wakes())
         .thread_name_fn(move || format!("dqlite/client-{}", number.fetch_add(1, Ordering::Relaxed)))
         .enable_io()
         .enable_time()

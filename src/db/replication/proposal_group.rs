@@ -5,15 +5,18 @@
 //! and an early commit only lets the client join that queue earlier. So a transaction then waits for those
 //! behind it. The group ends while the queue still has writers, which keep SQLite busy during the commit.
 //!
-//! A transaction without such a queue behind it never waits. Neither does a read, nor a transaction of
-//! several requests. The group also ends when a session needs its commit to go on, as after a BEGIN.
+//! A transaction also waits while all client threads are busy, until one of them has served its ready
+//! sessions. Processor time is the limit then, and the writers may use many databases, or read in between.
+//!
+//! Other transactions never wait, and neither does a read. The group also ends when a session needs its commit
+//! to go on, as after a BEGIN.
 
 use crate::config::IDLE_PROPOSALS_CAPACITY;
 use crate::db::SessionRequest;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{Instant, timeout_at};
@@ -33,46 +36,84 @@ const GROUP_WAIT_MS: u64 = 1;
 #[derive(Default)]
 pub struct ProposalGroup {
     size: Mutex<GroupSize>,
-    /// Whether a session waits for the commit of transactions that may still wait for later ones.
+    /// Whether the transactions that were sent must not wait for later ones any more.
     is_needed: AtomicBool,
     /// Wakes the Raft thread when the group has ended.
     ended: Notify,
+    /// Number of client threads that have no session to serve; `None` if nobody reports it.
+    idle_threads: Option<AtomicUsize>,
+    /// Whether the group ends when a client thread becomes idle.
+    ends_when_idle: AtomicBool,
 }
 
 #[derive(Default)]
 struct GroupSize {
     transactions: usize,
     bytes: usize,
+    /// Whether the newest transaction waits for the writers behind it.
+    expects_writers: bool,
 }
 
 impl ProposalGroup {
+    /// Creates the group of a node whose client threads call [`ProposalGroup::thread_sleeps`] and
+    /// [`ProposalGroup::thread_wakes`].
+    pub fn with_client_threads() -> ProposalGroup {
+        ProposalGroup { idle_threads: Some(AtomicUsize::new(0)), ..ProposalGroup::default() }
+    }
+
+    /// Must be called when a client thread has served all sessions that were ready.
+    pub fn thread_sleeps(&self) {
+        self.idle_threads.iter().for_each(|idle| _ = idle.fetch_add(1, Ordering::Relaxed));
+        if self.ends_when_idle.swap(false, Ordering::AcqRel) {
+            *self.size.lock() = GroupSize::default();
+            self.release();
+        }
+    }
+
+    /// Must be called when that thread continues.
+    pub fn thread_wakes(&self) {
+        self.idle_threads.iter().for_each(|idle| _ = idle.fetch_sub(1, Ordering::Relaxed));
+    }
+
+    /// Whether no client thread is idle.
+    pub fn are_threads_busy(&self) -> bool {
+        self.idle_threads.as_ref().is_some_and(|idle| idle.load(Ordering::Relaxed) == 0)
+    }
+
     /// Adds a transaction of `bytes`, behind which `writers` sessions wait for the lane. Returns whether it
-    /// may wait for them.
+    /// may wait for further ones.
     pub fn add(&self, bytes: usize, writers: usize) -> bool {
         let mut size = self.size.lock();
         size.transactions += 1;
         size.bytes += bytes;
-        let goes_on = writers >= GROUP_WRITERS_MIN
-            && size.transactions < writers * GROUP_PER_WRITER
-            && size.bytes < GROUP_BYTES_MAX;
+        size.expects_writers = writers >= GROUP_WRITERS_MIN && size.transactions < writers * GROUP_PER_WRITER;
+        let goes_on = (size.expects_writers || self.are_threads_busy()) && size.bytes < GROUP_BYTES_MAX;
         if !goes_on {
             *size = GroupSize::default();
         }
         goes_on
     }
 
-    /// Must be called after a request was sent that must not wait.
-    pub fn note_last_request(&self) {
-        self.ended.notify_one();
+    /// Must be called after a request was sent, with the result of [`ProposalGroup::add`] or with false.
+    pub fn note_sent(&self, may_wait: bool) {
+        // Only now, because a thread that became idle before the request was sent could not release it.
+        self.ends_when_idle.store(may_wait && !self.size.lock().expects_writers, Ordering::Release);
+        if !may_wait {
+            self.ended.notify_one();
+        }
     }
 
     /// Ends the group without a further request. Must be called before a session waits for the commit of
     /// other transactions, because it may hold the lane for which the rest of the group waits.
     pub fn end(&self) {
         if std::mem::take(&mut *self.size.lock()).transactions > 0 {
-            self.is_needed.store(true, Ordering::Release);
-            self.ended.notify_one();
+            self.release();
         }
+    }
+
+    fn release(&self) {
+        self.is_needed.store(true, Ordering::Release);
+        self.ended.notify_one();
     }
 }
 
@@ -165,9 +206,15 @@ mod tests {
 
     impl Leader {
         fn new() -> Leader {
+            Leader::with(ProposalGroup::default())
+        }
+
+        fn with(group: ProposalGroup) -> Leader {
             let vfs = Arc::new(Vfs::register(CHECKPOINT_THRESHOLD_FRAMES).unwrap());
             let (sender, receiver) = mpsc::unbounded_channel();
-            let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), sender));
+            let resources = Arc::new(
+                Resources::new(vfs, Arc::default(), Arc::default(), sender).with_group(Arc::new(group)),
+            );
             resources.leadership.begin();
             resources.leadership.publish(true, u64::MAX);
             Leader { requests: GroupedRequests::new(receiver, resources.group.clone()), resources }
@@ -238,6 +285,26 @@ mod tests {
         let mut leader = Leader::new();
         leader.write_before(&[WRITE; GROUP_WRITERS_MIN - 1]).await;
         assert_eq!(leader.take_ready(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_transaction_waits_for_busy_client_threads_until_one_is_idle() {
+        let mut leader = Leader::with(ProposalGroup::with_client_threads());
+        leader.write_before(&[]).await;
+        assert_eq!(leader.take_ready(), 0);
+        leader.resources.group.thread_sleeps();
+        assert_eq!(leader.take_ready(), 1);
+        assert!(!leader.resources.group.add(1, 0), "a thread is idle");
+        leader.resources.group.thread_wakes();
+        assert!(leader.resources.group.add(1, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_thread_does_not_end_the_wait_for_a_queue_of_writers() {
+        let mut leader = Leader::with(ProposalGroup::with_client_threads());
+        leader.write_before(&[WRITE; GROUP_WRITERS_MIN]).await;
+        leader.resources.group.thread_sleeps();
+        assert_eq!(leader.take_ready(), 0);
     }
 
     #[tokio::test(start_paused = true)]
