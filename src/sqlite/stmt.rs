@@ -242,6 +242,13 @@ impl Statement {
         error_of_last_step == ffi::SQLITE_OK
     }
 
+    /// Returns how often SQLite has compiled the statement again. Its columns change only then.
+    pub fn recompilations(&self) -> u32 {
+        let _guard = self.inner.enter();
+        // SAFETY: the statement exists as long as `self`. The counter is not reset.
+        unsafe { ffi::sqlite3_stmt_status(self.raw, ffi::SQLITE_STMTSTATUS_REPREPARE, 0) as u32 }
+    }
+
     /// Returns the number of columns of the result.
     pub fn column_count(&self) -> usize {
         let _guard = self.inner.enter();

@@ -11,6 +11,7 @@
 //! another frame without rows follows. Clients compare these bytes. C checks only the size, and sends empty
 //! frames without end if the column names alone fill a frame.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -27,6 +28,14 @@ const ROWS_FRAME_SIZE: usize = 4096;
 
 const DONE: u64 = 0xffff_ffff_ffff_ffff;
 const PART: u64 = 0xeeee_eeee_eeee_eeee;
+
+/// Capacity of a frame under construction. A frame exceeds its limit by a part of the last row.
+const FRAME_CAPACITY: usize = 2 * ROWS_FRAME_SIZE;
+
+thread_local! {
+    /// Buffer of the last frame. The next one finds it in the processor's cache, which a new one is not in.
+    static SPARE_FRAME: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// End of a ROWS frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,9 +68,9 @@ impl RowsFrame {
     {
         let names = names.into_iter();
         let columns = names.len();
-        // The frame exceeds its limit by a part of the last row. The capacity is enough if this row is not
-        // large.
-        let mut frame = Vec::with_capacity(ROWS_FRAME_SIZE + ROWS_FRAME_SIZE / 4);
+        let mut frame = SPARE_FRAME.take();
+        frame.clear();
+        frame.reserve_exact(FRAME_CAPACITY);
         frame.put_bytes(0, HEADER_SIZE);
         frame.put_u64_le(columns as u64);
         let mut unfit = None;
@@ -123,6 +132,9 @@ impl RowsFrame {
 fn append(mut out: BytesMut, mut frame: Vec<u8>) -> Result<BytesMut, (BytesMut, Unfit)> {
     if frame.len() < LARGE_ALLOCATION {
         out.extend_from_slice(&frame);
+        if frame.capacity() <= FRAME_CAPACITY {
+            SPARE_FRAME.set(frame);
+        }
         return Ok(out);
     }
     let (front, len) = (out.len(), frame.len());

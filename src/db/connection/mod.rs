@@ -8,7 +8,7 @@
 //! response depends is committed.
 
 use super::connection::progress::{Progress, Stage, shortened};
-use super::connection::query::Query;
+use super::connection::query::{Columns, Query};
 use super::connection::undo_point::{Ending, UndoPoint};
 use super::connection::wait_pragma::{STAND_IN, WaitPragma};
 use super::fairness::budget::{Budget, ClientWatch};
@@ -83,6 +83,8 @@ struct PreparedText {
     schema_version: u64,
     /// Arguments of the statement if it is `PRAGMA dqlite_wait`, which the session executes.
     wait: Option<WaitPragma>,
+    /// Columns of its last query.
+    columns: Columns,
 }
 
 /// Connection of one client to a database. The order in which it is closed matters: see `drop`.
@@ -228,6 +230,11 @@ impl DatabaseConnection {
         self.lane.is_some()
     }
 
+    /// Whether other sessions wait for the write lane that this connection holds.
+    pub fn blocks_writers(&self) -> bool {
+        self.holds_lane() && self.database.lane.waiting() > 0
+    }
+
     fn sqlite(&self) -> Result<&VfsConnection, Failure> {
         self.sqlite.as_ref().ok_or_else(|| failure::NO_DATABASE.into())
     }
@@ -259,7 +266,8 @@ impl DatabaseConnection {
             }
         };
         self.statements[id] = Some(statement);
-        self.texts[id] = PreparedText { shown: shortened(sql).into(), schema_version, wait };
+        self.texts[id] =
+            PreparedText { shown: shortened(sql).into(), schema_version, wait, columns: Columns::default() };
         Ok(Prepared { id: id as u32, parameters, tail_offset })
     }
 
@@ -333,7 +341,8 @@ impl DatabaseConnection {
         self.begin_prepared(id);
         self.wait_to_compile_again(id).await?;
         let statement = self.take_to_run(id)?;
-        let query = Query::new(statement, Some(id as usize), self.budget.clone());
+        let mut query = Query::new(statement, Some(id as usize), self.budget.clone());
+        query.columns = std::mem::take(&mut self.texts[id as usize].columns);
         self.begin_query(query, params).await
     }
 
@@ -405,6 +414,7 @@ impl DatabaseConnection {
         query.statement.clear_bindings();
         if let Some(slot) = query.slot {
             self.put_back(slot, query.statement);
+            self.texts[slot].columns = query.columns;
         }
         let ended = undo_point.map_or(Ok(()), |undo_point| self.end_undo_point(undo_point, ending));
         self.propose(|| proposing::code_of_query(ending, has_columns));

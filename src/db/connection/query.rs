@@ -59,6 +59,33 @@ impl Declared {
     }
 }
 
+/// Names and declared types of the columns of a statement. Asking SQLite for them costs as much as reading a
+/// row, so a prepared statement keeps them.
+#[derive(Default)]
+pub struct Columns {
+    /// Value of [`Statement::recompilations`] for which they are valid.
+    recompilations: Option<u32>,
+    names: Vec<Vec<u8>>,
+    declared: Vec<Declared>,
+}
+
+impl Columns {
+    fn of(statement: &Statement) -> Result<Columns, Failure> {
+        let mut columns = Columns { recompilations: Some(statement.recompilations()), ..Columns::default() };
+        let mut size = 0;
+        for column in 0..statement.column_count() {
+            let name = statement.column_name(column)?;
+            size += name.len();
+            if size > COLUMN_NAMES_SIZE_MAX {
+                return Err(failure::ROW_TOO_LARGE.into());
+            }
+            columns.names.push(name);
+            columns.declared.push(Declared::of(statement.column_decltype(column)?));
+        }
+        Ok(columns)
+    }
+}
+
 /// Function that decides whether there is memory for a row of this size in bytes.
 type Fits<'a> = dyn FnMut(usize) -> bool + 'a;
 
@@ -86,8 +113,8 @@ pub struct Query {
     pub is_exact: bool,
     /// Savepoint of a statement that may have to be undone.
     pub undo_point: Option<UndoPoint>,
-    names: Vec<Vec<u8>>,
-    declared: Vec<Declared>,
+    /// Columns of the result, or of an earlier one before the first step.
+    pub columns: Columns,
     /// Result of the last step if its row is not encoded yet. `None` before the first step.
     stepped: Option<Step>,
     budget: Arc<Budget>,
@@ -97,15 +124,13 @@ impl Query {
     /// Creates a query. The parameters of the statement must be bound.
     pub fn new(statement: Statement, slot: Option<usize>, budget: Arc<Budget>) -> Query {
         let writes = statement.writes();
-        let (names, declared) = (Vec::new(), Vec::new());
         Query {
             statement,
             slot,
             writes,
             is_exact: false,
             undo_point: None,
-            names,
-            declared,
+            columns: Columns::default(),
             stepped: None,
             budget,
         }
@@ -148,13 +173,15 @@ impl Query {
             Some(step) => step,
             None => self.first_step()?,
         };
-        let mut frame = RowsFrame::begin(std::mem::take(out), &self.names);
+        let mut frame = RowsFrame::begin(std::mem::take(out), &self.columns.names);
         let mut run = self.statement.run();
         let end = loop {
             match step {
                 Step::Done => break Ok(RowsEnd::Done),
                 Step::Row => {
-                    if let Err(error) = encode_row(&run, &self.declared, self.is_exact, &mut frame, fits) {
+                    if let Err(error) =
+                        encode_row(&run, &self.columns.declared, self.is_exact, &mut frame, fits)
+                    {
                         break Err(error);
                     }
                 }
@@ -173,16 +200,8 @@ impl Query {
 
     fn first_step(&mut self) -> Result<Step, Failure> {
         let step = self.statement.step()?;
-        let columns = 0..self.statement.column_count();
-        let mut size = 0;
-        for column in columns {
-            let name = self.statement.column_name(column)?;
-            size += name.len();
-            if size > COLUMN_NAMES_SIZE_MAX {
-                return Err(failure::ROW_TOO_LARGE.into());
-            }
-            self.names.push(name);
-            self.declared.push(Declared::of(self.statement.column_decltype(column)?));
+        if self.columns.recompilations != Some(self.statement.recompilations()) {
+            self.columns = Columns::of(&self.statement)?;
         }
         Ok(step)
     }

@@ -12,6 +12,9 @@
 //!      ▲                not clearly faster, or other clients are active      │
 //!      └─────────────────────────────────────────────────────────────────────┘
 //! ```
+//!
+//! A session also polls while other writers wait for its transaction, because its round trips then limit the
+//! throughput of the database. It pauses if its client is too far away for that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,6 +29,11 @@ const POLLING_WINDOWS: u32 = 64;
 const POLLING_PAUSE_WINDOWS_MIN: u32 = 4;
 /// Largest number of windows without polling, reached after trials that failed.
 const POLLING_PAUSE_WINDOWS_MAX: u32 = 1024;
+
+/// Number of polls in a row that must fail before a transaction sleeps between its requests.
+const TRANSACTION_MISSES_MAX: u32 = 4;
+/// Number of requests for which it then sleeps before the next poll.
+const TRANSACTION_PAUSE_REQUESTS: u32 = 64;
 
 /// Number of requests in a measuring window.
 const WINDOW: usize = 32;
@@ -55,6 +63,8 @@ pub struct BusyPolling {
     windows_left: u32,
     /// Number of windows without polling after a trial that fails. Doubles with each of them.
     pause_windows: u32,
+    /// Number of requests that have blocked other writers since a poll last found one.
+    transaction_misses: u32,
 }
 
 impl BusyPolling {
@@ -71,12 +81,21 @@ impl BusyPolling {
             sleeping_us: 0,
             windows_left: POLLING_PAUSE_WINDOWS_MIN,
             pause_windows: POLLING_PAUSE_WINDOWS_MIN,
+            transaction_misses: 0,
         }
     }
 
     /// Whether the session should poll for the next request instead of sleeping.
     pub fn is_active(&self) -> bool {
         self.is_active
+    }
+
+    /// Calls `poll` if that is promising for a transaction that blocks other writers. `poll` returns whether
+    /// the next request has arrived.
+    pub fn poll_in_transaction(&mut self, poll: impl FnOnce() -> bool) {
+        let misses = self.transaction_misses;
+        let polls = misses < TRANSACTION_MISSES_MAX || misses % TRANSACTION_PAUSE_REQUESTS == 0;
+        self.transaction_misses = if polls && poll() { 0 } else { misses.wrapping_add(1) };
     }
 
     /// Whether no other client was active recently.
@@ -155,6 +174,24 @@ mod tests {
             }
             polled
         }
+    }
+
+    #[test]
+    fn a_transaction_polls_while_that_finds_its_requests() {
+        let mut polling = BusyPolling::new(RequestCounter::default());
+        let mut polls = |requests, has_arrived| {
+            let mut polls = 0;
+            for _ in 0..requests {
+                polling.poll_in_transaction(|| {
+                    polls += 1;
+                    has_arrived
+                });
+            }
+            polls
+        };
+        assert_eq!(polls(100, true), 100);
+        assert_eq!(polls(10 * TRANSACTION_PAUSE_REQUESTS, false), TRANSACTION_MISSES_MAX + 9);
+        assert_eq!(polls(100, true), 100);
     }
 
     fn machine(sleeping_us: u64, polling_us: u64) -> Machine {

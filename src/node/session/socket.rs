@@ -305,13 +305,17 @@ impl Client {
     }
 
     /// Polls the socket for a request, for at most [`BUSY_POLLING_US`]. Between two attempts, other threads
-    /// can run, since the client may need the same processor.
-    pub fn poll_for_request(&self) {
+    /// can run, since the client may need the same processor. Returns whether something has arrived.
+    pub fn poll_for_request(&self) -> bool {
         self.socket.unregister();
         let begin = Instant::now();
-        while !self.has_arrived() && begin.elapsed() < Duration::from_micros(BUSY_POLLING_US) {
+        while !self.has_arrived() {
+            if begin.elapsed() >= Duration::from_micros(BUSY_POLLING_US) {
+                return false;
+            }
             std::thread::yield_now();
         }
+        true
     }
 
     /// Reads from the socket without waiting. Returns whether data or the end of the input has arrived.

@@ -354,6 +354,10 @@ impl Session {
         self.note_waiting();
         if self.polling.is_active() {
             self.client.poll_for_request();
+        } else if self.connection.as_ref().is_some_and(DatabaseConnection::blocks_writers)
+            && !self.gateway.resources.group.are_threads_busy()
+        {
+            self.polling.poll_in_transaction(|| self.client.poll_for_request());
         }
         if self.has_timed_out { Ok(None) } else { self.client.try_next_frame() }
     }
