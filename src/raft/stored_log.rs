@@ -63,6 +63,14 @@ impl StoredLog {
         evicted.chain(whole.map(|(index, entry)| (index, &entry.payload)))
     }
 
+    /// Adds the log that follows this one, whose entries must all be evicted.
+    pub fn append(&mut self, later: StoredLog) {
+        assert!(self.entries.is_empty() && later.first_index == self.next_index(), "the logs do not fit");
+        self.evicted.extend(later.evicted);
+        self.evicted_changes.extend(later.evicted_changes);
+        self.entries = later.entries;
+    }
+
     /// Evicts the oldest entries until the others use at most `size_max` bytes. All entries must be durable.
     ///
     /// A server with [`amnesia`](super::amnesia) may have to compare its log with that of its leader, so it

@@ -4,15 +4,13 @@
 //! 1. The newest snapshot is read. Older ones are not used instead.
 //! 2. The closed segments must be contiguous and reach the snapshot. If there is a gap before the snapshot,
 //!    the segments before the gap are removed, because the C library refuses some of these logs.
+//!    [`load_closed`](super::load_closed) reads them.
 //! 3. The open segments follow, in the order of their counters, since their names contain no index. Our own
 //!    segments have an attribute with their first index, which must match. A torn write at the end of the
 //!    last one is dropped.
 //! 4. If the snapshot has replaced the log, the log is dropped: see `supersession`.
 //! 5. Files are changed only when all of this has succeeded in memory: open segments are closed, empty ones
 //!    removed, and damaged ones set aside.
-//!
-//! All segments are read and checked, one after the other. But only the newest entries stay in memory, as
-//! many as the core would keep (see [`StoredLog`]), so a long log needs no more memory than a short one.
 //!
 //! **A successful sync does not prove that the content that was read is durable.** After a failed sync, the
 //! kernel may treat pages as clean that are not on the disk. A restarted process reads these pages, and its
@@ -55,8 +53,9 @@ use super::directory::{LockedDirectory, has_amnesia_mark, set_amnesia_mark};
 use super::error::{Error, describe, is_no_space};
 use super::fs::{File, Fs};
 use super::list::{ClosedName, Listing, OpenName, SnapshotName};
+use super::load_closed::{ClosedSegments, Unloadable};
 use super::metadata::Metadata;
-use super::segment::{FORMAT, LatestChange, Segment, Tail, latest_change};
+use super::segment::{FORMAT, LatestChange, Segment, Tail, fault_text, latest_change};
 use super::snapshot::{self, StoredSnapshot};
 use crate::codec::Reader;
 use crate::config::LOG_MEMORY_BYTES;
@@ -370,15 +369,13 @@ impl Source<'_> {
             (Some(closed), Some(_)) => closed.first,
             (None, Some((name, _))) => name.index.next(),
         };
-        let log = StoredLog::new(first_index, Vec::new());
+        let segments = ClosedSegments { fs: self.fs, dir: self.path, memory_bytes: self.log_memory_bytes };
+        let log = segments.load(first_index, &closed).map_err(|Unloadable { text, corrupt }| {
+            let last = corrupt.filter(|name| closed.last() == Some(name));
+            Damage { text, segment: last.map(SegmentName::Closed) }
+        })?;
         let (has_lost_vote, has_lost_voters) = (false, false);
         let mut attempt = Attempt { snapshot, log, repairs, notes, has_lost_vote, has_lost_voters };
-        for (position, name) in closed.iter().enumerate() {
-            self.load_closed(*name, &mut attempt).map_err(|mut damage| {
-                damage.segment = damage.segment.filter(|_| position + 1 == closed.len());
-                damage
-            })?;
-        }
         self.load_open(open, &mut attempt)?;
         if let Some(reason) = supersession(&attempt, &listing.closed, &closed) {
             attempt.drop_log(listing, &reason);
@@ -496,56 +493,6 @@ impl Source<'_> {
         self.fs.read(&self.file(&name)).map(Bytes::from).map_err(|e| e.to_string())
     }
 
-    /// Adds the entries of a segment to the log.
-    fn append(&self, segment: Segment, log: &mut StoredLog) {
-        log.entries.extend(segment.into_entries());
-        log.evict(self.log_memory_bytes);
-    }
-
-    fn load_closed(&self, name: ClosedName, attempt: &mut Attempt) -> Result<(), Damage> {
-        let next = attempt.log.next_index();
-        if name.first != next {
-            return Err(Damage::fatal(format!(
-                "unexpected closed segment {name}: first index should have been {next}"
-            )));
-        }
-        let context = |reason: &dyn std::fmt::Display| format!("load closed segment {name}: {reason}");
-        let corrupt = |reason: &dyn std::fmt::Display| Damage::of(SegmentName::Closed(name), context(reason));
-        let bytes = self.read_segment(name).map_err(|e| Damage::fatal(context(&e)))?;
-        if bytes.is_empty() {
-            return Err(corrupt(&"file is empty"));
-        }
-        let format = Reader::new(bytes.clone())
-            .u64()
-            .map_err(|_| Damage::fatal(context(&format_args!("file has only {} bytes", bytes.len()))))?;
-        if format != FORMAT {
-            return Err(corrupt(&format_args!("unexpected format version {format}")));
-        }
-        let segment = Segment::parse(bytes);
-        match &segment.tail {
-            Tail::EndOfFile => {}
-            Tail::Zeros => {
-                let used = segment.used;
-                return Err(corrupt(&format_args!("zeros behind the last batch, from byte {used} on")));
-            }
-            Tail::Fault { batch, fault } => {
-                let text = fault_text(*batch, segment.used, fault);
-                return Err(if fault.is_checksum_or_count() {
-                    corrupt(&text)
-                } else {
-                    Damage::fatal(context(&text))
-                });
-            }
-        }
-        let expected = name.last.0 - name.first.0 + 1;
-        if segment.count() != expected {
-            let count = segment.count();
-            return Err(corrupt(&format_args!("found {count} entries, not the {expected} of its name")));
-        }
-        self.append(segment, &mut attempt.log);
-        Ok(())
-    }
-
     /// Reads an open segment. The result has no `segment` if it was never written to.
     fn read_open(&self, name: OpenName, notes: &mut Vec<String>) -> Result<Open, Damage> {
         let context = |reason: &dyn std::fmt::Display| format!("load open segment {name}: {reason}");
@@ -604,7 +551,8 @@ impl Source<'_> {
             self.check_place(name, first)?;
             let closed = ClosedName { first, last: Index(first.0 + segment.count() - 1) };
             attempt.repairs.push(StartupRepair::Close { open: name, content: segment.content(), closed });
-            self.append(segment, &mut attempt.log);
+            attempt.log.entries.extend(segment.into_entries());
+            attempt.log.evict(self.log_memory_bytes);
         }
         Ok(())
     }
@@ -672,12 +620,6 @@ fn holds_entries(open: &Result<Open, Damage>) -> bool {
         Ok(open) => open.segment.as_ref().is_some_and(|segment| segment.count() > 0),
         Err(_) => true,
     }
-}
-
-fn fault_text(batch: usize, offset: usize, fault: &super::segment::BatchFault) -> String {
-    // The offset counts from the beginning of the file, and the first batch has number 1, as in the C
-    // library.
-    format!("entries batch {batch} starting at byte {offset}: {fault}")
 }
 
 /// Selects the valid one of two closed segments with the same first index. The shorter one is the result of a

@@ -600,3 +600,41 @@ fn of_a_long_log_only_the_newest_entries_stay_in_memory() {
     let damaged = long(Built::new().closed(1, 3)).damage("0000000000000005-0000000000000005", SIZE);
     assert!(damaged.refusal().contains("data checksum mismatch"), "what is not kept is checked all the same");
 }
+
+/// Returns a log of ten segments of 4 MiB behind a short one. The entries 5 and 17 are configurations.
+fn log_for_two_threads() -> Built {
+    let dir = Built::founded();
+    for first in (4..24).step_by(2) {
+        let large = Entry { payload: Bytes::from(vec![first as u8; 4 << 20]), ..entry(first) };
+        let small = if [4, 16].contains(&first) { change(first) } else { entry(first + 1) };
+        write_closed(&Disk, dir.path(), Index(first), &[large, small]).unwrap();
+    }
+    dir
+}
+
+#[test]
+fn two_threads_load_one_log_and_report_its_first_damage() {
+    let name = |first: u64| ClosedName { first: Index(first), last: Index(first + 1) }.to_string();
+    let dir = log_for_two_threads();
+    let loaded = dir.load().unwrap();
+    assert_eq!((loaded.first_index, loaded.next_index()), (Index(1), Index(24)));
+    let changes: Vec<_> = loaded.changes().map(|(index, payload)| (index.0, payload.clone())).collect();
+    assert_eq!(changes, [(1, change(2).payload), (5, change(4).payload), (17, change(16).payload)]);
+    assert_eq!(loaded.entries.len(), 7, "as many as fit in memory");
+    assert!(loaded.entries[1].payload == vec![18; 4 << 20]);
+
+    // The second half begins with the segment 14-15.
+    for (missing, behind) in [(14, 16), (12, 14)] {
+        let (path, hidden) = (dir.path().join(name(missing)), dir.path().join("hidden"));
+        fs::rename(&path, &hidden).unwrap();
+        let expected = format!("segment {}: first index should have been {missing}", name(behind));
+        assert!(dir.refusal().contains(&expected), "{}", dir.refusal());
+        fs::rename(&hidden, &path).unwrap();
+    }
+    [20, 14, 12, 4].into_iter().fold(dir, |dir, first| {
+        let dir = dir.damage(&name(first), 4 << 20);
+        let expected = format!("{}: entries batch 1 starting at byte 8: data checksum mismatch", name(first));
+        assert!(dir.refusal().contains(&expected), "{}", dir.refusal());
+        dir
+    });
+}

@@ -45,6 +45,7 @@ mod install;
 mod lease_mark;
 mod list;
 mod load;
+mod load_closed;
 mod metadata;
 mod queue;
 mod read_back;
@@ -52,6 +53,7 @@ mod recover;
 mod repair;
 mod sandbox;
 mod segment;
+mod segment_buffers;
 mod segment_pool;
 mod snapshot;
 mod snapshot_writer;
@@ -83,7 +85,7 @@ use blocks::BLOCK_SIZE;
 use install::Install;
 use parking_lot::Mutex;
 use queue::{DiskRequest, Queue};
-use read_back::{ReadBack, Reader};
+use read_back::{Portion, ReadBack, Reader};
 use snapshot_writer::{SnapshotJob, SnapshotWriter};
 use std::cell::Cell;
 use std::io;
@@ -329,7 +331,13 @@ impl Store {
 
     /// Reads durable entries from `first` to at most `last`, as many as fit in one message.
     pub fn read_entries(&self, first: Index, last: Index, reply: OnEntries) {
-        self.read(ReadBack::Entries { first, last, reply });
+        self.read(ReadBack::Entries { first, last, portion: Portion::Message, reply });
+    }
+
+    /// Reads durable entries from `first` to at most `last`, up to the end of a segment. They keep the whole
+    /// segment in memory, so the caller should drop them soon.
+    pub fn read_segment(&self, first: Index, last: Index, reply: OnEntries) {
+        self.read(ReadBack::Entries { first, last, portion: Portion::Segment, reply });
     }
 
     fn read(&self, request: ReadBack) {

@@ -10,10 +10,10 @@
 //! Callers request only durable entries. A truncation or an installation may replace them meanwhile, so the
 //! caller must compare them with its log.
 //!
-//! A segment is read as a whole, because checksums cover whole batches. It is cached for the next request,
-//! which will probably continue where this one ends. Followers that are far from each other have a segment
-//! each in the cache. The returned entries are copies, so that they do not keep whole segments in memory
-//! while a slow network transfers them.
+//! A segment is read as a whole, because checksums cover whole batches. For a follower, it is cached for the
+//! next request, which will probably continue where this one ends. Followers that are far from each other
+//! have a segment each in the cache. They get copies of the entries, which do not keep whole segments in
+//! memory while a slow network transfers them. Entries that are to be applied are neither cached nor copied.
 
 use super::committed::Unwritten;
 use super::error::Error;
@@ -21,6 +21,7 @@ use super::fs::Fs;
 use super::list::{ClosedName, Listing};
 use super::queue::{DiskRequest, Queue};
 use super::segment::{FORMAT, Segment, entry_size};
+use super::segment_buffers::SegmentBuffers;
 use crate::codec::Reader as Words;
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX};
 use crate::raft::{Entry, Index};
@@ -33,7 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-/// Time for which a segment that was read for a follower is cached for its next message, in milliseconds.
+/// Time for which segments, their buffers and their names are kept for the next request, in milliseconds.
 const READ_BACK_KEEP_MS: u64 = 1000;
 /// Largest number of cached segments: one for each follower in a cluster of five.
 const READ_BACK_SEGMENTS_MAX: usize = 4;
@@ -41,14 +42,23 @@ const READ_BACK_SEGMENTS_MAX: usize = 4;
 /// Callback for entries that were read. It runs on the read thread and must not wait for the store.
 pub type OnEntries = Box<dyn FnOnce(Result<Vec<Entry>, Error>) + Send>;
 
-/// Number of times the directory is listed before an entry counts as missing: once as it is, once after
-/// closing the current segment, and once more in case a truncation or a snapshot interferes.
-const ATTEMPTS: usize = 3;
+/// Number of searches before an entry counts as missing: in the last list of the directory, in a new one,
+/// after closing the current segment, and once more in case a truncation or a snapshot interferes.
+const ATTEMPTS: usize = 4;
+
+/// Entries that one request returns.
+#[derive(Clone, Copy)]
+pub(super) enum Portion {
+    /// As many as fit in one message.
+    Message,
+    /// All up to the end of their segment.
+    Segment,
+}
 
 /// Request to the read thread.
 pub(super) enum ReadBack {
     /// Reads entries. `last` is the last one that may be read; it and all earlier ones are durable.
-    Entries { first: Index, last: Index, reply: OnEntries },
+    Entries { first: Index, last: Index, portion: Portion, reply: OnEntries },
     /// Drops the cache, because a truncation was requested. The cached entries can be replaced only later,
     /// and the new ones are requested after that.
     Forget,
@@ -70,6 +80,10 @@ pub(super) struct Reader {
     cancelled: Arc<AtomicBool>,
     /// Segments in the order of their last use.
     cached: Vec<CachedSegment>,
+    /// Closed segments when the directory was last listed. A list for each segment of a long log would take
+    /// quadratic time.
+    listed: Vec<ClosedName>,
+    buffers: SegmentBuffers,
 }
 
 impl Reader {
@@ -79,7 +93,8 @@ impl Reader {
         queue: Arc<Queue>,
         cancelled: Arc<AtomicBool>,
     ) -> Reader {
-        Reader { fs, dir, queue, cancelled, cached: Vec::new() }
+        let (cached, listed, buffers) = Default::default();
+        Reader { fs, dir, queue, cancelled, cached, listed, buffers }
     }
 
     /// Serves requests until all senders are dropped.
@@ -87,24 +102,34 @@ impl Reader {
         let patience = Duration::from_millis(READ_BACK_KEEP_MS);
         let mut read_at = Instant::now();
         loop {
-            let request = match self.cached.is_empty() {
+            let request = match self.cached.is_empty() && self.listed.is_empty() {
                 true => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
                 false => requests.recv_timeout(patience.saturating_sub(read_at.elapsed())),
             };
             match request {
-                Ok(ReadBack::Entries { first, last, reply }) => {
-                    reply(self.read_guarded(first, last));
+                Ok(ReadBack::Entries { first, last, portion, reply }) => {
+                    reply(self.read_guarded(first, last, portion));
                     read_at = Instant::now();
                 }
                 Ok(ReadBack::Committed(position)) => position.write(&*self.fs, &self.dir),
-                Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => self.cached.clear(),
+                Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => {
+                    (self.cached, self.listed, self.buffers) = Default::default();
+                }
                 Err(RecvTimeoutError::Disconnected) => return,
             }
         }
     }
 
-    fn read_guarded(&mut self, first: Index, last: Index) -> Result<Vec<Entry>, Error> {
-        catch_unwind(AssertUnwindSafe(|| self.read(first, last)))
+    fn read_guarded(&mut self, first: Index, last: Index, portion: Portion) -> Result<Vec<Entry>, Error> {
+        let read = || match portion {
+            Portion::Message => self.read(first, last),
+            Portion::Segment => {
+                let mut segment = self.load(first, last)?;
+                segment.entries.drain(..(first.0 - segment.first.0) as usize);
+                Ok(segment.entries)
+            }
+        };
+        catch_unwind(AssertUnwindSafe(read))
             .unwrap_or_else(|_| Err(Error::Disk("the read thread panicked".into())))
     }
 
@@ -139,26 +164,29 @@ impl Reader {
     }
 
     /// Reads the segment that contains `first`, and returns its entries up to `last`.
-    fn load(&self, first: Index, last: Index) -> Result<CachedSegment, Error> {
+    fn load(&mut self, first: Index, last: Index) -> Result<CachedSegment, Error> {
         for attempt in 0..ATTEMPTS {
             if self.cancelled.load(Ordering::Relaxed) {
                 return Err(Error::Closed);
             }
-            if attempt > 0 {
+            if attempt > 1 {
                 self.close_segment()?;
             }
-            let listing =
-                Listing::scan(&*self.fs, &self.dir).map_err(|e| Error::disk("list", &self.dir, &e))?;
-            if listing.closed.first().is_some_and(|oldest| first < oldest.first) {
-                break;
+            if attempt > 0 {
+                let listing = Listing::scan(&*self.fs, &self.dir);
+                let closed = listing.map_err(|e| Error::disk("list", &self.dir, &e))?.closed;
+                if closed.first().is_some_and(|oldest| first < oldest.first) {
+                    break;
+                }
+                self.listed = closed;
             }
             let holds_it = |name: &&ClosedName| name.first <= first && first <= name.last;
-            let Some(name) = listing.closed.iter().find(holds_it) else { continue };
+            let Some(name) = self.listed.iter().find(holds_it) else { continue };
             let path = self.dir.join(name.to_string());
-            match self.fs.read(&path) {
+            match self.buffers.read(&*self.fs, &path) {
                 Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
                 Err(e) => return Err(Error::disk("read", &path, &e)),
-                Ok(bytes) => return self.parse(*name, bytes.into(), first, last),
+                Ok(bytes) => return self.parse(*name, bytes, first, last),
             }
         }
         Err(Error::Disk(format!("there is no entry {first} in {} any more", self.dir.display())))

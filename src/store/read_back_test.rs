@@ -347,3 +347,14 @@ fn a_stop_returns_only_after_the_last_answer() {
     let _ = stopped.send(());
     assert_eq!(has_answered.try_recv(), Ok(false));
 }
+
+#[test]
+fn entries_to_apply_reach_the_end_of_their_segment_and_are_not_cached() {
+    let dir = directory();
+    let mut reader = reader_of_two_segments(dir.path());
+    for (first, last, end) in [(1, 6, 3), (2, 6, 3), (3, 6, 3), (4, 5, 5), (6, 6, 6)] {
+        let read = reader.read_guarded(Index(first), Index(last), Portion::Segment);
+        assert_eq!(read, Ok(entries(first..=end, 1)));
+        assert!(reader.cached.is_empty());
+    }
+}

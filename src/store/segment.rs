@@ -117,6 +117,12 @@ impl BatchFault {
     }
 }
 
+/// Describes a batch that is not valid. The offset counts from the beginning of the file, and the first batch
+/// has number 1, as in the C library.
+pub(super) fn fault_text(batch: usize, offset: usize, fault: &BatchFault) -> String {
+    format!("entries batch {batch} starting at byte {offset}: {fault}")
+}
+
 /// Position of an entry in a segment.
 #[derive(Debug, Clone)]
 struct Record {

@@ -88,6 +88,20 @@ pub fn request(request: db::SessionRequest) -> ReplicaRequest<Applier> {
     }
 }
 
+impl NodePorts {
+    /// Returns the callback that passes entries from the disk to the replica.
+    fn on_entries(&self, to: ServerId, first: Index) -> store::OnEntries {
+        let reads = self.reads.clone();
+        Box::new(move |entries| {
+            let entries = entries.unwrap_or_else(|error| {
+                tracing::warn!(%to, %first, %error, "old entries of the log cannot be read");
+                Vec::new()
+            });
+            drop(reads.send(Event::EntriesRead { to, entries }));
+        })
+    }
+}
+
 impl Ports<Applier> for NodePorts {
     type Held = Held;
     type Spooled = Arc<Spooled>;
@@ -125,15 +139,11 @@ impl Ports<Applier> for NodePorts {
     }
 
     fn read_entries(&mut self, to: ServerId, first: Index, last: Index) {
-        let reads = self.reads.clone();
-        let reply = move |entries: Result<Vec<Entry>, store::Error>| {
-            let entries = entries.unwrap_or_else(|error| {
-                tracing::warn!(%to, %first, %error, "old entries of the log cannot be read");
-                Vec::new()
-            });
-            drop(reads.send(Event::EntriesRead { to, entries }));
-        };
-        self.store.read_entries(first, last, Box::new(reply));
+        self.store.read_entries(first, last, self.on_entries(to, first));
+    }
+
+    fn read_to_apply(&mut self, own: ServerId, first: Index, last: Index) {
+        self.store.read_segment(first, last, self.on_entries(own, first));
     }
 
     fn send(&mut self, to: ServerId, address: &str, message: Message) {

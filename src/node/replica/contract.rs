@@ -104,6 +104,10 @@ pub trait Ports<M: StateMachine> {
     /// Reads log entries from the disk for a follower, or for this server itself, which applies them;
     /// reported with [`Event::EntriesRead`].
     fn read_entries(&mut self, to: ServerId, first: Index, last: Index);
+    /// Does the same for entries that this server, `own`, applies. They need not fit in one message.
+    fn read_to_apply(&mut self, own: ServerId, first: Index, last: Index) {
+        self.read_entries(own, first, last);
+    }
 
     /// Sends a message.
     fn send(&mut self, to: ServerId, address: &str, message: Message);

@@ -1,6 +1,6 @@
 //! Committed entries that are not in memory, for example after a start with a long log. The replica reads
-//! them back from the disk, in pieces of the size of one message, and applies them. While it applies a piece,
-//! the next one is read.
+//! them back from the disk, a segment at a time, and applies them. While it applies a segment, the next one
+//! is read.
 
 use super::{Fault, Ports, Replica, ReplicaDefect, StateMachine};
 use crate::config::{APPLY_READ_ATTEMPTS_MAX, APPLY_READ_RETRY_MS};
@@ -59,7 +59,7 @@ impl<M: StateMachine> Replica<M> {
         let may_read = self.read_back.requested.is_none() && now >= self.read_back.next_attempt;
         if is_missing && may_read && self.installing.is_none() {
             self.read_back.requested = Some(first);
-            ports.read_entries(self.core.id(), first, self.committed);
+            ports.read_to_apply(self.core.id(), first, self.committed);
         }
     }
 
