@@ -5,7 +5,7 @@
 //! earlier leadership could write to the old one, which nobody replicates, after this node has become the
 //! leader again.
 //!
-//! SQLite notices a change of the content: its page cache by the header of the WAL-index, which is different
+//! SQLite notices a change of the content: its page cache by the revision of the database, which is new
 //! after every restore, and its schema cache by [`SchemaEpoch`](crate::sqlite::SchemaEpoch). A restore waits
 //! for open transactions, because they hold locks. Transactions that still wait for their commit become
 //! invalid, which [`ReplicatedDatabase::void_count`] shows.
@@ -36,7 +36,7 @@ const SCRATCH_CHECK_MS: u64 = 5;
 pub struct ReplicatedDatabase {
     /// Name of the database. Any bytes are valid.
     pub name: Bytes,
-    /// Pages, WAL and WAL-index.
+    /// Pages and WAL.
     pub vfs: Arc<vfs::VfsDatabase>,
     /// Write lane.
     pub lane: Arc<Lane>,

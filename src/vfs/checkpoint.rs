@@ -7,8 +7,8 @@
 //!
 //! A long read transaction keeps all pages in memory that are written meanwhile. If they are too many, the
 //! oldest readers lose their view: the database releases their locks (`locks`), which makes the checkpoint
-//! possible, and refuses every further page access until their transaction ends (`handle`). The pages in
-//! SQLite's cache belong to the old view, so the reader never sees a mixture.
+//! possible, and refuses every further page access until their transaction ends (`handle`). The pages that
+//! SQLite still has belong to the old view, so the reader never sees a mixture.
 
 use std::time::{Duration, Instant};
 

@@ -3,8 +3,8 @@
 //!
 //! SQLite believes that it shares a WAL and a WAL-index with other connections. In fact each connection has a
 //! WAL-index of its own, which contains only the frames that it has written itself. The read lock fixes a
-//! revision of the database, and the main file shows all pages of that revision. So a change of the view costs
-//! nothing, and SQLite can read every page in place.
+//! revision of the database, and the main file shows all pages of that revision. So a change of the view
+//! costs nothing, and SQLite can read every page in place.
 //!
 //! ```text
 //! WAL of the connection    1 ... checkpointed | frames written under the current read lock
@@ -95,8 +95,8 @@ enum Writing {
     No,
     /// SQLite holds the WRITE lock.
     Open,
-    /// SQLite has released the WRITE lock of a transaction that deletes the database, and this handle keeps it
-    /// until it knows whether the transaction was committed.
+    /// SQLite has released the WRITE lock of a transaction that deletes the database, and this handle keeps
+    /// it until it knows whether the transaction was committed.
     Undecided,
 }
 

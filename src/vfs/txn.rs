@@ -305,8 +305,8 @@ impl DatabaseState {
             self.wal.push(*number, PageRef::clone(page));
         }
         self.wal.index_new_frames();
-        // SQLite writes every page that it adds, except the lock-byte page. The limit protects against a wrong
-        // size, which would take memory for all pages up to it at every start.
+        // SQLite writes every page that it adds, except the lock-byte page. The limit protects against a
+        // wrong size, which would take memory for all pages up to it at every start.
         let most = self.size.saturating_add(u32::try_from(pages.len() * 2).unwrap_or(u32::MAX));
         let size = newest_page1_of(pages).map_or(self.size, |page1| declared_size(page1).clamp(1, most));
         let revision = self.new_revision(self.wal.frame_count(), size);

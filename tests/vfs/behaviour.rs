@@ -313,7 +313,7 @@ fn vacuum_shrinks_the_database_on_leader_and_follower() {
     assert_intact(&follower.connect());
 }
 
-// ---- checkpoints and the WAL-index ----
+// ---- checkpoints ----
 
 #[test]
 fn a_checkpoint_happens_by_itself_once_enough_is_committed() {
@@ -426,7 +426,7 @@ fn a_checkpoint_needs_no_empty_pipeline() {
 }
 
 #[test]
-fn a_checkpoint_carries_speculative_frames_of_several_index_regions_over() {
+fn a_checkpoint_carries_thousands_of_speculative_frames_over() {
     let bench = Bench::new();
     let (writer, reader) = (bench.connect(), bench.connect());
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
@@ -472,7 +472,7 @@ fn thousands_of_databases_take_no_descriptors_and_no_mappings() {
 }
 
 #[test]
-fn a_wal_of_many_index_regions_opens_from_any_side() {
+fn a_long_wal_is_read_by_old_and_new_connections() {
     let bench = Bench::new();
     let (writer, pinned) = (bench.connect(), bench.connect());
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");

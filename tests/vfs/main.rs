@@ -8,4 +8,5 @@ mod disk_mode;
 mod memory;
 mod model;
 mod readers;
+mod revisions;
 mod support;

@@ -82,6 +82,24 @@ async fn who_has_just_written_reads_nothing_that_others_have_not_committed() {
 }
 
 #[tokio::test]
+async fn a_prepared_query_has_the_columns_of_the_current_schema() {
+    let mut world = World::new();
+    let (mut one, mut other) = (world.open(), world.open());
+    world.exec(&mut one, "CREATE TABLE t (n INTEGER)").await;
+    world.exec(&mut one, "INSERT INTO t VALUES (1)").await;
+    let prepared = other.prepare(b"SELECT * FROM t", false).await.unwrap();
+    for change in
+        ["INSERT INTO t VALUES (2)", "ALTER TABLE t RENAME n TO m", "ALTER TABLE t ADD done BOOLEAN"]
+    {
+        world.exec(&mut one, change).await;
+        let (mut query, mut out) = (other.query(prepared.id, Params::none()).await.unwrap(), BytesMut::new());
+        assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
+        other.end_query(query).await.unwrap();
+        assert_eq!(out, rows(&mut one, "SELECT * FROM t").await, "{change}");
+    }
+}
+
+#[tokio::test]
 async fn a_statement_that_takes_long_to_compile_waits_for_its_place_and_delays_no_other() {
     let mut world = World::new();
     let (mut one, mut other) = (world.open(), world.open());

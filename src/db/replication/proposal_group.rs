@@ -8,8 +8,8 @@
 //! A transaction also waits while all client threads are busy, until one of them has served its ready
 //! sessions. Processor time is the limit then, and the writers may use many databases, or read in between.
 //!
-//! Other transactions never wait, and neither does a read. The group also ends when a session needs its commit
-//! to go on, as after a BEGIN.
+//! Other transactions never wait, and neither does a read. The group also ends when a session needs its
+//! commit to go on, as after a BEGIN.
 
 use crate::config::IDLE_PROPOSALS_CAPACITY;
 use crate::db::SessionRequest;
