@@ -90,9 +90,8 @@ impl Running {
         let spare_thread = occupy_thread(&clients);
         let listener = listen(&clients, socket)?;
         let (requests, requests_in) = mpsc::unbounded_channel();
-        let (leadership, timeouts) = (node.leadership.clone(), node.timeouts.clone());
-        let resources =
-            Arc::new(Resources::new(node.vfs.clone(), leadership, timeouts, requests).with_group(group));
+        let (vfs, leadership, timeouts) = (node.vfs.clone(), node.leadership.clone(), node.timeouts.clone());
+        let resources = Arc::new(Resources::new(vfs, leadership, timeouts, requests).with_group(group));
         let records = Arc::<Records>::default();
         let fence = Arc::new(Fence::new(records.clone()));
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
