@@ -19,8 +19,12 @@ pub const SQLITE_TXN_READ: c_int = 1;
 pub const SQLITE_TXN_WRITE: c_int = 2;
 pub const SQLITE_VTAB_DIRECTONLY: c_int = 3;
 
+/// Entry point of an extension. Older versions of the crate have a constant pointer for its error text.
+type EntryPoint = unsafe extern "C" fn(*mut sqlite3, *mut *mut c_char, *const sqlite3_api_routines) -> c_int;
+
 // SAFETY: the signatures are those of sqlite3.h, and `libsqlite3-sys` links the library.
 unsafe extern "C" {
+    pub fn sqlite3_auto_extension(entry: Option<EntryPoint>) -> c_int;
     pub fn sqlite3_database_file_object(name: *const c_char) -> *mut sqlite3_file;
     pub fn sqlite3_hard_heap_limit64(limit: i64) -> i64;
     pub fn sqlite3_prepare_v3(
@@ -51,7 +55,7 @@ mod tests {
             SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE SQLITE_DBCONFIG_DEFENSIVE SQLITE_DBCONFIG_WRITABLE_SCHEMA
             SQLITE_INNOCUOUS SQLITE_PREPARE_NO_VTAB SQLITE_SUBTYPE SQLITE_VTAB_DIRECTONLY
             SQLITE_TXN_NONE SQLITE_TXN_READ SQLITE_TXN_WRITE SQLITE_STMTSTATUS_REPREPARE
-            sqlite3_database_file_object sqlite3_hard_heap_limit64 sqlite3_prepare_v3
+            sqlite3_auto_extension sqlite3_database_file_object sqlite3_hard_heap_limit64 sqlite3_prepare_v3
             sqlite3_set_last_insert_rowid sqlite3_stmt_isexplain sqlite3_txn_state
         }
     }

@@ -9,10 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::{mem, ptr};
 
-use libsqlite3_sys as ffi;
 use parking_lot::Mutex;
 
-use super::{Error, copy_text, initialize, process_guard};
+use super::{Error, copy_text, ffi, initialize, process_guard};
 
 /// Size of the buffer for an error of the dynamic linker, which may contain two paths.
 const LINKER_ERROR_SIZE: usize = 2048;

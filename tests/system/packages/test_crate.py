@@ -83,17 +83,15 @@ def test_compiles_with_libsqlite3_sys(host, version):
 
 
 @pytest.mark.parametrize("end", ["lowest", "highest"])
-def test_works_with_libsqlite3_sys(run, host, end):
+def test_works_with_libsqlite3_sys(run, host, work, end):
+    """The crate is a shared library, too, which must not get the SONAME of ours."""
     lowest, above = re.findall(r"0\.(\d+)", MANIFEST["dependencies"]["libsqlite3-sys"]["version"])
-    host.depend(DQLITE, TOKIO, f'libsqlite3-sys = "0.{lowest if end == "lowest" else int(above) - 1}"')
-    assert host.works() == run("pkg-config", "--modversion", "sqlite3").strip()
-
-
-def test_a_shared_library_does_not_get_our_name(run, host, work):
+    minor = lowest if end == "lowest" else int(above) - 1
     (work / "src/lib.rs").write_text("pub use dqlite::Node;\n")
-    host.depend(DQLITE, TOKIO, "[lib]", 'crate-type = ["cdylib"]')
-    host.cargo("build", "--lib")
+    host.depend(DQLITE, TOKIO, f'libsqlite3-sys = "0.{minor}"', "[lib]", 'crate-type = ["cdylib"]')
+    host.cargo("build")
     assert "libdqlite" not in run("readelf", "--dynamic", CURRENT["CARGO_TARGET_DIR"] / "debug/libhost.so")
+    assert host.works() == run("pkg-config", "--modversion", "sqlite3").strip()
 
 
 def test_works_with_the_bundled_sqlite_of_rusqlite(host, work):

@@ -4,6 +4,7 @@ import os
 import re
 import shutil
 import subprocess
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -79,7 +80,14 @@ class Debian:
 
 
 @pytest.fixture
-def debian(run, builds, work, namespaces):
+def root():
+    """A folder outside the checkout, where cargo would search it for sources. /tmp may forbid devices."""
+    with tempfile.TemporaryDirectory(prefix="dqlite-debian.", dir="/var/tmp") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+def debian(run, builds, work, root, namespaces):
     if os.geteuid() != 0 or not shutil.which("mmdebstrap"):
         pytest.skip("a Debian in a folder needs root rights and mmdebstrap (make deps)")
     archive = BUILD / f"bare-{SUITE}.tar"
@@ -94,7 +102,6 @@ def debian(run, builds, work, namespaces):
         (work / "part.tar").rename(archive)
 
     builds.once("bare-debian", lambda run: None if archive.exists() else make(run))
-    (root := work / "root").mkdir()
     run("tar", "-x", "--numeric-owner", "-C", root, "-f", archive)
     for name in "hosts", "resolv.conf":
         shutil.copy(f"/etc/{name}", root / "etc")
@@ -104,10 +111,10 @@ def debian(run, builds, work, namespaces):
     return Debian(run, root, namespaces)
 
 
-def test_packages(debian, packages):
+def test_packages(packages, debian):
     (folder := debian.root / "root/build/deb").mkdir(parents=True)
     for package in packages.glob("*.deb"):
-        os.link(package, folder / package.name)
+        shutil.copy(package, folder)
     debian.install(line("make deb &&").removeprefix("make deb &&"))
     output = debian.shell(first_table() + WITHOUT_THE_LEADER).splitlines()
     assert output.count("hello") == 2 and "replicated: hello" in output

@@ -1,5 +1,7 @@
 //! A program of another crate: it runs a node twice in one directory, and counts the rows of both runs.
 
+#![allow(unexpected_cfgs, reason = "only some tests give the crate a feature")]
+
 use dqlite::{Node, params};
 
 #[tokio::main]
@@ -9,7 +11,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         let node = Node::builder("data", &address).start().await?;
         let db = node.database("app");
         db.execute("CREATE TABLE IF NOT EXISTS runs (number)", params![]).await?;
-        db.execute("BEGIN; INSERT INTO runs VALUES (json('1')); COMMIT", params![]).await?;
+        db.execute("INSERT INTO runs VALUES (json('1'))", params![]).await?;
         let (runs, version): (i64, String) =
             db.query_one("SELECT count(*), sqlite_version() FROM runs", params![]).await?;
         println!("run {runs} with SQLite {version}");
