@@ -154,6 +154,9 @@ make_data() {
 measure_start() {
     copy "$2" copy
     use "$1"
+    since=$(date +%s%N)
+    cat "$WORK"/copy/* > /dev/null
+    note "$1" "$2.read" $((($(date +%s%N) - since) / 1000000))
     first_answer 1 "$NODE_1" "$WORK/copy" "$NEVER" "$NEVER"
     note "$1" "$2.start" "$milliseconds"
     note "$1" "$2.processor" "$(processor_ms "$PID")"
@@ -384,10 +387,12 @@ row() {
 printf '%-58s %10s %10s %7s\n' "" this "C $C_VERSION" ratio
 row "start with a log of $ENTRIES entries, ms" log.start
 row "  of that on a processor, ms" log.processor
+row "  reading the files with cat, ms" log.read
 row "  memory then, MB" log.resident
 row "  most memory until then, MB" log.peak
 row "start with $MB MB of data, ms" data.start
 row "  of that on a processor, ms" data.processor
+row "  reading the files with cat, ms" data.read
 row "  memory then, MB" data.resident
 row "  most memory until then, MB" data.peak
 row "write, no snapshot under way, 99th percentile, ms" quiet.p99
