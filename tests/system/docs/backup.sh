@@ -46,8 +46,8 @@ rows=$(shell "$ROWS")
 run_page "A database of a running cluster"
 expect "the rows of the dump" "$(sqlite3 "$WORK/backup/demo" "$ROWS")" "$rows"
 
-service=$(snippets docs/backup.md ini "A database of any moment" \
-    | sed -n "s|^ExecStart=\(.*\) -s [^ ]* app \(.*\) /var/.*|\1 -s $SERVERS $DATABASE \2 $WORK/backup/continuous|p")
+service=$(snippets docs/backup.md text "A database of any moment" \
+    | sed -n "s|^\(.*\) -s [^ ]* app \(.*\) /var/.*|\1 -s $SERVERS $DATABASE \2 $WORK/backup/continuous|p")
 start continuous sh -c "exec $service"
 continuous=$PID
 eventually "the first copy" 1 eval 'ls "$WORK/backup/continuous" | grep -c "^copy-.*lz4$"'

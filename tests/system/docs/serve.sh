@@ -37,10 +37,4 @@ grep -q "^Leader: 127.0.0.1:" "$WORK/commands.log" || fail "no status"
 
 expect "README.md" "$(grep "^dqlite serve\|^ALL=" README.md)" "$(grep "^dqlite serve\|^ALL=" docs/operating.md)"
 grep -qx hello "$WORK/commands.log" || fail "the query of README.md"
-
-if command -v systemd-analyze > /dev/null; then
-    say "the unit of docs/operating.md"
-    blocks docs/operating.md ini | sed "s|/usr/bin/dqlite|$STAGE/bin/dqlite|" > "$WORK/dqlite.service"
-    systemd-analyze verify "$WORK/dqlite.service" > "$WORK/unit.log" 2>&1 || fail "the unit"
-fi
 say "ok"

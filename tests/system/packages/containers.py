@@ -257,6 +257,14 @@ write(other)
 start(leader)
 wait_until_whole()
 
+print("a node returns with an empty volume")
+other.signal(signal.SIGKILL)
+other.process.wait(PATIENCE_S)
+shutil.rmtree(other.volumes["/data"])
+start(other)
+wait_until_whole()
+write(other)
+
 print("without a majority, a node is alive and not ready")
 for node in others:
     node.signal(signal.SIGKILL)
