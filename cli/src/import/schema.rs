@@ -173,7 +173,8 @@ fn storage(scratch: &Connection, table: &Object, content: Option<&Object>) -> ru
     content.map(|content| scratch.execute(&content.sql, [])).transpose()?;
     let before: HashSet<String> = names()?.into_iter().collect();
     scratch.execute(&table.sql, [])?;
-    let added = names()?.into_iter().filter(|name| !before.contains(name)).collect();
+    // Storage with AUTOINCREMENT brings the table of sequences, which all tables share.
+    let added = names()?.into_iter().filter(|name| !before.contains(name) && name != SEQUENCES).collect();
     transaction.commit().map(|()| added)
 }
 

@@ -81,3 +81,23 @@ def test_copies_need_it_only_for_the_full_check_and_for_sql(serve, dqlite, twice
             assert dqlite(*servers, f"{command}-{way}", "SELECT * FROM v") == ROWS
     cluster.members[0].stop()
     assert "Sound." in dqlite("check", cluster.members[0].directory)
+
+
+@pytest.mark.long
+def test_a_virtual_table_of_sqlite_vec_survives_every_way_of_copying(serve, dqlite, python_with, work):
+    (library,) = python_with("sqlite-vec==0.1.9").parents[1].glob("lib/*/site-packages/sqlite_vec/vec0.so")
+    extension = ["--extension", library]
+    servers = ["-s", serve(1, *extension).servers]
+    dqlite(*servers, "app", "CREATE VIRTUAL TABLE v USING vec0 (e float[2])")
+    dqlite(*servers, "app", "INSERT INTO v (e) VALUES ('[1,2]'), ('[5,5]')")
+    dqlite("backup", *servers, *extension, "app", "copy.db")
+    (work / "dump.sql").write_text(dqlite(*servers, "app", ".dump"))
+    dqlite(*servers, "dumped", ".read dump.sql")
+    names = ["dumped"]
+    for command in "restore", "load":
+        for options in [], extension, ["--sql"], ["--sql", *extension]:
+            names.append(f"copy{len(names)}")
+            dqlite(command, *servers, *options, names[-1], "copy.db")
+    for name in names:
+        dqlite(*servers, name, "INSERT INTO v (e) VALUES ('[1,1]')")
+        assert dqlite(*servers, name, "SELECT rowid FROM v WHERE e MATCH '[1,1]' AND k = 2") == "3\n1\n", name
