@@ -34,7 +34,7 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use dqlite::tooling::data_directory::COMPATIBLE_VERSION;
 
-use cluster::{duties, members, status};
+use cluster::{duties, members, moves, status};
 use datadir::{check, recover, repair};
 use environment::WithEnvironment;
 use import::{load, restore};
@@ -50,6 +50,7 @@ enum Command {
     Describe(duties::Describe),
     Add(members::Add),
     Remove(members::Remove),
+    Move(moves::Move),
     Assign(members::Assign),
     Transfer(duties::Transfer),
     Drain(duties::Drain),
@@ -81,7 +82,18 @@ const GROUPS: &[(&str, &[&str])] = &[
     ("Nodes", &["serve", "probe", "certificate"]),
     (
         "Running clusters",
-        &["status", "describe", "add", "remove", "assign", "transfer", "drain", "weight", "reconfigure"],
+        &[
+            "status",
+            "describe",
+            "add",
+            "remove",
+            "move",
+            "assign",
+            "transfer",
+            "drain",
+            "weight",
+            "reconfigure",
+        ],
     ),
     ("Databases", &["backup", "restore", "load", "bench"]),
     ("SQLite programs", &["link", "run"]),
@@ -196,6 +208,7 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Describe(arguments) => arguments.run(),
         Command::Add(arguments) => arguments.run(),
         Command::Remove(arguments) => arguments.run(),
+        Command::Move(arguments) => arguments.run(),
         Command::Assign(arguments) => arguments.run(),
         Command::Transfer(arguments) => arguments.run(),
         Command::Drain(arguments) => arguments.run(),

@@ -8,6 +8,7 @@ use super::database::Repetition;
 use super::error::{CallError, Cause, Error};
 use super::leader::search::{servers, table_of, table_request};
 use super::{Client, Role, Row, Server};
+use crate::wire::moves::MoveAction;
 use crate::wire::request::{self, Request};
 use crate::wire::response::Response;
 
@@ -37,6 +38,10 @@ fn done(response: Response) -> Result<(), Error> {
         Response::Empty => Ok(()),
         other => Err(unexpected(&other).for_write()),
     }
+}
+
+fn about_move(action: MoveAction, id: u64, address: &str) -> Request {
+    Request::Moves(action, request::Server { id, address: Bytes::copy_from_slice(address.as_bytes()) })
 }
 
 fn leader(response: Response) -> Result<Option<Server>, CallError> {
@@ -101,6 +106,22 @@ impl Client {
     /// See [Administration](Client#administration).
     pub async fn remove(&self, id: u64) -> Result<(), Error> {
         self.ask_leader(Request::Remove { id }).await.and_then(done)
+    }
+
+    /// Gives a server another address, without any check of the nodes there. A node of this library that is
+    /// started at another address needs no such call.
+    ///
+    /// # Errors
+    /// See [Administration](Client#administration). The address may belong to another server. Leaders of C
+    /// dqlite and of earlier releases refuse the request.
+    pub async fn move_server(&self, id: u64, address: &str) -> Result<(), Error> {
+        self.ask_leader(about_move(MoveAction::Move, id, address)).await.and_then(done)
+    }
+
+    /// Makes the node at `node` accept a server at another address, without a leader. For `dqlite move`.
+    #[doc(hidden)]
+    pub async fn admit(&self, node: &str, id: u64, address: &str) -> Result<(), Error> {
+        self.ask(node, about_move(MoveAction::Admit, id, address)).await.and_then(done)
     }
 
     /// Transfers the leadership to a voter, or to any voter that is up to date.

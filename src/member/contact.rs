@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, timeout};
 
 use parking_lot::Mutex;
 
@@ -18,12 +18,16 @@ use crate::client::server_list::files::FileError;
 use crate::client::{self, Client, Dialer, Role, Server};
 use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
-use crate::node::Hints;
 use crate::node::threads::ThreadEnd;
+use crate::node::{Hints, Observer};
+use crate::raft;
 
 /// Number of servers from which on more than one of them votes, as in go-dqlite. With two voters, the loss of
 /// either one stops the cluster.
 const SERVERS_TO_REPLICATE: usize = 3;
+
+/// Time after its start in which a server asks often for a list that has its address.
+const EAGERNESS: Duration = Duration::from_secs(30);
 
 /// Function that stores a list of servers in a file.
 pub type StoreServers = Box<dyn FnMut(&[Server]) -> Result<(), FileError> + Send>;
@@ -38,6 +42,8 @@ pub struct Contact {
     pub store: StoreServers,
     /// Gets the same list, for the node.
     pub hints: Hints,
+    /// Observer of the node, which shows when a server has moved.
+    pub observer: Observer,
     /// Longest time in which the start finds the leader and joins the cluster, unless this server is a member
     /// already. With `None` the start waits for nothing, and the server does not join.
     pub join_timeout: Option<Duration>,
@@ -123,8 +129,8 @@ impl Contact {
 
     async fn run(mut self, report: impl FnOnce(Result<(), String>), stopped: oneshot::Receiver<()>) {
         let client = self.client();
-        if let Some(timeout) = self.join_timeout {
-            let outcome = self.join(&client, Instant::now() + timeout).await;
+        if let Some(limit) = self.join_timeout {
+            let outcome = self.join(&client, Instant::now() + limit).await;
             let has_joined = outcome.is_ok();
             report(outcome.map_err(|error| error.to_string()));
             if !has_joined {
@@ -134,13 +140,19 @@ impl Contact {
             report(Ok(()));
         }
         let refresh = async {
+            let begin = Instant::now();
             loop {
-                if let Err(error) = self.refresh(&client).await {
+                let before = self.observer.status().servers;
+                let is_listed = self.refresh(&client).await.unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot update the list of servers");
-                }
-                // A server that wants another role tries again soon.
+                    false
+                });
+                // A server that wants another role, or that may have moved, tries again soon.
+                let is_eager = self.voters.is_some() || !is_listed && begin.elapsed() < EAGERNESS;
                 let role_period = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
-                sleep(if self.voters.is_some() { role_period } else { self.refresh_period }).await;
+                let period =
+                    if is_eager { role_period.min(self.refresh_period) } else { self.refresh_period };
+                let _ = timeout(period, moved(&mut self.observer, &before)).await;
             }
         };
         tokio::select! {
@@ -162,8 +174,8 @@ impl Contact {
     }
 
     /// Updates the list of servers. Until this has succeeded once, also asks for the role of a voter if there
-    /// are too few.
-    async fn refresh(&mut self, client: &Client) -> Result<(), client::Error> {
+    /// are too few. Returns whether the list has the address of this server.
+    async fn refresh(&mut self, client: &Client) -> Result<bool, client::Error> {
         let mut servers = client.servers().await?;
         let voters = servers.iter().filter(|server| server.role == Role::Voter).count();
         let is_spare = |server: &Server| server.id == self.own.id && server.role == Role::Spare;
@@ -179,7 +191,7 @@ impl Contact {
         }
         self.voters = None;
         self.store_servers(&servers);
-        Ok(())
+        Ok(servers.iter().any(|server| server.id == self.own.id && server.address == self.own.address))
     }
 
     /// Joins the cluster unless this server is already a member.
@@ -220,9 +232,25 @@ impl Contact {
     /// Stores the list of servers. If the file cannot be written, logs a warning: the server works without
     /// it, and the next update tries again.
     fn store_servers(&mut self, servers: &[Server]) {
-        self.hints.set(servers.iter().map(|server| server.address.clone()));
+        self.hints.set(&servers.iter().map(for_node).collect::<Vec<_>>());
         if let Err(error) = (self.store)(servers) {
             tracing::warn!(%error, "cannot write the list of servers");
+        }
+    }
+}
+
+/// Converts a server of a client.
+pub(super) fn for_node(server: &Server) -> raft::Server {
+    raft::Server { id: raft::ServerId(server.id), address: server.address.clone(), role: server.role.into() }
+}
+
+/// Waits until a server has another address in the configuration of the node than `before`.
+async fn moved(observer: &mut Observer, before: &[raft::Server]) {
+    let has_moved =
+        |now: &raft::Server| before.iter().any(|old| old.id == now.id && old.address != now.address);
+    while !observer.status().servers.iter().any(has_moved) {
+        if !observer.changed().await {
+            std::future::pending::<()>().await;
         }
     }
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use super::contact::{Contact, RunningContact, StoreServers};
+use super::contact::{Contact, RunningContact, StoreServers, for_node};
 use super::founding::{self, Founding};
 use super::identity::{self, Form};
 use super::server::files::ServerInfo;
@@ -21,7 +21,9 @@ use crate::client::server_list::files::FileError;
 use crate::config::{NODE_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
+use crate::node::moves::check_before_start;
 use crate::node::{self, Access, LiveSettings, Observer, RawNode, Settings};
+use crate::raft;
 
 /// Settings of a member.
 #[derive(Clone)]
@@ -59,6 +61,8 @@ pub struct Identity {
     pub is_new: bool,
     /// Whether the server has yet to join its cluster.
     pub must_join: bool,
+    /// Address that the directory has for the server, if it is started with another one.
+    pub former_address: Option<String>,
 }
 
 /// Directory of a member with the files of its form, and the rules in which the forms differ.
@@ -77,6 +81,12 @@ pub trait Home {
 
     /// Stores the identity that the other servers have named, before the node starts.
     fn write_place(&self, identity: &mut Identity) -> Result<(), FileError>;
+
+    /// Stores the new address of a server, after its node has started.
+    fn write_address(&self, identity: &Identity) -> Result<(), FileError>;
+
+    /// Returns the addresses of other servers that the application has named.
+    fn named(&self) -> Vec<String>;
 
     /// Stores a new identity, after the node has started.
     fn write_identity(&self, identity: &Identity) -> Result<(), FileError>;
@@ -99,6 +109,8 @@ pub enum Error {
     ForeignDirectory(String),
     /// The server has a cluster of its own, and this listed server has another one.
     OtherCluster(String),
+    /// The server has another address, and may still run at its former one. The text has the remedy.
+    Copy(String),
 }
 
 impl From<node::Error> for Error {
@@ -170,12 +182,13 @@ impl Setup {
         let mut node = self.create_node(home, &identity.own)?;
         let [listening, metrics] = node.bound_addresses();
         // Port 0 becomes the port of the socket. But a connect function may give any meaning to an address.
-        let is_open = identity.is_new && self.connect.is_built_in();
+        let is_open = (identity.is_new || identity.former_address.is_some()) && self.connect.is_built_in();
         let host = identity.own.address.strip_suffix(":0").filter(|_| is_open);
         if let Some((host, bound)) = host.zip(listening) {
             identity.own.address = format!("{host}:{}", bound.port());
             node.set_address(&identity.own.address);
         }
+        check_move(&node, directory, &identity)?;
         if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
             let founding = Founding {
                 directory,
@@ -193,6 +206,8 @@ impl Setup {
         let stored = identity.known.iter().map(|server| &server.address);
         let known: Vec<String> = stored.chain(home.also_known()).cloned().collect();
         founding::set_bootstrap(&node, directory, known.iter().any(|address| address != node.address()))?;
+        node.hints().remember(&identity.last_list());
+        node.hints().set_named(home.named());
         node.start()?;
         founding::note_started(directory)?;
         identity::settle(directory, H::FORM, identity.own.id)?;
@@ -205,6 +220,8 @@ impl Setup {
                 return Err(Error::ForeignDirectory(warning.text));
             }
             home.write_identity(&identity)?;
+        } else if identity.former_address.is_some() {
+            home.write_address(&identity)?;
         }
         Ok(Started {
             node,
@@ -247,6 +264,27 @@ impl Setup {
     }
 }
 
+impl Identity {
+    /// Returns the stored list of servers. It may lack the id of a server that has founded its cluster.
+    fn last_list(&self) -> Vec<raft::Server> {
+        let address = self.former_address.as_ref().unwrap_or(&self.own.address);
+        let id = |server: &Server| {
+            if server.id == 0 && server.address == *address { self.own.id } else { server.id }
+        };
+        self.known.iter().map(|server| for_node(&Server { id: id(server), ..server.clone() })).collect()
+    }
+}
+
+/// Refuses the start of a server at a new address if it is running at its former one.
+fn check_move(node: &RawNode, directory: &Path, identity: &Identity) -> Result<(), Error> {
+    let Some(former) = &identity.former_address else { return Ok(()) };
+    let own = raft::Peer { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
+    let (connect, cluster) = (node.connect(), raft::Configuration { servers: identity.last_list() });
+    let check = || async { Ok(check_before_start(&connect, directory, (&own, former), &cluster).await) };
+    // The lock tells a copy from a second start with the directory of the original.
+    node.before_start_with_socket(|_, _| founding::block_on(check))??.map_err(Error::Copy)
+}
+
 impl Started {
     /// Starts the thread that connects the server with its cluster. [`Contact`] describes the arguments.
     pub fn contact(
@@ -262,6 +300,7 @@ impl Started {
             own: ServerInfo { id, address },
             store,
             hints: self.node.hints(),
+            observer: self.observer.clone(),
             join_timeout,
             known: self.known.clone(),
             join,

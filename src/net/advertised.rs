@@ -2,9 +2,15 @@
 //! [`super::addr`], they may have the name of a host.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
+use std::time::Duration;
 
 use super::addr::BindAddress;
+use super::connect::Connect;
 use super::listen::BoundSocket;
+use crate::config::PEER_CONNECT_TIMEOUT_MS;
+
+/// Number of servers that one name may stand for.
+const SERVERS_OF_NAME_MAX: usize = 64;
 
 /// Whether an address means all interfaces, as 0.0.0.0:9001, \[::\]:9001 and Go's :9001 do. Each machine that
 /// connects to it reaches itself.
@@ -77,6 +83,36 @@ pub fn resolve(address: &str) -> Result<String, String> {
         );
     }
     Ok(SocketAddr::new(chosen.ip(), chosen.port()).to_string())
+}
+
+/// Whether this machine can listen on `address`. A name is looked up, which may block.
+pub fn is_own(address: &str) -> bool {
+    match address.parse() {
+        Ok(BindAddress::Tcp(address)) => is_local(address.ip()),
+        Ok(BindAddress::Abstract(_) | BindAddress::Autobind) => true,
+        Err(_) => resolve(address).is_ok(),
+    }
+}
+
+/// Returns the numeric addresses of a name; none if it is unknown, or the answer takes too long.
+pub async fn look_up(name: &str) -> Vec<SocketAddr> {
+    let limit = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
+    let found = tokio::time::timeout(limit, tokio::net::lookup_host(name)).await;
+    found.into_iter().flatten().flatten().collect()
+}
+
+/// Returns the addresses of the servers that `address` stands for: those of a name with several, or else
+/// `address` itself. A host may have one address of each family, so IPv6 counts only without IPv4.
+pub async fn look_up_servers(connect: &Connect, address: &str) -> Vec<String> {
+    let mut found = if connect.looks_up(address) { look_up(address).await } else { Vec::new() };
+    let has_ipv4 = found.iter().any(SocketAddr::is_ipv4);
+    found.retain(|found| found.is_ipv4() == has_ipv4);
+    found.sort_unstable();
+    found.dedup();
+    match found.len() {
+        0 | 1 => vec![address.to_owned()],
+        _ => found.iter().take(SERVERS_OF_NAME_MAX).map(SocketAddr::to_string).collect(),
+    }
 }
 
 /// Chooses among the addresses of a name: one that other machines can reach, and IPv4 before IPv6 as in Go.

@@ -85,7 +85,11 @@ impl Caller {
     /// Connects to a server. All later requests have the same deadline.
     pub async fn connect(connect: &Connect, address: &str, deadline: Instant) -> Result<Caller, CallError> {
         let connected = timeout_at(deadline, connect.connect(address)).await;
-        let stream = connected.map_err(|_| CallError::Timeout)??;
+        Caller::over(connected.map_err(|_| CallError::Timeout)??, deadline).await
+    }
+
+    /// Does the same with a connection that is open.
+    pub async fn over(stream: Stream, deadline: Instant) -> Result<Caller, CallError> {
         let caller = Caller { stream, received: ReadBuffer::new(), deadline };
         let version = Protocol::Current.encode();
         timeout_at(deadline, caller.stream.write_all(&version)).await.map_err(|_| CallError::Timeout)??;

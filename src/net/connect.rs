@@ -58,7 +58,8 @@ struct OneAtATime {
 impl Connector for OneAtATime {
     fn connect(&self, address: &str) -> io::Result<OwnedFd> {
         if !self.calls.lock().insert(address.to_owned()) {
-            return Err(io::Error::other("an earlier call of the connect function has not returned"));
+            let text = "an earlier call of the connect function has not returned";
+            return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
         }
         let _call = Call { calls: &self.calls, address };
         self.connector.connect(address)
@@ -108,6 +109,16 @@ impl Connect {
             Connect::Custom(_) => false,
             #[cfg(feature = "node")]
             Connect::Tls(below, _) => below.is_built_in(),
+        }
+    }
+
+    /// Whether this method looks `address` up as the name of a host.
+    #[cfg(feature = "node")]
+    pub fn looks_up(&self, address: &str) -> bool {
+        match self {
+            Connect::TcpWithNames => address.parse::<BindAddress>().is_err(),
+            Connect::Tcp | Connect::Custom(_) => false,
+            Connect::Tls(below, _) => below.looks_up(address),
         }
     }
 

@@ -24,6 +24,9 @@
 //! its server has begun to listen. So a founder that has lost its directory hears of its cluster before it
 //! serves clients.
 //!
+//! A connection to a name ends when its server is silent and the name has got other addresses: another server
+//! may have the old one, and accepts all messages.
+//!
 //! Messages on one connection stay in order. When a connection fails, messages may be lost, and some may
 //! arrive after those on the next connection. Raft permits both.
 
@@ -42,6 +45,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{JoinError, JoinHandle, JoinSet};
 use tracing::debug;
 
+use super::advertised::look_up;
 use super::connect::{Connect, ConnectError};
 use super::framed::TryRead;
 use super::outbox::{Outbox, Pushed, Ticket, Writing};
@@ -63,6 +67,9 @@ const PEER_RECENT_MS: u64 = 5000;
 /// Delay between attempts to open the kept connection while nothing listens at its address. A founder waits
 /// several times as long at its start.
 const KEPT_RECONNECT: Duration = Duration::from_millis(50);
+
+/// Silence of a server after which its name is looked up again, and the time between two such checks.
+const NAME_CHECK_PERIOD: Duration = Duration::from_secs(1);
 
 /// Event for the Raft core about messages to other servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +104,8 @@ pub struct Peers {
     links: BTreeMap<ServerId, Link>,
     /// Ids of the servers in the cluster.
     members: BTreeSet<ServerId>,
+    /// Address in the configuration and current address of each server that has moved.
+    moved: BTreeMap<ServerId, (String, String)>,
     shared: Arc<Shared>,
     runtime: Handle,
     /// Number of messages sent, to find the connection that was unused for longest.
@@ -167,7 +176,14 @@ impl Peers {
     pub fn new(own: &Peer, connect: Connect, runtime: Handle, events: Events) -> Peers {
         let (greeting, connecting, kept) = (greeting(own), runtime.clone(), watch::Sender::default());
         let shared = Arc::new(Shared { greeting, connect, connecting, events, kept });
-        Peers { links: BTreeMap::new(), members: BTreeSet::new(), shared, runtime, sends: 0 }
+        Peers {
+            links: BTreeMap::new(),
+            members: BTreeSet::new(),
+            moved: BTreeMap::new(),
+            shared,
+            runtime,
+            sends: 0,
+        }
     }
 
     /// Queues a message, without blocking.
@@ -219,6 +235,12 @@ impl Peers {
         self.members = members;
     }
 
+    /// Sets the servers whose messages go to the second address instead of the first. Returns whether they
+    /// have changed.
+    pub fn set_moved(&mut self, moved: BTreeMap<ServerId, (String, String)>) -> bool {
+        std::mem::replace(&mut self.moved, moved) != self.moved
+    }
+
     /// Keeps a connection to this server even if there is nothing to send, and to no other one.
     pub fn keep(&mut self, server: Option<Peer>) {
         self.shared.kept.send_replace(server);
@@ -240,6 +262,8 @@ impl Peers {
     }
 
     fn link(&mut self, to: ServerId, address: &str) -> &mut Link {
+        let moved = self.moved.get(&to).filter(|(listed, _)| listed == address);
+        let address = moved.map_or(address, |(_, current)| current);
         if self.links.get(&to).is_some_and(|link| link.address != address) {
             self.links.remove(&to);
             (self.shared.events)(PeerEvent::Unreachable { id: to });
@@ -306,6 +330,8 @@ enum LinkError {
     Connect(#[from] ConnectError),
     #[error("closed by the peer")]
     Closed,
+    #[error("the name has got another address")]
+    Renamed,
     #[error("the peer wrote on a connection on which it only reads")]
     Wrote,
     #[error("{}", NEEDS_TLS)]
@@ -339,7 +365,12 @@ impl Task {
                 Ok(stream) => {
                     *self.problem.lock() = None;
                     let since = Instant::now();
-                    let error = self.converse(&Arc::new(stream)).await;
+                    let (stream, is_name) = (Arc::new(stream), self.shared.connect.looks_up(&self.address));
+                    let error = tokio::select! {
+                        biased;
+                        error = self.converse(&stream) => error,
+                        () = self.renamed(&stream), if is_name => LinkError::Renamed,
+                    };
                     if since.elapsed() >= longest {
                         delay = shortest;
                     }
@@ -405,6 +436,23 @@ impl Task {
         let opened: Option<Result<Result<Detached, LinkError>, JoinError>> = opening.join_next().await;
         let opened = opened.expect("one task is in the set").map_err(io::Error::other)?;
         Ok(opened?.attach()?)
+    }
+
+    /// Waits until the server is silent, and its name does not lead to the other end of `stream` any more.
+    async fn renamed(&self, stream: &Stream) {
+        let connected = stream.peer_address();
+        loop {
+            tokio::time::sleep(NAME_CHECK_PERIOD).await;
+            if tokio::time::timeout(NAME_CHECK_PERIOD, self.heard.notified()).await.is_ok() {
+                continue;
+            }
+            let name = self.address.clone();
+            let found = self.shared.connecting.spawn(async move { look_up(&name).await }).await;
+            let found = found.unwrap_or_default();
+            if !found.is_empty() && found.iter().all(|address| address.to_string() != connected) {
+                return;
+            }
+        }
     }
 
     /// Writes messages from the queue until the connection ends.

@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::membership::Membership;
+use super::moves::admissions::is_placeholder;
 use super::raft_thread::inbound::Inbound;
 use crate::config::{BOOTSTRAP_IDS, LEADER_ANSWER_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
 use crate::net::caller::{CallError, Caller};
@@ -110,7 +111,7 @@ impl FounderCheck {
     /// Begins the probation.
     pub fn begin(&mut self, has_written: bool) {
         // No other machine reaches an abstract socket, or a placeholder such as the "1" of LXD.
-        if self.own.address.starts_with('@') || !self.own.address.contains([':', '.']) {
+        if self.own.address.starts_with('@') || is_placeholder(&self.own.address) {
             return;
         }
         let duration = match self.connect {
@@ -196,8 +197,8 @@ impl FounderCheck {
     }
 }
 
-/// A start needs the whole text, so the file gets its name last.
-fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
+/// Writes a mark. A start needs the whole text, so the file gets its name last.
+pub fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary)?;
     writeln!(file, "{text}")?;

@@ -12,7 +12,7 @@ use crate::config::{LEADER_ANSWER_TIMEOUT_MS, POLLED_SERVERS_MAX};
 use crate::db::clock_ms;
 use crate::net::caller::Caller;
 use crate::net::connect::Connect;
-use crate::raft::{Peer, Role, Server, ServerId, Time};
+use crate::raft::{Configuration, Peer, Role, Server, ServerId, Time};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 use std::sync::Arc;
@@ -26,14 +26,48 @@ const PERIOD: Duration = Duration::from_secs(1);
 /// Silence of a leader after which a server looks, in milliseconds. Longer if the election timeout is.
 const SILENCE_MS: u64 = 2000;
 
-/// Addresses of servers that the program has learned outside of the log, for instance when it joined.
+/// Servers that the program has learned outside of the log, for instance when it joined.
 #[derive(Clone, Default)]
-pub struct Hints(watch::Sender<Vec<String>>);
+pub struct Hints {
+    /// Addresses from the last list of a leader.
+    addresses: watch::Sender<Vec<String>>,
+    /// Last list of servers, which may be that of an earlier start.
+    known: watch::Sender<Configuration>,
+    named: watch::Sender<Vec<String>>,
+}
 
 impl Hints {
-    /// Replaces the addresses.
-    pub fn set(&self, addresses: impl IntoIterator<Item = String>) {
-        self.0.send_replace(addresses.into_iter().collect());
+    /// Replaces the servers by the list of a leader.
+    pub fn set(&self, servers: &[Server]) {
+        self.addresses.send_replace(servers.iter().map(|server| server.address.clone()).collect());
+        self.remember(servers);
+    }
+
+    /// Replaces the servers by a stored list. Omits those without an id, and what no configuration can have.
+    pub fn remember(&self, servers: &[Server]) {
+        let mut known = Configuration::default();
+        for server in servers.iter().filter(|server| server.id.0 != 0 && !server.address.contains('\0')) {
+            if !known.contains(server.id) && known.by_address(&server.address).is_none() {
+                known.servers.push(server.clone());
+            }
+        }
+        self.known.send_replace(known);
+    }
+
+    /// Sets the addresses that the application has named. A server that has moved looks for its cluster
+    /// there.
+    pub fn set_named(&self, addresses: Vec<String>) {
+        self.named.send_replace(addresses);
+    }
+
+    /// Returns the addresses that the application has named.
+    pub fn named(&self) -> Vec<String> {
+        self.named.borrow().clone()
+    }
+
+    /// Returns the last list of servers, and a receiver of later ones.
+    pub fn known(&self) -> watch::Receiver<Configuration> {
+        self.known.subscribe()
     }
 }
 
@@ -53,7 +87,7 @@ impl Lookout {
     /// Runs until the node stops. Unless somebody can ask for readiness, it begins with the first hints: a
     /// program that manages its cluster by itself gets no connections that it has no use for.
     pub async fn run(self, has_monitor: bool) {
-        let mut hints = self.hints.0.subscribe();
+        let mut hints = self.hints.addresses.subscribe();
         // `self` owns the sender, so waiting cannot fail.
         let _ = hints.wait_for(|hints| has_monitor || !hints.is_empty()).await;
         loop {
@@ -78,7 +112,7 @@ impl Lookout {
         };
         if found.is_none() {
             let listed = last.iter().flat_map(|last| last.servers.clone()).chain(self.membership.servers());
-            let mut addresses = self.hints.0.borrow().clone();
+            let mut addresses = self.hints.addresses.borrow().clone();
             addresses.extend(listed.filter(|server| server.id != own).map(|server| server.address));
             addresses.sort();
             addresses.dedup();

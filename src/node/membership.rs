@@ -1,12 +1,13 @@
 //! Configuration and leader of the cluster. The Raft thread publishes them, and sessions send them to
 //! clients.
 //!
-//! The configuration contains the address with which a server was added. If the server was restarted with a
-//! new address, for example because its container has moved, clients need the new one. This server knows two
-//! current addresses: its own, and that of the leader, which the leader sends when it connects. They replace
-//! those in the configuration.
+//! A server that has [moved](super::moves) has its old address in the configuration until a leader changes
+//! it, but clients need the new one. This server knows two current addresses: its own, and that of the
+//! leader, which the leader sends when it connects. They replace those in the configuration.
 
 use super::Warning;
+use super::lookout::Hints;
+use super::moves::admissions::{Admissions, CLAIM_LIFETIME, Decisions, Ground, Standing, is_placeholder};
 use crate::config::SERVERS_NAMED_MAX;
 use crate::raft::{Configuration, Peer, Role, Server, ServerId};
 use tokio::sync::watch;
@@ -17,6 +18,27 @@ pub struct Membership {
     view: watch::Sender<View>,
     /// Whether clients wait because this server may belong to another cluster: see [`super::founder`].
     is_on_probation: watch::Sender<bool>,
+    hints: Hints,
+    /// Servers that are accepted at other addresses than those of the configuration.
+    pub admissions: Admissions,
+}
+
+/// Receiver of all changes of a [`Membership`] that concern addresses.
+pub struct Changes {
+    view: watch::Receiver<View>,
+    known: watch::Receiver<Configuration>,
+    decisions: watch::Receiver<Decisions>,
+}
+
+impl Changes {
+    /// Waits for a change since the last call. The membership must outlive the call.
+    pub async fn next(&mut self) {
+        let _ = tokio::select! {
+            changed = self.view.changed() => changed,
+            changed = self.known.changed() => changed,
+            changed = self.decisions.changed() => changed,
+        };
+    }
 }
 
 /// Configuration and leader, as the Raft thread has published them.
@@ -46,7 +68,99 @@ impl View {
 impl Membership {
     /// Creates the state for the server that was started as `own`. The configuration is empty at first.
     pub fn new(own: Peer) -> Membership {
-        Membership { own, view: watch::Sender::default(), is_on_probation: watch::Sender::default() }
+        let (view, is_on_probation, hints, admissions) = Default::default();
+        Membership { own, view, is_on_probation, hints, admissions }
+    }
+
+    /// Adds what the program knows about the servers.
+    pub fn with_hints(self, hints: Hints) -> Membership {
+        Membership { hints, ..self }
+    }
+
+    /// Returns what the program knows about the servers.
+    pub fn hints(&self) -> &Hints {
+        &self.hints
+    }
+
+    /// Returns the id and the address with which this server was started.
+    pub fn own(&self) -> &Peer {
+        &self.own
+    }
+
+    /// Returns the current configuration.
+    pub fn configuration(&self) -> Configuration {
+        self.view.borrow().configuration.clone()
+    }
+
+    /// Returns the newest list of servers. That of a spare is the program's, if it has one.
+    pub fn last_known(&self) -> Configuration {
+        let (configuration, known) = (self.configuration(), self.hints.known().borrow().clone());
+        let is_informed = configuration.get(self.own.id).is_some_and(|own| own.role != Role::Spare);
+        if is_informed || !known.contains(self.own.id) { configuration } else { known }
+    }
+
+    /// Returns the other addresses that this server has in its lists, that of the newest list first. The
+    /// address of a server that is alone concerns nobody.
+    pub fn former_addresses(&self) -> Vec<String> {
+        let (newest, own) = (self.last_known(), &self.own);
+        if newest.servers.len() < 2 || is_placeholder(&own.address) {
+            return Vec::new();
+        }
+        let lists = [newest, self.hints.known().borrow().clone()];
+        let listed = lists.iter().filter_map(|list| Some(list.get(own.id)?.address.clone()));
+        listed.filter(|address| *address != own.address && !is_placeholder(address)).collect()
+    }
+
+    /// Keeps this server from taking part if it has moved, until it is known to be no copy.
+    pub fn hold_if_moved(&self) {
+        let is_listed = self.last_known().get(self.own.id).is_some_and(|own| own.address == self.own.address);
+        if !is_listed && !self.former_addresses().is_empty() {
+            self.admissions.decide(|decisions| decisions.standing = Standing::Held);
+        }
+    }
+
+    /// Whether a message of this server may be passed to the Raft core.
+    pub fn admits(&self, from: &Peer) -> bool {
+        self.admissions.decisions().admit(from, &self.view.borrow().configuration, false)
+    }
+
+    /// Waits until the messages of a new connection may be read. Returns false if they may not. A cluster
+    /// that has a leader also checks servers that it does not have, which may lead another one.
+    pub async fn await_admission(&self, from: &Peer) -> bool {
+        let mut changes = self.changes();
+        let admitted = async {
+            while !self.admits_or_claims(from) {
+                changes.next().await;
+            }
+        };
+        tokio::time::timeout(CLAIM_LIFETIME, admitted).await.is_ok()
+    }
+
+    fn admits_or_claims(&self, from: &Peer) -> bool {
+        let (decisions, view) = (self.admissions.decisions(), self.view.borrow());
+        let doubts_strangers = view.leader.is_some() && view.configuration.servers.len() > 1;
+        if from.id == self.own.id || decisions.admit(from, &view.configuration, doubts_strangers) {
+            return true;
+        }
+        let is_noted = self.admissions.claim(from.clone(), true, view.configuration.contains(from.id));
+        !is_noted && decisions.admit(from, &view.configuration, false)
+    }
+
+    /// Notes that a server is said to run at an address, which is checked unless it is known.
+    pub fn note_sighting(&self, server: Peer) {
+        let (decisions, view) = (self.admissions.decisions(), self.view.borrow());
+        let Some(current) = decisions.address_of(server.id, &view.configuration) else { return };
+        let is_alias =
+            decisions.admitted.iter().any(|one| one.server == server && one.ground == Ground::Alias);
+        let is_news = if server.id == self.own.id { server != self.own } else { current != server.address };
+        if is_news && !is_alias && !is_placeholder(current) && !is_placeholder(&server.address) {
+            self.admissions.claim(server, false, true);
+        }
+    }
+
+    /// Returns a receiver of the changes that concern addresses.
+    pub fn changes(&self) -> Changes {
+        Changes { view: self.subscribe(), known: self.hints.known(), decisions: self.admissions.subscribe() }
     }
 
     /// Returns the id of this server.
@@ -94,7 +208,7 @@ impl Membership {
             Some(own) => {
                 let text = format!(
                     "this server was started with the address {address:?}, but its cluster has it at {:?}: \
-                     the other servers cannot reach it until it is removed and added again",
+                     it tells the other servers, unless it is a copy of one that still runs there",
                     own.address
                 );
                 Some(Warning { text, is_urgent: false })
@@ -129,7 +243,8 @@ impl Membership {
 
     /// Publishes a new configuration.
     pub fn set_configuration(&self, configuration: Configuration) {
-        self.view.send_modify(|view| view.configuration = configuration);
+        self.view.send_modify(|view| view.configuration = configuration.clone());
+        self.admissions.decide(|decisions| decisions.follow(&configuration));
     }
 
     /// Publishes a new leader, or that there is none.

@@ -15,6 +15,7 @@ mod id;
 mod lookout;
 mod membership;
 mod memory;
+pub mod moves;
 pub mod raft_thread;
 pub mod replica;
 mod report;

@@ -14,6 +14,7 @@ use super::founder::FounderCheck;
 use super::lookout::Lookout;
 use super::membership::Membership;
 use super::memory;
+use super::moves::{self, Moves};
 use super::raft_thread::applier::Applier;
 use super::raft_thread::driver::{Driver, Parts};
 use super::raft_thread::inbound::Inbound;
@@ -97,7 +98,7 @@ impl Running {
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
         exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let own = Peer { id: node.id, address: node.address.clone() };
-        let membership = Arc::new(Membership::new(own.clone()));
+        let membership = Arc::new(Membership::new(own.clone()).with_hints(node.hints()));
         let monitor = add_tables(node, &resources, &records, &membership, &fence);
         answer_http(&clients, metrics, monitor)?;
         let ((orders, orders_in), (log, log_in)) = (Orders::new(), LogReader::new());
@@ -184,6 +185,7 @@ fn check_threads(settings: &Settings) -> Result<(), Error> {
 fn prepare_directory(node: &RawNode, settings: &Settings) -> Result<LockedDirectory, Error> {
     let mut directory = node.directory.lock()?;
     directory.check_system_calls()?;
+    moves::mark::check(directory.path(), &node.address).map_err(Error::failed)?;
     if let Some(first) = settings.bootstrap.configuration(node.id, &node.address) {
         directory.bootstrap(&first)?;
     }
@@ -319,12 +321,23 @@ fn manage_memory(
     }
 }
 
-/// Starts the tasks that ask other servers: for readers, and so that a spare keeps track of its cluster.
+/// Starts the tasks that ask other servers: for readers, for servers that move, and so that a spare keeps
+/// track of its cluster.
 fn look_out(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway, has_monitor: bool) {
     let (membership, records) = (gateway.membership.clone(), gateway.records.clone());
     let (resources, log) = (gateway.resources.clone(), gateway.log.clone());
     let for_readers = connect.clone().one_at_a_time();
     clients.spawn(Asker { resources, membership: membership.clone(), log, connect: for_readers }.run());
+    let (orders, directory) = (gateway.orders.clone(), node.directory.path().to_owned());
+    let for_moves = connect.clone().one_at_a_time();
+    let moves = Moves {
+        membership: membership.clone(),
+        records: records.clone(),
+        orders,
+        connect: for_moves,
+        directory,
+    };
+    clients.spawn(moves.run());
     let lookout = Lookout { hints: node.hints(), membership, records, connect: connect.one_at_a_time() };
     clients.spawn(lookout.run(has_monitor));
 }

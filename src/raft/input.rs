@@ -73,6 +73,11 @@ pub enum MembershipChange {
         /// The server.
         id: ServerId,
     },
+    /// Gives servers other addresses. No quorum changes, so there may be several: two can swap theirs.
+    Move {
+        /// The servers with their new addresses.
+        servers: Vec<Peer>,
+    },
 }
 
 /// Event passed to [`Raft::step`](super::Raft::step).

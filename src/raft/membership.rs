@@ -2,7 +2,7 @@
 //! (4.2.1), and transfer of the leadership (3.10). Part of the core.
 
 use super::configuration::{Configuration, Server};
-use super::input::MembershipChange;
+use super::input::{MembershipChange, Peer};
 use super::leader::Leader;
 use super::message::{Message, TimeoutNow};
 use super::output::{Output, Outputs, Refusal};
@@ -11,6 +11,7 @@ use super::progress::Mode;
 use super::types::{Entry, EntryKind, Index, Role, ServerId, Time, Token};
 use super::{Raft, StateData, StepError};
 use crate::config::CONFIGURATION_SIZE_MAX;
+use std::collections::BTreeSet;
 
 /// Largest number of rounds in which a new voter may catch up before its promotion fails.
 const CATCH_UP_ROUNDS_MAX: u32 = 100;
@@ -50,6 +51,16 @@ enum Plan {
     Promote(ServerId),
 }
 
+/// Replaces the addresses of servers. Each address must occur only once afterwards.
+fn move_servers(configuration: &mut Configuration, moved: Vec<Peer>) -> Result<(), Refusal> {
+    for Peer { id, address } in moved {
+        let server = configuration.servers.iter_mut().find(|server| server.id == id);
+        server.ok_or(Refusal::UnknownServer(id))?.address = address;
+    }
+    let addresses: BTreeSet<&String> = configuration.servers.iter().map(|server| &server.address).collect();
+    if addresses.len() == configuration.servers.len() { Ok(()) } else { Err(Refusal::DuplicateAddress) }
+}
+
 impl Raft {
     pub(super) fn change(
         &mut self,
@@ -57,10 +68,14 @@ impl Raft {
         change: MembershipChange,
         out: &mut Outputs,
     ) -> Result<(), StepError> {
-        if let MembershipChange::Add { address, .. } = &change {
-            if address.contains('\0') {
-                return Err(StepError::AddressWithNul { address: address.clone() });
-            }
+        let has_nul = |address: &&String| address.contains('\0');
+        let invalid = match &change {
+            MembershipChange::Add { address, .. } => Some(address).filter(has_nul),
+            MembershipChange::Move { servers } => servers.iter().map(|server| &server.address).find(has_nul),
+            MembershipChange::Assign { .. } | MembershipChange::Remove { .. } => None,
+        };
+        if let Some(address) = invalid {
+            return Err(StepError::AddressWithNul { address: address.clone() });
         }
         self.start_change(token, change, out);
         Ok(())
@@ -129,6 +144,7 @@ impl Raft {
                 }
                 configuration.servers.retain(|server| server.id != id);
             }
+            MembershipChange::Move { servers } => move_servers(&mut configuration, servers)?,
         }
         let loses_voters = configuration.voters().count() < current.voters().count();
         if loses_voters && configuration.voters().any(|voter| has_amnesia(voter.id)) {
@@ -391,6 +407,24 @@ mod tests {
             assert_eq!(has_failed, round == CATCH_UP_ROUNDS_MAX, "round {round}");
             step(&mut raft, answer(2, 0, end.0));
         }
+    }
+
+    #[test]
+    fn servers_can_swap_their_addresses_but_not_share_one() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
+        step(&mut raft, add("s2".into()));
+        step(&mut raft, Input::Persisted { seq: Seq(1) });
+        let mut moved = |servers: &[(u64, &str)]| {
+            let peer = |(id, address): &(u64, &str)| Peer { id: ServerId(*id), address: (*address).into() };
+            let change = MembershipChange::Move { servers: servers.iter().map(peer).collect() };
+            step(&mut raft, Input::Change { token: Token(2), change })
+        };
+        let refusal = |refusal| Output::Complete { token: Token(2), result: Err(refusal) };
+        assert!(moved(&[(1, "s2")]).contains(&refusal(Refusal::DuplicateAddress)));
+        assert!(moved(&[(3, "s3")]).contains(&refusal(Refusal::UnknownServer(ServerId(3)))));
+        moved(&[(1, "s2"), (2, "s1")]);
+        let servers = raft.status().configuration.servers.iter().map(|s| (s.id.0, &*s.address, s.role));
+        assert!(servers.eq([(1, "s2", Role::Voter), (2, "s1", Role::Spare)]));
     }
 
     #[test]

@@ -26,6 +26,9 @@ pub(super) const AMNESIA_MARK: &str = "past-unknown";
 /// File with the reason why a founder must not start: another cluster counts it as a member. The C library
 /// ignores it.
 pub const CLAIM_MARK: &str = "other-cluster";
+/// File with the reason why a node must not start: its server runs with another directory. The C library
+/// ignores it.
+pub const COPY_MARK: &str = "copied";
 /// Empty file that marks a node that has had TLS. The C library ignores it.
 pub(super) const ENCRYPTION_MARK: &str = "tls-in-use";
 /// Term of the bootstrap configuration.
@@ -39,6 +42,11 @@ pub struct Directory {
 }
 
 impl Directory {
+    /// Returns the path of the directory.
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// Checks the directory and its metadata, and removes unfinished files of an interrupted run.
     pub fn open(path: &Path) -> Result<Directory, Error> {
         Directory::open_on(Arc::new(Disk), path)

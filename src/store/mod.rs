@@ -63,7 +63,7 @@ mod testing;
 mod truncate;
 mod writer;
 
-pub use directory::{CLAIM_MARK, Directory, LockedDirectory};
+pub use directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory};
 pub use error::Error;
 pub use inspect::{Contents, FileKind, FoundFile, Inspection};
 pub use install::InstallRequest;

@@ -17,7 +17,7 @@
 //!
 //! An empty directory gets term 1, as at a bootstrap.
 
-use super::directory::{CLAIM_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
+use super::directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
 use super::error::{Error, describe};
 use super::inspect;
 use super::load::{self, AutoRecovery};
@@ -62,10 +62,11 @@ impl LockedDirectory {
         // The server has neither voted nor acknowledged anything in the new term.
         set_amnesia_mark(&*self.fs, &self.path, false).map_err(|e| Error::Recover(format!("io: {e}")))?;
         // The operator has decided which cluster this directory belongs to.
-        let claim = self.path.join(CLAIM_MARK);
-        if self.fs.size(&claim).is_ok() {
-            let removed = self.fs.remove(&claim).and_then(|()| self.fs.sync_dir(&self.path));
-            removed.map_err(|e| Error::Recover(describe("io: remove", &claim, &e)))?;
+        for mark in [CLAIM_MARK, COPY_MARK].map(|name| self.path.join(name)) {
+            if self.fs.size(&mark).is_ok() {
+                let removed = self.fs.remove(&mark).and_then(|()| self.fs.sync_dir(&self.path));
+                removed.map_err(|e| Error::Recover(describe("io: remove", &mark, &e)))?;
+            }
         }
         Ok(Recovered { index, term })
     }

@@ -62,6 +62,7 @@ impl Access {
             | Request::QuerySql(_) => Access::ReadOnly,
             Request::Connect(_)
             | Request::Add(_)
+            | Request::Moves(..)
             | Request::Assign { .. }
             | Request::Remove { .. }
             | Request::Transfer { .. }

@@ -15,7 +15,7 @@
 //!
 //! CLUSTER also returns tables about the node: see [`STATUS_TABLES`]. With [`CHANGES_FORMAT`] it is another
 //! request, see [`super::changes`], and so it is with [`OPTIONS_FORMAT`], see [`super::options`], and with
-//! the formats of [`super::pages`] and [`super::outcome`].
+//! the formats of [`super::pages`], [`super::moves`] and [`super::outcome`].
 //!
 //! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
 //! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
@@ -29,6 +29,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::Position;
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
+use super::moves::MoveAction;
 use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
 use super::outcome::{OUTCOME_FORMAT, Ticket};
 use super::pages::PageRequest;
@@ -269,6 +270,8 @@ pub enum Request {
     Pages(PageRequest),
     /// CLUSTER with a format of [`super::reads`].
     Reads(ReadRequest),
+    /// CLUSTER with a format of [`super::moves`].
+    Moves(MoveAction, Server),
 }
 
 /// Body of EXEC and QUERY.
@@ -297,7 +300,7 @@ pub struct Sql {
     pub params: Params,
 }
 
-/// Body of CONNECT and ADD.
+/// Body of CONNECT, ADD and the requests about moves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Server {
     /// Server id.
@@ -403,6 +406,7 @@ impl Request {
             | Request::Outcome(_)
             | Request::Pages(_)
             | Request::Reads(_)
+            | Request::Moves(..)
             | Request::Patience { .. }
             | Request::Options { .. } => RequestType::Cluster,
             Request::Transfer { .. } => RequestType::Transfer,
@@ -487,6 +491,7 @@ impl Request {
             Request::Outcome(ticket) => ticket.encode(out),
             Request::Pages(request) => request.encode_body(out),
             Request::Reads(request) => request.encode_body(out),
+            Request::Moves(action, server) => action.encode_body(server, out),
             Request::Patience { wait_ms } => {
                 out.put_u64_le(PATIENCE_FORMAT);
                 out.put_u64_le((*wait_ms).into());
@@ -569,7 +574,12 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             format @ (LOCAL_FORMAT | AGE_FORMAT | INDEX_FORMAT) => {
                 Request::Reads(ReadRequest::decode(format, body)?)
             }
-            format => PageRequest::decode(format, body)?.map_or(Request::Cluster { format }, Request::Pages),
+            format => match MoveAction::from_format(format) {
+                Some(action) => Request::Moves(action, decode_server(body)?),
+                None => {
+                    PageRequest::decode(format, body)?.map_or(Request::Cluster { format }, Request::Pages)
+                }
+            },
         },
         RequestType::Transfer => Request::Transfer { id: body.u64()? },
         RequestType::Describe => Request::Describe { format: body.u64()? },

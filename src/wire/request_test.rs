@@ -78,6 +78,7 @@ fn samples() -> Vec<Request> {
         Request::Cluster { format: 1 },
         Request::Changes { after: Position { index: 7, term: 2 }, wait_ms: 100, name: "test.db".into() },
         Request::Patience { wait_ms: 19_000 },
+        Request::Moves(crate::wire::moves::MoveAction::Move, Server { id: 7, address: "a:1".into() }),
         Request::Digest { index: 7, name: "test.db".into() },
         Request::Transfer { id: 0 },
         Request::Describe { format: 0 },

@@ -1,11 +1,14 @@
 //! Servers that come back at another address than the configuration says: their hosts got new ones.
 
-use crate::cluster::{Cluster, Member};
-use crate::support::{Client, PATIENCE, free_address};
+use crate::cluster::{Cluster, Member, STANDBY, VOTER};
+use crate::support::{Client, PATIENCE, TestNode, free_address};
 use dqlite::internals::node::RawNode;
 use dqlite::internals::raft::{self, Configuration, Role, ServerId};
 use dqlite::internals::wire::request::{Request, Server};
 use dqlite::internals::wire::response::Response;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
 use std::time::Instant;
 use tempfile::TempDir;
 
@@ -83,46 +86,122 @@ fn the_address_of_the_configuration_stays_taken() {
     assert_eq!(refused.message, "server address already in use");
 }
 
+/// Waits until all running members have the current addresses, and a new row.
+fn is_whole(cluster: &Cluster) {
+    let running = || cluster.members.iter().filter(|member| member.node.is_some());
+    let configured = |member: &Member| {
+        let servers = member.node.as_ref().unwrap().node.observe().unwrap().status().servers;
+        servers.into_iter().map(|server| server.address).collect::<Vec<_>>()
+    };
+    until("the addresses", || running().all(|member| configured(member) == addresses(cluster)));
+    cluster.exec("INSERT INTO t VALUES (1)");
+    cluster.converge();
+}
+
+fn until(what: &str, mut holds: impl FnMut() -> bool) {
+    let begin = Instant::now();
+    while !holds() {
+        assert!(begin.elapsed() < PATIENCE, "{what}");
+        std::thread::sleep(std::time::Duration::from_millis(5));
+    }
+}
+
+fn with_table(roles: &[u64]) -> Cluster {
+    let cluster = Cluster::with_roles(roles, |_, _| {});
+    cluster.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER)");
+    cluster.converge();
+    cluster
+}
+
+/// Copies the files of a directory, whose node may run.
+pub fn copy_of(directory: &Path) -> TempDir {
+    let copy = TempDir::new().unwrap();
+    for entry in fs::read_dir(directory).unwrap().flatten() {
+        // The node may rename a temporary file meanwhile.
+        let _ = fs::copy(entry.path(), copy.path().join(entry.file_name()));
+    }
+    copy
+}
+
+/// Starts a node with the directory of a member, and waits until it stops as a copy.
+fn is_refused_as_copy(id: u64, address: SocketAddr, directory: &Path) {
+    let copy =
+        TestNode::start_member(id, address, directory, |node| node.set_network_latency_ms(200).unwrap());
+    let mut observer = copy.node.observe().unwrap();
+    until("the refusal", || observer.status().fault.is_some());
+    assert!(copy.node.stop().unwrap_err().message.contains("a copy: "));
+}
+
 #[test]
-fn of_two_servers_the_one_that_moved_leads_and_both_name_it() {
-    for moving in [0, 1] {
-        let mut cluster = Cluster::of(2);
-        cluster.exec("CREATE TABLE t (n INTEGER)");
-        cluster.members[moving].stop();
-        // The other one cannot reach it, so it cannot lead.
-        let _old = move_away(&mut cluster.members[moving]);
-        all_name(&cluster.members.iter().collect::<Vec<_>>(), &cluster.members[moving]);
-        for member in &cluster.members {
-            assert_eq!(told(member), addresses(&cluster));
+fn each_server_moves_in_turn_whatever_its_role() {
+    for roles in [&[VOTER, VOTER, VOTER, STANDBY][..], &[VOTER, VOTER], &[VOTER, STANDBY]] {
+        let mut cluster = with_table(roles);
+        for moving in 0..roles.len() {
+            cluster.members[moving].stop();
+            let _old = move_away(&mut cluster.members[moving]);
+            is_whole(&cluster);
         }
-        cluster.exec("INSERT INTO t VALUES (1)");
-        cluster.converge();
     }
 }
 
 #[test]
-fn of_three_servers_all_name_a_leader_that_moved_where_it_runs() {
-    let mut cluster = Cluster::of(3);
-    cluster.exec("CREATE TABLE t (n INTEGER)");
-    cluster.converge();
-    // The first has all that any of them has when it leads and the others go before it.
-    while cluster.leader_index() != 0 {
-        cluster.on_leader(|leader| leader.call(Request::Transfer { id: 1 }));
-    }
-    for member in cluster.members.iter_mut().rev() {
-        member.stop();
-    }
-    // With one other server only it can lead; the third follows when it comes.
+fn a_majority_that_moves_meets_at_the_server_that_stayed() {
+    let mut cluster = with_table(&[VOTER; 3]);
+    cluster.members[..2].iter_mut().for_each(Member::stop);
+    let _old: Vec<_> = cluster.members[..2].iter_mut().map(move_away).collect();
+    is_whole(&cluster);
+}
+
+#[test]
+fn a_server_that_has_missed_a_move_follows_the_one_that_moved() {
+    let mut cluster = with_table(&[VOTER; 3]);
+    cluster.members.iter_mut().for_each(Member::stop);
     let _old = move_away(&mut cluster.members[0]);
     cluster.members[1].start();
-    all_name(&[&cluster.members[0], &cluster.members[1]], &cluster.members[0]);
+    is_whole(&cluster);
+    cluster.members[1].stop();
     cluster.members[2].start();
-    all_name(&cluster.members.iter().collect::<Vec<_>>(), &cluster.members[0]);
-    for member in &cluster.members {
-        assert_eq!(told(member), addresses(&cluster));
+    is_whole(&cluster);
+}
+
+#[test]
+fn a_copy_of_any_server_stops_and_changes_nothing() {
+    for roles in [&[VOTER; 3][..], &[VOTER, STANDBY]] {
+        let cluster = with_table(roles);
+        for member in &cluster.members {
+            is_refused_as_copy(member.id, free_address(), copy_of(member.directory.path()).path());
+        }
+        is_whole(&cluster);
     }
-    cluster.exec("INSERT INTO t VALUES (1)");
-    cluster.converge();
+}
+
+#[test]
+fn an_original_that_returns_after_a_copy_has_replaced_it_stops() {
+    let mut cluster = with_table(&[VOTER; 3]);
+    cluster.members[2].stop();
+    let (old, original) = (cluster.members[2].address, copy_of(cluster.members[2].directory.path()));
+    cluster.members[2].address = free_address();
+    cluster.members[2].start();
+    is_whole(&cluster);
+    is_refused_as_copy(3, old, original.path());
+    is_whole(&cluster);
+}
+
+#[test]
+fn a_server_of_another_cluster_with_the_same_id_at_the_old_address_does_not_prevent_a_move() {
+    let (mut cluster, mut other) = (with_table(&[VOTER; 3]), with_table(&[VOTER; 3]));
+    other.exec("CREATE TABLE IF NOT EXISTS theirs AS SELECT 7 AS n");
+    cluster.members[0].stop();
+    other.members[0].stop();
+    other.members[0].address = cluster.members[0].address;
+    other.members[0].start();
+    is_whole(&other);
+    cluster.members[0].address = free_address();
+    cluster.members[0].start();
+    is_whole(&cluster);
+    is_whole(&other);
+    assert_eq!(other.integer("SELECT n FROM theirs"), 7);
+    assert_eq!(cluster.integer("SELECT count(*) FROM sqlite_schema"), 1);
 }
 
 #[test]

@@ -21,6 +21,7 @@ mod leadership;
 mod manual;
 mod metrics;
 mod migrations;
+mod moves;
 mod outcome;
 mod page_client;
 mod pages;

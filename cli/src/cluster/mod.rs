@@ -6,6 +6,7 @@ pub mod digests;
 pub mod duties;
 pub mod json;
 pub mod members;
+pub mod moves;
 pub mod reports;
 pub mod status;
 pub mod survey;

@@ -177,7 +177,16 @@ fn problems(survey: &Survey) -> Vec<String> {
     for (address, view) in &survey.strangers {
         let is_member =
             |server: &Server| list.iter().any(|own| own.id == server.id && own.address == server.address);
-        problems.push(if view.servers.iter().any(is_member) {
+        let own = view.servers.iter().find(|server| server.address == *address);
+        let moved = own.and_then(|own| list.iter().find(|listed| listed.id == own.id));
+        let is_related = view.servers.iter().any(is_member);
+        problems.push(if let Some(Server { id, address: old, .. }) = moved.filter(|_| is_related) {
+            format!(
+                "{address} runs as server {id}, which the cluster has at {old}. It is moving or is a copy, \
+                 and its log says which. See also: {} move --help",
+                crate::output::program_name()
+            )
+        } else if is_related {
             format!("{address} was removed from this cluster. {REMOVED}")
         } else {
             format!("{address} is not in this cluster. {}", belongs_to(view))

@@ -6,7 +6,7 @@ use dqlite::tooling::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE,
 use dqlite::tooling::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPlan};
 use serde::Serialize;
 
-use super::identity::{CLAIM_MARK, Identity};
+use super::identity::{CLAIM_MARK, COPY_MARK, Identity};
 use super::report::{reason, servers_json, step_texts};
 use crate::cluster::json::ServerJson;
 
@@ -173,6 +173,7 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
             (CLUSTER | NODE_STORE, 1..) => ("server_list", "servers that were in the cluster last"),
             (RECOVERED, 1..) => ("recovery_list", "servers of a recovery, for the next start"),
             (CLAIM_MARK, _) => ("other_cluster_mark", "another cluster has counted this founder as a member"),
+            (COPY_MARK, _) => ("copy_mark", "this server runs with another directory"),
             ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
             (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
             ("committed", _) => ("commit_position", "how much of the log readers may see without a leader"),

@@ -14,6 +14,8 @@ use super::servers::listed;
 
 /// File in which a founder has noted that another cluster counts it as a member.
 pub const CLAIM_MARK: &str = "other-cluster";
+/// File with the reason why the copy of a directory must not start.
+pub const COPY_MARK: &str = "copied";
 
 /// Content of these files in one directory.
 #[derive(Default)]
@@ -28,6 +30,8 @@ pub struct Identity {
     pub faults: Vec<Fault>,
     /// Refusal to start of a founder that has found a second cluster.
     pub claim: Option<String>,
+    /// Reason why the directory is known to be a copy.
+    copied: Option<String>,
 }
 
 /// File that is damaged or missing.
@@ -45,6 +49,10 @@ impl Identity {
     pub fn of(directory: &Path) -> Identity {
         let claim = fs::read_to_string(directory.join(CLAIM_MARK)).ok();
         let mut identity = Identity { claim: claim.map(|text| text.trim().into()), ..Identity::default() };
+        // The first line is the address of the original.
+        let copied = fs::read_to_string(directory.join(COPY_MARK)).ok();
+        identity.copied =
+            copied.map(|text| text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
         for form in Form::ALL {
             let (own, list) = (form.read_identity(directory), form.read_list(directory));
             if matches!((&own, &list), (Ok(None), Ok(None))) {
@@ -79,9 +87,14 @@ impl Identity {
         self.own.as_ref().map(|(_, own)| own)
     }
 
+    /// Returns the text of a file that refuses further starts.
+    fn mark(&self) -> Option<&str> {
+        self.claim.as_deref().or(self.copied.as_deref())
+    }
+
     /// Returns why a start would be refused.
     pub fn refusal(&self) -> Option<&str> {
-        self.faults.iter().find(|fault| fault.stops_start).map(|fault| &*fault.text).or(self.claim.as_deref())
+        self.faults.iter().find(|fault| fault.stops_start).map(|fault| &*fault.text).or(self.mark())
     }
 
     /// Returns the addresses of the other servers, from the configuration and from the list.
@@ -116,7 +129,7 @@ impl Identity {
 
     /// Prints the faults, with the commands that write the files again.
     pub fn print_faults(&self, directory: &Path, configuration: Option<&Configuration>) {
-        if let Some(claim) = &self.claim {
+        if let Some(claim) = self.mark() {
             println!("A start would refuse: {}.", harmless(claim));
         }
         let servers = configuration.map_or_else(|| self.known.clone(), listed);

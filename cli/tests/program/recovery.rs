@@ -126,18 +126,16 @@ fn a_plain_copy_of_the_recovered_directory_becomes_the_server_of_its_address_onc
     nodes.iter_mut().for_each(Served::kill);
     assert_eq!(nodes.each_ref().map(|node| id(&node.directory)), ids);
     nodes[0].address = nodes[1].address.clone();
-    assert!(nodes[0].start().unwrap_err().contains("since its first start"));
+    assert!(nodes[0].start().unwrap().contains(&format!("Server {} is ready", ids[0])));
 }
 
 #[test]
-fn the_refusal_of_another_address_says_how_the_only_server_moves() {
+fn the_only_server_moves_without_a_recovery() {
     let folder = TempDir::new().unwrap();
     let mut node = Served::new(folder.path().join("node"), &[]);
     node.start().unwrap();
     sql(&node.address, "CREATE TABLE t (v); INSERT INTO t VALUES (1)");
     node.address = free_address().to_string();
-    let refusal = node.start().unwrap_err();
-    shell(&format!("{} --yes", refusal.split('\'').find(|part| part.starts_with("dqlite recover")).unwrap()));
     node.start().unwrap();
     assert_eq!(sql(&node.address, "SELECT count(*) FROM t"), "1");
 }

@@ -58,7 +58,13 @@ impl Files {
     pub fn identity(&self, address: &str, join: &[String]) -> Result<Identity, NodeError> {
         let recovered = identity::recovered(&self.directory)?;
         if let Some(own) = recovered.iter().find(|server| server.address == address).cloned() {
-            return Ok(Identity { own, known: recovered, is_new: false, must_join: false });
+            return Ok(Identity {
+                own,
+                known: recovered,
+                is_new: false,
+                must_join: false,
+                former_address: None,
+            });
         }
         let own = yaml::read_server(&self.path(INFO))?;
         if !recovered.is_empty() && own.as_ref().is_none_or(|own| own.address != address) {
@@ -71,7 +77,7 @@ impl Files {
             )));
         }
         let known = yaml::read_servers(&self.path(CLUSTER))?;
-        let Some(own) = own else {
+        let Some(mut own) = own else {
             if known.is_some() {
                 let directory = self.directory.display();
                 return Err(NodeError::Directory(format!(
@@ -83,23 +89,18 @@ impl Files {
         };
         // Port 0 stands for the port that the kernel has chosen at the first start.
         let host = own.address.rsplit_once(':').map(|(host, _)| host);
+        let mut former_address = None;
         if own.address != address && (host.is_none() || host != address.strip_suffix(":0")) {
-            return Err(self.moved(&own, address));
+            check_address(address)?;
+            former_address = Some(std::mem::replace(&mut own.address, address.to_owned()));
         }
         let must_join = self.path(JOIN).exists();
-        Ok(Identity { own, known: known.unwrap_or_default(), is_new: false, must_join })
+        Ok(Identity { own, known: known.unwrap_or_default(), is_new: false, must_join, former_address })
     }
 
-    /// Returns the refusal to start the server `own` with another address.
-    fn moved(&self, own: &Server, address: &str) -> NodeError {
-        let (directory, Server { id, address: old, .. }) = (self.directory.display(), own);
-        NodeError::Setting(format!(
-            "this server has the address {old} since its first start (info.yaml), and was started with \
-             {address}: start it with {old}. To move it while other servers have a leader, remove it from \
-             their cluster and let it join with a new directory. To move the only server, run 'dqlite \
-             recover --from {directory} --server {id}@{address}'; to move all, stop them and name each \
-             directory and each server in that command"
-        ))
+    /// Replaces the id and the address.
+    pub fn write_info(&self, own: &Server) -> Result<(), FileError> {
+        yaml::write_server(&self.path(INFO), own)
     }
 
     /// Writes a new identity. `join` are the servers through which it joins; without any, it has founded a
@@ -109,7 +110,7 @@ impl Files {
             true => files::replace(&self.path(JOIN), "", 0o600)?,
             false => self.note_joined()?,
         }
-        yaml::write_server(&self.path(INFO), &identity.own)?;
+        self.write_info(&identity.own)?;
         // As in Go, the ids of these servers are not known yet.
         let server = |address: &String| Server { id: 0, address: address.clone(), role: Role::Voter };
         let own = [identity.own.address.clone()];
@@ -121,7 +122,7 @@ impl Files {
     /// `join` exists until both are written, so that a start after a crash asks the others again.
     pub fn write_place(&self, identity: &Identity) -> Result<(), FileError> {
         files::replace(&self.path(JOIN), "", 0o600)?;
-        yaml::write_server(&self.path(INFO), &identity.own)?;
+        self.write_info(&identity.own)?;
         self.write_servers(&identity.known)?;
         if identity.must_join { Ok(()) } else { self.note_joined() }
     }
@@ -184,7 +185,8 @@ impl ServerStore for ServerList {
     }
 }
 
-fn new_identity(address: &str, join: &[String]) -> Result<Identity, NodeError> {
+/// Refuses an address that a server cannot get.
+fn check_address(address: &str) -> Result<(), NodeError> {
     if !yaml::is_printable(address) {
         return Err(NodeError::Setting(format!("{address:?} is no address: use HOST:PORT")));
     }
@@ -194,11 +196,16 @@ fn new_identity(address: &str, join: &[String]) -> Result<Identity, NodeError> {
              it an address or a name of this machine. To listen on all interfaces, also use `listen_on`"
         )));
     }
+    Ok(())
+}
+
+fn new_identity(address: &str, join: &[String]) -> Result<Identity, NodeError> {
+    check_address(address)?;
     let must_join = !join.is_empty();
     let [_, founder] = BOOTSTRAP_IDS;
     let id = if must_join { generate_node_id(address.as_bytes()) } else { founder };
     let own = Server { id, address: address.to_owned(), role: Role::Voter };
-    Ok(Identity { own, known: Vec::new(), is_new: true, must_join })
+    Ok(Identity { own, known: Vec::new(), is_new: true, must_join, former_address: None })
 }
 
 #[cfg(test)]
@@ -250,12 +257,13 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_another_address_or_without_its_identity_is_refused() {
+    fn a_directory_keeps_its_id_at_another_address_and_is_refused_without_it() {
         let (_directory, files) = files();
         let founder = files.identity("127.0.0.1:9001", &[]).unwrap();
         files.write_identity(&founder, &[]).unwrap();
-        let moved = files.identity("127.0.0.1:9002", &[]).unwrap_err();
-        assert!(matches!(moved, NodeError::Setting(_)), "{moved}");
+        let moved = files.identity("127.0.0.1:9002", &[]).unwrap();
+        assert_eq!((moved.own.id, moved.former_address), (FOUNDER, Some(founder.own.address)));
+        assert!(matches!(files.identity("0.0.0.0:9001", &[]), Err(NodeError::Setting(_))));
         fs::remove_file(files.path(INFO)).unwrap();
         let lost = files.identity("127.0.0.1:9001", &[]).unwrap_err();
         assert!(matches!(lost, NodeError::Directory(_)), "{lost}");

@@ -109,9 +109,9 @@ struct Running {
 
 impl Node {
     /// Begins with the two things that every node needs: a directory of its own, and the address at which
-    /// other servers reach it, as in `10.0.0.1:9001` or `db-1.example.org:9001`. Both stay the same at every
-    /// start. Names are looked up for each connection; servers of the C library accept numbers only. The
-    /// directory is created if it does not exist.
+    /// other servers reach it, as in `10.0.0.1:9001` or `db-1.example.org:9001`. If the address changes, the
+    /// node tells its cluster. Names are looked up for each connection; servers of the C library accept
+    /// numbers only. The directory is created if it does not exist.
     ///
     /// With port 0, as in `127.0.0.1:0` for tests, the kernel chooses a free port at the first start.
     /// [`Node::address`] returns it, and later starts with this directory use it again.

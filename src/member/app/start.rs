@@ -58,6 +58,14 @@ impl Home for AppHome<'_> {
         self.files.write_place(identity)
     }
 
+    fn write_address(&self, identity: &Identity) -> Result<(), FileError> {
+        self.files.write_info(&identity.own)
+    }
+
+    fn named(&self) -> Vec<String> {
+        self.others.to_vec()
+    }
+
     fn write_identity(&self, identity: &Identity) -> Result<(), FileError> {
         self.files.write_identity(identity, self.others)
     }
@@ -76,6 +84,7 @@ impl From<start::Error> for NodeError {
             start::Error::ForeignDirectory(text) => {
                 NodeError::Directory(format!("not a new directory: {text}"))
             }
+            start::Error::Copy(text) => NodeError::Directory(text),
             start::Error::OtherCluster(other) => has_own_cluster(&other, "cluster"),
         }
     }

@@ -10,6 +10,7 @@ use super::default_voters;
 use super::survey::Answer;
 use crate::client::{Role, Server};
 use crate::config::BOOTSTRAP_IDS;
+use crate::net::addr::BindAddress;
 use crate::node::generate_node_id;
 
 /// Place of a server in its cluster.
@@ -49,6 +50,8 @@ pub struct Locator<'a> {
     pub listed: &'a [String],
     /// Number of voters, if the application has set it.
     pub voters: Option<u32>,
+    /// Number of servers that a founding needs at least.
+    pub servers_min: usize,
     /// Id with which an earlier start has tried to join.
     pub earlier_id: Option<u64>,
     /// Whether that start has got entries from a leader.
@@ -174,6 +177,14 @@ impl Locator<'_> {
             return Step::Wait(format!("{}; {rule}", missing.join(", ")));
         }
         let plan = self.plan(&others);
+        if plan.len() < self.servers_min {
+            return Step::Wait(format!(
+                "the list has a name that may stand for more servers, and {} of {} answer so far. Start the \
+                 others, or set a lower number of voters",
+                plan.len(),
+                self.servers_min
+            ));
+        }
         if plan != self.own.plan {
             return Step::Prepare(plan);
         }
@@ -203,6 +214,27 @@ impl Locator<'_> {
         };
         addresses.iter().enumerate().map(server).collect()
     }
+}
+
+/// Whether a list may stand for more servers than its `expanded` form has now: a name in it has several
+/// addresses, or it is a single name that leads to this server and is not its address.
+pub fn is_open(
+    listed: &[String],
+    expanded: &[String],
+    own: &Waiting,
+    answers: &BTreeMap<String, Answer>,
+) -> bool {
+    let [only] = listed else { return listed != expanded };
+    let is_name = only.parse::<BindAddress>().is_err() && !only.starts_with("localhost:");
+    let is_own = matches!(answers.get(only), Some(Answer::Waits(other)) if other.nonce == own.nonce);
+    listed != expanded || is_name && is_own && *only != own.address
+}
+
+/// Whether a cluster runs that has the server at `address` with the id of this plan.
+pub fn is_running(plan: &[Server], address: &str, answers: &BTreeMap<String, Answer>) -> bool {
+    let Some(own) = plan.iter().find(|server| server.address == address) else { return false };
+    let has_id = |servers: &[Server]| servers.iter().any(|one| one.id == own.id && one.address == address);
+    answers.values().any(|answer| matches!(answer, Answer::Runs { servers, .. } if has_id(servers)))
 }
 
 /// Returns the first 8 bytes of the SHA-1 hash of a text, as a big-endian number.

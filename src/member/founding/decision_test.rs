@@ -20,7 +20,8 @@ fn runs(servers: &[(u64, &str)], leader: Option<&str>) -> Answer {
 fn step(own: &Waiting, answers: &[(&str, Answer)]) -> Step {
     let listed: Vec<String> = answers.iter().map(|(address, _)| (*address).into()).collect();
     let answers = listed.iter().cloned().zip(answers.iter().map(|(_, answer)| answer.clone())).collect();
-    Locator { own, listed: &listed, voters: None, earlier_id: None, has_log: false, answers }.decide()
+    Locator { own, listed: &listed, voters: None, servers_min: 1, earlier_id: None, has_log: false, answers }
+        .decide()
 }
 
 fn plan_of(own: &str, others: &[&str]) -> Vec<Server> {

@@ -21,6 +21,9 @@
 //! self begins with amnesia instead. No node starts before all plans are on disk, so a server that crashes
 //! meanwhile still returns as a founding member.
 //!
+//! **A name for several servers** is looked up for each survey, and may not have all of them yet. So they
+//! found only when there are as many as the cluster has voters. Later ones join.
+//!
 //! [`mod@survey`] asks the others, [`answers`] answers them, and [`decision`] has the rules.
 
 mod answers;
@@ -43,11 +46,14 @@ use crate::config::{NODE_VOTERS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
 use crate::node::{self, Bootstrap, RawNode, generate_node_id};
 use answers::Waiting;
-use decision::{Locator, Place, Step};
-use survey::{Answer, survey};
+use decision::{Locator, Place, Step, is_open, is_running};
+use survey::{Answer, expand, survey};
 
 /// File with the plan, from the time when the server is prepared until its node has started.
 const PLAN: &str = "founding.yaml";
+
+/// Number of replaced plans that a waiting server remembers.
+const PLANS_MAX: usize = 16;
 
 /// Largest number of voters unless the application sets one. Each further voter slows the commits.
 const DEFAULT_VOTERS_MAX: u32 = 7;
@@ -173,13 +179,25 @@ impl Founding<'_> {
         has_log: bool,
     ) -> Result<Place, Error> {
         let begin = Instant::now();
-        let (mut report_at, mut asked) = (begin + FIRST_REPORT, self.listed.to_vec());
-        asked.push(own.borrow().address.clone());
+        let (mut report_at, mut earlier_plans) = (begin + FIRST_REPORT, Vec::new());
         loop {
-            let answers = survey(connect, &asked).await;
+            let address = own.borrow().address.clone();
+            let (listed, answers) = expand(connect, self.listed, &address).await;
+            // The others may have founded by a plan that this server has replaced since, because a name had
+            // got another server. It was prepared for that plan, so it is a founding member.
+            if let Some(plan) =
+                earlier_plans.iter().find(|plan: &&Vec<Server>| is_running(plan, &address, &answers))
+            {
+                yaml::write_servers(&self.directory.join(PLAN), plan)?;
+                own.send_modify(|own| own.plan.clone_from(plan));
+            }
             let waiting = own.borrow().clone();
-            let (listed, voters, earlier_id) = (self.listed, self.voters, self.earlier_id);
-            let knowledge = Locator { own: &waiting, listed, voters, earlier_id, has_log, answers };
+            let is_open = is_open(self.listed, &listed, &waiting, &answers);
+            let voters = self.voters.or(is_open.then_some(NODE_VOTERS));
+            let servers_min = voters.filter(|_| is_open).unwrap_or(1) as usize;
+            let (listed, earlier_id) = (&listed, self.earlier_id);
+            let knowledge =
+                Locator { own: &waiting, listed, voters, servers_min, earlier_id, has_log, answers };
             let reason = match knowledge.decide() {
                 Step::Found(place) => return Ok(place),
                 Step::Join(place) => {
@@ -188,6 +206,8 @@ impl Founding<'_> {
                 }
                 Step::Prepare(plan) => {
                     yaml::write_servers(&self.directory.join(PLAN), &plan)?;
+                    earlier_plans.insert(0, plan.clone());
+                    earlier_plans.truncate(PLANS_MAX);
                     own.send_modify(|own| own.plan = plan);
                     continue;
                 }
@@ -207,7 +227,7 @@ impl Founding<'_> {
 }
 
 /// Runs a future on a thread and a runtime of its own. The caller may be inside another runtime.
-fn block_on<T: Send, F: Future<Output = Result<T, Error>>>(
+pub(super) fn block_on<T: Send, F: Future<Output = Result<T, Error>>>(
     work: impl FnOnce() -> F + Send,
 ) -> Result<T, Error> {
     let failed = |error| Error::System(format!("cannot start the thread of the server: {error}"));

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::answers::{FOUNDING_FORMAT, WAITS, Waiting};
 use crate::client::{Role, Server};
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
+use crate::net::advertised::look_up_servers;
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::Connect;
 use crate::wire::request::Request;
@@ -31,6 +32,37 @@ pub enum Answer {
     },
     /// The server gives no answer, for this reason.
     None(String),
+}
+
+/// Surveys the `listed` servers and the `own` address. Also returns the list, in which each name for several
+/// servers is replaced by their addresses. A server whose address is that name has several of its own.
+pub async fn expand(
+    connect: &Connect,
+    listed: &[String],
+    own: &str,
+) -> (Vec<String>, BTreeMap<String, Answer>) {
+    let mut groups = Vec::new();
+    for name in listed {
+        groups.push((name, look_up_servers(connect, name).await));
+    }
+    let asked = groups.iter().flat_map(|(_, group)| group).map(String::as_str).chain([own]);
+    let mut answers = survey(connect, &asked.map(String::from).collect::<Vec<_>>()).await;
+    let mut expanded = Vec::new();
+    for (name, group) in groups {
+        let is_named = |answer: &&Answer| match answer {
+            Answer::Waits(server) => server.address == *name,
+            Answer::Runs { servers, .. } => servers.iter().any(|server| server.address == *name),
+            Answer::None(_) => false,
+        };
+        match group.iter().filter_map(|address| answers.get(address)).find(is_named).cloned() {
+            Some(answer) => {
+                answers.insert(name.clone(), answer);
+                expanded.push(name.clone());
+            }
+            None => expanded.extend(group),
+        }
+    }
+    (expanded, answers)
 }
 
 /// Asks the servers at these addresses, and those that they name: the leader, or without one all members.

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Each start creates a new [`RawNode`]. The first start determines address and id and stores them in
-//! [`files`]; later starts ignore these settings. With the list of all servers, [`founding`] determines the
-//! id. [`contact`](super::contact) joins the cluster and updates the list.
+//! [`files`]; later starts keep them, unless the server has moved. With the list of all servers, [`founding`]
+//! determines the id. [`contact`](super::contact) joins the cluster and updates the list.
 
 pub mod files;
 
@@ -27,7 +27,7 @@ use crate::client::server_list::files::FileError;
 use crate::client::{self, Role};
 use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::addr::BindAddress;
-use crate::net::advertised::{canonical, resolve};
+use crate::net::advertised::{canonical, is_own, is_wildcard, resolve};
 use crate::net::connect::Connect;
 use crate::node::{self, Access, ConnectFunc, RawNode, connect_with, generate_node_id};
 use files::{Files, ServerInfo, is_line};
@@ -112,6 +112,9 @@ pub enum Error {
          a new one; to serve its data, start it without the list of servers"
     )]
     OtherCluster(String),
+    /// The server has another address, and may still run at its former one.
+    #[error("{0}")]
+    Copy(String),
 }
 
 impl Server {
@@ -218,14 +221,16 @@ impl Server {
         let must_find_place = identity.is_new && !settings.member.cluster.is_empty();
         self.id.store(if must_find_place { 0 } else { identity.own.id }, Ordering::Relaxed);
         if settings.address.as_ref().is_some_and(|address| *address != identity.own.address) {
-            tracing::warn!(address = identity.own.address, "a server keeps the address of its first start");
+            tracing::warn!(address = identity.own.address, "a server keeps its address while it can use it");
         }
         let home = ServerHome { server: self, settings: &settings };
         let started = settings.member.start(&home, identity, &AtomicBool::new(false));
         let started = started.map_err(|error| self.error(error))?;
         let files = Files::new(&self.path);
         let store = Box::new(move |servers: &[_]| files.write_node_store(servers));
-        let join_timeout = Some(Duration::from_millis(SERVER_JOIN_TIMEOUT_MS));
+        // Servers that have moved must find each other before they elect a leader.
+        let attempts = if started.identity.former_address.is_some() { 2 } else { 1 };
+        let join_timeout = Some(Duration::from_millis(attempts * SERVER_JOIN_TIMEOUT_MS));
         // If this fails, the node is dropped, which stops it.
         let contact = started.contact(store, settings.auto_join, join_timeout, None).map_err(Error::Join)?;
         self.process.store(std::process::id(), Ordering::Relaxed);
@@ -242,9 +247,13 @@ impl Server {
             None if known.is_some() => return Err(Error::OwnInfoLost { path: self.path.clone() }),
             None => new_server(settings)?,
         };
+        let (address, former_address) = match settings.moved_from(&address) {
+            Some(new) => (new.to_owned(), Some(address)),
+            None => (address, None),
+        };
         let own = client::Server { id, address, role: Role::Voter };
         // The files do not say whether the server has joined. Each start asks the leader.
-        Ok(Identity { own, known: known.unwrap_or_default(), is_new, must_join: false })
+        Ok(Identity { own, known: known.unwrap_or_default(), is_new, must_join: false, former_address })
     }
 
     fn error(&self, error: start::Error) -> Error {
@@ -256,6 +265,7 @@ impl Server {
             start::Error::ForeignDirectory(reason) => {
                 Error::ForeignDirectory { path: self.path.clone(), reason }
             }
+            start::Error::Copy(text) => Error::Copy(text),
             start::Error::OtherCluster(other) => Error::OtherCluster(other),
         }
     }
@@ -324,6 +334,14 @@ impl Home for ServerHome<'_> {
         Ok(())
     }
 
+    fn write_address(&self, identity: &Identity) -> Result<(), FileError> {
+        self.write_identity(identity)
+    }
+
+    fn named(&self) -> Vec<String> {
+        [&self.settings.member.cluster[..], &self.settings.auto_join].concat()
+    }
+
     fn write_identity(&self, identity: &Identity) -> Result<(), FileError> {
         let own = ServerInfo { id: identity.own.id, address: identity.own.address.clone() };
         Files::new(self.directory()).write_server_info(&own)
@@ -331,6 +349,19 @@ impl Home for ServerHome<'_> {
 }
 
 impl Settings {
+    /// Returns the new address of a server that has the address `stored`, if it has moved. C ignores another
+    /// address, and programs may rely on that. So it takes a further sign: the server listens there, the list
+    /// of its cluster has only the new one, or this machine does not have the stored one.
+    fn moved_from(&self, stored: &str) -> Option<&str> {
+        let new =
+            self.address.as_deref().filter(|new| *new != stored && is_line(new) && !is_wildcard(new))?;
+        let is_listed = |address| self.member.cluster.iter().any(|listed| listed == address);
+        let has_moved = self.bind_address.as_deref() == Some(new)
+            || is_listed(new) && !is_listed(stored)
+            || self.member.connect.is_built_in() && !is_own(stored);
+        has_moved.then_some(new)
+    }
+
     /// Refuses more than one way to get a cluster, and listed addresses that can never answer.
     fn check(&self) -> Result<(), Error> {
         if self.auto_bootstrap && !self.auto_join.is_empty() {

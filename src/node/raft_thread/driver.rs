@@ -11,6 +11,7 @@ use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
 use crate::node::follower_reads::Publisher;
 use crate::node::founder::{Finding, FounderCheck};
+use crate::node::moves::admissions::{Admission, Standing};
 use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::node::session::log_reader::{LogSource, Question};
 use crate::raft::{Index, Raft, Start, Term, Time};
@@ -62,6 +63,8 @@ pub struct Driver {
     publisher: Publisher,
     fence: Arc<Fence>,
     lease_mark: store::LeaseMark,
+    /// Whether the core gets no ticks, because this server has moved and may be a copy.
+    is_held: bool,
 }
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
@@ -112,6 +115,7 @@ impl Driver {
             publisher: parts.publisher,
             fence: parts.fence,
             lease_mark: parts.lease_mark,
+            is_held: false,
         }
     }
 
@@ -128,6 +132,8 @@ impl Driver {
     /// cluster that `is_founded` at this moment. Fails if another cluster has claimed the founder before.
     pub fn begin(&mut self, is_founded: bool) -> Result<(), Fault> {
         self.sources.founder.check_mark().map_err(Fault)?;
+        self.ports.membership.hold_if_moved();
+        self.is_held = self.ports.membership.admissions.decisions().standing == Standing::Held;
         if self.is_lone_founder() {
             let has_written = self.has_written();
             self.ports.membership.set_started_alone();
@@ -158,6 +164,7 @@ impl Driver {
     }
 
     async fn run_as_task(mut self) {
+        self.sources.receivers.follow_admissions();
         let fault = loop {
             let happened = match self.select().await {
                 Woken::Stop => break None,
@@ -242,7 +249,12 @@ impl Driver {
             self.ports.watcher.observe_slow_write(took_ms, Time(now_ms));
         }
         self.ports.watcher.refresh(self.replica.core(), Time(now_ms), &self.ports.peers, &self.sources.log);
-        let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
+        if self.is_held {
+            self.ports.watcher.forget_deadline();
+        }
+        let deadline = deadline
+            .filter(|_| !self.is_held)
+            .map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
         let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
         let sources = &mut self.sources;
         let is_checking = sources.founder.is_active();
@@ -314,8 +326,27 @@ impl Driver {
         Err(Fault(self.sources.founder.record(&claim)))
     }
 
+    /// Applies the admissions. When a server can be reached again, an election need not wait for its timeout.
+    fn on_admissions(&mut self) -> Result<(), Fault> {
+        let decisions = self.ports.membership.admissions.decisions().clone();
+        if let Standing::Copy(reason) = decisions.standing {
+            self.ports.membership.set_leader(None);
+            return Err(Fault(reason));
+        }
+        self.is_held = decisions.standing == Standing::Held;
+        let route =
+            |one: &Admission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));
+        let has_changed = self.ports.peers.set_moved(decisions.moved().filter_map(route).collect());
+        if has_changed && !self.is_held { self.handle(Event::Founded) } else { Ok(()) }
+    }
+
     fn on_received(&mut self, received: Received) -> Result<(), Fault> {
         match received {
+            Received::Admissions => self.on_admissions(),
+            Received::Message(from, _) if !self.ports.membership.admits(&from) => {
+                self.sources.receivers.close(&from);
+                Ok(())
+            }
             Received::Message(from, message) => {
                 self.ports.peers.note_contact(from.id);
                 self.ports.watcher.received(from.id, &message, self.now());
@@ -335,7 +366,7 @@ impl Driver {
                     self.sources.receivers.warn_unusable(&peer, &problem);
                     self.ports.watcher.refused(leader, problem);
                 }
-                match self.sources.receivers.remove(number, leader) {
+                match self.sources.receivers.remove(number, &peer) {
                     true => {
                         self.ports.watcher.disconnected(leader);
                         self.handle(Event::ConnectionLost { leader })

@@ -4,7 +4,8 @@
 //! Without certificates, servers do not authenticate each other, as in C. Before a message is stored, it is
 //! checked. The connection ends if the message has the id of this server as its sender, is a snapshot of
 //! another cluster, or would prevent this server from ever starting again (docs/ARCHITECTURE.md, section 6
-//! (k)).
+//! (k)). A connection from another address than that of the configuration is read only after that has been
+//! checked, see [`moves`](crate::node::moves).
 //!
 //! Anybody can send the beginning of large messages and stop. So all incomplete large messages together have
 //! a limit for their memory. When a message needs more, the oldest one is dropped and its connection closed.
@@ -54,6 +55,8 @@ pub enum Received {
     Part(ServerId),
     /// End of the connection. The text says why its messages cannot be used, if that is the reason.
     Closed(ConnectionNumber, Peer, Option<String>),
+    /// Change of the [admissions](crate::node::moves::admissions).
+    Admissions,
 }
 
 /// Number of a connection, in the order in which they were opened.
@@ -61,7 +64,7 @@ type ConnectionNumber = u64;
 
 /// Open connection. When it is dropped, its task ends and sends [`Received::Closed`].
 struct Open {
-    id: ServerId,
+    peer: Peer,
     _keep_open: oneshot::Sender<()>,
 }
 
@@ -153,11 +156,11 @@ impl Receivers {
     /// a runtime with I/O enabled.
     pub fn add(&mut self, inbound: Inbound) {
         while self.tasks.try_join_next().is_some() {}
-        let id = inbound.peer.id;
-        self.make_room_for(id);
+        let peer = inbound.peer.clone();
+        self.make_room_for(peer.id);
         self.count += 1;
         let (keep_open, closing) = oneshot::channel();
-        self.open.insert(self.count, Open { id, _keep_open: keep_open });
+        self.open.insert(self.count, Open { peer, _keep_open: keep_open });
         let connection = Connection {
             number: self.count,
             membership: self.membership.clone(),
@@ -169,25 +172,40 @@ impl Receivers {
         self.tasks.spawn(receive_all(inbound, connection));
     }
 
-    /// Closes the oldest connection of server `id` if it has [`INBOUND_PER_SERVER_MAX`]. With
+    /// Begins to report changes of the admissions. Must be called within a runtime.
+    pub fn follow_admissions(&mut self) {
+        let (mut decisions, received_by) = (self.membership.admissions.subscribe(), self.received.0.clone());
+        self.tasks.spawn(async move {
+            while received_by.send(Received::Admissions).await.is_ok() && decisions.changed().await.is_ok() {}
+        });
+    }
+
+    /// Closes the connections with this id and address.
+    pub fn close(&mut self, peer: &Peer) {
+        self.open.retain(|_, open| open.peer != *peer);
+    }
+
+    /// Closes the oldest connection of server `id` if it has [`INBOUND_PER_SERVER_MAX`], at first those that
+    /// are not admitted. With
     /// [`INBOUND_CONNECTIONS_MAX`] in total, closes the oldest one of a server outside of the configuration,
     /// or else of any server.
     fn make_room_for(&mut self, id: ServerId) {
         let servers = self.membership.servers();
-        let is_unknown = |open: &Open| servers.iter().all(|server| server.id != open.id);
+        let is_unknown = |open: &Open| servers.iter().all(|server| server.id != open.peer.id);
         let oldest = |is_one: &dyn Fn(&Open) -> bool| {
             self.open.iter().find(|(_, open)| is_one(open)).map(|(number, _)| *number)
         };
-        let of_server = self.open.values().filter(|open| open.id == id).count();
+        let of_server = self.open.values().filter(|open| open.peer.id == id).count();
         let ending = if of_server >= INBOUND_PER_SERVER_MAX {
-            oldest(&|open| open.id == id)
+            let is_waiting = |open: &Open| open.peer.id == id && !self.membership.admits(&open.peer);
+            oldest(&is_waiting).or_else(|| oldest(&|open| open.peer.id == id))
         } else if self.open.len() >= INBOUND_CONNECTIONS_MAX {
             oldest(&is_unknown).or_else(|| oldest(&|_| true))
         } else {
             None
         };
-        if let Some(Open { id, .. }) = ending.and_then(|number| self.open.remove(&number)) {
-            tracing::debug!(peer = %id, "too many connections, closed the oldest one of this server");
+        if let Some(Open { peer, .. }) = ending.and_then(|number| self.open.remove(&number)) {
+            tracing::debug!(peer = %peer.id, "too many connections, closed the oldest one of this server");
         }
     }
 
@@ -196,10 +214,13 @@ impl Receivers {
         self.received.1.recv().await.expect("a sender is kept beside the receiver")
     }
 
-    /// Removes a connection that has ended. Returns whether its server has no other one.
-    pub fn remove(&mut self, number: ConnectionNumber, id: ServerId) -> bool {
+    /// Removes a connection that has ended. Returns whether its server has no other one that is admitted.
+    pub fn remove(&mut self, number: ConnectionNumber, peer: &Peer) -> bool {
         self.open.remove(&number);
-        self.open.values().all(|open| open.id != id)
+        if self.open.values().all(|open| open.peer != *peer) {
+            self.membership.admissions.decide(|decisions| decisions.revoke_unverified(peer));
+        }
+        self.open.values().all(|open| open.peer.id != peer.id || !self.membership.admits(&open.peer))
     }
 
     /// Logs why a message of a server cannot be used, at most once in [`UNUSABLE_MESSAGE_REPORT_MS`]. Returns
@@ -237,6 +258,9 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
     let Connection { number, membership, large, snapshots, received_by, closing } = connection;
     let ending = Arc::new(Notify::new());
     let receiving = async {
+        if !membership.await_admission(&peer).await {
+            return Ok(Ended::Closed);
+        }
         let stream = stream.attach()?;
         let incomplete =
             |size| LargeMessage { connection: number, from: peer.id, size, ending: ending.clone() };
@@ -340,7 +364,8 @@ mod tests {
         match timeout(PATIENCE, receivers.next()).await.expect("an event") {
             Received::Message(from, message) => (from.id.0, Ok(message.term().0)),
             Received::Part(id) => (id.0, Ok(0)),
-            Received::Closed(number, Peer { id, .. }, _) => (id.0, Err(receivers.remove(number, id))),
+            Received::Closed(number, peer, _) => (peer.id.0, Err(receivers.remove(number, &peer))),
+            Received::Admissions => unreachable!("the admissions are not followed"),
         }
     }
 
@@ -415,7 +440,7 @@ mod tests {
         assert!(ended == [7, 8] || ended == [8, 7], "{ended:?}");
         let _late = send(&mut receivers, 9);
         assert_eq!(next(&mut receivers).await, (9, Err(true)));
-        assert_eq!(receivers.open.values().map(|open| open.id.0).collect::<Vec<_>>(), [2]);
+        assert_eq!(receivers.open.values().map(|open| open.peer.id.0).collect::<Vec<_>>(), [2]);
     }
 
     #[tokio::test]
@@ -481,7 +506,7 @@ mod tests {
         let mut receivers = receivers();
         for number in 1..=INBOUND_CONNECTIONS_MAX as u64 {
             // The oldest connection belongs to server 2, and each stranger has one.
-            let open = Open { id: ServerId(number + 1), _keep_open: oneshot::channel().0 };
+            let open = Open { peer: peer(number + 1), _keep_open: oneshot::channel().0 };
             receivers.open.insert(number, open);
         }
         receivers.make_room_for(ServerId(1000));

@@ -184,7 +184,7 @@ pub enum Event<M: StateMachine, S> {
         /// Server at the other end. Ignored unless it is the current leader.
         leader: ServerId,
     },
-    /// The servers of the configuration have just founded their cluster.
+    /// The servers of the configuration have just founded their cluster, or found each other after a move.
     Founded,
     /// Another cluster counts this server as a member.
     ClaimedByOtherCluster,

@@ -70,6 +70,11 @@ impl Watcher {
         }
     }
 
+    /// Notes that the core is not called in time on purpose.
+    pub fn forget_deadline(&mut self) {
+        self.core_deadline = None;
+    }
+
     /// Notes a new connection of another server. Strangers are not noted, because they could fill the
     /// journal. The address is that of the configuration, because the other side can claim a new one each
     /// time.

@@ -29,6 +29,7 @@ use crate::db::Leadership;
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::Connect;
 use crate::node::membership::Membership;
+use crate::node::moves::admissions::Standing;
 use crate::node::raft_thread::orders::{OrderError, Orders};
 use crate::node::replica::OrderKind;
 use crate::node::report::Records;
@@ -121,6 +122,10 @@ impl Handover {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
+        if self.membership.admissions.decisions().standing != Standing::Cleared {
+            // The duties may be those of the original of which this node is a copy.
+            return Ok(());
+        }
         let is_managed = self.settings.disable();
         let deadline = Instant::now() + Duration::from_millis(HANDOVER_TIMEOUT_MS);
         let leadership = &self.leadership;

@@ -6,7 +6,7 @@ use crate::history::{Operation, Outcome};
 use crate::settings::{address_of, id_of};
 use bytes::Bytes;
 use dqlite::internals::node::replica::{self, OrderKind};
-use dqlite::internals::raft::{MembershipChange, Role};
+use dqlite::internals::raft::{MembershipChange, Peer, Role};
 
 impl World {
     pub(super) fn client(&mut self, client: usize) {
@@ -94,6 +94,11 @@ impl World {
             None => Some(MembershipChange::Add { id, address: address_of(any) }),
             Some(_) if self.random.permille(200) => None,
             Some(_) if self.random.permille(150) => Some(MembershipChange::Remove { id }),
+            Some(_) if self.random.permille(150) => {
+                // Messages reach a server whatever its address, as after it was admitted there.
+                let address = format!("{}-{}", address_of(any), self.random.between(0, 2));
+                Some(MembershipChange::Move { servers: vec![Peer { id, address }] })
+            }
             Some(server) => {
                 let role = match server.role {
                     Role::Spare => self.random.one_of(&[Role::Voter, Role::Voter, Role::Standby]),

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use super::Session;
+use super::{SERVER_ADDRESS_MAX, Session};
 use crate::config::{CHANGE_RETRY_MS, CHANGE_WAIT_MS};
 use crate::db::Failure;
+use crate::node::moves::{self, admissions::Ground};
 use crate::node::raft_thread::orders::OrderError;
 use crate::node::replica::OrderKind;
-use crate::raft::{MembershipChange, Refusal, ServerId};
-use crate::wire::failure;
+use crate::raft::{MembershipChange, Peer, Refusal, ServerId};
+use crate::wire::moves::MoveAction;
+use crate::wire::request::Server;
+use crate::wire::{failure, response};
 
 impl Session {
     /// Changes the configuration. While another change is in progress, waits for its end, at most for
@@ -32,6 +35,33 @@ impl Session {
             result => result.or_else(refused)?,
         }
         known.into_iter().for_each(|(_, known)| *known = role);
+        Ok(())
+    }
+
+    /// Answers a request about a server that has moved.
+    pub(super) async fn answer_moves(&mut self, action: MoveAction, server: Server) -> Result<(), Failure> {
+        let address = String::from_utf8(server.address.to_vec()).ok();
+        let is_valid =
+            |address: &String| address.len() <= SERVER_ADDRESS_MAX && (server.id == 0 || !address.is_empty());
+        let address = address.filter(is_valid).ok_or(failure::INVALID_PARAMETER)?;
+        let (server, membership) = (Peer { id: ServerId(server.id), address }, &self.gateway.membership);
+        match action {
+            MoveAction::Identify => {
+                membership.note_sighting(server);
+                moves::identity(membership, &self.gateway.records).encode(&mut self.out);
+                return Ok(());
+            }
+            MoveAction::Move => self.change(MembershipChange::Move { servers: vec![server] }).await?,
+            MoveAction::Admit if server == *membership.own() => membership.admissions.clear(),
+            MoveAction::Admit => {
+                let configuration = membership.configuration();
+                if server.id == membership.own_id() || !configuration.contains(server.id) {
+                    return Err(failure::BAD_SERVER_ID.into());
+                }
+                membership.admissions.decide(|all| all.accept(server, Ground::Moved, &configuration));
+            }
+        }
+        response::empty(&mut self.out);
         Ok(())
     }
 

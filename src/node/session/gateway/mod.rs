@@ -499,6 +499,7 @@ impl Session {
                 self.change(MembershipChange::Assign { id: ServerId(id), role }).await?;
                 response::empty(&mut self.out);
             }
+            Request::Moves(action, server) => Box::pin(self.answer_moves(action, server)).await?,
             Request::Remove { id } => {
                 self.change(MembershipChange::Remove { id: ServerId(id) }).await?;
                 response::empty(&mut self.out);

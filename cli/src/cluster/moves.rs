@@ -1,0 +1,171 @@
+//! `dqlite move`: another address for a server.
+
+use dqlite::tooling::data_directory::is_wildcard;
+use dqlite::{Client, Error, Server, ServerView};
+
+use crate::cluster::arguments::address;
+use crate::cluster::change::{Change, ChangeArguments, member, reason, run};
+use crate::cluster::survey::{Member, Survey, ask};
+use crate::output::Outcome;
+
+/// Gives a server another address
+///
+/// A node of this library that returns with its directory at another address tells its cluster by itself.
+/// This command is for nodes of C dqlite or an earlier release, for spares that know no other server, for
+/// another name of a running node, and for cases in which the cluster cannot tell whether the server still
+/// runs at its old address. Start the node at the new address first.
+#[derive(clap::Args)]
+pub struct Move {
+    #[command(flatten)]
+    common: ChangeArguments,
+    /// Id or old address of the server
+    server: String,
+    /// New address of the server
+    #[arg(value_parser = address)]
+    address: String,
+    /// Check neither address, and do not insist on a leader. Writes may be lost if the server still runs at
+    /// its old address, or if the new node has an old copy of its directory
+    #[arg(long)]
+    force: bool,
+}
+
+/// Returns the id and the address with which a node runs. Nodes of C do not tell them.
+async fn identity(client: &Client, address: &str) -> Option<(u64, String)> {
+    let rows = client.status_of(address, "dqlite_status").await.ok()?;
+    let row = rows.first()?;
+    Some((row.get::<i64>("id").ok()?.cast_unsigned(), row.get("address").ok()?))
+}
+
+/// Whether a node may have this server in the surveyed cluster. Beside it, they must have another one in
+/// common.
+fn belongs(view: &ServerView, server: &Server, survey: &Survey) -> bool {
+    let is_shared = |theirs: &Server| {
+        let is_same = |own: &Server| own.id == theirs.id && own.address == theirs.address;
+        theirs.id != server.id && survey.members.iter().any(|member| is_same(&member.server))
+    };
+    let has_server = view.servers.iter().any(|theirs| theirs.id == server.id);
+    view.servers.is_empty() || has_server && (survey.members.len() == 1 || view.servers.iter().any(is_shared))
+}
+
+impl Move {
+    pub fn run(&self) -> Outcome {
+        run(&self.common, async |change| self.execute(change).await)
+    }
+
+    async fn execute(&self, change: &mut Change<'_>) -> Result<(), String> {
+        let address = &self.address;
+        if is_wildcard(address) {
+            return Err(format!(
+                "{address} means all interfaces of a machine, and other servers cannot connect to it. Name \
+                 the address at which they reach the node"
+            ));
+        }
+        let survey = match change.survey().await {
+            Ok((survey, _)) => survey,
+            Err(_) if self.force => change.survey_without_leader().await?,
+            Err(problem) => return Err(problem),
+        };
+        let server = member(&survey, &self.server)?.server.clone();
+        if survey.leader.is_none() {
+            return self.admit(change, &survey, &server).await;
+        }
+        let has_address = |other: &&Member| other.server.address == *address && other.server.id != server.id;
+        if let Some(Member { server: other, .. }) = survey.members.iter().find(has_address) {
+            let command = change.command("move", &format!("--force {} ADDRESS", other.id));
+            return Err(format!(
+                "server {} has the address {address}. First remove it, or give it its new address or an \
+                 unused one: {command}",
+                other.id
+            ));
+        }
+        if !self.force {
+            self.check(change, &survey, &server).await?;
+        }
+        self.record(change, &server).await
+    }
+
+    /// Refuses the move unless the server runs at the new address, and no other node with its id at the old
+    /// one.
+    async fn check(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+        let (client, address, id) = (&change.client, &self.address, server.id);
+        let (view, _) = ask(client, address).await.map_err(|reason| {
+            format!("no node answers at {address}, so nothing was changed: {reason}. Start it there first")
+        })?;
+        let new = identity(client, address).await;
+        if let Some((other, _)) = new.as_ref().filter(|(other, _)| *other != id) {
+            return Err(format!("the node at {address} is server {other}, not {id}"));
+        }
+        if !belongs(&view, server, survey) {
+            return Err(format!(
+                "the node at {address} has other servers than this cluster. If it has only missed changes, \
+                 use --force"
+            ));
+        }
+        let old = member(survey, &server.address)?;
+        if server.address == *address || old.view().is_none_or(|view| !belongs(view, server, survey)) {
+            return Ok(());
+        }
+        match identity(client, &server.address).await {
+            Some(old) if old.0 != id || Some(&old) == new.as_ref() => Ok(()),
+            _ => Err(format!(
+                "a node of this cluster still answers at {}, so the one at {address} may be a copy of it. \
+                 Stop one of the two. If they are the same node or different servers, use --force",
+                server.address
+            )),
+        }
+    }
+
+    /// Has the leader change the configuration.
+    async fn record(&self, change: &mut Change<'_>, server: &Server) -> Result<(), String> {
+        let (id, address) = (server.id, &self.address);
+        let is_done = |servers: &[Server]| servers.iter().any(|one| one.id == id && one.address == *address);
+        if let Err(error) = change.settle(change.client.move_server(id, address), is_done).await {
+            let leader = change.limited_client().leader().await.ok();
+            let is_refused = matches!(&error, Error::Sql(error) if error.message.contains("format"));
+            return Err(match leader {
+                Some(leader) if is_refused || identity(&change.client, &leader.address).await.is_none() => {
+                    format!(
+                        "server {id} was not moved: the leader {} runs C dqlite or an earlier release, which \
+                         cannot change addresses. Let another server lead ({}), or remove the server and add \
+                         it again",
+                        leader.address,
+                        change.command("transfer", "ADDRESS")
+                    )
+                }
+                _ => format!("server {id} was not moved: {}", reason(&error)),
+            });
+        }
+        change.tell(format!("Server {id} has the address {address}."));
+        Ok(())
+    }
+
+    /// Makes all nodes that answer accept the server at its new address, so that they can elect a leader.
+    async fn admit(&self, change: &mut Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+        let members = survey.members.iter().filter(|member| member.view().is_some());
+        let mut nodes: Vec<&String> = members.map(|member| &member.server.address).collect();
+        nodes.extend(survey.unlisted.iter().chain([&self.address]));
+        nodes.sort();
+        nodes.dedup();
+        let (id, address, mut accepting) = (server.id, &self.address, Vec::new());
+        for node in nodes {
+            if change.limited_client().admit(node, id, address).await.is_ok() {
+                accepting.push(node.as_str());
+            }
+        }
+        if accepting.is_empty() {
+            let command = change.command("status", "");
+            return Err(format!(
+                "the cluster has no leader, and no node accepts the address. See: {command}"
+            ));
+        }
+        change.tell(format!("The nodes at {} accept server {id} at {address}.", accepting.join(", ")));
+        if change.client.leader().await.is_ok() {
+            return self.record(change, server).await;
+        }
+        Err(format!(
+            "the cluster has no leader yet, so the address is not recorded. Move the other voters too, or \
+             see: {}",
+            change.command("status", "")
+        ))
+    }
+}

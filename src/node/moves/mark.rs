@@ -1,0 +1,41 @@
+//! File that marks a directory as a copy. Without it, a service manager would start the copy again and again,
+//! until the original is down for a moment. Its first line is the address of the original, and the rest is
+//! the reason for operators.
+
+use std::fs;
+use std::path::Path;
+
+use crate::node::founder::write_durably;
+use crate::raft::ServerId;
+use crate::store::COPY_MARK;
+
+/// Marks a directory, and returns the reason. Waits for the disk.
+pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
+    let (mark, original) = (directory.join(COPY_MARK), original.escape_debug());
+    let text = format!(
+        "a copy: server {id} runs at {original} with another directory, so the one in {} takes no part in \
+         the cluster. To add a server, start it with a new directory. To let this one take the place of the \
+         other, stop that for good and remove the marker file {}. To use the data as a cluster of its own, \
+         run 'dqlite recover'",
+        directory.display(),
+        mark.display()
+    );
+    if let Err(error) = write_durably(&mark, directory, &format!("{original}\n{text}")) {
+        tracing::error!(%error, "cannot write {}", mark.display());
+    }
+    text
+}
+
+/// Fails with the reason if the directory is marked. A start at the address of the original removes the mark:
+/// the operator has put this directory in its place.
+pub fn check(directory: &Path, address: &str) -> Result<(), String> {
+    let mark = directory.join(COPY_MARK);
+    let Ok(content) = fs::read_to_string(&mark) else { return Ok(()) };
+    match content.split_once('\n') {
+        Some((original, _)) if original == address => {
+            fs::remove_file(&mark).map_err(|error| format!("cannot remove {}: {error}", mark.display()))
+        }
+        Some((_, text)) => Err(text.trim_end().into()),
+        None => Err(format!("{} marks this directory as the copy of another one", mark.display())),
+    }
+}

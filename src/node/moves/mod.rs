@@ -1,0 +1,336 @@
+//! Servers that return with their directory at another address. A task on the client runtime, which asks
+//! other nodes only while an address is in doubt.
+//!
+//! ```text
+//! the node that moved    held ─▶ no original at the old address ─▶ cleared ─▶ tells all that it knows
+//! every other node       claim ─▶ asks at the old and the new address ─▶ accepts, or keeps waiting
+//! the leader             also writes the new address into the configuration
+//! ```
+//!
+//! Two nodes with one id would vote twice, so both sides check. The node checks itself, because servers of C
+//! accept anybody. The others accept one address for each id at a time, because they may reach an original
+//! that the copy does not. [`rules`] has the checks.
+//!
+//! **With a leader**, only the leader accepts a move, and commits it without the voter that has moved if the
+//! others are a majority. They then have all that an original has acknowledged, and ignore it. So even an old
+//! copy that replaces an unreachable original loses nothing. **Without a leader**, each node accepts moves by
+//! itself, in memory, until one is elected. That relies on the directory being the newest of its server.
+
+pub mod admissions;
+mod identity;
+pub mod mark;
+mod probe;
+mod rules;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::membership::Membership;
+use super::raft_thread::orders::Orders;
+use super::replica::OrderKind;
+use super::report::Records;
+use crate::db::clock_ms;
+use crate::net::advertised::look_up_servers;
+use crate::net::connect::Connect;
+use crate::raft::{Configuration, MembershipChange, Peer, ServerId, ServerState, Time};
+use crate::trace;
+use admissions::{Claim, Ground, Standing, is_placeholder};
+use identity::Identity;
+use probe::{Answer, probe, probe_all};
+use rules::{Finding, Round, Verdict};
+
+/// Time for which no original must answer before a node takes part at a new address, unless the election
+/// timeout is shorter. An original that is being restarted returns within it.
+const GRACE: Duration = Duration::from_secs(3);
+/// Delay between two rounds of questions. After [`EAGERNESS`] it is the long one: a leader of C never changes
+/// an address. It is shorter than the lifetime of a claim.
+const SHORT_PAUSE: Duration = Duration::from_millis(200);
+const LONG_PAUSE: Duration = Duration::from_secs(2);
+const EAGERNESS: Duration = Duration::from_secs(30);
+/// Shortest delay, which a new claim does not end.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+/// Shortest silence after which a leader is not heard, in milliseconds. The view of a node may be that old.
+const SILENCE_MIN_MS: u64 = 1000;
+/// Number of addresses that are remembered from the answers of others, and of warnings that are not repeated.
+const REMEMBERED_MAX: usize = 64;
+
+/// Returns what this node answers to IDENTIFY.
+pub fn identity(membership: &Membership, records: &Records) -> Identity {
+    let (view, standing) = (records.view(), membership.admissions.decisions().standing.clone());
+    let mut own = membership.own().clone();
+    if matches!(standing, Standing::Copy(_)) {
+        own.id = ServerId(0);
+    }
+    Identity {
+        own,
+        term: view.term,
+        is_cleared: standing == Standing::Cleared,
+        leads: view.state == ServerState::Leader,
+        hears_leader: view.hears_leader(Time(clock_ms()), view.election_timeout_ms.max(SILENCE_MIN_MS)),
+        cluster: membership.last_known(),
+    }
+}
+
+/// Checks, before its node starts, that the server `own` of `cluster` does not run at its `former` address.
+/// Returns the reason if it does. A server that is alone gets no further check, so a doubt counts there.
+pub async fn check_before_start(
+    connect: &Connect,
+    directory: &Path,
+    (own, former): (&Peer, &str),
+    cluster: &Configuration,
+) -> Result<(), String> {
+    match probe(connect, former, None).await {
+        Answer::Node(node) if node.is_cleared && node.is_server(own.id, cluster) => {
+            Err(mark::record(directory, own.id, former))
+        }
+        Answer::Stalled if cluster.servers.len() == 1 => Err(occupied(own.id, former)),
+        Answer::Anonymous(theirs) if cluster.servers.len() == 1 && theirs == *cluster => {
+            Err(occupied(own.id, former))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn occupied(id: ServerId, address: &str) -> String {
+    format!(
+        "server {id} cannot move: a process at {} may be this server with another directory. If it is, stop \
+         one of the two; if not, stop it or see 'dqlite move --help'",
+        address.escape_debug()
+    )
+}
+
+/// Task that checks and records moves.
+pub struct Moves {
+    /// Configuration of the cluster, and the admissions.
+    pub membership: Arc<Membership>,
+    /// Records of the node.
+    pub records: Arc<Records>,
+    /// Orders to the Raft thread.
+    pub orders: Orders,
+    /// Way to connect to other servers.
+    pub connect: Connect,
+    /// Data directory.
+    pub directory: PathBuf,
+}
+
+/// Memory of the task between its rounds.
+struct Progress {
+    /// Former addresses of this node that need no further check.
+    settled: Vec<String>,
+    /// Last time at which an original may have been running.
+    doubted_at: Instant,
+    /// Addresses that other nodes of the cluster have named.
+    learned: BTreeSet<String>,
+    warned: BTreeSet<String>,
+}
+
+impl Moves {
+    /// Runs until the node stops, or turns out to be a copy.
+    pub async fn run(self) {
+        let (admissions, mut changes) = (&self.membership.admissions, self.membership.changes());
+        let (learned, warned, mut busy_since) = (BTreeSet::new(), BTreeSet::new(), Instant::now());
+        let mut progress = Progress { settled: Vec::new(), doubted_at: Instant::now(), learned, warned };
+        while !matches!(admissions.decisions().standing, Standing::Copy(_)) {
+            let former = self.membership.former_addresses();
+            let has_moved = !former.is_empty() && former != progress.settled;
+            let leads = self.membership.known_leader().is_some_and(|leader| leader.id == self.own().id);
+            let has_unrecorded = leads && admissions.decisions().moved().next().is_some();
+            let claims = admissions.claims();
+            if !has_moved && !has_unrecorded && claims.is_empty() {
+                admissions.clear();
+                tokio::select! {
+                    () = admissions.claimed() => {}
+                    () = changes.next() => {}
+                }
+                busy_since = Instant::now();
+                continue;
+            }
+            self.round(if has_moved { former } else { Vec::new() }, claims, &mut progress).await;
+            sleep(PAUSE_MIN).await;
+            tokio::select! {
+                () = admissions.claimed() => {}
+                () = sleep(if busy_since.elapsed() < EAGERNESS { SHORT_PAUSE } else { LONG_PAUSE }) => {}
+            }
+        }
+    }
+
+    fn own(&self) -> &Peer {
+        self.membership.own()
+    }
+
+    /// Asks all nodes that matter, and acts on their answers. `former` is empty unless this node has moved.
+    async fn round(&self, former: Vec<String>, claims: Vec<Claim>, progress: &mut Progress) {
+        let admissions = &self.membership.admissions;
+        let addresses = self.addresses(&former, &claims, progress).await;
+        let announces = !former.is_empty() && admissions.decisions().standing == Standing::Cleared;
+        let answers = probe_all(&self.connect, addresses, announces.then(|| self.own())).await;
+        let (node, configuration) =
+            (identity(&self.membership, &self.records), self.membership.configuration());
+        let decisions = admissions.decisions().clone();
+        let round =
+            Round { node: &node, configuration: &configuration, decisions: &decisions, answers: &answers };
+        for other in round.nodes().filter(|other| round.is_related(other) && other.own.id != node.own.id) {
+            let named = other.cluster.servers.iter().map(|server| server.address.clone());
+            progress.learned.extend(named.take(REMEMBERED_MAX.saturating_sub(progress.learned.len())));
+            self.membership.note_sighting(other.own.clone());
+        }
+        let has_twin = claims.iter().any(|claim| claim.server.id == node.own.id);
+        if has_twin || !former.is_empty() {
+            self.check_self(&round, former, progress).await;
+        }
+        let mut moved = Vec::new();
+        for claim in claims.iter().filter(|claim| claim.server.id != node.own.id) {
+            moved.extend(self.judge(&round, claim, progress).await);
+        }
+        self.accept_moves(&round, moved, progress).await;
+    }
+
+    /// Returns the addresses to ask in a round.
+    async fn addresses(&self, former: &[String], claims: &[Claim], progress: &Progress) -> BTreeSet<String> {
+        let (configuration, known) = (self.membership.configuration(), self.membership.last_known());
+        let mut addresses: BTreeSet<String> = claims.iter().map(|one| one.server.address.clone()).collect();
+        let is_claimed = |id| claims.iter().any(|claim| claim.server.id == id);
+        let is_about_strangers = configuration.servers.iter().all(|server| !is_claimed(server.id));
+        let decisions = self.membership.admissions.decisions().clone();
+        addresses.extend(decisions.moved().map(|moved| moved.server.address.clone()));
+        if !is_about_strangers {
+            let deciding = configuration.servers.iter().map(|server| server.id);
+            let deciding = deciding.filter(|id| is_claimed(*id) || configuration.is_voter(*id));
+            addresses
+                .extend(deciding.filter_map(|id| Some(decisions.address_of(id, &configuration)?.into())));
+        }
+        if !former.is_empty() {
+            let listed = configuration.servers.into_iter().chain(known.servers).map(|server| server.address);
+            addresses.extend(listed.chain(former.iter().chain(&progress.learned).cloned()));
+            for named in self.membership.hints().named() {
+                addresses.extend(look_up_servers(&self.connect, &named).await);
+            }
+        }
+        addresses
+    }
+
+    /// Clears this node, or stops it as a copy.
+    async fn check_self(&self, round: &Round<'_>, former: Vec<String>, progress: &mut Progress) {
+        let (admissions, own) = (&self.membership.admissions, self.own());
+        match round.check_self(former.first().unwrap_or(&own.address)) {
+            Finding::Reached => {
+                admissions.clear();
+                progress.settled = former;
+            }
+            Finding::Original(original) => {
+                let (directory, id) = (self.directory.clone(), own.id);
+                let recorded = tokio::task::spawn_blocking(move || mark::record(&directory, id, &original));
+                let text = recorded.await.unwrap_or_else(|_| "a copy: another node is this server".into());
+                // Most programs of the C API keep no log, and would learn the reason only when they stop.
+                if !tracing::enabled!(tracing::Level::ERROR) {
+                    trace::tell(&text);
+                }
+                admissions.decide(|decisions| decisions.standing = Standing::Copy(text));
+            }
+            _ if round.node.is_cleared => {}
+            Finding::Doubt(address) => {
+                progress.doubted_at = Instant::now();
+                self.warn(occupied(own.id, &address), progress);
+            }
+            Finding::Alone => {
+                let grace = GRACE.min(Duration::from_millis(self.records.view().election_timeout_ms));
+                if progress.doubted_at.elapsed() >= grace {
+                    self.records
+                        .journal
+                        .info(format!("this server takes part at its new address {}", own.address));
+                    admissions.clear();
+                }
+            }
+        }
+    }
+
+    /// Acts on the verdict about a claim. Returns the server if it has moved.
+    async fn judge(&self, round: &Round<'_>, claim: &Claim, progress: &mut Progress) -> Option<Peer> {
+        let (admissions, server) = (&self.membership.admissions, &claim.server);
+        let (id, address) = (server.id, server.address.escape_debug());
+        let old = round.decisions.address_of(id, round.configuration);
+        if old == Some(&server.address) {
+            admissions.settle(server);
+            return None;
+        }
+        let problem = match round.judge(claim) {
+            Verdict::Accept(Ground::Moved) => return Some(server.clone()),
+            Verdict::Accept(ground) => {
+                admissions.settle(server);
+                admissions.decide(|decisions| decisions.accept(server.clone(), ground, round.configuration));
+                return None;
+            }
+            Verdict::Pending => return None,
+            Verdict::Copy(original) => {
+                let text = format!("the node at {address} is ignored: server {id} runs at {original}");
+                probe(&self.connect, &server.address, Some(&Peer { id, address: original })).await;
+                text
+            }
+            Verdict::Foreign => format!("the node {id} at {address} is ignored: it has another cluster"),
+            Verdict::Occupied => occupied(id, old.unwrap_or_default()),
+            Verdict::MajorityMissing => format!(
+                "server {id} cannot move to {address}: most voters cannot be reached, and may work on with \
+                 another directory of this server. Start the missing voters, or if they are down, run \
+                 'dqlite move --force'"
+            ),
+        };
+        admissions.decide(|decisions| decisions.revoke_unverified(server));
+        self.warn(problem, progress);
+        None
+    }
+
+    /// Accepts the servers that have `moved`. A leader records all new addresses that it knows.
+    async fn accept_moves(&self, round: &Round<'_>, moved: Vec<Peer>, progress: &mut Progress) {
+        let (admissions, configuration) = (&self.membership.admissions, round.configuration);
+        let recorded =
+            if round.node.leads { round.feasible(self.unrecorded(round, &moved)) } else { Vec::new() };
+        let must_wait = |server: &Peer| configuration.is_voter(server.id) && recorded.contains(server);
+        let (barred, accepted): (Vec<Peer>, Vec<Peer>) =
+            moved.into_iter().partition(|server| must_wait(server) && round.has_quorum());
+        admissions.decide(|decisions| {
+            decisions.barred = barred;
+            accepted.iter().for_each(|server| decisions.accept(server.clone(), Ground::Moved, configuration));
+        });
+        for server in &accepted {
+            admissions.settle(server);
+            let (id, address) = (server.id, server.address.escape_debug());
+            self.records.journal.info(format!("server {id} has moved to {address}"));
+        }
+        if !recorded.is_empty() {
+            let change = MembershipChange::Move { servers: recorded };
+            match self.orders.execute(OrderKind::Change(change)).await {
+                Ok(()) => progress.warned.clear(),
+                Err(error) => tracing::debug!(%error, "new addresses are not recorded yet"),
+            }
+        }
+        admissions.decide(|decisions| decisions.barred.clear());
+    }
+
+    /// Returns the servers that run at another address than the configuration says.
+    fn unrecorded(&self, round: &Round<'_>, moved: &[Peer]) -> Vec<Peer> {
+        let (own, is_listed) = (self.own(), |one: &Peer| round.node.lists(one));
+        let earlier = round.decisions.moved().map(|moved| &moved.server);
+        let earlier = earlier.filter(|one| moved.iter().all(|newer| newer.id != one.id));
+        let has_moved = round.configuration.get(own.id).is_some_and(|listed| {
+            let is_alias = round.server_at(own.id, &listed.address).is_some_and(|node| node.own == *own);
+            let is_translated = is_placeholder(&listed.address) || is_placeholder(&own.address);
+            !is_alias && !is_translated && !round.is_occupied(&listed.address)
+        });
+        let all = moved.iter().chain(earlier).chain(has_moved.then_some(own));
+        all.filter(|one| !is_listed(one)).cloned().collect()
+    }
+
+    /// Logs a warning, unless it was logged lately.
+    fn warn(&self, text: String, progress: &mut Progress) {
+        if progress.warned.len() >= REMEMBERED_MAX {
+            return tracing::debug!("{text}");
+        }
+        if progress.warned.insert(text.clone()) {
+            self.records.journal.warn(text);
+        }
+    }
+}

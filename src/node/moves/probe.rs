@@ -1,0 +1,128 @@
+//! Question which node runs at an address. It is asked as a client does, in the runtime of the caller.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+
+use super::identity::Identity;
+use crate::net::caller::{CallError, Caller};
+use crate::net::connect::{Connect, ConnectError};
+use crate::net::stream::Stream;
+use crate::node::roles::health::server;
+use crate::raft::{Configuration, Peer};
+use crate::wire::failure::CODE_NOT_LEADER;
+use crate::wire::moves::MoveAction;
+use crate::wire::request::{Request, Server};
+use crate::wire::response::Response;
+
+/// Time limit for connecting, which allows for one lost packet. Each round waits this long for a machine that
+/// is gone.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Time limit for the answer on an open connection. A busy node must not count as stalled.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of addresses that are asked at the same time.
+const PROBES_MAX: usize = 32;
+
+/// Result of a question.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Answer {
+    /// A node of this library runs there.
+    Node(Identity),
+    /// A node of C or of an earlier release runs there, which has these servers and does not tell its id.
+    Anonymous(Configuration),
+    /// A process has accepted the connection and does not answer. It may be a node that is paused or starts.
+    Stalled,
+    /// The address cannot be reached. The machine may be gone, or be cut off and run its node.
+    Silent,
+    /// No node runs there.
+    Vacant,
+}
+
+/// Answers by address.
+pub type Answers = BTreeMap<String, Answer>;
+
+/// Asks at all addresses, and tells each node about the server `sighted`.
+pub async fn probe_all(connect: &Connect, addresses: BTreeSet<String>, sighted: Option<&Peer>) -> Answers {
+    let (mut waiting, mut probes, mut answers) = (addresses.into_iter(), JoinSet::new(), Answers::new());
+    loop {
+        for address in waiting.by_ref().take(PROBES_MAX - probes.len()) {
+            let (connect, sighted) = (connect.clone(), sighted.cloned());
+            probes.spawn(async move { (probe(&connect, &address, sighted.as_ref()).await, address) });
+        }
+        let Some(ended) = probes.join_next().await else { return answers };
+        answers.extend(ended.ok().map(|(answer, address)| (address, answer)));
+    }
+}
+
+/// Asks at one address.
+pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> Answer {
+    // A paused node accepts the connection and not the handshake of TLS, so these are separate steps.
+    let (plain, tls) = match connect {
+        Connect::Tls(plain, tls) => (&**plain, Some(tls)),
+        plain => (plain, None),
+    };
+    let stream = match timeout_at(Instant::now() + CONNECT_TIMEOUT, plain.connect(address)).await {
+        Ok(Ok(stream)) => stream,
+        Ok(Err(error)) => return not_connected(error, plain.is_built_in()),
+        Err(_) => return Answer::Silent,
+    };
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let asking = async {
+        let stream = match (stream, tls) {
+            (Stream::Tcp(socket), Some(tls)) => tls.connect(socket, address).await?,
+            (_, Some(_)) => return Err(CallError::Unexpected),
+            (stream, None) => stream,
+        };
+        identify(Caller::over(stream, deadline).await?, sighted).await
+    };
+    match timeout_at(deadline, asking).await {
+        Ok(Ok(answer)) => answer,
+        Ok(Err(CallError::Timeout)) | Err(_) => Answer::Stalled,
+        // Another program, a node with another certificate, or a proxy that reaches nothing.
+        Ok(Err(_)) => Answer::Silent,
+    }
+}
+
+fn not_connected(error: ConnectError, is_built_in: bool) -> Answer {
+    match CallError::from(error) {
+        error if error.is_own_shortage() && !is_unroutable(&error) => Answer::Stalled,
+        CallError::Connect(ConnectError::Io(error)) => match error.kind() {
+            io::ErrorKind::ConnectionRefused => Answer::Vacant,
+            io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => Answer::Silent,
+            // A function of the application does not tell why it has failed.
+            _ if !is_built_in => Answer::Vacant,
+            _ => Answer::Silent,
+        },
+        _ => Answer::Silent,
+    }
+}
+
+/// Whether this machine has no address from which to connect, as to IPv6 after a move to IPv4.
+fn is_unroutable(error: &CallError) -> bool {
+    matches!(error, CallError::Connect(ConnectError::Io(e)) if e.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
+async fn identify(mut caller: Caller, sighted: Option<&Peer>) -> Result<Answer, CallError> {
+    let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
+    let sighted = Server { id, address: Bytes::copy_from_slice(address.as_bytes()) };
+    match caller.call(&Request::Moves(MoveAction::Identify, sighted)).await {
+        Ok(Response::Files(files)) => {
+            let identity = files.into_iter().next().and_then(|(_, content)| Identity::decode(content));
+            let identity = identity.ok_or(CallError::Unexpected)?;
+            return Ok(if identity.own.id.0 == 0 { Answer::Vacant } else { Answer::Node(identity) });
+        }
+        // A server with a new directory, which waits for its cluster.
+        Err(CallError::Refused { code: CODE_NOT_LEADER, .. }) => return Ok(Answer::Vacant),
+        // C 1.11 takes every unknown format for one of its own.
+        Ok(_) | Err(CallError::Refused { .. } | CallError::Response(_)) => {}
+        Err(error) => return Err(error),
+    }
+    let Response::Servers(entries) = caller.call(&Request::Cluster { format: 1 }).await? else {
+        return Err(CallError::Unexpected);
+    };
+    Ok(Answer::Anonymous(Configuration { servers: entries.into_iter().filter_map(server).collect() }))
+}

@@ -1,0 +1,205 @@
+//! Rules by which a node tells a server that has moved from a copy of its directory and from a server of
+//! another cluster. They depend on nothing but the answers of one round of questions.
+
+use super::admissions::{Claim, Decisions, Ground};
+use super::identity::{Identity, is_same_cluster};
+use super::probe::{Answer, Answers};
+use crate::raft::{Configuration, Peer, Server, ServerId};
+
+/// Decision about the claim of another server.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Verdict {
+    /// The server is accepted at this address.
+    Accept(Ground),
+    /// The server runs at this other address, so the claim is that of a copy.
+    Copy(String),
+    /// The claim is that of a node of another cluster.
+    Foreign,
+    /// A process at the old address does not say who it is.
+    Occupied,
+    /// So many voters cannot be reached that they may work on with the original.
+    MajorityMissing,
+    /// The node does not answer, checks itself, or must be accepted by the leader.
+    Pending,
+}
+
+/// Result of a node's check of itself.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Finding {
+    /// The cluster reaches this node.
+    Reached,
+    /// The node at this address is this server.
+    Original(String),
+    /// The process at this address may be this server.
+    Doubt(String),
+    /// No other node is this server.
+    Alone,
+}
+
+/// Everything that a node knows after a round.
+pub struct Round<'a> {
+    /// The node itself.
+    pub node: &'a Identity,
+    /// Its configuration.
+    pub configuration: &'a Configuration,
+    /// Its decisions so far.
+    pub decisions: &'a Decisions,
+    /// Answers of the others.
+    pub answers: &'a Answers,
+}
+
+impl Round<'_> {
+    /// Returns the answer at an address. One that was not asked must not count as vacant.
+    fn answer(&self, address: &str) -> &Answer {
+        self.answers.get(address).unwrap_or(&Answer::Stalled)
+    }
+
+    /// Returns the nodes that have said who they are.
+    pub fn nodes(&self) -> impl Iterator<Item = &Identity> {
+        self.answers.values().filter_map(|answer| match answer {
+            Answer::Node(node) => Some(node),
+            _ => None,
+        })
+    }
+
+    /// Whether a node belongs to the cluster of this one.
+    pub fn is_related(&self, other: &Identity) -> bool {
+        is_same_cluster(&other.cluster, &self.node.cluster)
+    }
+
+    /// Returns the node at an address if it is the server `id` of this cluster.
+    pub fn server_at(&self, id: ServerId, address: &str) -> Option<&Identity> {
+        match self.answer(address) {
+            Answer::Node(node) if node.is_server(id, &self.node.cluster) => Some(node),
+            _ => None,
+        }
+    }
+
+    /// Whether the process at an address may be any server of this cluster.
+    pub fn is_occupied(&self, address: &str) -> bool {
+        match self.answer(address) {
+            Answer::Anonymous(theirs) => is_same_cluster(theirs, &self.node.cluster),
+            answer => *answer == Answer::Stalled,
+        }
+    }
+
+    /// Checks whether this node is a copy. `listed` is the address that its cluster has for it.
+    pub fn check_self(&self, listed: &str) -> Finding {
+        let own = &self.node.own;
+        let mut related = self.nodes().filter(|other| self.is_related(other)).chain([self.node]);
+        if related.any(|node| node.leads && node.lists(own) && node.term >= self.node.term) {
+            return Finding::Reached;
+        }
+        if listed != own.address && matches!(self.answer(listed), Answer::Node(node) if node.own == *own) {
+            return Finding::Reached;
+        }
+        let twins = self.answers.keys().filter_map(|at| Some((at, self.server_at(own.id, at)?)));
+        // A node without a cluster is the original only where the cluster has this server.
+        let twins = twins.filter(|(at, twin)| twin.own != *own && (*at == listed || self.is_related(twin)));
+        let mut doubt = self.is_occupied(listed).then(|| listed.to_owned());
+        for (address, twin) in twins {
+            // A node that takes part may have acknowledged entries, so it yields only to one that has a
+            // leader.
+            let is_outdone = twin.hears_leader && !self.node.hears_leader && twin.term >= self.node.term;
+            if twin.is_cleared && (!self.node.is_cleared || is_outdone) {
+                return Finding::Original(address.clone());
+            }
+            doubt = Some(address.clone());
+        }
+        doubt.map_or(Finding::Alone, Finding::Doubt)
+    }
+
+    /// Decides about a claim.
+    pub fn judge(&self, claim: &Claim) -> Verdict {
+        let server = &claim.server;
+        let old = self.decisions.address_of(server.id, self.configuration);
+        if let Some(old) = old {
+            if matches!(self.answer(old), Answer::Node(node) if node.own == *server) {
+                return Verdict::Accept(Ground::Alias);
+            }
+            if self.server_at(server.id, old).is_some() {
+                return Verdict::Copy(old.to_owned());
+            }
+        }
+        let new = match self.answer(&server.address) {
+            Answer::Node(new) if new.own == *server => new,
+            Answer::Node(_) | Answer::Stalled if old.is_some() => return Verdict::Pending,
+            // Servers of C may use any spelling of their address, and cannot be checked.
+            _ if claim.has_connection && self.decisions.moved().all(|one| one.server.id != server.id) => {
+                return Verdict::Accept(Ground::Unverified);
+            }
+            _ => return Verdict::Pending,
+        };
+        // A server that was away for long may share nothing with its cluster but itself.
+        let is_recalled = new.leads && new.lists(&self.node.own) && !self.node.hears_leader;
+        match old {
+            None if new.cluster.servers.is_empty() => Verdict::Accept(Ground::Unverified),
+            _ if !self.is_related(new) && !is_recalled => Verdict::Foreign,
+            None => Verdict::Accept(Ground::Unverified),
+            Some(old) => self.judge_member(new, old),
+        }
+    }
+
+    /// Decides about a server of this cluster that does not answer at its `old` address.
+    fn judge_member(&self, new: &Identity, old: &str) -> Verdict {
+        let is_twin = |other: &Identity| other.own.id == new.own.id && other.own != new.own;
+        if new.leads && new.term >= self.node.term {
+            // A majority has accepted it.
+            Verdict::Accept(Ground::Moved)
+        } else if self.is_occupied(old) {
+            Verdict::Occupied
+        } else if !new.is_cleared
+            || self.node.hears_leader && !self.node.leads
+            || self.nodes().any(|other| is_twin(other) && other.is_cleared && self.is_related(other))
+        {
+            Verdict::Pending
+        } else if self.may_hide_majority() {
+            Verdict::MajorityMissing
+        } else {
+            Verdict::Accept(Ground::Moved)
+        }
+    }
+
+    /// Whether a majority of the voters may run where this node cannot reach it. If every one of them is
+    /// found at another address, all of those nodes would have to be copies, which is not assumed.
+    fn may_hide_majority(&self) -> bool {
+        let own = &self.node.own;
+        let is_silent = |voter: &&Server| {
+            let address = self.decisions.address_of(voter.id, self.configuration).unwrap_or(&voter.address);
+            address != own.address && matches!(self.answer(address), Answer::Silent | Answer::Stalled)
+        };
+        let is_found = |voter: &&Server| {
+            voter.id == own.id || self.nodes().any(|node| node.own.id == voter.id && self.is_related(node))
+        };
+        let silent: Vec<&Server> = self.configuration.voters().filter(is_silent).collect();
+        silent.len() >= self.configuration.quorum() && !silent.iter().all(is_found)
+    }
+
+    /// Whether the voters that answer where this node sends to them are a majority.
+    pub fn has_quorum(&self) -> bool {
+        let answers = |voter: &&Server| {
+            let address = self.decisions.address_of(voter.id, self.configuration).unwrap_or(&voter.address);
+            voter.id == self.node.own.id
+                || self.server_at(voter.id, address).is_some()
+                || matches!(self.answer(address), Answer::Anonymous(_)) && self.is_occupied(address)
+        };
+        self.configuration.voters().filter(answers).count() >= self.configuration.quorum()
+    }
+
+    /// Returns those of the moves that one change can make. An address must be free, or become free.
+    pub fn feasible(&self, mut moves: Vec<Peer>) -> Vec<Peer> {
+        loop {
+            let is_blocked = |one: &Peer| {
+                let stays = |other: &Server| moves.iter().all(|moved| moved.id != other.id);
+                self.configuration.by_address(&one.address).is_some_and(stays)
+                    || moves.iter().any(|other| other.address == one.address && other.id != one.id)
+            };
+            let Some(blocked) = moves.iter().position(is_blocked) else { return moves };
+            moves.remove(blocked);
+        }
+    }
+}
+
+#[cfg(test)]
+#[path = "rules_test.rs"]
+mod tests;

@@ -1,0 +1,153 @@
+//! Tests of the rules, for server 1 in a cluster of three voters at "a:1", "b:1" and "c:1".
+
+use super::*;
+use crate::node::moves::admissions::Admissions;
+use crate::raft::{Role, Term};
+
+const MOVED: Verdict = Verdict::Accept(Ground::Moved);
+
+fn peer(id: u64, address: &str) -> Peer {
+    Peer { id: ServerId(id), address: address.into() }
+}
+
+fn voters(addresses: &[&str]) -> Configuration {
+    let voter = |(id, address): (u64, &&str)| Server {
+        id: ServerId(id),
+        address: (*address).into(),
+        role: Role::Voter,
+    };
+    Configuration { servers: (1..).zip(addresses).map(voter).collect() }
+}
+
+fn node(id: u64, address: &str) -> Identity {
+    let (own, cluster) = (peer(id, address), voters(&["a:1", "b:1", "c:1"]));
+    Identity { own, term: Term(5), is_cleared: true, leads: false, hears_leader: false, cluster }
+}
+
+fn leader(id: u64, address: &str) -> Identity {
+    Identity { leads: true, hears_leader: true, ..node(id, address) }
+}
+
+fn held(id: u64, address: &str) -> Identity {
+    Identity { is_cleared: false, ..node(id, address) }
+}
+
+/// Server of another cluster with the same ids, which has got the address of our server 2.
+fn foreign(id: u64, address: &str) -> Identity {
+    Identity { cluster: voters(&["x:1", "b:1", "z:1"]), ..node(id, address) }
+}
+
+fn in_round<T>(own: &Identity, answers: Vec<(&str, Answer)>, work: impl FnOnce(Round<'_>) -> T) -> T {
+    let answers = answers.into_iter().map(|(address, answer)| (address.to_owned(), answer)).collect();
+    work(Round {
+        node: own,
+        configuration: &own.cluster,
+        decisions: &Decisions::default(),
+        answers: &answers,
+    })
+}
+
+/// Returns the verdict about server 2 at "new:1", by the answers there, at its old address and of server 3.
+fn judge(own: &Identity, new: Answer, old: Answer, third: Answer) -> Verdict {
+    let admissions = Admissions::default();
+    admissions.claim(peer(2, "new:1"), true, true);
+    let answers = vec![("new:1", new), ("b:1", old), ("c:1", third)];
+    in_round(own, answers, |round| round.judge(&admissions.claims()[0]))
+}
+
+#[test]
+fn a_server_moves_only_if_it_is_not_at_its_old_address() {
+    let (new, third) = (Answer::Node(node(2, "new:1")), Answer::Node(node(3, "c:1")));
+    for (old, expected) in [
+        (Answer::Vacant, MOVED),
+        (Answer::Silent, MOVED),
+        (Answer::Node(node(3, "b:1")), MOVED),
+        (Answer::Node(foreign(2, "b:1")), MOVED),
+        (Answer::Anonymous(foreign(2, "b:1").cluster), MOVED),
+        (Answer::Node(node(2, "b:1")), Verdict::Copy("b:1".into())),
+        (Answer::Node(node(2, "new:1")), Verdict::Accept(Ground::Alias)),
+        (Answer::Stalled, Verdict::Occupied),
+        (Answer::Anonymous(node(2, "b:1").cluster), Verdict::Occupied),
+    ] {
+        assert_eq!(judge(&leader(1, "a:1"), new.clone(), old.clone(), third.clone()), expected, "{old:?}");
+    }
+}
+
+#[test]
+fn only_a_cleared_server_of_this_cluster_moves_and_a_server_of_c_is_not_checked() {
+    let unverified = Verdict::Accept(Ground::Unverified);
+    for (new, expected) in [
+        (Answer::Node(foreign(2, "new:1")), Verdict::Foreign),
+        (Answer::Node(held(2, "new:1")), Verdict::Pending),
+        (Answer::Node(node(3, "new:1")), Verdict::Pending),
+        (Answer::Stalled, Verdict::Pending),
+        (Answer::Anonymous(node(2, "new:1").cluster), unverified),
+    ] {
+        assert_eq!(judge(&node(1, "a:1"), new.clone(), Answer::Vacant, Answer::Vacant), expected, "{new:?}");
+    }
+}
+
+#[test]
+fn a_follower_leaves_the_decision_to_its_leader() {
+    let follower = Identity { hears_leader: true, ..node(1, "a:1") };
+    let verdict = |new| judge(&follower, Answer::Node(new), Answer::Vacant, Answer::Vacant);
+    assert_eq!(verdict(node(2, "new:1")), Verdict::Pending);
+    assert_eq!(verdict(leader(2, "new:1")), MOVED);
+    assert_eq!(verdict(Identity { term: Term(4), ..leader(2, "new:1") }), Verdict::Pending);
+}
+
+#[test]
+fn a_minority_that_is_cut_off_gets_no_majority_from_a_copy() {
+    for own in [node(1, "a:1"), leader(1, "a:1")] {
+        let verdict = |third| judge(&own, Answer::Node(node(2, "new:1")), Answer::Silent, third);
+        assert_eq!(verdict(Answer::Silent), Verdict::MajorityMissing);
+        assert_eq!(verdict(Answer::Vacant), MOVED);
+    }
+    let found =
+        [("new:1", node(2, "new:1")), ("new:2", node(3, "new:2"))].map(|(at, one)| (at, Answer::Node(one)));
+    let silent = ["a:1", "b:1", "c:1"].map(|address| (address, Answer::Silent));
+    assert!(!in_round(&node(1, "new:0"), [&found[..], &silent].concat(), |round| round.may_hide_majority()));
+    assert!(in_round(&node(1, "new:0"), [&found[..1], &silent].concat(), |round| round.may_hide_majority()));
+}
+
+#[test]
+fn a_node_at_a_new_address_yields_to_its_original_and_to_no_other_node() {
+    let check = |own: Identity, old| in_round(&own, vec![("a:1", old)], |round| round.check_self("a:1"));
+    let (original, doubt) = (Finding::Original("a:1".into()), Finding::Doubt("a:1".into()));
+    assert_eq!(check(held(1, "new:1"), Answer::Node(node(1, "a:1"))), original);
+    assert_eq!(check(held(1, "new:1"), Answer::Stalled), doubt);
+    assert_eq!(check(held(1, "new:1"), Answer::Node(held(1, "a:1"))), doubt);
+    assert_eq!(check(held(1, "new:1"), Answer::Node(held(1, "new:1"))), Finding::Reached);
+    assert_eq!(check(held(1, "new:1"), Answer::Node(node(2, "a:1"))), Finding::Alone);
+    let founder = Identity { cluster: voters(&["a:1"]), ..leader(1, "a:1") };
+    assert_eq!(check(held(1, "new:1"), Answer::Node(founder)), Finding::Alone);
+    // It may have acknowledged entries that the other one lacks.
+    assert_eq!(check(node(1, "new:1"), Answer::Node(node(1, "a:1"))), doubt);
+    assert_eq!(check(node(1, "new:1"), Answer::Node(leader(1, "a:1"))), original);
+}
+
+#[test]
+fn a_change_has_only_moves_to_addresses_that_become_free() {
+    let feasible =
+        |moves: &[Peer]| in_round(&node(1, "a:1"), Vec::new(), |round| round.feasible(moves.to_vec()));
+    let swap = [peer(1, "b:1"), peer(2, "a:1")];
+    assert_eq!(feasible(&swap), swap);
+    assert_eq!(feasible(&[peer(1, "b:1"), peer(2, "c:1")]), []);
+    assert_eq!(feasible(&[peer(1, "new:1"), peer(2, "c:1")]), [peer(1, "new:1")]);
+}
+
+#[test]
+fn each_id_is_admitted_at_one_address_until_the_configuration_changes() {
+    let (mut decisions, mut cluster) = (Decisions::default(), node(1, "a:1").cluster);
+    let admitted = |decisions: &Decisions, cluster: &Configuration| {
+        ["b:1", "new:1", "new:2"].map(|address| decisions.admit(&peer(2, address), cluster, true))
+    };
+    assert_eq!(admitted(&decisions, &cluster), [true, false, false]);
+    decisions.accept(peer(2, "new:1"), Ground::Moved, &cluster);
+    assert_eq!(admitted(&decisions, &cluster), [false, true, false]);
+    cluster.servers[1].address = "new:2".into();
+    decisions.follow(&cluster);
+    assert_eq!(admitted(&decisions, &cluster), [false, false, true]);
+    decisions.barred = vec![peer(2, "new:2")];
+    assert_eq!(admitted(&decisions, &cluster), [false; 3]);
+}
