@@ -127,7 +127,9 @@ pub unsafe extern "C" fn dqlite_server_errmsg(server: *mut ServerHandle) -> *con
 }
 
 /// Sets the address at which the other servers reach this one, in the form of dqlite_node_set_bind_address
-/// or as "NAME:PORT". It is required before the first start. Later starts use the address of the first one.
+/// or as "NAME:PORT". It is required before the first start. Later starts keep the stored address, unless the
+/// server has moved: this machine does not have that address, or the new one is also the bind address, or the
+/// list of dqlite_server_set_cluster has only the new one.
 /// The name of a host is looked up for each connection. Servers of the C library accept numbers only.
 ///
 /// This setting and the others may be changed at any time. They take effect at the next start, which also
