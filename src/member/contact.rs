@@ -42,7 +42,7 @@ pub struct Contact {
     pub store: StoreServers,
     /// Gets the same list, for the node.
     pub hints: Hints,
-    /// Observer of the node, which shows when a server has moved.
+    /// Observer of the node, which shows when a server has joined or moved.
     pub observer: Observer,
     /// Longest time in which the start finds the leader and joins the cluster, unless this server is a member
     /// already. With `None` the start waits for nothing, and the server does not join.
@@ -152,7 +152,7 @@ impl Contact {
                 let role_period = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
                 let period =
                     if is_eager { role_period.min(self.refresh_period) } else { self.refresh_period };
-                let _ = timeout(period, moved(&mut self.observer, &before)).await;
+                let _ = timeout(period, new_address(&mut self.observer, &before)).await;
             }
         };
         tokio::select! {
@@ -244,11 +244,11 @@ pub(super) fn for_node(server: &Server) -> raft::Server {
     raft::Server { id: raft::ServerId(server.id), address: server.address.clone(), role: server.role.into() }
 }
 
-/// Waits until a server has another address in the configuration of the node than `before`.
-async fn moved(observer: &mut Observer, before: &[raft::Server]) {
-    let has_moved =
-        |now: &raft::Server| before.iter().any(|old| old.id == now.id && old.address != now.address);
-    while !observer.status().servers.iter().any(has_moved) {
+/// Waits until the configuration of the node has a server or an address that was not there `before`.
+async fn new_address(observer: &mut Observer, before: &[raft::Server]) {
+    let is_known =
+        |now: &raft::Server| before.iter().any(|old| old.id == now.id && old.address == now.address);
+    while observer.status().servers.iter().all(is_known) {
         if !observer.changed().await {
             std::future::pending::<()>().await;
         }

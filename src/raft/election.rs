@@ -164,13 +164,18 @@ impl Raft {
         }
     }
 
-    /// Campaigns as after the loss of the leader's connection, because a new cluster has no leader to wait
-    /// for.
+    /// Campaigns as after the loss of the leader's connection, because servers that have just founded their
+    /// cluster, or found each other after a move, have no leader to wait for.
     pub(super) fn founded(&mut self) {
-        if let StateData::Follower(Follower { leader: None, connection_lost, .. }) = &mut self.state {
-            *connection_lost = true;
-            self.bring_campaign_forward();
+        match &mut self.state {
+            StateData::Follower(Follower { leader: None, connection_lost, .. }) => *connection_lost = true,
+            // Its requests have gone to the old addresses.
+            StateData::Candidate(candidate) if candidate.phase == Phase::PreVote => {
+                candidate.fast_campaigns_left = FAST_CAMPAIGNS_MAX;
+            }
+            _ => return,
         }
+        self.bring_campaign_forward();
     }
 
     fn bring_campaign_forward(&mut self) {

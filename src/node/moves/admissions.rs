@@ -18,10 +18,10 @@ const CLAIMS_MAX: usize = 32;
 /// Right of this node to take part in its cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Standing {
-    /// It takes part.
+    /// The node takes part.
     #[default]
     Cleared,
-    /// It runs at a new address, and neither reads messages nor campaigns while it looks for an original.
+    /// The node has a new address, and neither reads messages nor campaigns while it looks for an original.
     Held,
     /// Another node is this server. The text is for the operator.
     Copy(String),
@@ -30,7 +30,7 @@ pub enum Standing {
 /// Reason why a server is accepted at an address that the configuration does not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ground {
-    /// It has moved there. Messages go there, and no other address is accepted for it.
+    /// The server has moved there. Messages go there, and no other address is accepted for it.
     Moved,
     /// Both addresses lead to the same node.
     Alias,

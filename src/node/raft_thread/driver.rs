@@ -333,11 +333,11 @@ impl Driver {
             self.ports.membership.set_leader(None);
             return Err(Fault(reason));
         }
-        self.is_held = decisions.standing == Standing::Held;
+        let was_held = std::mem::replace(&mut self.is_held, decisions.standing == Standing::Held);
         let route =
             |one: &Admission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));
         let has_changed = self.ports.peers.set_moved(decisions.moved().filter_map(route).collect());
-        if has_changed && !self.is_held { self.handle(Event::Founded) } else { Ok(()) }
+        if (has_changed || was_held) && !self.is_held { self.handle(Event::Founded) } else { Ok(()) }
     }
 
     fn on_received(&mut self, received: Received) -> Result<(), Fault> {
