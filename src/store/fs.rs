@@ -6,7 +6,7 @@ use super::error::synced;
 use super::list::TEMPORARY_PREFIX;
 use crate::raft::Index;
 use rustix::fs::{Advice, FlockOperation, OFlags, fadvise, fcntl_getfl, fcntl_setfl, flock};
-use rustix::io::{Errno, ReadWriteFlags, pwritev2};
+use rustix::io::{Errno, ReadWriteFlags, pwrite, pwritev2};
 use std::cell::Cell;
 use std::ffi::OsString;
 use std::fs;
@@ -304,11 +304,13 @@ impl ReadAt for Vec<u8> {
 struct DiskFile {
     file: fs::File,
     is_direct: Cell<bool>,
+    /// Whether one system call can write and sync. Emulators and some sandboxes lack `pwritev2`.
+    has_durable_writes: Cell<bool>,
 }
 
 impl DiskFile {
     fn new(file: fs::File) -> DiskFile {
-        DiskFile { file, is_direct: Cell::new(false) }
+        DiskFile { file, is_direct: Cell::new(false), has_durable_writes: Cell::new(true) }
     }
 
     fn set_flag(&self, is_direct: bool) -> rustix::io::Result<()> {
@@ -322,7 +324,12 @@ impl DiskFile {
     fn write_direct(&self, bytes: &[u8], offset: u64, flags: ReadWriteFlags) -> rustix::io::Result<()> {
         let mut done = 0;
         while done < bytes.len() {
-            match pwritev2(&self.file, &[IoSlice::new(&bytes[done..])], offset + done as u64, flags) {
+            let (rest, offset) = (&bytes[done..], offset + done as u64);
+            let written = match flags.is_empty() {
+                true => pwrite(&self.file, rest, offset),
+                false => pwritev2(&self.file, &[IoSlice::new(rest)], offset, flags),
+            };
+            match written {
                 // A partly written block is written again as a whole.
                 Ok(size) if size >= BLOCK_SIZE => done += size - size % BLOCK_SIZE,
                 Ok(size) if done + size == bytes.len() => break,
@@ -333,29 +340,23 @@ impl DiskFile {
         }
         Ok(())
     }
+}
 
-    /// Tries to write blocks with direct I/O. Returns false if that is not possible: the file system may need
-    /// larger blocks, or a sandbox may refuse the system call. Then it is not tried again for this file.
-    fn write_directly(&self, bytes: &[u8], offset: u64, flags: ReadWriteFlags) -> io::Result<bool> {
-        if !self.is_direct.get() {
-            return Ok(false);
-        }
-        match self.write_direct(bytes, offset, flags) {
-            Err(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM) => {
-                self.set_flag(false)?;
-                Ok(false)
-            }
-            written => Ok(written.map(|()| true)?),
-        }
-    }
+/// Whether an error says that the file system, the kernel or a sandbox does not support this kind of write.
+fn is_refusal(error: Errno) -> bool {
+    matches!(error, Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::PERM)
 }
 
 impl File for DiskFile {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        match self.write_directly(bytes, offset, ReadWriteFlags::empty())? {
-            true => Ok(()),
-            false => self.file.write_all_at(bytes, offset),
+        if self.is_direct.get() {
+            match self.write_direct(bytes, offset, ReadWriteFlags::empty()) {
+                // The file system may need larger blocks. Direct I/O is not tried again for this file.
+                Err(error) if is_refusal(error) => self.set_flag(false)?,
+                written => return Ok(written?),
+            }
         }
+        self.file.write_all_at(bytes, offset)
     }
 
     fn set_direct(&self) {
@@ -380,8 +381,11 @@ impl File for DiskFile {
 
     fn write_durably(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         // Without the page cache, a lack of space can only concern this write.
-        if self.write_directly(bytes, offset, ReadWriteFlags::DSYNC)? {
-            return Ok(());
+        if self.is_direct.get() && self.has_durable_writes.get() {
+            match self.write_direct(bytes, offset, ReadWriteFlags::DSYNC) {
+                Err(error) if is_refusal(error) => self.has_durable_writes.set(false),
+                written => return Ok(written?),
+            }
         }
         self.write_at(bytes, offset)?;
         synced(self.sync_data())
@@ -473,10 +477,14 @@ mod tests {
         let probe = tempfile::tempfile().unwrap();
         let is_allowed =
             fcntl_setfl(&probe, OFlags::DIRECT).is_ok() && probe.write_all_at(blocks.as_slice(), 0).is_ok();
-        let file = DiskFile::new(tempfile::tempfile().unwrap());
-        file.set_direct();
-        file.write_durably(blocks.as_slice(), 0).unwrap();
-        assert_eq!(fcntl_getfl(&file.file).unwrap().contains(OFlags::DIRECT), is_allowed);
+        for has_durable_writes in [true, false] {
+            let file = DiskFile::new(tempfile::tempfile().unwrap());
+            file.has_durable_writes.set(has_durable_writes);
+            file.set_direct();
+            file.write_durably(blocks.as_slice(), 0).unwrap();
+            assert_eq!(fcntl_getfl(&file.file).unwrap().contains(OFlags::DIRECT), is_allowed);
+            assert_eq!(file.file.metadata().unwrap().len(), 2 * BLOCK_SIZE as u64);
+        }
     }
 
     #[test]
