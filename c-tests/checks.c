@@ -118,8 +118,10 @@ void run_test(const char *name, void (*test)(void))
         sleep_ms(10);
         after = count_belongings();
     }
-    if (after.descriptors > before.descriptors && after.descriptors <= before.descriptors + spare_descriptors)
+    if (after.descriptors > before.descriptors && after.descriptors <= before.descriptors + spare_descriptors) {
+        spare_descriptors -= after.descriptors - before.descriptors;
         after.descriptors = before.descriptors;
+    }
     CHECK(after.descriptors, before.descriptors);
     /* So the first count may include a thread of the test before. */
     if (after.threads > before.threads)
