@@ -11,6 +11,7 @@ FISHDIR    ?= $(PREFIX)/share/fish/vendor_completions.d
 SYSCONFDIR ?= /etc
 DESTDIR    ?=
 CARGO      ?= cargo
+STATIC     ?= build/static
 PYTEST     ?= build/pytest/bin/pytest
 
 # What the C API reports (config.rs), and the file name that C releases have had since 1.8.
@@ -107,6 +108,18 @@ install-systemd: ## Install the units for systemd, their user, and their setting
 stage: cowsql ## Build, and install into build/stage, for the tests and the demo
 	@$(MAKE) -s --no-print-directory install install-cowsql DESTDIR= PREFIX=$(STAGE) LIBDIR=$(STAGE)/lib \
 		BINDIR=$(STAGE)/bin INCLUDEDIR=$(STAGE)/include MANDIR=$(STAGE)/share/man
+
+.PHONY: static-library static-program
+static-library: ## Build libdqlite.a for static programs with musl, with headers and dqlite.pc, into build/static (STATIC=)
+	@CARGO='$(CARGO)' sh packaging/musl/build.sh library $(STATIC)
+	install -d $(STATIC)/include $(STATIC)/lib/pkgconfig
+	install -m 644 include/dqlite.h include/dqlite_client.h $(STATIC)/include
+	sed -e 's|@PREFIX@|$(abspath $(STATIC))|' -e 's|@LIBDIR@|$${prefix}/lib|' -e 's|@INCLUDEDIR@|$${prefix}/include|' \
+		-e 's|@VERSION@|$(API_VERSION)|' -e '/\.private:/d' -e '/^Libs:/s/$$/ -lsqlite3/' pkgconfig/dqlite.pc.in \
+		> $(STATIC)/lib/pkgconfig/dqlite.pc
+
+static-program: ## Build the program as one static file with musl and SQLite, build/static/bin/dqlite (STATIC=)
+	@CARGO='$(CARGO)' sh packaging/musl/build.sh program $(STATIC)
 
 book: ## Make one searchable book of the documentation in build/book/html; needs mdbook (cargo install mdbook --locked)
 	@sh docs/book/build.sh

@@ -31,6 +31,10 @@ fn require_system_sqlite() {
         .cargo_metadata(false)
         .env_metadata(true)
         .probe("sqlite3");
+    // With SQLITE3_NO_PKG_CONFIG the host brings its own SQLite, whose version is checked at run time.
+    if let Err(pkg_config::Error::EnvNoPkgConfig(_)) = probe {
+        return;
+    }
     if let Err(error) = probe {
         eprintln!(
             "dqlite needs SQLite {SQLITE_VERSION_MIN} or newer with its header, found by pkg-config.\n\

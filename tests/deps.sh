@@ -10,8 +10,9 @@ cd "$(dirname "$0")/.."
 
 BUILD_PACKAGES="gcc libc6-dev make pkg-config libsqlite3-dev"
 TEST_PACKAGES="g++ libsqlite3-0 valgrind zstd curl openssl sqlite3 libdqlite0 go-dqlite python3 python3-venv iproute2 git e2fsprogs
-dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck systemd"
+dpkg-dev debhelper lintian mandoc abigail-tools mmdebstrap shellcheck musl-tools systemd"
 CROSS_PACKAGES="qemu-user gcc-s390x-linux-gnu gcc-aarch64-linux-gnu gcc-powerpc64le-linux-gnu gcc-i686-linux-gnu
+gcc-riscv64-linux-gnu libc6-dev-riscv64-cross
 libc6-dev-s390x-cross libc6-dev-arm64-cross libc6-dev-ppc64el-cross libc6-dev-i386-cross"
 PYTHON_CLIENTS="dqlite-wire==0.8.0 dqlite-client==0.8.0 dqlite-dbapi==0.8.0 sqlalchemy-dqlite==0.8.0 sqlalchemy==2.0.59
 greenlet==3.5.6 pytest==9.2.0 pytest-asyncio==1.5.0"

@@ -7,6 +7,8 @@
 //! not be used at the same time. [`initialize`] detects this mode, and one lock for the whole process then
 //! replaces the locks of the connections.
 
+#[cfg(feature = "mimalloc")]
+mod allocator;
 mod complete;
 mod conn;
 pub(crate) mod ffi;

@@ -70,6 +70,8 @@ pub fn take_many_freed() -> bool {
 /// its heaps, so a single used page can keep all free pages before it. Takes about ten milliseconds for a
 /// hundred megabytes.
 pub fn return_memory() {
+    #[cfg(feature = "mimalloc")]
+    mimalloc::collect(true);
     #[cfg(target_env = "gnu")]
     // SAFETY: does not change allocated memory, and may be called at any time in every thread.
     unsafe {
