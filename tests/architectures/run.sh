@@ -76,14 +76,10 @@ cross() {
 
 # Modules with formats, and those that use memory and files in special ways.
 MODULES="codec:: raft:: store:: vfs:: wire::"
-# The emulator keeps memory that is given back, and maps only memory files a second time. The third test simulates thousands
-# of failing disks, which takes more than five minutes here.
-SKIPPED="--skip memory_of_slots_that_nobody_has_goes_back_to_the_system
-    --skip a_mapping_shows_the_memory_of_its_slot_in_either_view
-    --skip whatever_operation_fails_is_told_and_nothing_reported_is_lost"
+# This test simulates thousands of failing disks, which takes more than five minutes here.
+SKIPPED="--skip whatever_operation_fails_is_told_and_nothing_reported_is_lost"
 # These tests start their own program again, which needs the emulator, or look at the memory of the process.
-SKIPPED="$SKIPPED --skip a_write_that_ends_inside_a_block --skip the_node_is_told_once_when_much_was_freed
-    --skip glibc:: --skip a_dropped_arena_leaves_no_mapping"
+SKIPPED="$SKIPPED --skip a_write_that_ends_inside_a_block --skip the_node_is_told_once_when_much_was_freed --skip glibc::"
 RECORDINGS="--test raft_scenarios --test store --test conformance --test vfs"
 # These modules of those programs compute for too long under the emulator.
 NO_RECORDINGS="--skip damage:: --skip digest:: --skip disk_mode:: --skip model:: --skip readers::"
