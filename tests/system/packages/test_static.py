@@ -141,3 +141,14 @@ def test_cluster_of_the_program(program, serve, run):
     lost.kill()
     assert "kept" in run(program, "-s", by_name, "test", "SELECT a FROM t")
     assert "Sound" in run(program, "check", lost.directory)
+
+
+def test_image_of_the_program_runs_the_pods(program, run, work, namespaces, python_with):
+    if not shutil.which("buildah"):
+        pytest.skip("buildah is missing (make deps)")
+    storage = ["--root", work / "storage", "--runroot", work / "run", "--storage-driver=vfs"]
+    files = ["-f", "packaging/containers/Containerfile", "-o", f"type=local,dest={work}/image"]
+    run("buildah", *storage, "build", *files, program.parent)
+    (work / "image").chmod(0o755)
+    script = [python_with("pyyaml==6.0.5"), "tests/system/packages/containers.py"]
+    run(*namespaces, *script, work, program, "kubernetes", work / "image")
