@@ -44,10 +44,10 @@ impl ClosedSegments<'_> {
         let (earlier, later) = names.split_at(half);
         let load_earlier = || self.load_part(first_index, earlier, half);
         thread::scope(|scope| {
-            let helper = thread::Builder::new().name("dqlite/load".into()).spawn_scoped(scope, load_earlier);
+            let second = thread::Builder::new().name("dqlite/load".into()).spawn_scoped(scope, load_earlier);
             let later = self.load_part(Index(earlier[half - 1].last.0.saturating_add(1)), later, old - half);
-            let mut log = match helper {
-                Ok(helper) => helper.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+            let mut log = match second {
+                Ok(second) => second.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
                 Err(_) => load_earlier(),
             }?;
             log.append(later?);

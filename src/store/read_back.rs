@@ -49,9 +49,9 @@ const ATTEMPTS: usize = 4;
 /// Entries that one request returns.
 #[derive(Clone, Copy)]
 pub(super) enum Portion {
-    /// As many as fit in one message.
+    /// Entries that fit in one message.
     Message,
-    /// All up to the end of their segment.
+    /// Entries up to the end of their segment.
     Segment,
 }
 
