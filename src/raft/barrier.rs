@@ -3,7 +3,7 @@
 
 use super::Raft;
 use super::output::Outputs;
-use super::types::{Entry, EntryKind, Index};
+use super::types::{Entry, EntryKind};
 use bytes::Bytes;
 
 /// Payload of a barrier entry, as C writes it. Readers ignore it.
@@ -17,13 +17,5 @@ impl Raft {
             self.append_as_leader(vec![Entry { term: self.term, kind: EntryKind::Barrier, payload }]);
         out.push(appended.into_output());
         self.replicate(out);
-    }
-
-    /// Returns the index of the last entry if it is an uncommitted barrier of this term. Further barriers can
-    /// wait for the same entry.
-    pub(super) fn pending_barrier(&self) -> Option<Index> {
-        let last_index = self.log.last_index();
-        let joinable = |entry: &&Entry| entry.kind == EntryKind::Barrier && entry.term == self.term;
-        self.log.last().filter(joinable).map(|_| last_index).filter(|index| *index > self.commit_index)
     }
 }

@@ -40,9 +40,8 @@
 //! no lease unless all voters of its configuration are known to observe the rule, and until that
 //! configuration is committed also all voters of the previous one, any of which could be U. Servers tell this
 //! in their messages ([`RequestVote::supports_lease`](super::message::RequestVote::supports_lease),
-//! [`Features`](super::message::Features)). A round needs only a quorum of such servers, the leader included.
-//! Without that quorum, a barrier entry confirms the reads, and acknowledgements of C servers count towards
-//! its commit.
+//! [`Features`](super::message::Features)). Rounds do not depend on the rule, so C servers count in them
+//! ([`round_marker`](super::round_marker)).
 //!
 //! **Fast failover.** The end of the connection from the leader is a hint that the leader failed
 //! ([`Input::ConnectionLost`](super::Input)). The follower then campaigns when W has passed, instead of an
@@ -57,6 +56,7 @@ use super::configuration::Configuration;
 use super::leader::Leader;
 use super::output::{Output, Outputs, Refusal};
 use super::planted::RaftDefect;
+use super::progress::Progress;
 use super::types::{Index, ServerId, Stamp, Time, Token};
 use super::{Raft, StateData};
 use std::collections::VecDeque;
@@ -88,10 +88,6 @@ pub struct Leases {
     ended: bool,
     /// Stamp of the newest round for waiting reads.
     round: Stamp,
-    /// Start time of that round.
-    round_begin: Time,
-    /// Whether that round has taken too long, so that a barrier confirms the reads instead.
-    round_overdue: bool,
     /// Waiting reads, in order of arrival.
     reads: VecDeque<PendingRead>,
 }
@@ -105,8 +101,6 @@ impl Leases {
             given: VecDeque::new(),
             ended: false,
             round: Stamp(0),
-            round_begin: Time(0),
-            round_overdue: false,
             reads: VecDeque::new(),
         }
     }
@@ -150,6 +144,11 @@ impl Leases {
     /// Returns the newest stamp given out.
     pub fn newest(&self) -> Stamp {
         self.current
+    }
+
+    /// Returns the stamp of the newest round for reads; 0 before the first.
+    pub fn round(&self) -> Stamp {
+        self.round
     }
 
     /// Ends the lease for this term.
@@ -196,18 +195,18 @@ impl Raft {
         if leader.leases.ended || !voters.all(|voter| observes_rule(voter.id)) {
             return None;
         }
-        let since = leader.leases.given_at(self.quorum_stamp(leader))?;
+        let since = leader.leases.given_at(self.quorum_stamp(leader, |voter| voter.answered_stamp))?;
         Some(Time(since.0 + self.options.lease_ms()))
     }
 
-    /// Returns the newest stamp that a quorum has returned.
-    fn quorum_stamp(&self, leader: &Leader) -> Stamp {
+    /// Returns the newest stamp that a quorum has returned, if `returned` is that of each other voter.
+    fn quorum_stamp(&self, leader: &Leader, returned: fn(&Progress) -> Stamp) -> Stamp {
         let configuration: &Configuration = self.configurations.current();
         let answered = |id: ServerId| {
             if id == self.options.id {
                 leader.leases.current
             } else {
-                leader.progress.get(&id).map_or(Stamp(0), |progress| progress.answered_stamp)
+                leader.progress.get(&id).map_or(Stamp(0), returned)
             }
         };
         let mut stamps: Vec<Stamp> = configuration.voters().map(|voter| answered(voter.id)).collect();
@@ -264,35 +263,27 @@ impl Raft {
         }
     }
 
-    /// Starts a round for the waiting reads. If one is in progress, the next starts when it ends. If a round
-    /// cannot succeed, a barrier is appended instead.
+    /// Starts a round for the waiting reads. If one is in progress, the next starts when it ends.
     fn ask_for_reads(&mut self, out: &mut Outputs) {
-        let overdue = matches!(&self.state, StateData::Leader(leader) if leader.leases.round_overdue);
-        if overdue || !self.can_ask_a_quorum() {
-            let waiting = matches!(&self.state, StateData::Leader(leader) if !leader.leases.reads.is_empty());
-            // During a transfer nothing is appended, so the reads wait for its end.
-            if waiting && self.transfer.is_none() && self.pending_barrier().is_none() {
-                self.append_barrier(out);
-            }
-            return;
-        }
         let StateData::Leader(leader) = &self.state else { return };
-        if self.quorum_stamp(leader) < leader.leases.round {
+        if self.quorum_stamp(leader, Progress::confirmed_stamp) < leader.leases.round {
             return;
         }
-        let now = self.now;
         let StateData::Leader(leader) = &mut self.state else { return };
-        leader.leases.next_stamp(now);
+        leader.leases.next_stamp(self.now);
         leader.leases.round = leader.leases.current;
-        leader.leases.round_begin = now;
-        self.heartbeat(out);
+        for n in 0..self.configurations.current().servers.len() {
+            let id = self.configurations.current().servers[n].id;
+            self.replicate_to(id, !self.needs_round_markers(id), out);
+        }
     }
 
-    /// Whether a quorum of the voters returns stamps.
-    fn can_ask_a_quorum(&self) -> bool {
-        let configuration = self.configurations.current();
-        let answers = |id| id == self.options.id || self.lease_supporters.contains(&id);
-        configuration.voters().filter(|voter| answers(voter.id)).count() >= configuration.quorum()
+    /// Whether a server is a voter that returns no stamps.
+    pub(super) fn needs_round_markers(&self, id: ServerId) -> bool {
+        let StateData::Leader(leader) = &self.state else { return false };
+        leader.progress.get(&id).is_some_and(|progress| progress.lacks_stamps)
+            && self.configurations.current().is_voter(id)
+            && !self.has(RaftDefect::ReadWaitsForStamps)
     }
 
     /// Completes the reads that are confirmed and whose index is applied.
@@ -302,13 +293,12 @@ impl Raft {
             return;
         }
         let leased = self.lease_until().is_some_and(|until| self.now < until);
-        let stamp = self.quorum_stamp(leader);
-        let (mut committed, applied) = (self.commit_index, self.applied_index);
-        if self.has(RaftDefect::ReadBeforeBarrierCommit) {
-            committed = self.pending_barrier().unwrap_or(committed);
-        }
+        let stamp = self.quorum_stamp(leader, Progress::confirmed_stamp);
+        let (committed, applied) = (self.commit_index, self.applied_index);
+        // Every message asks for its stamp, but C servers are asked only by rounds.
+        let has_c_voters = leader.progress.keys().any(|id| self.needs_round_markers(*id));
+        let asked = if has_c_voters { leader.leases.round } else { leader.leases.current };
         let StateData::Leader(leader) = &mut self.state else { return };
-        leader.leases.round_overdue &= stamp < leader.leases.round;
         let confirmed = |read: &PendingRead| leased || read.stamp <= stamp || read.last_index < committed;
         let (reads, mut lessees) = (&mut leader.leases.reads, Vec::new());
         while reads.front().is_some_and(|read| confirmed(read) && read.index <= applied) {
@@ -318,28 +308,11 @@ impl Raft {
             }
         }
         // The confirmation of a read confirms all earlier ones, so only the last read can need another round.
-        if reads.back().is_some_and(|read| !confirmed(read) && read.stamp > leader.leases.current) {
+        if reads.back().is_some_and(|read| !confirmed(read) && read.stamp > asked) {
             self.ask_for_reads(out);
         }
         for token in lessees {
             out.push(Output::ReadLease { token, duration_ms: self.grant_read_lease() });
-        }
-    }
-
-    /// Replaces a round by a barrier if too few servers return stamps in time. Servers that return none can
-    /// still acknowledge the barrier.
-    pub(super) fn read_tick(&mut self, out: &mut Outputs) {
-        self.confirm_reads(out);
-        let StateData::Leader(leader) = &self.state else { return };
-        let unconfirmed = leader.leases.reads.back().is_some_and(|read| read.last_index >= self.commit_index);
-        let unanswered = self.quorum_stamp(leader) < leader.leases.round;
-        let since_ms = self.now.0.saturating_sub(leader.leases.round_begin.0);
-        let overdue = unanswered && since_ms >= self.options.heartbeat_timeout_ms;
-        let overdue = overdue && !self.has(RaftDefect::ReadWaitsForStamps);
-        let StateData::Leader(leader) = &mut self.state else { return };
-        leader.leases.round_overdue |= unconfirmed && overdue;
-        if unconfirmed && (overdue || !self.can_ask_a_quorum()) {
-            self.ask_for_reads(out);
         }
     }
 }

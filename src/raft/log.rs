@@ -139,11 +139,6 @@ impl Log {
         self.entries.get(self.offset(index)?)
     }
 
-    /// Returns the newest entry, unless it is evicted.
-    pub fn last(&self) -> Option<&Entry> {
-        self.entries.back()
-    }
-
     /// Returns the entries from `index` on, oldest first, without evicted ones.
     pub fn entries_from(&self, index: Index) -> impl DoubleEndedIterator<Item = &Entry> {
         let start = self.offset(index.max(self.first_in_memory())).unwrap_or(0).min(self.entries.len());

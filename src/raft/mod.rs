@@ -44,6 +44,7 @@ pub mod read_leases;
 mod replication;
 mod report;
 mod rng;
+mod round_marker;
 mod snapshot;
 mod start;
 mod stored_log;

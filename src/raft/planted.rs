@@ -121,9 +121,7 @@ defects! {
     ReadQuorumTooSmall,
     /// A new leader answers reads before it knows which entries are committed.
     ReadBeforeTermCommit,
-    /// A barrier that is appended for reads confirms them before it is committed.
-    ReadBeforeBarrierCommit,
-    /// Reads wait for stamps although too few of the servers that return stamps are active.
+    /// Reads wait for stamps although a quorum needs C servers, which return none.
     ReadWaitsForStamps,
 
     /// A leader ignores that a follower has lost acknowledged entries.

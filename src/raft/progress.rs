@@ -17,7 +17,8 @@
 //! each failure, because a server without space for a snapshot refuses it at once.
 
 use super::answer_counter::AnswerCounter;
-use super::types::{Entry, Index, Stamp, Time};
+use super::round_marker::RoundMarkers;
+use super::types::{Entry, Index, Stamp, Term, Time};
 use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
 use std::collections::VecDeque;
 
@@ -87,6 +88,8 @@ pub struct Progress {
     /// Whether answers carry no stamps, as those of C servers. They are counted instead.
     pub lacks_stamps: bool,
     answers: AnswerCounter,
+    /// Substitute for stamps in rounds for reads.
+    pub round_markers: RoundMarkers,
     /// Newest stamp given out when `match_index` last rose. A message with a later stamp was sent after that.
     match_stamp: Stamp,
     /// Newest stamp given out when the server lost its log. An answer with this stamp or an older one may
@@ -134,6 +137,7 @@ impl Progress {
             answered_stamp: Stamp(0),
             lacks_stamps: false,
             answers: AnswerCounter::new(),
+            round_markers: RoundMarkers::default(),
             match_stamp: Stamp(0),
             loss_stamp: Stamp(0),
             has_amnesia: false,
@@ -216,6 +220,16 @@ impl Progress {
         self.answers.marker_sent()
     }
 
+    /// Returns the `prev_index` of a marker for this round if one is due, and notes it as sent. It does not
+    /// replace a heartbeat, since a refused message commits nothing. In the other modes the order of answers
+    /// is being interpreted, and a marker waits for their end.
+    pub fn round_marker(&mut self, term: Term, round: Stamp, now: Time, heartbeat_ms: u64) -> Option<Index> {
+        if self.mode != Mode::Pipeline {
+            return None;
+        }
+        self.round_markers.next(term, round, now, heartbeat_ms).inspect(|_| self.answers.message_sent())
+    }
+
     /// Whether a snapshot may be sent: the server answers, and the delay after a failed snapshot has passed.
     pub fn may_send_snapshot(&self, now: Time) -> bool {
         self.is_active && now >= self.next_snapshot && !matches!(self.mode, Mode::Snapshot { .. })
@@ -263,6 +277,11 @@ impl Progress {
     }
 
     // ---- answers ----
+
+    /// Returns the newest stamp up to which the server confirms reads.
+    pub fn confirmed_stamp(&self) -> Stamp {
+        self.answered_stamp.max(self.round_markers.answered())
+    }
 
     /// Notes an answer, whatever it says.
     pub fn answer_received(&mut self) {
@@ -385,6 +404,7 @@ impl Progress {
             Mode::Probe { .. } => self.next_index,
         };
         self.answers.connection_lost();
+        self.round_markers.messages_lost();
         self.forget_fetched();
         self.probe_from(next_index);
         self.mode = Mode::Probe { waiting: true };

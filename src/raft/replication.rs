@@ -35,7 +35,7 @@ impl Raft {
 
     /// Sends new entries to a server; with `heartbeat`, at least one message.
     pub(super) fn replicate_to(&mut self, id: ServerId, heartbeat: bool, out: &mut Outputs) {
-        let readable = self.readable_index();
+        let (readable, needs_round_markers) = (self.readable_index(), self.needs_round_markers(id));
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(server) = self.configurations.current().get(id) else { return };
         let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == id);
@@ -52,6 +52,7 @@ impl Raft {
             heartbeat_ms: self.options.heartbeat_timeout_ms,
             reading: self.reading.contains_key(&id),
             readable,
+            needs_round_markers,
         };
         let reading = &mut self.reading;
         sender.run(progress, leases, heartbeat, |output| {
@@ -93,6 +94,10 @@ impl Raft {
         progress.has_amnesia = result.features.has_amnesia();
         if let Some(stamp) = stamp.filter(|_| !progress.has_amnesia && progress.loss_notice.is_none()) {
             progress.answered_stamp = progress.answered_stamp.max(stamp);
+        }
+        // A C server whose log has become shorter may also have forgotten a vote.
+        if stamp.is_none() && result.last_index >= progress.match_index {
+            progress.round_markers.refused(self.term, leader.leases.round(), result.rejected);
         }
         let is_refusal = result.rejected > Index(0);
         let has_lost_log = is_refusal && progress.proves_loss(result.rejected, result.last_index, stamp);
@@ -231,7 +236,7 @@ impl Raft {
     pub(super) fn leader_tick(&mut self, out: &mut Outputs) {
         self.check_quorum(out);
         self.promotion_tick(out);
-        self.read_tick(out);
+        self.confirm_reads(out);
         if let StateData::Leader(leader) = &mut self.state {
             for progress in leader.progress.values_mut() {
                 let Mode::Snapshot { since, .. } = progress.mode else { continue };
@@ -316,6 +321,8 @@ struct Sender<'a> {
     reading: bool,
     /// Last entry that may be read back.
     readable: Index,
+    /// Whether this follower answers rounds for reads only if it gets markers.
+    needs_round_markers: bool,
 }
 
 impl Sender<'_> {
@@ -330,6 +337,10 @@ impl Sender<'_> {
         let again = progress.last_send.is_none_or(due);
         let mut heartbeat = heartbeat || again;
         let mut reading = self.reading;
+        let round_marker = || progress.round_marker(self.term, leases.round(), self.now, self.heartbeat_ms);
+        if let Some(index) = self.needs_round_markers.then(round_marker).flatten() {
+            send(ToSend::Append(self.message(index, self.term, Vec::new(), leases)));
+        }
         if again && progress.lacks_stamps && progress.needs_marker() {
             let index = progress.marker_sent(self.now);
             send(ToSend::Append(self.message(index, self.term, Vec::new(), leases)));

@@ -6,7 +6,7 @@
     membership   roles change, leadership moves, nodes are removed and added, on both kinds of leader
     roles        a leader of ours gives C servers their roles, and hands over to them before it stops
     snapshots    a new node and one that was away get a snapshot, from either kind of leader
-    reads        only one of ours leads, and C servers, which do not confirm reads, are all that is left with it
+    reads        only one of ours leads, and C servers, which return no stamps, are all that is left with it
     truncation   a C node is stopped in the middle of truncating its log, and its directory goes on with our library
     processors   one of ours runs on another processor: each leads and sends snapshots to each
     upgrade      every node in turn moves from C to ours and back, under a continuous load, for SECONDS
@@ -186,6 +186,13 @@ def reads(directory, _):
             cluster.lead(cluster.members[leader])
             cluster.query("SELECT count(*) FROM t")
             cluster.members[other].kill()
+            [(before,)] = cluster.query("SELECT last_index FROM dqlite_status")
+            for _ in range(100):
+                cluster.query("SELECT count(*) FROM t")
+            # The table is up to half a second old, so it may also show some earlier entries as new.
+            time.sleep(0.6)
+            [(after,)] = cluster.query("SELECT last_index FROM dqlite_status")
+            assert after - before < 50, f"{after - before} log entries for 100 reads"
             for _ in range(20):
                 assert cluster.on_leader(lambda client: client.query("SELECT 1"), 10) == [(1,)]
                 cluster.exec("INSERT INTO t VALUES (1)")
