@@ -10,7 +10,7 @@
 //!
 //! * [`AppendEntries::stamp`] is the last word of the header, behind the entry headers. C leaders send
 //!   uninitialised memory there. The arbitrary number is returned to them in the features word, which they
-//!   ignore.
+//!   ignore. cowsql leaders send 0 and must get 0 back, see [`Features`].
 //! * [`Features`] is the features word of AppendEntriesResult, where C sends 0. RequestVote and its answer
 //!   have further flag bits, which are 0 from C.
 
@@ -126,6 +126,9 @@ pub struct AppendEntriesResult {
 
 /// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, and the stamp in the
 /// low 48 bits.
+///
+/// A cowsql leader reads bits 0 to 15 as features and bits 16 to 31 as free disk space, and refuses writes if
+/// that is too little. So these bits may only return a stamp that the leader of the answer's term has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Features(pub u64);
 

@@ -572,6 +572,38 @@ proptest! {
         }
     }
 
+    /// cowsql leads in the even terms, where other servers send stamps in the odd ones, with the same ids.
+    /// It sends 0 as the stamp, never asks for the end of a log, and ignores answers of other terms.
+    #[test]
+    fn cowsql_never_gets_bits_that_it_reads_as_features_or_free_space(script in any_script()) {
+        let is_of_cowsql = |term: Term| term.0 % 2 == 0;
+        let (mut raft, mut out) = (Raft::new(options(), 1), Outputs::new());
+        for (now, mut input) in (0..).step_by(400).map(Time).zip(script) {
+            let mut asks_log_end = false;
+            if let Input::Receive { message, .. } = &mut input {
+                match message {
+                    Message::AppendEntries(append) if is_of_cowsql(append.term) => append.stamp = Stamp(0),
+                    Message::RequestVote(request) => asks_log_end = request.asks_log_end.is_some(),
+                    _ => {}
+                }
+            }
+            out.clear();
+            let _ = raft.step(now, input, &mut out);
+            for output in &out {
+                match output {
+                    Output::Send { message: Message::AppendEntriesResult(result), .. } => {
+                        prop_assert!(!is_of_cowsql(result.term) || result.features.0 as u32 == 0, "{:?}", result);
+                    }
+                    // The end of the log takes the place of features and free space.
+                    Output::Send { message: Message::RequestVoteResult(result), .. } => {
+                        prop_assert!(asks_log_end || result.log_end.is_none(), "{:?}", result);
+                    }
+                    _ => {}
+                }
+            }
+        }
+    }
+
     #[test]
     fn the_same_inputs_produce_the_same_outputs(script in any_script()) {
         let run = || {

@@ -25,6 +25,10 @@
 //! 6  0 term | 8 last index | 16 last term
 //! ```
 //!
+//! cowsql has a version of the message in bits 16 to 23 of the type. It uses bits 0 to 31 of the features of
+//! message 2, and bits 16 to 47 of the flags of message 4, for its own features and its free disk space. Its
+//! stamp is 0.
+//!
 //! C sends uninitialised memory in unused fields and in the stamp, and may omit the last word of
 //! AppendEntries and InstallSnapshot. This implementation sends unused fields as 0. Receivers ignore data
 //! after the fields of these two messages. The headers of the other types must have exactly one of the sizes

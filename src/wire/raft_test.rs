@@ -22,6 +22,37 @@ fn words(words: &[u64]) -> Vec<u8> {
     words.iter().flat_map(|word| word.to_le_bytes()).collect()
 }
 
+#[test]
+fn cowsql_reads_neither_features_nor_free_space_in_our_answers() {
+    let features = Features::lease(Stamp(0)).with_amnesia();
+    let result = AppendEntriesResult { term: Term(2), rejected: Index(7), last_index: Index(5), features };
+    assert_eq!(header_of(&Message::AppendEntriesResult(result))[24..28], [0; 4]);
+    let (term, pre_vote) = (Term(2), Some(true));
+    let vote = RequestVoteResult {
+        term,
+        granted: true,
+        pre_vote,
+        supports_lease: true,
+        log_lost: true,
+        log_end: None,
+    };
+    assert_eq!(header_of(&Message::RequestVoteResult(vote))[18..22], [0; 4]);
+}
+
+#[test]
+fn the_version_features_and_free_space_of_cowsql_mean_nothing_here() {
+    let decode = |kind: u64, header: &[u64]| {
+        let preamble = words(&[2 << 16 | kind, header.len() as u64 * 8]);
+        let preamble = Preamble::decode(preamble.try_into().unwrap()).unwrap();
+        Head::decode(preamble, words(header).into()).unwrap().message().clone()
+    };
+    let Message::AppendEntriesResult(result) = decode(2, &[2, 0, 5, 0xffff_ffff]) else { panic!() };
+    assert_eq!((result.features.stamp(), result.features.has_amnesia()), (None, false));
+    let Message::RequestVoteResult(vote) = decode(4, &[2, 1, 0xffff_ffff << 16]) else { panic!() };
+    assert_eq!((vote.pre_vote, vote.supports_lease, vote.log_lost), (Some(false), false, false));
+    assert_eq!(vote.log_end, None);
+}
+
 fn one_entry(kind: u8, size: u32) -> Vec<u8> {
     words(&[1, 0, 0, 0, 1, 1, u64::from(kind) | u64::from(size) << 32])
 }
