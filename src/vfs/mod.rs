@@ -161,8 +161,14 @@ impl Vfs {
     /// Registers a VFS with a unique name. Its databases are checkpointed after `checkpoint_threshold`
     /// committed frames.
     pub fn register(checkpoint_threshold: u32) -> Result<Vfs, Error> {
-        let number = REGISTERED.fetch_add(1, Ordering::Relaxed) + 1;
-        let name = CString::new(format!("dqlite-{number}")).map_err(|_| Error::BadName)?;
+        // libdqlite.so and libcowsql.so may be in one process, and each has its own counter.
+        let name = loop {
+            let number = REGISTERED.fetch_add(1, Ordering::Relaxed) + 1;
+            let name = CString::new(format!("dqlite-{number}")).map_err(|_| Error::BadName)?;
+            if !Registration::is_name_taken(&name)? {
+                break name;
+            }
+        };
         let registration = Registration::register(name)?;
         let pinned_pages_max = AtomicU32::new(PINNED_PAGES_MAX);
         let (file, planted) = (Mutex::default(), Planted::default());

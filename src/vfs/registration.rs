@@ -65,6 +65,14 @@ impl std::fmt::Debug for Registration {
 }
 
 impl Registration {
+    /// Whether SQLite has a VFS with this name.
+    pub(super) fn is_name_taken(name: &std::ffi::CStr) -> Result<bool, Error> {
+        sqlite::initialize()?;
+        let _process = sqlite::process_guard();
+        // SAFETY: SQLite is initialised, and the name ends with a NUL.
+        Ok(!unsafe { ffi::sqlite3_vfs_find(name.as_ptr()) }.is_null())
+    }
+
     /// Registers a VFS with this name.
     pub(super) fn register(name: CString) -> Result<Arc<Registration>, Error> {
         sqlite::initialize()?;
