@@ -29,7 +29,7 @@ install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip cowsql install-cowsql install-systemd stage book demo demo-django demo-c deb dist deb-swap lxd test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip cowsql install-cowsql install-systemd stage book demo demo-django demo-c deb dist deb-swap lxd incus test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised (LIBRARIES_ONLY=1)
 	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
@@ -235,6 +235,9 @@ deb-swap: deps deb ## Move a running cluster from Debian's C packages to ours an
 
 lxd: deps stage ## Run clusters of LXD with this library and with C, and change each to the other library (LXD_SUITES=)
 	@sh tests/packaging/lxd.sh
+
+incus: deb ## Run clusters of Incus with this library, with cowsql and with both, and change the package there and back
+	@sh tests/packaging/incus.sh
 
 fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all

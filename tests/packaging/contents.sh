@@ -172,5 +172,5 @@ rm "$WORK/dev/usr/lib/$MULTIARCH/libdqlite.a"
 sed -i '/libdqlite\.a$/d' "$WORK/dev/DEBIAN/md5sums"
 dpkg-deb --root-owner-group -b "$WORK/dev" "$WORK" > /dev/null
 lintian --no-cfg --allow-root --fail-on error,warning "$WORK"/libdqlite-dev_*.deb "$DEBS"/libdqlite0*.deb \
-    "$DEBS"/dqlite-tools*.deb "$DEBS"/dqlite-vfs*.deb > "$WORK/lintian.log" 2>&1 || fail "lintian"
+    "$DEBS"/libcowsql*.deb "$DEBS"/dqlite-tools*.deb "$DEBS"/dqlite-vfs*.deb > "$WORK/lintian.log" 2>&1 || fail "lintian"
 say "ok"

@@ -3,7 +3,7 @@
     lxd.py ROOT
 
 ROOT is a Debian with LXD, and with our library in /ours. Processes, network and mounts are private (namespaces.sh).
-Called by lxd.sh.
+Called by lxd.sh. incus.py derives its classes from these.
 """
 
 import http.client
@@ -51,6 +51,11 @@ class Connection(http.client.HTTPConnection):
 
 
 class Daemon:
+    DAEMON, CLIENT, VARIABLE = "lxd", ["lxd"], "LXD_DIR"
+    FIRST_CONFIG = {"core.trust_password": "secret"}
+    # The library that the Debian has installed.
+    installed = C
+
     def __init__(self, id):
         self.name, self.address = f"node{id}", f"127.0.0.{id}:8443"
         self.directory, self.log = f"/data/node{id}", f"{ROOT}/node{id}.log"
@@ -61,18 +66,26 @@ class Daemon:
         return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True, **options).stdout
 
     def command(self, *command):
-        libraries = ["LD_LIBRARY_PATH=/ours"] if self.library == OURS else []
-        return ["env", "-i", PATH, f"LXD_DIR={self.directory}", *libraries, *command]
+        libraries = ["LD_LIBRARY_PATH=/ours"] if self.library != self.installed else []
+        return ["env", "-i", PATH, f"{self.VARIABLE}={self.directory}", *libraries, *command]
 
     def start(self, library):
         self.library = library
         with open(self.log, "ab") as log:
-            command = [*ENTER, *self.command("lxd", "--group", "root")]
+            command = [*ENTER, *self.command(self.DAEMON, "--group", "root")]
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
-        self.run("lxd", "waitready", f"--timeout={PATIENCE_S}")
+        self.run(*self.CLIENT, "waitready", f"--timeout={PATIENCE_S}")
         with open(f"/proc/{self.process.pid}/maps") as maps:
-            loaded = {line.split()[-1] for line in maps if "libdqlite.so.0" in line}
-        assert len(loaded) == 1 and ("/ours/" in loaded.pop()) == (library == OURS), f"{self.name} has the wrong library"
+            assert self.loaded(maps.read()) == library, f"{self.name} has the wrong library"
+
+    def loaded(self, maps):
+        [path] = {line.split()[-1] for line in maps.splitlines() if "libdqlite.so.0" in line}
+        return OURS if "/ours/" in path else C
+
+    def credentials(self, first):
+        """The settings with which this daemon may join the cluster of the first one."""
+        with open(f"{ROOT}{first.directory}/cluster.crt") as certificate:
+            return {"cluster_certificate": certificate.read(), "cluster_password": "secret"}
 
     def stop(self):
         self.process.terminate()
@@ -98,28 +111,26 @@ class Daemon:
 
     def count(self, table):
         """The number of rows, from the table that `lxd sql` draws."""
-        drawn = self.run("lxd", "sql", "global", f"SELECT count(*) FROM {table}")
+        drawn = self.run(*self.CLIENT, "sql", "global", f"SELECT count(*) FROM {table}")
         return int(re.search(r"^\| (\d+) ", drawn, re.MULTILINE)[1])
 
 
 class Cluster:
     """Three daemons, of which the first one makes the cluster and the others join it."""
 
-    def __init__(self, library):
+    def __init__(self, library, kind=Daemon):
         self.created = 0
-        self.daemons = [Daemon(id) for id in (1, 2, 3)]
+        self.daemons = [kind(id) for id in (1, 2, 3)]
         first = self.daemons[0]
         for daemon in self.daemons:
             daemon.start(library)
             settings = {"enabled": True, "server_name": daemon.name}
             preseed = {"cluster": settings}
             if daemon is first:
-                preseed["config"] = {"core.https_address": daemon.address, "core.trust_password": "secret"}
+                preseed["config"] = {"core.https_address": daemon.address, **kind.FIRST_CONFIG}
             else:
-                with open(f"{ROOT}{first.directory}/cluster.crt") as certificate:
-                    settings["cluster_certificate"] = certificate.read()
-                settings |= {"server_address": daemon.address, "cluster_address": first.address, "cluster_password": "secret"}
-            daemon.run("lxd", "init", "--preseed", input=json.dumps(preseed))
+                settings |= {"server_address": daemon.address, "cluster_address": first.address, **daemon.credentials(first)}
+            daemon.run(*kind.CLIENT, "init", "--preseed", input=json.dumps(preseed))
         self.wait_for_databases()
 
     def wait_for_databases(self):
@@ -128,7 +139,7 @@ class Cluster:
 
         def told():
             return all(
-                addresses <= set(daemon.run("lxd", "cluster", "list-database").replace("|", " ").split())
+                addresses <= set(daemon.run(daemon.DAEMON, "cluster", "list-database").replace("|", " ").split())
                 for daemon in self.daemons
             )
 
@@ -174,6 +185,10 @@ class Cluster:
         for number in range(OBJECTS):
             self.daemons[number % 3].call("GET", "profiles?recursion=1")
         times.append(time.monotonic() - begin)
+        return [*times, self.kill_leader(), self.restart_all()]
+
+    def kill_leader(self):
+        """Kills the leader and starts it again. Returns the seconds until another daemon could write."""
         leader = self.leader()
         other = next(daemon for daemon in self.daemons if daemon is not leader)
         begin = time.monotonic()
@@ -187,10 +202,10 @@ class Cluster:
                 return False
 
         wait_for("a new leader", created, PATIENCE_S)
-        times.append(time.monotonic() - begin)
+        took = time.monotonic() - begin
         leader.start(leader.library)
         self.wait_for_databases()
-        return [*times, self.restart_all()]
+        return took
 
     def restart_all(self):
         """Stops all daemons at once and starts them again. Returns the seconds until the last one has ended."""
@@ -221,13 +236,23 @@ def say(text):
     print(f"lxd: {text}", flush=True)
 
 
-def main(root):
+def mount(root):
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     os.mkdir(ROOT)
     subprocess.run(["mount", "--rbind", root, ROOT], check=True)
     subprocess.run(["mount", "-t", "proc", "proc", f"{ROOT}/proc"], check=True)
     subprocess.run(["mount", "--rbind", "/sys", f"{ROOT}/sys"], check=True)
     subprocess.run(["mount", "--rbind", "/dev", f"{ROOT}/dev"], check=True)
+
+
+def print_table(measured):
+    print("| | C | ours |\n|---|--:|--:|")
+    for name, *seconds in zip(MEASURES, measured[C], measured[OURS]):
+        print(f"| {name} | " + " | ".join(f"{each:.2f} s" for each in seconds) + " |")
+
+
+def main(root):
+    mount(root)
     measured = {}
     for library, other in ((C, OURS), (OURS, C)):
         cluster = Cluster(library)
@@ -238,9 +263,8 @@ def main(root):
         cluster.change(other)
         say(f"each daemon in turn from {library} to {other}: ok")
         cluster.end()
-    print("| | C | ours |\n|---|--:|--:|")
-    for name, *seconds in zip(MEASURES, measured[C], measured[OURS]):
-        print(f"| {name} | " + " | ".join(f"{each:.2f} s" for each in seconds) + " |")
+    print_table(measured)
 
 
-main(*sys.argv[1:])
+if __name__ == "__main__":
+    main(*sys.argv[1:])

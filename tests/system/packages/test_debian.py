@@ -17,3 +17,7 @@ def test_contents(run):
 
 def test_swap(run):
     run("sh", "tests/packaging/swap.sh")
+
+
+def test_incus(run):
+    run("sh", "tests/packaging/incus.sh")
