@@ -23,8 +23,8 @@ from cluster import BUSY, OURS, VOTER, C, Client, Refused, Work, wait_for, word
 from lxd import PATIENCE_S, ROOT
 
 NAMES = {C: "cowsql", OURS: "ours"}
-# Both libraries take a snapshot after 1024 entries.
-SNAPSHOT_WRITES = 1100
+# cowsql takes a snapshot after 1024 entries. Ours may wait for more, until the log is large enough.
+SNAPSHOT_WRITES_MAX = 10_000
 LZ4_MAGIC = bytes.fromhex("04224d18")
 
 
@@ -114,11 +114,14 @@ class Cluster(lxd.Cluster):
         older = [daemon.snapshots() for daemon in self.daemons]
         with Database(self.leader()) as database:
             database.open("db.bin")
-            for number in range(SNAPSHOT_WRITES):
-                update = f"UPDATE profiles SET description = 'write {number}' WHERE name = 'default'"
+            for _ in range(SNAPSHOT_WRITES_MAX):
+                if all(daemon.snapshots() - before for daemon, before in zip(self.daemons, older)):
+                    break
+                update = "UPDATE profiles SET description = hex(randomblob(8000)) WHERE name = 'default'"
                 wait_for("the write lock", lambda update=update: executes(database, update), PATIENCE_S)
-        for daemon, before in zip(self.daemons, older):
-            wait_for(f"a snapshot of {daemon.name}", lambda d=daemon, b=before: d.snapshots() - b, PATIENCE_S)
+            else:
+                raise AssertionError(f"no snapshots after {SNAPSHOT_WRITES_MAX} writes")
+        for daemon in self.daemons:
             assert not any(path.read_bytes().startswith(LZ4_MAGIC) for path in daemon.snapshots())
 
     def swap_package(self, library):
