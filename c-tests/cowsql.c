@@ -102,7 +102,8 @@ static bool first_snapshot_is_lz4(void)
     for (int waited_ms = 0; waited_ms < TIMEOUT_MS; waited_ms += 10, usleep(10000)) {
         glob_t found;
         char magic[4];
-        FILE *file = glob("node/snapshot-*[0-9]", 0, NULL, &found) == 0 ? fopen(found.gl_pathv[0], "r") : NULL;
+        bool exists = glob("node/snapshot-*[0-9]", 0, NULL, &found) == 0;
+        FILE *file = exists ? fopen(found.gl_pathv[0], "r") : NULL;
         size_t size = file == NULL ? 0 : fread(magic, 1, sizeof magic, file);
         globfree(&found);
         if (file != NULL)

@@ -102,7 +102,7 @@ COWSQL_API int cowsql_server_stop(cowsql_server *s);
 
 /* ---- the VFS without a node ---- */
 
-/* cowsql has deprecated these functions. Here they do nothing, and those with a result return COWSQL_ERROR. */
+/* cowsql has deprecated these functions. Here they do nothing; their result is COWSQL_ERROR. */
 
 typedef struct cowsql_vfs_frame {
     unsigned long page_number;

@@ -592,7 +592,8 @@ proptest! {
             for output in &out {
                 match output {
                     Output::Send { message: Message::AppendEntriesResult(result), .. } => {
-                        prop_assert!(!is_of_cowsql(result.term) || result.features.0 as u32 == 0, "{:?}", result);
+                        let low_bits = result.features.0 as u32;
+                        prop_assert!(!is_of_cowsql(result.term) || low_bits == 0, "{:?}", result);
                     }
                     // The end of the log takes the place of features and free space.
                     Output::Send { message: Message::RequestVoteResult(result), .. } => {

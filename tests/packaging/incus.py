@@ -2,9 +2,9 @@
 
     incus.py ROOT
 
-ROOT is a Debian with Incus, with Debian's libcowsql0 as a file in /debian, and with our package and its library
-in /ours. Incus contacts an image server at each start, so the network must have only loopback (namespaces.sh).
-Called by incus.sh.
+ROOT is a Debian with Incus, with Debian's libcowsql0 as a file in /debian, and with our package and its
+library in /ours. Incus contacts an image server at each start, so the network must have only loopback
+(namespaces.sh). Called by incus.sh.
 """
 
 import itertools
@@ -17,6 +17,7 @@ import threading
 import time
 from http.client import HTTPException
 from pathlib import Path
+from typing import ClassVar
 
 import lxd
 from cluster import BUSY, OURS, VOTER, C, Client, Refused, Work, wait_for, word
@@ -30,7 +31,7 @@ LZ4_MAGIC = bytes.fromhex("04224d18")
 
 class Daemon(lxd.Daemon):
     DAEMON, CLIENT, VARIABLE = "/usr/libexec/incus/incusd", ("incus", "admin"), "INCUS_DIR"
-    FIRST_CONFIG = {}
+    FIRST_CONFIG: ClassVar = {}
 
     def loaded(self, maps):
         assert "libcowsql.so.0" in maps and "libdqlite" not in maps
@@ -125,7 +126,7 @@ class Cluster(lxd.Cluster):
             assert not any(path.read_bytes().startswith(LZ4_MAGIC) for path in daemon.snapshots())
 
     def swap_package(self, library):
-        """Installs the other package and restarts the daemons in turn, while a client writes to all of them."""
+        """Installs the other package and restarts the daemons in turn, while a client writes to all."""
         acknowledged, is_done = set(), threading.Event()
 
         def write():
@@ -156,7 +157,7 @@ class Cluster(lxd.Cluster):
         # Writes without an answer may have been done, too.
         self.created += sum(name.startswith(f"to-{library}-") for name in names)
         self.check()
-        say(f"package changed to {NAMES[library]}, with {len(acknowledged)} writes meanwhile: nothing is lost")
+        say(f"package changed to {NAMES[library]}, with {len(acknowledged)} writes meanwhile: none is lost")
 
     def recover(self, library, then):
         """Only the first daemon survives. It is recovered with one library, and starts with the other."""
@@ -189,7 +190,8 @@ def executes(database, sql):
 def install(library):
     [package] = Path(ROOT, "ours" if library == OURS else "debian").glob("libcowsql0_*.deb")
     apt = ["chroot", ROOT, "env", "-i", lxd.PATH, "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq"]
-    for command in ["install", "--allow-downgrades", "--no-remove", f"/{package.relative_to(ROOT)}"], ["check"]:
+    file = f"/{package.relative_to(ROOT)}"
+    for command in ["install", "--allow-downgrades", "--no-remove", file], ["check"]:
         subprocess.run([*apt, *command], check=True, stdout=subprocess.DEVNULL)
     Daemon.installed = library
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Incus on this library: in a temporary Debian 13, three daemons run with cowsql, with our package libcowsql0 from
+# Incus on this library: in a temporary Debian 13, three daemons run with cowsql, with our libcowsql0 from
 # `make deb`, and with both (incus.py). Prints how long the same work takes with either library.
 set -eu
 cd "$(dirname "$0")/../.."

@@ -26,8 +26,9 @@ signal.pause()
 def debian(run):
     """The folder /usr of cowsql and of the libraries that it needs."""
     folder, architecture = BUILD / "peers/cowsql", run("dpkg", "--print-architecture").strip()
-    packages = "libcowsql0 libcowsql-dev libraft0 libc6 libgcc-s1 liblz4-1 libsqlite3-0 libuv1t64".split()
-    run("sh", "-c", 'sh tests/packaging/unpack.sh "$@" || exit 77', "sh", "trixie", architecture, folder, *packages)
+    packages = "libcowsql0 libcowsql-dev libraft0 libc6 libgcc-s1 liblz4-1 libsqlite3-0 libuv1t64"
+    unpack = f'sh tests/packaging/unpack.sh trixie {architecture} "$1" {packages} || exit 77'
+    run("sh", "-c", unpack, "sh", folder)
     return folder / "usr"
 
 
@@ -38,7 +39,7 @@ def probe(run, stage, work, free_address):
     def compile_and_run(*flags, enter=(), env=None):
         directory = work / str(len(list(work.iterdir())))
         directory.mkdir()
-        ours = run("pkg-config", "--cflags", "--libs", "cowsql", env={"PKG_CONFIG_PATH": stage.lib / "pkgconfig"})
+        ours = run("pkg-config", "--cflags", "--libs", stage.lib / "pkgconfig/cowsql.pc")
         sources = ["c-tests/cowsql.c", "c-tests/wire_client.c"]
         run("cc", *STRICT, *flags, "-o", directory / "cowsql", *sources, *ours.split())
         # The library must work without the other files of the stage.
@@ -66,7 +67,8 @@ def test_the_library_exports_its_header_and_needs_no_libdqlite(run, stage):
     header, library = stage.include / "cowsql.h", stage.lib / "libcowsql.so.0"
     declared = {("T", name) for name in re.findall(r"\b(cowsql_\w+)\(", header.read_text())}
     assert len(declared) == 42
-    assert exported(run, library) == declared | {("T", "cowsqlTracingMaybeEnable"), ("B", "_cowsqlTracingEnabled")}
+    tracing = {("T", "cowsqlTracingMaybeEnable"), ("B", "_cowsqlTracingEnabled")}
+    assert exported(run, library) == declared | tracing
     dynamic = run("readelf", "-d", library)
     assert "soname: [libcowsql.so.0]" in dynamic and "libdqlite" not in dynamic
     run("cc", "-std=c99", "-Wpedantic", *STRICT, "-fsyntax-only", header)
