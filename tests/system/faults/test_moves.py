@@ -155,18 +155,19 @@ def test_move_checks_both_addresses(serve, stage, free_address):
 
 
 @LONG
-@pytest.mark.takes(15)
+@pytest.mark.takes(40)
 def test_move_with_force_gets_a_leader_although_a_process_keeps_the_old_address(serve, stage, free_address):
     cluster = serve(3)
     cluster.exec("CREATE TABLE IF NOT EXISTS t AS SELECT 7 AS n")
     cluster.converge()
-    original, gone, _ = cluster.members
+    _, gone, original = cluster.members
     gone.kill()
     original.pause()
-    cluster.members[0] = copy = copy_of(original, free_address())
+    cluster.members[2] = copy = copy_of(original, free_address())
     copy.id = original.id
     try:
         copy.start()
+        wait_for("the end of the leadership", lambda: cluster.find_leader() is None)
         assert "no leader" in move(stage, cluster, original.id, copy.address)
         assert move(stage, cluster, "--force", original.id, copy.address) == "done"
     finally:
