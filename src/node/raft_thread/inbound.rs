@@ -324,6 +324,7 @@ fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::node::moves::admissions::Ground;
     use crate::node::testing::{NoSpools, PATIENCE, configuration, peer};
     use crate::raft::message::{AppendEntries, InstallSnapshot, SnapshotData, TimeoutNow};
     use crate::raft::{Index, Role, Stamp, Term};
@@ -421,6 +422,11 @@ mod tests {
     async fn the_snapshot_of_the_leader_gets_the_place_of_others_and_no_other_gets_its_place() {
         let mut receivers = receivers();
         receivers.membership.set_leader(Some(peer(2)));
+        // No task checks the strangers.
+        let cluster = receivers.membership.configuration();
+        for id in 7..=9 {
+            receivers.membership.admissions.decide(|all| all.accept(peer(id), Ground::Unverified, &cluster));
+        }
         let snapshot = encode(Message::InstallSnapshot(InstallSnapshot {
             term: Term(1),
             last_index: Index(1),
