@@ -39,7 +39,6 @@ mod crc;
 mod directory;
 mod error;
 pub mod fs;
-mod group_commit;
 mod inspect;
 mod install;
 mod lease_mark;

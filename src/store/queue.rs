@@ -72,10 +72,6 @@ enum Access {
 #[derive(Default)]
 struct QueueState {
     requests: Vec<DiskRequest>,
-    /// Number of entries in `requests`.
-    entries: usize,
-    /// Number of entries for which the disk thread waits although it may have requests; otherwise 0.
-    awaited_entries: usize,
     access: Access,
     /// Whether the disk thread must wake up without a request.
     is_woken: bool,
@@ -138,12 +134,8 @@ impl Queue {
         }
         if let DiskRequest::Append { entries, .. } = &request {
             self.bytes.fetch_add(queued_size(entries), Ordering::Relaxed);
-            state.entries += entries.len();
         }
-        let wakes = match state.awaited_entries {
-            0 => state.requests.is_empty(),
-            awaited => state.entries >= awaited,
-        };
+        let wakes = state.requests.is_empty();
         state.requests.push(request);
         drop(state);
         if wakes {
@@ -171,22 +163,7 @@ impl Queue {
             }
         }
         std::mem::swap(&mut state.requests, out);
-        state.entries = 0;
         Taken::Requests
-    }
-
-    /// Returns the number of entries that [`Queue::take`] would return.
-    pub(super) fn entries(&self) -> usize {
-        self.state.lock().entries
-    }
-
-    /// Waits until `count` entries are queued, at most for `timeout`. Returns whether they are.
-    pub(super) fn wait_for_entries(&self, count: usize, timeout: Duration) -> bool {
-        let mut state = self.state.lock();
-        state.awaited_entries = count;
-        self.filled.wait_while_for(&mut state, |state| state.entries < count, timeout);
-        state.awaited_entries = 0;
-        state.entries >= count
     }
 
     /// Waits until [`Queue::take`] has something to return, at most for `timeout`. Returns whether it has
@@ -249,34 +226,6 @@ mod tests {
         let entry = Entry { term: Term(1), kind: EntryKind::Barrier, payload: Default::default() };
         let entries = vec![entry; count];
         queue.push(DiskRequest::Append { first_index: Index(1), entries, seq: Seq(1) }).unwrap();
-    }
-
-    #[test]
-    fn the_last_awaited_entry_wakes_the_disk_thread() {
-        const PATIENCE: Duration = Duration::from_secs(60);
-        let queue = Queue::default();
-        append(&queue, 2);
-        assert!(!queue.wait_for_entries(3, Duration::ZERO));
-        let begin = Instant::now();
-        std::thread::scope(|scope| {
-            let waiting = scope.spawn(|| queue.wait_for_entries(3, PATIENCE));
-            while queue.state.lock().awaited_entries == 0 {
-                std::thread::yield_now();
-            }
-            append(&queue, 1);
-            assert!(waiting.join().unwrap());
-        });
-        assert!(begin.elapsed() < PATIENCE);
-        queue.take(&mut Vec::new());
-        assert_eq!(queue.entries(), 0);
-    }
-
-    #[test]
-    fn the_entries_of_all_queued_appends_are_counted() {
-        let queue = Queue::default();
-        append(&queue, 2);
-        append(&queue, 3);
-        assert_eq!(queue.entries(), 5);
     }
 
     #[test]

@@ -1,7 +1,6 @@
 //! The disk thread `dqlite/disk`, which carries out appends, votes and truncations in order.
 //!
 //! **Group commit.** All appends that were queued during the last sync are written and synced together.
-//! [`super::group_commit`] says when the thread waits for further ones.
 //!
 //! **One batch at a time.** A group is written as one batch of the segment format, or as several if it does
 //! not fit in the current segment. The next batch is written only when the previous one is durable. So a
@@ -28,7 +27,6 @@ use super::blocks::{BLOCK_SIZE, Blocks};
 use super::directory::set_amnesia_mark;
 use super::error::{Error, Shortages, describe, is_shortage, synced};
 use super::fs::Fs;
-use super::group_commit::GroupCommit;
 use super::list::ClosedName;
 use super::metadata::Metadata;
 use super::queue::{DiskRequest, Queue, Returned, Taken, queued_size};
@@ -84,9 +82,6 @@ pub(super) struct Writer {
     /// Index of the next entry to write.
     next_index: Index,
     group: Group,
-    group_commit: GroupCommit,
-    /// Number of entries in the queue at the end of the last write, before its clients could return.
-    queued_at_sync: usize,
     /// Blocks to be written. Between two writes, this is the content of the last block if it is not full.
     blocks: Blocks,
     queue: Arc<Queue>,
@@ -139,8 +134,6 @@ impl Writer {
             current: None,
             next_index,
             group: Group::default(),
-            group_commit: GroupCommit::default(),
-            queued_at_sync: 0,
             blocks: Blocks::default(),
             queue,
             on_event,
@@ -191,15 +184,8 @@ impl Writer {
                     return Ok(());
                 }
             }
-            let (written, begin) = (self.group.entries.len(), Instant::now());
             self.flush()?;
             self.segments.failure().map_or(Ok(()), Err)?;
-            if written > 0 {
-                let wait = self.group_commit.wait_after(written, self.queued_at_sync, begin.elapsed());
-                if let Some(wait) = wait {
-                    self.group_commit.note_result(self.queue.wait_for_entries(wait.entries, wait.limit));
-                }
-            }
         }
     }
 
@@ -303,7 +289,6 @@ impl Writer {
                 let begin = Instant::now();
                 let batch = self.write_batch(&group.entries[written..]);
                 self.queue.note_write(begin.elapsed());
-                self.queued_at_sync = self.queue.entries();
                 match batch {
                     Ok(count) => written += count,
                     Err(error) if error.is_shortage() => {

@@ -808,21 +808,6 @@ fn a_store_starts_without_space_for_the_second_metadata_file_but_not_on_a_broken
 }
 
 #[test]
-fn the_disk_thread_waits_for_clients_only_after_it_has_written_entries() {
-    let append = DiskRequest::Append { first_index: Index(1), entries: entries(1..=2), seq: Seq(1) };
-    for (request, waits) in [(append, true), (DiskRequest::Resume, false)] {
-        let dir = directory();
-        let mut writer = stepwise(&TestFs::new(), dir.path(), SEGMENT_SIZE).unwrap();
-        writer.queued_at_sync = 2;
-        writer.queue.push(request).unwrap();
-        writer.queue.close();
-        writer.serve_all().unwrap();
-        // No client returns, and a wait in vain is followed by a pause.
-        assert_eq!(writer.group_commit.wait_after(2, 2, Duration::ZERO).is_none(), waits);
-    }
-}
-
-#[test]
 fn a_busy_disk_thread_keeps_a_buffer_of_up_to_two_segments_or_a_huge_page() {
     const HUGE: usize = HUGE_PAGE_SIZE;
     for (segment_size, size, kept) in

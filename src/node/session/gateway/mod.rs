@@ -58,9 +58,9 @@ const DISMISSAL_MS: u64 = 100;
 /// server leads.
 const BRIEF_SESSION_MS: u64 = 1000;
 /// Number of requests that a session serves before other sessions of the same thread. A client that asks
-/// again at once finds its session in the processor's caches: with one request at a time, readers are 10 to
-/// 20 % slower.
-const REQUESTS_IN_A_ROW_MAX: u32 = 6;
+/// again at once finds its session in the processor's caches: with one request at a time, readers are a
+/// quarter slower. With more, the others wait longer for their turn.
+const REQUESTS_IN_A_ROW_MAX: u32 = 4;
 /// The limit for a session while no other client is active. Each time a session yields, the runtime wakes
 /// another thread, which takes the session over about 100 us later.
 const LONE_REQUESTS_IN_A_ROW_MAX: u32 = 64;
