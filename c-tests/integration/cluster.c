@@ -8,7 +8,7 @@
 
 enum { HUGE_VALUE = 20000000 };
 
-/* Each row takes nine frames of SQLite's log. A checkpoint is due at 1000 frames, and again at as many more. */
+/* Each row takes nine frames of SQLite's log. A checkpoint is due after 16 frames, in C dqlite after 1000. */
 #define INSERT_ROW "INSERT INTO t VALUES (?, randomblob(30000))"
 
 static void rows_before_and_after_checkpoints_survive_a_restart(void)

@@ -88,6 +88,7 @@ pub(super) unsafe fn main_handle(file: *mut ffi::sqlite3_file) -> Option<Arc<Mai
 /// Returns the handle of a main file.
 ///
 /// # Safety
+/// `file` must come from [`open_main`], and must stay open while the result is used.
 unsafe fn main<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
     // SAFETY: `open_main` stored an `Arc<MainHandle>`, which lives until `main_close`.
     unsafe { &*(*file.cast::<File>()).object.cast::<MainHandle>() }
@@ -96,6 +97,7 @@ unsafe fn main<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
 /// Returns the handle of the main file that a WAL belongs to.
 ///
 /// # Safety
+/// `file` must come from [`open_wal`], and must stay open while the result is used.
 unsafe fn wal<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
     // SAFETY: `open_wal` stored an `Arc<MainHandle>`, which lives until `wal_close`.
     unsafe { &*(*file.cast::<File>()).object.cast::<MainHandle>() }

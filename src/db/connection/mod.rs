@@ -627,8 +627,8 @@ impl DatabaseConnection {
             if state == Some(TransactionState::Write) {
                 lane.keep_for_transaction(self.budget.client());
             } else {
-                // Outside of a transaction, the speculative view stays mapped until the connection reads. So
-                // a connection that only writes never has to map it again.
+                // Outside of a transaction, the connection stays in the speculative view until
+                // `show_committed` precedes its next read.
                 if let Some(sqlite) = &self.sqlite {
                     sqlite.revoke_permit();
                     reads = state == Some(TransactionState::Read) && sqlite.view() == View::Speculative;
