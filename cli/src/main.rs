@@ -197,7 +197,7 @@ fn main() -> ExitCode {
 
 fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     if matches.subcommand_name().is_none() {
-        return Ok(shell::run(shell::Arguments::from_arg_matches(matches)?, Command::has_subcommand));
+        return Ok(shell::run(shell::Arguments::from_arg_matches(matches)?, takes_servers));
     }
     Ok(printing::judge(match Command::from_arg_matches(matches)? {
         // A node has done its work, whoever has read its output.
@@ -225,6 +225,13 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Recover(arguments) => recover::run(&arguments),
         Command::Completions(arguments) => completions::run(&arguments, definition()),
     }))
+}
+
+/// Whether the command of this name has the option for the servers. Returns `None` if there is no such
+/// command.
+fn takes_servers(name: &str) -> Option<bool> {
+    let definition = Command::has_subcommand(name).then(definition)?;
+    Some(definition.find_subcommand(name)?.get_arguments().any(|option| option.get_id() == "servers"))
 }
 
 /// Returns the commands, the one that is most like this word first, each with the number of letters that are

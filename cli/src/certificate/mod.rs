@@ -37,8 +37,8 @@ const COMMON_NAME_LEN_MAX: usize = 64;
 
 /// Makes the certificate of a cluster, or one for a client
 ///
-/// The command writes a certificate and its private key, which only their owner can read. It never replaces a
-/// file.
+/// The command writes a certificate and its private key. Only its owner can read the key. No file is ever
+/// replaced.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(subcommand)]

@@ -149,6 +149,9 @@ fn mebibytes(text: &str) -> Result<u64, String> {
 /// Parses a name and its rights, as in `reports=read-only`.
 fn rights(argument: &str) -> Result<(String, Access), String> {
     let (name, access) = argument.split_once('=').ok_or("expected NAME=RIGHTS")?;
+    if access.contains(',') {
+        return Err("each name needs an --allow of its own".into());
+    }
     let access = Access::from_name(access).ok_or("the rights are admin, read-write, read-only or dump")?;
     Ok((name.to_owned(), access))
 }

@@ -56,6 +56,9 @@ impl Arguments {
         let text = error.to_string();
         let listen = self.listen.as_deref().unwrap_or(address);
         let dir = self.dir.display();
+        if text.contains("' for metrics: ") {
+            return format!("{text}. Give --metrics an address of this machine with a port of its own");
+        }
         if text.contains("Address already in use") {
             return format!(
                 "{listen} is in use. Either this node runs already, or another program uses the address"

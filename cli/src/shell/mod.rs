@@ -75,7 +75,7 @@ struct Session<'a> {
 }
 
 /// Runs the shell.
-pub fn run(arguments: Arguments, is_command: fn(&str) -> bool) -> Outcome {
+pub fn run(arguments: Arguments, takes_servers: fn(&str) -> Option<bool>) -> Outcome {
     let is_terminal = arguments.sql.is_none() && io::stdin().is_terminal();
     let mut session = match start(&arguments, is_terminal) {
         Ok(session) => session,
@@ -85,7 +85,7 @@ pub fn run(arguments: Arguments, is_command: fn(&str) -> bool) -> Outcome {
         }
     };
     if arguments.sql.is_none() {
-        tell_command(&arguments, is_command);
+        tell_command(&arguments, takes_servers);
     }
     let result = match &arguments.sql {
         // The nodes are stopped then.
@@ -99,18 +99,20 @@ pub fn run(arguments: Arguments, is_command: fn(&str) -> bool) -> Outcome {
     let outcome = result.map_or_else(|failure| report(&failure), |()| Outcome::Good);
     session.runtime.block_on(session.shell.close());
     if arguments.sql.is_some() && outcome != Outcome::Good {
-        tell_command(&arguments, is_command);
+        tell_command(&arguments, takes_servers);
     }
     outcome
 }
 
 /// Says how to call a command if the database has the name of one. `-s` before the name means the shell.
-fn tell_command(arguments: &Arguments, is_command: fn(&str) -> bool) {
+fn tell_command(arguments: &Arguments, takes_servers: fn(&str) -> Option<bool>) {
     let name = &arguments.database;
-    if is_command(name) {
-        let command = arguments.cluster.command(name, "...");
-        eprintln!("This opens the database {name}. The command with this name is: {command}");
-    }
+    let advice = match takes_servers(name) {
+        Some(true) => format!("is: {}", arguments.cluster.command(name, "...")),
+        Some(false) => format!("takes no -s: {} {name} --help", crate::output::program_name()),
+        None => return,
+    };
+    eprintln!("This opens the database {name}. The command with this name {advice}");
 }
 
 fn start(arguments: &Arguments, is_terminal: bool) -> Result<Session<'_>, String> {

@@ -72,6 +72,7 @@ def test_wrong_values_are_refused(dqlite, work):
         ("--address=127.0.0.1:0 --network-latency=0.5", 2, "from 1ms to 1h"),
         ("--address=127.0.0.1:0 --client-threads=0", 2, "--client-threads"),
         ("--address=127.0.0.1:0 --snapshot-threshold=9 --snapshot-trailing=8", 1, "fewer than the snapshot"),
+        ("--address=127.0.0.1:0 -c a -k b --allow=a=dump,b=dump", 2, "an --allow of its own"),
         ("--cluster=127.0.0.1:1,127.0.0.1:2", 1, "choose one with --address"),
     ]:
         assert cause in dqlite("serve", "--dir=node", *options.split(), code=code)
@@ -88,6 +89,9 @@ def test_probe(serve, dqlite, stage, free_address):
     cluster.serve(stage.program, ["--metrics", metrics])
     cluster.wait_for_voters(3)
     wait_for("readiness", lambda: succeeds(stage.program, *probe))
+    second = ["serve", "--dir=second", "--address=127.0.0.1:0", "--metrics", metrics]
+    assert f"'{metrics}' for metrics" in dqlite(*second, code=1)
+    assert "takes no -s" in dqlite("probe", "-s", cluster.members[0].address)
     for other in cluster.members[:2]:
         other.kill()
     wait_for("the end of readiness", lambda: not succeeds(stage.program, *probe))
