@@ -92,9 +92,7 @@ install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.
 	ln -sf libcowsql.so.0.0.1 $(DESTDIR)$(LIBDIR)/libcowsql.so.0
 	ln -sf libcowsql.so.0 $(DESTDIR)$(LIBDIR)/libcowsql.so
 	install -m 644 packaging/cowsql/cowsql.h $(DESTDIR)$(INCLUDEDIR)
-	sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 's|@INCLUDEDIR@|$(INCLUDEDIR)|' \
-		packaging/cowsql/cowsql.pc.in > $(DESTDIR)$(LIBDIR)/pkgconfig/cowsql.pc
-	chmod 644 $(DESTDIR)$(LIBDIR)/pkgconfig/cowsql.pc
+	$(call install_template,pkgconfig/cowsql.pc,packaging/cowsql)
 
 install-systemd: ## Install the units for systemd, their user, and their settings unless these exist (DESTDIR=, PREFIX=, SYSCONFDIR=)
 	install -d $(DESTDIR)$(PREFIX)/lib/systemd/system $(DESTDIR)$(SYSCONFDIR)/default

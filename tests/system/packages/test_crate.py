@@ -131,7 +131,7 @@ def test_cargo_package(run):
     for crate in "dqlite", "dqlite-cli":
         name = f"{crate}-{MANIFEST['workspace']['package']['version']}"
         path = CURRENT["CARGO_TARGET_DIR"] / f"package/{name}.crate"
-        assert path.stat().st_size < 10 << 20, "the limit of crates.io"
+        assert path.stat().st_size < 10 << 20, "the limit of the registry"
         with tarfile.open(path) as archive:
             assert {f"{name}/LICENSE", f"{name}/README.md"} <= set(archive.getnames())
             package = tomllib.load(archive.extractfile(f"{name}/Cargo.toml"))["package"]

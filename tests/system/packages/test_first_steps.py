@@ -67,7 +67,7 @@ class Debian:
         self.shell(f"apt-get update -qq\n{command}", is_online=True)
 
     def add_repository(self):
-        """The working tree as a repository at $URL, and a folder of crates in the place of crates.io."""
+        """The working tree as a repository at $URL, and a folder of crates in the place of a registry."""
         (clone := self.root / "dqlite").mkdir()
         files = "git ls-files -z --cached --others --exclude-standard"
         self.run("sh", "-c", f'{files} | tar -c --null -T - --ignore-failed-read | tar -x -C "$0"', clone)
