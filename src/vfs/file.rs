@@ -174,9 +174,18 @@ unsafe extern "C" fn main_fetch(
     let handle = unsafe { main(file) };
     let whole = part_of_page(amount, offset).filter(|(_, part)| part.len() == PAGE_SIZE);
     let page = guarded(&handle.database.fault, None, || handle.fetch(whole?.0));
+    let page = page.filter(|page| has_slack(page.as_ptr().addr()));
     // SAFETY: SQLite passes the address of its own variable.
     unsafe { out.write(page.map_or(ptr::null(), PageRef::into_raw).cast_mut().cast()) };
     ffi::SQLITE_OK
+}
+
+/// Whether the bytes behind the page at this address are certain to be mapped. SQLite may read some of them
+/// if the page is corrupt.
+fn has_slack(address: usize) -> bool {
+    const SLACK_BYTES: usize = 256;
+    const MEMORY_PAGE_BYTES_MIN: usize = 4096;
+    (address + PAGE_SIZE - 1) % MEMORY_PAGE_BYTES_MIN + SLACK_BYTES < MEMORY_PAGE_BYTES_MIN
 }
 
 unsafe extern "C" fn main_unfetch(_: *mut ffi::sqlite3_file, _: i64, page: *mut c_void) -> c_int {
@@ -476,6 +485,11 @@ static WAL_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_page_that_ends_near_the_end_of_a_memory_page_is_not_lent() {
+        assert_eq!([0, 16, 3840, 3856].map(|start| has_slack(0x10_0000 + start)), [false, true, true, false]);
+    }
 
     #[test]
     fn a_panic_in_a_callback_becomes_an_error_and_the_first_one_is_remembered() {

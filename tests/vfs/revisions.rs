@@ -8,18 +8,25 @@ use dqlite::internals::vfs::View;
 
 use crate::support::{Bench, assert_intact, create_big, int};
 
+/// Has many tables, because a few pages are copied for the sake of their address.
 #[test]
 fn a_query_borrows_its_pages_and_returns_them() {
     let bench = Bench::new();
-    let reader = bench.connect();
-    bench.commit(&bench.connect(), "CREATE TABLE t(a); INSERT INTO t VALUES(1), (2)");
-    let page = bench.database.capture().pages[1].in_memory().unwrap().clone();
-    let owners = Arc::strong_count(&page);
-    let mut query = reader.prepare(b"SELECT a FROM t").unwrap().statement.unwrap();
-    assert_eq!(query.step(), Ok(Step::Row));
-    assert_eq!(Arc::strong_count(&page), owners + 1);
-    query.reset();
-    assert_eq!(Arc::strong_count(&page), owners);
+    let (writer, reader) = (bench.connect(), bench.connect());
+    let mut borrowed = 0;
+    for table in 0..40 {
+        bench.commit(&writer, &format!("CREATE TABLE t{table}(a); INSERT INTO t{table} VALUES(1), (2)"));
+        let root = int(&reader, &format!("SELECT rootpage FROM sqlite_schema WHERE name = 't{table}'"));
+        let page = bench.database.capture().pages[root as usize - 1].in_memory().unwrap().clone();
+        let owners = Arc::strong_count(&page);
+        let mut query =
+            reader.prepare(format!("SELECT a FROM t{table}").as_bytes()).unwrap().statement.unwrap();
+        assert_eq!(query.step(), Ok(Step::Row));
+        borrowed += Arc::strong_count(&page) - owners;
+        query.reset();
+        assert_eq!(Arc::strong_count(&page), owners);
+    }
+    assert!(borrowed > 0);
 }
 
 #[test]
