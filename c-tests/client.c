@@ -168,7 +168,8 @@ static void a_transaction_counts_as_a_whole_or_not_at_all(void)
     CHECK(dqlite_client_column_int64(insert, 0), 1);
     CHECK(number(db, "SELECT count(*) FROM t"), 1);
     CHECK(number(other, "SELECT count(*) FROM t"), 0);
-    CHECK(dqlite_client_set_timeout(other, 200), DQLITE_OK);
+    /* The refusal must arrive within a tenth of this time, also under valgrind. */
+    CHECK(dqlite_client_set_timeout(other, 4000), DQLITE_OK);
     FAILS(other, dqlite_client_exec(other, "INSERT INTO t (x) VALUES (2)"), DQLITE_CLIENT_NOT_COMMITTED);
     CHECK(dqlite_client_set_timeout(other, 0), DQLITE_OK);
     FAILS(db, dqlite_client_exec(db, "BEGIN"), DQLITE_MISUSE);

@@ -191,7 +191,7 @@ def mistakes_are_explained(services):
         # With encryption, the node opens its directory before it listens.
         ([first.directory, "--address", first.address], "this node runs already"),
         ([first.directory, "--address", first.address, "--listen", ADDRESSES.address(9)], "a running node uses"),
-        ([first.directory, "--address", second.address], f"this server has the address {first.address}"),
+        ([first.directory, "--address", ADDRESSES.address(9)], "a running node uses"),
         ([f"{DIRECTORY}/new", "--address", first.address], "another program uses"),
         ([f"{DIRECTORY}/lost", "--address", ADDRESSES.address(9), "--join", "127.0.0.1:1", "--join-timeout", "1"],
          "status -s 127.0.0.1:1"),

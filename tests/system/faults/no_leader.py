@@ -73,13 +73,12 @@ def write(member):
 def wrong_address(cluster):
     first, second = form(cluster, 2)
     second.kill()
-    # Without this entry, the server that has moved could lead.
-    with contextlib.suppress(OSError, Refused):
-        write(first)
-    second.address = cluster.network.address(second.id)
-    second.start(OURS)
-    expect(first, f"it runs with the address {second.address}")
-    expect(second, f"This server runs with the address {second.address}")
+    host, port = second.address.split(":")
+    # A silent process at the old address may be the original, so the server does not move.
+    with socket.create_server((host, int(port))):
+        second.address = cluster.network.address(second.id)
+        second.start(OURS)
+        expect(second, f"This server runs with the address {second.address}")
 
 
 def full_disk(cluster):
