@@ -170,9 +170,10 @@ impl Progress {
 
     // ---- messages sent ----
 
-    /// Notes a heartbeat whose `prev_index` is `last_index`, the end of the leader's log.
-    pub fn heartbeat_sent(&mut self, now: Time, last_index: Index) {
-        self.message_sent(now);
+    /// Notes a heartbeat whose `prev_index` is `last_index`, the end of the leader's log. One that
+    /// `is_beside_probe` does not put off the next probe, because rounds for reads may never pause.
+    pub fn heartbeat_sent(&mut self, now: Time, last_index: Index, is_beside_probe: bool) {
+        self.message_sent(self.last_send.filter(|_| is_beside_probe).unwrap_or(now));
         if matches!(self.mode, Mode::Probe { .. }) {
             self.extend_probe(last_index);
         }

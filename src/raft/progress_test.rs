@@ -203,7 +203,7 @@ fn a_probe_that_carried_nothing_is_followed_by_one_that_does() {
     progress.append_sent(Time(3), Index(5), 0);
     progress.answer_received();
     assert!(progress.succeeded_with_tail(Index(8), Index(11)), "what agrees up to 5 is news");
-    progress.heartbeat_sent(Time(4), Index(5));
+    progress.heartbeat_sent(Time(4), Index(5), false);
     progress.answer_received();
     assert!(!progress.succeeded_with_tail(Index(8), Index(11)));
     assert_eq!(progress.mode, Mode::Probe { waiting: true });

@@ -371,7 +371,7 @@ impl Sender<'_> {
                 // it.
                 if heartbeat || probe {
                     let (prev_index, prev_term) = (self.log.last_index(), self.log.last_term());
-                    progress.heartbeat_sent(self.now, prev_index);
+                    progress.heartbeat_sent(self.now, prev_index, prev.is_some());
                     send(ToSend::Append(self.message(prev_index, prev_term, Vec::new(), leases)));
                 }
                 return;
