@@ -216,18 +216,13 @@ impl Locator<'_> {
     }
 }
 
-/// Whether a list may stand for more servers than its `expanded` form has now: a name in it has several
-/// addresses, or it is a single name that leads to this server and is not its address.
-pub fn is_open(
-    listed: &[String],
-    expanded: &[String],
-    own: &Waiting,
-    answers: &BTreeMap<String, Answer>,
-) -> bool {
-    let [only] = listed else { return listed != expanded };
+/// Whether a list is a single name that leads to this server and is not its address. It may be another name
+/// of a server that is alone, or one for several servers that has only the first so far.
+pub fn is_alias(listed: &[String], own: &Waiting, answers: &BTreeMap<String, Answer>) -> bool {
+    let [only] = listed else { return false };
     let is_name = only.parse::<BindAddress>().is_err() && !only.starts_with("localhost:");
     let is_own = matches!(answers.get(only), Some(Answer::Waits(other)) if other.nonce == own.nonce);
-    listed != expanded || is_name && is_own && *only != own.address
+    is_name && is_own && *only != own.address
 }
 
 /// Whether a cluster runs that has the server at `address` with the id of this plan.

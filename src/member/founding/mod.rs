@@ -22,7 +22,8 @@
 //! meanwhile still returns as a founding member.
 //!
 //! **A name for several servers** is looked up for each survey, and may not have all of them yet. So they
-//! found only when there are as many as the cluster has voters. Later ones join.
+//! found only when there are as many as the cluster has voters. Later ones join. A name that leads
+//! only to this server may also be an alias, so without a number of voters it waits for a limited time.
 //!
 //! [`mod@survey`] asks the others, [`answers`] answers them, and [`decision`] has the rules.
 
@@ -46,7 +47,7 @@ use crate::config::{NODE_VOTERS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
 use crate::node::{self, Bootstrap, RawNode, generate_node_id};
 use answers::Waiting;
-use decision::{Locator, Place, Step, is_open, is_running};
+use decision::{Locator, Place, Step, is_alias, is_running};
 use survey::{Answer, expand, survey};
 
 /// File with the plan, from the time when the server is prepared until its node has started.
@@ -54,6 +55,10 @@ const PLAN: &str = "founding.yaml";
 
 /// Number of replaced plans that a waiting server remembers.
 const PLANS_MAX: usize = 16;
+
+/// Time for which a list of one name that leads only to this server may get other servers, unless the
+/// application has set the number of voters. At most half of the time limit.
+const ALIAS_WAIT: Duration = Duration::from_secs(5);
 
 /// Largest number of voters unless the application sets one. Each further voter slows the commits.
 const DEFAULT_VOTERS_MAX: u32 = 7;
@@ -180,6 +185,7 @@ impl Founding<'_> {
     ) -> Result<Place, Error> {
         let begin = Instant::now();
         let (mut report_at, mut earlier_plans) = (begin + FIRST_REPORT, Vec::new());
+        let mut alias_since = None;
         loop {
             let address = own.borrow().address.clone();
             let (listed, answers) = expand(connect, self.listed, &address).await;
@@ -192,7 +198,12 @@ impl Founding<'_> {
                 own.send_modify(|own| own.plan.clone_from(plan));
             }
             let waiting = own.borrow().clone();
-            let is_open = is_open(self.listed, &listed, &waiting, &answers);
+            alias_since =
+                is_alias(&listed, &waiting, &answers).then(|| alias_since.unwrap_or_else(Instant::now));
+            let may_grow = |since: Instant| {
+                self.voters.is_some() || since.elapsed() < ALIAS_WAIT && begin.elapsed() < self.timeout / 2
+            };
+            let is_open = listed != self.listed || alias_since.is_some_and(may_grow);
             let voters = self.voters.or(is_open.then_some(NODE_VOTERS));
             let servers_min = voters.filter(|_| is_open).unwrap_or(1) as usize;
             let (listed, earlier_id) = (&listed, self.earlier_id);

@@ -35,7 +35,7 @@ pub enum Answer {
 }
 
 /// Surveys the `listed` servers and the `own` address. Also returns the list, in which each name for several
-/// servers is replaced by their addresses. A server whose address is that name has several of its own.
+/// servers is replaced by their addresses. The name of one server with several addresses stays.
 pub async fn expand(
     connect: &Connect,
     listed: &[String],
@@ -48,21 +48,43 @@ pub async fn expand(
     let asked = groups.iter().flat_map(|(_, group)| group).map(String::as_str).chain([own]);
     let mut answers = survey(connect, &asked.map(String::from).collect::<Vec<_>>()).await;
     let mut expanded = Vec::new();
-    for (name, group) in groups {
+    for (name, group) in &groups {
         let is_named = |answer: &&Answer| match answer {
-            Answer::Waits(server) => server.address == *name,
-            Answer::Runs { servers, .. } => servers.iter().any(|server| server.address == *name),
+            Answer::Waits(server) => server.address == **name,
+            Answer::Runs { servers, .. } => servers.iter().any(|server| server.address == **name),
             Answer::None(_) => false,
         };
-        match group.iter().filter_map(|address| answers.get(address)).find(is_named).cloned() {
+        let others: Vec<&String> =
+            groups.iter().filter(|(other, _)| other != name).flat_map(|(_, group)| group).collect();
+        let named = group.iter().filter_map(|address| answers.get(address)).find(is_named);
+        match named.or_else(|| only_server(group, &others, &answers)).cloned() {
             Some(answer) => {
-                answers.insert(name.clone(), answer);
-                expanded.push(name.clone());
+                answers.insert((*name).clone(), answer);
+                expanded.push((*name).clone());
             }
-            None => expanded.extend(group),
+            None => expanded.extend(group.iter().cloned()),
         }
     }
     (expanded, answers)
+}
+
+/// Returns the answer of the one waiting server that has the addresses of a `group`. An address without an
+/// answer counts as another interface of its machine only if the list names its servers one by one: it has
+/// `others`, and none of them leads to this server.
+fn only_server<'a>(
+    group: &[String],
+    others: &[&String],
+    answers: &'a BTreeMap<String, Answer>,
+) -> Option<&'a Answer> {
+    let nonce_at = |address: &String| match answers.get(address) {
+        Some(Answer::Waits(server)) => Some(server.nonce),
+        _ => None,
+    };
+    let first = group.iter().find(|address| nonce_at(address).is_some())?;
+    let is_same = |address: &String| nonce_at(address) == nonce_at(first);
+    let is_one_by_one = !others.is_empty() && !others.iter().copied().any(is_same);
+    let is_unused = |address| is_one_by_one && matches!(answers.get(address), Some(Answer::None(_)));
+    answers.get(first).filter(|_| group.iter().all(|address| is_same(address) || is_unused(address)))
 }
 
 /// Asks the servers at these addresses, and those that they name: the leader, or without one all members.

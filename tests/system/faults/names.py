@@ -40,7 +40,7 @@ def one_name_for_all() -> None:
     """The name gets its addresses one by one, and later other ones."""
     with ServedCluster(WORK, str) as cluster:
         for host in 11, 12, 13:
-            launch(add(cluster, f"127.0.0.{host}:9001", "--cluster", "all.test:9001"))
+            launch(add(cluster, f"127.0.0.{host}:9001", "--cluster", "all.test:9001", "--voters", "3"))
         first = cluster.members[0]
         wait_for("the unknown name", lambda: "all.test:9001 does not answer" in first.log.read_text())
         for count in 1, 2:
@@ -82,8 +82,21 @@ def a_name_for_each() -> None:
         is_whole(cluster, 2)
 
 
+def other_names_of_machines() -> None:
+    """Lists name each server by an alias, which also has an address on which nobody listens."""
+    set_hosts([(41, "alone.test")] + [(first + n, f"host{n}.test") for first in (51, 61) for n in range(2)])
+    with ServedCluster(WORK, str) as cluster:
+        launch(add(cluster, "127.0.0.41:9001", "--cluster", "alone.test:9001"))
+        is_whole(cluster, 1)
+    with ServedCluster(WORK, str) as cluster:
+        for host in 51, 52:
+            launch(add(cluster, f"127.0.0.{host}:9001", "--cluster", "host0.test:9001,host1.test:9001"))
+        is_whole(cluster, 1)
+
+
 set_hosts([])
 subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 subprocess.run(["mount", "--bind", HOSTS, "/etc/hosts"], check=True)
 one_name_for_all()
 a_name_for_each()
+other_names_of_machines()
