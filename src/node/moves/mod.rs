@@ -83,16 +83,33 @@ pub async fn check_before_start(
     (own, former): (&Peer, &str),
     cluster: &Configuration,
 ) -> Result<(), String> {
+    // The configuration of a server that is alone keeps its first address, however often it moves.
+    let is_alone_there = |node: &Identity| {
+        let are_alone = cluster.servers.len() == 1 && node.cluster.servers.len() == 1;
+        are_alone && node.own.id == own.id && node.own.address == former
+    };
     match probe(connect, former, None).await {
-        Answer::Node(node) if node.is_cleared && node.is_server(own.id, cluster) => {
+        Answer::Node(node)
+            if node.is_cleared && (node.is_server(own.id, cluster) || is_alone_there(&node)) =>
+        {
             Err(mark::record(directory, own.id, former))
         }
-        Answer::Stalled if cluster.servers.len() == 1 => Err(occupied(own.id, former)),
+        Answer::Stalled if cluster.servers.len() == 1 => Err(occupied_at_start(directory, own, former)),
         Answer::Anonymous(theirs) if cluster.servers.len() == 1 && theirs == *cluster => {
-            Err(occupied(own.id, former))
+            Err(occupied_at_start(directory, own, former))
         }
         _ => Ok(()),
     }
+}
+
+/// Returns the refusal of the only server. `dqlite move` cannot help, because the node does not run.
+fn occupied_at_start(directory: &Path, own: &Peer, former: &str) -> String {
+    let (id, directory, former) = (own.id, directory.display(), former.escape_debug());
+    format!(
+        "server {id} cannot move: a process at {former} may be this server with another directory. If it is, \
+         stop one of the two; if not, stop it or run 'dqlite recover --from {directory} --server {id}@{}'",
+        own.address
+    )
 }
 
 fn occupied(id: ServerId, address: &str) -> String {

@@ -141,6 +141,16 @@ def test_a_copy_waits_while_its_original_is_paused_and_stays_out_when_that_resta
     writer.check()
 
 
+def test_a_copy_of_the_only_server_is_refused_after_that_has_moved(serve, free_address):
+    cluster = serve(1)
+    (only,) = cluster.members
+    only.stop()
+    only.address, only.options = free_address(), []
+    only.start()
+    wait_for("the stored list", lambda: only.address in (only.directory / "cluster.yaml").read_text())
+    assert "a copy: " in refusal(copy_of(only, free_address()))
+
+
 def test_move_checks_both_addresses(serve, stage, free_address):
     cluster = serve(3)
     one, other, _ = sorted(cluster.members, key=lambda member: member is cluster.leader())
