@@ -237,9 +237,9 @@ pub(crate) fn explained(error: io::Error) -> io::Error {
             }
             AlertDescription::UnknownCA => "it refuses the certificate of this side, which it does not know",
             AlertDescription::AccessDenied => {
-                "it gives no rights to the certificate of this side: a client needs --allow NAME=RIGHTS there, \
-                 for a DNS name in its certificate. A server needs the certificate of the cluster, one with \
-                 the same first DNS name, or the rights admin; give those to no certificate of a client"
+                "it gives no rights to the certificate of this side: a client needs --allow NAME=RIGHTS \
+                 there, for a DNS name in its certificate. A server needs the certificate of the cluster, \
+                 one with the same first DNS name, or the rights admin. Start no server with a client's"
             }
             AlertDescription::UnsupportedCertificate => {
                 "it refuses the extended key usage of the certificate of this side: a node needs \
