@@ -61,7 +61,7 @@ for version in ${SQLITE_VERSIONS:-3.34 3.36 newest}; do
     [ "$version" != 3.34 ] || skipped=$WITH_RETURNING
     echo "== SQLite $version: $(basename "$(find "build/sqlite/$version/conda-meta" -name '*sqlite-*' | head -n 1)" .json)"
     run dqlite sqlite:: db:: vfs:: node::session::gateway::
-    run vfs behaviour::
+    run vfs behaviour:: revisions:: readers::
     run node connection:: edges:: effects:: schema:: single_node:: sqllogictest:: tables:: \
         statements_that_recurse definitions_that_refer
 done

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from cluster import Cluster, Refused, Session, wait_for  # type: ignore[import-not-found]
+from cluster import Cluster, Refused, Session, wait_for  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from table import DATA_MB, LOG_INSERTS, OURS
 
 # Half of these bytes can be compressed. A row fills a page.
