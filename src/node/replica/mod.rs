@@ -417,6 +417,10 @@ impl<M: StateMachine> Replica<M> {
     }
 
     fn carry_out(&mut self, ports: &mut impl Ports<M>, output: Output) -> Result<(), Fault> {
+        if matches!(output, Output::RoleChanged { state: ServerState::Leader, .. }) {
+            // First, because a client that is told of this leader sends its request at once.
+            self.machine.begin_leading();
+        }
         ports.observe(self, &output);
         match output {
             Output::PersistVote { term, voted_for, seq } => ports.persist_vote(term, voted_for, seq),
@@ -463,7 +467,7 @@ impl<M: StateMachine> Replica<M> {
                 let point = SnapshotPoint { index, term, configuration, configuration_index };
                 ports.store_snapshot(point, self.machine.capture());
             }
-            Output::RoleChanged { state: ServerState::Leader, .. } => self.machine.begin_leading(),
+            Output::RoleChanged { state: ServerState::Leader, .. } => {}
             Output::RoleChanged { state: ServerState::Follower | ServerState::Candidate, .. } => {
                 self.proposals.end_leading(&mut self.machine);
             }
