@@ -30,6 +30,8 @@ const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
 /// First pause between two attempts. It doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// End of the text for an attempt that the time limit has cut off.
+pub(super) const TOO_LATE: &str = "has not answered within the time limit";
 
 /// Attempts of one request.
 pub(super) struct Call<'a> {
@@ -192,11 +194,7 @@ impl<'a> Call<'a> {
         move |socket, events| loop {
             match until(deadline.min(now() + DOUBT))(socket, events) {
                 Err(Cause::Timeout) if now() < deadline => {}
-                Err(Cause::Timeout) => {
-                    return Err(Cause::Connection(format!(
-                        "{address} has not answered within the time limit"
-                    )));
-                }
+                Err(Cause::Timeout) => return Err(Cause::Connection(format!("{address} {TOO_LATE}"))),
                 ready => return ready,
             }
             let known = database.with_entry(|entry| entry.known.clone());

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::Session;
 use crate::client::error::{CallError, Cause, SqlError};
+use crate::client::pages::call::TOO_LATE;
 use crate::client::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Error, FULL, IOERR_READ, NOMEM, READONLY,
 };
@@ -36,6 +37,10 @@ pub(super) struct Outage {
 pub(super) fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
     match (earlier, later) {
         (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
+        (
+            Some(earlier @ CallError::Misuse(_)),
+            CallError::NotSent(Cause::Connection(text)) | CallError::Lost(Cause::Connection(text)),
+        ) if text.ends_with(TOO_LATE) => earlier,
         (_, later) => later,
     }
 }
@@ -116,5 +121,20 @@ impl Session {
         let problem = "the certificate of this client may not write pages, which bypass the checks of SQL: \
             give it the right admin, or write with a SQL client";
         self.error(READONLY, problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_that_the_time_limit_cuts_off_does_not_hide_an_old_leader() {
+        let hides = |text: &str| {
+            let later = CallError::Lost(Cause::Connection(format!("127.0.0.1:1 {text}")));
+            matches!(more_telling(Some(CallError::Misuse("old".into())), later), CallError::Lost(_))
+        };
+        assert!(!hides(TOO_LATE));
+        assert!(hides("has closed the connection"));
     }
 }
