@@ -41,12 +41,11 @@ def test_without_auto_recovery_a_damaged_log_ends_the_start(serve, dqlite):
 
 
 def test_without_role_management_a_new_server_is_a_spare(serve, stage):
-    from cluster import VOTER, wait_for
+    from cluster import VOTER
 
     cluster = serve(2, "--no-role-management")
     cluster.serve(stage.program, ["--no-role-management"])
     # A node that manages roles has taken its own when it is ready.
-    wait_for("the ready line", lambda: "is ready" in cluster.members[2].log.read_text())
     assert [role for _, role in cluster.roles().values()].count(VOTER) == 1
 
 

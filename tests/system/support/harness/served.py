@@ -38,6 +38,10 @@ class Server:
             return False
         return True
 
+    def was_ready(self) -> bool:
+        """Whether it has finished a start. A node answers before its identity is on disk."""
+        return " is ready at " in self.log.read_text()
+
     def running(self) -> bool:
         return self.process is not None
 
@@ -77,12 +81,13 @@ class ServedCluster(Cluster):
         return ",".join(member.address for member in self.members)
 
     def serve(self, program: Path, options: Sequence[object] = ()) -> Server:
-        """Starts one more server, and waits until it is a member."""
+        """Starts one more server, and waits until it is a member and has written its files."""
         joining = ["--join", self.servers] if self.members else []
         directory = Path(self.directory, f"node{len(self.members) + 1}")
         server = Server(program, directory, self.free_address(), [*joining, *options])
         self.members.append(server)
         server.start()
+        wait_for(f"{server.address} to be ready", lambda: server.answers() and server.was_ready())
         server.id = wait_for(f"{server.address} to join", lambda: self.roles().get(server.address))[0]
         return server
 
