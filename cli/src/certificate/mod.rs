@@ -16,6 +16,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use clap::builder::{PathBufValueParser, TypedValueParser};
 use dqlite::Access;
 use jiff::Timestamp;
 use rcgen::{
@@ -65,7 +66,7 @@ struct ClusterArguments {
     #[arg(long, value_name = "DURATION", default_value = "3650d", value_parser = days)]
     valid_for: Duration,
     /// Path of the new files, without .crt and .key
-    #[arg(long, value_name = "PATH", default_value = "cluster")]
+    #[arg(long, value_name = "PATH", default_value = "cluster", value_parser = stem())]
     out: PathBuf,
     /// Print the result as JSON
     #[arg(long)]
@@ -95,7 +96,7 @@ struct ClientArguments {
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = days)]
     valid_for: Duration,
     /// Path of the new files, without .crt and .key. The default is NAME
-    #[arg(long, value_name = "PATH")]
+    #[arg(long, value_name = "PATH", value_parser = stem())]
     out: Option<PathBuf>,
     /// Print the result as JSON
     #[arg(long)]
@@ -126,6 +127,14 @@ fn name_or_address(text: &str) -> Result<String, String> {
 fn rights(text: &str) -> Result<String, String> {
     Access::from_name(text).ok_or("the rights are admin, read-write, read-only or dump")?;
     Ok(text.to_owned())
+}
+
+/// Returns the parser of `--out`, which takes the name of either file for both.
+fn stem() -> impl TypedValueParser<Value = PathBuf> {
+    PathBufValueParser::new().map(|path| match path.extension().and_then(|ending| ending.to_str()) {
+        Some("crt" | "key") => path.with_extension(""),
+        _ => path,
+    })
 }
 
 fn days(text: &str) -> Result<Duration, String> {

@@ -76,6 +76,8 @@ def test_keys_are_private_and_no_file_is_replaced(dqlite, stage, work):
     for arguments, code, cause in [
         (["cluster"], 1, "cluster.key exists already"),
         (["cluster", "--out", "half"], 1, "half.crt exists already"),
+        (["cluster", "--out", "half.crt"], 1, "half.crt exists already"),
+        (["client", "app", "--out", "cluster.key"], 1, "cluster.key exists already"),
         (["cluster", "--out", "link"], 1, "link.key exists already"),
         (["cluster", "--out", "none/new"], 1, "cannot write none/new.key"),
         (["cluster", "--out", "."], 1, "the name of the files"),
