@@ -233,8 +233,8 @@ def restart_each(cluster, load, library):
 
 
 def follow_the_manual():
-    """The commands of docs/packaging.md work as they stand there, except for those that build. APT finds the packages
-    of Debian in a directory."""
+    """The commands for Debian in docs/packaging.md work as they stand there, except for those that build. APT finds the
+    packages of Debian in a directory."""
     with open(f"{ROOT}/debian/Packages", "w") as index:
         subprocess.run(["dpkg-scanpackages", "."], cwd=f"{ROOT}/debian", stdout=index, check=True, stderr=subprocess.DEVNULL)
     with open(f"{ROOT}/etc/apt/sources.list", "w") as sources:
@@ -244,14 +244,15 @@ def follow_the_manual():
     chroot("apt-get", "update")
     installed_before = versions()
     with open("docs/packaging.md") as page:
-        text = page.read().replace("1.11.1-1", installed_before["libdqlite0"].split()[0])
+        section = page.read().split("\n## Debian and Ubuntu\n")[1].split("\n## ")[0]
+    text = section.replace("1.11.1-1", installed_before["libdqlite0"].split()[0])
     commands = "".join(re.findall("^```sh\n(.*?)^```$", text, re.M | re.S)).splitlines()
     chroot("dpkg", "-r", "libdqlite-dev")
     for command in commands:
         if command != "make deb":
-            chroot("sh", "-c", command.replace("sudo ", "").replace("build/deb/", "/ours/"))
+            chroot("bash", "-c", command.replace("sudo ", "").replace("./build/deb/", "/ours/"))
             say(f"{command.split('#')[0].strip()}: libdqlite0 {versions()['libdqlite0'].split()[0]}")
-    chroot("dpkg", "-P", "dqlite-tools")
+    chroot("dpkg", "-P", "dqlite-tools", "dqlite-vfs")
     chroot("sh", "-c", "dpkg -i /debian/*.deb")
     assert versions() == installed_before
     os.remove(f"{ROOT}/debian/Packages")
@@ -275,7 +276,7 @@ def main():
     led = restart_each(cluster, load, OURS)
     install(cluster, load, "debian", installed_before)
     led |= restart_each(cluster, load, C)
-    chroot("dpkg", "-P", "dqlite-tools")
+    chroot("dpkg", "-P", "dqlite-tools", "dqlite-vfs")
     check_packages(installed_before)
     assert versions() == installed_before, "the way back left something behind"
     assert led == {C, OURS}, led

@@ -9,7 +9,7 @@ WORK=$PWD/build/deb-swap
 . tests/packaging/system.sh
 
 SUITE=$(. /etc/os-release && [ "$ID" = debian ] && echo "$VERSION_CODENAME") || skip "this is not Debian"
-set -- build/deb/libdqlite0_*.deb build/deb/libdqlite-dev_*.deb build/deb/dqlite-tools_*.deb
+set -- build/deb/libdqlite0_*.deb build/deb/libdqlite-dev_*.deb build/deb/dqlite-tools_*.deb build/deb/dqlite-vfs_*.deb
 [ -e "$1" ] || skip "no packages in build/deb (make deb)"
 
 # What is behind "$1" is for the shell that the hook starts. The packages are for the way back.

@@ -114,7 +114,8 @@ def test_oldest_rust_builds_the_libraries(run, oldest, work, free_address):
     env = os.environ | {name: str(value) for name, value in oldest.items()}
     refusal = subprocess.run(make, env=env, capture_output=True, text=True, check=False)
     assert refusal.returncode != 0 and "LIBRARIES_ONLY=1" in refusal.stderr
-    assert "warning" not in run(*make, "LIBRARIES_ONLY=1", env=oldest)
+    # Only the compiler's warnings count: cargo also warns of links that other tests have below build.
+    assert not re.search(r"generated \d+ warning", run(*make, "LIBRARIES_ONLY=1", env=oldest))
     run(*make, "LIBRARIES_ONLY=1", "install-strip", env=oldest)
     assert (work / "lib/dqlite/vfs.so").exists() and not (work / "bin").exists()
     flags = run("pkg-config", "--cflags", "--libs", work / "lib/pkgconfig/dqlite.pc").split()
