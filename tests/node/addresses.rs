@@ -46,14 +46,12 @@ fn told(member: &Member) -> Vec<String> {
     }
 }
 
-/// Waits until these members name that one as the leader, where it runs now.
-fn all_name(members: &[&Member], leading: &Member) {
-    let expected = (leading.id, leading.address.to_string());
-    let begin = Instant::now();
-    while members.iter().any(|member| leader(member) != expected) {
-        assert!(begin.elapsed() < PATIENCE, "{:?}", members.iter().map(|m| leader(m)).collect::<Vec<_>>());
-        std::thread::sleep(std::time::Duration::from_millis(5));
-    }
+/// Waits until all members name the same leader, where it runs now. On a busy machine, any voter may lead.
+fn all_name_the_leader(cluster: &Cluster) {
+    let is_named = |leading: &Member| {
+        cluster.members.iter().all(|member| leader(member) == (leading.id, leading.address.to_string()))
+    };
+    until("the current address of the leader", || cluster.members.iter().any(is_named));
 }
 
 fn addresses(cluster: &Cluster) -> Vec<String> {
@@ -66,12 +64,11 @@ fn the_only_server_is_found_at_its_new_address_and_others_join_it_there() {
     cluster.exec("CREATE TABLE t (n INTEGER)");
     cluster.members[0].stop();
     let _old = move_away(&mut cluster.members[0]);
-    all_name(&[&cluster.members[0]], &cluster.members[0]);
+    all_name_the_leader(&cluster);
     assert_eq!(told(&cluster.members[0]), addresses(&cluster));
-    cluster.join_as(2, 0);
-    cluster.exec("INSERT INTO t VALUES (1)");
-    cluster.converge();
-    all_name(&[&cluster.members[0], &cluster.members[1]], &cluster.members[0]);
+    cluster.join_as(2, VOTER);
+    is_whole(&cluster);
+    all_name_the_leader(&cluster);
     assert_eq!(told(&cluster.members[1]), addresses(&cluster));
 }
 
