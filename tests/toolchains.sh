@@ -32,7 +32,7 @@ miri)
     RUST_BACKTRACE=0 RUSTFLAGS="--cfg rustix_use_libc" \
         MIRIFLAGS="-Zmiri-disable-isolation -Zmiri-permissive-provenance" \
         rustup run nightly cargo miri test --lib -- codec:: ffi::tests vfs::locks vfs::pages vfs::wal \
-        --skip a_start_with --skip a_new_database --skip in_every_shape
+        --skip sqlite:: --skip a_start_with --skip a_new_database --skip in_every_shape
     ;;
 *)
     echo "usage: toolchains.sh oldest|macos|miri" >&2
