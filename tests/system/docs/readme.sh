@@ -77,11 +77,15 @@ if [ -n "${README_CARGO:-}" ]; then
     say "the program in Rust, as a package of its own"
     blocks "In Rust" sh | grep "^cargo " > "$WORK/cargo.sh"
     grep -q "^cargo build" "$WORK/cargo.sh" || fail "docs/embedding.md does not build the program in Rust"
-    mkdir "$WORK/new"
-    ln -s "$PWD" "$WORK/new/dqlite"
+    # Outside the checkout, or `cargo new` would add the package to our Cargo.toml.
+    new=$(mktemp -d)
+    ln -s "$PWD" "$new/dqlite"
     sed -i "s|^cargo build|cp '$WORK/visits.rs' src/main.rs\n&|" "$WORK/cargo.sh"
-    (cd "$WORK/new" && env -u CARGO_TARGET_DIR sh -eu "$WORK/cargo.sh") > "$WORK/cargo.log" 2>&1 || fail "docs/embedding.md: In Rust"
-    RUST=$WORK/new/myapp/target/debug/myapp
+    RUST=$WORK/myapp
+    (cd "$new" && env -u CARGO_TARGET_DIR sh -eu "$WORK/cargo.sh" && mv myapp/target/debug/myapp "$RUST") \
+        > "$WORK/cargo.log" 2>&1 || true
+    rm -rf "$new"
+    [ -x "$RUST" ] || fail "docs/embedding.md: In Rust"
 fi
 cd "$WORK/rust"
 start_here rust-1 "$RUST" "$RUST_1"
