@@ -161,9 +161,8 @@ impl Wal {
             };
         };
         let is_page = (start, length) == (FRAME_HEADER_BYTES, PAGE_SIZE);
-        if let Some(position) = frame.checked_sub(self.committed_frames() - self.last.len()) {
-            let frame = self.last.iter().chain(&self.open).nth(position);
-            let frame = frame.ok_or_else(|| unexpected(offset, length))?;
+        let position = frame.checked_sub(self.committed_frames() - self.last.len());
+        if let Some(frame) = position.and_then(|position| self.last.iter().chain(&self.open).nth(position)) {
             if is_page {
                 buffer.copy_from_slice(&*frame.page);
             } else {
@@ -172,10 +171,11 @@ impl Wal {
             return Ok(None);
         }
         if is_page {
-            let position = frame.checked_sub(self.ended).ok_or_else(|| unexpected(offset, length))?;
-            return Ok(Some(self.sent[position]));
+            let number = frame.checked_sub(self.ended).and_then(|position| self.sent.get(position));
+            return number.map(|number| Some(*number)).ok_or_else(|| unexpected(offset, length));
         }
-        // SQLite corrects checksums. Zeros are no commit when they come back.
+        // SQLite corrects checksums after the commit, so an error would deny a transaction that the cluster
+        // has. It may begin at a frame that was rolled back. Zeros are no commit when they come back.
         buffer.fill(0);
         Ok(None)
     }

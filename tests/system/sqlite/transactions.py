@@ -45,6 +45,16 @@ class Transactions(unittest.TestCase):
             second.execute("ROLLBACK")
             self.assertEqual(self.value("UPDATE t SET a = a + 1 RETURNING a", second), 2)
 
+    def test_a_commit_succeeds_after_the_rollback_of_pages_that_were_written_twice(self):
+        self.db.executescript("""
+            PRAGMA cache_size = 2;
+            BEGIN; UPDATE t SET a = 1; SAVEPOINT s;
+            WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 300)
+                INSERT INTO t SELECT zeroblob(3000) FROM n;
+            UPDATE t SET a = randomblob(3000) WHERE rowid > 100;
+            ROLLBACK TO s; COMMIT""")
+        self.assertEqual(on_the_wire(self.name, "SELECT group_concat(a) FROM t"), "1")
+
     def test_a_writer_that_gives_up_keeps_no_lock(self):
         self.db.execute("BEGIN IMMEDIATE")
         self.assert_fails("SQLITE_BUSY", self.connect(timeout=0.05), "DELETE FROM t")
