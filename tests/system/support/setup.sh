@@ -102,7 +102,7 @@ with_valgrind() {
     cc -std=c99 -Wall -Wextra -Werror -shared -fPIC -o "$WORK/valgrind_stacks.so" c-tests/valgrind_stacks.c -ldl &&
         with_library "$seconds" env LD_PRELOAD="$WORK/valgrind_stacks.so" valgrind --leak-check=full \
             --errors-for-leak-kinds=definite,indirect,possible --error-exitcode=99 --fair-sched=yes \
-            --num-callers=30 --log-file="$log" "$@"
+            --num-callers=30 --suppressions=c-tests/valgrind.supp --log-file="$log" "$@"
 }
 
 # Starts a program with the library under test in the background: its log is $WORK/<name>.log, its id is in $PID.
