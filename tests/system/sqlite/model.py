@@ -4,6 +4,7 @@ It uses APSW with the extension if that is installed, and otherwise the module s
 With "shrink" it also makes the database smaller, which old C servers cannot follow.
 """
 
+import itertools
 import os
 import random
 import sys
@@ -31,6 +32,7 @@ else:
 
 
 CONNECTIONS = 3
+BUSY, BUSY_SNAPSHOT = 5, 517
 SUMMARY = "SELECT count(*), total(k), total(length(v)), total(unicode(v)) FROM {}"
 
 
@@ -104,15 +106,8 @@ def main(seed, steps, name, may_shrink):
         if choose.random() < 0.1:
             # Most transactions end before another connection goes on, so that most writes are not refused.
             if choose.random() < 0.8:
-                assert (
-                    len(
-                        {
-                            str((side.advance(number, "close"), side.execute(number, "COMMIT")))
-                            for side in sides
-                        }
-                    )
-                    == 1
-                )
+                expected, found = ((s.advance(number, "close"), s.execute(number, "COMMIT")) for s in sides)
+                assert found == expected, f"step {step}, connection {number}: COMMIT"
             number = choose.randrange(CONNECTIONS)
         if choose.random() < 0.12:
             action = choose.choice(["open", "next", "next", "close"])
@@ -120,10 +115,15 @@ def main(seed, steps, name, may_shrink):
         else:
             action = statement(choose, may_shrink)
             expected, found = (side.execute(number, action) for side in sides)
+            if (expected, found) == (BUSY, BUSY_SNAPSHOT):
+                # A file reports an outdated state only when no other connection writes.
+                for side, other in itertools.product(sides, set(range(CONNECTIONS)) - {number}):
+                    side.execute(other, "ROLLBACK")
+                expected = sides[0].execute(number, action)
         assert found == expected, (
             f"step {step}, connection {number}: {action}: {found}, and a file gives {expected}"
         )
-        failures += expected in (5, 517)
+        failures += expected in (BUSY, BUSY_SNAPSHOT)
     assert failures < steps / 2, "too few steps have done something"
     for side in sides:
         for number in range(CONNECTIONS):
