@@ -124,11 +124,16 @@ fn clients_that_hold_all_descriptors_cost_nobody_else_anything() {
     for _ in 0..40 {
         writer.exec("INSERT INTO t VALUES (randomblob(100000))").unwrap();
     }
-    // Whoever comes now may ask who leads, at most.
-    if let Ok(mut visitor) = Client::connect(node.address) {
-        let refused = visitor.open("test.db").unwrap_err();
+    // Whoever comes now may ask who leads, at most. A few may get descriptors that files had before.
+    while let Ok(mut visitor) = Client::connect(node.address) {
+        let Err(refused) = visitor.open("test.db") else {
+            crowd.push(visitor);
+            assert!(crowd.len() <= 120, "visitors take the descriptors of the node");
+            continue;
+        };
         let told = failure(14, "too many connections: the node needs its last descriptors for itself");
         assert!(refused == told || refused == crate::support::disconnected(), "{refused:?}");
+        break;
     }
     drop(crowd);
     let begin = Instant::now();
