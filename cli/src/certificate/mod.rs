@@ -132,7 +132,7 @@ fn rights(text: &str) -> Result<String, String> {
 /// Returns the parser of `--out`, which takes the name of either file for both.
 fn stem() -> impl TypedValueParser<Value = PathBuf> {
     PathBufValueParser::new().map(|path| match path.extension().and_then(|ending| ending.to_str()) {
-        Some("crt" | "key") => path.with_extension(""),
+        Some("crt" | "key") if !path.to_string_lossy().ends_with('/') => path.with_extension(""),
         _ => path,
     })
 }

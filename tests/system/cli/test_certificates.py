@@ -81,6 +81,7 @@ def test_keys_are_private_and_no_file_is_replaced(dqlite, stage, work):
         (["cluster", "--out", "link"], 1, "link.key exists already"),
         (["cluster", "--out", "none/new"], 1, "cannot write none/new.key"),
         (["cluster", "--out", "."], 1, "the name of the files"),
+        (["cluster", "--out", "ssl.key/"], 1, "the name of the files"),
         (["cluster", "--out", "new", "--name", "10.0.0.1"], 1, "needs a DNS name"),
         (["cluster", "--out", "new", "--valid-for", "0"], 2, "at least 1s"),
         (["client", "cluster"], 1, "cluster.key exists already"),
