@@ -91,7 +91,9 @@
  *   serialized threading mode, unless the program has initialised SQLite before. It registers one VFS for
  *   each node, named dqlite-1, dqlite-2 and so on.
  * - It starts threads in dqlite_node_start and ends them in dqlite_node_stop.
- * - It changes no signal handler and no signal mask, and causes no SIGPIPE.
+ * - It changes no signal handler and no signal mask of the program, and causes no SIGPIPE. Its own threads,
+ *   also those that call functions of the program, block all signals but those of faults such as SIGSEGV.
+ * - If the program has closed one of the descriptors 0 to 2, /dev/null takes its place.
  * - It writes log lines to standard error if LIBDQLITE_TRACE is set in the environment when a node
  *   starts: 1 debug, 2 info, 3 warnings, 4 and 5 errors. Every other value shows everything.
  *   With LIBDQLITE_TRACE_FORMAT=json, each line is a JSON object. See also dqlite_set_log_func.

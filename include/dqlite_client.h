@@ -66,6 +66,8 @@
  * and to call a function of dqlite_node_set_connect_func. Such a thread receives no signals. The client
  * changes no signal handler and causes no SIGPIPE. A process made by fork cannot use the clients of its
  * parent. While answers come within 60 microseconds, the calling thread polls for them and does not sleep.
+ * A slow lookup goes on after the call. If the program has closed one of the descriptors 0 to 2, /dev/null
+ * takes its place.
  *
  * A handle that is NULL, closed or no handle at all is refused with DQLITE_MISUSE. Strings are UTF-8 and end
  * with a NUL. Strings that a function returns belong to the library.

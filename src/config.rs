@@ -190,6 +190,9 @@ pub const INBOUND_PER_SERVER_MAX: usize = 4;
 /// Time limit for connecting to another server, in milliseconds. C leaves it to the kernel, which takes about
 /// two minutes.
 pub const PEER_CONNECT_TIMEOUT_MS: u64 = 2000;
+/// Longest wait for the first lookup of a host name, in milliseconds: enough for two dead name servers. A
+/// later result is still kept.
+pub const NAME_LOOKUP_TIMEOUT_MS: u64 = 15_000;
 /// Longest delay between attempts to connect to another server, in milliseconds.
 pub const PEER_RECONNECT_MAX_MS: u64 = 1000;
 

@@ -48,6 +48,7 @@ mod extension;
 mod ffi;
 #[cfg(feature = "node")]
 mod histogram;
+mod host;
 #[cfg(any(extension, feature = "node"))]
 mod link_file;
 #[cfg(feature = "node")]

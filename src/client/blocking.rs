@@ -54,6 +54,7 @@ impl Database {
     /// # Errors
     /// An error of the system if there are no file descriptors left.
     pub fn new(database: super::Database) -> io::Result<Database> {
+        crate::host::occupy_standard_descriptors();
         let runtime = Builder::new_current_thread().enable_all().build()?;
         Ok(Database { database, runtime: Arc::new(runtime) })
     }

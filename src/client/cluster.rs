@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use tokio::time::timeout_at;
 
-use super::connection::unexpected;
+use super::connection::{Connection, answer_margin, unexpected};
 use super::database::Repetition;
 use super::error::{CallError, Cause, Error};
 use super::leader::search::{servers, table_of, table_request};
@@ -143,7 +143,7 @@ impl Client {
     /// [`Error::NotCommitted`] if the server does not respond.
     pub async fn view_of(&self, address: &str) -> Result<ServerView, Error> {
         let view = async {
-            let mut connection = self.pool.locator.dial(address).await?;
+            let mut connection = self.dial(address).await?;
             Ok(ServerView {
                 leader: leader(connection.call(&Request::Leader).await?)?,
                 servers: servers(connection.call(&Request::Cluster { format: 1 }).await?)?,
@@ -164,7 +164,7 @@ impl Client {
     /// respond.
     pub async fn status_of(&self, address: &str, table: &str) -> Result<Vec<Row>, Error> {
         table_request(table).map_err(CallError::for_read)?;
-        let reading = async { table_of(&mut self.pool.locator.dial(address).await?, table).await };
+        let reading = async { table_of(&mut self.dial(address).await?, table).await };
         let answer = timeout_at(Repetition::new(self.timeout).deadline, reading).await;
         answer.unwrap_or(Err(CallError::Lost(Cause::Timeout))).map_err(CallError::for_read)
     }
@@ -185,6 +185,13 @@ impl Client {
         self.ask(address, Request::Weight { weight }).await.and_then(done)
     }
 
+    /// Waits until the name in an address, if there is one, was looked up once. Has the time limit with which
+    /// the client was built. For the program, which gives each server less time for its answer.
+    #[doc(hidden)]
+    pub async fn await_name(&self, address: &str) -> Result<(), Error> {
+        self.pool.locator.await_name(address, self.lookup_timeout).await.map_err(CallError::for_read)
+    }
+
     async fn ask_leader(&self, request: Request) -> Result<Response, Error> {
         let is_read = matches!(request, Request::Leader | Request::Cluster { .. });
         let mut repetition = Repetition::new(self.timeout);
@@ -199,7 +206,14 @@ impl Client {
 
     async fn ask(&self, address: &str, request: Request) -> Result<Response, Error> {
         let deadline = Repetition::new(self.timeout).deadline;
-        let answer = timeout_at(deadline, self.pool.locator.ask(address, &request)).await;
+        let answer = timeout_at(deadline, async { self.dial(address).await?.call(&request).await }).await;
         answer.unwrap_or(Err(CallError::Lost(Cause::Timeout))).map_err(CallError::for_write)
+    }
+
+    /// Connects to a server for a call that is not repeated, so a slow lookup may take most of its time.
+    async fn dial(&self, address: &str) -> Result<Connection, CallError> {
+        let locator = &self.pool.locator;
+        locator.await_name(address, self.timeout - answer_margin(self.timeout)).await?;
+        locator.dial(address).await
     }
 }

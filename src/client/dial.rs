@@ -7,13 +7,15 @@ use std::io;
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 
 use super::waiting::WaitingStream;
 use crate::net::addr::BindAddress;
-use crate::net::connect::Connect;
+use crate::net::connect::{Connect, open_tcp};
+use crate::net::resolver;
 use crate::net::stream::Stream;
 #[cfg(feature = "node")]
 use crate::net::tls::Tls;
@@ -27,18 +29,22 @@ type Dialed = Pin<Box<dyn Future<Output = io::Result<Box<dyn Transport>>> + Send
 
 /// Method of connecting to the address of a server.
 #[derive(Clone)]
-pub struct Dialer(Arc<dyn Fn(String) -> Dialed + Send + Sync>);
+pub struct Dialer {
+    dial: Arc<dyn Fn(String) -> Dialed + Send + Sync>,
+    /// Whether names go to [`resolver`]. A function of the application may give them another meaning.
+    uses_resolver: bool,
+}
 
 impl Dialer {
     /// Returns the built-in method: TCP to `HOST:PORT` or a numeric address. Names are looked up. `@NAME` is
     /// an abstract Unix socket of this host.
     pub fn tcp() -> Dialer {
-        Dialer::new(dial)
+        Dialer::new(dial).with_resolver()
     }
 
     /// Returns the built-in method for a client whose thread waits for each answer.
     pub(crate) fn waiting() -> Dialer {
-        Dialer::new(|address| async { WaitingStream::new(dial(address).await?) })
+        Dialer::new(|address| async { WaitingStream::new(dial(address).await?) }).with_resolver()
     }
 
     /// Returns the method of [`Dialer::waiting`] for a cluster whose servers encrypt their connections. The
@@ -46,11 +52,11 @@ impl Dialer {
     #[cfg(feature = "node")]
     pub(crate) fn waiting_tls(certificate: &Path, key: &Path) -> Result<Dialer, String> {
         let tls = Arc::new(Tls::load(certificate, key)?);
-        let connect = Connect::Tls(Box::new(Connect::TcpWithNames), tls);
-        Ok(Dialer::new(move |address: String| {
-            let connect = connect.clone();
-            async move { WaitingStream::new(connect.connect(&address).await.map_err(io::Error::other)?) }
-        }))
+        let dial = move |address: String| {
+            let tls = tls.clone();
+            async move { WaitingStream::new(tls.connect(open_tcp(&address).await?, &address).await?) }
+        };
+        Ok(Dialer::new(dial).with_resolver())
     }
 
     /// Connects as the node with the address `own` does. The node itself may be reachable only at the address
@@ -87,14 +93,28 @@ impl Dialer {
         S: Transport + 'static,
         F: Future<Output = io::Result<S>> + Send + 'static,
     {
-        Dialer(Arc::new(move |address| {
+        let dial = move |address| -> Dialed {
             let connecting = dial(address);
             Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Transport>) })
-        }))
+        };
+        Dialer { dial: Arc::new(dial), uses_resolver: false }
+    }
+
+    /// Marks a method that connects with [`open_tcp`].
+    pub(super) fn with_resolver(self) -> Dialer {
+        Dialer { uses_resolver: true, ..self }
+    }
+
+    /// Waits for at most `limit` until the name in `address`, if there is one, was looked up once.
+    pub(crate) async fn await_name(&self, address: &str, limit: Duration) -> io::Result<()> {
+        if self.uses_resolver && address.parse::<BindAddress>().is_err() {
+            resolver::look_up(address, limit).await?;
+        }
+        Ok(())
     }
 
     pub(crate) async fn dial(&self, address: &str) -> io::Result<Box<dyn Transport>> {
-        (self.0)(address.to_owned()).await
+        (self.dial)(address.to_owned()).await
     }
 }
 
@@ -105,20 +125,13 @@ impl fmt::Debug for Dialer {
 }
 
 async fn dial_abstract(name: &str) -> io::Result<Stream> {
+    crate::host::occupy_standard_descriptors();
     UnixStream::connect(format!("\0{name}")).await.map(Stream::Unix)
 }
 
 async fn dial(address: String) -> io::Result<Stream> {
-    let stream = match address.parse() {
-        Ok(BindAddress::Abstract(name)) => return dial_abstract(&name).await,
-        Ok(BindAddress::Tcp(address)) => TcpStream::connect(address).await?,
-        _ => TcpStream::connect(&address).await?,
-    };
-    if stream.local_addr()? == stream.peer_addr()? {
-        // No process listens. The kernel has chosen the port of the target as the local port, so the socket
-        // is connected to itself.
-        return Err(io::ErrorKind::ConnectionRefused.into());
+    match address.parse() {
+        Ok(BindAddress::Abstract(name)) => dial_abstract(&name).await,
+        _ => open_tcp(&address).await.map(Stream::Tcp),
     }
-    stream.set_nodelay(true)?;
-    Ok(Stream::Tcp(stream))
 }

@@ -117,6 +117,7 @@ pub struct Server {
 pub struct Client {
     pool: Arc<Pool>,
     timeout: Duration,
+    lookup_timeout: Duration,
 }
 
 /// Settings of a [`Client`].
@@ -211,7 +212,7 @@ impl ClientBuilder {
     pub fn build(self) -> Client {
         let locator = Locator::new(self.dialer, self.store, self.addresses);
         let pool = Pool::new(locator, self.pool_size, self.setup);
-        Client { pool: Arc::new(pool), timeout: self.timeout }
+        Client { pool: Arc::new(pool), timeout: self.timeout, lookup_timeout: self.timeout }
     }
 }
 

@@ -29,8 +29,7 @@ use super::step::{Step, Want};
 use super::{Cause, Connection, Database, Error, Executed, Row, Value, Watch};
 use crate::config::COLLECTED_SIZE_MAX;
 
-/// Longest time that closing a C client waits for a lookup of a host name or for a connect function, in
-/// milliseconds.
+/// Longest time that closing a C client waits for a connect function, in milliseconds.
 const CLOSE_TIMEOUT_MS: u64 = 10_000;
 
 /// Size in bytes of unread rows, and time to receive them, beyond which a second socket is cheaper.
@@ -132,6 +131,7 @@ impl Session {
         database: Database,
         prepare_thread: impl Fn() + Send + Sync + 'static,
     ) -> io::Result<Session> {
+        crate::host::occupy_standard_descriptors();
         let runtime = Builder::new_current_thread()
             .enable_all()
             .thread_name("dqlite/connect")

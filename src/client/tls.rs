@@ -4,9 +4,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use tokio::net::TcpStream;
-
 use super::Dialer;
+use crate::net::connect::open_tcp;
 use crate::net::tls::Tls;
 
 impl Dialer {
@@ -37,13 +36,10 @@ impl Dialer {
     /// Fails if one of the files cannot be used. The text names the file.
     pub fn tls_files(certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> io::Result<Dialer> {
         let tls = Arc::new(Tls::load(&certificate.into(), &key.into()).map_err(io::Error::other)?);
-        Ok(Dialer::new(move |address: String| {
+        let dial = move |address: String| {
             let tls = tls.clone();
-            async move {
-                let stream = TcpStream::connect(&address).await?;
-                stream.set_nodelay(true)?;
-                tls.connect(stream, &address).await
-            }
-        }))
+            async move { tls.connect(open_tcp(&address).await?, &address).await }
+        };
+        Ok(Dialer::new(dial).with_resolver())
     }
 }

@@ -9,9 +9,9 @@ use std::time::Duration;
 use super::node::NodeHandle;
 use super::objects::{self, Problem, add_client, no_object, open};
 use super::tls::files;
-use super::{Failure, OK, catch, guarded, object, text};
+use super::{Failure, OK, catch, guarded, object, process, text};
 use crate::client::session::{Interruption, Session};
-use crate::client::{Client, ClientBuilder, Dialer, ReadMode, WaitingStream};
+use crate::client::{Client, ClientBuilder, Database, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
 
 /// Value of `DQLITE_CLIENT_ANY_AGE`.
@@ -39,14 +39,10 @@ pub(super) fn call(
     }
 }
 
-/// Keeps the signals of the program away from a thread of the library.
-pub(super) fn block_signals() {
-    // SAFETY: a signal set is plain data, for which zeros are a valid value.
-    let mut all: libc::sigset_t = unsafe { std::mem::zeroed() };
-    // SAFETY: the set is writable.
-    unsafe { libc::sigfillset(&mut all) };
-    // SAFETY: the set is initialised, and the old mask is not asked for.
-    unsafe { libc::pthread_sigmask(libc::SIG_BLOCK, &all, std::ptr::null_mut()) };
+/// Creates the session of a client, whose threads take no signals.
+fn new_session(database: Database) -> std::io::Result<Session> {
+    process::prepare();
+    Session::new(database, || _ = process::block_signals())
 }
 
 /// Opens the client and stores its handle.
@@ -66,7 +62,7 @@ unsafe fn open_client(
         unsafe { out.write(std::ptr::null_mut()) };
         // SAFETY: guaranteed by the caller.
         let database = unsafe { text(database, "database") }?;
-        let session = Session::new(client()?.database(database), block_signals);
+        let session = new_session(client()?.database(database));
         let handle = add_client(session.map_err(|error| Failure::error(error.to_string()))?);
         // SAFETY: an output pointer, checked for NULL.
         unsafe { out.write(handle) };
@@ -187,7 +183,7 @@ pub unsafe extern "C" fn dqlite_client_open_reader(
             0.. => ReadMode::MaxAge(Duration::from_millis(max_age_ms.unsigned_abs())),
             _ => return Err(Problem::misuse("max_age_ms is negative, and not DQLITE_CLIENT_ANY_AGE")),
         };
-        let session = Session::new(session.database().with_read_mode(mode), block_signals);
+        let session = new_session(session.database().with_read_mode(mode));
         opened = add_client(session.map_err(|error| Failure::error(error.to_string()))?);
         Ok(())
     });

@@ -11,7 +11,6 @@ use std::thread::JoinHandle;
 use parking_lot::Mutex;
 use tracing::Level;
 
-use super::client::block_signals;
 use super::{Failure, OK, guarded};
 use crate::trace::{self, LogLine};
 
@@ -92,7 +91,8 @@ impl LogCallback {
         let ((queue, lines), lost) = (sync_channel(LOG_LINES_QUEUED_MAX), Arc::<AtomicU64>::default());
         let counted = lost.clone();
         let thread = std::thread::Builder::new().name("dqlite/log".into());
-        let thread = thread.spawn(move || self.run(&lines, &counted));
+        super::process::prepare();
+        let thread = crate::host::without_signals(|| thread.spawn(move || self.run(&lines, &counted)));
         let thread = thread.map_err(|error| Failure::error(error.to_string()))?;
         let receive = move |line| {
             if queue.try_send(line).is_err() {
@@ -104,7 +104,6 @@ impl LogCallback {
     }
 
     fn run(&self, lines: &Receiver<LogLine>, lost: &AtomicU64) {
-        block_signals();
         IS_LOG_THREAD.set(true);
         for line in lines {
             self.call(&line);

@@ -23,6 +23,7 @@ mod log;
 mod node;
 mod node_info;
 mod objects;
+mod process;
 mod server;
 mod statement;
 mod tls;

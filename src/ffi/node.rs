@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::connect::connect_func;
 use super::node_info::{NodeId, NodeInfo, NodeInfoExt, read_infos, read_infos_ext};
+use super::process::run_starting_threads;
 use super::tracing::enable_if_asked;
 use super::{Failure, Handle, OK, ShownText, bytes, catch, give, guarded, object, take, text};
 use crate::node::{self, RawNode, TrailingStrategy, Warning};
@@ -621,9 +622,7 @@ pub unsafe extern "C" fn dqlite_node_start(n: *mut NodeHandle) -> c_int {
     let body = |handle: &NodeHandle| {
         enable_if_asked();
         let node = handle.node()?;
-        node.start()?;
-        handle.show(&node.warnings());
-        Ok(())
+        Ok(run_starting_threads(|| node.start().map(|()| handle.show(&node.warnings())))?)
     };
     // SAFETY: the module's contract for handles.
     unsafe { call(n, body) }
@@ -695,7 +694,7 @@ pub unsafe extern "C" fn dqlite_node_recover(
         let node = handle.node()?;
         // SAFETY: the module's contract for arrays.
         let configuration = unsafe { read_infos(infos, n_info) }?;
-        Ok(node.recover(&configuration)?)
+        Ok(run_starting_threads(|| node.recover(&configuration))?)
     };
     // SAFETY: the module's contract for handles.
     unsafe { call(n, body) }
@@ -734,7 +733,7 @@ pub unsafe extern "C" fn dqlite_node_recover_ext(
         let node = handle.node()?;
         // SAFETY: the module's contract for arrays.
         let configuration = unsafe { read_infos_ext(infos, n_info) }?;
-        Ok(node.recover(&configuration)?)
+        Ok(run_starting_threads(|| node.recover(&configuration))?)
     };
     // SAFETY: the module's contract for handles.
     unsafe { call(n, body) }
@@ -764,7 +763,8 @@ pub unsafe extern "C" fn dqlite_node_describe_last_entry(
         if last_entry_index.is_null() || last_entry_term.is_null() {
             return Err(Failure::misuse("last_entry_index and last_entry_term must not be NULL"));
         }
-        let (index, term) = handle.node()?.last_entry()?;
+        let node = handle.node()?;
+        let (index, term) = run_starting_threads(|| node.last_entry())?;
         // SAFETY: an output pointer, checked for NULL.
         unsafe { last_entry_index.write(index) };
         // SAFETY: an output pointer, checked for NULL.

@@ -10,6 +10,7 @@ use parking_lot::Mutex;
 use super::connect::connect_func;
 use super::node::ConnectFunction;
 use super::node_info::NodeId;
+use super::process::run_starting_threads;
 use super::tls::{access_named, files};
 use super::tracing::enable_if_asked;
 use super::{Failure, Handle, OK, ShownText, bytes, catch, give, guarded, object, take, text};
@@ -380,7 +381,7 @@ pub unsafe extern "C" fn dqlite_server_set_metrics_address(
 pub unsafe extern "C" fn dqlite_server_start(server: *mut ServerHandle) -> c_int {
     enable_if_asked();
     // SAFETY: the module's contract for handles.
-    unsafe { call(server, |server| Ok(server.start()?)) }
+    unsafe { call(server, |server| Ok(run_starting_threads(|| server.start())?)) }
 }
 
 /// Returns the id of the server. It is 0 before the first start, and if `server` is NULL.

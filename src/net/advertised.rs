@@ -1,13 +1,12 @@
 //! Advertised addresses: those at which servers and clients reach a node. Unlike the addresses of
 //! [`super::addr`], they may have the name of a host.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::time::Duration;
+use std::net::{IpAddr, SocketAddr};
 
 use super::addr::BindAddress;
 use super::connect::Connect;
 use super::listen::BoundSocket;
-use crate::config::PEER_CONNECT_TIMEOUT_MS;
+use super::resolver::{self, LOOKUP_TIMEOUT};
 
 /// Number of servers that one name may stand for.
 const SERVERS_OF_NAME_MAX: usize = 64;
@@ -69,8 +68,7 @@ pub fn resolve(address: &str) -> Result<String, String> {
     if !has_port || address.parse::<BindAddress>().is_ok() {
         return Ok(address.to_owned());
     }
-    let found = address.to_socket_addrs().map_err(|error| format!("cannot look up {address}: {error}"))?;
-    let found: Vec<SocketAddr> = found.collect();
+    let found = resolver::look_up_blocking(address, LOOKUP_TIMEOUT).map_err(|error| error.to_string())?;
     let Some(chosen) = choose(&found, is_local) else {
         let listed: Vec<String> = found.iter().map(|found| found.ip().to_string()).collect();
         return Err(format!("{address} is {}, which this machine does not have", listed.join(" and ")));
@@ -96,9 +94,7 @@ pub fn is_own(address: &str) -> bool {
 
 /// Returns the numeric addresses of a name; none if it is unknown, or the answer takes too long.
 pub async fn look_up(name: &str) -> Vec<SocketAddr> {
-    let limit = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
-    let found = tokio::time::timeout(limit, tokio::net::lookup_host(name)).await;
-    found.into_iter().flatten().flatten().collect()
+    resolver::look_up(name, LOOKUP_TIMEOUT).await.unwrap_or_default()
 }
 
 /// Returns the addresses of the servers that `address` stands for: those of a name with several, or else

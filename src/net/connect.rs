@@ -1,11 +1,12 @@
 //! Connections to other servers, with the built-in function or with a function of the application. Used by
 //! the tasks of [`super::peer`] and by [`super::caller`].
 //!
-//! The built-in function accepts the numeric addresses of [`super::addr`], including IPv6. It looks up names
-//! for the Rust API only.
+//! The built-in function accepts the numeric addresses of [`super::addr`], including IPv6. It looks up names,
+//! with [`super::resolver`], except for the nodes of `dqlite_node_create`.
 
 use std::collections::HashSet;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,10 +16,16 @@ use rustix::net::{AddressFamily, SocketType, getpeername, getsockname, sockopt};
 use tokio::net::{TcpStream, UnixStream};
 
 use super::addr::{AddressError, BindAddress};
+use super::resolver;
 use super::stream::Stream;
 #[cfg(feature = "node")]
 use super::tls::Tls;
 use crate::config::PEER_CONNECT_TIMEOUT_MS;
+use crate::host::occupy_standard_descriptors;
+
+/// Time for which one attempt to connect waits for the first lookup of a name. It is shorter than the limits
+/// for the answer of a server, so that the error names the lookup. A later attempt gets the result.
+pub const LOOKUP_WAIT: Duration = Duration::from_secs(1);
 
 /// Connect function of the application, for example through a proxy that encrypts.
 pub trait Connector: Send + Sync {
@@ -122,6 +129,16 @@ impl Connect {
         }
     }
 
+    /// Waits until the name in `address`, if there is one, was looked up once. For callers that draw
+    /// conclusions from one attempt: a slow name server must not make a server count as silent.
+    #[cfg(feature = "node")]
+    pub async fn await_name(&self, address: &str) {
+        if self.looks_up(address) {
+            // The attempt reports a failure.
+            let _ = resolver::look_up(address, resolver::LOOKUP_TIMEOUT).await;
+        }
+    }
+
     /// Returns the same method, but permits only one call at a time of a function of the application for each
     /// address.
     pub fn one_at_a_time(self) -> Connect {
@@ -144,6 +161,7 @@ impl Connect {
             Connect::TcpWithNames => connect_to_host(address).await,
             Connect::Custom(connector) => {
                 let (connector, address) = (connector.clone(), address.to_owned());
+                occupy_standard_descriptors();
                 let connected = tokio::task::spawn_blocking(move || connector.connect(&address)).await;
                 adopt(connected.map_err(|_| ConnectError::NoReturn)??)
             }
@@ -160,31 +178,46 @@ async fn connect_tcp(address: &str) -> Result<Stream, ConnectError> {
     let BindAddress::Tcp(target) = address.parse()? else {
         return Err(ConnectError::NotTcp(address.to_owned()));
     };
-    let timeout = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
-    let stream = tokio::time::timeout(timeout, TcpStream::connect(target)).await;
-    let stream = stream.map_err(|_| ConnectError::Timeout)??;
-    if stream.local_addr()? == target {
-        // No process listens. The kernel has chosen the port of the target as the local port, so the socket
-        // is connected to itself.
-        return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
-    }
-    stream.set_nodelay(true)?;
-    Ok(Stream::Tcp(stream))
+    connect_in_time(&[target]).await
 }
 
 async fn connect_to_host(address: &str) -> Result<Stream, ConnectError> {
     if address.parse::<BindAddress>().is_ok() {
         return connect_tcp(address).await;
     }
+    connect_in_time(&resolver::look_up(address, LOOKUP_WAIT).await?).await
+}
+
+async fn connect_in_time(targets: &[SocketAddr]) -> Result<Stream, ConnectError> {
     let timeout = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
-    let stream = tokio::time::timeout(timeout, TcpStream::connect(address)).await;
-    let stream = stream.map_err(|_| ConnectError::Timeout)??;
-    if stream.local_addr()? == stream.peer_addr()? {
-        // The socket is connected to itself, as in `connect_tcp`.
-        return Err(io::Error::from(io::ErrorKind::ConnectionRefused).into());
+    let stream = tokio::time::timeout(timeout, connect_to_first(targets)).await;
+    Ok(Stream::Tcp(stream.map_err(|_| ConnectError::Timeout)??))
+}
+
+/// Connects a client to `HOST:PORT` or a numeric address. Only the lookup has a time limit.
+pub async fn open_tcp(address: &str) -> io::Result<TcpStream> {
+    match address.parse() {
+        Ok(BindAddress::Tcp(target)) => connect_to_first(&[target]).await,
+        _ => connect_to_first(&resolver::look_up(address, LOOKUP_WAIT).await?).await,
     }
-    stream.set_nodelay(true)?;
-    Ok(Stream::Tcp(stream))
+}
+
+/// Connects to the first of the addresses that accepts.
+async fn connect_to_first(targets: &[SocketAddr]) -> io::Result<TcpStream> {
+    let mut last_error = io::Error::other("the name has no address");
+    for target in targets {
+        occupy_standard_descriptors();
+        match TcpStream::connect(target).await {
+            // No process listens. The kernel has chosen the port of the target as the local port, so the
+            // socket is connected to itself.
+            Ok(stream) if stream.local_addr()? == stream.peer_addr()? => {
+                last_error = io::ErrorKind::ConnectionRefused.into();
+            }
+            Ok(stream) => return stream.set_nodelay(true).map(|()| stream),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(last_error)
 }
 
 /// Converts a socket that the application has connected. Returns an error if it is not a connected stream

@@ -21,6 +21,7 @@ use super::addr::BindAddress;
 use super::stream::Stream;
 use super::tls::Tls;
 use crate::config::{DESCRIPTORS_FOR_SERVERS, DESCRIPTORS_RESERVED, TLS_HANDSHAKES_MAX};
+use crate::host;
 use crate::wire::access::Access;
 
 /// Backlog of the listening socket: connections that the kernel accepts in advance.
@@ -81,6 +82,7 @@ impl BoundSocket {
 }
 
 fn open(family: AddressFamily) -> io::Result<OwnedFd> {
+    host::occupy_standard_descriptors();
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     Ok(net::socket_with(family, SocketType::STREAM, flags, None)?)
 }
@@ -211,6 +213,13 @@ impl Listener {
             Listener::Unix(listener) => listener.accept().await.map(|(stream, _)| Stream::Unix(stream)),
         };
         match accepted {
+            Ok(stream) if stream.as_fd().as_raw_fd() <= host::LAST_STANDARD_DESCRIPTOR => {
+                // The host has closed a standard descriptor since this began to wait. Duplicates avoid them.
+                let moved = stream.detach()?.attach()?;
+                drop(stream);
+                host::occupy_standard_descriptors();
+                Ok(admit(&moved).is_ok_and(|admitted| admitted).then_some(moved))
+            }
             Ok(stream) => Ok(admit(&stream).is_ok_and(|admitted| admitted).then_some(stream)),
             Err(error) if error.kind() == io::ErrorKind::ConnectionAborted => Ok(None),
             Err(error) => Err(error),

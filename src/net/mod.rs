@@ -21,6 +21,7 @@ mod outbox;
 pub mod peer;
 #[cfg(feature = "node")]
 pub mod receive;
+pub mod resolver;
 pub mod stream;
 pub mod text;
 #[cfg(feature = "tls")]

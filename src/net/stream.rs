@@ -2,7 +2,7 @@
 //! wait for input at the same time.
 //!
 //! Writes never raise SIGPIPE, because the application may not ignore this signal. The standard library
-//! raises it for Unix sockets, so this module uses `send` with MSG_NOSIGNAL.
+//! raises it for Unix sockets and for several pieces, so this module uses MSG_NOSIGNAL.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -341,25 +341,56 @@ impl AsyncRead for Stream {
     }
 }
 
-impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+impl Stream {
+    /// Calls `send` when the socket is writable.
+    fn poll_send(
+        &self,
+        context: &mut Context<'_>,
+        send: impl Fn() -> io::Result<usize>,
+    ) -> Poll<io::Result<usize>> {
         loop {
-            let written = match &*self {
+            let written = match self {
                 #[cfg(feature = "tls")]
-                Stream::Tls(stream) => return stream.poll_write(context, bytes),
+                Stream::Tls(_) => unreachable!("the callers encrypt"),
                 Stream::Tcp(stream) => {
                     ready!(stream.poll_write_ready(context))?;
-                    stream.try_io(Interest::WRITABLE, || send(stream, bytes))
+                    stream.try_io(Interest::WRITABLE, &send)
                 }
                 Stream::Unix(stream) => {
                     ready!(stream.poll_write_ready(context))?;
-                    stream.try_io(Interest::WRITABLE, || send(stream, bytes))
+                    stream.try_io(Interest::WRITABLE, &send)
                 }
             };
             match written {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 written => return Poll::Ready(written),
             }
+        }
+    }
+}
+
+impl AsyncWrite for Stream {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        match &*self {
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => stream.poll_write(context, bytes),
+            plain => plain.poll_send(context, || send(plain, bytes)),
+        }
+    }
+
+    /// A handshake of TLS that fails has one call to send its last records and the reason.
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        pieces: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        match &*self {
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => {
+                let first = pieces.iter().find(|piece| !piece.is_empty());
+                stream.poll_write(context, first.map_or(&[], |piece| piece))
+            }
+            plain => plain.poll_send(context, || send_pieces(plain, pieces)),
         }
     }
 

@@ -53,7 +53,7 @@ use roles::rules::Metadata;
 use running::Running;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -185,7 +185,7 @@ impl RawNode {
     ) -> Result<RawNode, Error> {
         settings.check()?;
         check_random_numbers()?;
-        occupy_standard_descriptors();
+        crate::host::occupy_standard_descriptors();
         let directory = Directory::open(data_dir)?;
         sqlite::initialize()?;
         if sqlite::threading() == sqlite::Threading::OneAtATime {
@@ -650,16 +650,6 @@ fn check_random_numbers() -> Result<(), Error> {
     match rustix::rand::getrandom(&mut [0; 1], rustix::rand::GetRandomFlags::empty()) {
         Ok(_) | Err(Errno::PERM | Errno::NOSYS | Errno::INTR) => Ok(()),
         Err(e) => Err(Error::failed(format!("this system refuses random numbers (getrandom): {e}"))),
-    }
-}
-
-/// Opens `/dev/null` for each standard descriptor that the host has closed, as SQLite does. Otherwise a
-/// segment or a socket would get its number, and whatever the process prints would be written there.
-fn occupy_standard_descriptors() {
-    let open = || std::fs::File::options().read(true).write(true).open("/dev/null");
-    // The system always assigns the lowest free number.
-    while let Some(null) = open().ok().filter(|null| null.as_raw_fd() <= 2) {
-        let _ = null.into_raw_fd();
     }
 }
 

@@ -106,12 +106,13 @@ pub fn run_with_timeout(
     let take = |body: &Mutex<Option<_>>| body.lock().take();
     let shared = body.clone();
     let (end, guard) = ThreadEnd::with_guard();
-    let spawned = thread::Builder::new().name(name.into()).spawn(move || {
+    let run = move || {
         let _guard = guard;
         if let Some(run) = take(&shared) {
             run();
         }
-    });
+    };
+    let spawned = crate::host::without_signals(|| thread::Builder::new().name(name.into()).spawn(run));
     let outcome = match spawned {
         Ok(_) if !end.wait(timeout) => return ThreadOutcome::Running,
         Ok(thread) => thread.join(),

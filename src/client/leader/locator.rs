@@ -107,9 +107,13 @@ impl Locator {
 
     /// Connects to the server with this address.
     pub(crate) async fn dial(&self, address: &str) -> Result<Connection, CallError> {
-        let failed =
-            |error| CallError::NotSent(Cause::Connection(format!("cannot connect to {address}: {error}")));
-        Connection::dial(&self.shared.dialer, address.into()).await.map_err(failed)
+        let dialed = Connection::dial(&self.shared.dialer, address.into()).await;
+        dialed.map_err(|error| not_connected(address, &error))
+    }
+
+    /// Waits for at most `limit` until the name in `address`, if there is one, was looked up once.
+    pub(crate) async fn await_name(&self, address: &str, limit: Duration) -> Result<(), CallError> {
+        self.shared.dialer.await_name(address, limit).await.map_err(|error| not_connected(address, &error))
     }
 
     /// Whether the cluster has another leader than the server with this address.
@@ -167,6 +171,10 @@ impl Drop for Locator {
     fn drop(&mut self) {
         self.refresher.get().inspect(|task| task.abort());
     }
+}
+
+fn not_connected(address: &str, error: &std::io::Error) -> CallError {
+    CallError::NotSent(Cause::Connection(format!("cannot connect to {address}: {error}")))
 }
 
 async fn refresh_while_idle(shared: Weak<Shared>) {

@@ -1,7 +1,7 @@
 //! Way from a page client to the leader: what it knows about the servers, the search, and new links.
 //!
-//! The search is that of the SQL clients, on a runtime that lives as long as it does. So no runtime exists
-//! between calls, which would not survive `fork`.
+//! The search is that of the SQL clients, on a thread and a runtime that live as long as it does. So neither
+//! exists between calls, which would not survive `fork`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,6 +16,7 @@ use crate::client::error::{CallError, Cause};
 use crate::client::leader::census::has;
 use crate::client::leader::search::{ANSWER_TIMEOUT, Search, servers};
 use crate::client::{Dialer, Role, Server, ServerStore, YamlStore};
+use crate::host;
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
 use crate::wire::request::Request;
@@ -116,25 +117,21 @@ impl Route {
     pub(super) fn search(&self, known: &Known, deadline: Duration) -> Result<Arc<str>, Cause> {
         let failed = |error| Cause::Connection(format!("cannot search for the leader: {error}"));
         let search = || {
+            host::occupy_standard_descriptors();
             let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-            let found = runtime.block_on(async {
+            runtime.block_on(async {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
                 let search = Search::among(&self.dialer, &self.named, known.servers.clone(), true);
                 let found = timeout_at(deadline, search.run(deadline)).await.map_err(|_| Cause::Timeout)?;
                 Ok(found.map_err(cause)?.connection.address.clone())
-            });
-            // Dropping it would wait for the lookup of a host name.
-            runtime.shutdown_background();
-            found
+            })
         };
-        if Handle::try_current().is_err() {
-            return search();
+        // The stack of the caller may be small, and a thread cannot run two runtimes.
+        match host::run_on_own_thread("dqlite/search", search) {
+            Ok(found) => found,
+            Err(_) if Handle::try_current().is_err() => search(),
+            Err(error) => Err(failed(error)),
         }
-        // A thread cannot run two runtimes.
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, search).map_err(failed)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
     }
 }
 
@@ -153,8 +150,7 @@ fn encrypting(tls: Arc<Tls>) -> Dialer {
     Dialer::new(move |address: String| {
         let tls = tls.clone();
         async move {
-            let stream = tokio::net::TcpStream::connect(&address).await?;
-            stream.set_nodelay(true)?;
+            let stream = crate::net::connect::open_tcp(&address).await?;
             let mut handshake = std::pin::pin!(tls.connect(stream, &address));
             std::future::poll_fn(|context| {
                 let _certificates = super::process::certificates();

@@ -56,6 +56,7 @@ pub fn replace(path: &Path, text: &str, mode: u32) -> Result<(), FileError> {
     }
     let mut temporary = path.as_os_str().to_owned();
     temporary.push("-tmp");
+    crate::host::occupy_standard_descriptors();
     let written = || {
         let mut file =
             OpenOptions::new().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;

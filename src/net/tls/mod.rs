@@ -97,6 +97,9 @@ impl Tls {
         let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
         let (rights, stamp) = (Rights::default(), files.stamp());
         let loaded = Loaded::read(&files, &rights)?;
+        // The host may change its working directory before the files are read again.
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let files = Files { certificate: absolute(certificate), key: absolute(key) };
         let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
         Ok(Tls { files, rights, state: Mutex::new(state) })
     }
@@ -145,23 +148,24 @@ impl Tls {
         let Stream::Tcp(socket) = stream else { return Ok((stream, Access::Admin)) };
         let Loaded { acceptor, trust, .. } = self.current();
         let limit = Duration::from_millis(TLS_HANDSHAKE_MS);
-        let accepted = timeout(limit, acceptor.accept(socket)).await;
+        let accepted = timeout(limit, acceptor.accept(Stream::Tcp(socket))).await;
         let accepted = accepted.map_err(|_| io::Error::other("it was silent"))?.map_err(explained)?;
         let (socket, connection) = accepted.into_inner();
         let shown = connection.peer_certificates().and_then(<[_]>::split_first);
         let access = shown.and_then(|(certificate, others)| trust.access(certificate, others));
         let access = access.ok_or_else(|| io::Error::other(NO_RIGHTS))?;
-        Ok((Stream::Tls(Encrypted::new(socket, Connection::Server(connection))), access))
+        Ok((encrypted(socket, connection.into()), access))
     }
 
     /// Performs the handshake with the server at `address`, to which this side has connected.
     pub async fn connect(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
         let (client, server_name) = self.client(address);
         let limit = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
-        let connected = timeout(limit, TlsConnector::from(client).connect(server_name, socket)).await;
+        let connected = TlsConnector::from(client).connect(server_name, Stream::Tcp(socket));
+        let connected = timeout(limit, connected).await;
         let connected = connected.map_err(|_| io::ErrorKind::TimedOut)?.map_err(explained)?;
         let (socket, connection) = connected.into_inner();
-        Ok(Stream::Tls(Encrypted::new(socket, Connection::Client(connection))))
+        Ok(encrypted(socket, connection.into()))
     }
 
     /// Begins a connection to the server at `address`, for a caller that moves the bytes itself.
@@ -202,6 +206,13 @@ impl Loaded {
         client.resumption = Resumption::disabled();
         Ok(Loaded { acceptor: Arc::new(server).into(), client: Arc::new(client), trust })
     }
+}
+
+/// Returns the connection after its handshake. That runs over a [`Stream`], because the socket of the runtime
+/// writes with `writev`, which raises SIGPIPE.
+fn encrypted(stream: Stream, connection: Connection) -> Stream {
+    let Stream::Tcp(socket) = stream else { unreachable!("handshakes begin with a TCP socket") };
+    Stream::Tls(Encrypted::new(socket, connection))
 }
 
 const NO_RIGHTS: &str = "no name in its certificate has rights here";
