@@ -10,8 +10,8 @@
 //! databases. A reader hands it a link that has just worked.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
@@ -33,16 +33,6 @@ const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Longest wait of a process that closes a database or ends, until its leases are returned.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
 const STACK_SIZE: usize = 512 << 10;
-
-type SignalBlocker = fn(&mut dyn FnMut());
-
-static SIGNAL_BLOCKER: OnceLock<SignalBlocker> = OnceLock::new();
-
-/// Sets the function that calls its argument while all signals are blocked. The thread is started in it, so
-/// that it takes no signal of the program.
-pub fn set_signal_blocker(blocker: fn(&mut dyn FnMut())) {
-    SIGNAL_BLOCKER.get_or_init(|| blocker);
-}
 
 /// Way to the thread.
 pub(super) struct Mailbox {
@@ -79,15 +69,8 @@ impl Mailbox {
     pub(super) fn of(mailbox: &mut Option<Mailbox>) -> Option<&mut Mailbox> {
         if mailbox.is_none() {
             let [bell, ear] = Socket::pair().ok()?;
-            let (mut ear, mut is_started) = (Some(ear), false);
-            let mut start = || {
-                let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
-                is_started = ear.take().is_some_and(|ear| builder.spawn(move || run(&ear)).is_ok());
-            };
-            match SIGNAL_BLOCKER.get() {
-                Some(blocker) => blocker(&mut start),
-                None => start(),
-            }
+            let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
+            let is_started = crate::host::without_signals(|| builder.spawn(move || run(&ear))).is_ok();
             *mailbox = is_started.then(|| Mailbox { bell, handed: Vec::new() });
         }
         mailbox.as_mut()

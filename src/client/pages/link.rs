@@ -1,7 +1,6 @@
 //! Connection of a page client to a server: frames over a [`Socket`], with or without TLS.
 
 use std::io::{self, ErrorKind, Write};
-use std::net::ToSocketAddrs;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use super::socket::Socket;
 use super::{Page, now};
 use crate::client::error::{CallError, Cause, SqlError};
 use crate::net::addr::BindAddress;
+use crate::net::resolver;
 #[cfg(feature = "tls")]
 use crate::net::tls::{Tls, explained};
 use crate::wire::frame::{HEADER_SIZE, Header};
@@ -254,7 +254,7 @@ fn connect(address: &str, deadline: Duration) -> io::Result<Socket> {
     let targets: Vec<_> = match address.parse() {
         Ok(BindAddress::Abstract(name)) => return Socket::connect_abstract(&name),
         Ok(BindAddress::Tcp(target)) => vec![target],
-        _ => address.to_socket_addrs()?.collect(),
+        _ => resolver::look_up_blocking(address, deadline.saturating_sub(now()))?,
     };
     let mut connected = Err(io::Error::other("the name has no address"));
     for (tried, target) in targets.iter().enumerate() {

@@ -26,12 +26,13 @@ mod socket;
 use std::time::Duration;
 
 pub use error::Error;
-pub use lease_thread::{before_exit, set_signal_blocker};
+pub use lease_thread::before_exit;
 pub use options::Options;
 pub use process::{after_fork_in_child, after_fork_in_parent, before_fork};
 pub use session::{Session, View};
 
 pub use crate::config::PAGE_SIZE;
+pub use crate::host::set_signal_blocker;
 
 /// Content of a page.
 pub type Page = [u8; PAGE_SIZE];

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::database::{Caches, Registry};
+use crate::net::resolver;
 
 /// Held while code runs that takes the locks of certificates.
 static CERTIFICATES: Mutex<()> = Mutex::new(());
@@ -73,16 +74,19 @@ pub fn before_fork() {
             sockets: sockets(),
         });
     });
+    resolver::before_fork();
 }
 
 /// Releases the locks of [`before_fork`].
 pub fn after_fork_in_parent() {
+    resolver::after_fork();
     drop(HELD.try_with(RefCell::take));
 }
 
 /// Keeps the caches, and forgets sockets, leases and the thread. `close` must close the descriptor: a copy in
 /// the child would keep the write lock of a parent that is killed.
 pub fn after_fork_in_child(close: impl FnMut(RawFd)) {
+    resolver::after_fork();
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };
     locks.sockets.drain(..).for_each(close);
