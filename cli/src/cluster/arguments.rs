@@ -183,8 +183,7 @@ pub fn positive() -> impl TypedValueParser<Value = u64> {
     clap::value_parser!(u64).range(1..)
 }
 
-/// Returns the runtime for calls of the client. It is never dropped, because that would wait beyond the time
-/// limit for the lookup of a host name.
+/// Returns the runtime for calls of the client. It lasts as long as the process.
 pub fn runtime() -> Result<&'static Runtime, String> {
     // A thread of its own notices connections that are closed while the shell waits for input.
     let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build();

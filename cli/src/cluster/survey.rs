@@ -204,9 +204,13 @@ async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answe
 
 /// Asks one server.
 pub async fn ask(client: &Client, address: &str) -> Answer {
-    let begun = Instant::now();
-    match client.view_of(address).await {
-        Ok(view) => Ok((view, begun.elapsed())),
+    let asking = async {
+        client.await_name(address).await?;
+        let begun = Instant::now();
+        Ok((client.view_of(address).await?, begun.elapsed()))
+    };
+    match asking.await {
+        Ok(answer) => Ok(answer),
         Err(Error::NotCommitted(cause)) => {
             let text = cause.to_string();
             let prefix = format!("cannot connect to {address}: ");
