@@ -200,6 +200,7 @@ impl FounderCheck {
 /// Writes a mark. A start needs the whole text, so the file gets its name last.
 pub fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
     let temporary = path.with_extension("new");
+    crate::host::occupy_standard_descriptors();
     let mut file = File::create(&temporary)?;
     writeln!(file, "{text}")?;
     file.sync_all()?;

@@ -222,6 +222,7 @@ impl Fs for Disk {
 /// Opens a regular file, directly or through a symbolic link. Refuses everything else, and does not wait for
 /// the other end of a named pipe.
 pub(super) fn open_existing(options: &mut fs::OpenOptions, path: &Path) -> io::Result<fs::File> {
+    crate::host::occupy_standard_descriptors();
     let file = options.custom_flags(OFlags::NONBLOCK.bits() as i32).open(path)?;
     match file.metadata()?.file_type() {
         kind if kind.is_file() => Ok(file),
