@@ -6,9 +6,17 @@
 //! ```
 //!
 //! Plain SQLite refuses such a file as "not a database". It takes only files of 0 bytes or 1 byte for empty
-//! databases. The preloaded library compiles this file too, so it uses nothing else of the crate.
+//! databases.
+//!
+//! Programs remove, empty, rename and copy their file. So `dqlite link` names the link's own path in it
+//! ([`ORIGINAL`]), and writes the line once more into a hidden *record* beside it, with the inode of the
+//! directory ([`DIRECTORY`]). Every release passes over parameters that begin with `_`.
+//!
+//! The preloaded library compiles this file too, so it uses nothing else of the crate.
 
+use std::ffi::OsString;
 use std::fmt;
+use std::path::{Path, PathBuf};
 
 /// Name of the VFS, as in `vfs=dqlite`.
 pub const VFS_NAME: &str = "dqlite";
@@ -16,6 +24,13 @@ pub const VFS_NAME: &str = "dqlite";
 pub const LINK_BYTES_MAX: usize = 32 * 1024;
 /// Bytes at the start of a file that tell whether it is a link file.
 pub const START_BYTES: usize = 64;
+/// Parameter with the path at which the link was written. A link at another path is a copy.
+pub const ORIGINAL: &str = "_original";
+/// Parameter of a record with the inode of its directory, which stays when that is moved or mounted
+/// elsewhere.
+pub const DIRECTORY: &str = "_directory";
+/// Parameter that says whether a copy of the link may be used: `warn` or `refuse`.
+pub const COPIES: &str = "copies";
 
 const SCHEME: &str = "file:";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
@@ -24,6 +39,14 @@ const BYTE_ORDER_MARK: &str = "\u{feff}";
 pub fn is_link(start: &[u8]) -> bool {
     let start = start.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(start);
     start.trim_ascii_start().starts_with(SCHEME.as_bytes())
+}
+
+/// Returns the path of the record of a link. It is hidden, so that `rm app.db*` spares it.
+pub fn record_path(link: &Path) -> PathBuf {
+    let mut name = OsString::from(".");
+    name.push(link.file_name().unwrap_or_default());
+    name.push(".dqlite");
+    link.with_file_name(name)
 }
 
 /// Whether a file name is a URI for this VFS. A SQLite with URIs turned off passes it on as a path.

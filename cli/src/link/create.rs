@@ -1,13 +1,16 @@
 //! `dqlite link`: writes a link file.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
-use dqlite::tooling::link_files::{LINK_BYTES_MAX, Options, Session, Uri, VFS_NAME, is_link};
+use dqlite::tooling::link_files::{
+    COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Options, Session, Uri, VFS_NAME, is_link, record_path,
+};
 use serde::Serialize;
+use tempfile::NamedTempFile;
 
 use crate::cluster::arguments::ClusterArguments;
 use crate::files::beside;
@@ -21,7 +24,8 @@ pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 /// The link file has one line, with the servers, the certificate and the time limit. A program that is
 /// started with `dqlite run`, or has loaded the extension vfs.so, then uses the database of the cluster. Any
 /// other gets "file is not a database". The first write creates the database. Only another link file or an
-/// empty file is replaced.
+/// empty file is replaced. A hidden file .NAME.dqlite beside it keeps the path in the cluster if a program
+/// removes or empties the link.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -29,6 +33,10 @@ pub struct Arguments {
     /// Further parameter of the URI: cache_size=256MiB, lease=0, max_age=2s, or mode=ro
     #[arg(short = 'p', long = "parameter", value_name = "NAME=VALUE", value_parser = parameter)]
     parameters: Vec<(String, String)>,
+    /// Make it an error to open a copy of the link. Otherwise its first write warns that it changes the
+    /// original
+    #[arg(long)]
+    refuse_copies: bool,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
@@ -74,7 +82,7 @@ impl Arguments {
     }
 
     fn link(&self) -> Result<(Uri, bool), String> {
-        let uri = self.uri()?;
+        let mut uri = self.uri()?;
         let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
         // SQLite follows symbolic links, so they stay.
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
@@ -83,7 +91,8 @@ impl Arguments {
         let view = view.map_err(|error| format!("{}. No link file was written", error.message))?;
         // A program may have created its database while the cluster was asked.
         let replaced = self.check_place(&path)?;
-        write(&path, &uri, replaced).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        let written = write_with_record(&path, &mut uri, replaced.as_ref());
+        written.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         Ok((uri, view.exists))
     }
 
@@ -108,12 +117,15 @@ impl Arguments {
         if self.cluster.timeout() != DEFAULT_TIMEOUT.1 {
             uri.set("timeout", &format!("{}ms", self.cluster.timeout().as_millis().max(1)));
         }
+        if self.refuse_copies {
+            uri.set(COPIES, "refuse");
+        }
         self.parameters.iter().for_each(|(name, value)| uri.set(name, value));
         Uri::from_link(format!("{uri}\n").as_bytes())
     }
 
-    /// Checks that a link file may be put here. Returns the permissions of the file that it replaces.
-    fn check_place(&self, path: &Path) -> Result<Option<Permissions>, String> {
+    /// Checks that a link file may be put here. Returns the metadata of the file that it replaces.
+    fn check_place(&self, path: &Path) -> Result<Option<Metadata>, String> {
         let shown = path.display();
         // With them, a SQLite without the extension would write the pages of an old database over the link.
         for companion in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
@@ -136,7 +148,7 @@ impl Arguments {
         let read = File::open(path).and_then(|file| file.take(LINK_BYTES_MAX as u64).read_to_end(&mut start));
         read.map_err(|error| format!("{shown}: {error}"))?;
         if start.is_empty() || is_link(&start) {
-            return Ok(Some(metadata.permissions()));
+            return Ok(Some(metadata));
         }
         if !start.starts_with(b"SQLite format 3\0") {
             return Err(format!(
@@ -151,20 +163,39 @@ impl Arguments {
     }
 }
 
-/// Creates the file in one step. SQLite would take one that is still empty for a new local database.
-fn write(path: &Path, uri: &Uri, replaced: Option<Permissions>) -> io::Result<()> {
+/// Writes the link and then its record, and adds the path of the link to the URI.
+fn write_with_record(path: &Path, uri: &mut Uri, replaced: Option<&Metadata>) -> io::Result<()> {
     let path = absolute(path)?;
-    let directory = path.parent().unwrap_or(&path);
+    let directory = path.parent().unwrap_or(&path).canonicalize()?;
+    let path = directory.join(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
+    uri.set(ORIGINAL, &path.to_string_lossy());
+    let link = prepare(&directory, uri, replaced)?;
+    let mut recorded = uri.clone();
+    recorded.set(DIRECTORY, &directory.metadata()?.ino().to_string());
+    let record = prepare(&directory, &recorded, replaced)?;
+    match replaced {
+        Some(_) => link.persist(&path)?,
+        None => link.persist_noclobber(&path)?,
+    };
+    match record.persist(record_path(&path)) {
+        // The longest names leave no room for that of a record.
+        Err(error) if error.error.kind() == io::ErrorKind::InvalidFilename => {}
+        persisted => drop(persisted?),
+    }
+    File::open(directory)?.sync_all()
+}
+
+/// Writes the line under a temporary name. SQLite would take a link that is still empty for a new database.
+fn prepare(directory: &Path, uri: &Uri, replaced: Option<&Metadata>) -> io::Result<NamedTempFile> {
     let mut file =
         tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
     file.write_all(format!("{uri}\n").as_bytes())?;
+    if let Some(replaced) = replaced {
+        // Only who may write the link may write the database, so owner and mode stay. Without the right to
+        // give the file away it becomes ours, as with any editor.
+        let _ = fchown(file.as_file(), Some(replaced.uid()), Some(replaced.gid()));
+        fs::set_permissions(&file, replaced.permissions())?;
+    }
     file.as_file().sync_all()?;
-    match replaced {
-        Some(permissions) => {
-            fs::set_permissions(&file, permissions)?;
-            file.persist(&path)?
-        }
-        None => file.persist_noclobber(&path)?,
-    };
-    File::open(directory)?.sync_all()
+    Ok(file)
 }

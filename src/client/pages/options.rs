@@ -135,6 +135,8 @@ impl Options {
                 let age = age.ok_or("expected milliseconds, a duration such as 2s, or `any`")?;
                 self.identity.max_age = Some(MaxAge::Limit(age));
             }
+            "copies" if matches!(value, "warn" | "refuse") => {}
+            "copies" => return Err("expected `warn` or `refuse`".into()),
             "mode" => self.has_read_only_mode = value == "ro",
             "immutable" | "nolock" if boolean(value) == Some(false) => {}
             "immutable" | "nolock" => {

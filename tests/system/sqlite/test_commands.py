@@ -27,7 +27,7 @@ def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     servers = cluster.servers
     code, output = dqlite("link", "a b?", "db", DQLITE_SERVERS=servers)
     assert code == 0 and "which the first write will create" in output
-    assert (work / "db").read_text() == f"file:a%20b%3F?vfs=dqlite&servers={servers}\n"
+    assert (work / "db").read_text() == f"file:a%20b%3F?vfs=dqlite&servers={servers}&_original={work}/db\n"
     assert dqlite("run", "--", "sqlite3", "db", "CREATE TABLE t AS SELECT 1 AS a") == (0, "")
     assert cluster.query("SELECT a FROM t", "a b?") == [(1,)]
 
@@ -38,6 +38,7 @@ def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     options = ["-s", "file://cluster.yaml", "--timeout", "90", "-p", "cache_size=8MiB", "--json"]
     result = json.loads(dqlite("link", *options, "a b?", "symbolic")[1])
     uri = f"file:a%20b%3F?vfs=dqlite&servers=file://{work}/cluster.yaml&timeout=90000ms&cache_size=8MiB"
+    uri += f"&_original={work}/db"
     assert result == {"result": "done", "file": "symbolic", "uri": uri, "database_exists": True}
     assert (work / "db").read_text() == f"{uri}\n" and (work / "db").stat().st_mode & 0o777 == 0o640
     assert dqlite("run", "sqlite3", "-readonly", "symbolic", "SELECT a FROM t") == (0, "1\n")
