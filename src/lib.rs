@@ -35,6 +35,7 @@
 
 #[cfg(feature = "client")]
 mod client;
+mod cluster_id;
 mod codec;
 mod config;
 #[cfg(feature = "node")]
@@ -108,5 +109,5 @@ pub mod internals {
 
     pub use crate::client::pages;
 
-    open!(config db member node raft sqlite store vfs wire);
+    open!(cluster_id config db member node raft sqlite store vfs wire);
 }

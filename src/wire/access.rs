@@ -42,6 +42,7 @@ impl Access {
             Request::Leader
             | Request::Client { .. }
             | Request::Cluster { .. }
+            | Request::Members
             | Request::Describe { .. }
             | Request::Interrupt { .. }
             | Request::Changes { .. }

@@ -17,6 +17,7 @@ pub mod failure;
 pub mod files;
 pub mod frame;
 pub mod handshake;
+pub mod members;
 pub mod moves;
 pub mod options;
 pub mod outcome;

@@ -15,7 +15,8 @@
 //!
 //! CLUSTER also returns tables about the node: see [`STATUS_TABLES`]. With [`CHANGES_FORMAT`] it is another
 //! request, see [`super::changes`], and so it is with [`OPTIONS_FORMAT`], see [`super::options`], and with
-//! the formats of [`super::pages`], [`super::moves`] and [`super::outcome`].
+//! the formats of [`super::pages`], [`super::moves`] and [`super::outcome`]. With a second word it is
+//! [`super::members`].
 //!
 //! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
 //! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
@@ -29,6 +30,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::Position;
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
+use super::members::MEMBERS_WORD;
 use super::moves::MoveAction;
 use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
 use super::outcome::{OUTCOME_FORMAT, Ticket};
@@ -221,6 +223,8 @@ pub enum Request {
         /// 0 without roles, 1 with roles; others are unknown.
         format: u64,
     },
+    /// CLUSTER with roles that also asks for the id of the cluster. The response is MEMBERS or SERVERS.
+    Members,
     /// TRANSFER.
     Transfer {
         /// Server id, or 0 for any voter that is up to date.
@@ -401,6 +405,7 @@ impl Request {
             Request::Remove { .. } => RequestType::Remove,
             Request::Dump { .. } => RequestType::Dump,
             Request::Cluster { .. }
+            | Request::Members
             | Request::Changes { .. }
             | Request::Digest { .. }
             | Request::Outcome(_)
@@ -476,6 +481,10 @@ impl Request {
             }
             Request::Dump { name } => out.put_text(name),
             Request::Cluster { format } | Request::Describe { format } => out.put_u64_le(*format),
+            Request::Members => {
+                out.put_u64_le(1);
+                out.put_u64_le(MEMBERS_WORD);
+            }
             Request::Weight { weight } => out.put_u64_le(*weight),
             Request::Digest { index, name } => {
                 out.put_u64_le(DIGEST_FORMAT);
@@ -561,6 +570,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
         RequestType::Remove => Request::Remove { id: body.u64()? },
         RequestType::Dump => Request::Dump { name: body.text()? },
         RequestType::Cluster => match body.u64()? {
+            1 if body.u64().is_ok_and(|word| word == MEMBERS_WORD) => Request::Members,
             CHANGES_FORMAT => {
                 Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
             }

@@ -14,18 +14,21 @@
 //! 131 VERSION, 132 PAGES, 133 COMMITTED see [`super::pages`]
 //! 140 TRACKING, 141 OUTCOME see [`super::outcome`]
 //! 150 SEEN, 151 INDEX see [`super::reads`]
+//! 160 MEMBERS see [`super::members`]
 //! ```
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::changes::{self, Changes};
 use super::frame::{self, Header, TooLarge};
+use super::members;
 use super::options::{ConnectionState, Options};
 use super::outcome::{Outcome, Tracking};
 use super::pages::{self, Committed, Current};
 use super::reads::{ReadIndex, Seen};
 use super::rows::Rows;
 use super::tuple::{self, Schema};
+use crate::cluster_id::Lineage;
 use crate::codec::{Reader, Truncated, Writer, pad8};
 
 /// Type of a response, with its number in the frame header.
@@ -74,6 +77,8 @@ pub enum ResponseType {
     Seen = 150,
     /// Response to INDEX.
     Index = 151,
+    /// Response to MEMBERS, unless that is SERVERS.
+    Members = 160,
 }
 
 impl ResponseType {
@@ -82,7 +87,7 @@ impl ResponseType {
         use ResponseType::*;
         [Failure, Server, Welcome, Servers, Db, Stmt, Result, Rows, Empty, Files, Metadata, Changes]
             .into_iter()
-            .chain([Options, State, Version, Pages, Committed, Tracking, Outcome, Seen, Index])
+            .chain([Options, State, Version, Pages, Committed, Tracking, Outcome, Seen, Index, Members])
             .find(|known| *known as u8 == kind)
     }
 }
@@ -195,17 +200,22 @@ where
     I: IntoIterator<Item = ServerEntry<B>, IntoIter: ExactSizeIterator>,
     B: AsRef<[u8]>,
 {
-    let servers = servers.into_iter();
-    put(out, ResponseType::Servers, 0, |out| {
-        out.put_u64_le(servers.len() as u64);
-        for server in servers {
-            out.put_u64_le(server.id);
-            out.put_text(server.address.as_ref());
-            if format == ClusterFormat::V1 {
-                out.put_u64_le(server.role);
-            }
+    put(out, ResponseType::Servers, 0, |out| put_servers(out, format, servers.into_iter()));
+}
+
+pub(super) fn put_servers<B: AsRef<[u8]>>(
+    out: &mut BytesMut,
+    format: ClusterFormat,
+    servers: impl ExactSizeIterator<Item = ServerEntry<B>>,
+) {
+    out.put_u64_le(servers.len() as u64);
+    for server in servers {
+        out.put_u64_le(server.id);
+        out.put_text(server.address.as_ref());
+        if format == ClusterFormat::V1 {
+            out.put_u64_le(server.role);
         }
-    });
+    }
 }
 
 /// Appends DB.
@@ -296,6 +306,8 @@ pub enum Response {
     },
     /// SERVERS. The roles are 0 if the format has none.
     Servers(Vec<ServerEntry<Bytes>>),
+    /// MEMBERS: the servers with their roles, and the ids of the cluster.
+    Members(Vec<ServerEntry<Bytes>>, Lineage),
     /// DB.
     Db {
         /// Database id.
@@ -370,6 +382,10 @@ impl Response {
             ResponseType::Server => Response::Server { id: body.u64()?, address: body.text()? },
             ResponseType::Welcome => Response::Welcome { heartbeat_timeout_ms: body.u64()? },
             ResponseType::Servers => Response::Servers(decode_servers(format, &mut body)?),
+            ResponseType::Members => {
+                let servers = decode_servers(ClusterFormat::V1, &mut body)?;
+                Response::Members(servers, members::decode_lineage(&mut body)?)
+            }
             ResponseType::Db => {
                 let id = body.u32()?;
                 body.u32()?;

@@ -21,6 +21,7 @@ const SAFETY_DISTANCE_MAX: usize = 5;
 
 /// Which modules a module may name, beside itself. `a::b` allows only that part of `a`.
 const LAYERS: &[(&str, &[&str])] = &[
+    ("cluster_id", &["config"]),
     ("codec", &[]),
     ("config", &[]),
     ("histogram", &[]),
@@ -32,14 +33,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sql_tokens", &[]),
     ("wal_index", &["config"]),
     ("sqlite", &["config", "lock_order", "sql_tokens"]),
-    ("wire", &["codec", "config", "raft"]),
-    ("store", &["codec", "config", "histogram", "raft"]),
+    ("wire", &["cluster_id", "codec", "config", "raft"]),
+    ("store", &["cluster_id", "codec", "config", "histogram", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite", "wal_index"]),
     ("net", &["codec", "config", "lock_order", "raft", "wire"]),
     ("db", &["codec", "config", "histogram", "lock_order", "sql_tokens", "vfs", "sqlite", "wire"]),
     (
         "node",
         &[
+            "cluster_id",
             "codec",
             "config",
             "histogram",
@@ -55,13 +57,14 @@ const LAYERS: &[(&str, &[&str])] = &[
             "db",
         ],
     ),
-    ("client", &["codec", "config", "sql_tokens", "wire", "net"]),
+    ("client", &["cluster_id", "codec", "config", "sql_tokens", "wire", "net"]),
     ("extension", &["config", "link_file", "wal_index", "client::pages"]),
-    ("member", &["codec", "config", "raft", "wire", "net", "node", "client"]),
+    ("member", &["cluster_id", "codec", "config", "raft", "wire", "net", "node", "client"]),
     ("ffi", &["codec", "config", "trace", "raft", "sqlite", "wire::role", "node", "client", "member"]),
     (
         "tooling",
         &[
+            "cluster_id",
             "config",
             "link_file",
             "sql_tokens",

@@ -482,6 +482,7 @@ impl Session {
             }
             Request::Interrupt { .. } => response::empty(&mut self.out),
             Request::Cluster { format } => self.cluster(format)?,
+            Request::Members => self.cluster(1)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
             Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => {

@@ -1,0 +1,82 @@
+//! MEMBERS: the servers of a cluster together with its id.
+//!
+//! ```text
+//! request    CLUSTER: u64 format 1, u64 "members"
+//! response   MEMBERS: the body of SERVERS with roles, u64 n, n x u128 id: the current one, then former ones
+//! ```
+//!
+//! C and earlier releases ignore the second word and answer SERVERS, so asking costs no round trip. A node
+//! whose cluster has no id yet answers SERVERS, too.
+
+use bytes::{BufMut, BytesMut};
+
+use super::response::{self, ClusterFormat, ResponseType, ServerEntry, decode_count};
+use crate::cluster_id::{ClusterId, FORMER_IDS_MAX, Lineage};
+use crate::codec::{Reader, Truncated};
+
+/// Word after format 1 of CLUSTER that asks for the id: "members" in ASCII.
+pub const MEMBERS_WORD: u64 = u64::from_be_bytes(*b"members\0");
+
+/// Appends the response.
+pub fn encode<B: AsRef<[u8]>>(
+    out: &mut BytesMut,
+    servers: impl ExactSizeIterator<Item = ServerEntry<B>>,
+    lineage: &Lineage,
+) {
+    response::put(out, ResponseType::Members, 0, |out| {
+        response::put_servers(out, ClusterFormat::V1, servers);
+        out.put_u64_le(1 + lineage.former.len() as u64);
+        for id in [&lineage.id].into_iter().chain(&lineage.former) {
+            out.put_u128_le(id.number());
+        }
+    });
+}
+
+/// Decodes the ids after the servers.
+pub(super) fn decode_lineage(body: &mut Reader) -> Result<Lineage, Truncated> {
+    let offset = body.offset();
+    let mut ids = Vec::new();
+    for _ in 0..decode_count(16, body)?.min(1 + FORMER_IDS_MAX) {
+        let low = u128::from(body.u64()?);
+        let high = u128::from(body.u64()?);
+        ids.push(ClusterId::new(high << 64 | low).ok_or(Truncated { offset })?);
+    }
+    let (id, former) = ids.split_first().ok_or(Truncated { offset })?;
+    Ok(Lineage { id: *id, former: former.to_vec() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::frame::Header;
+    use crate::wire::request::Request;
+    use crate::wire::response::Response;
+
+    fn split(mut frame: BytesMut) -> (Header, bytes::Bytes) {
+        let header = Header::decode(frame.split_to(8)[..].try_into().unwrap());
+        (header, frame.freeze())
+    }
+
+    #[test]
+    fn the_request_is_cluster_with_roles_for_those_who_ignore_its_last_word() {
+        let mut out = BytesMut::new();
+        Request::Members.encode(&mut out).unwrap();
+        let (header, body) = split(out);
+        assert!(matches!(Request::decode(header, body.clone()), Ok(Request::Members)));
+        assert!(matches!(Request::decode(header, body.slice(..8)), Ok(Request::Cluster { format: 1 })));
+    }
+
+    #[test]
+    fn the_response_has_servers_and_ids_and_no_part_of_it_is_valid() {
+        let [id, former] = [u128::MAX - 1, 7].map(|number| ClusterId::new(number).unwrap());
+        let sent = Lineage { id, former: vec![former] };
+        let mut out = BytesMut::new();
+        encode(&mut out, [ServerEntry { id: 3, address: "a:1", role: 2 }].into_iter(), &sent);
+        let (header, body) = split(out);
+        let decode = |size| Response::decode(header, body.slice(..size), ClusterFormat::V1);
+        let Ok(Response::Members(servers, lineage)) = decode(body.len()) else { panic!("not MEMBERS") };
+        assert_eq!(servers, [ServerEntry { id: 3, address: "a:1".into(), role: 2 }]);
+        assert_eq!(lineage, sent);
+        assert!((0..body.len()).all(|size| decode(size).is_err()));
+    }
+}
