@@ -21,6 +21,7 @@ const SAFETY_DISTANCE_MAX: usize = 5;
 
 /// Which modules a module may name, beside itself. `a::b` allows only that part of `a`.
 const LAYERS: &[(&str, &[&str])] = &[
+    ("cluster_id", &["config"]),
     ("codec", &[]),
     ("config", &[]),
     ("histogram", &[]),
@@ -33,14 +34,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sql_tokens", &[]),
     ("wal_index", &["config"]),
     ("sqlite", &["config", "lock_order", "sql_tokens"]),
-    ("wire", &["codec", "config", "raft"]),
-    ("store", &["codec", "config", "histogram", "host", "raft"]),
+    ("wire", &["cluster_id", "codec", "config", "raft"]),
+    ("store", &["cluster_id", "codec", "config", "histogram", "host", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite", "wal_index"]),
     ("net", &["codec", "config", "host", "lock_order", "raft", "wire"]),
     ("db", &["codec", "config", "histogram", "lock_order", "sql_tokens", "vfs", "sqlite", "wire"]),
     (
         "node",
         &[
+            "cluster_id",
             "codec",
             "config",
             "histogram",
@@ -57,9 +59,9 @@ const LAYERS: &[(&str, &[&str])] = &[
             "db",
         ],
     ),
-    ("client", &["codec", "config", "host", "sql_tokens", "wire", "net"]),
+    ("client", &["cluster_id", "codec", "config", "host", "sql_tokens", "wire", "net"]),
     ("extension", &["config", "link_file", "wal_index", "client::pages"]),
-    ("member", &["codec", "config", "raft", "wire", "net", "node", "client"]),
+    ("member", &["cluster_id", "codec", "config", "raft", "wire", "net", "node", "client"]),
     (
         "ffi",
         &[
@@ -79,6 +81,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     (
         "tooling",
         &[
+            "cluster_id",
             "config",
             "link_file",
             "sql_tokens",
