@@ -22,6 +22,7 @@ pub mod data_directory {
 pub mod census {
     pub use crate::client::leader::census::{Claim, Cluster, clusters, weight};
     pub use crate::client::leader::search::server_in;
+    pub use crate::cluster_id::ClusterId;
 }
 
 /// Certificates and keys in files.

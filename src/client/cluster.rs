@@ -6,8 +6,9 @@ use tokio::time::timeout_at;
 use super::connection::{Connection, answer_margin, unexpected};
 use super::database::Repetition;
 use super::error::{CallError, Cause, Error};
-use super::leader::search::{servers, table_of, table_request};
+use super::leader::search::{listing_of, servers, table_of, table_request};
 use super::{Client, Role, Row, Server};
+use crate::cluster_id::{ClusterId, Lineage};
 use crate::wire::moves::MoveAction;
 use crate::wire::request::{self, Request};
 use crate::wire::response::Response;
@@ -183,6 +184,25 @@ impl Client {
     /// [`Error::NotCommitted`] if the server cannot be reached, [`Error::Unknown`] if it does not respond.
     pub async fn set_weight(&self, address: &str, weight: u64) -> Result<(), Error> {
         self.ask(address, Request::Weight { weight }).await.and_then(done)
+    }
+
+    /// Returns the id of the cluster that the client keeps to, once a server has told it. For the program.
+    #[doc(hidden)]
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.pool.locator.cluster()
+    }
+
+    /// Makes the client keep to this cluster. Fails if it has met another one already. For the program.
+    #[doc(hidden)]
+    pub fn keep_to(&self, cluster: ClusterId) -> Result<(), Error> {
+        self.pool.locator.keep_to(cluster).map_err(Error::NotCommitted)
+    }
+
+    /// Returns the ids of the cluster of the server with this address, if it tells them. For the program.
+    #[doc(hidden)]
+    pub async fn lineage_of(&self, address: &str) -> Option<Lineage> {
+        let asking = async { listing_of(&mut self.dial(address).await?).await };
+        timeout_at(Repetition::new(self.timeout).deadline, asking).await.ok()?.ok()?.lineage
     }
 
     /// Waits until the name in an address, if there is one, was looked up once. Has the time limit with which

@@ -82,7 +82,7 @@ impl Repetition {
     pub(crate) async fn after(&mut self, error: Error) -> Result<(), Error> {
         let Error::NotCommitted(cause) = error else { return Err(error) };
         let cause = match (cause, self.previous.take()) {
-            (cause @ Cause::TwoClusters(_), _) => return Err(Error::NotCommitted(cause)),
+            (cause, _) if cause.is_wrong_cluster() => return Err(Error::NotCommitted(cause)),
             (Cause::Timeout, Some(previous)) => previous,
             (cause, _) => cause,
         };

@@ -83,6 +83,13 @@ pub enum Cause {
         "the servers belong to two clusters, and neither has more of them: {0}. Name the servers of only one"
     )]
     TwoClusters(String),
+    /// All servers of the client belong to another cluster than the one that it has met first. A client never
+    /// changes its cluster. The text has the ids.
+    #[error(
+        "{0}. Check the addresses. If the cluster was replaced on purpose, restart the program; a link file \
+         needs 'dqlite link' again before that"
+    )]
+    OtherCluster(String),
     /// The connection to the leader failed.
     #[error("{0}")]
     Connection(String),
@@ -102,6 +109,13 @@ pub enum Cause {
     /// write lock.
     #[error(transparent)]
     Refused(SqlError),
+}
+
+impl Cause {
+    /// Whether the addresses of the client are wrong, so that another attempt is useless.
+    pub(crate) fn is_wrong_cluster(&self) -> bool {
+        matches!(self, Cause::TwoClusters(_) | Cause::OtherCluster(_))
+    }
 }
 
 impl Error {

@@ -124,7 +124,7 @@ impl Cluster {
         match request {
             Request::Leader => response::server(&mut out, 1, NAMES[state.leader].as_bytes()),
             // C 1.11 takes OPTIONS for a question about the servers.
-            Request::Cluster { .. } | Request::Options { .. } => {
+            Request::Cluster { .. } | Request::Members | Request::Options { .. } => {
                 let server = |(id, address)| ServerEntry { id, address, role: 0 };
                 response::servers(
                     &mut out,

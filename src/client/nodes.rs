@@ -9,11 +9,12 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection::Connection;
 use super::error::{CallError, Cause, SqlError};
-use super::leader::census::has;
+use super::leader::census::{check_cluster, has};
 use super::leader::locator::Locator;
-use super::leader::search::{ANSWER_TIMEOUT, servers_of};
+use super::leader::search::{ANSWER_TIMEOUT, listing_of};
 use super::reads::{Horizon, Sight};
 use super::{Role, Server};
+use crate::cluster_id::compare;
 use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::wire::failure;
 use crate::wire::request::Request;
@@ -22,6 +23,8 @@ use crate::wire::request::Request;
 const RETURN_AFTER: Duration = Duration::from_secs(5);
 /// Time that this attempt may add to a call, for each of its two steps.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
+/// Longest search for the leader before the first read, which works without one.
+const FIRST_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for the answer to LOCAL. A node waits for its leader for two seconds.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -76,10 +79,17 @@ impl Nodes {
     }
 
     /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
-    pub(super) async fn refresh_servers(&self, connection: &mut Connection) -> Result<(), CallError> {
+    pub(super) async fn refresh_servers(
+        &self,
+        locator: &Locator,
+        connection: &mut Connection,
+    ) -> Result<(), CallError> {
         let period = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
         if self.choice.lock().listed_at.take_if(|at| at.elapsed() >= period).is_some() {
-            self.note_servers(Box::pin(servers_of(connection)).await.map_err(CallError::before_execution)?);
+            let listing = Box::pin(listing_of(connection)).await.map_err(CallError::before_execution)?;
+            let met = locator.meet(&connection.address, &listing);
+            met.inspect_err(|_| _ = connection.give_up())?;
+            self.note_servers(listing.servers);
         }
         Ok(())
     }
@@ -180,14 +190,25 @@ impl Search<'_> {
         let silent = |_| CallError::NotSent(Cause::Connection("no answer".into()));
         let greeting = async {
             let mut connection = self.locator.dial(address).await?;
-            servers_of(&mut connection).await.map(|servers| (connection, servers))
+            listing_of(&mut connection).await.map(|listing| (connection, listing))
         };
-        let (mut connection, servers) = timeout(limit(ANSWER_TIMEOUT), greeting).await.map_err(silent)??;
-        let is_known = |server| has(known, server) || has(&self.nodes.choice.lock().listed, server);
-        if !self.locator.named().iter().any(|named| named == address) && !servers.iter().any(is_known) {
-            return Err(CallError::NotSent(Cause::Connection("it belongs to another cluster".into())));
+        let (mut connection, listing) = timeout(limit(ANSWER_TIMEOUT), greeting).await.map_err(silent)??;
+        if self.locator.cluster().is_none() && listing.lineage.is_some() && self.locator.named().len() > 1 {
+            // The client keeps to its first cluster, also for writes. So the other addresses get a say.
+            let deadline = Instant::now() + limit(FIRST_SEARCH_TIMEOUT);
+            let _ = timeout_at(deadline, self.locator.connect(deadline)).await;
         }
-        self.nodes.note_servers(servers);
+        let stranger = |problem: &str| CallError::NotSent(Cause::Connection(format!("it {problem}")));
+        let cluster = self.locator.cluster();
+        check_cluster(cluster, listing.lineage.as_ref()).map_err(|problem| stranger(&problem))?;
+        let is_named = self.locator.named().iter().any(|named| named == address);
+        let is_known = |server| has(known, server) || has(&self.nodes.choice.lock().listed, server);
+        let seems_same = || is_named || listing.servers.iter().any(is_known);
+        if !compare(cluster, listing.lineage.as_ref()).is_same_or(seems_same) {
+            return Err(stranger("belongs to another cluster"));
+        }
+        self.locator.meet(address, &listing)?;
+        self.nodes.note_servers(listing.servers);
         connection.sight = Sight::new(self.nodes.horizon.clone(), Some(self.max_age_ms));
         let unconfirmed = |_| {
             let text = "it runs, but has not confirmed its copy in time; only any age needs no leader";

@@ -115,6 +115,9 @@ async fn ask(pool: &Pool, ticket: Ticket, deadline: Instant) -> Result<Outcome, 
             Err(CallError::NotSent(Cause::TwoClusters(_))) => {
                 return Err("the servers belong to two clusters");
             }
+            Err(CallError::NotSent(Cause::OtherCluster(_))) => {
+                return Err("the servers belong to another cluster by now");
+            }
             Err(_) => {}
         }
         if !repetition.pause().await {

@@ -220,7 +220,7 @@ impl Pool {
 
     async fn refresh_servers(&self, connection: &mut Connection) -> Result<(), CallError> {
         match self.local {
-            Some(_) => self.nodes.refresh_servers(connection).await,
+            Some(_) => self.nodes.refresh_servers(&self.locator, connection).await,
             None => self.locator.refresh_servers(connection).await,
         }
     }

@@ -1,13 +1,13 @@
 //! Census of servers: sorts them into clusters by what each of them says, and finds the cluster that a client
 //! follows.
 //!
-//! The protocol has no id of a cluster, and every founder has the same id. So clusters are told apart by
-//! their lists of servers. Two lists of one cluster differ by the latest changes and share the rest. A
-//! founder that has lost its disk shares only itself with its former cluster.
+//! Clusters are told apart by their ids. Servers of C and of earlier releases tell none, and then their lists
+//! of servers decide ([`crate::cluster_id`]). A copy of a cluster has its id, but a leader of its own.
 
 use std::cmp::Reverse;
 
 use crate::client::{Role, Server};
+use crate::cluster_id::{ClusterId, Kinship, Lineage, compare, lists_agree};
 
 /// Knowledge of one server about its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -18,6 +18,39 @@ pub struct Claim {
     pub leader: Option<String>,
     /// Servers of its cluster. Empty if it knows none.
     pub servers: Vec<Server>,
+    /// Ids of its cluster, if it tells them.
+    pub lineage: Option<Lineage>,
+}
+
+/// Answer of a server to MEMBERS.
+#[derive(Debug, Clone, Default)]
+pub struct Listing {
+    pub servers: Vec<Server>,
+    pub lineage: Option<Lineage>,
+}
+
+impl Listing {
+    /// Returns the id of the cluster, if the server tells it.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.lineage.as_ref().map(|lineage| lineage.id)
+    }
+
+    /// Whether a client that knows this id and these servers can take the answer without a search. After any
+    /// change but a new server it cannot: a copy of its cluster may have the address by now.
+    pub fn is_unchanged(&self, cluster: Option<ClusterId>, servers: &[Server]) -> bool {
+        cluster.zip(self.cluster()).is_none_or(|(known, told)| known == told)
+            && servers.iter().all(|server| has(&self.servers, server))
+    }
+}
+
+/// Fails if a server has told the id of another cluster than the `known` one. The text follows its address.
+pub fn check_cluster(known: Option<ClusterId>, met: Option<&Lineage>) -> Result<(), String> {
+    match (compare(known, met), known, met) {
+        (Kinship::Different, Some(known), Some(met)) => {
+            Err(format!("belongs to another cluster, with the id {} instead of {known}", met.id))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Servers that belong together.
@@ -54,9 +87,24 @@ impl Claim {
         lists(&self.servers, address)
     }
 
+    /// Whether both servers belong to one cluster. Those that a recovery has left out do not belong to its
+    /// result, so each must accept the other.
+    pub fn kinship(&self, other: &Claim) -> Kinship {
+        let accepts = |one: &Claim, other: &Claim| {
+            compare(one.lineage.as_ref().map(|lineage| lineage.id), other.lineage.as_ref())
+        };
+        match accepts(self, other) {
+            Kinship::Same => accepts(other, self),
+            kinship => kinship,
+        }
+    }
+
     fn is_related_to(&self, other: &Claim) -> bool {
-        let needed = self.servers.len().max(other.servers.len()).min(2);
-        self.servers.iter().filter(|server| has(&other.servers, server)).take(needed).count() == needed
+        self.kinship(other).is_same_or(|| lists_agree(self.entries(), other.entries()))
+    }
+
+    fn entries(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.servers.iter().map(|server| (server.id, &*server.address))
     }
 
     /// Whether more than half of the voters in the list of this server make a claim with this property.
@@ -93,6 +141,16 @@ impl<'a> Cluster<'a> {
     /// Returns the list of servers, which is that of the leader if there is one.
     pub fn servers(&self) -> &'a [Server] {
         &self.claims[0].servers
+    }
+
+    /// Returns the ids of the cluster, if one of its servers tells them.
+    pub fn lineage(&self) -> Option<&'a Lineage> {
+        self.claims.iter().find_map(|claim| claim.lineage.as_ref())
+    }
+
+    /// Whether the ids show that a server is none of this cluster.
+    pub fn excludes(&self, claim: &Claim) -> bool {
+        self.claims.iter().any(|member| member.kinship(claim) == Kinship::Different)
     }
 
     /// Whether the server with this address has answered as a member.
@@ -133,7 +191,9 @@ pub fn clusters(claims: &[Claim]) -> Vec<Cluster<'_>> {
     for claim in sorted {
         // A leader that was replaced has lost its majority. Two that have one lead two clusters, as after a
         // recovery whose lost servers have returned.
-        let is_own = |cluster: &Cluster<'_>| claim.is_related_to(cluster.claims[0]) && !is_elected(claim);
+        let is_own = |cluster: &Cluster<'_>| {
+            claim.is_related_to(cluster.claims[0]) && !is_elected(claim) && !cluster.excludes(claim)
+        };
         let followed = clusters.iter().position(|c| is_own(c) && claim.follows(c.claims[0]));
         match followed.or_else(|| clusters.iter().position(is_own)) {
             Some(position) => clusters[position].claims.push(claim),
@@ -163,13 +223,17 @@ pub struct Electorate {
     pub all: Vec<String>,
     /// Servers of the cluster that the client has followed so far.
     pub followed: Vec<Server>,
+    /// Id of that cluster, or the one that the application has named.
+    pub cluster: Option<ClusterId>,
 }
 
 impl Electorate {
-    /// Decides which server the client follows.
+    /// Decides which server the client follows. The clusters must have passed [`check_cluster`].
     pub fn verdict<'a>(&self, clusters: &[Cluster<'a>]) -> Verdict<'a> {
         let alive = (0..clusters.len()).filter(|position| clusters[*position].is_alive());
-        let mut ranked: Vec<_> = alive.map(|at| (weight(clusters, at, &self.all), at)).collect();
+        let kinship = |at: usize| compare(self.cluster, clusters[at].lineage());
+        let rank = |at| (kinship(at) == Kinship::Same, weight(clusters, at, &self.all));
+        let mut ranked: Vec<_> = alive.map(|at| (rank(at), at)).collect();
         ranked.sort_by_key(|(weight, at)| (Reverse(*weight), *at));
         let Some(led) = clusters.iter().find(|cluster| cluster.leader().is_some()) else {
             return Verdict::NoLeader(None);
@@ -187,6 +251,9 @@ impl Electorate {
             return Verdict::Tie { text, is_lasting: !overlap(best.servers(), other.servers()) };
         }
         let Some(leader) = best.leader() else { return outvoted(led, best.servers()) };
+        if kinship(position) == Kinship::Same {
+            return Verdict::Leader(leader);
+        }
         // A cluster that is down is still that of the client.
         let down = clusters.iter().filter(|cluster| !cluster.is_alive()).map(Cluster::servers);
         let named = weight(clusters, position, &self.named);
@@ -220,7 +287,7 @@ mod tests {
             let (head, list) = word.split_once(':').unwrap();
             let (address, leader) = head.split_once('>').unwrap();
             let leader = (!leader.is_empty()).then(|| leader.into());
-            Claim { address: address.into(), leader, servers: voters(list) }
+            Claim { address: address.into(), leader, servers: voters(list), lineage: None }
         };
         text.split(' ').map(claim).collect()
     }
@@ -233,7 +300,7 @@ mod tests {
 
     fn verdict(named: &str, followed: &str, text: &str) -> String {
         let named: Vec<String> = named.chars().map(String::from).collect();
-        let electorate = Electorate { all: named.clone(), named, followed: voters(followed) };
+        let electorate = Electorate { all: named.clone(), named, followed: voters(followed), cluster: None };
         let mut claims = claims(text);
         let mut found = Vec::new();
         for _ in 0..claims.len() {

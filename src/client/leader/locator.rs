@@ -11,14 +11,15 @@ use parking_lot::Mutex;
 use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::census::has;
-use super::search::{ANSWER_TIMEOUT, Found, Search, distinct, servers_of, table_of};
+use super::census::{Listing, check_cluster};
+use super::search::{ANSWER_TIMEOUT, Found, Search, distinct, listing_of, table_of};
 use crate::client::Server;
 use crate::client::connection::{Connection, unexpected};
 use crate::client::dial::Dialer;
 use crate::client::error::{CallError, Cause, SqlError};
 use crate::client::row::Row;
 use crate::client::server_list::store::ServerStore;
+use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::Request;
@@ -56,9 +57,25 @@ struct Known {
     servers: Option<Vec<Server>>,
     /// Time of the last list from the leader.
     updated: Option<Instant>,
+    /// Ids of the cluster that the client has met first, or of what recoveries have made of it.
+    lineage: Option<Lineage>,
 }
 
 impl Known {
+    fn cluster(&self) -> Option<ClusterId> {
+        self.lineage.as_ref().map(|lineage| lineage.id)
+    }
+
+    /// Takes the ids that a server has told, unless they are those of another cluster.
+    fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), CallError> {
+        check_cluster(self.cluster(), listing.lineage.as_ref())
+            .map_err(|problem| CallError::NotSent(Cause::Connection(format!("{address} {problem}"))))?;
+        if listing.lineage.is_some() {
+            self.lineage.clone_from(&listing.lineage);
+        }
+        Ok(())
+    }
+
     fn is_older_than(&self, age: Duration) -> bool {
         self.updated.is_none_or(|updated| updated.elapsed() >= age)
     }
@@ -74,6 +91,23 @@ impl Locator {
     /// Returns the address of the leader, if it is known.
     pub(crate) fn leader(&self) -> Option<Arc<str>> {
         self.shared.leader()
+    }
+
+    /// Returns the id of the cluster, if it is known.
+    pub(crate) fn cluster(&self) -> Option<ClusterId> {
+        self.shared.known.lock().cluster()
+    }
+
+    /// Takes the ids that a server has told. Fails if they are those of another cluster.
+    pub(crate) fn meet(&self, address: &str, listing: &Listing) -> Result<(), CallError> {
+        self.shared.known.lock().meet(address, listing)
+    }
+
+    /// Makes the client keep to a cluster. Fails if it keeps to another one already.
+    pub(crate) fn keep_to(&self, cluster: ClusterId) -> Result<(), Cause> {
+        let mut known = self.shared.known.lock();
+        check_cluster(Some(cluster), Some(known.lineage.get_or_insert(cluster.into())))
+            .map_err(|problem| Cause::OtherCluster(format!("the leader {problem}")))
     }
 
     /// Returns the addresses that the application has named.
@@ -138,8 +172,11 @@ impl Locator {
             known.updated = Some(Instant::now());
         }
         let refreshing = async {
-            match servers_of(connection).await {
-                Ok(servers) => self.shared.update_servers(servers).await,
+            match listing_of(connection).await {
+                Ok(listing) => {
+                    let updated = self.shared.update(&connection.address, listing).await;
+                    updated.inspect_err(|_| _ = connection.give_up())?;
+                }
                 Err(CallError::Refused(error)) if error.is_unknown_format() => {}
                 // This may be the news that the server has ended a transaction.
                 Err(error) => return Err(error.before_execution()),
@@ -209,8 +246,8 @@ impl Shared {
         }
     }
 
-    /// Connects to the known leader if it still has all known servers. Otherwise another cluster may have its
-    /// address by now, which only a search finds out.
+    /// Connects to the known leader if it still has the known id and servers. Otherwise another cluster may
+    /// have its address by now, which only a search finds out.
     async fn connect_to_known(&self) -> Option<Connection> {
         let address = self.leader()?;
         let is_old = self.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2);
@@ -220,25 +257,31 @@ impl Shared {
             if is_old {
                 timeout(ANSWER_TIMEOUT, confirm_leader(&mut connection)).await.ok()?.ok()?;
             }
-            let servers = timeout(ANSWER_TIMEOUT, servers_of(&mut connection)).await.ok()?.ok()?;
-            let has_all = self.known.lock().servers.iter().flatten().all(|known| has(&servers, known));
-            has_all.then_some((connection, servers))
+            let listing = timeout(ANSWER_TIMEOUT, listing_of(&mut connection)).await.ok()?.ok()?;
+            let known = self.known.lock();
+            let is_unchanged = listing.is_unchanged(known.cluster(), known.servers.as_deref().unwrap_or(&[]));
+            is_unchanged.then_some((connection, listing))
         };
         // This also happens if the call ends first: a silent server must not use up the time of the next one.
         let mut doubt = Doubt { shared: self, address: Some(&address) };
-        let (connection, servers) = connecting.await?;
+        let (connection, listing) = connecting.await?;
         doubt.address = None;
-        self.update_servers(servers).await;
+        self.update(&address, listing).await.ok()?;
         Some(connection)
     }
 
     async fn find_leader(&self, deadline: Instant) -> Result<Connection, CallError> {
         let servers = self.servers().await;
         let is_followed = self.known.lock().updated.is_some();
-        let search = Search::among(&self.dialer, &self.named, servers, is_followed);
-        let Found { connection, servers } = search.run(deadline).await?;
-        self.known.lock().leader = Some(connection.address.clone());
-        self.update_servers(servers).await;
+        let cluster = self.known.lock().cluster();
+        let search = Search::among(&self.dialer, &self.named, servers, is_followed, cluster);
+        let Found { connection, listing } = search.run(deadline).await?;
+        {
+            let mut known = self.known.lock();
+            known.meet(&connection.address, &listing)?;
+            known.leader = Some(connection.address.clone());
+        }
+        self.update(&connection.address, listing).await?;
         Ok(connection)
     }
 
@@ -259,21 +302,23 @@ impl Shared {
         }
     }
 
-    /// Takes the list of the leader, and saves it if it has changed. A failure has no consequence: the list
-    /// is a help for later searches.
-    async fn update_servers(&self, servers: Vec<Server>) {
+    /// Takes the list of the leader, and saves it if it has changed. A failure of the store has no
+    /// consequence: the list is a help for later searches.
+    async fn update(&self, leader: &str, listing: Listing) -> Result<(), CallError> {
         {
             let mut known = self.known.lock();
+            known.meet(leader, &listing)?;
             known.updated = Some(Instant::now());
-            if known.servers.as_ref() == Some(&servers) || servers.is_empty() {
-                return;
+            if known.servers.as_ref() == Some(&listing.servers) || listing.servers.is_empty() {
+                return Ok(());
             }
-            known.servers = Some(servers.clone());
+            known.servers = Some(listing.servers.clone());
         }
-        let Some(store) = self.store.clone() else { return };
-        if let Ok(Err(error)) = spawn_blocking(move || store.save(&servers)).await {
+        let Some(store) = self.store.clone() else { return Ok(()) };
+        if let Ok(Err(error)) = spawn_blocking(move || store.save(&listing.servers)).await {
             tracing::warn!(%error, "cannot save the list of servers");
         }
+        Ok(())
     }
 }
 

@@ -2,7 +2,8 @@
 //!
 //! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
 //! names itself, and only if it leads the cluster that most servers of the client belong to
-//! ([`super::census`]). The search ends as soon as further answers cannot change that.
+//! ([`super::census`]). The search ends as soon as further answers cannot change that. A client that knows the
+//! id of its cluster passes over the servers of all others.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,12 +12,13 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::census::{Claim, Electorate, Verdict, clusters};
+use super::census::{Claim, Electorate, Listing, Verdict, check_cluster, clusters};
 use crate::client::connection::{Connection, unexpected};
 use crate::client::dial::Dialer;
 use crate::client::error::{CallError, Cause};
 use crate::client::row::{Page, Row};
 use crate::client::{Role, Server};
+use crate::cluster_id::ClusterId;
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
@@ -37,7 +39,7 @@ const SEARCHED_MAX: usize = 256;
 /// Leader that a search has found.
 pub struct Found {
     pub connection: Connection,
-    pub servers: Vec<Server>,
+    pub listing: Listing,
 }
 
 type Answer = Result<(Claim, Connection), String>;
@@ -56,6 +58,8 @@ pub struct Search<'a> {
     /// Connections to the servers that name themselves.
     leaders: Vec<Connection>,
     problems: Vec<String>,
+    /// Number of servers that have answered for another cluster.
+    strangers: usize,
 }
 
 impl<'a> Search<'a> {
@@ -71,6 +75,7 @@ impl<'a> Search<'a> {
             claims: Vec::new(),
             leaders: Vec::new(),
             problems: Vec::new(),
+            strangers: 0,
         };
         addresses.into_iter().for_each(|address| search.add(address));
         search
@@ -83,6 +88,7 @@ impl<'a> Search<'a> {
         named: &[String],
         mut servers: Vec<Server>,
         is_followed: bool,
+        cluster: Option<ClusterId>,
     ) -> Search<'a> {
         let followed = if is_followed { servers.clone() } else { Vec::new() };
         servers.sort_by_key(|server| server.role as u8);
@@ -91,7 +97,7 @@ impl<'a> Search<'a> {
             distinct(learned.chain(named.iter().cloned()))
         };
         let all = addresses(|server| server.role != Role::Spare);
-        Search::new(dialer, Electorate { named: named.to_vec(), all, followed }, addresses(|_| true))
+        Search::new(dialer, Electorate { named: named.to_vec(), all, followed, cluster }, addresses(|_| true))
     }
 
     /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
@@ -131,8 +137,14 @@ impl<'a> Search<'a> {
 
     fn note(&mut self, address: &str, answer: Answer) {
         self.pending.retain(|pending| pending != address);
-        match answer {
-            Ok((claim, connection)) => {
+        let claim = answer.as_ref().ok().map(|(claim, _)| claim);
+        let checked = check_cluster(self.electorate.cluster, claim.and_then(|claim| claim.lineage.as_ref()));
+        match (answer, checked) {
+            (_, Err(problem)) => {
+                self.strangers += 1;
+                self.problems.push(format!("{address} {problem}"));
+            }
+            (Ok((claim, connection)), Ok(())) => {
                 match &claim.leader {
                     Some(_) if claim.leads() => self.leaders.push(connection),
                     Some(leader) => self.add(leader.clone()),
@@ -143,7 +155,7 @@ impl<'a> Search<'a> {
                 }
                 self.claims.push(claim);
             }
-            Err(problem) => self.problems.push(format!("{address}: {problem}")),
+            (Err(problem), Ok(())) => self.problems.push(format!("{address}: {problem}")),
         }
         // Stand-bys and spares name no leader, and the leader of a follower may be gone.
         let is_lost = self.pending.is_empty() || self.claims.iter().all(|claim| claim.leader.is_none());
@@ -175,13 +187,18 @@ impl<'a> Search<'a> {
 
     fn conclude(mut self) -> Result<Found, CallError> {
         let cause = match self.electorate.verdict(&clusters(&self.claims)) {
-            Verdict::Leader(Claim { address, servers, .. }) => {
+            Verdict::Leader(Claim { address, servers, lineage, .. }) => {
                 let connection = self.leaders.into_iter().find(|leader| *leader.address == **address);
                 let connection = connection.expect("the connection to each leader is kept");
-                return Ok(Found { connection, servers: servers.clone() });
+                let listing = Listing { servers: servers.clone(), lineage: lineage.clone() };
+                return Ok(Found { connection, listing });
             }
             Verdict::Tie { text, is_lasting: true } => Cause::TwoClusters(text),
             Verdict::Tie { text, .. } => Cause::NoLeader(Cause::TwoClusters(text).to_string()),
+            // While one server is silent, the cluster of the client may return.
+            Verdict::NoLeader(_) if self.strangers == self.seen.len().max(1) => {
+                Cause::OtherCluster(self.problems.join("; "))
+            }
             Verdict::NoLeader(other) => {
                 self.problems.splice(..0, other);
                 Cause::NoLeader(self.problems.join("; "))
@@ -215,26 +232,31 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
     };
     let (mut connection, leader) = timeout(ANSWER_TIMEOUT, asking).await.map_err(|_| "no answer")??;
     let listing = async {
-        let listed = match servers_of(&mut connection).await {
-            Err(CallError::Refused(_)) => Vec::new(),
-            listed => listed?,
+        let mut listing = match listing_of(&mut connection).await {
+            Err(CallError::Refused(_)) => Listing::default(),
+            listing => listing?,
         };
-        let is_informed = listed.iter().any(|own| own.address == address && own.role == Role::Standby);
+        let is_informed =
+            listing.servers.iter().any(|own| own.address == address && own.role == Role::Standby);
         if leader.is_some() || is_informed {
-            return Ok(listed);
+            return Ok(listing);
         }
         // The leader sends nothing to a spare, whose table has what it has found out by itself.
         let rows = table_of(&mut connection, "dqlite_servers").await.unwrap_or_default();
         let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
-        Ok::<_, CallError>(if learned.is_empty() { listed } else { learned })
+        if !learned.is_empty() {
+            listing.servers = learned;
+        }
+        Ok::<_, CallError>(listing)
     };
-    let servers = timeout(ANSWER_TIMEOUT, listing).await.map_err(|_| "no answer")?;
-    let mut servers = servers.map_err(|error| error.to_string())?;
+    let listing = timeout(ANSWER_TIMEOUT, listing).await.map_err(|_| "no answer")?;
+    let Listing { mut servers, lineage } = listing.map_err(|error| error.to_string())?;
     if let Some((id, address)) = leader.clone().filter(|(_, leader)| servers.is_empty() && leader == address)
     {
         servers.push(Server { id, address, role: Role::Voter });
     }
-    Ok((Claim { address: address.into(), leader: leader.map(|(_, address)| address), servers }, connection))
+    let leader = leader.map(|(_, address)| address);
+    Ok((Claim { address: address.into(), leader, servers, lineage }, connection))
 }
 
 /// Converts a row of the table `dqlite_servers`.
@@ -247,9 +269,19 @@ pub fn server_in(row: &Row) -> Option<Server> {
     Some(Server { id: row.get::<i64>("id").ok()? as u64, address: row.get("address").ok()?, role })
 }
 
-/// Asks a server for its list of servers.
-pub async fn servers_of(connection: &mut Connection) -> Result<Vec<Server>, CallError> {
-    servers(connection.call(&Request::Cluster { format: 1 }).await?)
+/// Asks a server for its list of servers and the id of its cluster.
+pub async fn listing_of(connection: &mut Connection) -> Result<Listing, CallError> {
+    listing(connection.call(&Request::Members).await?)
+}
+
+/// Decodes the response to MEMBERS.
+pub fn listing(response: Response) -> Result<Listing, CallError> {
+    match response {
+        Response::Members(entries, lineage) => {
+            Ok(Listing { servers: servers(Response::Servers(entries))?, lineage: Some(lineage) })
+        }
+        other => Ok(Listing { servers: servers(other)?, lineage: None }),
+    }
 }
 
 /// Decodes the response to CLUSTER. Omits servers with an unknown role or an address that is not UTF-8.

@@ -11,11 +11,12 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::client::{Client, Error};
-use crate::wire::failure;
+use crate::cluster_id::Lineage;
 use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::response::{self, ClusterFormat};
+use crate::wire::{failure, members};
 
-/// Leader that a server names, the voters that it lists, and the delay of its answers in milliseconds.
+/// Leader that a server names, the voters that it lists and after them a digit for each id of its cluster, and the delay of its answers in milliseconds.
 type State = (&'static str, &'static str, u64);
 
 const NEVER: u64 = 1_000_000;
@@ -51,6 +52,8 @@ impl Network {
 }
 
 async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> io::Result<()> {
+    let (voters, ids) = voters.split_at(voters.find(|c: char| c.is_ascii_digit()).unwrap_or(voters.len()));
+    let ids: Vec<_> = ids.bytes().filter_map(|digit| ClusterId::new((digit - b'0').into())).collect();
     stream.read_u64_le().await?;
     loop {
         let mut header = [0; HEADER_SIZE];
@@ -61,13 +64,19 @@ async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> i
         let mut out = BytesMut::new();
         match Request::decode(header, body.into()).unwrap() {
             Request::Leader => response::server(&mut out, leader.len() as u64, leader.as_bytes()),
-            Request::Cluster { format: 1 } => {
+            Request::Members => {
                 let entry = |at| {
                     let address = &voters[at..=at];
                     ServerEntry { id: address.as_bytes()[0].into(), address, role: 0 }
                 };
                 let entries: Vec<_> = (0..voters.len()).map(entry).collect();
-                response::servers(&mut out, ClusterFormat::V1, entries);
+                match ids.split_first() {
+                    Some((id, former)) => {
+                        let lineage = Lineage { id: *id, former: former.to_vec() };
+                        members::encode(&mut out, entries.into_iter(), &lineage);
+                    }
+                    None => response::servers(&mut out, ClusterFormat::V1, entries),
+                }
             }
             _ => failure::UNKNOWN_CLUSTER_FORMAT.encode(&mut out),
         }
@@ -151,4 +160,61 @@ async fn an_idle_client_learns_new_servers() {
     sleep(Duration::from_secs(31)).await;
     network.set(&[("b", ("b", "abc", 0)), ("c", ("b", "abc", 0))]);
     assert_eq!(found(&client).await.0, "b");
+}
+
+/// Returns a client that has met the cluster 1, which `a` leads.
+async fn client_of_first_cluster(named: &str) -> (Network, Client) {
+    let network = Network::of(&["a", "b", "c"].map(|address| (address, ("a", "abc1", 0))));
+    let client = network.client(named);
+    assert_eq!(found(&client).await.0, "a");
+    (network, client)
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_cluster_with_the_same_list_is_refused_at_once() {
+    let (network, client) = client_of_first_cluster("a").await;
+    network.set(&["a", "b", "c"].map(|address| (address, ("a", "abc2", 0))));
+    let begun = Instant::now();
+    let error = client.leader().await.unwrap_err();
+    assert!(matches!(error, Error::NotCommitted(Cause::OtherCluster(_))), "{error}");
+    assert!(error.to_string().contains(&format!("the id {:032} instead of {:032}", 2, 1)), "{error}");
+    assert_eq!(begun.elapsed(), Duration::ZERO);
+    assert_eq!(found(&network.client("a")).await.0, "a", "a new client takes it");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_own_cluster_is_awaited_and_found_among_strangers() {
+    let (network, client) = client_of_first_cluster("abc").await;
+    network.set(&[("a", ("a", "ab2", 0)), ("b", ("a", "ab2", 0))]);
+    let error = client.leader().await.unwrap_err();
+    assert!(matches!(&error, Error::NotCommitted(Cause::NoLeader(text)) if text.contains("another cluster")));
+    for strangers in ["ab2", "ab"] {
+        let (network, client) = client_of_first_cluster("abc").await;
+        network.set(&[("a", ("b", strangers, 20)), ("b", ("b", strangers, 20)), ("c", ("c", "c1", 10))]);
+        assert_eq!(found(&client).await.0, "c", "{strangers}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_recovered_cluster_is_followed_and_those_that_it_has_left_out_are_not() {
+    let (network, client) = client_of_first_cluster("abc").await;
+    network.set(&[("a", ("a", "a21", 0))]);
+    assert_eq!(found(&client).await.0, "a");
+    network.set(&[("b", ("b", "abc1", 0)), ("c", ("b", "abc1", 0))]);
+    assert!(client.leader().await.unwrap_err().to_string().contains("b belongs to another cluster"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_id_outlasts_a_time_under_an_earlier_release() {
+    let (network, client) = client_of_first_cluster("a").await;
+    network.set(&[("a", ("a", "abc", 0))]);
+    assert_eq!(found(&client).await.0, "a");
+    network.set(&[("a", ("a", "abc2", 0))]);
+    assert!(client.leader().await.is_err());
+}
+
+#[tokio::test(start_paused = true)]
+async fn ids_tell_clusters_apart_whose_lists_are_equal() {
+    let network = Network::of(&[("a", ("a", "abc2", 0)), ("b", ("", "abc1", 0)), ("c", ("", "abc1", 0))]);
+    assert!(network.client("abc").leader().await.unwrap_err().to_string().contains("two clusters"));
 }

@@ -13,9 +13,10 @@ use super::link::{Link, until};
 use super::now;
 use super::options::{Identity, Source};
 use crate::client::error::{CallError, Cause};
-use crate::client::leader::census::has;
-use crate::client::leader::search::{ANSWER_TIMEOUT, Search, servers};
+use crate::client::leader::census::{Listing, check_cluster, has};
+use crate::client::leader::search::{ANSWER_TIMEOUT, Search, listing};
 use crate::client::{Dialer, Role, Server, ServerStore, YamlStore};
+use crate::cluster_id::{ClusterId, compare};
 use crate::host;
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
@@ -27,6 +28,18 @@ pub(super) struct Known {
     pub(super) leader: Option<Arc<str>>,
     /// Servers of the last list.
     pub(super) servers: Vec<Server>,
+    /// Id that the URI names or that the process has met first, or the one that a recovery has made of it.
+    pub(super) cluster: Option<ClusterId>,
+}
+
+impl Known {
+    /// Takes the id that a server has told. Fails if it is that of another cluster.
+    pub(super) fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), Cause> {
+        check_cluster(self.cluster, listing.lineage.as_ref())
+            .map_err(|problem| Cause::Connection(format!("{address} {problem}")))?;
+        self.cluster = listing.cluster().or(self.cluster);
+        Ok(())
+    }
 }
 
 /// Addresses that the URI names, and the method of connecting.
@@ -75,13 +88,14 @@ impl Route {
     }
 
     /// Connects to the leader, and returns its list of servers too. Searches if the leader is unknown, cannot
-    /// be reached, or lacks a known server: then another cluster may have its address.
-    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+    /// be reached, or has another id or lacks a known server: then another cluster may have its address.
+    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Listing), Cause> {
         if let Some(leader) = &known.leader {
             // A silent server must leave time for the search.
             let half = now() + deadline.saturating_sub(now()) / 2;
-            let has_all = |listed: &[Server]| known.servers.iter().all(|server| has(listed, server));
-            if let Some(found) = self.dial(leader, half).ok().filter(|(_, listed)| has_all(listed)) {
+            let is_unchanged =
+                |(_, listing): &(Link, Listing)| listing.is_unchanged(known.cluster, &known.servers);
+            if let Some(found) = self.dial(leader, half).ok().filter(is_unchanged) {
                 return Ok(found);
             }
         }
@@ -96,20 +110,26 @@ impl Route {
     }
 
     /// Connects to a server in place of the leader. Another cluster may have its address by now.
-    pub(super) fn stand_in(&self, address: &Arc<str>, known: &Known, deadline: Duration) -> Option<Link> {
-        let (link, listed) = self.dial(address, deadline).ok()?;
-        let shared = known.servers.iter().filter(|server| has(&listed, server)).count();
-        (shared >= known.servers.len().min(2)).then_some(link)
+    pub(super) fn stand_in(
+        &self,
+        address: &Arc<str>,
+        known: &Known,
+        deadline: Duration,
+    ) -> Option<(Link, Listing)> {
+        let (link, listing) = self.dial(address, deadline).ok()?;
+        let shared = known.servers.iter().filter(|server| has(&listing.servers, server)).count();
+        let kinship = compare(known.cluster, listing.lineage.as_ref());
+        kinship.is_same_or(|| shared >= known.servers.len().min(2)).then_some((link, listing))
     }
 
-    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Listing), Cause> {
         let deadline = deadline.min(now() + ANSWER_TIMEOUT);
         let mut link = Link::dial(address, deadline)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             link.encrypt(tls, &mut until(deadline))?;
         }
-        let listed = link.call(&Request::Cluster { format: 1 }, &mut until(deadline)).and_then(servers);
+        let listed = link.call(&Request::Members, &mut until(deadline)).and_then(listing);
         Ok((link, listed.map_err(cause)?))
     }
 
@@ -121,7 +141,8 @@ impl Route {
             let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
             runtime.block_on(async {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
-                let search = Search::among(&self.dialer, &self.named, known.servers.clone(), true);
+                let search =
+                    Search::among(&self.dialer, &self.named, known.servers.clone(), true, known.cluster);
                 let found = timeout_at(deadline, search.run(deadline)).await.map_err(|_| Cause::Timeout)?;
                 Ok(found.map_err(cause)?.connection.address.clone())
             })
