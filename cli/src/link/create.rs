@@ -30,7 +30,8 @@ pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Further parameter of the URI: cache_size=256MiB, lease=0, max_age=2s, or mode=ro
+    /// Further parameter of the URI: cache_size=256MiB, lease=0, max_age=2s, or mode=ro. The link
+    /// keeps to the cluster that answers now; cluster=ID names that, and cluster=any accepts each
     #[arg(short = 'p', long = "parameter", value_name = "NAME=VALUE", value_parser = parameter)]
     parameters: Vec<(String, String)>,
     /// Make it an error to open a copy of the link. Otherwise its first write warns that it changes the
@@ -87,8 +88,14 @@ impl Arguments {
         // SQLite follows symbolic links, so they stay.
         let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
         self.check_place(&path)?;
-        let view = Session::open(&options).and_then(|mut session| session.begin_read());
-        let view = view.map_err(|error| format!("{}. No link file was written", error.message))?;
+        let met =
+            Session::open(&options).and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
+        let (view, cluster) = met.map_err(|error| format!("{}. No link file was written", error.message))?;
+        if let Some(cluster) = cluster
+            && self.parameters.iter().all(|(name, _)| name != "cluster")
+        {
+            uri.set("_cluster", &cluster.to_string());
+        }
         // A program may have created its database while the cluster was asked.
         let replaced = self.check_place(&path)?;
         let written = write_with_record(&path, &mut uri, replaced.as_ref());
@@ -120,7 +127,8 @@ impl Arguments {
         if self.refuse_copies {
             uri.set(COPIES, "refuse");
         }
-        self.parameters.iter().for_each(|(name, value)| uri.set(name, value));
+        let parameters = self.parameters.iter().filter(|(name, value)| name != "cluster" || value != "any");
+        parameters.for_each(|(name, value)| uri.set(name, value));
         Uri::from_link(format!("{uri}\n").as_bytes())
     }
 

@@ -10,10 +10,10 @@ use super::link::{Link, Wait, until};
 use super::now;
 use super::route::cause;
 use super::socket::Socket;
-use crate::client::Server;
 use crate::client::connection::unexpected;
 use crate::client::error::{CallError, Cause};
-use crate::client::leader::search::{ANSWER_TIMEOUT, servers};
+use crate::client::leader::census::Listing;
+use crate::client::leader::search::{ANSWER_TIMEOUT, listing};
 use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
@@ -130,35 +130,46 @@ impl<'a> Call<'a> {
             entry.idle.retain(|link| link.stands_in_until.is_none_or(|until| self.sent < until));
             (entry.idle.pop(), needs_list)
         });
-        let (link, servers) = match idle {
+        let (link, listed) = match idle {
             Some(link) if !needs_list || link.stands_in_until.is_some() => return Ok(link),
             Some(mut link) => {
                 let address = link.address.clone();
-                let listed = link.call(&Request::Cluster { format: 1 }, &mut self.supervision(&address));
+                let listed = link.call(&Request::Members, &mut self.supervision(&address));
                 let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&address));
-                (link, listed.and_then(servers).inspect_err(forget).map_err(cause)?)
+                (link, listed.and_then(listing).inspect_err(forget).map_err(cause)?)
             }
             None if self.database.identity.max_age.is_none() => self.connect(self.deadline)?,
             None => {
                 let half = now() + self.deadline.saturating_sub(now()) / 2;
                 match self.connect(half.min(now() + STAND_IN_DELAY)) {
                     Ok(connected) => connected,
-                    Err(cause @ Cause::TwoClusters(_)) => return Err(cause),
+                    Err(cause) if cause.is_wrong_cluster() => return Err(cause),
                     Err(cause) => return self.stand_in().ok_or(cause),
                 }
             }
         };
+        self.meet(&link, &listed)?;
         self.database.with_entry(|entry| {
             entry.idle.retain(|idle| idle.address == link.address);
             (entry.known.leader, entry.listed_at) = (Some(link.address.clone()), now());
-            if !servers.is_empty() {
-                entry.known.servers = servers;
+            if !listed.servers.is_empty() {
+                entry.known.servers = listed.servers;
             }
         });
         Ok(link)
     }
 
-    fn connect(&mut self, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+    /// Takes the id that a server has told. Gives the server up if it belongs to another cluster.
+    fn meet(&self, link: &Link, listed: &Listing) -> Result<(), Cause> {
+        let refusal = self.database.with_entry(|entry| {
+            let refusal = entry.known.meet(&link.address, listed).err()?;
+            entry.forget_leader(&link.address);
+            Some(refusal)
+        });
+        refusal.map_or(Ok(()), Err)
+    }
+
+    fn connect(&mut self, deadline: Duration) -> Result<(Link, Listing), Cause> {
         let known = self.database.with_entry(|entry| entry.known.clone());
         self.has_searched = known.leader.is_none();
         self.database.route.connect(&known, deadline).inspect_err(|_| {
@@ -171,11 +182,12 @@ impl<'a> Call<'a> {
     fn stand_in(&mut self) -> Option<Link> {
         let (route, known) = (&self.database.route, self.database.with_entry(|entry| entry.known.clone()));
         let addresses = route.addresses(&known);
-        let mut link = (0..addresses.len()).find_map(|_| {
+        let (mut link, listed) = (0..addresses.len()).find_map(|_| {
             let address = &addresses[self.stand_ins % addresses.len()];
             self.stand_ins += 1;
             route.stand_in(address, &known, self.deadline.min(now() + STAND_IN_DELAY))
         })?;
+        self.meet(&link, &listed).ok()?;
         link.stands_in_until = Some(now() + STAND_IN_PERIOD);
         Some(link)
     }

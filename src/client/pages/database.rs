@@ -220,7 +220,7 @@ impl Registry {
             closed_at: Duration::ZERO,
             is_reopened: false,
             idle: Vec::new(),
-            known: Known::default(),
+            known: Known { cluster: identity.cluster, ..Known::default() },
             listed_at: Duration::ZERO,
             demand: Demand::default(),
             is_watched: false,

@@ -8,12 +8,15 @@
 //! | `cache_size` | bytes with a unit, as in `500kB`, `64MiB` | `64MiB` |
 //! | `lease` | `0` or `1` | `1` |
 //! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
+//! | `cluster` | id of the cluster | the first one that is met |
+//! | `_cluster` | the same, as `dqlite link` records it. Earlier releases pass over it | |
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::PAGE_SIZE;
 use super::error::{CANTOPEN, Error};
+use crate::cluster_id::{ClusterId, InvalidClusterId};
 use crate::config::{CALL_TIMEOUT_MS, DATABASE_NAME_MAX};
 
 const CACHE_SIZE: u64 = 64 << 20;
@@ -22,7 +25,7 @@ const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
 /// Longest duration. Adding it to the time of a clock cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-const OWN: [&str; 7] = ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age"];
+const OWN: [&str; 8] = ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age", "cluster"];
 /// Parameters that SQLite documents or that its VFS for files reads, and that change nothing here.
 const OF_SQLITE: [&str; 7] = ["vfs", "cache", "psow", "modeof", "8_3_names", "readonly_shm", "exclusive"];
 
@@ -52,6 +55,7 @@ pub(super) struct Identity {
     /// Certificate and key.
     pub(super) tls: Option<(PathBuf, PathBuf)>,
     pub(super) max_age: Option<MaxAge>,
+    pub(super) cluster: Option<ClusterId>,
 }
 
 /// Item of the parameter `servers`.
@@ -83,7 +87,13 @@ impl Options {
             return Err(fail(format!("a name has 1 to {DATABASE_NAME_MAX} bytes, and no NUL")));
         }
         let mut options = Options {
-            identity: Identity { name: name.to_owned(), servers: Vec::new(), tls: None, max_age: None },
+            identity: Identity {
+                name: name.to_owned(),
+                servers: Vec::new(),
+                tls: None,
+                max_age: None,
+                cluster: None,
+            },
             timeout: Duration::from_millis(CALL_TIMEOUT_MS),
             cache_pages: pages_in(CACHE_SIZE),
             uses_leases: true,
@@ -137,6 +147,12 @@ impl Options {
             }
             "copies" if matches!(value, "warn" | "refuse") => {}
             "copies" => return Err("expected `warn` or `refuse`".into()),
+            "cluster" => {
+                let id = value.parse().map_err(|error: InvalidClusterId| error.to_string())?;
+                self.identity.cluster = Some(id);
+            }
+            // With another value it is a parameter of a driver.
+            "_cluster" => self.identity.cluster = self.identity.cluster.or(value.parse().ok()),
             "mode" => self.has_read_only_mode = value == "ro",
             "immutable" | "nolock" if boolean(value) == Some(false) => {}
             "immutable" | "nolock" => {
@@ -254,7 +270,7 @@ mod tests {
     fn a_wrong_parameter_is_named_in_the_error() {
         let wrong = "servers= servers=a servers=a:0 servers=a:1, servers=http://a:1 server=a:1 timeout=0 \
             timeout=-1 timeout=nan timeout=1y cache_size=2000 cache_size=-1M lease=2 max_age=all cert= \
-            cert=a key=a immutable=1 nolock=yes";
+            cert=a key=a cluster=7 immutable=1 nolock=yes";
         for pair in wrong.split(' ') {
             let error = parsed(&format!("{pair}&servers=a:1")).unwrap_err();
             assert_eq!(error.code, CANTOPEN);

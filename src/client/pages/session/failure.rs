@@ -92,7 +92,7 @@ impl Session {
         match error {
             // Later, such a leader is mostly a step of a rolling upgrade.
             CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
-            CallError::NotSent(cause @ Cause::TwoClusters(_)) => Some(self.error(code, cause)),
+            CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
             CallError::NotSent(Cause::NoLeader(problems)) if !self.was_served => {
                 let is_about_tls = problems.split("; ").all(|problem| problem.contains("certificate"));
                 let remedy = "Check the parameters cert= and key=";

@@ -21,6 +21,7 @@ use super::options::{MaxAge, Options};
 use super::{PAGE_SIZE, lease_thread, now};
 use crate::client::connection::unexpected;
 use crate::client::error::CallError;
+use crate::cluster_id::ClusterId;
 use crate::wire::pages::{Current, Operation, Version};
 use crate::wire::response::Response;
 use failure::{Outage, Stage};
@@ -94,6 +95,11 @@ impl Session {
             was_served: false,
             outage: None,
         })
+    }
+
+    /// Returns the id of the cluster, once it is known.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.database.with_entry(|entry| entry.known.cluster)
     }
 
     /// Begins a transaction on a state with every commit that was acknowledged before this call, or before
