@@ -140,8 +140,13 @@ fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<
     let alive = all.iter().enumerate().filter(|(_, cluster)| cluster.is_alive());
     let mut alive: Vec<_> = alive.map(|(at, cluster)| (census::weight(&all, at, named), cluster)).collect();
     alive.sort_by_key(|(named, cluster)| Reverse((*named, cluster.servers().len())));
-    let foreign = alive.iter().skip(1).flat_map(|(_, cluster)| &cluster.claims);
-    let foreign = foreign.map(|claim| claim.address.clone()).collect();
+    let heaviest = || all.iter().enumerate().min_by_key(|(at, _)| Reverse(census::weight(&all, *at, named)));
+    let first = alive.first().map(|(_, cluster)| *cluster).or_else(|| Some(heaviest()?.1));
+    let is_foreign = |claim: &&Claim| {
+        alive.iter().skip(1).any(|(_, other)| other.has_answer_of(&claim.address))
+            || first.is_some_and(|first| first.excludes(claim))
+    };
+    let foreign = claims.iter().filter(is_foreign).map(|claim| claim.address.clone()).collect();
     let clusters = alive.into_iter().map(|(named, cluster)| Cluster {
         leader: cluster.leader().map(|leader| leader.address.clone()),
         servers: cluster.servers().to_vec(),
@@ -161,7 +166,7 @@ async fn claim(client: &Client, address: &str, view: &ServerView) -> Claim {
     };
     let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
     let servers = if learned.is_empty() { view.servers.clone() } else { learned };
-    Claim { address: address.into(), leader, servers }
+    Claim { address: address.into(), leader, servers, lineage: client.lineage_of(address).await }
 }
 
 async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<Claim>) {
