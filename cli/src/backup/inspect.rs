@@ -38,6 +38,8 @@ struct Report {
     database: String,
     location: Option<String>,
     format: Option<u32>,
+    /// Id of the cluster, if the backup has recorded one.
+    cluster_id: Option<String>,
     /// Size of all copies and pieces in bytes.
     size: u64,
     /// Whether the last cluster that a writer has met had another history.
@@ -163,6 +165,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         database: archive.database.clone(),
         location: Some(archive.location().into()),
         format: Some(archive.version()),
+        cluster_id: archive.cluster().ok().flatten().map(|cluster| cluster.to_string()),
         size: sizes.values().sum(),
         diverged: archive.has_diverged(),
         ranges: contents.stretches().into_iter().map(range).collect(),
@@ -204,7 +207,9 @@ impl Report {
         match self.location.as_ref().zip(self.format) {
             Some((location, format)) => {
                 let (size, pieces) = (megabytes(self.size), counted(self.pieces as u64, "piece"));
-                println!("{database} in {location}: format {format}, {size} MB, {pieces}");
+                let cluster =
+                    self.cluster_id.as_ref().map(|id| format!(", cluster {id}")).unwrap_or_default();
+                println!("{database} in {location}: format {format}, {size} MB, {pieces}{cluster}");
             }
             None => println!("{database}"),
         }

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::path::PathBuf;
 
+use dqlite::tooling::census::ClusterId;
 use lz4_flex::frame::BlockMode;
 
 use super::contents::{Contents, Piece, Point, Untimed};
@@ -19,6 +20,8 @@ const SYNC_SIZE: u64 = 4 << 20;
 const CLOSED: &str = "closed";
 /// File that exists since a cluster with another history was met, until one with this history is.
 const DIVERGED: &str = "diverged";
+/// File with the id of the cluster that has this history.
+const CLUSTER: &str = "cluster";
 
 /// Files of the backup of one database.
 pub struct Archive {
@@ -68,7 +71,7 @@ impl Archive {
     }
 
     fn remove_incomplete(&self) {
-        for name in ["changes.partial", "copy.partial", "copy.db.partial", "copy.db"] {
+        for name in ["changes.partial", "cluster.partial", "copy.partial", "copy.db.partial", "copy.db"] {
             remove(&self.path(name));
         }
     }
@@ -100,6 +103,18 @@ impl Archive {
             Some(reason) => self.place.add_text(DIVERGED, reason),
             None => self.place.remove(DIVERGED),
         }
+    }
+
+    /// Returns the id of the cluster that the backup had when it was opened. C and earlier releases tell none.
+    pub fn cluster(&self) -> Result<Option<ClusterId>, String> {
+        let cluster = self.place.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
+        let file = self.place.shown(CLUSTER);
+        cluster.map_err(|_| format!("{file} is damaged: remove it, and the next backup writes it again"))
+    }
+
+    /// Records the id of the cluster.
+    pub fn set_cluster(&self, cluster: ClusterId) -> Result<(), String> {
+        self.place.add_text(CLUSTER, &format!("{cluster}\n"))
     }
 
     /// Returns the path of an incomplete file.

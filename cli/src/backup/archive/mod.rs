@@ -5,6 +5,7 @@
 //! format                                     version of the format, "2"; version 1 has no such file
 //! database                                   name of the database
 //! writer                                     lock or lease of the process that writes
+//! cluster                                    id of the cluster, once one has told it and proven its history
 //! diverged                                   exists while the last cluster seen had another history
 //! closed                                     version 1: reason why the backup must not be continued
 //! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position

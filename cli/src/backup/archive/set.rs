@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use dqlite::tooling::census::ClusterId;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::files::Archive;
@@ -63,6 +64,13 @@ impl DatabaseSet {
     /// Whether the list has a database.
     pub fn has(&self, database: &str) -> bool {
         self.names.contains(database)
+    }
+
+    /// Returns the id of the cluster, as the first backup has it that can tell.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.names
+            .iter()
+            .find_map(|name| Archive::open(&self.place.shown(&folder(name))).ok()?.cluster().ok()?)
     }
 
     /// Adds a database to the list unless it is there. Returns the location of its backup.

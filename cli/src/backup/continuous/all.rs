@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use dqlite::{Client, Error};
+use dqlite::{Cause, Client, Error};
 use tokio::runtime::Handle;
 
 use super::context::Settings;
@@ -57,6 +57,9 @@ fn is_exact(name: &str) -> bool {
 
 impl All<'_> {
     fn follow(&mut self) -> Result<(), String> {
+        if let Some(cluster) = self.set.cluster() {
+            self.client.keep_to(cluster).map_err(|error| explain_read(&error))?;
+        }
         let mut next_look_at = Instant::now();
         while !signals::is_stopping() {
             if Instant::now() >= next_look_at {
@@ -100,6 +103,12 @@ impl All<'_> {
     fn begin_new(&mut self) -> Result<(), String> {
         let names = match self.runtime.block_on(self.due()) {
             Ok(names) => names,
+            Err(Error::NotCommitted(Cause::OtherCluster(sign))) => {
+                return Err(format!(
+                    "the cluster has another history than this backup: {sign}. Check the addresses; or use a \
+                     new directory, and keep this one as long as you need it"
+                ));
+            }
             Err(error @ Error::NotCommitted(_)) => {
                 if !std::mem::replace(&mut self.is_waiting, true) {
                     self.settings.tell(

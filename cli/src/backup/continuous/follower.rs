@@ -9,12 +9,13 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel}
 use std::time::{Duration, SystemTime};
 
 use dqlite::Client;
+use dqlite::tooling::census::ClusterId;
 use tokio::runtime::Handle;
 
 use super::context::{Context, Settings};
 use super::copier::{self, Report, Stored};
 use super::history::Leader;
-use super::stream::{Fault, News, Stream};
+use super::stream::{Fault, News, Stream, silence};
 use crate::backup::archive::{Access, Archive, Digest, Point, Target, Unreadable};
 use crate::backup::signals;
 use crate::output::printable;
@@ -38,6 +39,8 @@ struct Follower {
     is_continuing: bool,
     /// Whether a cluster with another history was met. Then only a proof lets the backup go on, no gap.
     has_diverged: bool,
+    /// Id of the cluster that the backup has recorded.
+    cluster: Option<ClusterId>,
     is_waiting: bool,
     /// Index that must be stored before the end, once a signal has asked for that. Is `Some(None)` if the
     /// cluster does not tell.
@@ -97,11 +100,15 @@ impl Follower {
             next_copy_at: SystemTime::UNIX_EPOCH,
             is_continuing: false,
             has_diverged: context.archive.has_diverged(),
+            cluster: context.archive.cluster()?,
             is_waiting: false,
             goal: None,
             context,
         };
         let Some(newest) = follower.newest else { return Ok(follower) };
+        if let Some(Err(error)) = follower.cluster.map(|cluster| follower.context.client.keep_to(cluster)) {
+            silence(&error)?;
+        }
         match contents.plan(Target::Index(newest.index())) {
             Ok(plan) => {
                 let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.copy.time_ms);
@@ -242,6 +249,7 @@ impl Follower {
         }
         let index = stream.stored.index();
         self.note_proof();
+        self.record_cluster()?;
         if std::mem::take(&mut self.is_continuing) {
             self.tell(
                 "continued",
@@ -265,6 +273,18 @@ impl Follower {
             self.note_proof();
         }
         self.begin_again("gap", &reason)
+    }
+
+    /// Records the id of the cluster whose data the backup has taken: the first one, or that after a recovery.
+    fn record_cluster(&mut self) -> Result<(), String> {
+        let met = self.context.client.cluster();
+        if let Some(cluster) = met
+            && met != self.cluster
+        {
+            self.context.archive.set_cluster(cluster)?;
+            self.cluster = met;
+        }
+        Ok(())
     }
 
     /// Notes that the cluster has the history of the backup, whatever an earlier run has met.
@@ -343,6 +363,7 @@ impl Follower {
         if self.stream.is_none() && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
             self.begin_at(point);
         }
+        self.record_cluster()?;
         self.newest = self.newest.into_iter().chain([point]).max_by_key(Point::order);
         self.tell("copied", &format!("copy of index {}: {} MB", point.index(), megabytes(digest.size())));
         match removed {

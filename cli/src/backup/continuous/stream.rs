@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::{Change, Changes, Error};
+use dqlite::{Cause, Change, Changes, Error};
 
 use super::context::Context;
 use super::history::{History, Leader, Mismatch};
@@ -249,8 +249,9 @@ impl Stream {
 }
 
 /// Returns what an error of the cluster means.
-fn silence(error: &Error) -> Result<News, Fault> {
+pub fn silence(error: &Error) -> Result<News, Fault> {
     match error {
+        Error::NotCommitted(Cause::OtherCluster(sign)) => Err(Fault::OtherHistory(sign.clone())),
         Error::NotCommitted(_) => Ok(News::Silence(explain_read(error))),
         _ => Err(explain_read(error).into()),
     }
