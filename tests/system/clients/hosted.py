@@ -28,6 +28,12 @@ class CClient:
         assert open_client(servers.encode(), b"app", *map(str.encode, tls), ctypes.byref(self.handle)) == 0
         c.dqlite_client_set_timeout(self.handle, timeout_ms)
 
+    def reader(self) -> "CClient":
+        """Turns it into a client that reads on any node."""
+        first, self.handle = self.handle, ctypes.c_void_p()
+        assert self.c.dqlite_client_open_reader(first, ctypes.c_int64(-1), ctypes.byref(self.handle)) == 0
+        return self
+
     def run(self, sql: str) -> str:
         if self.c.dqlite_client_exec(self.handle, sql.encode()) == 0:
             return "ok"
