@@ -58,6 +58,12 @@ pub fn is_uri(name: &[u8]) -> bool {
     })
 }
 
+/// Returns the URI that a file name is, or that ends it as in the path which SQLite reports for a URI.
+pub fn uri_in(name: &[u8]) -> Option<&[u8]> {
+    let last_part = name.rsplit(|&byte| byte == b'/').next().unwrap_or(name);
+    [name, last_part].into_iter().find(|text| is_uri(text))
+}
+
 /// URI of a database, with its escapes decoded.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uri {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 const GAP_MAX: Duration = Duration::from_millis(10);
 
 /// First sleeps of SQLite's own busy handler. They tell it from a program that calls `sqlite3_sleep`, which
-/// must really sleep.
+/// must really sleep. Such a program loses at most these two, right after a refusal.
 const HANDLER_SLEEPS: [Duration; 2] = [Duration::from_millis(1), Duration::from_millis(2)];
 
 /// Latest refusal of a write lock on a thread.
@@ -40,14 +40,15 @@ fn take_latest() -> Option<Refusal> {
 /// Does the work of `xSleep`. `is_handler` says that only a busy handler can be the caller.
 pub fn sleep(time: Duration, is_handler: bool, really: impl FnOnce()) {
     let Some(mut refusal) = take_latest().filter(|refusal| refusal.owed.is_none()) else { return really() };
-    refusal.owed = match HANDLER_SLEEPS.get(refusal.recognised).filter(|_| !is_handler) {
-        None => Some(time),
-        Some(&expected) => {
-            really();
-            refusal.recognised = if time == expected { refusal.recognised + 1 } else { 0 };
-            Some(Duration::ZERO)
-        }
-    };
+    let expected = HANDLER_SLEEPS.get(refusal.recognised);
+    if is_handler || expected.is_none_or(|&expected| time == expected) {
+        refusal.recognised += 1;
+        refusal.owed = Some(time);
+    } else {
+        really();
+        refusal.recognised = 0;
+        refusal.owed = Some(Duration::ZERO);
+    }
     LATEST.set(Some(Refusal { at: Instant::now(), ..refusal }));
 }
 
@@ -114,7 +115,7 @@ mod tests {
     #[test]
     fn only_the_sleeps_of_a_busy_handler_are_spent_in_the_queue() {
         assert_eq!(queued(&[1, 2], true), [true, true]);
-        assert_eq!(queued(&[1, 2, 5, 10], false), [false, false, true, true]);
-        assert_eq!(queued(&[1, 1, 10, 10], false), [false; 4]);
+        assert_eq!(queued(&[1, 2, 5, 10], false), [true; 4]);
+        assert_eq!(queued(&[1, 1, 10, 10], false), [true, false, false, false]);
     }
 }

@@ -7,9 +7,9 @@ use std::ffi::{CStr, c_char, c_int, c_void};
 
 /// Name of the VFS that programs ask for.
 pub const NAMED_VFS: &CStr = c"dqlite";
-/// Name of the VFS that takes the place of the default one, so that link files are found.
-pub const DEFAULT_VFS: &CStr = c"dqlite-links";
-/// Name of SQLite's own VFS, which gets all local files.
+/// Another name of that VFS.
+pub const SECOND_NAME: &CStr = c"dqlite-links";
+/// Name of SQLite's VFS for files, which is the default.
 pub const LOCAL_VFS: &CStr = c"unix";
 /// Directory that cannot exist.
 pub const NOWHERE: &CStr = c"/dev/null/nowhere/";
@@ -21,10 +21,13 @@ pub const IOERR: c_int = 10;
 pub const NOTFOUND: c_int = 12;
 pub const FULL: c_int = 13;
 pub const CANTOPEN: c_int = 14;
+pub const WARNING: c_int = 28;
 pub const BUSY_SNAPSHOT: c_int = BUSY | 2 << 8;
 pub const IOERR_READ: c_int = IOERR | 1 << 8;
 pub const IOERR_SHORT_READ: c_int = IOERR | 2 << 8;
 pub const IOERR_WRITE: c_int = IOERR | 3 << 8;
+pub const IOERR_NOMEM: c_int = IOERR | 12 << 8;
+pub const IOERR_LOCK: c_int = IOERR | 15 << 8;
 pub const IOERR_SHMMAP: c_int = IOERR | 21 << 8;
 
 pub const OPEN_READONLY: c_int = 0x1;
@@ -128,6 +131,17 @@ impl File {
         let code =
             unsafe { ((*(*file).methods).read)(file, buffer.as_mut_ptr().cast(), buffer.len() as c_int, 0) };
         matches!(code, OK | IOERR_SHORT_READ)
+    }
+
+    /// Returns the size of the file in bytes.
+    ///
+    /// # Safety
+    ///
+    /// `file` is open.
+    pub unsafe fn size(file: *mut File) -> Option<i64> {
+        let mut bytes = 0;
+        // SAFETY: an open file has methods.
+        (unsafe { ((*(*file).methods).size)(file, &raw mut bytes) } == OK).then_some(bytes)
     }
 
     /// Closes a file if it is open, so that its memory can be used for another.

@@ -6,6 +6,8 @@
 //! * The write lock takes the write lane, without waiting.
 //! * The write that completes a commit frame commits. An error makes SQLite roll back.
 //! * The guard fails the commit if SQLite reports it with frames that were not sent.
+//! * A read that fails ends the transaction for good: all its later reads and its commit fail too. SQLite
+//!   and its extensions sometimes go on after such an error.
 //! * Releasing the last lock marks the WAL as checkpointed.
 //!
 //! It runs on the threads of the program, one at a time.
@@ -13,11 +15,15 @@
 use std::time::Instant;
 
 use super::busy::Writer;
-use super::c_types::{BUSY, BUSY_SNAPSHOT, IOERR_READ, IOERR_WRITE};
-use super::first_page::{self, Cookie};
+use super::c_types::{BUSY, BUSY_SNAPSHOT, CANTOPEN, IOERR_LOCK, IOERR_READ, IOERR_WRITE};
+use super::first_page::{self, Cookie, PLACEHOLDER_PAGES};
+use super::memory;
 use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
 use super::wal::{Commit, Wal};
 use crate::wal_index::WalIndex;
+
+/// Memory that the lists of a commit take for each page.
+const COMMIT_BYTES_PER_PAGE: usize = 96;
 
 /// State of a connection.
 pub struct Connection {
@@ -37,6 +43,14 @@ pub struct Connection {
     /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
     is_relocking: bool,
     writer: Writer,
+    /// Reason for which the transaction has failed for good.
+    failure: Option<Error>,
+    /// Whether SQLite has the exclusive lock, under which it closes the WAL.
+    pub is_leaving_wal: bool,
+    /// Name of the database, while the program must not create it and it has not been seen to exist.
+    pub must_exist: Option<String>,
+    /// Warning that the first write prints.
+    pub write_warning: Option<String>,
 }
 
 impl Connection {
@@ -54,6 +68,10 @@ impl Connection {
             has_write_lock: false,
             is_relocking: false,
             writer: Writer::new(),
+            failure: None,
+            is_leaving_wal: false,
+            must_exist: None,
+            write_warning: None,
         }
     }
 
@@ -68,6 +86,7 @@ impl Connection {
     }
 
     fn begin_read(&mut self) -> Result<(), Error> {
+        memory::check(0)?;
         if let Some(limit) = self.writer.begin() {
             let start = Instant::now();
             // SQLite counts the time as slept. Whatever has gone wrong comes up again below.
@@ -76,6 +95,16 @@ impl Connection {
             }
         }
         let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
+        if let (Some(name), false) = (&self.must_exist, view.exists) {
+            self.source.end();
+            let problem = format!(
+                "the cluster has no database {name:?}, and the program opens it without the right to create \
+                 it, as with mode=ro or mode=rw: check the name"
+            );
+            return Err(error(CANTOPEN, problem));
+        }
+        self.must_exist = None;
+        self.failure = None;
         self.is_reading = true;
         if self.view != Some(view) {
             self.adopt(view);
@@ -132,6 +161,24 @@ impl Connection {
         self.end_if_unlocked();
     }
 
+    /// Takes a lock on the main file above the shared one. Between transactions SQLite asks for it to close
+    /// the WAL, which is harmless: the next transaction opens it again. Any other use would bypass the locks
+    /// of the index, by which transactions are recognised.
+    pub fn lock_exclusively(&mut self, has_wal: bool) -> Result<(), Error> {
+        if self.is_leaving_wal || has_wal && !self.is_reading {
+            self.is_leaving_wal = true;
+            return Ok(());
+        }
+        let problem = "a database of a cluster has no exclusive locking mode and no rollback journal. Beside \
+            an attached link, name the file that is meant, as in PRAGMA main.locking_mode";
+        Err(error(IOERR_LOCK, problem))
+    }
+
+    /// Says whether the write lock stays between transactions, from the next write on.
+    pub fn keep_write_lock(&mut self, keeps: bool) {
+        self.source.keep_lock(keeps);
+    }
+
     fn end_if_unlocked(&mut self) {
         if self.is_reading && !(self.has_read_lock || self.has_write_lock || self.is_relocking) {
             self.is_reading = false;
@@ -149,7 +196,8 @@ impl Connection {
     }
 
     fn view(&self) -> Result<View, Error> {
-        self.view.ok_or_else(|| error(IOERR_READ, "the transaction has failed: end it, and begin another"))
+        let unexplained = || error(IOERR_READ, "the transaction has failed: end it, and begin another");
+        self.view.ok_or_else(|| self.failure.clone().unwrap_or_else(unexplained))
     }
 
     /// Checks that the commit which SQLite is about to report was sent. The order of SQLite's calls is no
@@ -172,17 +220,35 @@ impl Connection {
 
     /// Returns the size of the main file.
     pub fn database_bytes(&self) -> u64 {
-        u64::from(self.view.map_or(1, |view| view.size)) * PAGE_SIZE as u64
+        u64::from(self.view.map_or(PLACEHOLDER_PAGES, |view| view.size)) * PAGE_SIZE as u64
     }
 
     /// Reads from the main file. Returns false if it ends before the buffer is full.
-    pub fn read_database(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {
+    pub fn read_database(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        if !self.is_reading {
+            return self.read_placeholder(offset, buffer);
+        }
+        self.read_pages(offset, buffer).inspect_err(|error| {
+            self.invalidate();
+            self.failure = Some(error.clone());
+        })
+    }
+
+    fn read_placeholder(&self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        let page = first_page::placeholder(!self.is_leaving_wal);
+        let part = usize::try_from(offset).ok().and_then(|start| page.get(start..)?.get(..buffer.len()));
+        let problem = "this connection reads without locks, and would miss what others commit: open it \
+            again without immutable, nolock and locking_mode=EXCLUSIVE";
+        buffer.copy_from_slice(part.ok_or_else(|| error(IOERR_READ, problem))?);
+        Ok(true)
+    }
+
+    fn read_pages(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {
+        memory::check(0)?;
         while !buffer.is_empty() {
             let start = (offset % PAGE_SIZE as u64) as usize;
             let number = u32::try_from(offset / PAGE_SIZE as u64 + 1).unwrap_or(u32::MAX);
-            // Before its first read lock, SQLite learns page size and journal mode from page 1.
-            let size = if self.is_reading { self.view()?.size } else { 1 };
-            if number > size {
+            if number > self.view()?.size {
                 buffer.fill(0);
                 return Ok(false);
             }
@@ -192,17 +258,16 @@ impl Connection {
             } else {
                 self.source.read(number, start, part)?;
             }
-            (offset, buffer) = (offset + part.len() as u64, rest);
+            offset += part.len() as u64;
+            buffer = rest;
         }
         Ok(true)
     }
 
     fn first_page(&mut self) -> Result<Page, Error> {
-        let mut page = first_page::empty();
-        if self.is_reading {
-            self.source.read(1, 0, &mut page)?;
-            self.cookie.show(&mut page);
-        }
+        let mut page = [0; PAGE_SIZE];
+        self.source.read(1, 0, &mut page)?;
+        self.cookie.show(&mut page);
         Ok(page)
     }
 
@@ -228,6 +293,7 @@ impl Connection {
         }
         let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
         self.view()?;
+        memory::check(COMMIT_BYTES_PER_PAGE * (self.wal.frames() - self.wal.committed_frames()))?;
         self.index.reserve(self.wal.frames());
         let view = self.send(&commit)?;
         self.wal.mark_sent(&commit);

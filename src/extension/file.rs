@@ -11,12 +11,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{ptr, slice};
 
 use super::c_types::{
-    BUSY, BUSY_SNAPSHOT, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE, Methods, NOTFOUND, OK,
+    BUSY, BUSY_SNAPSHOT, ERROR, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE, Methods, NOTFOUND,
+    OK,
 };
 use super::connection::Connection;
-use super::reasons::report;
+use super::pragma::{self, EXCLUSIVE_WARNING, Treatment};
+use super::reasons::{report, warn};
 use super::routines::Routines;
-use super::source::{Error, PAGE_SIZE, Source, error};
+use super::source::{Error, PAGE_SIZE, error};
 use crate::link_file::VFS_NAME;
 use crate::wal_index::REGION_BYTES;
 
@@ -39,14 +41,36 @@ const CONTROL_PRAGMA: c_int = 14;
 const CONTROL_MMAP_SIZE: c_int = 18;
 const CONTROL_HAS_MOVED: c_int = 20;
 const CONTROL_COMMIT_PHASE_TWO: c_int = 22;
+const CONTROL_OWNER: c_int = 30;
 
 /// State that the main file owns and the WAL borrows.
 struct Database {
     connection: Connection,
     routines: Routines,
+    /// Place at which SQLite keeps the connection that is using the file. A shared cache has several.
+    owner: *const *mut c_void,
     has_wal: bool,
+    /// The setting `SQLITE_FCNTL_PERSIST_WAL`, which changes nothing for a WAL in memory.
+    persists_wal: bool,
     /// The answer to `PRAGMA dqlite_last_error`.
     last_error: String,
+}
+
+impl Database {
+    /// Returns the connection of SQLite that is calling a method.
+    fn owner(&self) -> Option<*mut c_void> {
+        // SAFETY: the place is null, or lives as long as the file.
+        unsafe { self.owner.as_ref() }.copied().filter(|owner| !owner.is_null())
+    }
+
+    /// Returns the code of a read.
+    fn finish_read(&self, read: Result<bool, Error>) -> Result<c_int, Error> {
+        if let (Err(_), Some(owner)) = (&read, self.owner()) {
+            // SAFETY: the connection is calling this method.
+            unsafe { self.routines.interrupt_checks(owner) };
+        }
+        read.map(|is_complete| if is_complete { OK } else { IOERR_SHORT_READ })
+    }
 }
 
 /// Either of the two files, in the memory that SQLite has reserved.
@@ -74,9 +98,15 @@ thread_local! {
 /// # Safety
 ///
 /// `file` is what SQLite has passed to `open`.
-pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, source: Box<dyn Source>) {
-    let connection = Connection::new(source);
-    let database = Database { connection, routines, has_wal: false, last_error: String::new() };
+pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connection: Connection) {
+    let database = Database {
+        connection,
+        routines,
+        owner: ptr::null(),
+        has_wal: false,
+        persists_wal: false,
+        last_error: String::new(),
+    };
     let database = Box::into_raw(Box::new(database));
     paths().insert(database.addr(), path.into());
     // SAFETY: the VFS asks for at least this much memory.
@@ -163,26 +193,35 @@ unsafe extern "C" fn close(file: *mut File) -> c_int {
     closed.map_or(IOERR, |()| OK)
 }
 
-extern "C" fn close_wal(_: *mut File) -> c_int {
-    OK
-}
-
-fn read_code(is_complete: bool) -> c_int {
-    if is_complete { OK } else { IOERR_SHORT_READ }
+unsafe extern "C" fn close_wal(file: *mut File) -> c_int {
+    let close = |database: &mut Database| {
+        database.has_wal = false;
+        Ok(OK)
+    };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, close) }
 }
 
 unsafe extern "C" fn read_main(file: *mut File, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
     // SAFETY: SQLite passes a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
+    let read = |database: &mut Database| {
+        let read = database.connection.read_database(offset as u64, buffer);
+        database.finish_read(read)
+    };
     // SAFETY: SQLite calls this method.
-    unsafe { call(file, |database| database.connection.read_database(offset as u64, buffer).map(read_code)) }
+    unsafe { call(file, read) }
 }
 
 unsafe extern "C" fn read_wal(file: *mut File, buffer: *mut c_void, length: c_int, offset: i64) -> c_int {
     // SAFETY: SQLite passes a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast(), length as usize) };
+    let read = |database: &mut Database| {
+        let read = database.connection.read_wal(offset as u64, buffer);
+        database.finish_read(read)
+    };
     // SAFETY: SQLite calls this method.
-    unsafe { call(file, |database| database.connection.read_wal(offset as u64, buffer).map(read_code)) }
+    unsafe { call(file, read) }
 }
 
 /// Refuses to write: only a checkpoint would, and there is never a frame for it.
@@ -194,8 +233,14 @@ unsafe extern "C" fn write_main(file: *mut File, _: *const c_void, _: c_int, _: 
 unsafe extern "C" fn write_wal(file: *mut File, bytes: *const c_void, length: c_int, offset: i64) -> c_int {
     // SAFETY: SQLite passes so many bytes.
     let bytes = unsafe { slice::from_raw_parts(bytes.cast(), length as usize) };
+    let write = |database: &mut Database| {
+        if let Some(warning) = database.connection.write_warning.take() {
+            warn(&database.routines, &warning);
+        }
+        database.connection.write_wal(offset as u64, bytes).map(|()| OK)
+    };
     // SAFETY: SQLite calls this method.
-    unsafe { call(file, |database| database.connection.write_wal(offset as u64, bytes).map(|()| OK)) }
+    unsafe { call(file, write) }
 }
 
 unsafe extern "C" fn size_of_main(file: *mut File, bytes: *mut i64) -> c_int {
@@ -227,19 +272,24 @@ extern "C" fn sync(_: *mut File, _: c_int) -> c_int {
     OK
 }
 
-/// Grants only the shared lock. SQLite needs a higher one to leave WAL mode, and to bypass the index's locks.
 unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
     if level > LOCK_SHARED {
-        return BUSY;
+        // SAFETY: SQLite calls this method.
+        return unsafe { call(file, |it| it.connection.lock_exclusively(it.has_wal).map(|()| OK)) };
     }
     // SAFETY: the file is one of ours.
     LOCKED.set(unsafe { (*file.cast::<OpenFile>()).database });
     OK
 }
 
-extern "C" fn unlock(_: *mut File, _: c_int) -> c_int {
+unsafe extern "C" fn unlock(file: *mut File, _: c_int) -> c_int {
     LOCKED.set(ptr::null_mut());
-    OK
+    let unlock = |database: &mut Database| {
+        database.connection.is_leaving_wal = false;
+        Ok(OK)
+    };
+    // SAFETY: SQLite calls this method.
+    unsafe { call(file, unlock) }
 }
 
 /// Claims that a writer exists, so that SQLite leaves a local journal alone that happens to have our name.
@@ -327,7 +377,13 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
         // SAFETY: the argument is a place for a size.
         CONTROL_MMAP_SIZE => Ok(unsafe { answer(argument.cast(), 0_i64) }),
         // SAFETY: the argument is a place for a truth value.
-        CONTROL_HAS_MOVED | CONTROL_PERSIST_WAL => Ok(unsafe { answer::<c_int>(argument.cast(), 0) }),
+        CONTROL_HAS_MOVED => Ok(unsafe { answer::<c_int>(argument.cast(), 0) }),
+        // SAFETY: the argument is a truth value, or negative to ask for it.
+        CONTROL_PERSIST_WAL => Ok(persist_wal(database, unsafe { &mut *argument.cast() })),
+        CONTROL_OWNER => {
+            database.owner = argument.cast();
+            Ok(OK)
+        }
         // Drivers treat it as an error if these hints are unknown.
         CONTROL_SIZE_HINT | CONTROL_CHUNK_SIZE => Ok(OK),
         _ => Ok(NOTFOUND),
@@ -336,24 +392,44 @@ unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c
     unsafe { call(file, control) }
 }
 
-/// Answers the pragmas that ask for another mode with the mode that stays, as SQLite does if it cannot change
-/// it. They would otherwise fail with "database is locked", and many programs send them when they connect.
+fn persist_wal(database: &mut Database, value: &mut c_int) -> c_int {
+    if *value < 0 {
+        // SQLite would otherwise delete a local file that happens to have the name of the WAL.
+        *value = (database.persists_wal || database.connection.is_leaving_wal).into();
+    } else {
+        database.persists_wal = *value != 0;
+    }
+    OK
+}
+
+/// Sees a pragma before SQLite does.
 ///
 /// # Safety
 ///
-/// The name is a string, and the value a string or null.
-unsafe fn pragma(database: &Database, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
-    let is = |text: *mut c_char, word: &str| {
-        // SAFETY: promised by the caller.
-        unsafe { CStr::from_ptr(text) }.to_bytes().eq_ignore_ascii_case(word.as_bytes())
+/// The name is a string, and the value null or a string that SQLite has allocated for this pragma.
+unsafe fn pragma(database: &mut Database, [result, name, value]: &mut [*mut c_char; 3]) -> c_int {
+    // SAFETY: promised by the caller.
+    let text = |text: *mut c_char| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned();
+    let given = (!value.is_null()).then(|| text(*value));
+    // SAFETY: the connection is calling this method.
+    let has_attached = database.owner().is_some_and(|owner| unsafe { database.routines.has_attached(owner) });
+    let (code, answer) = match pragma::treatment(&text(*name), given.as_deref(), has_attached) {
+        Treatment::Pass => return NOTFOUND,
+        Treatment::LastError => (OK, database.last_error.clone()),
+        Treatment::Refuse(reason) => (ERROR, reason),
+        declined @ (Treatment::Decline | Treatment::KeepLock(_)) => {
+            if let Treatment::KeepLock(keeps) = declined {
+                database.connection.keep_write_lock(keeps);
+            }
+            if declined == Treatment::KeepLock(true) {
+                warn(&database.routines, EXCLUSIVE_WARNING);
+            }
+            // SQLite takes an unknown mode for a question. An answer of ours would name its column wrongly.
+            // SAFETY: the string has this length, and SQLite reads it only after this call.
+            unsafe { value.write_bytes(b'?', given.unwrap_or_default().len().min(1)) };
+            return NOTFOUND;
+        }
     };
-    let answer = match () {
-        () if is(*name, "dqlite_last_error") => &database.last_error,
-        () if value.is_null() => return NOTFOUND,
-        () if is(*name, "journal_mode") && !is(*value, "wal") => "wal",
-        () if is(*name, "locking_mode") && !is(*value, "normal") => "normal",
-        () => return NOTFOUND,
-    };
-    *result = database.routines.texts.allocate(answer);
-    OK
+    *result = database.routines.texts.allocate(&answer);
+    code
 }

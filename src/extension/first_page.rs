@@ -22,6 +22,28 @@ pub fn empty() -> Page {
     page
 }
 
+/// Size in pages that a [`placeholder`] states.
+pub const PLACEHOLDER_PAGES: u32 = 2;
+
+/// Returns page 1 for a SQLite that has no transaction, and wants to learn page size and journal mode.
+///
+/// The schema is in page 2, which cannot be read. So a SQLite that goes on without locks gets an error, and
+/// never an empty database. The counter of changes is that of no real page, so that none stays in its cache.
+pub fn placeholder(is_in_wal_mode: bool) -> Page {
+    let mut page = empty();
+    let format_version = if is_in_wal_mode { 2 } else { 1 };
+    page[18..20].fill(format_version);
+    for counter in [24, 92] {
+        page[counter..counter + 4].copy_from_slice(&[0xff, 0xff, 0xff, format_version]);
+    }
+    page[28..32].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
+    set_cookie(&mut page, u32::MAX);
+    // An interior page without cells, and its rightmost child.
+    page[100] = 0x05;
+    page[108..112].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
+    page
+}
+
 /// Difference between the schema cookie of the database and the one that SQLite sees.
 #[derive(Default)]
 pub struct Cookie {

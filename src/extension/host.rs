@@ -1,6 +1,7 @@
 //! Keeps the page client from disturbing the process of the program: signals, `fork` and `exit`.
 
 use std::mem::MaybeUninit;
+use std::os::fd::BorrowedFd;
 use std::sync::Once;
 
 use crate::client::pages;
@@ -44,9 +45,13 @@ extern "C" fn after_fork_in_parent() {
 }
 
 extern "C" fn after_fork_in_child() {
-    let close = |socket| {
-        // SAFETY: the client has given up this descriptor.
-        unsafe { libc::close(socket) };
+    let close = |socket, inode| {
+        // SAFETY: the descriptor is only examined. If the program has closed it, that fails.
+        let descriptor = unsafe { BorrowedFd::borrow_raw(socket) };
+        if pages::Inode::of(descriptor).is_ok_and(|found| found == inode) {
+            // SAFETY: the client has given up this descriptor.
+            unsafe { libc::close(socket) };
+        }
     };
     let _ = std::panic::catch_unwind(|| pages::after_fork_in_child(close));
 }

@@ -7,11 +7,18 @@ mod busy;
 mod c_types;
 mod connection;
 mod file;
+mod file_name;
 mod first_page;
 mod host;
+mod link;
+mod memory;
+mod opening;
+mod overlay;
+mod pragma;
 mod reasons;
 mod routines;
 mod source;
+mod standard_error;
 mod trial;
 mod vfs;
 mod wal;
@@ -24,7 +31,7 @@ use std::sync::{Mutex, PoisonError};
 use c_types::{ERROR, OK};
 use routines::Table;
 
-/// Entry point that SQLite looks for. Registers the VFSes for the whole life of the process.
+/// Entry point that SQLite looks for. Installs the VFS for the whole life of the process.
 ///
 /// The linker keeps the library loaded. `SQLITE_OK_LOAD_PERMANENTLY` would do that too, but counts as an
 /// error with `sqlite3_auto_extension`.

@@ -9,6 +9,8 @@ use super::c_types::{OK, OPEN_CREATE, OPEN_PRIVATECACHE, OPEN_READWRITE, Vfs};
 
 /// Oldest SQLite that the extension is tested with.
 const VERSION_MIN: c_int = 3_034_000;
+/// First SQLite with `sqlite3_db_name`.
+const VERSION_WITH_DB_NAME: c_int = 3_039_000;
 
 type RowCallback = unsafe extern "C" fn(*mut c_void, c_int, *mut *mut c_char, *mut *mut c_char) -> c_int;
 
@@ -25,6 +27,11 @@ pub struct Routines {
     log: unsafe extern "C" fn(c_int, *const c_char, ...),
     uri_parameter: unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char,
     uri_key: unsafe extern "C" fn(*const c_char, c_int) -> *const c_char,
+    interrupt: unsafe extern "C" fn(*mut c_void),
+    next_stmt: unsafe extern "C" fn(*mut c_void, *mut c_void) -> *mut c_void,
+    stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
+    sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
+    db_name: Option<unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char>,
     /// The function that allocates texts.
     pub texts: Texts,
 }
@@ -69,7 +76,7 @@ impl Table {
             let (major, minor) = (version / 1_000_000, version / 1000 % 1000);
             return Err(format!("SQLite 3.34 or newer is needed, and this is {major}.{minor}"));
         }
-        // SAFETY: positions and types are those of sqlite3ext.h in 3.34.
+        // SAFETY: positions and types are those of sqlite3ext.h in 3.34, and in 3.39 for `db_name`.
         unsafe {
             Ok(Routines {
                 close: self.function(16)?,
@@ -81,6 +88,11 @@ impl Table {
                 log: self.function(167)?,
                 uri_parameter: self.function(189)?,
                 uri_key: self.function(245)?,
+                interrupt: self.function(64)?,
+                next_stmt: self.function(152)?,
+                stmt_busy: self.function(184)?,
+                sql: self.function(153)?,
+                db_name: if version >= VERSION_WITH_DB_NAME { self.function(264).ok() } else { None },
                 texts: self.texts()?,
             })
         }
@@ -116,9 +128,9 @@ impl Routines {
     /// # Safety
     ///
     /// `vfs` is complete, and lives until it is unregistered and its files are closed.
-    pub unsafe fn register(&self, vfs: *mut Vfs, is_default: bool) -> Result<(), String> {
+    pub unsafe fn register(&self, vfs: *mut Vfs) -> Result<(), String> {
         // SAFETY: promised by the caller.
-        match unsafe { (self.vfs_register)(vfs, is_default.into()) } {
+        match unsafe { (self.vfs_register)(vfs, 0) } {
             OK => Ok(()),
             code => Err(format!("SQLite refuses the VFS with code {code}")),
         }
@@ -145,6 +157,57 @@ impl Routines {
         // SAFETY: promised by the caller. A key that exists has a value.
         let value = |key| unsafe { (self.uri_parameter)(path, key) };
         keys.take_while(|key| !key.is_null()).map(|key| (text(key), text(value(key)))).collect()
+    }
+
+    /// Sets a boolean parameter of the URI to false, if the URI has it.
+    ///
+    /// # Safety
+    ///
+    /// `path` is what SQLite has passed to a running call of `open` for a database.
+    pub unsafe fn turn_off(&self, path: *const c_char, name: &CStr) {
+        // SAFETY: promised by the caller.
+        let value = unsafe { (self.uri_parameter)(path, name.as_ptr()) };
+        if !value.is_null() {
+            // SAFETY: SQLite returns a string.
+            let length = unsafe { CStr::from_ptr(value) }.count_bytes();
+            // SAFETY: the string is in memory that SQLite has allocated for this file, and keeps its length.
+            unsafe { value.cast_mut().write_bytes(b'0', length) };
+        }
+    }
+
+    /// Whether a connection has attached databases. An old SQLite does not tell.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS.
+    pub unsafe fn has_attached(&self, connection: *mut c_void) -> bool {
+        // SAFETY: promised by the caller. The first two databases are `main` and `temp`.
+        self.db_name.is_some_and(|name| !unsafe { name(connection, 2) }.is_null())
+    }
+
+    /// Makes a running `integrity_check` or `quick_check` fail. It would go on after a page that cannot be
+    /// read, and return a row that reports damage.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS.
+    pub unsafe fn interrupt_checks(&self, connection: *mut c_void) {
+        // SAFETY: promised by the caller. The statement is null or one of this connection.
+        let next =
+            |statement| Some(unsafe { (self.next_stmt)(connection, statement) }).filter(|s| !s.is_null());
+        let statements = std::iter::successors(next(ptr::null_mut()), |&statement| next(statement));
+        // SAFETY: SQLite has just returned the statement.
+        let running = statements.filter(|&statement| unsafe { (self.stmt_busy)(statement) } != 0);
+        // SAFETY: SQLite has just returned the statement.
+        let texts = running.map(|statement| unsafe { (self.sql)(statement) }).filter(|sql| !sql.is_null());
+        // SAFETY: the text of a statement is a string.
+        let mut texts = texts.map(|sql| unsafe { CStr::from_ptr(sql) }.to_bytes());
+        let has =
+            |sql: &[u8], word: &[u8]| sql.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word));
+        if texts.any(|sql| has(sql, b"integrity_check") || has(sql, b"quick_check")) {
+            // SAFETY: promised by the caller.
+            unsafe { (self.interrupt)(connection) };
+        }
     }
 
     /// Opens a connection, executes statements and closes it. Returns the first column of the last row, or

@@ -19,6 +19,8 @@ pub trait Source: Send {
     fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error>;
     /// Releases the write lock if it is held.
     fn unlock(&mut self);
+    /// Says whether the write lock stays between transactions.
+    fn keep_lock(&mut self, keeps: bool);
     /// Ends the read transaction, and releases the write lock if it is held.
     fn end(&mut self);
 }
@@ -46,6 +48,10 @@ impl Source for Session {
 
     fn unlock(&mut self) {
         Session::unlock(self);
+    }
+
+    fn keep_lock(&mut self, keeps: bool) {
+        Session::keep_lock(self, keeps);
     }
 
     fn end(&mut self) {

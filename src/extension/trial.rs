@@ -3,16 +3,19 @@
 //! The VFS recognises commits by the order of SQLite's calls, which is no documented interface. A release
 //! that changes it must be refused when the program starts, and not at some write.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, c_char, c_int};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::first_page;
+use super::c_types::{CANTOPEN, File, Vfs};
+use super::connection::Connection;
+use super::opening::Opening;
 use super::routines::Routines;
 use super::source::{Error, PAGE_SIZE, Page, Source, View};
-use super::vfs::Registered;
+use super::{first_page, vfs};
 
 const TRIAL_VFS: &CStr = c"dqlite-trial";
 
@@ -60,19 +63,45 @@ impl Source for Memory {
 
     fn unlock(&mut self) {}
 
+    fn keep_lock(&mut self, _: bool) {}
+
     fn end(&mut self) {}
+}
+
+/// VFS whose databases are all in one [`Memory`].
+#[repr(C)]
+struct TrialVfs {
+    vfs: Vfs,
+    local: Vfs,
+    routines: Routines,
+    memory: Memory,
+}
+
+unsafe extern "C" fn open(
+    vfs: *mut Vfs,
+    path: *const c_char,
+    file: *mut File,
+    flags: c_int,
+    granted: *mut c_int,
+) -> c_int {
+    // SAFETY: SQLite passes the VFS that was registered. It changes only `next`, which is not read here.
+    let TrialVfs { local, routines, memory, .. } = unsafe { &*vfs.cast() };
+    // SAFETY: these are the arguments of `open`. SQLite does not write to a VFS that is not registered.
+    let opening =
+        unsafe { Opening::new((&raw const *local).cast_mut(), *routines, path, file, flags, granted) };
+    let connection = || Connection::new(Box::new(memory.clone()));
+    let open = || opening.open(|opening, path| opening.open_as_asked(connection(), path));
+    catch_unwind(AssertUnwindSafe(open)).unwrap_or(CANTOPEN)
 }
 
 /// Writes with one connection, and reads with another.
 pub fn run(routines: Routines) -> Result<(), String> {
     let memory = Memory(Arc::new(Mutex::new((vec![first_page::empty()], 0))));
-    let vfs = Box::into_raw(Registered::new(
-        routines,
-        TRIAL_VFS,
-        Some(Box::new(move || Box::new(memory.clone()))),
-    )?);
+    let local = vfs::local(&routines)?;
+    let vfs = Vfs { name: TRIAL_VFS.as_ptr(), open, ..local };
+    let vfs = Box::into_raw(Box::new(TrialVfs { vfs, local, routines, memory }));
     // SAFETY: the VFS is freed below, after its connections are closed.
-    unsafe { routines.register(vfs.cast(), false) }?;
+    unsafe { routines.register(vfs.cast()) }?;
     let execute = |sql| routines.execute(TRIAL_VFS, c"/dqlite-trial", sql);
     let rows = execute(WRITE).and_then(|_| execute(READ));
     // SAFETY: it was registered above.

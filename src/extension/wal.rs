@@ -12,6 +12,7 @@
 //! the last transaction: after a repeated commit, the client may not know the state that it has led to.
 
 use super::c_types::{FULL, IOERR_WRITE};
+use super::memory;
 use super::source::{Error, PAGE_SIZE, Page, error};
 use crate::config::TRANSACTION_PAGES_MAX;
 
@@ -119,6 +120,8 @@ impl Wal {
             let text = format!("a transaction can change at most {TRANSACTION_PAGES_MAX} pages: split it");
             return Err(error(FULL, text));
         }
+        let is_full = self.open.len() == self.open.capacity();
+        memory::check(if is_full { 2 * size_of_val(&*self.open) } else { 0 })?;
         self.open.push(Frame { header: [0; FRAME_HEADER_BYTES], page: Box::new([0; PAGE_SIZE]) });
         Ok(())
     }

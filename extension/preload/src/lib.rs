@@ -1,34 +1,50 @@
 //! The library that `dqlite run` preloads, so that unchanged programs can open link files.
 //!
 //! It takes the place of the functions that open a connection. They give the caller's SQLite stand-ins for
-//! the VFSes of the extension, and then call the real function. So SQLite itself interprets URIs, relative
-//! paths and symbolic links, and `ATTACH` works too. The extension is loaded when a stand-in first meets a
+//! the methods of the extension, and then call the real function. So SQLite itself interprets URIs, relative
+//! paths and symbolic links, and `ATTACH` works too. The extension starts when a stand-in first meets a
 //! database of a cluster.
 
+mod arrivals;
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../../src/extension/c_types.rs"]
 mod c_types;
+#[path = "../../../src/extension/file_name.rs"]
+mod file_name;
 #[allow(dead_code, reason = "the extension uses the rest")]
 #[path = "../../../src/link_file.rs"]
 mod link_file;
 mod linker;
+#[path = "../../../src/extension/overlay.rs"]
+mod overlay;
 mod stand_in;
+#[path = "../../../src/extension/standard_error.rs"]
+mod standard_error;
 
 use std::ffi::{CStr, c_char, c_int, c_void};
-use std::io::Write;
 use std::panic::catch_unwind;
 use std::ptr;
+use std::sync::OnceLock;
 
-use c_types::{CANTOPEN, ERROR, NAMED_VFS, NOWHERE, OK, OPEN_CREATE, OPEN_READWRITE};
-use linker::Library;
+use c_types::{CANTOPEN, ERROR, NOWHERE, OK, OPEN_CREATE, OPEN_READWRITE};
+use linker::{Library, beside_this_library};
 
 type OpenV2 = unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int;
 
 /// Prints why a database cannot be opened. SQLite's own text does not say it.
 fn report(reason: &str) {
-    if std::env::var_os("DQLITE_VFS_QUIET").is_none_or(|value| value.is_empty() || value == "0") {
-        let _ = std::io::stderr().write_all(format!("dqlite: {reason}\n").as_bytes());
+    standard_error::print(&format!("dqlite: {reason}"));
+}
+
+/// Returns the library of the extension. Loading it runs nothing.
+fn load_extension() -> Result<&'static Library, String> {
+    static EXTENSION: OnceLock<Library> = OnceLock::new();
+    if let Some(extension) = EXTENSION.get() {
+        return Ok(extension);
     }
+    let path = beside_this_library("vfs.so").ok_or("the preloaded library cannot find its directory")?;
+    let loaded = Library::load(&path).map_err(|reason| format!("{reason}. It belongs beside preload.so"))?;
+    Ok(EXTENSION.get_or_init(|| loaded))
 }
 
 /// Returns the caller's SQLite, and its function with this name.
@@ -61,8 +77,7 @@ unsafe fn open(path: *const c_char, connection: *mut *mut c_void, flags: c_int, 
         // SAFETY: the program passes a place for the connection.
         return unsafe { fail(connection) };
     };
-    // Both VFSes open the same files, but with the named one a refused writer enters the queue at once.
-    let vfs = if stand_in::install(&sqlite) && vfs.is_null() { NAMED_VFS.as_ptr() } else { vfs };
+    stand_in::install(sqlite);
     // SAFETY: the path is a string or null.
     let name = unsafe { path.as_ref().map(|path| CStr::from_ptr(path)) }.unwrap_or_default().to_bytes();
     // Without a name SQLite makes a temporary database, and does not ask the VFS.
@@ -101,8 +116,7 @@ pub unsafe extern "C" fn sqlite3_open(path: *const c_char, connection: *mut *mut
     unsafe { open(path, connection, OPEN_READWRITE | OPEN_CREATE, ptr::null()) }
 }
 
-/// Takes the place of SQLite's function. That one also chooses the encoding of a new database, and cannot be
-/// given a VFS, so it finds link files through the default one.
+/// Takes the place of SQLite's function. That one also chooses the encoding of a new database.
 ///
 /// # Safety
 ///
@@ -115,7 +129,7 @@ pub unsafe extern "C" fn sqlite3_open16(path: *const c_void, connection: *mut *m
         // SAFETY: the program passes a place for the connection.
         return unsafe { fail(connection) };
     };
-    stand_in::install(&sqlite);
+    stand_in::install(sqlite);
     // SAFETY: the call is passed on.
     unsafe { open(path, connection) }
 }
@@ -136,7 +150,7 @@ pub unsafe extern "C" fn sqlite3_os_init() -> c_int {
     };
     let code = start();
     if code == OK {
-        stand_in::install(&sqlite);
+        stand_in::install(sqlite);
     }
     code
 }

@@ -46,8 +46,12 @@ unsafe extern "C" {
 /// A shared library, which stays loaded as long as this value lives.
 pub struct Library {
     handle: *mut c_void,
-    path: CString,
 }
+
+// SAFETY: the dynamic linker takes a handle from any thread.
+unsafe impl Send for Library {}
+// SAFETY: the dynamic linker takes a handle from several threads at once.
+unsafe impl Sync for Library {}
 
 impl Library {
     /// Loads a library, or returns the linker's reason.
@@ -59,10 +63,11 @@ impl Library {
     fn open(path: CString, flags: c_int) -> Result<Library, String> {
         // SAFETY: the path is a string.
         let handle = unsafe { dlopen(path.as_ptr(), flags) };
-        if handle.is_null() { Err(take_error()) } else { Ok(Library { handle, path }) }
+        if handle.is_null() { Err(take_error()) } else { Ok(Library { handle }) }
     }
 
-    fn loaded(path: CString) -> Option<Library> {
+    /// Returns a library that is loaded already.
+    pub fn loaded(path: CString) -> Option<Library> {
         Library::open(path, RTLD_LAZY | RTLD_NOLOAD).ok()
     }
 
@@ -82,9 +87,11 @@ impl Library {
         let path = match (global, private) {
             // A library that became global after the caller had got its own does not count.
             (Some(global), Some(private)) if global != private => {
-                all_paths().into_iter().find(|path| *path == private || *path == global)
+                all_paths(|_| true).into_iter().find(|path| *path == private || *path == global)
             }
-            (global, private) => global.or(private).or_else(|| all_paths().into_iter().find_map(with)),
+            (global, private) => {
+                global.or(private).or_else(|| all_paths(|_| true).into_iter().find_map(with))
+            }
         };
         Library::loaded(path?)
     }
@@ -101,16 +108,6 @@ impl Library {
     pub unsafe fn function<F: Copy>(&self, name: &CStr) -> Option<F> {
         // SAFETY: a function is an address, and null is `None`.
         unsafe { std::mem::transmute_copy(&self.address(name)) }
-    }
-
-    /// Returns the path with which [`Library::again`] finds the library.
-    pub fn path(&self) -> CString {
-        self.path.clone()
-    }
-
-    /// Returns a library that is still loaded.
-    pub fn again(path: &CStr) -> Option<Library> {
-        Library::loaded(path.into())
     }
 }
 
@@ -159,17 +156,26 @@ pub fn beside_this_library(name: &str) -> Option<PathBuf> {
     Some(path.canonicalize().unwrap_or(path).with_file_name(name))
 }
 
-/// Returns the paths of all libraries, in the order in which they were loaded.
-fn all_paths() -> Vec<CString> {
-    unsafe extern "C" fn visit(loaded: *const Loaded, _: usize, paths: *mut c_void) -> c_int {
-        // SAFETY: the linker passes a library, whose path is a string, and the vector below.
-        unsafe { (*paths.cast::<Vec<CString>>()).push(CStr::from_ptr((*loaded).path).into()) };
+/// Returns the paths of the libraries that pass a test, in the order in which they were loaded.
+pub fn all_paths(is_wanted: fn(&[u8]) -> bool) -> Vec<CString> {
+    struct Search {
+        is_wanted: fn(&[u8]) -> bool,
+        paths: Vec<CString>,
+    }
+    unsafe extern "C" fn visit(loaded: *const Loaded, _: usize, search: *mut c_void) -> c_int {
+        // SAFETY: the linker passes a library, whose path is a string.
+        let path = unsafe { CStr::from_ptr((*loaded).path) };
+        // SAFETY: the linker passes the search below.
+        let search = unsafe { &mut *search.cast::<Search>() };
+        if (search.is_wanted)(path.to_bytes()) {
+            search.paths.push(path.into());
+        }
         0
     }
-    let mut paths: Vec<CString> = Vec::new();
-    // SAFETY: `visit` gets the vector that it expects.
-    unsafe { dl_iterate_phdr(visit, (&raw mut paths).cast()) };
-    paths
+    let mut search = Search { is_wanted, paths: Vec::new() };
+    // SAFETY: `visit` gets the search that it expects.
+    unsafe { dl_iterate_phdr(visit, (&raw mut search).cast()) };
+    search.paths
 }
 
 /// Returns the return addresses of this thread, the innermost first. Only glibc tells them.

@@ -1,5 +1,6 @@
-//! State that the sessions of a process share for each database. It outlives the last of them, because many
-//! programs open a connection for each request.
+//! State that the sessions of a process share for each database. The cache and what is known of the servers
+//! outlive the last of them, because many programs open a connection for each request. Sockets do not: a
+//! program that has closed its connections may close all descriptors, and get their numbers for its own files.
 //!
 //! A [`Database`] has what needs no lock. The rest is in the [`Registry`] and in the [`Caches`].
 
@@ -20,10 +21,8 @@ use super::{now, process};
 use crate::wire::pages::{Operation, PageRequest};
 use crate::wire::request::Request;
 
-/// Number of databases without a session whose caches and links a process keeps.
+/// Number of databases without a session whose caches a process keeps.
 const CLOSED_DATABASES_MAX: usize = 8;
-/// Time for which the links of a database without a session stay open.
-const LINGER: Duration = Duration::from_secs(2);
 
 /// Database of a cluster, as a process knows it.
 pub(super) struct Database {
@@ -45,8 +44,6 @@ pub(super) struct Entry {
     sessions: usize,
     /// Time at which the last session was closed.
     closed_at: Duration,
-    /// Whether the first of the sessions came while the links of earlier ones were lingering.
-    is_reopened: bool,
     /// Links to the leader that have no request under way, and hold nothing.
     pub(super) idle: Vec<Link>,
     pub(super) known: Known,
@@ -101,11 +98,9 @@ impl Database {
             return;
         }
         entry.closed_at = now();
-        // The process may end next, unless it opens a connection for each request.
-        let returns_lease = entry.is_watched && !entry.is_reopened;
-        if !entry.idle.is_empty() && Mailbox::of(&mut registry.mailbox).is_none() {
-            registry.close_idle_links(Duration::MAX);
-        }
+        entry.idle.clear();
+        entry.demand = Demand::default();
+        let is_watched = entry.is_watched;
         let mut caches = process::caches_mut();
         caches.shares.entry(self.id).and_modify(|share| share.is_open = false);
         let closed = registry.entries.iter().filter(|(_, entry)| entry.sessions == 0);
@@ -116,8 +111,15 @@ impl Database {
             caches.shares.remove(id);
         }
         drop((caches, registry));
-        if returns_lease {
+        if is_watched {
             return_leases(|database| database.id == self.id);
+        }
+        let mut registry = process::registry();
+        let is_last = registry.entries.values().all(|entry| entry.sessions == 0);
+        let mailbox = if is_last { registry.mailbox.take() } else { None };
+        drop(registry);
+        if let Some(mailbox) = mailbox {
+            mailbox.end_thread();
         }
     }
 
@@ -168,6 +170,11 @@ impl Database {
     }
 }
 
+/// Frees the pages of all caches, for a process that has no memory left.
+pub fn empty_caches() {
+    process::caches_mut().shares.values_mut().for_each(|share| share.cache.shrink_to(0));
+}
+
 fn nanoseconds(time: Duration) -> u64 {
     time.as_nanos().try_into().unwrap_or(u64::MAX)
 }
@@ -176,7 +183,7 @@ impl Entry {
     /// Keeps a link for the next request, unless there are enough or the leader is another server.
     pub(super) fn keep(&mut self, link: Link) {
         let is_useful = link.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&link.address);
-        if is_useful && self.idle.len() < self.sessions + 2 {
+        if is_useful && self.sessions > 0 && self.idle.len() < self.sessions + 2 {
             self.idle.push(link);
         }
     }
@@ -218,7 +225,6 @@ impl Registry {
             database,
             sessions: 0,
             closed_at: Duration::ZERO,
-            is_reopened: false,
             idle: Vec::new(),
             known: Known::default(),
             listed_at: Duration::ZERO,
@@ -231,9 +237,6 @@ impl Registry {
     /// Adds a session to a database that the process knows.
     fn join(&mut self, options: &Options) -> Option<Arc<Database>> {
         let entry = self.entries.values_mut().find(|entry| entry.database.identity == options.identity)?;
-        if entry.sessions == 0 {
-            entry.is_reopened = now() < entry.closed_at + LINGER;
-        }
         entry.sessions += 1;
         let mut caches = process::caches_mut();
         let new = || Share { cache: Cache::new(0), capacity: 0, is_open: false };
@@ -245,25 +248,15 @@ impl Registry {
         Some(entry.database.clone())
     }
 
-    /// Closes the links of databases that have been without a session for long. Returns whether others
-    /// linger.
-    pub(super) fn close_idle_links(&mut self, now: Duration) -> bool {
-        let mut has_lingering = false;
-        for entry in self.entries.values_mut().filter(|entry| entry.sessions == 0) {
-            if now >= entry.closed_at + LINGER {
-                entry.idle.clear();
-            }
-            has_lingering |= !entry.idle.is_empty();
-        }
-        has_lingering
-    }
-
     /// Drops what belongs to the parent, in a child of `fork`.
     pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
-        self.mailbox = None;
+        if let Some(mailbox) = self.mailbox.take() {
+            mailbox.forget_thread();
+        }
         for entry in self.entries.values_mut() {
             entry.idle.clear();
-            (entry.is_watched, entry.is_reopened, entry.demand) = (false, false, Demand::default());
+            entry.is_watched = false;
+            entry.demand = Demand::default();
             entry.closed_at = Duration::ZERO;
             // A greatest age is no promise of the leader, and holds in the child too.
             if entry.database.identity.max_age.is_none() {

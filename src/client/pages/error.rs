@@ -3,7 +3,6 @@
 pub(super) const BUSY: i32 = 5;
 pub(super) const NOMEM: i32 = 7;
 pub(super) const READONLY: i32 = 8;
-pub(super) const SQLITE_CORRUPT: i32 = 11;
 pub(super) const FULL: i32 = 13;
 pub(super) const CANTOPEN: i32 = 14;
 pub(super) const AUTH: i32 = 23;

@@ -1,5 +1,5 @@
-//! Thread that holds the read leases of a process, and returns them when the leader recalls them. It also
-//! closes the links of databases that nobody uses, and ends when it has nothing to do.
+//! Thread that holds the read leases of a process, and returns them when the leader recalls them. It ends
+//! with the last session.
 //!
 //! ```text
 //! WATCH -> lease -> EMPTY, at a recall or at half of the lease -> WATCH, if the lease was used
@@ -12,6 +12,7 @@
 use std::io::{Read, Write};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
@@ -28,8 +29,6 @@ use crate::wire::response::Response;
 
 /// Longest sleep of the thread.
 const TICK: Duration = Duration::from_millis(500);
-/// Time without work after which the thread ends.
-const IDLE_MAX: Duration = Duration::from_secs(1);
 /// Longest wait of a process that closes a database or ends, until its leases are returned.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
 const STACK_SIZE: usize = 512 << 10;
@@ -46,8 +45,9 @@ pub fn set_signal_blocker(blocker: fn(&mut dyn FnMut())) {
 
 /// Way to the thread.
 pub(super) struct Mailbox {
-    /// Socket that wakes the thread.
+    /// Socket that wakes the thread, and whose end ends it.
     bell: Socket,
+    thread: JoinHandle<()>,
     handed: Vec<Watch>,
 }
 
@@ -76,26 +76,41 @@ enum Awaited {
 
 impl Mailbox {
     /// Returns the mailbox of the thread, which it starts if necessary. Without a thread there are no leases.
-    pub(super) fn of(mailbox: &mut Option<Mailbox>) -> Option<&mut Mailbox> {
+    fn of(mailbox: &mut Option<Mailbox>) -> Option<&mut Mailbox> {
         if mailbox.is_none() {
             let [bell, ear] = Socket::pair().ok()?;
-            let (mut ear, mut is_started) = (Some(ear), false);
+            let mut ear = Some(ear);
+            let mut thread = None;
             let mut start = || {
                 let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
-                is_started = ear.take().is_some_and(|ear| builder.spawn(move || run(&ear)).is_ok());
+                thread = ear.take().and_then(|ear| builder.spawn(move || run(&ear)).ok());
             };
             match SIGNAL_BLOCKER.get() {
                 Some(blocker) => blocker(&mut start),
                 None => start(),
             }
-            *mailbox = is_started.then(|| Mailbox { bell, handed: Vec::new() });
+            *mailbox = thread.map(|thread| Mailbox { bell, thread, handed: Vec::new() });
         }
         mailbox.as_mut()
     }
 
+    /// Ends the thread, and waits until its sockets are closed. It never waits for a server.
+    pub(super) fn end_thread(self) {
+        self.handed.into_iter().for_each(|watch| watch.end(false));
+        self.bell.shut_down();
+        let _ = self.thread.join();
+    }
+
+    /// Drops the mailbox in a child of `fork`, which does not have the thread.
+    pub(super) fn forget_thread(self) {
+        std::mem::forget(self.thread);
+    }
+
     fn ring(&self) {
         // If the socket is full, the thread has enough reasons to wake up.
-        let _ = (&self.bell).write(&[0]);
+        if self.bell.is_ours() {
+            let _ = (&self.bell).write(&[0]);
+        }
     }
 }
 
@@ -147,28 +162,19 @@ pub(super) fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
 }
 
 fn run(mut ear: &Socket) {
-    let (mut watches, mut busy_at) = (Vec::<Watch>::new(), now());
+    let mut watches = Vec::<Watch>::new();
     loop {
-        {
-            let mut registry = process::registry();
-            if let Some(mailbox) = &mut registry.mailbox {
-                watches.append(&mut mailbox.handed);
-            }
-            if registry.close_idle_links(now()) || !watches.is_empty() {
-                busy_at = now();
-            } else if now() >= busy_at + IDLE_MAX {
-                registry.mailbox = None;
-                return;
-            }
+        if let Some(mailbox) = &mut process::registry().mailbox {
+            watches.append(&mut mailbox.handed);
         }
         watches = watches.into_iter().filter_map(Watch::proceed).collect();
         let sockets = [ear].into_iter().chain(watches.iter().map(|watch| &watch.link.socket));
         let mut sockets: Vec<_> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let is_ready = wait_for_any(&mut sockets, now() + TICK);
         let has_rung = !sockets[0].revents().is_empty();
-        // A program that has closed these descriptors must not make the thread spin.
-        if is_ready.is_err() || has_rung && !matches!(ear.read(&mut [0; 64]), Ok(1..)) {
-            std::thread::sleep(TICK);
+        // A program may also have closed these descriptors beside an open connection.
+        if !ear.is_ours() || is_ready.is_err() || has_rung && !matches!(ear.read(&mut [0; 64]), Ok(1..)) {
+            return watches.into_iter().for_each(|watch| watch.end(false));
         }
     }
 }
@@ -181,6 +187,12 @@ impl Watch {
             Ok(is_waiting) => !is_waiting,
             Err(_) => false,
         };
+        self.end(is_intact);
+        None
+    }
+
+    /// Stops using the lease. A link that is intact takes other requests.
+    fn end(self, is_intact: bool) {
         self.database.end_lease();
         self.database.with_entry(|entry| {
             entry.is_watched = false;
@@ -190,7 +202,6 @@ impl Watch {
                 entry.demand.note_answer(false, now());
             }
         });
-        None
     }
 
     /// Answers the frames that have arrived. Returns whether another one is due.

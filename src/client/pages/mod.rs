@@ -7,7 +7,7 @@
 //!     Link, Socket    frames and TLS on one connection
 //!   Database          what the sessions of a process share: cache, idle links, servers
 //!     core            cache, lease and repetition of a COMMIT, without input and output
-//!     lease_thread    WATCH, and closing the links of databases that nobody uses
+//!     lease_thread    WATCH, and the return of leases
 //! process             all locks, and `fork`
 //! ```
 
@@ -25,11 +25,14 @@ mod socket;
 
 use std::time::Duration;
 
+pub use self::core::set_memory_low;
+pub use database::empty_caches;
 pub use error::Error;
 pub use lease_thread::{before_exit, set_signal_blocker};
 pub use options::Options;
 pub use process::{after_fork_in_child, after_fork_in_parent, before_fork};
 pub use session::{Session, View};
+pub use socket::Inode;
 
 pub use crate::config::PAGE_SIZE;
 

@@ -8,6 +8,7 @@
 //! | `cache_size` | bytes with a unit, as in `500kB`, `64MiB` | `64MiB` |
 //! | `lease` | `0` or `1` | `1` |
 //! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
+//! | `copies` | `warn` or `refuse`: what a copy of a link file does | `warn` |
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -22,9 +23,9 @@ const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
 /// Longest duration. Adding it to the time of a clock cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-const OWN: [&str; 7] = ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age"];
+const OWN: [&str; 8] = ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age", "copies"];
 /// Parameters that SQLite documents or that its VFS for files reads, and that change nothing here.
-const OF_SQLITE: [&str; 7] = ["vfs", "cache", "psow", "modeof", "8_3_names", "readonly_shm", "exclusive"];
+const OF_SQLITE: [&str; 5] = ["vfs", "psow", "modeof", "8_3_names", "exclusive"];
 
 /// Age of the state that a read transaction accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,6 +70,7 @@ pub struct Options {
     pub(super) cache_pages: usize,
     pub(super) uses_leases: bool,
     has_read_only_mode: bool,
+    wants_no_locks: bool,
 }
 
 impl Options {
@@ -88,6 +90,7 @@ impl Options {
             cache_pages: pages_in(CACHE_SIZE),
             uses_leases: true,
             has_read_only_mode: false,
+            wants_no_locks: false,
         };
         let (mut certificate, mut key) = (None, None);
         let parameters: Vec<_> = parameters.into_iter().collect();
@@ -107,6 +110,9 @@ impl Options {
         }
         if certificate.is_some() != key.is_some() {
             return Err(fail("the URI has only one of cert=FILE and key=FILE: TLS needs both".into()));
+        }
+        if options.wants_no_locks && !options.is_read_only() {
+            return Err(fail("writing needs locks: remove nolock from the URI, or add mode=ro".into()));
         }
         options.identity.tls = certificate.zip(key);
         Ok(options)
@@ -137,11 +143,12 @@ impl Options {
             }
             "copies" if matches!(value, "warn" | "refuse") => {}
             "copies" => return Err("expected `warn` or `refuse`".into()),
-            "mode" => self.has_read_only_mode = value == "ro",
-            "immutable" | "nolock" if boolean(value) == Some(false) => {}
-            "immutable" | "nolock" => {
-                return Err("without locks SQLite would mix pages of different versions: remove it".into());
-            }
+            "mode" if matches!(value, "ro" | "rw" | "rwc") => self.has_read_only_mode |= value == "ro",
+            "mode" => return Err("expected ro, rw or rwc".into()),
+            "cache" if matches!(value, "shared" | "private") => {}
+            "cache" => return Err("expected shared or private".into()),
+            "immutable" | "readonly_shm" => self.has_read_only_mode |= is_true(value),
+            "nolock" => self.wants_no_locks = is_true(value),
             _ if OF_SQLITE.contains(&parameter) || parameter.starts_with('_') => {}
             _ => return Err(format!("it is unknown: beside those of SQLite there are {}", OWN.join(", "))),
         }
@@ -185,6 +192,12 @@ fn boolean(text: &str) -> Option<bool> {
         "0" | "off" | "no" | "false" => Some(false),
         _ => None,
     }
+}
+
+/// Whether SQLite takes the value of one of its own boolean parameters for true.
+fn is_true(text: &str) -> bool {
+    let digits = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+    boolean(text).unwrap_or(digits.contains(|digit| digit != '0'))
 }
 
 /// Splits a quantity into its number and its unit in lower case.
@@ -254,7 +267,7 @@ mod tests {
     fn a_wrong_parameter_is_named_in_the_error() {
         let wrong = "servers= servers=a servers=a:0 servers=a:1, servers=http://a:1 server=a:1 timeout=0 \
             timeout=-1 timeout=nan timeout=1y cache_size=2000 cache_size=-1M lease=2 max_age=all cert= \
-            cert=a key=a immutable=1 nolock=yes";
+            cert=a key=a mode=memory mode=r cache=1 copies=no nolock=yes";
         for pair in wrong.split(' ') {
             let error = parsed(&format!("{pair}&servers=a:1")).unwrap_err();
             assert_eq!(error.code, CANTOPEN);

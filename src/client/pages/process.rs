@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::database::{Caches, Registry};
+use super::socket::Inode;
 
 /// Held while code runs that takes the locks of certificates.
 static CERTIFICATES: Mutex<()> = Mutex::new(());
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
 static CACHES: RwLock<Caches> = RwLock::new(Caches::new());
-/// Descriptors of all open sockets.
-static SOCKETS: Mutex<Vec<RawFd>> = Mutex::new(Vec::new());
+/// Descriptors and inodes of all open sockets.
+static SOCKETS: Mutex<Vec<(RawFd, Inode)>> = Mutex::new(Vec::new());
 
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
@@ -24,7 +25,7 @@ struct AllLocks {
     _certificates: MutexGuard<'static, ()>,
     registry: MutexGuard<'static, Registry>,
     caches: RwLockWriteGuard<'static, Caches>,
-    sockets: MutexGuard<'static, Vec<RawFd>>,
+    sockets: MutexGuard<'static, Vec<(RawFd, Inode)>>,
 }
 
 thread_local! {
@@ -53,7 +54,7 @@ pub(super) fn caches_mut() -> RwLockWriteGuard<'static, Caches> {
     CACHES.write().unwrap_or_else(PoisonError::into_inner)
 }
 
-pub(super) fn sockets() -> MutexGuard<'static, Vec<RawFd>> {
+pub(super) fn sockets() -> MutexGuard<'static, Vec<(RawFd, Inode)>> {
     SOCKETS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -80,11 +81,11 @@ pub fn after_fork_in_parent() {
     drop(HELD.try_with(RefCell::take));
 }
 
-/// Keeps the caches, and forgets sockets, leases and the thread. `close` must close the descriptor: a copy in
-/// the child would keep the write lock of a parent that is killed.
-pub fn after_fork_in_child(close: impl FnMut(RawFd)) {
+/// Keeps the caches, and forgets sockets, leases and the thread. `close` must close the descriptor if it has
+/// this inode: a copy in the child would keep the write lock of a parent that is killed.
+pub fn after_fork_in_child(mut close: impl FnMut(RawFd, Inode)) {
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };
-    locks.sockets.drain(..).for_each(close);
+    locks.sockets.drain(..).for_each(|(descriptor, inode)| close(descriptor, inode));
     locks.registry.forget_parent(&mut locks.caches);
 }

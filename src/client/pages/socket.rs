@@ -1,8 +1,11 @@
 //! Non-blocking socket that a child of `fork` does not keep. No call raises SIGPIPE or fails with EINTR.
+//!
+//! It never has the descriptors 0 to 2, to which a program may write although it has closed them. It is
+//! closed only if its descriptor is still the same socket, because a daemon may have closed all of them.
 
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::Duration;
 
 use rustix::buffer::spare_capacity;
@@ -13,36 +16,54 @@ use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, Soc
 use super::{now, process};
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
+/// Lowest descriptor after those of the standard streams.
+const FIRST_DESCRIPTOR: RawFd = 3;
 /// Longest single wait. The clock of `poll` stops while the machine sleeps.
 const POLL_MAX: Duration = Duration::from_secs(1);
 
 pub(super) struct Socket {
     /// Descriptor, until the socket is dropped.
     descriptor: Option<OwnedFd>,
+    inode: Inode,
     forks: u64,
 }
 
+/// Device and number of an inode, which tell a socket from whatever gets its descriptor later.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub struct Inode(u64, u64);
+
+impl Inode {
+    #[allow(clippy::unnecessary_cast, reason = "the types depend on the processor")]
+    pub(crate) fn of(descriptor: impl AsFd) -> io::Result<Inode> {
+        let status = rustix::fs::fstat(descriptor)?;
+        Ok(Inode(status.st_dev as u64, status.st_ino as u64))
+    }
+}
+
 impl Socket {
-    /// Creates sockets and registers them, with no `fork` in between.
-    fn create<const N: usize>(
-        create: impl FnOnce() -> Result<[OwnedFd; N], Errno>,
-    ) -> io::Result<[Socket; N]> {
-        let mut sockets = process::sockets();
-        let descriptors = create()?;
-        sockets.extend(descriptors.iter().map(AsRawFd::as_raw_fd));
-        Ok(descriptors.map(|descriptor| Socket { descriptor: Some(descriptor), forks: process::forks() }))
+    /// Registers a new socket. The caller has held the lock since its creation, so no `fork` lies between.
+    fn register(mut descriptor: OwnedFd, sockets: &mut Vec<(RawFd, Inode)>) -> io::Result<Socket> {
+        if descriptor.as_raw_fd() < FIRST_DESCRIPTOR {
+            descriptor = rustix::io::fcntl_dupfd_cloexec(&descriptor, FIRST_DESCRIPTOR)?;
+        }
+        let inode = Inode::of(&descriptor)?;
+        sockets.push((descriptor.as_raw_fd(), inode));
+        Ok(Socket { descriptor: Some(descriptor), inode, forks: process::forks() })
     }
 
     fn new(family: AddressFamily) -> io::Result<Socket> {
-        let [socket] = Socket::create(|| Ok([net::socket_with(family, SocketType::STREAM, FLAGS, None)?]))?;
-        Ok(socket)
+        let mut sockets = process::sockets();
+        Socket::register(net::socket_with(family, SocketType::STREAM, FLAGS, None)?, &mut sockets)
     }
 
     /// Returns two sockets that are connected to each other.
     pub(super) fn pair() -> io::Result<[Socket; 2]> {
-        Socket::create(|| {
-            net::socketpair(AddressFamily::UNIX, SocketType::STREAM, FLAGS, None).map(Into::into)
-        })
+        let mut sockets = process::sockets();
+        let (first, second) = net::socketpair(AddressFamily::UNIX, SocketType::STREAM, FLAGS, None)?;
+        let [first, second] = [first, second].map(|descriptor| Socket::register(descriptor, &mut sockets));
+        // Dropping a socket takes the lock.
+        drop(sockets);
+        Ok([first?, second?])
     }
 
     /// Connects to an abstract Unix socket.
@@ -74,6 +95,18 @@ impl Socket {
     /// Whether the socket is that of the parent. Its descriptor is closed, and may be another file by now.
     pub(super) fn is_inherited(&self) -> bool {
         self.forks != process::forks()
+    }
+
+    /// Whether the descriptor is still this socket.
+    pub(super) fn is_ours(&self) -> bool {
+        !self.is_inherited() && Inode::of(self).is_ok_and(|inode| inode == self.inode)
+    }
+
+    /// Ends the stream, also if a child that has not yet called `exec` has a copy of the descriptor.
+    pub(super) fn shut_down(&self) {
+        if self.is_ours() {
+            let _ = net::shutdown(self, net::Shutdown::Both);
+        }
     }
 
     /// Waits until the socket is ready or has failed. Returns `false` at the deadline.
@@ -125,13 +158,15 @@ impl io::Write for &Socket {
 
 impl Drop for Socket {
     fn drop(&mut self) {
-        let Some(descriptor) = self.descriptor.take() else { return };
-        if self.is_inherited() {
-            let _ = descriptor.into_raw_fd();
-            return;
+        let is_ours = self.is_ours();
+        // A child of `fork` drops the sockets of its parent while it holds the lock.
+        let mut sockets = (!self.is_inherited()).then(process::sockets);
+        if let Some(sockets) = &mut sockets {
+            sockets.retain(|open| *open != (self.as_fd().as_raw_fd(), self.inode));
         }
-        let mut sockets = process::sockets();
-        sockets.retain(|open| *open != descriptor.as_raw_fd());
-        drop(descriptor);
+        match self.descriptor.take() {
+            Some(descriptor) if !is_ours => std::mem::forget(descriptor),
+            descriptor => drop(descriptor),
+        }
     }
 }

@@ -27,7 +27,7 @@ fn a_commit_happens_once_wherever_its_connection_is_cut() {
 fn a_repeated_commit_tells_the_truth_if_another_writer_came_between() {
     let served = Proxied::start();
     let (mut writer, node) = (served.session(""), served.node.address);
-    for (cut, code, count) in [(Cut::InRequest, Some(517), 0), (Cut::BeforeAnswer, None, 1)] {
+    for (cut, code, count) in [(Cut::InRequest, Some(778), 0), (Cut::BeforeAnswer, None, 1)] {
         served.proxy.state().cuts.push_back(cut);
         served.proxy.state().meanwhile = Some(Box::new(move || write(node)));
         assert_eq!(increment(&mut writer).err().map(|error| error.code), code);
@@ -102,7 +102,7 @@ fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
     let served = Proxied::start();
     let (mut writer, junk) = (served.session(""), [7; PAGE_SIZE]);
     let (size, _) = begin_write(&mut writer);
-    assert_fails(writer.commit(size, &[(1, &junk)]), 11, "nothing was committed");
+    assert_fails(writer.commit(size, &[(1, &junk)]), 778, "nothing was committed");
     writer.end();
     begin_write(&mut writer);
     let pages: Vec<_> = (1..=127_001).map(|number| (number, &junk)).collect();

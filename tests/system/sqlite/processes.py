@@ -143,7 +143,7 @@ def child_cannot_commit_for_its_parent():
         try:
             database.execute("COMMIT")
         except sqlite3.OperationalError as error:
-            assert error.sqlite_errorname == "SQLITE_BUSY_SNAPSHOT"
+            assert error.sqlite_errorname == "SQLITE_IOERR_WRITE"
         database.rollback()
         assert count(database) == 0
 

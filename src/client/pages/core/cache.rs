@@ -14,6 +14,13 @@ use crate::wire::pages::{Changed, Current, Version};
 /// Stamp of a cache without a version, and of a snapshot whose content the cache has not had.
 const NO_STAMP: u64 = 0;
 
+static IS_MEMORY_LOW: AtomicBool = AtomicBool::new(false);
+
+/// Says whether an allocation of the process has failed. No cache grows meanwhile.
+pub fn set_memory_low(is_low: bool) {
+    IS_MEMORY_LOW.store(is_low, Ordering::Relaxed);
+}
+
 /// State of a database that a transaction reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Snapshot {
@@ -103,7 +110,9 @@ impl Cache {
             }
             return Some(self.current);
         }
-        if held.generation != self.current.generation {
+        // An answer that others have overtaken must not pass for that of a recovered cluster.
+        let is_overtaken = !is_newer && !is_unmoved && answer.changed == Changed::All;
+        if held.generation != self.current.generation || is_overtaken {
             return None;
         }
         match &answer.changed {
@@ -125,6 +134,15 @@ impl Cache {
         }
         self.advance(version, answer.size, answer.exists);
         Some(self.current)
+    }
+
+    /// Applies an answer like [`Cache::apply`] that has come from a server in place of the leader. That server
+    /// may be behind the cache, which then stays as it is.
+    pub fn apply_unless_older(&mut self, held: &Snapshot, answer: &Current) -> Option<Snapshot> {
+        if self.has_version() && answer.version.index <= self.current.version.index {
+            return Some(self.current);
+        }
+        self.apply(held, answer)
     }
 
     /// Notes a commit of this process on `base`. Returns the state behind it.
@@ -231,7 +249,7 @@ impl Cache {
     /// Stores a page that the cache does not have.
     fn store(&mut self, number: u32, page: &Page) {
         let since = self.current.stamp;
-        if self.slots.len() < self.capacity {
+        if self.slots.len() < self.capacity && !IS_MEMORY_LOW.load(Ordering::Relaxed) {
             self.positions.insert(number, self.slots.len());
             self.slots.push(Slot { number, since, is_referenced: false.into(), page: Box::new(*page) });
         } else if !self.slots.is_empty() {

@@ -12,7 +12,7 @@ mod cache;
 mod demand;
 mod repetition;
 
-pub use cache::{Cache, Snapshot};
+pub use cache::{Cache, Snapshot, set_memory_low};
 pub use demand::Demand;
 pub use repetition::{Attempt, Decision, Repetition};
 

@@ -15,6 +15,9 @@ const RETRY_GAP: Duration = Duration::from_millis(250);
 /// Time between the attempts of a session in an outage, and their time limit.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
 
+const VERSION_LOST: &str = "the transaction has failed, because the leader does not have the state that it \
+    reads any more: repeat it from its beginning";
+
 /// Step of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
@@ -107,10 +110,10 @@ impl Session {
         let message = &refusal.message;
         Some(match (stage, refusal.code) {
             (Stage::Lock, AUTH) => self.missing_right(),
-            (Stage::Lock, code @ (BUSY | FULL | READONLY)) | (_, code @ BUSY_SNAPSHOT) => {
-                self.error(code, message)
-            }
-            (_, BUSY | NOMEM) => return None,
+            (Stage::Lock, code @ (BUSY | BUSY_SNAPSHOT | FULL | READONLY)) => self.error(code, message),
+            (_, BUSY | NOMEM) | (Stage::Begin, BUSY_SNAPSHOT) => return None,
+            // Programs look for the words "database is locked" too, with which the node's text begins.
+            (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
             (Stage::Read, _) => self.error(IOERR_READ, message),
             (_, AUTH) => self.error(CANTOPEN, format_args!("{message}: reading needs the right read-only")),
             _ => self.error(CANTOPEN, message),

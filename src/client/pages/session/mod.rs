@@ -3,6 +3,9 @@
 //! ```text
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
 //! ```
+//!
+//! Programs repeat a call that has failed with a code of the BUSY family, and SQLite then keeps their
+//! transaction. So only a begin and a lock return such a code, as with a file; a read and a commit never do.
 
 mod failure;
 mod write;
@@ -15,7 +18,7 @@ use bytes::Bytes;
 use super::call::Call;
 use super::core::{Cache, Snapshot};
 use super::database::Database;
-use super::error::{BUSY_SNAPSHOT, Error, IOERR_READ};
+use super::error::{BUSY_RECOVERY, Error, IOERR_READ};
 use super::link::Link;
 use super::options::{MaxAge, Options};
 use super::{PAGE_SIZE, lease_thread, now};
@@ -73,6 +76,8 @@ pub struct Session {
     granted: Option<(Snapshot, Duration)>,
     /// Number of forks of the process in which the open write transaction has begun.
     writer: Option<u64>,
+    /// Whether the write lock stays between transactions.
+    keeps_lock: bool,
     /// Whether a leader has served this session.
     was_served: bool,
     outage: Option<Outage>,
@@ -91,6 +96,7 @@ impl Session {
             lane: None,
             granted: None,
             writer: None,
+            keeps_lock: false,
             was_served: false,
             outage: None,
         })
@@ -140,11 +146,14 @@ impl Session {
             let (current, sent) =
                 self.ask(Stage::Begin, deadline.saturating_sub(now()), operation, current)?;
             let applied = self.database.change_cache(|cache| {
-                let snapshot = cache.apply(&held, &current)?;
+                let snapshot = match sent {
+                    Some(_) => cache.apply(&held, &current)?,
+                    None => cache.apply_unless_older(&held, &current)?,
+                };
                 // A stand-in does not say how much of the age its state has used up.
                 let sent = sent.or((max_age == Some(MaxAge::Any)).then(now));
                 if let Some((lease, sent)) = lease.zip(sent) {
-                    cache.take_lease(current.version, lease, sent, now());
+                    cache.take_lease(snapshot.version, lease, sent, now());
                 }
                 Some(snapshot)
             });
@@ -155,7 +164,7 @@ impl Session {
                 return Ok(snapshot);
             }
             if now() >= deadline {
-                return Err(self.error(BUSY_SNAPSHOT, "it was replaced again and again: try again"));
+                return Err(self.error(BUSY_RECOVERY, "it was replaced again and again: try again"));
             }
         }
     }
@@ -209,9 +218,9 @@ impl Session {
         };
         let operation = |_| Operation::Read { version, first, count };
         let (images, _) =
-            self.ask(Stage::Read, self.options.timeout, operation, images).inspect_err(|error| {
-                // Otherwise the next transaction would begin on the same lost version.
-                if error.code == BUSY_SNAPSHOT && self.options.identity.max_age.is_some() {
+            self.ask(Stage::Read, self.options.timeout, operation, images).inspect_err(|_| {
+                // Otherwise the next transaction would begin on the same version, which may be lost.
+                if self.options.identity.max_age.is_some() {
                     self.database.end_lease();
                 }
             })?;
@@ -279,7 +288,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.unlock();
+        self.release_lock();
         self.database.close();
     }
 }

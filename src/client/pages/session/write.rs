@@ -12,7 +12,7 @@ use crate::client::error::CallError;
 use crate::client::pages::call::Call;
 use crate::client::pages::core::{Attempt, Cache, Decision, Repetition, Snapshot};
 use crate::client::pages::error::{
-    AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, SQLITE_CORRUPT, UNKNOWN,
+    AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN,
 };
 use crate::client::pages::link::until;
 use crate::client::pages::{Page, now, process};
@@ -24,6 +24,8 @@ use crate::wire::response::Response;
 const GRANT_FRESHNESS: Duration = Duration::from_millis(50);
 /// Longest wait for the answer to UNLOCK. Closing the link has the same effect a moment later.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait after a commit for the lock that the session keeps.
+const RELOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
 const TIME_PER_PAGE: Duration = Duration::from_micros(500);
 
@@ -42,10 +44,10 @@ impl Session {
             None => {
                 let operation = |_| Operation::Lock { held, wait_us: 0 };
                 let answer = self.ask(Stage::Lock, self.options.timeout, operation, current);
-                match answer.inspect_err(|_| self.unlock())?.0.version {
+                match answer.inspect_err(|_| self.release_lock())?.0.version {
                     version if version.digest == held.digest => version,
                     _ => {
-                        self.unlock();
+                        self.release_lock();
                         return Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction"));
                     }
                 }
@@ -89,9 +91,27 @@ impl Session {
         }
     }
 
-    /// Releases the write lock, if the session has it.
+    /// Says whether the write lock stays between transactions. A commit releases it on the leader, so another
+    /// client that is waiting just then still gets it.
+    pub fn keep_lock(&mut self, keeps: bool) {
+        self.keeps_lock = keeps;
+        if !keeps && self.writer.is_none() {
+            self.release_lock();
+        }
+    }
+
+    /// Ends the write transaction, and releases the write lock unless the session keeps it.
     pub fn unlock(&mut self) {
-        (self.writer, self.granted) = (None, None);
+        self.writer = None;
+        self.granted = None;
+        if !self.keeps_lock {
+            self.release_lock();
+        }
+    }
+
+    pub(super) fn release_lock(&mut self) {
+        self.writer = None;
+        self.granted = None;
         let Some(Lane { mut link, .. }) = self.lane.take() else { return };
         if link.socket.is_inherited() {
             return;
@@ -110,19 +130,30 @@ impl Session {
         pages.sort_by_key(|(number, _)| *number);
         pages.dedup_by_key(|(number, _)| *number);
         let committed = self.prepare(size, &pages).and_then(|commit| self.send(&commit, &pages));
-        self.unlock();
+        self.release_lock();
         self.database.with_entry(|entry| entry.demand.note_write());
-        match committed?.version() {
+        let view = self.continue_after(&committed?, size, pages);
+        if self.keeps_lock {
+            // The commit stands either way, and the next write asks for the lock again.
+            let _ = self.wait_for_lock(RELOCK_WAIT);
+            self.granted = None;
+        }
+        Ok(view)
+    }
+
+    /// Moves the session to the state after its commit.
+    fn continue_after(&mut self, committed: &Committed, size: u32, pages: Vec<(u32, &Page)>) -> View {
+        match committed.version() {
             Some(version) => {
                 let note = |cache: &mut Cache| cache.committed(&self.snapshot, version, size, pages);
                 let snapshot = self.database.change_cache(note);
-                Ok(self.show(snapshot))
+                self.show(snapshot)
             }
             // Open statements read the new pages from their WAL, and the others are those of the snapshot.
             None => {
                 self.is_overtaken = true;
                 self.view = View { serial: self.view.serial + 1, size, exists: true, ..self.view };
-                Ok(self.view)
+                self.view
             }
         }
     }
@@ -133,7 +164,7 @@ impl Session {
             Some(forks) if forks == process::forks() => {}
             Some(_) => {
                 let problem = "the transaction began before fork() and belongs to the parent: repeat it";
-                return Err(self.error(BUSY_SNAPSHOT, problem));
+                return Err(self.error(IOERR_WRITE, problem));
             }
             None => return Err(self.error(IOERR_WRITE, "a commit needs the write lock")),
         }
@@ -192,15 +223,16 @@ impl Session {
             (Decision::Conflict, _) => {
                 let problem = "nothing was committed, because the write lock was lost and the database has \
                     changed: repeat the transaction";
-                (BUSY_SNAPSHOT, problem.into())
+                (IOERR_WRITE, problem.into())
             }
             (Decision::Unknown, _) => {
                 (UNKNOWN, format!("{LOOK}: the answer was lost, and the leader does not remember that far"))
             }
             (Decision::Refused, CallError::Refused(refusal)) => {
+                // Refused pages are no damage of the database, which a program might discard.
                 let code = match refusal.code {
                     AUTH => return self.missing_right(),
-                    code @ (FULL | SQLITE_CORRUPT | NOMEM | READONLY) => code,
+                    code @ (FULL | NOMEM | READONLY) => code,
                     _ => IOERR_WRITE,
                 };
                 (code, format!("nothing was committed: {}", refusal.message))
