@@ -4,12 +4,13 @@
 pub mod data_directory {
     pub use crate::client::server_list::files::FileError;
     pub use crate::client::server_list::yaml::read_configuration;
+    pub use crate::cluster_id::record::IdRecord;
     pub use crate::config::{BOOTSTRAP_IDS, COMPATIBLE_VERSION};
     pub use crate::net::advertised::{canonical, is_wildcard};
     pub use crate::raft::{Configuration, Index, Role, Server, ServerId, Term};
     pub use crate::store::{
-        AutoRecovery, Contents, Directory, Error, FileKind, FoundFile, Inspection, Recovered, RepairPlan,
-        RepairStep, give_to_owner,
+        AutoRecovery, Contents, Directory, Error, FileKind, FoundFile, ID_FILE, IdFile, Inspection,
+        Recovered, RepairPlan, RepairStep, give_to_owner,
     };
 
     /// Files that say which server a directory belongs to.

@@ -4,6 +4,8 @@
 //! [`compare`] decides by ids. C and earlier releases tell none, and a new cluster has none for a moment. The
 //! answer is then [`Kinship::Unknown`], and only then may a caller guess with [`lists_agree`].
 
+pub mod record;
+
 use std::fmt;
 use std::num::NonZeroU128;
 use std::str::FromStr;
@@ -27,7 +29,7 @@ pub struct InvalidClusterId;
 
 impl ClusterId {
     /// Returns the id with this number. Zero is none.
-    pub(crate) fn new(number: u128) -> Option<ClusterId> {
+    pub fn new(number: u128) -> Option<ClusterId> {
         NonZeroU128::new(number).map(ClusterId)
     }
 

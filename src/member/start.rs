@@ -21,7 +21,8 @@ use crate::client::server_list::files::FileError;
 use crate::config::{NODE_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
-use crate::node::moves::check_before_start;
+use crate::node::membership::lookout::Named;
+use crate::node::membership::{self, moves::check_before_start};
 use crate::node::{self, Access, LiveSettings, Observer, RawNode, Settings};
 use crate::raft;
 
@@ -207,7 +208,7 @@ impl Setup {
         let known: Vec<String> = stored.chain(home.also_known()).cloned().collect();
         founding::set_bootstrap(&node, directory, known.iter().any(|address| address != node.address()))?;
         node.hints().remember(&identity.last_list());
-        node.hints().set_named(home.named());
+        node.hints().set_named(Named { cluster: self.cluster.clone(), others: home.named() });
         node.start()?;
         founding::note_started(directory)?;
         identity::settle(directory, H::FORM, identity.own.id)?;
@@ -279,8 +280,10 @@ impl Identity {
 fn check_move(node: &RawNode, directory: &Path, identity: &Identity) -> Result<(), Error> {
     let Some(former) = &identity.former_address else { return Ok(()) };
     let own = raft::Peer { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
-    let (connect, cluster) = (node.connect(), raft::Configuration { servers: identity.last_list() });
-    let check = || async { Ok(check_before_start(&connect, directory, (&own, former), &cluster).await) };
+    let cluster = raft::Configuration { servers: identity.last_list() };
+    let moved = membership::identity::Identity::at_rest(own, cluster, node.id_record()?);
+    let connect = node.connect();
+    let check = || async { Ok(check_before_start(&connect, directory, &moved, former).await) };
     // The lock tells a copy from a second start with the directory of the original.
     node.before_start_with_socket(|_, _| founding::block_on(check))??.map_err(Error::Copy)
 }

@@ -50,6 +50,7 @@ use super::connect::{Connect, ConnectError};
 use super::framed::TryRead;
 use super::outbox::{Outbox, Pushed, Ticket, Writing};
 use super::stream::{Detached, Stream};
+use crate::cluster_id::record::IdRecord;
 use crate::config::{CONTACT_PERIOD_MS, PEER_RECONNECT_MAX_MS, PEERS_MAX};
 use crate::raft::input::Peer;
 use crate::raft::message::{InstallSnapshot, Message};
@@ -114,7 +115,7 @@ pub struct Peers {
 
 /// Data that all connections share.
 struct Shared {
-    greeting: Bytes,
+    greeting: Mutex<Bytes>,
     connect: Connect,
     /// Runtime in which connections are opened.
     connecting: Handle,
@@ -174,7 +175,9 @@ impl Peers {
     /// send their responses. Connections are opened and used in `runtime`, until [`Peers::run_on`] sets
     /// another runtime for using them.
     pub fn new(own: &Peer, connect: Connect, runtime: Handle, events: Events) -> Peers {
-        let (greeting, connecting, kept) = (greeting(own), runtime.clone(), watch::Sender::default());
+        let greeting = Mutex::new(greeting(own, None));
+        let connecting = runtime.clone();
+        let kept = watch::Sender::default();
         let shared = Arc::new(Shared { greeting, connect, connecting, events, kept });
         Peers {
             links: BTreeMap::new(),
@@ -184,6 +187,11 @@ impl Peers {
             runtime,
             sends: 0,
         }
+    }
+
+    /// Sets the id of the cluster that new connections tell, if it is settled.
+    pub fn introduce(&self, own: &Peer, record: Option<&IdRecord>) {
+        *self.shared.greeting.lock() = greeting(own, IdRecord::settled(record));
     }
 
     /// Queues a message, without blocking.
@@ -296,11 +304,15 @@ impl Peers {
 }
 
 /// Encodes the protocol version and CONNECT.
-fn greeting(own: &Peer) -> Bytes {
+fn greeting(own: &Peer, record: Option<&IdRecord>) -> Bytes {
     let mut out = BytesMut::new();
     out.put_slice(&Protocol::Current.encode());
     let address = Bytes::copy_from_slice(own.address.as_bytes());
-    let connect = Request::Connect(Server { id: own.id.0, address });
+    let server = Server { id: own.id.0, address };
+    let connect = match record {
+        Some(record) => Request::ConnectWithId(server, Box::new(record.clone())),
+        None => Request::Connect(server),
+    };
     connect.encode(&mut out).expect("an address is smaller than the largest frame");
     out.freeze()
 }
@@ -458,7 +470,7 @@ impl Task {
     /// Writes messages from the queue until the connection ends.
     async fn converse(&self, stream: &Arc<Stream>) -> LinkError {
         let mut ended = pin!(end(stream));
-        let mut writing = Writing::greeting(self.shared.greeting.clone());
+        let mut writing = Writing::greeting(self.shared.greeting.lock().clone());
         let mut attached = false;
         // A socket takes some bytes even if the other host has disappeared. Only a full one proves, by taking
         // more, that the other side has accepted some.

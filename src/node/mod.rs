@@ -10,12 +10,9 @@
 mod exposure;
 mod fault;
 pub mod follower_reads;
-mod founder;
 mod id;
-mod lookout;
-mod membership;
+pub mod membership;
 mod memory;
-pub mod moves;
 pub mod raft_thread;
 pub mod replica;
 mod report;
@@ -30,13 +27,14 @@ mod testing;
 pub mod threads;
 
 pub use crate::raft::TrailingStrategy;
-pub use crate::store::AutoRecovery;
+pub use crate::store::{AutoRecovery, ID_FILE};
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
-pub use lookout::Hints;
+pub use membership::lookout::Hints;
 pub use settings::{Bootstrap, LiveSettings, Settings};
 pub use status::{Observer, Status};
 
+use crate::cluster_id::record::IdRecord;
 use crate::config;
 use crate::db::{Leadership, Timeouts};
 use crate::net::addr::BindAddress;
@@ -520,6 +518,11 @@ impl RawNode {
         let (index, term) = (recovered.index, recovered.term);
         tracing::warn!(%index, %term, "the configuration in the log was overwritten");
         Ok(())
+    }
+
+    /// Returns the record of the id of the cluster that is on disk.
+    pub fn id_record(&self) -> Result<Option<IdRecord>, Error> {
+        store::IdFile::read_in(self.directory.path()).map_err(Error::failed)
     }
 
     /// Returns the index and term of the last log entry on disk. An error if the node was started.

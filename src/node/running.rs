@@ -10,11 +10,12 @@
 use super::exposure;
 use super::fault::Fence;
 use super::follower_reads::{Asker, Publisher};
-use super::founder::FounderCheck;
-use super::lookout::Lookout;
 use super::membership::Membership;
+use super::membership::founder::FounderCheck;
+use super::membership::keeper::Keeper;
+use super::membership::lookout::Lookout;
+use super::membership::moves::{self, Moves};
 use super::memory;
-use super::moves::{self, Moves};
 use super::raft_thread::applier::Applier;
 use super::raft_thread::driver::{Driver, Parts};
 use super::raft_thread::inbound::Inbound;
@@ -98,7 +99,8 @@ impl Running {
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
         exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let own = Peer { id: node.id, address: node.address.clone() };
-        let membership = Arc::new(Membership::new(own.clone()).with_hints(node.hints()));
+        let id_file = directory.id_file();
+        let membership = membership(node, &id_file)?;
         let monitor = add_tables(node, &resources, &records, &membership, &fence);
         answer_http(&clients, metrics, monitor)?;
         let ((orders, orders_in), (log, log_in)) = (Orders::new(), LogReader::new());
@@ -137,7 +139,7 @@ impl Running {
             lease_permit,
             records: records.clone(),
         };
-        look_out(node, &clients, connect.clone(), &gateway, metrics.is_some());
+        look_out(node, &clients, connect.clone(), &gateway, id_file, metrics.is_some());
         let handover = manage_roles(node, &clients, connect.one_at_a_time(), &gateway);
         manage_memory(node, settings, &clients, &resources, &fence);
         clients.spawn(resources.turns.reserve.clone().watch());
@@ -190,6 +192,14 @@ fn prepare_directory(node: &RawNode, settings: &Settings) -> Result<LockedDirect
         directory.bootstrap(&first)?;
     }
     Ok(directory)
+}
+
+/// Creates the published state of the cluster, with the id that the directory has.
+fn membership(node: &RawNode, id_file: &store::IdFile) -> Result<Arc<Membership>, Error> {
+    let own = Peer { id: node.id, address: node.address.clone() };
+    let membership = Membership::new(own).with_hints(node.hints());
+    membership.set_record(id_file.read().map_err(Error::failed)?);
+    Ok(Arc::new(membership))
 }
 
 /// Creates the connections to other servers, and the queue of their events.
@@ -321,13 +331,28 @@ fn manage_memory(
     }
 }
 
-/// Starts the tasks that ask other servers: for readers, for servers that move, and so that a spare keeps
-/// track of its cluster.
-fn look_out(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway, has_monitor: bool) {
+/// Starts the tasks that ask other servers: for readers, for the id of the cluster, for servers that move, and
+/// so that a spare keeps track of its cluster.
+fn look_out(
+    node: &RawNode,
+    clients: &Runtime,
+    connect: Connect,
+    gateway: &Gateway,
+    file: store::IdFile,
+    has_monitor: bool,
+) {
     let (membership, records) = (gateway.membership.clone(), gateway.records.clone());
     let (resources, log) = (gateway.resources.clone(), gateway.log.clone());
     let for_readers = connect.clone().one_at_a_time();
     clients.spawn(Asker { resources, membership: membership.clone(), log, connect: for_readers }.run());
+    let keeper = Keeper {
+        membership: membership.clone(),
+        records: records.clone(),
+        resources: gateway.resources.clone(),
+        connect: connect.clone().one_at_a_time(),
+        file,
+    };
+    clients.spawn(keeper.run());
     let (orders, directory) = (gateway.orders.clone(), node.directory.path().to_owned());
     let for_moves = connect.clone().one_at_a_time();
     let moves = Moves {

@@ -79,7 +79,7 @@ impl Directory {
         let held = self.fs.with_open_dir(&self.path);
         let held = held.map_err(|e| Error::Lock(describe("open", &self.path, &e)))?;
         let fs = held.unwrap_or_else(|| Arc::clone(&self.fs));
-        Ok(LockedDirectory { fs, path: self.path.clone(), metadata, _lock: lock })
+        Ok(LockedDirectory { fs, path: self.path.clone(), metadata, lock: Arc::new(lock) })
     }
 }
 
@@ -88,7 +88,7 @@ pub struct LockedDirectory {
     pub(super) fs: Arc<dyn Fs>,
     pub(super) path: PathBuf,
     pub(super) metadata: Metadata,
-    _lock: Lock,
+    pub(super) lock: Arc<Lock>,
 }
 
 impl LockedDirectory {
@@ -115,6 +115,7 @@ impl LockedDirectory {
         if self.metadata.term != Term(0) || has_log {
             return Ok(());
         }
+        self.id_file().remove().map_err(Error::Bootstrap)?;
         let entry = Entry { term: BOOTSTRAP_TERM, kind: EntryKind::Change, payload: configuration.encode() };
         write_closed(&*self.fs, &self.path, Index(1), &[entry])
             .map_err(|e| Error::Bootstrap(describe("write the first segment in", &self.path, &e)))?;

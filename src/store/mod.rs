@@ -39,6 +39,7 @@ mod crc;
 mod directory;
 mod error;
 pub mod fs;
+mod id_file;
 mod inspect;
 mod install;
 mod lease_mark;
@@ -64,6 +65,7 @@ mod writer;
 
 pub use directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory};
 pub use error::Error;
+pub use id_file::{ID_FILE, IdFile, draw_cluster_id};
 pub use inspect::{Contents, FileKind, FoundFile, Inspection};
 pub use install::InstallRequest;
 pub use lease_mark::LeaseMark;

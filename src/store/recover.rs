@@ -15,7 +15,8 @@
 //! * If the same configuration is forced upon several directories, the most complete log remains the most
 //!   complete, and the other servers follow it. That is why the step is a constant.
 //!
-//! An empty directory gets term 1, as at a bootstrap.
+//! An empty directory gets term 1, as at a bootstrap. A cluster that has an id gets a new one, so servers
+//! that are left out cannot take part with their old directories.
 
 use super::directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
 use super::error::{Error, describe};
@@ -42,6 +43,7 @@ impl LockedDirectory {
         configuration: &Configuration,
         recovery: AutoRecovery,
     ) -> Result<Recovered, Error> {
+        let record = self.id_file().read().map_err(|e| Error::Recover(format!("io: {e}")))?;
         let checked = |content: &mut dyn Read| io::copy(content, &mut io::sink()).map_err(|e| e.to_string());
         let loaded = self.load_with(recovery, checked).map_err(|error| match error {
             Error::Load(reason) => Error::Recover(format!("io: {reason}")),
@@ -67,6 +69,9 @@ impl LockedDirectory {
                 let removed = self.fs.remove(&mark).and_then(|()| self.fs.sync_dir(&self.path));
                 removed.map_err(|e| Error::Recover(describe("io: remove", &mark, &e)))?;
             }
+        }
+        if let Some(record) = record {
+            self.id_file().renew(&record, term, configuration)?;
         }
         Ok(Recovered { index, term })
     }

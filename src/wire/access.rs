@@ -62,6 +62,7 @@ impl Access {
             | Request::ExecSql(_)
             | Request::QuerySql(_) => Access::ReadOnly,
             Request::Connect(_)
+            | Request::ConnectWithId(..)
             | Request::Add(_)
             | Request::Moves(..)
             | Request::Assign { .. }

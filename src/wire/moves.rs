@@ -1,12 +1,12 @@
 //! Requests about servers that have moved to another address. They are formats of CLUSTER:
 //!
 //! ```text
-//! IDENTIFY   u64 "identify", u64 server id, text address     response: FILES with the file "identity"
+//! IDENTIFY   u64 "identify", u64 server id, text address     response: FILES
 //! MOVE       u64 "move",     u64 server id, text address     response: EMPTY
 //! ADMIT      u64 "admit",    u64 server id, text address     response: EMPTY
 //! ```
 //!
-//! `node/moves/identity.rs` has the content of the file.
+//! `node/membership/identity.rs` has the content of the files.
 
 use bytes::{BufMut, BytesMut};
 

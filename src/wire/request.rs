@@ -18,6 +18,8 @@
 //! the formats of [`super::pages`], [`super::moves`] and [`super::outcome`]. With a second word it is
 //! [`super::members`].
 //!
+//! CONNECT may go on with the word [`CLUSTER_ID_WORD`] and a text: the record of the id of the cluster.
+//!
 //! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
 //! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
 //! type since then.
@@ -37,6 +39,7 @@ use super::outcome::{OUTCOME_FORMAT, Ticket};
 use super::pages::PageRequest;
 use super::reads::{AGE_FORMAT, INDEX_FORMAT, LOCAL_FORMAT, ReadRequest};
 use super::tuple::{self, Params, Schema, TooManyParams, Value};
+use crate::cluster_id::record::IdRecord;
 use crate::codec::{Reader, Truncated, Writer};
 
 /// Tables about a node, which CLUSTER returns in the formats from [`STATUS_FORMAT`] on. These formats are an
@@ -62,6 +65,9 @@ pub const CHANGES_FORMAT: u64 = 0x6368_616e_6765_7300;
 
 /// Format of CLUSTER that makes it the request DIGEST: "digest" in ASCII. See [`super::changes`].
 pub const DIGEST_FORMAT: u64 = 0x6469_6765_7374_0000;
+
+/// Word after the fields of CONNECT that announces the id of the cluster: "cluster" in ASCII.
+const CLUSTER_ID_WORD: u64 = u64::from_be_bytes(*b"cluster\0");
 
 /// Returns which of [`STATUS_TABLES`] a format of CLUSTER means.
 pub fn status_table(format: u64) -> Option<usize> {
@@ -199,6 +205,8 @@ pub enum Request {
     },
     /// CONNECT. All bytes after this request belong to the Raft protocol.
     Connect(Server),
+    /// CONNECT of a server whose cluster has an id.
+    ConnectWithId(Server, Box<IdRecord>),
     /// ADD.
     Add(Server),
     /// PROMOTE or ASSIGN.
@@ -399,7 +407,7 @@ impl Request {
             Request::ExecSql(_) => RequestType::ExecSql,
             Request::QuerySql(_) => RequestType::QuerySql,
             Request::Interrupt { .. } => RequestType::Interrupt,
-            Request::Connect(_) => RequestType::Connect,
+            Request::Connect(_) | Request::ConnectWithId(..) => RequestType::Connect,
             Request::Add(_) => RequestType::Add,
             Request::Assign { .. } => RequestType::Assign,
             Request::Remove { .. } => RequestType::Remove,
@@ -475,6 +483,7 @@ impl Request {
                 out.put_u64_le(server.id);
                 out.put_text(&server.address);
             }
+            Request::ConnectWithId(server, record) => encode_connect(server, record, out),
             Request::Assign { id, role } => {
                 out.put_u64_le(*id);
                 role.iter().for_each(|role| out.put_u64_le(*role));
@@ -560,7 +569,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
         RequestType::ExecSql => Request::ExecSql(decode_sql(schema, body, Reader::terminated_text)?),
         RequestType::QuerySql => Request::QuerySql(decode_sql(schema, body, Reader::text)?),
         RequestType::Interrupt => Request::Interrupt { db: body.u64()? },
-        RequestType::Connect => Request::Connect(decode_server(body)?),
+        RequestType::Connect => decode_connect(body)?,
         RequestType::Add => Request::Add(decode_server(body)?),
         RequestType::Assign => {
             let id = body.u64()?;
@@ -609,6 +618,23 @@ fn decode_sql(
 ) -> Result<Sql, Truncated> {
     let (db, sql) = (body.u64()?, text(body)?);
     Ok(Sql { db, sql, schema, params: Params::decode(schema, body)? })
+}
+
+fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {
+    out.put_u64_le(server.id);
+    out.put_text(&server.address);
+    out.put_u64_le(CLUSTER_ID_WORD);
+    out.put_text(record.to_string().as_bytes());
+}
+
+fn decode_connect(body: &mut Reader) -> Result<Request, Truncated> {
+    let server = decode_server(body)?;
+    if !body.u64().is_ok_and(|word| word == CLUSTER_ID_WORD) {
+        return Ok(Request::Connect(server));
+    }
+    let offset = body.offset();
+    let record = IdRecord::parse(&body.text()?).ok_or(Truncated { offset })?;
+    Ok(Request::ConnectWithId(server, Box::new(record)))
 }
 
 fn decode_server(body: &mut Reader) -> Result<Server, Truncated> {

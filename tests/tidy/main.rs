@@ -36,7 +36,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("wire", &["cluster_id", "codec", "config", "raft"]),
     ("store", &["cluster_id", "codec", "config", "histogram", "raft"]),
     ("vfs", &["codec", "config", "lock_order", "memory_budget", "sqlite", "wal_index"]),
-    ("net", &["codec", "config", "lock_order", "raft", "wire"]),
+    ("net", &["cluster_id", "codec", "config", "lock_order", "raft", "wire"]),
     ("db", &["codec", "config", "histogram", "lock_order", "sql_tokens", "vfs", "sqlite", "wire"]),
     (
         "node",

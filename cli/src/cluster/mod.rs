@@ -4,6 +4,7 @@ pub mod arguments;
 pub mod change;
 pub mod digests;
 pub mod duties;
+mod ids;
 pub mod json;
 pub mod members;
 pub mod moves;

@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::digests::{self, Comparison};
+use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
 use crate::cluster::reports::{self, Explanation, Report};
 use crate::cluster::survey::{Member, Survey};
@@ -34,6 +35,7 @@ pub struct Arguments {
 #[derive(Default)]
 struct Details {
     versions: HashMap<String, String>,
+    ids: ClusterIds,
     /// Number of entries that a server lacks, by its id.
     lags: HashMap<u64, u64>,
     /// Reasons why there is no leader.
@@ -66,6 +68,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
     let tables = reports::collect(client, addresses(&mut online), "status").await;
     let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
+    details.ids = ClusterIds::of(&tables);
     details.warnings.extend(reports::different_extensions(&tables));
     match &survey.leader {
         Some(leader) => {
@@ -78,6 +81,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
     let mut problems = problems(&survey);
+    problems.extend(details.ids.problems(survey.leader.as_ref().map(|leader| &*leader.address)));
     problems.append(&mut details.comparison.problems);
     if arguments.json {
         print_json(&as_json(&survey, &problems, &details));
@@ -114,6 +118,9 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
         ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
     let rows = survey.members.iter().map(|member| row(member, details));
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
+    if let Some(id) = details.ids.common(survey.leader.as_ref().map(|leader| &*leader.address)) {
+        println!("\nId of the cluster: {}", printable(id));
+    }
     if !problems.is_empty() {
         println!("\nProblems:");
         problems.iter().for_each(|problem| println!("  {}", printable(problem)));
@@ -271,6 +278,7 @@ pub fn belongs_to(view: &ServerView) -> String {
 #[derive(Serialize)]
 struct StatusJson<'a> {
     result: &'static str,
+    cluster_id: Option<&'a str>,
     leader: Option<&'a str>,
     servers: Vec<RowJson<'a>>,
     problems: &'a [String],
@@ -287,6 +295,7 @@ struct RowJson<'a> {
     lag: Option<u64>,
     same_data: Option<bool>,
     version: Option<&'a String>,
+    cluster_id: Option<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -301,6 +310,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
         lag: details.lags.get(&server.id).copied(),
         same_data: details.comparison.is_same.get(&server.address).copied(),
         version: details.versions.get(&server.address),
+        cluster_id: details.ids.at(&server.address),
     });
     let clusters = survey.clusters.iter().map(|cluster| ClusterJson {
         leader: cluster.leader.as_deref(),
@@ -308,6 +318,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
     });
     StatusJson {
         result: if problems.is_empty() { "sound" } else { "problems" },
+        cluster_id: details.ids.common(survey.leader.as_ref().map(|leader| &*leader.address)),
         leader: survey.leader.as_ref().map(|leader| &*leader.address),
         servers: servers.collect(),
         problems,

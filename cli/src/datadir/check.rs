@@ -55,6 +55,10 @@ fn print(directory: &Path, found: &Inspection, identity: &Identity) {
     if let Some((form, own)) = &identity.own {
         println!("  server    {}@{}, says {}", own.id, harmless(&own.address), form.identity_file());
     }
+    if let Some(record) = &identity.record {
+        println!("  cluster   {}, {}", record.lineage.id, record.state());
+        record.lineage.former.iter().for_each(|id| println!("            formerly {id}"));
+    }
     match &found.metadata {
         Ok(metadata) if metadata.is_absent() => println!("  term      none yet"),
         Ok(metadata) => {

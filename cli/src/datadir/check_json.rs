@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use dqlite::tooling::data_directory::identity::{CLUSTER, INFO, JOIN, NODE_STORE, RECOVERED, SERVER_INFO};
-use dqlite::tooling::data_directory::{Contents, FileKind, FoundFile, Inspection, RepairPlan};
+use dqlite::tooling::data_directory::{Contents, FileKind, FoundFile, ID_FILE, Inspection, RepairPlan};
 use serde::Serialize;
 
 use super::identity::{CLAIM_MARK, COPY_MARK, Identity};
@@ -20,6 +20,8 @@ pub struct Report<'a> {
     term: Option<u64>,
     voted_for: Option<u64>,
     voted_for_text: Option<String>,
+    cluster_id: Option<String>,
+    former_cluster_ids: Vec<String>,
     identity: Option<Own<'a>>,
     identity_notes: Vec<String>,
     #[serde(flatten)]
@@ -99,6 +101,7 @@ impl<'a> Report<'a> {
             Repair { repair_keeps_up_to, repair_steps: plan.as_ref().map(step_texts) }
         });
         let mismatch = found.configuration().and_then(|configuration| identity.mismatch(configuration));
+        let lineage = identity.record.as_ref().map(|record| &record.lineage);
         Report {
             directory: directory.display().to_string(),
             result,
@@ -107,6 +110,8 @@ impl<'a> Report<'a> {
             term: metadata.map(|metadata| metadata.term.0),
             voted_for,
             voted_for_text: voted_for.map(|id| id.to_string()),
+            cluster_id: lineage.map(|lineage| lineage.id.to_string()),
+            former_cluster_ids: lineage.iter().flat_map(|it| &it.former).map(ToString::to_string).collect(),
             identity: identity.own.as_ref().map(|(form, own)| Own {
                 file: form.identity_file(),
                 id: own.id,
@@ -175,6 +180,7 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
             (CLAIM_MARK, _) => ("other_cluster_mark", "another cluster has counted this founder as a member"),
             (COPY_MARK, _) => ("copy_mark", "this server runs with another directory"),
             ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
+            (ID_FILE, _) => ("cluster_id", "id of the cluster"),
             (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
             ("committed", _) => ("commit_position", "how much of the log readers may see without a leader"),
             _ => ("foreign", "not a file of dqlite, ignored"),

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use dqlite::Server;
 use dqlite::tooling::data_directory::identity::Form;
-use dqlite::tooling::data_directory::{Configuration, FileError, ServerId};
+use dqlite::tooling::data_directory::{Configuration, FileError, IdFile, IdRecord, ServerId};
 
 use super::advice::{print_command, real, write_command};
 use super::report::harmless;
@@ -32,6 +32,10 @@ pub struct Identity {
     pub claim: Option<String>,
     /// Reason why the directory is known to be a copy.
     copied: Option<String>,
+    /// Id of the cluster.
+    pub record: Option<IdRecord>,
+    /// Reason why the file with that id cannot be read.
+    record_fault: Option<String>,
 }
 
 /// File that is damaged or missing.
@@ -53,6 +57,10 @@ impl Identity {
         let copied = fs::read_to_string(directory.join(COPY_MARK)).ok();
         identity.copied =
             copied.map(|text| text.split_once('\n').map_or("a copy", |(_, why)| why).trim().into());
+        match IdFile::read_in(directory) {
+            Ok(record) => identity.record = record,
+            Err(fault) => identity.record_fault = Some(fault),
+        }
         for form in Form::ALL {
             let (own, list) = (form.read_identity(directory), form.read_list(directory));
             if matches!((&own, &list), (Ok(None), Ok(None))) {
@@ -89,7 +97,7 @@ impl Identity {
 
     /// Returns the text of a file that refuses further starts.
     fn mark(&self) -> Option<&str> {
-        self.claim.as_deref().or(self.copied.as_deref())
+        self.claim.as_deref().or(self.copied.as_deref()).or(self.record_fault.as_deref())
     }
 
     /// Returns why a start would be refused.

@@ -90,7 +90,7 @@ async fn converse(stream: Stream, own: watch::Receiver<Waiting>) -> Option<Infal
         let mut out = BytesMut::new();
         match Request::decode(header, body).ok()? {
             // A leader sends messages from here on, and expects no answer.
-            Request::Connect(_) => return None,
+            Request::Connect(_) | Request::ConnectWithId(..) => return None,
             Request::Cluster { format: FOUNDING_FORMAT } => encode(&own.borrow(), &mut out),
             _ => response::failure(&mut out, CODE_NOT_LEADER, WAITS.as_bytes()),
         }

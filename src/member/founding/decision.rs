@@ -9,9 +9,11 @@ use super::answers::Waiting;
 use super::default_voters;
 use super::survey::Answer;
 use crate::client::{Role, Server};
+use crate::cluster_id::{Kinship, lists_agree};
 use crate::config::BOOTSTRAP_IDS;
 use crate::net::addr::BindAddress;
 use crate::node::generate_node_id;
+use crate::node::membership::identity::Identity;
 
 /// Place of a server in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -88,7 +90,7 @@ impl Locator<'_> {
     /// Returns the servers that have a cluster: the address, the configuration, and whether the server leads.
     fn clusters(&self) -> impl Iterator<Item = (&String, &Vec<Server>, bool)> {
         self.answers.iter().filter_map(|(address, answer)| match answer {
-            Answer::Runs { servers, leader } if !servers.is_empty() => {
+            Answer::Runs { servers, leader, .. } if !servers.is_empty() => {
                 Some((address, servers, leader.as_ref() == Some(address)))
             }
             _ => None,
@@ -103,6 +105,40 @@ impl Locator<'_> {
 
     fn id_in(&self, servers: &[Server]) -> Option<u64> {
         servers.iter().find(|server| server.address == self.own.address).map(|server| server.id)
+    }
+
+    fn identity(&self, address: &str) -> Option<&Identity> {
+        match self.answers.get(address)? {
+            Answer::Runs { identity, .. } => identity.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Whether the servers at two addresses, with these lists, belong to one cluster.
+    fn are_related(&self, one: (&str, &[Server]), other: (&str, &[Server])) -> bool {
+        fn pair(server: &Server) -> (u64, &str) {
+            (server.id, &server.address)
+        }
+        let both = self.identity(one.0).zip(self.identity(other.0));
+        let kinship = both.map_or(Kinship::Unknown, |(one, other)| one.kinship(other));
+        kinship.is_same_or(|| lists_agree(one.1.iter().map(pair), other.1.iter().map(pair)))
+    }
+
+    /// Takes the place of the server `id` in the cluster of `leader`, unless that server runs elsewhere: it
+    /// has moved, and the leader has not recorded it yet.
+    fn replace(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
+        let is_elsewhere = |(address, theirs, _): &(&String, &Vec<Server>, bool)| {
+            let has_id = self.identity(address).is_some_and(|node| node.own.id.0 == id);
+            has_id && self.are_related((leader, servers), (address, theirs))
+        };
+        let Some((address, ..)) = self.clusters().find(is_elsewhere) else {
+            return Step::Join(Place { id, servers: servers.to_vec() });
+        };
+        Step::Wait(format!(
+            "the cluster has server {id} at this address, but that server runs at {address}. This one joins \
+             when the leader has recorded the move. If a lost server is listed at an address that another one \
+             has now, remove it by its id: 'dqlite status -s {leader}' shows it"
+        ))
     }
 
     /// Decides when there is a cluster.
@@ -120,9 +156,13 @@ impl Locator<'_> {
         }
         // Only a leader knows the current id of this address.
         let leaders: Vec<_> = self.clusters().filter(|(_, _, leads)| *leads).collect();
-        let mut own = leaders.iter().filter_map(|(_, servers, _)| Some((self.id_in(servers)?, *servers)));
-        if let Some((id, servers)) = own.next().filter(|(id, _)| own.all(|(other, _)| other == *id)) {
-            return Step::Join(place(id, servers));
+        let mut own =
+            leaders.iter().filter_map(|(at, servers, _)| Some((self.id_in(servers)?, *at, *servers)));
+        if let Some((id, leader, servers)) = own.next() {
+            if own.all(|(other, at, theirs)| other == id && self.are_related((leader, servers), (at, theirs)))
+            {
+                return self.replace(id, leader, servers);
+            }
         }
         let Some((leader, servers, _)) = leaders.first() else {
             let running: Vec<&str> = self.clusters().map(|(address, ..)| address.as_str()).collect();
@@ -140,7 +180,7 @@ impl Locator<'_> {
                 former.address, self.own.address
             ));
         }
-        match self.clusters().find(|(_, others, _)| !is_same_cluster(servers, others)) {
+        match self.clusters().find(|(at, theirs, _)| !self.are_related((leader, servers), (at, theirs))) {
             Some((other, ..)) => Step::Wait(format!(
                 "{leader} and {other} belong to two clusters: stop the server that is in the wrong one"
             )),
@@ -235,12 +275,6 @@ pub fn is_running(plan: &[Server], address: &str, answers: &BTreeMap<String, Ans
 /// Returns the first 8 bytes of the SHA-1 hash of a text, as a big-endian number.
 fn id_of(text: &str) -> u64 {
     Sha1::from(text).digest().bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
-}
-
-/// Whether two configurations have a server in common. All clusters of a single founder share its id.
-fn is_same_cluster(one: &[Server], other: &[Server]) -> bool {
-    let is_shared = |own: &Server| other.iter().any(|server| server.id == own.id);
-    one == other || one.iter().any(|own| is_shared(own) && !BOOTSTRAP_IDS.contains(&own.id))
 }
 
 /// Says why another server is not prepared for `plan`.

@@ -13,7 +13,11 @@ fn waits(address: &str, plan: &[Server]) -> Answer {
 fn runs(servers: &[(u64, &str)], leader: Option<&str>) -> Answer {
     let server =
         |(id, address): &(u64, &str)| Server { id: *id, address: (*address).into(), role: Role::Voter };
-    Answer::Runs { servers: servers.iter().map(server).collect(), leader: leader.map(Into::into) }
+    Answer::Runs {
+        servers: servers.iter().map(server).collect(),
+        leader: leader.map(Into::into),
+        identity: None,
+    }
 }
 
 /// Returns the step of a server that has listed all addresses with an answer.

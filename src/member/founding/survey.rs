@@ -1,19 +1,17 @@
 //! Questions of a waiting server to the others: do they wait too, or which cluster do they have?
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use super::answers::{FOUNDING_FORMAT, WAITS, Waiting};
-use crate::client::{Role, Server};
-use crate::config::LEADER_ANSWER_TIMEOUT_MS;
+use crate::client::Server;
 use crate::net::advertised::look_up_servers;
-use crate::net::caller::{CallError, Caller};
+use crate::net::caller::CallError;
 use crate::net::connect::Connect;
-use crate::wire::request::Request;
-use crate::wire::response::Response;
+use crate::node::membership::identity::Identity;
+use crate::node::membership::probe::Probe;
+use crate::raft::{self, Configuration};
 
 /// Number of servers that a survey asks beyond the given ones.
 const FURTHER_SERVERS_MAX: usize = 32;
@@ -29,6 +27,8 @@ pub enum Answer {
         servers: Vec<Server>,
         /// Address of the leader that it knows.
         leader: Option<String>,
+        /// Its description of itself, unless it runs C or one of the first releases.
+        identity: Option<Box<Identity>>,
     },
     /// The server gives no answer, for this reason.
     None(String),
@@ -111,29 +111,21 @@ pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String,
 }
 
 async fn ask(connect: &Connect, address: &str) -> Result<Answer, CallError> {
-    let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-    let mut caller = Caller::connect(connect, address, deadline).await?;
-    let leader = match caller.call(&Request::Leader).await {
-        Ok(Response::Server { id: 0, .. }) => None,
-        Ok(Response::Server { address, .. }) => Some(String::from_utf8_lossy(&address).into_owned()),
-        Ok(_) => return Err(CallError::Unexpected),
+    let mut probe = Probe::open(connect, address).await?;
+    let leader = match probe.leader().await {
+        Ok(leader) => leader.map(|leader| leader.address),
         Err(CallError::Refused { message, .. }) if message == WAITS => {
-            let mut plan = list(&mut caller, FOUNDING_FORMAT).await?.into_iter();
+            let mut plan = for_client(probe.list(FOUNDING_FORMAT).await?).into_iter();
             let Server { id: nonce, address, .. } = plan.next().ok_or(CallError::Unexpected)?;
             return Ok(Answer::Waits(Waiting { nonce, address, plan: plan.collect() }));
         }
         Err(error) => return Err(error),
     };
-    Ok(Answer::Runs { servers: list(&mut caller, 1).await?, leader })
+    let servers = for_client(probe.servers().await?);
+    Ok(Answer::Runs { servers, leader, identity: probe.identity(None).await?.map(Box::new) })
 }
 
-async fn list(caller: &mut Caller, format: u64) -> Result<Vec<Server>, CallError> {
-    let Response::Servers(entries) = caller.call(&Request::Cluster { format }).await? else {
-        return Err(CallError::Unexpected);
-    };
-    let servers = entries.iter().map(|entry| {
-        let address = String::from_utf8(entry.address.to_vec()).ok()?;
-        Some(Server { id: entry.id, address, role: Role::from_u64(entry.role)? })
-    });
-    servers.collect::<Option<_>>().ok_or(CallError::Unexpected)
+fn for_client(list: Configuration) -> Vec<Server> {
+    let server = |one: raft::Server| Server { id: one.id.0, address: one.address, role: one.role.into() };
+    list.servers.into_iter().map(server).collect()
 }

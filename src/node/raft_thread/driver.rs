@@ -10,8 +10,9 @@ use crate::db::{Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
 use crate::node::follower_reads::Publisher;
-use crate::node::founder::{Finding, FounderCheck};
-use crate::node::moves::admissions::{Admission, Standing};
+use crate::node::membership::admissions::{Admission, Standing};
+use crate::node::membership::agreement::Origin;
+use crate::node::membership::founder::{Finding, FounderCheck};
 use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::node::session::log_reader::{LogSource, Question};
 use crate::raft::{Index, Raft, Start, Term, Time};
@@ -65,6 +66,8 @@ pub struct Driver {
     lease_mark: store::LeaseMark,
     /// Whether the core gets no ticks, because this server has moved and may be a copy.
     is_held: bool,
+    /// Whether this server is a founder that has written nothing.
+    is_blank: bool,
 }
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
@@ -116,6 +119,7 @@ impl Driver {
             fence: parts.fence,
             lease_mark: parts.lease_mark,
             is_held: false,
+            is_blank: false,
         }
     }
 
@@ -123,6 +127,7 @@ impl Driver {
     /// the only voter is the leader when this returns.
     pub fn start(&mut self, start: Start, snapshot: Option<Snapshot>) -> Result<(), Fault> {
         let now = self.now();
+        self.ports.peers.introduce(self.ports.membership.own(), self.ports.membership.record().as_ref());
         self.replica.start(&mut self.ports, now, start, snapshot)?;
         self.publisher.start(&self.replica, self.ports.store.read_committed());
         Ok(())
@@ -134,8 +139,15 @@ impl Driver {
         self.sources.founder.check_mark().map_err(Fault)?;
         self.ports.membership.hold_if_moved();
         self.is_held = self.ports.membership.admissions.decisions().standing == Standing::Held;
+        if is_founded {
+            self.ports.membership.set_origin(Origin::Founded);
+        }
         if self.is_lone_founder() {
             let has_written = self.has_written();
+            if !has_written {
+                self.is_blank = true;
+                self.ports.membership.set_origin(Origin::Blank);
+            }
             self.ports.membership.set_started_alone();
             self.sources.founder.begin(has_written);
         }
@@ -187,6 +199,10 @@ impl Driver {
             };
             if let Err(fault) = happened {
                 break Some(fault);
+            }
+            if self.is_blank && (self.has_written() || !self.is_lone_founder()) {
+                self.is_blank = false;
+                self.ports.membership.set_origin(Origin::Existing);
             }
         };
         if let Some(fault) = fault {
@@ -301,9 +317,13 @@ impl Driver {
         free.into_iter().for_each(|inbound| self.add_inbound(inbound));
     }
 
-    /// Adds a connection of another server. Its messages are read on this thread, which avoids waking it from
-    /// another one.
+    /// Adds a connection of another server, unless that belongs to another cluster. Its messages are read on
+    /// this thread, which avoids waking it from another one.
     fn add_inbound(&mut self, inbound: Inbound) {
+        if let Some(reason) = self.ports.membership.refusal(inbound.visitor()) {
+            self.sources.receivers.warn_unusable(&inbound.peer, &reason);
+            return self.ports.watcher.refused(inbound.peer.id, reason);
+        }
         self.ports.peers.note_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
         self.sources.receivers.add(inbound);
@@ -333,6 +353,7 @@ impl Driver {
             self.ports.membership.set_leader(None);
             return Err(Fault(reason));
         }
+        self.ports.peers.introduce(self.ports.membership.own(), decisions.record.as_ref());
         let was_held = std::mem::replace(&mut self.is_held, decisions.standing == Standing::Held);
         let route =
             |one: &Admission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));

@@ -4,19 +4,21 @@
 //! Without certificates, servers do not authenticate each other, as in C. Before a message is stored, it is
 //! checked. The connection ends if the message has the id of this server as its sender, is a snapshot of
 //! another cluster, or would prevent this server from ever starting again (docs/ARCHITECTURE.md, section 6
-//! (k)). A connection from another address than that of the configuration is read only after that has been
-//! checked, see [`moves`](crate::node::moves).
+//! (k)). No message is read before the [gate](crate::node::membership::admissions::Gate) has let its
+//! connection pass.
 //!
 //! Anybody can send the beginning of large messages and stop. So all incomplete large messages together have
 //! a limit for their memory. When a message needs more, the oldest one is dropped and its connection closed.
 //! Those of servers outside of the configuration are dropped first, so they take no memory from the others.
 //! No connection waits for memory, because the heartbeats of a leader would wait as well.
 
+use crate::cluster_id::record::IdRecord;
 use crate::config::{INBOUND_CONNECTIONS_MAX, INBOUND_MESSAGES_MAX, INBOUND_PER_SERVER_MAX};
 use crate::db::check_command;
 use crate::net::receive::{Ended, NotTaken, SpoolSource, receive};
 use crate::net::stream::Detached;
 use crate::node::membership::Membership;
+use crate::node::membership::admissions::Visitor;
 use crate::raft::message::Message;
 use crate::raft::{Configuration, Entry, EntryKind, Peer, ServerId};
 use bytes::BytesMut;
@@ -39,12 +41,21 @@ const UNUSABLE_MESSAGE_REPORT_MS: u64 = 1000;
 pub struct Inbound {
     /// Id and address that the server has sent.
     pub peer: Peer,
+    /// Id of its cluster, if it has sent one.
+    pub record: Option<IdRecord>,
     /// Socket of the connection.
     pub stream: Detached,
     /// Bytes that were read from the socket but not processed.
     pub received: BytesMut,
     /// Storage for the snapshots that the server sends.
     pub spools: Arc<dyn SpoolSource>,
+}
+
+impl Inbound {
+    /// Returns what the server has said about itself.
+    pub fn visitor(&self) -> Visitor<'_> {
+        Visitor { server: &self.peer, record: self.record.as_ref() }
+    }
 }
 
 /// Event of a connection.
@@ -55,7 +66,7 @@ pub enum Received {
     Part(ServerId),
     /// End of the connection. The text says why its messages cannot be used, if that is the reason.
     Closed(ConnectionNumber, Peer, Option<String>),
-    /// Change of the [admissions](crate::node::moves::admissions).
+    /// Change of the [admissions](crate::node::membership::admissions).
     Admissions,
 }
 
@@ -254,11 +265,12 @@ struct Connection {
 
 /// Reads the messages of another server and sends them to [`Receivers::next`], until the connection ends.
 async fn receive_all(inbound: Inbound, connection: Connection) {
-    let Inbound { peer, stream, received, spools } = inbound;
+    let Inbound { peer, record, stream, received, spools } = inbound;
+    let visitor = Visitor { server: &peer, record: record.as_ref() };
     let Connection { number, membership, large, snapshots, received_by, closing } = connection;
     let ending = Arc::new(Notify::new());
     let receiving = async {
-        if !membership.await_admission(&peer).await {
+        if !membership.await_admission(visitor).await {
             return Ok(Ended::Closed);
         }
         let stream = stream.attach()?;
@@ -284,6 +296,7 @@ async fn receive_all(inbound: Inbound, connection: Connection) {
         Ok::<_, std::io::Error>(receive(&stream, received, &spools, check, hold, arriving, deliver).await)
     };
     let ended = tokio::select! {
+        why = membership.await_refusal(visitor) => Ended::Refused(why),
         ended = receiving => ended.unwrap_or_else(Ended::from),
         _ = closing => Ended::Closed,
         () = ending.notified() => Ended::Refused("a more important message needs its place".into()),
@@ -324,7 +337,7 @@ fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::moves::admissions::Ground;
+    use crate::node::membership::admissions::Ground;
     use crate::node::testing::{NoSpools, PATIENCE, configuration, peer};
     use crate::raft::message::{AppendEntries, InstallSnapshot, SnapshotData, TimeoutNow};
     use crate::raft::{Index, Role, Stamp, Term};
@@ -355,7 +368,7 @@ mod tests {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
         let (stream, received) = (Detached::Unix(ours), received.into());
-        receivers.add(Inbound { peer: peer(id), stream, received, spools });
+        receivers.add(Inbound { peer: peer(id), record: None, stream, received, spools });
         theirs
     }
 

@@ -5,8 +5,8 @@ use super::applier::{Applier, ReplyTo};
 use crate::config::DISK_QUEUE_BYTES_MAX;
 use crate::db::{self, Snapshot};
 use crate::net::peer::{Peers, Recipient};
-use crate::node::founder;
 use crate::node::membership::Membership;
+use crate::node::membership::founder;
 use crate::node::replica::{
     Event, Fault, HeldMessages, Ports, Replica, ReplicaRequest, SnapshotOpened, SnapshotRead,
 };
@@ -223,9 +223,11 @@ impl Ports<Applier> for NodePorts {
             Output::TakeSnapshot { .. } | Output::SendSnapshot { .. } => {
                 self.store.keep_log_behind(replica.core().log_needed_behind());
             }
-            Output::RoleChanged { state, leader, .. } => {
+            Output::RoleChanged { state, term, leader } => {
                 self.membership.set_leader(leader.clone());
-                if *state != ServerState::Leader {
+                if *state == ServerState::Leader {
+                    self.membership.set_leading_term(*term);
+                } else {
                     self.peers.abandon_long_messages();
                 }
             }

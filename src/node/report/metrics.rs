@@ -53,6 +53,7 @@ const METRICS: [Metrics; 6] = [
         &[],
         &[
             ("dqlite_info", Names(&["version", "sqlite_version"]), "Versions of this library and of SQLite."),
+            ("dqlite_cluster", Names(&["cluster_id", "cluster_id_state"]), "Id of the cluster."),
             ("dqlite_role", Names(&["role"]), "Role of this server."),
             ("dqlite_state", Names(&["state"]), "Raft state of this server."),
             ("dqlite_term", Number("term"), "Number of the newest election that this server knows."),

@@ -85,6 +85,8 @@ const STATUS: &[(&str, &str)] = &[
     ("page_commits_conflicting", "INTEGER"),
     ("page_commits_malformed", "INTEGER"),
     ("extensions", "TEXT"),
+    ("cluster_id", "TEXT"),
+    ("cluster_id_state", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -207,6 +209,7 @@ fn status(sources: &Sources) -> Rows {
         _ => facts.explain(),
     };
     let ((ids, ids_after), commits) = (sources.registry.ids().extent(), &sources.page_commits);
+    let record = sources.membership.record();
     vec![vec![
         id_cell(own.id),
         own.address.as_str().into(),
@@ -245,6 +248,8 @@ fn status(sources: &Sources) -> Rows {
         commits.conflicts.load(Relaxed).into(),
         commits.malformed.load(Relaxed).into(),
         sqlite::extension_names().join(",").into(),
+        record.as_ref().map(|record| record.lineage.id.to_string()).into(),
+        record.as_ref().map(|record| record.state()).into(),
     ]]
 }
 

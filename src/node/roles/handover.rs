@@ -29,7 +29,7 @@ use crate::db::Leadership;
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::Connect;
 use crate::node::membership::Membership;
-use crate::node::moves::admissions::Standing;
+use crate::node::membership::admissions::Standing;
 use crate::node::raft_thread::orders::{OrderError, Orders};
 use crate::node::replica::OrderKind;
 use crate::node::report::Records;

@@ -5,7 +5,8 @@ use std::time::Duration;
 use super::{SERVER_ADDRESS_MAX, Session};
 use crate::config::{CHANGE_RETRY_MS, CHANGE_WAIT_MS};
 use crate::db::Failure;
-use crate::node::moves::{self, admissions::Ground};
+use crate::node::membership::admissions::Ground;
+use crate::node::membership::identity::Identity;
 use crate::node::raft_thread::orders::OrderError;
 use crate::node::replica::OrderKind;
 use crate::raft::{MembershipChange, Peer, Refusal, ServerId};
@@ -47,8 +48,11 @@ impl Session {
         let (server, membership) = (Peer { id: ServerId(server.id), address }, &self.gateway.membership);
         match action {
             MoveAction::Identify => {
+                if server.id != ServerId(0) {
+                    membership.note_id_news();
+                }
                 membership.note_sighting(server);
-                moves::identity(membership, &self.gateway.records).encode(&mut self.out);
+                Identity::of(membership, &self.gateway.records).encode(&mut self.out);
                 return Ok(());
             }
             MoveAction::Move => self.change(MembershipChange::Move { servers: vec![server] }).await?,

@@ -18,6 +18,7 @@ pub use watch::LeasePermit;
 use super::busy_polling::{BusyPolling, RequestCounter};
 use super::log_reader::{Copied, LogReader};
 use super::socket::{Client, Closed};
+use crate::cluster_id::{Lineage, record::IdRecord};
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX};
 use crate::db::{
     self, DatabaseConnection, Failure, Fill, PageConnection, Query, Resources, Verdict, WatchedClient,
@@ -220,7 +221,8 @@ impl Session {
                 Err(failure::OVER_BUDGET.into())
             }
             Ok(request) if !self.client.access.permits(&request) => Err(failure::NOT_PERMITTED.into()),
-            Ok(Request::Connect(server)) => return self.receive_from(server).await,
+            Ok(Request::Connect(server)) => return self.receive_from(server, None).await,
+            Ok(Request::ConnectWithId(server, id)) => return self.receive_from(server, Some(*id)).await,
             Ok(request) => Ok(request),
             Err(error) => match error.failure() {
                 Some(failure) => Err(failure.into()),
@@ -481,8 +483,8 @@ impl Session {
                 response::empty(&mut self.out);
             }
             Request::Interrupt { .. } => response::empty(&mut self.out),
-            Request::Cluster { format } => self.cluster(format)?,
-            Request::Members => self.cluster(1)?,
+            Request::Cluster { format } => self.cluster(format, None)?,
+            Request::Members => self.cluster(1, self.gateway.membership.lineage())?,
             Request::Digest { index, name } => self.past_digest(index, &name),
             Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => {
@@ -514,6 +516,7 @@ impl Session {
             | Request::Dump { .. }
             | Request::Pages(_)
             | Request::Changes { .. }
+            | Request::ConnectWithId(..)
             | Request::Connect(_) => unreachable!("answered by the caller"),
         }
         Ok(())
@@ -589,7 +592,7 @@ impl Session {
         Ok(())
     }
 
-    fn cluster(&mut self, format: u64) -> Result<(), Failure> {
+    fn cluster(&mut self, format: u64, lineage: Option<Lineage>) -> Result<(), Failure> {
         if let Some(table) = status_table(format).and_then(|n| self.gateway.resources.tables().get(n)) {
             return Ok(report::answer(table, &mut self.out)?);
         }
@@ -601,7 +604,10 @@ impl Session {
             address: s.address.as_bytes(),
             role: WireRole::from(s.role) as u64,
         });
-        response::servers(&mut self.out, format, entries);
+        match lineage {
+            Some(lineage) => crate::wire::members::encode(&mut self.out, entries, &lineage),
+            None => response::servers(&mut self.out, format, entries),
+        }
         Ok(())
     }
 
@@ -747,7 +753,7 @@ impl Session {
 
     /// Hands the connection over to the Raft thread, because it belongs to another server and carries Raft
     /// messages from now on.
-    async fn receive_from(&mut self, server: Server) -> Result<(), Closed> {
+    async fn receive_from(&mut self, server: Server, record: Option<IdRecord>) -> Result<(), Closed> {
         if server.address.len() > SERVER_ADDRESS_MAX {
             tracing::debug!(id = server.id, "connection closed: the address of the server is too long");
             return Err(Closed);
@@ -757,7 +763,7 @@ impl Session {
         let (stream, received) = self.client.hand_over()?;
         let spools = self.gateway.spools.clone();
         // The queue is closed only once the node has stopped.
-        let _ = self.gateway.inbound.send(Inbound { peer, stream, received, spools }).await;
+        let _ = self.gateway.inbound.send(Inbound { peer, record, stream, received, spools }).await;
         Err(Closed)
     }
 }

@@ -11,16 +11,16 @@
 //! accept anybody. The others accept one address for each id at a time, because they may reach an original
 //! that the copy does not. [`rules`] has the checks.
 //!
+//! **A copy has the id of its cluster**, so only its list tells it from a server that has moved: a node never
+//! moves into a running cluster of which its list names no running server.
+//!
 //! **With a leader**, only the leader accepts a move, and commits it without the voter that has moved if the
 //! others are a majority. They then have all that an original has acknowledged, and ignore it. So even an old
 //! copy that replaces an unreachable original loses nothing. **Without a leader**, each node accepts moves by
 //! itself, in memory, until one is elected. That relies on the directory being the newest of its server.
 
-pub mod admissions;
-mod identity;
 pub mod mark;
-mod probe;
-mod rules;
+pub mod rules;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -29,19 +29,18 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::membership::Membership;
-use super::raft_thread::orders::Orders;
-use super::replica::OrderKind;
-use super::report::Records;
-use crate::db::clock_ms;
+use super::Membership;
+use super::admissions::{Claim, Ground, Standing};
+use super::identity::Identity;
+use super::probe::{Answer, probe, probe_all};
 use crate::net::advertised::look_up_servers;
 use crate::net::connect::Connect;
-use crate::raft::{Configuration, MembershipChange, Peer, ServerId, ServerState, Time};
+use crate::node::raft_thread::orders::Orders;
+use crate::node::replica::OrderKind;
+use crate::node::report::Records;
+use crate::raft::{MembershipChange, Peer, ServerId};
 use crate::trace;
-use admissions::{Claim, Ground, Standing, is_placeholder};
-use identity::Identity;
-use probe::{Answer, probe, probe_all};
-use rules::{Finding, Round, Verdict};
+use rules::{Finding, Round, Verdict, may_replace};
 
 /// Time for which no original must answer before a node takes part at a new address, unless the election
 /// timeout is shorter. An original that is being restarted returns within it.
@@ -53,49 +52,29 @@ const LONG_PAUSE: Duration = Duration::from_secs(2);
 const EAGERNESS: Duration = Duration::from_secs(30);
 /// Shortest delay, which a new claim does not end.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
-/// Shortest silence after which a leader is not heard, in milliseconds. The view of a node may be that old.
-const SILENCE_MIN_MS: u64 = 1000;
 /// Number of addresses that are remembered from the answers of others, and of warnings that are not repeated.
 const REMEMBERED_MAX: usize = 64;
 
-/// Returns what this node answers to IDENTIFY.
-pub fn identity(membership: &Membership, records: &Records) -> Identity {
-    let (view, standing) = (records.view(), membership.admissions.decisions().standing.clone());
-    let mut own = membership.own().clone();
-    if matches!(standing, Standing::Copy(_)) {
-        own.id = ServerId(0);
-    }
-    Identity {
-        own,
-        term: view.term,
-        is_cleared: standing == Standing::Cleared,
-        leads: view.state == ServerState::Leader,
-        hears_leader: view.hears_leader(Time(clock_ms()), view.election_timeout_ms.max(SILENCE_MIN_MS)),
-        cluster: membership.last_known(),
-    }
-}
-
-/// Checks, before its node starts, that the server `own` of `cluster` does not run at its `former` address.
-/// Returns the reason if it does. A server that is alone gets no further check, so a doubt counts there.
+/// Checks, before it starts, that the server of `node` does not run at its `former` address. Returns the
+/// reason if it does. A server that is alone gets no further check, so a doubt counts there.
 pub async fn check_before_start(
     connect: &Connect,
     directory: &Path,
-    (own, former): (&Peer, &str),
-    cluster: &Configuration,
+    node: &Identity,
+    former: &str,
 ) -> Result<(), String> {
+    let own = &node.own;
+    let is_alone = node.cluster.servers.len() == 1;
     // The configuration of a server that is alone keeps its first address, however often it moves.
-    let is_alone_there = |node: &Identity| {
-        let are_alone = cluster.servers.len() == 1 && node.cluster.servers.len() == 1;
-        are_alone && node.own.id == own.id && node.own.address == former
+    let is_original = |other: &Identity| {
+        let are_alone = is_alone && other.cluster.servers.len() == 1 && other.own.address == former;
+        let is_alone_there = other.own.id == own.id && node.kinship(other).is_same_or(|| are_alone);
+        other.is_cleared && (other.is_server(own.id, node) || is_alone_there)
     };
     match probe(connect, former, None).await {
-        Answer::Node(node)
-            if node.is_cleared && (node.is_server(own.id, cluster) || is_alone_there(&node)) =>
-        {
-            Err(mark::record(directory, own.id, former))
-        }
-        Answer::Stalled if cluster.servers.len() == 1 => Err(occupied_at_start(directory, own, former)),
-        Answer::Anonymous(theirs) if cluster.servers.len() == 1 && theirs == *cluster => {
+        Answer::Node(other) if is_original(&other) => Err(mark::record(directory, own.id, former)),
+        Answer::Stalled if is_alone => Err(occupied_at_start(directory, own, former)),
+        Answer::Anonymous(theirs) if is_alone && theirs == node.cluster => {
             Err(occupied_at_start(directory, own, former))
         }
         _ => Ok(()),
@@ -116,6 +95,15 @@ fn occupied(id: ServerId, address: &str) -> String {
     format!(
         "server {id} cannot move: a process at {} may be this server with another directory. If it is, stop \
          one of the two; if not, stop it or see 'dqlite move --help'",
+        address.escape_debug()
+    )
+}
+
+fn outside(address: &str) -> String {
+    format!(
+        "this server takes no part: its cluster runs at {}, and its list of servers names none that runs \
+         there. If it has moved, add that address to the list. If its directory is a copy for another \
+         cluster, stop it and run 'dqlite recover'",
         address.escape_debug()
     )
 }
@@ -155,7 +143,7 @@ impl Moves {
             let former = self.membership.former_addresses();
             let has_moved = !former.is_empty() && former != progress.settled;
             let leads = self.membership.known_leader().is_some_and(|leader| leader.id == self.own().id);
-            let has_unrecorded = leads && admissions.decisions().moved().next().is_some();
+            let has_unrecorded = leads && !self.unrecorded_addresses().is_empty();
             let claims = admissions.claims();
             if !has_moved && !has_unrecorded && claims.is_empty() {
                 admissions.clear();
@@ -179,14 +167,42 @@ impl Moves {
         self.membership.own()
     }
 
+    /// Returns the old and the new addresses of the servers whose new ones a leader may have to record.
+    fn unrecorded_addresses(&self) -> Vec<String> {
+        let configuration = self.membership.configuration();
+        let mut addresses = Vec::new();
+        for admission in &self.membership.admissions.decisions().admitted {
+            let new = &admission.server.address;
+            match (admission.ground, &admission.listed) {
+                (Ground::Moved, _) => addresses.push(new.clone()),
+                (Ground::Alias, Some(old)) if may_replace(old, new) => addresses.push(new.clone()),
+                _ => {}
+            }
+        }
+        let own = self.own();
+        let listed = configuration.get(own.id).map(|listed| &listed.address);
+        if let Some(old) =
+            listed.filter(|old| configuration.servers.len() > 1 && may_replace(old, &own.address))
+        {
+            addresses.extend([old.clone(), own.address.clone()]);
+        }
+        addresses
+    }
+
     /// Asks all nodes that matter, and acts on their answers. `former` is empty unless this node has moved.
     async fn round(&self, former: Vec<String>, claims: Vec<Claim>, progress: &mut Progress) {
         let admissions = &self.membership.admissions;
-        let addresses = self.addresses(&former, &claims, progress).await;
+        let mut addresses = self.addresses(&former, &claims, progress);
+        let mut listed = Vec::new();
+        if !former.is_empty() {
+            let named = self.membership.hints().named();
+            listed = self.look_up(&named.cluster).await;
+            addresses.extend(self.look_up(&named.others).await.into_iter().chain(listed.clone()));
+        }
         let announces = !former.is_empty() && admissions.decisions().standing == Standing::Cleared;
         let answers = probe_all(&self.connect, addresses, announces.then(|| self.own())).await;
         let (node, configuration) =
-            (identity(&self.membership, &self.records), self.membership.configuration());
+            (Identity::of(&self.membership, &self.records), self.membership.configuration());
         let decisions = admissions.decisions().clone();
         let round =
             Round { node: &node, configuration: &configuration, decisions: &decisions, answers: &answers };
@@ -197,7 +213,7 @@ impl Moves {
         }
         let has_twin = claims.iter().any(|claim| claim.server.id == node.own.id);
         if has_twin || !former.is_empty() {
-            self.check_self(&round, former, progress).await;
+            self.check_self(&round, former, &listed, progress).await;
         }
         let mut moved = Vec::new();
         for claim in claims.iter().filter(|claim| claim.server.id != node.own.id) {
@@ -206,14 +222,22 @@ impl Moves {
         self.accept_moves(&round, moved, progress).await;
     }
 
-    /// Returns the addresses to ask in a round.
-    async fn addresses(&self, former: &[String], claims: &[Claim], progress: &Progress) -> BTreeSet<String> {
+    async fn look_up(&self, names: &[String]) -> Vec<String> {
+        let mut addresses = Vec::new();
+        for name in names {
+            addresses.extend(look_up_servers(&self.connect, name).await);
+        }
+        addresses
+    }
+
+    /// Returns the addresses to ask in a round, beside those that the application has named.
+    fn addresses(&self, former: &[String], claims: &[Claim], progress: &Progress) -> BTreeSet<String> {
         let (configuration, known) = (self.membership.configuration(), self.membership.last_known());
         let mut addresses: BTreeSet<String> = claims.iter().map(|one| one.server.address.clone()).collect();
         let is_claimed = |id| claims.iter().any(|claim| claim.server.id == id);
         let is_about_strangers = configuration.servers.iter().all(|server| !is_claimed(server.id));
         let decisions = self.membership.admissions.decisions().clone();
-        addresses.extend(decisions.moved().map(|moved| moved.server.address.clone()));
+        addresses.extend(self.unrecorded_addresses());
         if !is_about_strangers {
             let deciding = configuration.servers.iter().map(|server| server.id);
             let deciding = deciding.filter(|id| is_claimed(*id) || configuration.is_voter(*id));
@@ -223,17 +247,20 @@ impl Moves {
         if !former.is_empty() {
             let listed = configuration.servers.into_iter().chain(known.servers).map(|server| server.address);
             addresses.extend(listed.chain(former.iter().chain(&progress.learned).cloned()));
-            for named in self.membership.hints().named() {
-                addresses.extend(look_up_servers(&self.connect, &named).await);
-            }
         }
         addresses
     }
 
-    /// Clears this node, or stops it as a copy.
-    async fn check_self(&self, round: &Round<'_>, former: Vec<String>, progress: &mut Progress) {
+    /// Clears this node, or stops it as a copy. `list` has all servers, as the application has named them.
+    async fn check_self(
+        &self,
+        round: &Round<'_>,
+        former: Vec<String>,
+        list: &[String],
+        progress: &mut Progress,
+    ) {
         let (admissions, own) = (&self.membership.admissions, self.own());
-        match round.check_self(former.first().unwrap_or(&own.address)) {
+        match round.check_self(former.first().unwrap_or(&own.address), list) {
             Finding::Reached => {
                 admissions.clear();
                 progress.settled = former;
@@ -252,6 +279,10 @@ impl Moves {
             Finding::Doubt(address) => {
                 progress.doubted_at = Instant::now();
                 self.warn(occupied(own.id, &address), progress);
+            }
+            Finding::Outside(address) => {
+                progress.doubted_at = Instant::now();
+                self.warn(outside(&address), progress);
             }
             Finding::Alone => {
                 let grace = GRACE.min(Duration::from_millis(self.records.view().election_timeout_ms));
@@ -303,8 +334,7 @@ impl Moves {
     /// Accepts the servers that have `moved`. A leader records all new addresses that it knows.
     async fn accept_moves(&self, round: &Round<'_>, moved: Vec<Peer>, progress: &mut Progress) {
         let (admissions, configuration) = (&self.membership.admissions, round.configuration);
-        let recorded =
-            if round.node.leads { round.feasible(self.unrecorded(round, &moved)) } else { Vec::new() };
+        let recorded = if round.node.leads { round.feasible(round.unrecorded(&moved)) } else { Vec::new() };
         let must_wait = |server: &Peer| configuration.is_voter(server.id) && recorded.contains(server);
         let (barred, accepted): (Vec<Peer>, Vec<Peer>) =
             moved.into_iter().partition(|server| must_wait(server) && round.has_quorum());
@@ -325,20 +355,6 @@ impl Moves {
             }
         }
         admissions.decide(|decisions| decisions.barred.clear());
-    }
-
-    /// Returns the servers that run at another address than the configuration says.
-    fn unrecorded(&self, round: &Round<'_>, moved: &[Peer]) -> Vec<Peer> {
-        let (own, is_listed) = (self.own(), |one: &Peer| round.node.lists(one));
-        let earlier = round.decisions.moved().map(|moved| &moved.server);
-        let earlier = earlier.filter(|one| moved.iter().all(|newer| newer.id != one.id));
-        let has_moved = round.configuration.get(own.id).is_some_and(|listed| {
-            let is_alias = round.server_at(own.id, &listed.address).is_some_and(|node| node.own == *own);
-            let is_translated = is_placeholder(&listed.address) || is_placeholder(&own.address);
-            !is_alias && !is_translated && !round.is_occupied(&listed.address)
-        });
-        let all = moved.iter().chain(earlier).chain(has_moved.then_some(own));
-        all.filter(|one| !is_listed(one)).cloned().collect()
     }
 
     /// Logs a warning, unless it was logged lately.

@@ -5,7 +5,7 @@
 use std::fs;
 use std::path::Path;
 
-use crate::node::founder::write_durably;
+use crate::node::membership::founder::write_durably;
 use crate::raft::ServerId;
 use crate::store::COPY_MARK;
 

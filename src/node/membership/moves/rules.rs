@@ -1,9 +1,11 @@
 //! Rules by which a node tells a server that has moved from a copy of its directory and from a server of
 //! another cluster. They depend on nothing but the answers of one round of questions.
 
-use super::admissions::{Claim, Decisions, Ground};
-use super::identity::{Identity, is_same_cluster};
-use super::probe::{Answer, Answers};
+use crate::cluster_id::Kinship;
+use crate::net::advertised::is_wildcard;
+use crate::node::membership::admissions::{Claim, Decisions, Ground, is_placeholder};
+use crate::node::membership::identity::Identity;
+use crate::node::membership::probe::{Answer, Answers};
 use crate::raft::{Configuration, Peer, Server, ServerId};
 
 /// Decision about the claim of another server.
@@ -32,6 +34,8 @@ pub enum Finding {
     Original(String),
     /// The process at this address may be this server.
     Doubt(String),
+    /// The cluster runs at this address, and the list of this node names none of its running servers.
+    Outside(String),
     /// No other node is this server.
     Alone,
 }
@@ -56,21 +60,18 @@ impl Round<'_> {
 
     /// Returns the nodes that have said who they are.
     pub fn nodes(&self) -> impl Iterator<Item = &Identity> {
-        self.answers.values().filter_map(|answer| match answer {
-            Answer::Node(node) => Some(node),
-            _ => None,
-        })
+        self.answers.values().filter_map(Answer::node)
     }
 
     /// Whether a node belongs to the cluster of this one.
     pub fn is_related(&self, other: &Identity) -> bool {
-        is_same_cluster(&other.cluster, &self.node.cluster)
+        self.node.is_related(other)
     }
 
     /// Returns the node at an address if it is the server `id` of this cluster.
     pub fn server_at(&self, id: ServerId, address: &str) -> Option<&Identity> {
         match self.answer(address) {
-            Answer::Node(node) if node.is_server(id, &self.node.cluster) => Some(node),
+            Answer::Node(node) if node.is_server(id, self.node) => Some(node),
             _ => None,
         }
     }
@@ -78,13 +79,14 @@ impl Round<'_> {
     /// Whether the process at an address may be any server of this cluster.
     pub fn is_occupied(&self, address: &str) -> bool {
         match self.answer(address) {
-            Answer::Anonymous(theirs) => is_same_cluster(theirs, &self.node.cluster),
+            Answer::Anonymous(theirs) => self.node.agrees_with(theirs),
             answer => *answer == Answer::Stalled,
         }
     }
 
-    /// Checks whether this node is a copy. `listed` is the address that its cluster has for it.
-    pub fn check_self(&self, listed: &str) -> Finding {
+    /// Checks whether this node is a copy. `listed` is the address that its cluster has for it, and
+    /// `list` has all servers as the application has named them, if it has.
+    pub fn check_self(&self, listed: &str, list: &[String]) -> Finding {
         let own = &self.node.own;
         let mut related = self.nodes().filter(|other| self.is_related(other)).chain([self.node]);
         if related.any(|node| node.leads && node.lists(own) && node.term >= self.node.term) {
@@ -106,7 +108,28 @@ impl Round<'_> {
             }
             doubt = Some(address.clone());
         }
-        doubt.map_or(Finding::Alone, Finding::Doubt)
+        let outside = || self.runs_outside(list).map(|address| Finding::Outside(address.clone()));
+        doubt.map(Finding::Doubt).or_else(outside).unwrap_or(Finding::Alone)
+    }
+
+    /// Returns an address at which the cluster runs, if `list` names none of its running servers. Copies of
+    /// other servers may be on the list and have the same id, so each leader must have a listed server.
+    fn runs_outside(&self, list: &[String]) -> Option<&String> {
+        let runs = |address: &&String| match self.answer(address) {
+            Answer::Node(node) => node.is_cleared && node.own.id != self.node.own.id && self.is_related(node),
+            Answer::Anonymous(_) => self.is_occupied(address),
+            _ => false,
+        };
+        let listed: Vec<&Answer> = list.iter().filter(runs).map(|address| self.answer(address)).collect();
+        let is_shared = |leader: &Identity, answer: &Answer| {
+            answer.node().is_none_or(|node| node.own == leader.own || leader.lists(&node.own))
+        };
+        let is_outside = |address: &&String| match self.answer(address) {
+            _ if listed.is_empty() => !list.is_empty(),
+            Answer::Node(node) if node.leads => !listed.iter().any(|answer| is_shared(node, answer)),
+            _ => false,
+        };
+        self.answers.keys().filter(runs).find(is_outside)
     }
 
     /// Decides about a claim.
@@ -133,8 +156,11 @@ impl Round<'_> {
         // A server that was away for long may share nothing with its cluster but itself.
         let is_recalled = new.leads && new.lists(&self.node.own) && !self.node.hears_leader;
         match old {
+            _ if self.node.kinship(new) == Kinship::Different => Verdict::Foreign,
             None if new.cluster.servers.is_empty() => Verdict::Accept(Ground::Unverified),
             _ if !self.is_related(new) && !is_recalled => Verdict::Foreign,
+            // Clusters that have grown from copies of one directory have the same id.
+            None if self.node.hears_leader && !self.node.agrees_with(&new.cluster) => Verdict::Foreign,
             None => Verdict::Accept(Ground::Unverified),
             Some(old) => self.judge_member(new, old),
         }
@@ -186,6 +212,36 @@ impl Round<'_> {
         self.configuration.voters().filter(answers).count() >= self.configuration.quorum()
     }
 
+    /// Returns the servers that run at another address than the configuration says, with those that have just
+    /// `moved`. Another name of the same machine counts if the node answers there.
+    pub fn unrecorded(&self, moved: &[Peer]) -> Vec<Peer> {
+        let own = &self.node.own;
+        let answers_at =
+            |server: &Peer, at: &str| self.answer(at).node().is_some_and(|node| node.own == *server);
+        let is_new_name = |server: &Peer| {
+            let old = self.configuration.get(server.id);
+            old.is_some_and(|old| may_replace(&old.address, &server.address))
+                && answers_at(server, &server.address)
+        };
+        let earlier = self.decisions.admitted.iter().filter(|admission| match admission.ground {
+            Ground::Moved => true,
+            Ground::Alias => is_new_name(&admission.server),
+            Ground::Unverified => false,
+        });
+        let earlier = earlier.map(|admission| &admission.server);
+        let earlier = earlier.filter(|one| moved.iter().all(|newer| newer.id != one.id));
+        let has_moved = self.configuration.get(own.id).is_some_and(|listed| {
+            if answers_at(own, &listed.address) {
+                return is_new_name(own);
+            }
+            !is_placeholder(&listed.address)
+                && !is_placeholder(&own.address)
+                && !self.is_occupied(&listed.address)
+        });
+        let all = moved.iter().chain(earlier).chain(has_moved.then_some(own));
+        all.filter(|one| !self.node.lists(one)).cloned().collect()
+    }
+
     /// Returns those of the moves that one change can make. An address must be free, or become free.
     pub fn feasible(&self, mut moves: Vec<Peer>) -> Vec<Peer> {
         loop {
@@ -198,6 +254,15 @@ impl Round<'_> {
             moves.remove(blocked);
         }
     }
+}
+
+/// Whether a `new` name of a machine may replace the `old` one in the configuration. It must mean the same
+/// machine to all servers, not only to the leader.
+pub fn may_replace(old: &str, new: &str) -> bool {
+    let is_local =
+        |address: &str| ["127.", "localhost:", "[::1]", "@"].iter().any(|it| address.starts_with(it));
+    let is_usable = !is_placeholder(old) && !is_placeholder(new) && !is_wildcard(new);
+    old != new && is_usable && (is_local(old) || !is_local(new))
 }
 
 #[cfg(test)]

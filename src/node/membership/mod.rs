@@ -1,26 +1,53 @@
-//! Configuration and leader of the cluster. The Raft thread publishes them, and sessions send them to
-//! clients.
+//! The cluster of a node: its id, its servers and its leader, and who belongs to it.
 //!
-//! A server that has [moved](super::moves) has its old address in the configuration until a leader changes
+//! | module | question |
+//! |---|---|
+//! | [`agreement`], [`keeper`] | which id does the cluster have? |
+//! | [`admissions`] | whose messages are read? |
+//! | [`moves`] | has a server moved, or is it a copy? |
+//! | [`founder`] | has this server founded its cluster a second time? |
+//! | [`lookout`] | who leads, if no leader sends to this server? |
+//! | [`probe`], [`identity`] | who runs at an address? All of the above ask this way |
+//!
+//! The Raft thread publishes configuration and leader in [`Membership`], and sessions send them to clients.
+//! A server that has moved has its old address in the configuration until a leader changes
 //! it, but clients need the new one. This server knows two current addresses: its own, and that of the
 //! leader, which the leader sends when it connects. They replace those in the configuration.
 
+pub mod admissions;
+pub mod agreement;
+pub mod founder;
+pub mod identity;
+pub mod keeper;
+pub mod lookout;
+pub mod moves;
+pub mod planted;
+pub mod probe;
+
 use super::Warning;
-use super::lookout::Hints;
-use super::moves::admissions::{Admissions, CLAIM_LIFETIME, Decisions, Ground, Standing, is_placeholder};
+use crate::cluster_id::Lineage;
+use crate::cluster_id::record::IdRecord;
 use crate::config::SERVERS_NAMED_MAX;
-use crate::raft::{Configuration, Peer, Role, Server, ServerId};
-use tokio::sync::watch;
+use crate::raft::{Configuration, Peer, Role, Server, ServerId, Term};
+use admissions::{Admissions, CLAIM_LIFETIME, Decisions, Gate, Ground, Standing, Visitor, is_placeholder};
+use agreement::Origin;
+use lookout::Hints;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::{Notify, watch};
 
 /// Published state of the cluster. The Raft thread updates it, and all sessions read it.
 pub struct Membership {
     own: Peer,
     view: watch::Sender<View>,
-    /// Whether clients wait because this server may belong to another cluster: see [`super::founder`].
+    /// Whether clients wait because this server may belong to another cluster: see [`founder`].
     is_on_probation: watch::Sender<bool>,
     hints: Hints,
     /// Servers that are accepted at other addresses than those of the configuration.
     pub admissions: Admissions,
+    /// Prompts the [`keeper`] to ask the other servers.
+    id_news: Notify,
+    /// Last term in which this node has become the leader.
+    leading_term: AtomicU64,
 }
 
 /// Receiver of all changes of a [`Membership`] that concern addresses.
@@ -50,6 +77,8 @@ pub struct View {
     pub leader: Option<Peer>,
     /// Whether the start has found a cluster that never had another server than this one.
     pub has_started_alone: bool,
+    /// Age of the cluster.
+    pub origin: Origin,
 }
 
 impl View {
@@ -68,8 +97,45 @@ impl View {
 impl Membership {
     /// Creates the state for the server that was started as `own`. The configuration is empty at first.
     pub fn new(own: Peer) -> Membership {
-        let (view, is_on_probation, hints, admissions) = Default::default();
-        Membership { own, view, is_on_probation, hints, admissions }
+        Membership {
+            own,
+            view: watch::Sender::default(),
+            is_on_probation: watch::Sender::default(),
+            hints: Hints::default(),
+            admissions: Admissions::default(),
+            id_news: Notify::new(),
+            leading_term: AtomicU64::new(0),
+        }
+    }
+
+    /// Returns the record of the id of the cluster.
+    pub fn record(&self) -> Option<IdRecord> {
+        self.admissions.decisions().record.clone()
+    }
+
+    /// Returns the ids of the cluster for clients, once they are settled.
+    pub fn lineage(&self) -> Option<Lineage> {
+        IdRecord::settled(self.admissions.decisions().record.as_ref()).map(|record| record.lineage.clone())
+    }
+
+    /// Publishes the record that is on the disk.
+    pub fn set_record(&self, record: Option<IdRecord>) {
+        self.admissions.decide(|decisions| decisions.record = record);
+    }
+
+    /// Publishes the age of the cluster.
+    pub fn set_origin(&self, origin: Origin) {
+        self.view.send_modify(|view| view.origin = origin);
+    }
+
+    /// Notes that another server may know more about the id of the cluster.
+    pub fn note_id_news(&self) {
+        self.id_news.notify_one();
+    }
+
+    /// Publishes that this node has become the leader, before it answers any request in that term.
+    pub fn set_leading_term(&self, term: Term) {
+        self.leading_term.store(term.0, Ordering::SeqCst);
     }
 
     /// Adds what the program knows about the servers.
@@ -124,26 +190,64 @@ impl Membership {
         self.admissions.decisions().admit(from, &self.view.borrow().configuration, false)
     }
 
-    /// Waits until the messages of a new connection may be read. Returns false if they may not. A cluster
-    /// that has a leader also checks servers that it does not have, which may lead another one.
-    pub async fn await_admission(&self, from: &Peer) -> bool {
+    /// Decides about a connection.
+    fn gate(&self, visitor: Visitor) -> Gate {
+        let decisions = self.admissions.decisions();
+        let view = self.view.borrow();
+        decisions.gate(&self.own, visitor, &view.configuration, view.leader.is_some())
+    }
+
+    /// Returns why a connection is refused, if its server belongs to another cluster.
+    pub fn refusal(&self, visitor: Visitor) -> Option<String> {
+        let theirs = visitor.record?.lineage.id;
+        let ours = self.lineage()?.id;
+        if self.gate(visitor) == Gate::Refuse {
+            return Some(format!(
+                "it belongs to the cluster {theirs}, and this server to the cluster {ours}"
+            ));
+        }
+        if theirs != ours {
+            self.note_id_news();
+        }
+        None
+    }
+
+    /// Waits until the server of a connection turns out to belong to another cluster, because this node has
+    /// got its id. Returns the reason.
+    pub async fn await_refusal(&self, visitor: Visitor<'_>) -> String {
+        let mut decisions = self.admissions.subscribe();
+        loop {
+            if let Some(reason) = self.refusal(visitor) {
+                return reason;
+            }
+            // `self` owns the sender, so waiting cannot fail.
+            let _ = decisions.changed().await;
+        }
+    }
+
+    /// Waits until the messages of a new connection may be read. Returns false if they may not.
+    pub async fn await_admission(&self, visitor: Visitor<'_>) -> bool {
         let mut changes = self.changes();
         let admitted = async {
-            while !self.admits_or_claims(from) {
+            while !self.admits_or_claims(visitor) {
                 changes.next().await;
             }
         };
         tokio::time::timeout(CLAIM_LIFETIME, admitted).await.is_ok()
     }
 
-    fn admits_or_claims(&self, from: &Peer) -> bool {
-        let (decisions, view) = (self.admissions.decisions(), self.view.borrow());
-        let doubts_strangers = view.leader.is_some() && view.configuration.servers.len() > 1;
-        if from.id == self.own.id || decisions.admit(from, &view.configuration, doubts_strangers) {
-            return true;
+    fn admits_or_claims(&self, visitor: Visitor) -> bool {
+        let from = visitor.server;
+        match self.gate(visitor) {
+            Gate::Refuse => false,
+            // Its first message is refused with a reason.
+            Gate::Check if from.id == self.own.id => true,
+            Gate::Check => {
+                let is_member = self.role_of(from.id).is_some();
+                !self.admissions.claim(from.clone(), true, is_member) && self.admits(from)
+            }
+            Gate::Read => true,
         }
-        let is_noted = self.admissions.claim(from.clone(), true, view.configuration.contains(from.id));
-        !is_noted && decisions.admit(from, &view.configuration, false)
     }
 
     /// Notes that a server is said to run at an address, which is checked unless it is known.
@@ -228,9 +332,9 @@ impl Membership {
         }
     }
 
-    /// Checks that a snapshot belongs to the cluster of this server, because it replaces all data. This is
-    /// the case if our configuration contains the sender, or `theirs` contains this server. A server without
-    /// a configuration accepts any valid snapshot, because it is about to join a cluster.
+    /// Checks that a snapshot concerns this server, because it replaces all data and its sender may have told
+    /// no id. This is the case if our configuration contains the sender, or `theirs` contains this server. A
+    /// server without a configuration accepts any valid snapshot, because it is about to join a cluster.
     pub fn check_snapshot(&self, from: ServerId, theirs: &Configuration) -> Result<(), String> {
         let ours = &self.view.borrow().configuration;
         theirs.check()?;

@@ -1,4 +1,5 @@
-//! Question which node runs at an address. It is asked as a client does, in the runtime of the caller.
+//! Questions to the node at an address: who it is, whom it follows, and which servers it has. They are asked
+//! as a client does, in the runtime of the caller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -9,11 +10,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::identity::Identity;
+use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::{Connect, ConnectError};
 use crate::net::stream::Stream;
 use crate::node::roles::health::server;
-use crate::raft::{Configuration, Peer};
+use crate::raft::{Configuration, Peer, ServerId};
 use crate::wire::failure::CODE_NOT_LEADER;
 use crate::wire::moves::MoveAction;
 use crate::wire::request::{Request, Server};
@@ -40,6 +42,16 @@ pub enum Answer {
     Silent,
     /// No node runs there.
     Vacant,
+}
+
+impl Answer {
+    /// Returns the node, if it has said who it is.
+    pub fn node(&self) -> Option<&Identity> {
+        match self {
+            Answer::Node(node) => Some(node),
+            _ => None,
+        }
+    }
 }
 
 /// Answers by address.
@@ -77,7 +89,7 @@ pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> 
             (_, Some(_)) => return Err(CallError::Unexpected),
             (stream, None) => stream,
         };
-        identify(Caller::over(stream, deadline).await?, sighted).await
+        Probe(Caller::over(stream, deadline).await?).answer(sighted).await
     };
     match timeout_at(deadline, asking).await {
         Ok(Ok(answer)) => answer,
@@ -106,23 +118,63 @@ fn is_unroutable(error: &CallError) -> bool {
     matches!(error, CallError::Connect(ConnectError::Io(e)) if e.kind() == io::ErrorKind::AddrNotAvailable)
 }
 
-async fn identify(mut caller: Caller, sighted: Option<&Peer>) -> Result<Answer, CallError> {
-    let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
-    let sighted = Server { id, address: Bytes::copy_from_slice(address.as_bytes()) };
-    match caller.call(&Request::Moves(MoveAction::Identify, sighted)).await {
-        Ok(Response::Files(files)) => {
-            let identity = files.into_iter().next().and_then(|(_, content)| Identity::decode(content));
-            let identity = identity.ok_or(CallError::Unexpected)?;
-            return Ok(if identity.own.id.0 == 0 { Answer::Vacant } else { Answer::Node(identity) });
-        }
-        // A server with a new directory, which waits for its cluster.
-        Err(CallError::Refused { code: CODE_NOT_LEADER, .. }) => return Ok(Answer::Vacant),
-        // C 1.11 takes every unknown format for one of its own.
-        Ok(_) | Err(CallError::Refused { .. } | CallError::Response(_)) => {}
-        Err(error) => return Err(error),
+/// Connection on which a node is asked.
+pub struct Probe(Caller);
+
+impl Probe {
+    /// Connects. All questions together have the time in which a leader must answer.
+    pub async fn open(connect: &Connect, address: &str) -> Result<Probe, CallError> {
+        let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+        Caller::connect(connect, address, deadline).await.map(Probe)
     }
-    let Response::Servers(entries) = caller.call(&Request::Cluster { format: 1 }).await? else {
-        return Err(CallError::Unexpected);
-    };
-    Ok(Answer::Anonymous(Configuration { servers: entries.into_iter().filter_map(server).collect() }))
+
+    /// Returns who the node is; `None` from C and the first releases. Tells it about the server `sighted`.
+    pub async fn identity(&mut self, sighted: Option<&Peer>) -> Result<Option<Identity>, CallError> {
+        let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
+        let sighted = Server { id, address: Bytes::copy_from_slice(address.as_bytes()) };
+        match self.0.call(&Request::Moves(MoveAction::Identify, sighted)).await {
+            Ok(Response::Files(files)) => Identity::decode(&files).map(Some).ok_or(CallError::Unexpected),
+            Err(waits @ CallError::Refused { code: CODE_NOT_LEADER, .. }) => Err(waits),
+            // C 1.11 takes every unknown format for one of its own.
+            Ok(_) | Err(CallError::Refused { .. } | CallError::Response(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the leader that the node names to clients.
+    pub async fn leader(&mut self) -> Result<Option<Peer>, CallError> {
+        match self.0.call(&Request::Leader).await? {
+            Response::Server { id: 0, .. } => Ok(None),
+            Response::Server { id, address } => {
+                Ok(Some(Peer { id: ServerId(id), address: String::from_utf8_lossy(&address).into() }))
+            }
+            _ => Err(CallError::Unexpected),
+        }
+    }
+
+    /// Returns the servers that the node names to clients.
+    pub async fn servers(&mut self) -> Result<Configuration, CallError> {
+        self.list(1).await
+    }
+
+    /// Returns the servers of a format of CLUSTER that has roles.
+    pub async fn list(&mut self, format: u64) -> Result<Configuration, CallError> {
+        match self.0.call(&Request::Cluster { format }).await? {
+            Response::Servers(entries) => {
+                Ok(Configuration { servers: entries.into_iter().filter_map(server).collect() })
+            }
+            _ => Err(CallError::Unexpected),
+        }
+    }
+
+    async fn answer(mut self, sighted: Option<&Peer>) -> Result<Answer, CallError> {
+        match self.identity(sighted).await {
+            Ok(Some(node)) if node.own.id == ServerId(0) => Ok(Answer::Vacant),
+            Ok(Some(node)) => Ok(Answer::Node(node)),
+            Ok(None) => self.servers().await.map(Answer::Anonymous),
+            // A server with a new directory, which waits for its cluster.
+            Err(CallError::Refused { .. }) => Ok(Answer::Vacant),
+            Err(error) => Err(error),
+        }
+    }
 }

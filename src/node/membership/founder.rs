@@ -13,6 +13,9 @@
 //! [`amnesia`](crate::raft::amnesia). Otherwise the node is fenced, and the file [`CLAIM_MARK`] refuses
 //! further starts: a service manager would start it again, perhaps while the others cannot reach it.
 //!
+//! The id of the cluster does not help here: it was lost with the directory. A founder settles a new one only
+//! when it has written something, so that it can take that of the others if it rejoins.
+//!
 //! This relies on time and on servers that run. `server::founding` relies on neither.
 
 use std::fs::{self, File};
@@ -25,17 +28,15 @@ use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::membership::Membership;
-use super::moves::admissions::is_placeholder;
-use super::raft_thread::inbound::Inbound;
-use crate::config::{BOOTSTRAP_IDS, LEADER_ANSWER_TIMEOUT_MS, PEER_RECONNECT_MAX_MS};
-use crate::net::caller::{CallError, Caller};
+use super::Membership;
+use super::admissions::is_placeholder;
+use super::probe::Probe;
+use crate::config::{BOOTSTRAP_IDS, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
+use crate::node::raft_thread::inbound::Inbound;
 use crate::raft::{Configuration, Peer, ServerId};
 use crate::store::CLAIM_MARK;
 use crate::trace;
-use crate::wire::request::Request;
-use crate::wire::response::Response;
 
 /// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
 /// pays this once.
@@ -211,7 +212,8 @@ pub fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()
 async fn ask(connect: Connect, other: Peer, own: Peer) -> Option<Claim> {
     let Peer { id: other, address } = other;
     for _ in 0..ATTEMPTS {
-        match members(&connect, &address).await {
+        let members = async { Probe::open(&connect, &address).await?.servers().await };
+        match members.await.map(|list| list.servers) {
             // A server that was added with a wrong id gets our own configuration, which lacks it.
             Ok(members) if members.iter().all(|member| member.id != other) => return None,
             Ok(members) => {
@@ -226,17 +228,6 @@ async fn ask(connect: Connect, other: Peer, own: Peer) -> Option<Claim> {
         sleep(ATTEMPT_DELAY).await;
     }
     None
-}
-
-async fn members(connect: &Connect, address: &str) -> Result<Vec<Peer>, CallError> {
-    let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-    let mut caller = Caller::connect(connect, address, deadline).await?;
-    let Response::Servers(entries) = caller.call(&Request::Cluster { format: 1 }).await? else {
-        return Err(CallError::Unexpected);
-    };
-    let peer =
-        |id, address: &[u8]| Peer { id: ServerId(id), address: String::from_utf8_lossy(address).into() };
-    Ok(entries.iter().map(|entry| peer(entry.id, &entry.address)).collect())
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
-//! Addresses from which this node accepts other servers, beside those of the configuration, and whether it
-//! may take part itself. The Raft thread applies them, and the task of [`super`] decides them.
+//! Whose messages this node reads: the id of its cluster, the addresses from which it accepts other servers
+//! beside those of the configuration, and whether it may take part itself. The Raft thread applies these
+//! decisions, and the tasks of [`super::keeper`] and [`super::moves`] make them.
 
 use std::time::Duration;
 
@@ -7,6 +8,10 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
+use super::identity::holder;
+use super::planted::IdentityDefect;
+use crate::cluster_id::Kinship;
+use crate::cluster_id::record::{IdRecord, between_servers};
 use crate::config::INBOUND_CONNECTIONS_MAX;
 use crate::raft::{Configuration, Peer, ServerId};
 
@@ -58,6 +63,31 @@ pub struct Decisions {
     pub admitted: Vec<Admission>,
     /// Voters that must not help to commit their own new addresses.
     pub barred: Vec<Peer>,
+    /// Record of the id of the cluster, as it is on the disk.
+    pub record: Option<IdRecord>,
+    /// Defect that the simulator has planted.
+    #[cfg(feature = "internals")]
+    pub defect: Option<IdentityDefect>,
+}
+
+/// Server that has opened a connection, with the id of its cluster if it has told one.
+#[derive(Debug, Clone, Copy)]
+pub struct Visitor<'a> {
+    /// Id and address.
+    pub server: &'a Peer,
+    /// Its record.
+    pub record: Option<&'a IdRecord>,
+}
+
+/// Decision about a connection, before any of its messages is read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Gate {
+    /// Its messages are read.
+    Read,
+    /// It waits while [`super::moves`] checks its server.
+    Check,
+    /// It is closed, because its server belongs to another cluster.
+    Refuse,
 }
 
 /// Statement that a server runs at an address.
@@ -67,14 +97,13 @@ pub struct Claim {
     pub server: Peer,
     /// Whether a connection with this id and address waits.
     pub has_connection: bool,
-    made_at: Instant,
 }
 
-/// Decisions, and the claims that wait for one.
+/// Decisions, and the claims that wait for one, with the times at which they were made.
 #[derive(Default)]
 pub struct Admissions {
     decisions: watch::Sender<Decisions>,
-    claims: Mutex<Vec<Claim>>,
+    claims: Mutex<Vec<(Claim, Instant)>>,
     new_claim: Notify,
 }
 
@@ -94,6 +123,27 @@ impl Decisions {
         let listed = &configuration.get(id)?.address;
         let is_current = |one: &&Admission| one.server.id == id && one.listed.as_ref() == Some(listed);
         Some(self.moved().find(is_current).map_or(listed, |moved| &moved.server.address))
+    }
+
+    /// Decides about a connection to the node `own`. A server outside the configuration may lead a later one,
+    /// or another cluster. So it is checked while there is a leader, and if only one side has an id.
+    pub fn gate(
+        &self,
+        own: &Peer,
+        visitor: Visitor,
+        configuration: &Configuration,
+        has_leader: bool,
+    ) -> Gate {
+        let ours = IdRecord::settled(self.record.as_ref());
+        let doubts_strangers =
+            match between_servers(holder(own, ours), holder(visitor.server, visitor.record)) {
+                _ if !has_leader && self.has(IdentityDefect::NoCheckWithoutLeader) => false,
+                Kinship::Different => return Gate::Refuse,
+                Kinship::Same => has_leader,
+                Kinship::Unknown => has_leader || ours.is_some() || visitor.record.is_some(),
+            };
+        let doubts_strangers = doubts_strangers && configuration.servers.len() > 1;
+        if self.admit(visitor.server, configuration, doubts_strangers) { Gate::Read } else { Gate::Check }
     }
 
     /// Whether the messages of a server may be read. Those of a server outside the configuration may, unless
@@ -168,10 +218,11 @@ impl Admissions {
     /// Notes a claim. If there are too many, that of a member replaces the oldest one, and that of another
     /// server is not noted. Returns whether it was.
     pub fn claim(&self, server: Peer, has_connection: bool, is_member: bool) -> bool {
-        let (mut claims, made_at) = (self.claims.lock(), Instant::now());
-        claims.retain(|claim| claim.made_at.elapsed() < CLAIM_LIFETIME);
-        if let Some(known) = claims.iter_mut().find(|claim| claim.server == server) {
-            (known.made_at, known.has_connection) = (made_at, known.has_connection || has_connection);
+        let mut claims = self.claims.lock();
+        claims.retain(|(_, made_at)| made_at.elapsed() < CLAIM_LIFETIME);
+        if let Some((known, made_at)) = claims.iter_mut().find(|(claim, _)| claim.server == server) {
+            *made_at = Instant::now();
+            known.has_connection |= has_connection;
             return true;
         }
         if claims.len() >= CLAIMS_MAX {
@@ -180,7 +231,7 @@ impl Admissions {
             }
             claims.remove(0);
         }
-        claims.push(Claim { server, has_connection, made_at });
+        claims.push((Claim { server, has_connection }, Instant::now()));
         self.new_claim.notify_one();
         true
     }
@@ -188,13 +239,13 @@ impl Admissions {
     /// Returns the claims that wait.
     pub fn claims(&self) -> Vec<Claim> {
         let mut claims = self.claims.lock();
-        claims.retain(|claim| claim.made_at.elapsed() < CLAIM_LIFETIME);
-        claims.clone()
+        claims.retain(|(_, made_at)| made_at.elapsed() < CLAIM_LIFETIME);
+        claims.iter().map(|(claim, _)| claim.clone()).collect()
     }
 
     /// Removes a claim that needs no further check.
     pub fn settle(&self, server: &Peer) {
-        self.claims.lock().retain(|claim| claim.server != *server);
+        self.claims.lock().retain(|(claim, _)| claim.server != *server);
     }
 
     /// Waits for a new claim. May be cancelled.

@@ -5,26 +5,34 @@
 //! answers serve the report of the node only: readiness, and the tables by which clients find the leader. The
 //! answers to LEADER and CLUSTER are those of C. This is a task on the client runtime.
 
-use super::membership::Membership;
-use super::report::{Records, Sighting};
-use super::roles::health::server;
-use crate::config::{LEADER_ANSWER_TIMEOUT_MS, POLLED_SERVERS_MAX};
+use super::Membership;
+use super::identity::Identity;
+use super::probe::Probe;
+use crate::cluster_id::Kinship;
+use crate::config::POLLED_SERVERS_MAX;
 use crate::db::clock_ms;
-use crate::net::caller::Caller;
 use crate::net::connect::Connect;
-use crate::raft::{Configuration, Peer, Role, Server, ServerId, Time};
-use crate::wire::request::Request;
-use crate::wire::response::Response;
+use crate::node::report::{Records, Sighting};
+use crate::raft::{Configuration, Peer, Role, Server, Time};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 /// Time between two looks, which is that of the health checks of a leader.
 const PERIOD: Duration = Duration::from_secs(1);
 /// Silence of a leader after which a server looks, in milliseconds. Longer if the election timeout is.
 const SILENCE_MS: u64 = 2000;
+
+/// Addresses that the application has named. A server that has moved looks for its cluster there.
+#[derive(Debug, Clone, Default)]
+pub struct Named {
+    /// List of all servers of the cluster, if the application has one.
+    pub cluster: Vec<String>,
+    /// Other addresses, which may be those of servers that are long gone.
+    pub others: Vec<String>,
+}
 
 /// Servers that the program has learned outside of the log, for instance when it joined.
 #[derive(Clone, Default)]
@@ -33,7 +41,7 @@ pub struct Hints {
     addresses: watch::Sender<Vec<String>>,
     /// Last list of servers, which may be that of an earlier start.
     known: watch::Sender<Configuration>,
-    named: watch::Sender<Vec<String>>,
+    named: watch::Sender<Named>,
 }
 
 impl Hints {
@@ -54,14 +62,13 @@ impl Hints {
         self.known.send_replace(known);
     }
 
-    /// Sets the addresses that the application has named. A server that has moved looks for its cluster
-    /// there.
-    pub fn set_named(&self, addresses: Vec<String>) {
-        self.named.send_replace(addresses);
+    /// Sets the addresses that the application has named.
+    pub fn set_named(&self, named: Named) {
+        self.named.send_replace(named);
     }
 
     /// Returns the addresses that the application has named.
-    pub fn named(&self) -> Vec<String> {
+    pub fn named(&self) -> Named {
         self.named.borrow().clone()
     }
 
@@ -106,8 +113,9 @@ impl Lookout {
     /// Asks the last leader, and then all known servers. Returns `None` unless this server is a spare.
     async fn look(&self) -> Option<Sighting> {
         let (own, last) = (self.membership.own_id(), self.records.sighting());
+        let node = Identity::of(&self.membership, &self.records);
         let mut found = match last.as_ref().and_then(|last| last.leader.as_ref()) {
-            Some(leader) => find_leader(self.connect.clone(), leader.address.clone(), own).await,
+            Some(leader) => find_leader(self.connect.clone(), leader.address.clone(), node.clone()).await,
             None => None,
         };
         if found.is_none() {
@@ -116,7 +124,7 @@ impl Lookout {
             addresses.extend(listed.filter(|server| server.id != own).map(|server| server.address));
             addresses.sort();
             addresses.dedup();
-            found = self.ask_all(addresses, own).await;
+            found = self.ask_all(addresses, &node).await;
         }
         match found {
             Some((leader, servers)) => {
@@ -127,12 +135,12 @@ impl Lookout {
         }
     }
 
-    async fn ask_all(&self, mut addresses: Vec<String>, own: ServerId) -> Option<(Peer, Vec<Server>)> {
+    async fn ask_all(&self, mut addresses: Vec<String>, own: &Identity) -> Option<(Peer, Vec<Server>)> {
         let mut asked = JoinSet::new();
         loop {
             while asked.len() < POLLED_SERVERS_MAX {
                 let Some(address) = addresses.pop() else { break };
-                asked.spawn(find_leader(self.connect.clone(), address, own));
+                asked.spawn(find_leader(self.connect.clone(), address, own.clone()));
             }
             if let Ok(Some(found)) = asked.join_next().await? {
                 return Some(found);
@@ -141,26 +149,20 @@ impl Lookout {
     }
 }
 
-/// Asks a server, and the leader that it names. Returns a leader that names itself and lists the server
-/// `own`, with its list.
-async fn find_leader(connect: Connect, mut address: String, own: ServerId) -> Option<(Peer, Vec<Server>)> {
+/// Asks a server, and the leader that it names. Returns a leader that names itself, lists the server `own`
+/// and has no other cluster, with its list.
+async fn find_leader(connect: Connect, mut address: String, own: Identity) -> Option<(Peer, Vec<Server>)> {
     for _ in 0..2 {
-        let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-        let mut caller = Caller::connect(&connect, &address, deadline).await.ok()?;
-        let Ok(Response::Server { id: id @ 1.., address: named }) = caller.call(&Request::Leader).await
-        else {
-            return None;
-        };
-        if named != address.as_bytes() {
-            address = String::from_utf8(named.to_vec()).ok()?;
+        let mut probe = Probe::open(&connect, &address).await.ok()?;
+        let leader = probe.leader().await.ok()??;
+        if leader.address != address {
+            address = leader.address;
             continue;
         }
-        let Ok(Response::Servers(entries)) = caller.call(&Request::Cluster { format: 1 }).await else {
-            return None;
-        };
-        let servers: Vec<Server> = entries.into_iter().filter_map(server).collect();
-        let is_member = servers.iter().any(|server| server.id == own);
-        return is_member.then_some((Peer { id: ServerId(id), address }, servers));
+        let list = probe.servers().await.ok()?;
+        let identity = probe.identity(None).await.ok()?;
+        let is_foreign = identity.is_some_and(|leader| own.kinship(&leader) == Kinship::Different);
+        return (list.contains(own.own.id) && !is_foreign).then_some((leader, list.servers));
     }
     None
 }

@@ -1,7 +1,7 @@
 //! Tests of the rules, for server 1 in a cluster of three voters at "a:1", "b:1" and "c:1".
 
 use super::*;
-use crate::node::moves::admissions::Admissions;
+use crate::node::membership::admissions::Admissions;
 use crate::raft::{Role, Term};
 
 const MOVED: Verdict = Verdict::Accept(Ground::Moved);
@@ -21,7 +21,13 @@ fn voters(addresses: &[&str]) -> Configuration {
 
 fn node(id: u64, address: &str) -> Identity {
     let (own, cluster) = (peer(id, address), voters(&["a:1", "b:1", "c:1"]));
-    Identity { own, term: Term(5), is_cleared: true, leads: false, hears_leader: false, cluster }
+    Identity {
+        term: Term(5),
+        is_cleared: true,
+        leads: false,
+        hears_leader: false,
+        ..Identity::at_rest(own, cluster, None)
+    }
 }
 
 fn leader(id: u64, address: &str) -> Identity {
@@ -112,7 +118,7 @@ fn a_minority_that_is_cut_off_gets_no_majority_from_a_copy() {
 
 #[test]
 fn a_node_at_a_new_address_yields_to_its_original_and_to_no_other_node() {
-    let check = |own: Identity, old| in_round(&own, vec![("a:1", old)], |round| round.check_self("a:1"));
+    let check = |own: Identity, old| in_round(&own, vec![("a:1", old)], |round| round.check_self("a:1", &[]));
     let (original, doubt) = (Finding::Original("a:1".into()), Finding::Doubt("a:1".into()));
     assert_eq!(check(held(1, "new:1"), Answer::Node(node(1, "a:1"))), original);
     assert_eq!(check(held(1, "new:1"), Answer::Stalled), doubt);

@@ -1,0 +1,56 @@
+//! Ids of clusters that servers have in their tables `status`.
+
+use std::collections::BTreeMap;
+
+use crate::cluster::reports::Report;
+
+/// Ids that servers have told, by their addresses.
+#[derive(Default)]
+pub struct ClusterIds(BTreeMap<String, Told>);
+
+struct Told {
+    id: String,
+    is_settled: bool,
+}
+
+impl ClusterIds {
+    /// Collects the ids. Servers of C and of earlier releases tell none.
+    pub fn of(reports: &[Report]) -> ClusterIds {
+        let told = |Report { address, rows }: &Report| {
+            let row = rows.as_ref().ok()?.first()?;
+            let is_settled = row.get::<String>("cluster_id_state").ok()? == "settled";
+            Some((address.clone(), Told { id: row.get("cluster_id").ok()?, is_settled }))
+        };
+        ClusterIds(reports.iter().filter_map(told).collect())
+    }
+
+    /// Returns the id that the server at an address has told.
+    pub fn at(&self, address: &str) -> Option<&str> {
+        self.0.get(address).map(|told| told.id.as_str())
+    }
+
+    fn settled(&self) -> impl Iterator<Item = (&String, &str)> {
+        self.0.iter().filter(|(_, told)| told.is_settled).map(|(address, told)| (address, told.id.as_str()))
+    }
+
+    /// Returns the id of the cluster: that of its leader, or else the settled one of most servers.
+    pub fn common(&self, leader: Option<&str>) -> Option<&str> {
+        let holders = |id: &&str| self.settled().filter(|(_, other)| other == id).count();
+        leader
+            .and_then(|leader| self.at(leader))
+            .or_else(|| self.settled().map(|(_, id)| id).max_by_key(holders))
+    }
+
+    /// Returns a sentence for each server that has the id of another cluster.
+    pub fn problems(&self, leader: Option<&str>) -> Vec<String> {
+        let common = self.common(leader);
+        let Some((_, common)) = self.settled().find(|(_, id)| Some(*id) == common) else { return Vec::new() };
+        let problem = |(address, id)| {
+            format!(
+                "{address} has the directory of another cluster, {id}, so the servers of {common} refuse it. \
+                 Start it with its own directory, or rename this one and let it join with a new one."
+            )
+        };
+        self.settled().filter(|(_, id)| *id != common).map(problem).collect()
+    }
+}

@@ -1,0 +1,194 @@
+//! Record that a server keeps of the id of its cluster. The file `cluster-id`, CONNECT and IDENTIFY have it as
+//! the same text. Readers ignore lines that they do not know.
+//!
+//! ```text
+//! id 0f3c...               32 hexadecimal digits
+//! state settled            or proposed
+//! term 7                   in which a leader has proposed the id, or a recovery has made it
+//! former 91ab...           a line for each former id
+//! unheard 3 10.0.0.3:9001  a line for each server that may still have an earlier id
+//! ```
+
+use std::fmt;
+
+use super::{ClusterId, FORMER_IDS_MAX, Kinship, Lineage, compare};
+
+/// Number of unheard servers that a record has at most, and the size of their addresses in bytes.
+const UNHEARD_MAX: usize = 256;
+const ADDRESS_SIZE_MAX: usize = 1024;
+
+/// Id of a cluster, as one of its servers knows it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct IdRecord {
+    /// The id, and the former ones.
+    pub lineage: Lineage,
+    /// Whether the cluster has agreed on the id. A proposed one refuses nobody, and clients do not learn it.
+    pub is_settled: bool,
+    /// Term of the proposal. Of two ids of one cluster, that with the higher term is the newer one.
+    pub term: u64,
+    /// Ids and addresses of the servers that may still have an earlier id of this cluster, because they were
+    /// not seen with this one yet.
+    pub unheard: Vec<(u64, String)>,
+}
+
+/// Server with its id and its address, and its record if it has one.
+pub type Holder<'a> = ((u64, &'a str), Option<&'a IdRecord>);
+
+/// Whether two servers belong to one cluster. Unlike a client, a server follows no recovery that has left it
+/// out. Two ids do not tell if the newer one lists the server with the older one as unheard.
+pub fn between_servers((one, ours): Holder<'_>, (other, theirs): Holder<'_>) -> Kinship {
+    let Some((ours, theirs)) = IdRecord::settled(ours).zip(IdRecord::settled(theirs)) else {
+        return Kinship::Unknown;
+    };
+    let is_excused = if ours.is_newer_than(theirs) { ours.awaits(other) } else { theirs.awaits(one) };
+    match compare(Some(ours.lineage.id), Some(&theirs.lineage.id.into())) {
+        Kinship::Different if is_excused => Kinship::Unknown,
+        kinship => kinship,
+    }
+}
+
+impl IdRecord {
+    /// Returns the proposal of an id.
+    pub fn proposed(id: ClusterId, term: u64) -> IdRecord {
+        IdRecord { lineage: id.into(), is_settled: false, term, unheard: Vec::new() }
+    }
+
+    /// Returns a record if it is settled.
+    pub fn settled(record: Option<&IdRecord>) -> Option<&IdRecord> {
+        record.filter(|record| record.is_settled)
+    }
+
+    /// Returns the record after a recovery in `term`. The `survivors` may keep their directories, or be
+    /// recovered one by one, so they are unheard.
+    pub fn recovered<'a>(
+        &self,
+        id: ClusterId,
+        term: u64,
+        survivors: impl IntoIterator<Item = (u64, &'a str)>,
+    ) -> IdRecord {
+        let mut record = IdRecord::proposed(id, term.max(self.term.saturating_add(1)));
+        record.settle(survivors);
+        record.inherit(&self.lineage);
+        record
+    }
+
+    /// Marks the id as agreed.
+    pub fn settle<'a>(&mut self, unheard: impl IntoIterator<Item = (u64, &'a str)>) {
+        self.is_settled = true;
+        unheard.into_iter().for_each(|server| self.add_unheard(server));
+    }
+
+    fn add_unheard(&mut self, (id, address): (u64, &str)) {
+        let fits_in_line = address.len() <= ADDRESS_SIZE_MAX && !address.contains(['\n', '\0']);
+        if fits_in_line && self.unheard.len() < UNHEARD_MAX {
+            self.unheard.push((id, address.into()));
+        }
+    }
+
+    /// Adds the ids of `earlier` to the former ones.
+    pub fn inherit(&mut self, earlier: &Lineage) {
+        let Lineage { id, former } = &mut self.lineage;
+        for old in [&earlier.id].into_iter().chain(&earlier.former) {
+            if old != id && !former.contains(old) && former.len() < FORMER_IDS_MAX {
+                former.push(*old);
+            }
+        }
+    }
+
+    /// Returns the order of the ids of one cluster. Directories that are recovered one by one have one term.
+    pub fn age(&self) -> (u64, ClusterId) {
+        (self.term, self.lineage.id)
+    }
+
+    /// Whether this id replaces another one of the same cluster.
+    pub fn is_newer_than(&self, other: &IdRecord) -> bool {
+        self.age() > other.age()
+    }
+
+    fn awaits(&self, server: (u64, &str)) -> bool {
+        self.unheard.iter().any(|(id, address)| (*id, address.as_str()) == server)
+    }
+
+    /// Reads the text of a record.
+    pub fn parse(text: &[u8]) -> Option<IdRecord> {
+        let lines = std::str::from_utf8(text).ok()?.split('\n').filter_map(|line| line.split_once(' '));
+        let values = |name| lines.clone().filter(move |(key, _)| *key == name).map(|(_, value)| value);
+        let id = values("id").next()?.parse().ok()?;
+        let mut record = IdRecord::proposed(id, values("term").next()?.parse().ok()?);
+        record.is_settled = match values("state").next()? {
+            "settled" => true,
+            "proposed" => false,
+            _ => return None,
+        };
+        for former in values("former") {
+            record.inherit(&former.parse::<ClusterId>().ok()?.into());
+        }
+        for server in values("unheard") {
+            let (id, address) = server.split_once(' ')?;
+            record.add_unheard((id.parse().ok()?, address));
+        }
+        Some(record)
+    }
+
+    /// Returns "settled" or "proposed".
+    pub fn state(&self) -> &'static str {
+        if self.is_settled { "settled" } else { "proposed" }
+    }
+}
+
+impl fmt::Display for IdRecord {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(out, "id {}\nstate {}\nterm {}", self.lineage.id, self.state(), self.term)?;
+        self.lineage.former.iter().try_for_each(|id| writeln!(out, "former {id}"))?;
+        self.unheard.iter().try_for_each(|(id, address)| writeln!(out, "unheard {id} {address}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn id(number: u128) -> ClusterId {
+        ClusterId::new(number).unwrap()
+    }
+
+    fn settled(number: u128, term: u64) -> IdRecord {
+        IdRecord { is_settled: true, ..IdRecord::proposed(id(number), term) }
+    }
+
+    #[test]
+    fn servers_with_two_settled_ids_differ_unless_the_newer_id_awaits_the_other_server() {
+        let recovered = settled(1, 5).recovered(id(2), 9, [(2, "b")]);
+        for (server, record, expected) in [
+            ((3, "c"), Some(settled(2, 9)), Kinship::Same),
+            ((2, "b"), Some(settled(1, 5)), Kinship::Unknown),
+            ((3, "c"), Some(settled(1, 5)), Kinship::Different),
+            ((2, "elsewhere"), Some(settled(1, 5)), Kinship::Different),
+            ((2, "b"), Some(settled(7, 10)), Kinship::Different),
+            ((3, "c"), Some(IdRecord::proposed(id(7), 5)), Kinship::Unknown),
+            ((3, "c"), None, Kinship::Unknown),
+        ] {
+            let one = ((1, "a"), Some(&recovered));
+            let other = (server, record.as_ref());
+            assert_eq!(between_servers(one, other), expected, "{other:?}");
+            assert_eq!(between_servers(other, one), expected, "{other:?}");
+        }
+    }
+
+    #[test]
+    fn the_text_has_everything_and_may_get_further_lines() {
+        let record = settled(1, 5).recovered(id(2), 3, [(2, "a b:1"), (3, "two\nlines")]);
+        let text = format!("id {}\nstate settled\nterm 6\nformer {}\nunheard 2 a b:1\n", id(2), id(1));
+        assert_eq!(record.to_string(), text);
+        assert_eq!(IdRecord::parse(format!("later line\n{text}").as_bytes()), Some(record));
+        for damaged in ["", &text[..40], &text.replace("term 6", "term x"), &text.replace("id 0", "id ")] {
+            assert_eq!(IdRecord::parse(damaged.as_bytes()), None, "{damaged}");
+        }
+    }
+
+    #[test]
+    fn the_newest_former_ids_are_kept() {
+        let last = (2..40).fold(settled(1, 1), |record, number| record.recovered(id(number), 0, []));
+        assert_eq!(last.lineage.former, (23..39).rev().map(id).collect::<Vec<_>>());
+    }
+}
