@@ -189,7 +189,7 @@ impl Setup {
             identity.own.address = format!("{host}:{}", bound.port());
             node.set_address(&identity.own.address);
         }
-        check_move(&node, directory, &identity)?;
+        check_move(&node, directory, &identity, &self.cluster)?;
         if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
             let founding = Founding {
                 directory,
@@ -276,14 +276,15 @@ impl Identity {
     }
 }
 
-/// Refuses the start of a server at a new address if it is running at its former one.
-fn check_move(node: &RawNode, directory: &Path, identity: &Identity) -> Result<(), Error> {
+/// Refuses the start of a server at a new address if it is running at its former one, or if its cluster runs
+/// outside of its `list`.
+fn check_move(node: &RawNode, directory: &Path, identity: &Identity, list: &[String]) -> Result<(), Error> {
     let Some(former) = &identity.former_address else { return Ok(()) };
     let own = raft::Peer { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
     let cluster = raft::Configuration { servers: identity.last_list() };
     let moved = membership::identity::Identity::at_rest(own, cluster, node.id_record()?);
     let connect = node.connect();
-    let check = || async { Ok(check_before_start(&connect, directory, &moved, former).await) };
+    let check = || async { Ok(check_before_start(&connect, directory, &moved, former, list).await) };
     // The lock tells a copy from a second start with the directory of the original.
     node.before_start_with_socket(|_, _| founding::block_on(check))??.map_err(Error::Copy)
 }

@@ -27,7 +27,7 @@ mod testing;
 pub mod threads;
 
 pub use crate::raft::TrailingStrategy;
-pub use crate::store::{AutoRecovery, ID_FILE};
+pub use crate::store::AutoRecovery;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
 pub use membership::lookout::Hints;
@@ -523,6 +523,13 @@ impl RawNode {
     /// Returns the record of the id of the cluster that is on disk.
     pub fn id_record(&self) -> Result<Option<IdRecord>, Error> {
         store::IdFile::read_in(self.directory.path()).map_err(Error::failed)
+    }
+
+    /// Replaces that record in a directory without a log, which an earlier cluster may have left there.
+    pub fn set_id_record(&self, record: Option<&IdRecord>) -> Result<(), Error> {
+        let directory = self.directory.lock()?;
+        let file = directory.id_file();
+        record.map_or_else(|| file.remove(), |record| file.write(record)).map_err(Error::failed)
     }
 
     /// Returns the index and term of the last log entry on disk. An error if the node was started.

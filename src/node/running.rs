@@ -370,7 +370,8 @@ fn look_out(
 /// Starts the task for role management, and creates the handover that disables it.
 fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway) -> Arc<Handover> {
     let (id, settings) = (node.id, node.roles.clone());
-    let poller = Arc::new(Poller::new(id, connect.clone(), node.metadata.clone()));
+    let poller = Poller::new(id, connect.clone(), node.metadata.clone());
+    let poller = Arc::new(poller.within(gateway.membership.clone()));
     let handover = Handover {
         id,
         settings: settings.clone(),

@@ -69,7 +69,7 @@ impl IdFile {
     }
 
     /// Removes the file that an earlier cluster has left in a directory that was emptied otherwise.
-    pub(super) fn remove(&self) -> Result<(), String> {
+    pub fn remove(&self) -> Result<(), String> {
         if self.fs.size(&self.path()).is_err() {
             return Ok(());
         }

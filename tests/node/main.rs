@@ -9,6 +9,7 @@ mod app;
 mod changes;
 mod clients;
 mod cluster;
+mod cluster_id;
 mod connection;
 mod edges;
 mod effects;

@@ -15,6 +15,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod check;
+mod clusters;
 mod coverage;
 mod databases;
 mod describe;

@@ -9,6 +9,7 @@ use super::answers::Waiting;
 use super::default_voters;
 use super::survey::Answer;
 use crate::client::{Role, Server};
+use crate::cluster_id::record::IdRecord;
 use crate::cluster_id::{Kinship, lists_agree};
 use crate::config::BOOTSTRAP_IDS;
 use crate::net::addr::BindAddress;
@@ -22,6 +23,9 @@ pub struct Place {
     pub id: u64,
     /// Servers of the cluster. Without this one, the server must still ask to be added.
     pub servers: Vec<Server>,
+    /// Id of the cluster, if its leader has told one. Without it, the leader of any cluster that lists this
+    /// address could fill the empty directory.
+    pub record: Option<IdRecord>,
 }
 
 impl Place {
@@ -124,6 +128,11 @@ impl Locator<'_> {
         kinship.is_same_or(|| lists_agree(one.1.iter().map(pair), other.1.iter().map(pair)))
     }
 
+    fn join_as(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
+        let record = IdRecord::settled(self.identity(leader).and_then(|leader| leader.record.as_ref()));
+        Step::Join(Place { id, servers: servers.to_vec(), record: record.cloned() })
+    }
+
     /// Takes the place of the server `id` in the cluster of `leader`, unless that server runs elsewhere: it
     /// has moved, and the leader has not recorded it yet.
     fn replace(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
@@ -132,18 +141,17 @@ impl Locator<'_> {
             has_id && self.are_related((leader, servers), (address, theirs))
         };
         let Some((address, ..)) = self.clusters().find(is_elsewhere) else {
-            return Step::Join(Place { id, servers: servers.to_vec() });
+            return self.join_as(id, leader, servers);
         };
         Step::Wait(format!(
             "the cluster has server {id} at this address, but that server runs at {address}. This one joins \
-             when the leader has recorded the move. If a lost server is listed at an address that another one \
-             has now, remove it by its id: 'dqlite status -s {leader}' shows it"
+             when the leader has recorded the move"
         ))
     }
 
     /// Decides when there is a cluster.
     fn join(&self) -> Step {
-        let place = |id, servers: &[Server]| Place { id, servers: servers.to_vec() };
+        let place = |id, servers: &[Server]| Place { id, servers: servers.to_vec(), record: None };
         // The cluster may need the vote of a server that has its id already, so that one waits for no leader.
         for (_, servers, _) in self.clusters() {
             match self.id_in(servers) {
@@ -186,7 +194,7 @@ impl Locator<'_> {
             )),
             None => {
                 let id = self.earlier_id.unwrap_or_else(|| generate_node_id(self.own.address.as_bytes()));
-                Step::Join(place(id, servers))
+                self.join_as(id, leader, servers)
             }
         }
     }
@@ -230,7 +238,9 @@ impl Locator<'_> {
         }
         match (others.iter().find(|other| other.plan != plan), self.id_in(&plan)) {
             (Some(other), _) => Step::Wait(difference(other, &plan)),
-            (None, id) => Step::Found(Place { id: id.expect("the plan has this server"), servers: plan }),
+            (None, id) => {
+                Step::Found(Place { id: id.expect("the plan has this server"), servers: plan, record: None })
+            }
         }
     }
 

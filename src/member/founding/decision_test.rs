@@ -49,6 +49,22 @@ fn joined_id(step: Step) -> (u64, bool) {
 }
 
 #[test]
+fn an_empty_server_takes_no_id_that_answers_elsewhere_and_learns_the_id_of_its_cluster() {
+    use crate::raft::{Configuration, Peer, ServerId};
+    let record = IdRecord { is_settled: true, ..IdRecord::proposed("7".repeat(32).parse().unwrap(), 2) };
+    let step_beside = |id| {
+        let mut leader = runs(&[(1, "a"), (2, "b"), (3, "c")], Some("b"));
+        let Answer::Runs { identity, .. } = &mut leader else { unreachable!() };
+        let own = Peer { id: ServerId(id), address: "b".into() };
+        *identity = Some(Box::new(Identity::at_rest(own, Configuration::default(), Some(record.clone()))));
+        step(&waiting("a", &[]), &[("b", leader)])
+    };
+    assert_waits(step_beside(1), "that server runs at b");
+    let Step::Join(place) = step_beside(2) else { panic!("it does not join") };
+    assert_eq!((place.id, place.record), (1, Some(record)));
+}
+
+#[test]
 fn the_plan_depends_on_neither_order_nor_spelling_nor_on_who_makes_it() {
     let plan = plan_of("a", &["a", "b", "c"]);
     assert_eq!(plan_of("c", &["b", "a"]), plan);
@@ -80,7 +96,7 @@ fn no_node_starts_before_all_have_stored_the_same_plan() {
         |third: &[Server]| step(&waiting("a", &plan), &[("b", waits("b", &plan)), ("c", waits("c", third))]);
     assert_waits(with(&[]), "c does not reach all");
     assert_waits(with(&plan_of("c", &["a"])), "the lists differ: c would found a,c with 2 voters");
-    assert_eq!(with(&plan), Step::Found(Place { id: plan[0].id, servers: plan.clone() }));
+    assert_eq!(with(&plan), Step::Found(Place { id: plan[0].id, servers: plan.clone(), record: None }));
 }
 
 #[test]

@@ -163,10 +163,6 @@ impl Founding<'_> {
         }
         let (connect, address) = (node.connect().one_at_a_time(), node.address().to_owned());
         let place = node.before_start_with_socket(|socket, tls| {
-            if self.earlier_id.is_none() {
-                // The directory was emptied by somebody who did not know this file.
-                remove(&self.directory.join(node::ID_FILE))?;
-            }
             let nonce = generate_node_id(format!("{address} {}", std::process::id()).as_bytes());
             let own = watch::Sender::new(Waiting { nonce, address, plan: read_plan(self.directory)? });
             block_on(|| async {
@@ -178,6 +174,9 @@ impl Founding<'_> {
             })
         })??;
         node.set_id(place.id);
+        if self.earlier_id.is_none() {
+            node.set_id_record(place.record.as_ref())?;
+        }
         Ok(place)
     }
 

@@ -2,9 +2,10 @@
 //! readers it has no connection and no timer.
 
 use crate::db::{COPY_PATIENCE, Question, Resources};
-use crate::net::caller::{CallError, Caller};
+use crate::net::caller::CallError;
 use crate::net::connect::Connect;
 use crate::node::membership::Membership;
+use crate::node::membership::probe::connect_within;
 use crate::node::session::log_reader::LogReader;
 use crate::raft::Peer;
 use crate::wire::failure::{self, Failure};
@@ -88,8 +89,9 @@ impl Asker {
 
     async fn converse(&self, leader: &Peer) -> Result<(), CallError> {
         let copy = &self.resources.copy;
+        let deadline = Instant::now() + COPY_PATIENCE;
         let mut caller =
-            Caller::connect(&self.connect, &leader.address, Instant::now() + COPY_PATIENCE).await?;
+            connect_within(self.membership.lineage(), &self.connect, &leader.address, deadline).await?;
         let request =
             Request::Reads(ReadRequest::Index { asker: self.membership.own_id().0, leader: leader.id.0 });
         let mut unanswered = VecDeque::<Question>::new();

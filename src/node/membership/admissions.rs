@@ -59,6 +59,9 @@ pub struct Admission {
 pub struct Decisions {
     /// Right of the node itself.
     pub standing: Standing,
+    /// Whether this node is held, and its list may be that of another cluster. It then names no servers to
+    /// its clients, which would go on to the cluster from which it was copied.
+    pub may_be_outside: bool,
     /// Other servers, the oldest admission first.
     pub admitted: Vec<Admission>,
     /// Voters that must not help to commit their own new addresses.
@@ -211,6 +214,7 @@ impl Admissions {
         self.decide(|decisions| {
             if decisions.standing == Standing::Held {
                 decisions.standing = Standing::Cleared;
+                decisions.may_be_outside = false;
             }
         });
     }

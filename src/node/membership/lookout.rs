@@ -98,7 +98,8 @@ impl Lookout {
         // `self` owns the sender, so waiting cannot fail.
         let _ = hints.wait_for(|hints| has_monitor || !hints.is_empty()).await;
         loop {
-            let sighting = if self.hears_leader() { None } else { self.look().await };
+            let may_be_outside = self.membership.admissions.decisions().may_be_outside;
+            let sighting = if may_be_outside || self.hears_leader() { None } else { self.look().await };
             self.records.set_sighting(sighting);
             let _ = timeout(PERIOD, hints.changed()).await;
         }

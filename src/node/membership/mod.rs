@@ -33,7 +33,11 @@ use admissions::{Admissions, CLAIM_LIFETIME, Decisions, Gate, Ground, Standing, 
 use agreement::Origin;
 use lookout::Hints;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
+
+/// Time in which a leader reaches a server that has told its new address.
+const ARRIVAL: Duration = Duration::from_secs(3);
 
 /// Published state of the cluster. The Raft thread updates it, and all sessions read it.
 pub struct Membership {
@@ -79,6 +83,8 @@ pub struct View {
     pub has_started_alone: bool,
     /// Age of the cluster.
     pub origin: Origin,
+    /// Time at which this server has begun to take part at a new address.
+    pub arrived_at: Option<Instant>,
 }
 
 impl View {
@@ -181,8 +187,25 @@ impl Membership {
     pub fn hold_if_moved(&self) {
         let is_listed = self.last_known().get(self.own.id).is_some_and(|own| own.address == self.own.address);
         if !is_listed && !self.former_addresses().is_empty() {
-            self.admissions.decide(|decisions| decisions.standing = Standing::Held);
+            let has_list = !self.hints.named().cluster.is_empty();
+            self.admissions.decide(|decisions| {
+                decisions.standing = Standing::Held;
+                decisions.may_be_outside = has_list;
+            });
         }
+    }
+
+    /// Publishes that this server, which has moved, takes part from now on.
+    pub fn set_arrived(&self) {
+        self.view.send_modify(|view| view.arrived_at = Some(Instant::now()));
+    }
+
+    /// Whether this server has moved and may be a copy, or its leader has had no time to reach it. Readers
+    /// would get old data from it for seconds, while other servers have the new.
+    pub fn is_arriving(&self) -> bool {
+        let is_held = self.admissions.decisions().standing == Standing::Held;
+        let view = self.view.borrow();
+        is_held || view.leader.is_none() && view.arrived_at.is_some_and(|at| at.elapsed() < ARRIVAL)
     }
 
     /// Whether a message of this server may be passed to the Raft core.
@@ -273,8 +296,11 @@ impl Membership {
     }
 
     /// Returns the servers of the current configuration, in its order, with their current addresses as far as
-    /// this server knows them.
+    /// this server knows them. Returns none while they may be those of another cluster.
     pub fn servers(&self) -> Vec<Server> {
+        if self.admissions.decisions().may_be_outside {
+            return Vec::new();
+        }
         let view = self.view.borrow();
         let mut servers = view.configuration.servers.clone();
         for current in view.leader.iter().chain([&self.own]) {

@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
 use super::identity::Identity;
+use crate::cluster_id::{Kinship, Lineage, compare};
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::net::caller::{CallError, Caller};
 use crate::net::connect::{Connect, ConnectError};
@@ -116,6 +117,24 @@ fn not_connected(error: ConnectError, is_built_in: bool) -> Answer {
 /// Whether this machine has no address from which to connect, as to IPv6 after a move to IPv4.
 fn is_unroutable(error: &CallError) -> bool {
     matches!(error, CallError::Connect(ConnectError::Io(e)) if e.kind() == io::ErrorKind::AddrNotAvailable)
+}
+
+/// Connects to a server for requests that must not reach another cluster than `own`, if that has an id.
+pub async fn connect_within(
+    own: Option<Lineage>,
+    connect: &Connect,
+    address: &str,
+    deadline: Instant,
+) -> Result<Caller, CallError> {
+    let mut caller = Caller::connect(connect, address, deadline).await?;
+    let Some(own) = own else { return Ok(caller) };
+    match caller.call(&Request::Members).await? {
+        Response::Members(_, met) if compare(Some(own.id), Some(&met)) == Kinship::Different => {
+            let message = format!("{address} belongs to another cluster, {}", met.id);
+            Err(CallError::Refused { code: CODE_NOT_LEADER, message })
+        }
+        _ => Ok(caller),
+    }
 }
 
 /// Connection on which a node is asked.

@@ -355,6 +355,9 @@ impl Driver {
         }
         self.ports.peers.introduce(self.ports.membership.own(), decisions.record.as_ref());
         let was_held = std::mem::replace(&mut self.is_held, decisions.standing == Standing::Held);
+        if was_held && !self.is_held {
+            self.ports.membership.set_arrived();
+        }
         let route =
             |one: &Admission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));
         let has_changed = self.ports.peers.set_moved(decisions.moved().filter_map(route).collect());

@@ -26,10 +26,11 @@ use crate::config::{
     SERVER_ANSWER_TIMEOUT_MS,
 };
 use crate::db::Leadership;
-use crate::net::caller::{CallError, Caller};
+use crate::net::caller::CallError;
 use crate::net::connect::Connect;
 use crate::node::membership::Membership;
 use crate::node::membership::admissions::Standing;
+use crate::node::membership::probe::connect_within;
 use crate::node::raft_thread::orders::{OrderError, Orders};
 use crate::node::replica::OrderKind;
 use crate::node::report::Records;
@@ -296,7 +297,8 @@ impl Handover {
         let leader = self.membership.known_leader().filter(|leader| leader.id != self.id);
         let leader = leader.ok_or_else(|| Temporary("no leader is known".into()))?;
         let answer = async {
-            let mut caller = Caller::connect(&self.connect, &leader.address, deadline).await?;
+            let mut caller =
+                connect_within(self.membership.lineage(), &self.connect, &leader.address, deadline).await?;
             caller.call(request).await
         };
         answer.await.map_err(|error| {

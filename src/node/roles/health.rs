@@ -2,9 +2,12 @@
 //! DESCRIBE request to each server, as a client does. Runs on the client runtime, not on the Raft thread.
 
 use super::rules::{Member, Metadata};
+use crate::cluster_id::Lineage;
 use crate::config::{POLLED_SERVERS_MAX, SERVER_ANSWER_TIMEOUT_MS};
-use crate::net::caller::{CallError, Caller};
+use crate::net::caller::CallError;
 use crate::net::connect::Connect;
+use crate::node::membership::Membership;
+use crate::node::membership::probe::connect_within;
 use crate::raft::{Server, ServerId};
 use crate::wire::request::Request;
 use crate::wire::response::{Response, ServerEntry};
@@ -26,6 +29,8 @@ pub struct Poller {
     own: Arc<parking_lot::Mutex<Metadata>>,
     /// Lock that limits this node to one round of checks at a time.
     round: Mutex<()>,
+    /// Source of the id of the cluster. A node of another one counts as offline.
+    membership: Option<Arc<Membership>>,
 }
 
 /// This node has no file descriptors or memory for a connection, so the state of the other servers is
@@ -37,7 +42,12 @@ pub struct Shortage(CallError);
 impl Poller {
     /// Creates the poller of the server `id`, whose own failure domain and weight are `own`.
     pub fn new(id: ServerId, connect: Connect, own: Arc<parking_lot::Mutex<Metadata>>) -> Poller {
-        Poller { id, connect, own, round: Mutex::default() }
+        Poller { id, connect, own, round: Mutex::default(), membership: None }
+    }
+
+    /// Makes the poller check the id of the cluster.
+    pub fn within(self, membership: Arc<Membership>) -> Poller {
+        Poller { membership: Some(membership), ..self }
     }
 
     /// Checks all `servers`, at most [`POLLED_SERVERS_MAX`] at the same time. Servers that do not answer
@@ -51,7 +61,8 @@ impl Poller {
             while checks.len() < POLLED_SERVERS_MAX {
                 let Some(server) = waiting.next() else { break };
                 let (id, address, connect) = (server.id, server.address.clone(), self.connect.clone());
-                checks.spawn(async move { (id, describe(&connect, &address).await) });
+                let cluster = self.membership.as_ref().and_then(|membership| membership.lineage());
+                checks.spawn(async move { (id, describe(cluster, &connect, &address).await) });
             }
             match checks.join_next().await {
                 None => break,
@@ -66,9 +77,9 @@ impl Poller {
     }
 }
 
-async fn describe(connect: &Connect, address: &str) -> Result<Metadata, CallError> {
+async fn describe(cluster: Option<Lineage>, connect: &Connect, address: &str) -> Result<Metadata, CallError> {
     let deadline = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
-    let mut caller = Caller::connect(connect, address, deadline).await?;
+    let mut caller = connect_within(cluster, connect, address, deadline).await?;
     match caller.call(&Request::Describe { format: 0 }).await? {
         Response::Metadata { failure_domain, weight } => Ok(Metadata { failure_domain, weight }),
         _ => Err(CallError::Unexpected),

@@ -30,7 +30,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::Membership;
-use super::admissions::{Claim, Ground, Standing};
+use super::admissions::{Claim, Decisions, Ground, Standing};
 use super::identity::Identity;
 use super::probe::{Answer, probe, probe_all};
 use crate::net::advertised::look_up_servers;
@@ -55,13 +55,14 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Number of addresses that are remembered from the answers of others, and of warnings that are not repeated.
 const REMEMBERED_MAX: usize = 64;
 
-/// Checks, before it starts, that the server of `node` does not run at its `former` address. Returns the
-/// reason if it does. A server that is alone gets no further check, so a doubt counts there.
+/// Checks, before it starts, that the server of `node` does not run at its `former` address, and that its
+/// cluster does not run outside of its `list`. Returns the reason otherwise. A server that is alone gets no further check, so a doubt counts there.
 pub async fn check_before_start(
     connect: &Connect,
     directory: &Path,
     node: &Identity,
     former: &str,
+    list: &[String],
 ) -> Result<(), String> {
     let own = &node.own;
     let is_alone = node.cluster.servers.len() == 1;
@@ -71,14 +72,34 @@ pub async fn check_before_start(
         let is_alone_there = other.own.id == own.id && node.kinship(other).is_same_or(|| are_alone);
         other.is_cleared && (other.is_server(own.id, node) || is_alone_there)
     };
-    match probe(connect, former, None).await {
-        Answer::Node(other) if is_original(&other) => Err(mark::record(directory, own.id, former)),
+    let list = look_up(connect, list).await;
+    let mut addresses: BTreeSet<String> = list.iter().cloned().chain([former.to_owned()]).collect();
+    if !list.is_empty() {
+        addresses.extend(node.cluster.servers.iter().map(|server| server.address.clone()));
+    }
+    addresses.retain(|address| address == former || *address != own.address);
+    let answers = probe_all(connect, addresses, None).await;
+    let round =
+        Round { node, configuration: &node.cluster, decisions: &Decisions::default(), answers: &answers };
+    // A listed server that cannot be reached may run there.
+    let is_unclear = |address| matches!(answers.get(address), Some(Answer::Silent | Answer::Stalled));
+    match round.answer(former) {
+        Answer::Node(other) if is_original(other) => Err(mark::record(directory, own.id, former)),
         Answer::Stalled if is_alone => Err(occupied_at_start(directory, own, former)),
-        Answer::Anonymous(theirs) if is_alone && theirs == node.cluster => {
+        Answer::Anonymous(theirs) if is_alone && *theirs == node.cluster => {
             Err(occupied_at_start(directory, own, former))
         }
-        _ => Ok(()),
+        _ if list.iter().any(is_unclear) => Ok(()),
+        _ => round.runs_outside(&list).map_or(Ok(()), |address| Err(outside(address))),
     }
+}
+
+async fn look_up(connect: &Connect, names: &[String]) -> Vec<String> {
+    let mut addresses = Vec::new();
+    for name in names {
+        addresses.extend(look_up_servers(connect, name).await);
+    }
+    addresses
 }
 
 /// Returns the refusal of the only server. `dqlite move` cannot help, because the node does not run.
@@ -196,8 +217,8 @@ impl Moves {
         let mut listed = Vec::new();
         if !former.is_empty() {
             let named = self.membership.hints().named();
-            listed = self.look_up(&named.cluster).await;
-            addresses.extend(self.look_up(&named.others).await.into_iter().chain(listed.clone()));
+            listed = look_up(&self.connect, &named.cluster).await;
+            addresses.extend(look_up(&self.connect, &named.others).await.into_iter().chain(listed.clone()));
         }
         let announces = !former.is_empty() && admissions.decisions().standing == Standing::Cleared;
         let answers = probe_all(&self.connect, addresses, announces.then(|| self.own())).await;
@@ -220,14 +241,6 @@ impl Moves {
             moved.extend(self.judge(&round, claim, progress).await);
         }
         self.accept_moves(&round, moved, progress).await;
-    }
-
-    async fn look_up(&self, names: &[String]) -> Vec<String> {
-        let mut addresses = Vec::new();
-        for name in names {
-            addresses.extend(look_up_servers(&self.connect, name).await);
-        }
-        addresses
     }
 
     /// Returns the addresses to ask in a round, beside those that the application has named.
@@ -260,6 +273,9 @@ impl Moves {
         progress: &mut Progress,
     ) {
         let (admissions, own) = (&self.membership.admissions, self.own());
+        if round.runs_outside(list).is_none() {
+            admissions.decide(|decisions| decisions.may_be_outside = false);
+        }
         match round.check_self(former.first().unwrap_or(&own.address), list) {
             Finding::Reached => {
                 admissions.clear();
@@ -282,6 +298,7 @@ impl Moves {
             }
             Finding::Outside(address) => {
                 progress.doubted_at = Instant::now();
+                admissions.decide(|decisions| decisions.may_be_outside = true);
                 self.warn(outside(&address), progress);
             }
             Finding::Alone => {

@@ -54,7 +54,7 @@ pub struct Round<'a> {
 
 impl Round<'_> {
     /// Returns the answer at an address. One that was not asked must not count as vacant.
-    fn answer(&self, address: &str) -> &Answer {
+    pub fn answer(&self, address: &str) -> &Answer {
         self.answers.get(address).unwrap_or(&Answer::Stalled)
     }
 
@@ -114,7 +114,7 @@ impl Round<'_> {
 
     /// Returns an address at which the cluster runs, if `list` names none of its running servers. Copies of
     /// other servers may be on the list and have the same id, so each leader must have a listed server.
-    fn runs_outside(&self, list: &[String]) -> Option<&String> {
+    pub fn runs_outside(&self, list: &[String]) -> Option<&String> {
         let runs = |address: &&String| match self.answer(address) {
             Answer::Node(node) => node.is_cleared && node.own.id != self.node.own.id && self.is_related(node),
             Answer::Anonymous(_) => self.is_occupied(address),
@@ -216,12 +216,10 @@ impl Round<'_> {
     /// `moved`. Another name of the same machine counts if the node answers there.
     pub fn unrecorded(&self, moved: &[Peer]) -> Vec<Peer> {
         let own = &self.node.own;
-        let answers_at =
-            |server: &Peer, at: &str| self.answer(at).node().is_some_and(|node| node.own == *server);
         let is_new_name = |server: &Peer| {
             let old = self.configuration.get(server.id);
             old.is_some_and(|old| may_replace(&old.address, &server.address))
-                && answers_at(server, &server.address)
+                && self.answers_at(server, &server.address)
         };
         let earlier = self.decisions.admitted.iter().filter(|admission| match admission.ground {
             Ground::Moved => true,
@@ -231,7 +229,7 @@ impl Round<'_> {
         let earlier = earlier.map(|admission| &admission.server);
         let earlier = earlier.filter(|one| moved.iter().all(|newer| newer.id != one.id));
         let has_moved = self.configuration.get(own.id).is_some_and(|listed| {
-            if answers_at(own, &listed.address) {
+            if self.answers_at(own, &listed.address) {
                 return is_new_name(own);
             }
             !is_placeholder(&listed.address)
@@ -242,17 +240,32 @@ impl Round<'_> {
         all.filter(|one| !self.node.lists(one)).cloned().collect()
     }
 
-    /// Returns those of the moves that one change can make. An address must be free, or become free.
+    /// Returns the moves that one change can make. If a server answers at the address of one that stays, that
+    /// one is not there any more, and gets an address that becomes free: each may be listed only once.
     pub fn feasible(&self, mut moves: Vec<Peer>) -> Vec<Peer> {
-        loop {
-            let is_blocked = |one: &Peer| {
-                let stays = |other: &Server| moves.iter().all(|moved| moved.id != other.id);
-                self.configuration.by_address(&one.address).is_some_and(stays)
-                    || moves.iter().any(|other| other.address == one.address && other.id != one.id)
-            };
-            let Some(blocked) = moves.iter().position(is_blocked) else { return moves };
+        let displaced = |one: &Peer, moves: &[Peer]| {
+            let listed = self.configuration.by_address(&one.address);
+            listed.map(|other| other.id).filter(|id| moves.iter().all(|moved| moved.id != *id))
+        };
+        let is_blocked = |one: &Peer, moves: &[Peer]| {
+            let is_there = *one == self.node.own || self.answers_at(one, &one.address);
+            displaced(one, moves).is_some_and(|id| !is_there || id == self.node.own.id)
+                || moves.iter().any(|other| other.address == one.address && other.id != one.id)
+        };
+        while let Some(blocked) = moves.iter().position(|one| is_blocked(one, &moves)) {
             moves.remove(blocked);
         }
+        let left = moves.iter().filter_map(|one| Some(&self.configuration.get(one.id)?.address));
+        let free = left.filter(|address| moves.iter().all(|one| one.address != **address));
+        let displaced = moves.iter().filter_map(|one| displaced(one, &moves));
+        let exchanged: Vec<Peer> =
+            displaced.zip(free.cloned()).map(|(id, address)| Peer { id, address }).collect();
+        [moves, exchanged].concat()
+    }
+
+    /// Whether the node at an address runs as this server.
+    fn answers_at(&self, server: &Peer, address: &str) -> bool {
+        self.answer(address).node().is_some_and(|node| node.own == *server)
     }
 }
 

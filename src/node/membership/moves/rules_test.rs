@@ -1,6 +1,7 @@
 //! Tests of the rules, for server 1 in a cluster of three voters at "a:1", "b:1" and "c:1".
 
 use super::*;
+use crate::cluster_id::record::IdRecord;
 use crate::node::membership::admissions::Admissions;
 use crate::raft::{Role, Term};
 
@@ -133,6 +134,52 @@ fn a_node_at_a_new_address_yields_to_its_original_and_to_no_other_node() {
 }
 
 #[test]
+fn a_node_does_not_move_into_a_running_cluster_of_which_its_list_names_no_running_server() {
+    let check = |list: &[&str], others: &[Identity]| {
+        let answers = others.iter().map(|other| (other.own.address.as_str(), Answer::Node(other.clone())));
+        let answers = answers.chain([("a:1", Answer::Vacant)]).collect();
+        let list: Vec<String> = list.iter().map(|address| (*address).into()).collect();
+        in_round(&held(1, "new:1"), answers, |round| round.check_self("a:1", &list))
+    };
+    let outside = Finding::Outside("b:1".into());
+    let staging = ["new:1", "new:2", "new:3"];
+    assert_eq!(check(&staging, &[node(2, "b:1"), held(3, "new:3")]), outside);
+    assert_eq!(check(&staging, &[leader(2, "b:1"), node(3, "new:3")]), outside);
+    assert_eq!(check(&["new:1"], &[node(2, "b:1")]), outside);
+    assert_eq!(check(&staging, &[held(2, "new:2"), held(3, "new:3")]), Finding::Alone);
+    assert_eq!(check(&["new:1", "c:1"], &[leader(2, "b:1"), node(3, "c:1")]), Finding::Alone);
+    assert_eq!(check(&[], &[leader(2, "b:1")]), Finding::Alone);
+}
+
+#[test]
+fn ids_of_clusters_decide_whatever_the_lists_say() {
+    let of = |digit: &str, node: Identity| {
+        let record = IdRecord::proposed(digit.repeat(32).parse().unwrap(), 2);
+        Identity { record: Some(IdRecord { is_settled: true, ..record }), ..node }
+    };
+    let verdict = |new| judge(&of("1", leader(1, "a:1")), Answer::Node(new), Answer::Vacant, Answer::Vacant);
+    assert_eq!(verdict(of("2", node(2, "new:1"))), Verdict::Foreign);
+    assert_eq!(verdict(of("1", foreign(2, "new:1"))), MOVED);
+}
+
+#[test]
+fn a_new_name_of_a_machine_is_recorded_if_all_servers_can_use_it() {
+    let unrecorded = |name: &str, is_reached: bool| {
+        let own = leader(1, "a:1");
+        let mut decisions = Decisions::default();
+        decisions.accept(peer(2, name), Ground::Alias, &own.cluster);
+        let answer = if is_reached { Answer::Node(node(2, name)) } else { Answer::Silent };
+        let answers = [(name.to_owned(), answer)].into();
+        Round { node: &own, configuration: &own.cluster, decisions: &decisions, answers: &answers }
+            .unrecorded(&[])
+    };
+    assert_eq!(unrecorded("b.example:1", true), [peer(2, "b.example:1")]);
+    for (name, is_reached) in [("b.example:1", false), ("0.0.0.0:1", true), ("localhost:1", true)] {
+        assert_eq!(unrecorded(name, is_reached), [], "{name}");
+    }
+}
+
+#[test]
 fn a_change_has_only_moves_to_addresses_that_become_free() {
     let feasible =
         |moves: &[Peer]| in_round(&node(1, "a:1"), Vec::new(), |round| round.feasible(moves.to_vec()));
@@ -140,6 +187,11 @@ fn a_change_has_only_moves_to_addresses_that_become_free() {
     assert_eq!(feasible(&swap), swap);
     assert_eq!(feasible(&[peer(1, "b:1"), peer(2, "c:1")]), []);
     assert_eq!(feasible(&[peer(1, "new:1"), peer(2, "c:1")]), [peer(1, "new:1")]);
+    // Server 3 is lost, and server 2 answers at its address.
+    let rotation = [peer(1, "b:1"), peer(2, "c:1")];
+    let answers = vec![("c:1", Answer::Node(node(2, "c:1")))];
+    let recorded = in_round(&leader(1, "b:1"), answers, |round| round.feasible(rotation.to_vec()));
+    assert_eq!(recorded, [peer(1, "b:1"), peer(2, "c:1"), peer(3, "a:1")]);
 }
 
 #[test]

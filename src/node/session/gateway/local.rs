@@ -49,6 +49,7 @@ impl Session {
     pub(super) async fn reach_local(&mut self, name: &[u8]) -> Result<(), Failure> {
         let Some(freshness) = self.local else { return Ok(()) };
         self.gateway.membership.probation_ended().await;
+        self.require_arrival()?;
         self.gateway.resources.reach_database(name, freshness).await
     }
 
@@ -58,6 +59,7 @@ impl Session {
         held: Version,
         max_age_ms: u64,
     ) -> Result<Current, Failure> {
+        self.require_arrival()?;
         let name = self.pages.as_ref().ok_or(failure::NOT_LEADER)?.database().name.clone();
         match self.gateway.resources.reach_database(&name, Freshness { max_age_ms, seen: held.index }).await {
             // Page clients try another server after this code.
@@ -66,6 +68,11 @@ impl Session {
             }
             _ => Ok(self.pages.as_ref().ok_or(failure::NOT_LEADER)?.current(held)),
         }
+    }
+
+    /// Refuses readers while this node is on its way to a new address.
+    fn require_arrival(&self) -> Result<(), Failure> {
+        if self.gateway.membership.is_arriving() { Err(failure::COPY_BEHIND.into()) } else { Ok(()) }
     }
 
     /// Checks that this node executes the SQL of this session.
