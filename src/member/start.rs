@@ -21,7 +21,8 @@ use crate::client::server_list::files::FileError;
 use crate::config::{NODE_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
-use crate::node::moves::check_before_start;
+use crate::node::membership::lookout::Named;
+use crate::node::membership::{self, moves::check_before_start};
 use crate::node::{self, Access, LiveSettings, Observer, RawNode, Settings};
 use crate::raft;
 
@@ -188,7 +189,7 @@ impl Setup {
             identity.own.address = format!("{host}:{}", bound.port());
             node.set_address(&identity.own.address);
         }
-        check_move(&node, directory, &identity)?;
+        check_move(&node, directory, &identity, &self.cluster)?;
         if !self.cluster.is_empty() && (identity.is_new || identity.must_join) {
             let founding = Founding {
                 directory,
@@ -207,7 +208,7 @@ impl Setup {
         let known: Vec<String> = stored.chain(home.also_known()).cloned().collect();
         founding::set_bootstrap(&node, directory, known.iter().any(|address| address != node.address()))?;
         node.hints().remember(&identity.last_list());
-        node.hints().set_named(home.named());
+        node.hints().set_named(Named { cluster: self.cluster.clone(), others: home.named() });
         node.start()?;
         founding::note_started(directory)?;
         identity::settle(directory, H::FORM, identity.own.id)?;
@@ -275,12 +276,15 @@ impl Identity {
     }
 }
 
-/// Refuses the start of a server at a new address if it is running at its former one.
-fn check_move(node: &RawNode, directory: &Path, identity: &Identity) -> Result<(), Error> {
+/// Refuses the start of a server at a new address if it is running at its former one, or if its cluster runs
+/// outside of its `list`.
+fn check_move(node: &RawNode, directory: &Path, identity: &Identity, list: &[String]) -> Result<(), Error> {
     let Some(former) = &identity.former_address else { return Ok(()) };
     let own = raft::Peer { id: raft::ServerId(identity.own.id), address: identity.own.address.clone() };
-    let (connect, cluster) = (node.connect(), raft::Configuration { servers: identity.last_list() });
-    let check = || async { Ok(check_before_start(&connect, directory, (&own, former), &cluster).await) };
+    let cluster = raft::Configuration { servers: identity.last_list() };
+    let moved = membership::identity::Identity::at_rest(own, cluster, node.id_record()?);
+    let connect = node.connect();
+    let check = || async { Ok(check_before_start(&connect, directory, &moved, former, list).await) };
     // The lock tells a copy from a second start with the directory of the original.
     node.before_start_with_socket(|_, _| founding::block_on(check))??.map_err(Error::Copy)
 }

@@ -10,12 +10,9 @@
 mod exposure;
 mod fault;
 pub mod follower_reads;
-mod founder;
 mod id;
-mod lookout;
-mod membership;
+pub mod membership;
 mod memory;
-pub mod moves;
 pub mod raft_thread;
 pub mod replica;
 mod report;
@@ -33,10 +30,11 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
-pub use lookout::Hints;
+pub use membership::lookout::Hints;
 pub use settings::{Bootstrap, LiveSettings, Settings};
 pub use status::{Observer, Status};
 
+use crate::cluster_id::record::IdRecord;
 use crate::config;
 use crate::db::{Leadership, Timeouts};
 use crate::net::addr::BindAddress;
@@ -520,6 +518,18 @@ impl RawNode {
         let (index, term) = (recovered.index, recovered.term);
         tracing::warn!(%index, %term, "the configuration in the log was overwritten");
         Ok(())
+    }
+
+    /// Returns the record of the id of the cluster that is on disk.
+    pub fn id_record(&self) -> Result<Option<IdRecord>, Error> {
+        store::IdFile::read_in(self.directory.path()).map_err(Error::failed)
+    }
+
+    /// Replaces that record in a directory without a log, which an earlier cluster may have left there.
+    pub fn set_id_record(&self, record: Option<&IdRecord>) -> Result<(), Error> {
+        let directory = self.directory.lock()?;
+        let file = directory.id_file();
+        record.map_or_else(|| file.remove(), |record| file.write(record)).map_err(Error::failed)
     }
 
     /// Returns the index and term of the last log entry on disk. An error if the node was started.

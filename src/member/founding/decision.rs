@@ -9,9 +9,12 @@ use super::answers::Waiting;
 use super::default_voters;
 use super::survey::Answer;
 use crate::client::{Role, Server};
+use crate::cluster_id::record::IdRecord;
+use crate::cluster_id::{Kinship, lists_agree};
 use crate::config::BOOTSTRAP_IDS;
 use crate::net::addr::BindAddress;
 use crate::node::generate_node_id;
+use crate::node::membership::identity::Identity;
 
 /// Place of a server in its cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +23,9 @@ pub struct Place {
     pub id: u64,
     /// Servers of the cluster. Without this one, the server must still ask to be added.
     pub servers: Vec<Server>,
+    /// Id of the cluster, if its leader has told one. Without it, the leader of any cluster that lists this
+    /// address could fill the empty directory.
+    pub record: Option<IdRecord>,
 }
 
 impl Place {
@@ -88,7 +94,7 @@ impl Locator<'_> {
     /// Returns the servers that have a cluster: the address, the configuration, and whether the server leads.
     fn clusters(&self) -> impl Iterator<Item = (&String, &Vec<Server>, bool)> {
         self.answers.iter().filter_map(|(address, answer)| match answer {
-            Answer::Runs { servers, leader } if !servers.is_empty() => {
+            Answer::Runs { servers, leader, .. } if !servers.is_empty() => {
                 Some((address, servers, leader.as_ref() == Some(address)))
             }
             _ => None,
@@ -105,9 +111,47 @@ impl Locator<'_> {
         servers.iter().find(|server| server.address == self.own.address).map(|server| server.id)
     }
 
+    fn identity(&self, address: &str) -> Option<&Identity> {
+        match self.answers.get(address)? {
+            Answer::Runs { identity, .. } => identity.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// Whether the servers at two addresses, with these lists, belong to one cluster.
+    fn are_related(&self, one: (&str, &[Server]), other: (&str, &[Server])) -> bool {
+        fn pair(server: &Server) -> (u64, &str) {
+            (server.id, &server.address)
+        }
+        let both = self.identity(one.0).zip(self.identity(other.0));
+        let kinship = both.map_or(Kinship::Unknown, |(one, other)| one.kinship(other));
+        kinship.is_same_or(|| lists_agree(one.1.iter().map(pair), other.1.iter().map(pair)))
+    }
+
+    fn join_as(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
+        let record = IdRecord::settled(self.identity(leader).and_then(|leader| leader.record.as_ref()));
+        Step::Join(Place { id, servers: servers.to_vec(), record: record.cloned() })
+    }
+
+    /// Takes the place of the server `id` in the cluster of `leader`, unless that server runs elsewhere: it
+    /// has moved, and the leader has not recorded it yet.
+    fn replace(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
+        let is_elsewhere = |(address, theirs, _): &(&String, &Vec<Server>, bool)| {
+            let has_id = self.identity(address).is_some_and(|node| node.own.id.0 == id);
+            has_id && self.are_related((leader, servers), (address, theirs))
+        };
+        let Some((address, ..)) = self.clusters().find(is_elsewhere) else {
+            return self.join_as(id, leader, servers);
+        };
+        Step::Wait(format!(
+            "the cluster has server {id} at this address, but that server runs at {address}. This one joins \
+             when the leader has recorded the move"
+        ))
+    }
+
     /// Decides when there is a cluster.
     fn join(&self) -> Step {
-        let place = |id, servers: &[Server]| Place { id, servers: servers.to_vec() };
+        let place = |id, servers: &[Server]| Place { id, servers: servers.to_vec(), record: None };
         // The cluster may need the vote of a server that has its id already, so that one waits for no leader.
         for (_, servers, _) in self.clusters() {
             match self.id_in(servers) {
@@ -120,9 +164,13 @@ impl Locator<'_> {
         }
         // Only a leader knows the current id of this address.
         let leaders: Vec<_> = self.clusters().filter(|(_, _, leads)| *leads).collect();
-        let mut own = leaders.iter().filter_map(|(_, servers, _)| Some((self.id_in(servers)?, *servers)));
-        if let Some((id, servers)) = own.next().filter(|(id, _)| own.all(|(other, _)| other == *id)) {
-            return Step::Join(place(id, servers));
+        let mut own =
+            leaders.iter().filter_map(|(at, servers, _)| Some((self.id_in(servers)?, *at, *servers)));
+        if let Some((id, leader, servers)) = own.next() {
+            if own.all(|(other, at, theirs)| other == id && self.are_related((leader, servers), (at, theirs)))
+            {
+                return self.replace(id, leader, servers);
+            }
         }
         let Some((leader, servers, _)) = leaders.first() else {
             let running: Vec<&str> = self.clusters().map(|(address, ..)| address.as_str()).collect();
@@ -140,13 +188,13 @@ impl Locator<'_> {
                 former.address, self.own.address
             ));
         }
-        match self.clusters().find(|(_, others, _)| !is_same_cluster(servers, others)) {
+        match self.clusters().find(|(at, theirs, _)| !self.are_related((leader, servers), (at, theirs))) {
             Some((other, ..)) => Step::Wait(format!(
                 "{leader} and {other} belong to two clusters: stop the server that is in the wrong one"
             )),
             None => {
                 let id = self.earlier_id.unwrap_or_else(|| generate_node_id(self.own.address.as_bytes()));
-                Step::Join(place(id, servers))
+                self.join_as(id, leader, servers)
             }
         }
     }
@@ -190,7 +238,9 @@ impl Locator<'_> {
         }
         match (others.iter().find(|other| other.plan != plan), self.id_in(&plan)) {
             (Some(other), _) => Step::Wait(difference(other, &plan)),
-            (None, id) => Step::Found(Place { id: id.expect("the plan has this server"), servers: plan }),
+            (None, id) => {
+                Step::Found(Place { id: id.expect("the plan has this server"), servers: plan, record: None })
+            }
         }
     }
 
@@ -235,12 +285,6 @@ pub fn is_running(plan: &[Server], address: &str, answers: &BTreeMap<String, Ans
 /// Returns the first 8 bytes of the SHA-1 hash of a text, as a big-endian number.
 fn id_of(text: &str) -> u64 {
     Sha1::from(text).digest().bytes()[..8].iter().fold(0, |id, byte| id << 8 | u64::from(*byte))
-}
-
-/// Whether two configurations have a server in common. All clusters of a single founder share its id.
-fn is_same_cluster(one: &[Server], other: &[Server]) -> bool {
-    let is_shared = |own: &Server| other.iter().any(|server| server.id == own.id);
-    one == other || one.iter().any(|own| is_shared(own) && !BOOTSTRAP_IDS.contains(&own.id))
 }
 
 /// Says why another server is not prepared for `plan`.

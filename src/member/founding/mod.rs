@@ -174,6 +174,9 @@ impl Founding<'_> {
             })
         })??;
         node.set_id(place.id);
+        if self.earlier_id.is_none() {
+            node.set_id_record(place.record.as_ref())?;
+        }
         Ok(place)
     }
 
