@@ -77,6 +77,7 @@ pub use value::{ToValue, Value};
 pub(crate) use waiting::WaitingStream;
 pub use watch::Watch;
 
+use crate::cluster_id::ClusterId;
 use crate::config::{CALL_TIMEOUT_MS, POOL_SIZE};
 pub use crate::wire::changes::{Change, Position};
 pub use crate::wire::role::Role;
@@ -128,6 +129,7 @@ pub struct ClientBuilder {
     timeout: Duration,
     pool_size: usize,
     setup: Option<String>,
+    cluster: Option<ClusterId>,
 }
 
 impl Client {
@@ -153,6 +155,7 @@ impl Client {
             timeout: Duration::from_millis(CALL_TIMEOUT_MS),
             pool_size: POOL_SIZE,
             setup: None,
+            cluster: None,
         }
     }
 
@@ -208,9 +211,15 @@ impl ClientBuilder {
         self
     }
 
+    /// Sets the cluster to which the client keeps, instead of the first one that it meets.
+    pub(crate) fn cluster(mut self, cluster: Option<ClusterId>) -> ClientBuilder {
+        self.cluster = cluster;
+        self
+    }
+
     /// Returns the client.
     pub fn build(self) -> Client {
-        let locator = Locator::new(self.dialer, self.store, self.addresses);
+        let locator = Locator::new(self.dialer, self.store, self.addresses, self.cluster);
         let pool = Pool::new(locator, self.pool_size, self.setup);
         Client { pool: Arc::new(pool), timeout: self.timeout, lookup_timeout: self.timeout }
     }

@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use super::server::files::ServerInfo;
 use crate::client::server_list::files::FileError;
 use crate::client::{self, Client, Dialer, Role, Server};
+use crate::cluster_id::ClusterId;
 use crate::config::{ROLE_MANAGEMENT_PERIOD_MS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
 use crate::node::threads::ThreadEnd;
@@ -49,6 +50,8 @@ pub struct Contact {
     pub join_timeout: Option<Duration>,
     /// Addresses of the servers that were in the cluster last. Some may have left.
     pub known: Vec<String>,
+    /// Id of that cluster, if it had one.
+    pub cluster: Option<ClusterId>,
     /// Addresses of further servers that may know the leader.
     pub join: Vec<String>,
     /// Number of voters that the cluster should have, if this server asks for that role after its start. A
@@ -170,7 +173,7 @@ impl Contact {
         });
         let addresses = [&self.own.address].into_iter().chain(&self.known).chain(&self.join);
         let timeout = Duration::from_millis(SERVER_JOIN_TIMEOUT_MS);
-        Client::builder(addresses).dialer(dialer).timeout(timeout).build()
+        Client::builder(addresses).dialer(dialer).timeout(timeout).cluster(self.cluster).build()
     }
 
     /// Updates the list of servers. Until this has succeeded once, also asks for the role of a voter if there

@@ -18,6 +18,8 @@ use super::identity::{self, Form};
 use super::server::files::ServerInfo;
 use crate::client::Server;
 use crate::client::server_list::files::FileError;
+use crate::cluster_id::ClusterId;
+use crate::cluster_id::record::IdRecord;
 use crate::config::{NODE_JOIN_TIMEOUT_MS, SERVER_REFRESH_PERIOD_MS};
 use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
@@ -147,6 +149,8 @@ pub struct Started {
     /// Addresses of the servers that it knows.
     known: Vec<String>,
     refresh_period: Duration,
+    /// Id that the directory had at the start. The clients of this server keep to that cluster.
+    pub cluster: Option<ClusterId>,
 }
 
 impl Setup {
@@ -209,6 +213,9 @@ impl Setup {
         founding::set_bootstrap(&node, directory, known.iter().any(|address| address != node.address()))?;
         node.hints().remember(&identity.last_list());
         node.hints().set_named(Named { cluster: self.cluster.clone(), others: home.named() });
+        // The start reports a directory that cannot be read.
+        let record = node.id_record().ok().flatten();
+        let cluster = IdRecord::settled(record.as_ref()).map(|record| record.lineage.id);
         node.start()?;
         founding::note_started(directory)?;
         identity::settle(directory, H::FORM, identity.own.id)?;
@@ -231,6 +238,7 @@ impl Setup {
             listening,
             metrics,
             known,
+            cluster,
             refresh_period: self.refresh_period,
         })
     }
@@ -307,6 +315,7 @@ impl Started {
             observer: self.observer.clone(),
             join_timeout,
             known: self.known.clone(),
+            cluster: self.cluster,
             join,
             voters,
             refresh_period: self.refresh_period,

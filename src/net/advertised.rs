@@ -2,6 +2,7 @@
 //! [`super::addr`], they may have the name of a host.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use super::addr::BindAddress;
 use super::connect::Connect;
@@ -95,6 +96,13 @@ pub fn is_own(address: &str) -> bool {
 /// Returns the numeric addresses of a name; none if it is unknown, or the answer takes too long.
 pub async fn look_up(name: &str) -> Vec<SocketAddr> {
     resolver::look_up(name, LOOKUP_TIMEOUT).await.unwrap_or_default()
+}
+
+/// Begins the lookups of all names, so that a slow name server delays [`look_up_servers`] only once.
+pub async fn begin_lookups(connect: &Connect, addresses: &[String]) {
+    for name in addresses.iter().filter(|address| connect.looks_up(address)) {
+        let _ = resolver::look_up(name, Duration::ZERO).await;
+    }
 }
 
 /// Returns the addresses of the servers that `address` stands for: those of a name with several, or else

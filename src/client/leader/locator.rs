@@ -82,8 +82,14 @@ impl Known {
 }
 
 impl Locator {
-    pub(crate) fn new(dialer: Dialer, store: Option<Arc<dyn ServerStore>>, named: Vec<String>) -> Locator {
-        let (known, search) = (Mutex::default(), tokio::sync::Mutex::default());
+    pub(crate) fn new(
+        dialer: Dialer,
+        store: Option<Arc<dyn ServerStore>>,
+        named: Vec<String>,
+        cluster: Option<ClusterId>,
+    ) -> Locator {
+        let known = Mutex::new(Known { lineage: cluster.map(Lineage::from), ..Known::default() });
+        let search = tokio::sync::Mutex::default();
         let shared = Shared { dialer, store, named: distinct(named), known, search };
         Locator { shared: Arc::new(shared), refresher: OnceLock::new() }
     }

@@ -155,7 +155,8 @@ impl NodeBuilder {
         let listening = started.listening.map(|address| address.to_string()).or_else(|| node.bind_address());
         let dialer = Dialer::of_node(node.connect(), own.to_owned(), listening, Ok);
         let addresses = iter::once(own).chain(others.iter().map(String::as_str));
-        let client = Client::builder(addresses).dialer(dialer).store(servers.clone());
+        let client =
+            Client::builder(addresses).dialer(dialer).store(servers.clone()).cluster(started.cluster);
         match &self.setup {
             Some(sql) => client.setup(sql).build(),
             None => client.build(),

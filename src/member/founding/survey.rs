@@ -6,7 +6,7 @@ use tokio::task::JoinSet;
 
 use super::answers::{FOUNDING_FORMAT, WAITS, Waiting};
 use crate::client::Server;
-use crate::net::advertised::look_up_servers;
+use crate::net::advertised::{begin_lookups, look_up_servers};
 use crate::net::caller::CallError;
 use crate::net::connect::Connect;
 use crate::node::membership::identity::Identity;
@@ -41,6 +41,7 @@ pub async fn expand(
     listed: &[String],
     own: &str,
 ) -> (Vec<String>, BTreeMap<String, Answer>) {
+    begin_lookups(connect, listed).await;
     let mut groups = Vec::new();
     for name in listed {
         groups.push((name, look_up_servers(connect, name).await));

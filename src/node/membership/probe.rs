@@ -78,6 +78,7 @@ pub async fn probe(connect: &Connect, address: &str, sighted: Option<&Peer>) -> 
         Connect::Tls(plain, tls) => (&**plain, Some(tls)),
         plain => (plain, None),
     };
+    plain.await_name(address).await;
     let stream = match timeout_at(Instant::now() + CONNECT_TIMEOUT, plain.connect(address)).await {
         Ok(Ok(stream)) => stream,
         Ok(Err(error)) => return not_connected(error, plain.is_built_in()),
@@ -143,6 +144,7 @@ pub struct Probe(Caller);
 impl Probe {
     /// Connects. All questions together have the time in which a leader must answer.
     pub async fn open(connect: &Connect, address: &str) -> Result<Probe, CallError> {
+        connect.await_name(address).await;
         let deadline = Instant::now() + Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         Caller::connect(connect, address, deadline).await.map(Probe)
     }

@@ -78,6 +78,7 @@ impl Poller {
 }
 
 async fn describe(cluster: Option<Lineage>, connect: &Connect, address: &str) -> Result<Metadata, CallError> {
+    connect.await_name(address).await;
     let deadline = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
     let mut caller = connect_within(cluster, connect, address, deadline).await?;
     match caller.call(&Request::Describe { format: 0 }).await? {

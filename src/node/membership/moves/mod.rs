@@ -33,7 +33,7 @@ use super::Membership;
 use super::admissions::{Claim, Decisions, Ground, Standing};
 use super::identity::Identity;
 use super::probe::{Answer, probe, probe_all};
-use crate::net::advertised::look_up_servers;
+use crate::net::advertised::{begin_lookups, look_up_servers};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::orders::Orders;
 use crate::node::replica::OrderKind;
@@ -95,6 +95,7 @@ pub async fn check_before_start(
 }
 
 async fn look_up(connect: &Connect, names: &[String]) -> Vec<String> {
+    begin_lookups(connect, names).await;
     let mut addresses = Vec::new();
     for name in names {
         addresses.extend(look_up_servers(connect, name).await);
