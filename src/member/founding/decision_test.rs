@@ -102,8 +102,11 @@ fn no_node_starts_before_all_have_stored_the_same_plan() {
 #[test]
 fn only_a_server_that_has_kept_its_plan_is_a_founding_member_of_a_running_cluster() {
     let plan = plan_of("a", &["b", "c"]);
-    let running =
-        |leader: Option<&str>| Answer::Runs { servers: plan.clone(), leader: leader.map(Into::into) };
+    let running = |leader: Option<&str>| Answer::Runs {
+        servers: plan.clone(),
+        leader: leader.map(Into::into),
+        identity: None,
+    };
     let answers = |leader| [("b", running(leader)), ("c", Answer::None("refused".into()))];
     assert!(matches!(step(&waiting("a", &plan), &answers(None)), Step::Found(_)));
     assert_waits(step(&waiting("a", &[]), &answers(None)), "has no leader");
