@@ -81,7 +81,7 @@ back_up(recovered)
 node.kill()
 node = found()
 for client in clients + readers:
-    assert client.run(READ) != "ok"
+    assert client.run(READ) != "ok", vars(client)
 assert all(client.run(WRITE) != "ok" for client in clients)
 assert OTHER in clients[0].run(WRITE)
 assert OTHER in shell.communicate(f"{WRITE};\n")[1]
