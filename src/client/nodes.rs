@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::connection::Connection;
 use super::error::{CallError, Cause, SqlError};
-use super::leader::census::{check_cluster, has};
+use super::leader::census::has;
 use super::leader::locator::Locator;
 use super::leader::search::{ANSWER_TIMEOUT, listing_of};
 use super::reads::{Horizon, Sight};
@@ -200,7 +200,7 @@ impl Search<'_> {
         }
         let stranger = |problem: &str| CallError::NotSent(Cause::Connection(format!("it {problem}")));
         let cluster = self.locator.cluster();
-        check_cluster(cluster, listing.lineage.as_ref()).map_err(|problem| stranger(&problem))?;
+        listing.check(cluster).map_err(|problem| stranger(&problem))?;
         let is_named = self.locator.named().iter().any(|named| named == address);
         let is_known = |server| has(known, server) || has(&self.nodes.choice.lock().listed, server);
         let seems_same = || is_named || listing.servers.iter().any(is_known);

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! C and earlier releases ignore the second word and answer SERVERS, so asking costs no round trip. A node
-//! whose cluster has no id yet answers SERVERS, too.
+//! that knows no id yet answers SERVERS, too. Only the leader of a new cluster answers with n = 0: its
+//! cluster is none of those whose id a client knows.
 
 use bytes::{BufMut, BytesMut};
 
@@ -21,19 +22,20 @@ pub const MEMBERS_WORD: u64 = u64::from_be_bytes(*b"members\0");
 pub fn encode<B: AsRef<[u8]>>(
     out: &mut BytesMut,
     servers: impl ExactSizeIterator<Item = ServerEntry<B>>,
-    lineage: &Lineage,
+    lineage: Option<&Lineage>,
 ) {
     response::put(out, ResponseType::Members, 0, |out| {
         response::put_servers(out, ClusterFormat::V1, servers);
-        out.put_u64_le(1 + lineage.former.len() as u64);
-        for id in [&lineage.id].into_iter().chain(&lineage.former) {
+        let ids = lineage.into_iter().flat_map(|lineage| [&lineage.id].into_iter().chain(&lineage.former));
+        out.put_u64_le(ids.clone().count() as u64);
+        for id in ids {
             out.put_u128_le(id.number());
         }
     });
 }
 
 /// Decodes the ids after the servers.
-pub(super) fn decode_lineage(body: &mut Reader) -> Result<Lineage, Truncated> {
+pub(super) fn decode_lineage(body: &mut Reader) -> Result<Option<Lineage>, Truncated> {
     let offset = body.offset();
     let mut ids = Vec::new();
     for _ in 0..decode_count(16, body)?.min(1 + FORMER_IDS_MAX) {
@@ -41,8 +43,7 @@ pub(super) fn decode_lineage(body: &mut Reader) -> Result<Lineage, Truncated> {
         let high = u128::from(body.u64()?);
         ids.push(ClusterId::new(high << 64 | low).ok_or(Truncated { offset })?);
     }
-    let (id, former) = ids.split_first().ok_or(Truncated { offset })?;
-    Ok(Lineage { id: *id, former: former.to_vec() })
+    Ok(ids.split_first().map(|(id, former)| Lineage { id: *id, former: former.to_vec() }))
 }
 
 #[cfg(test)]
@@ -71,12 +72,12 @@ mod tests {
         let [id, former] = [u128::MAX - 1, 7].map(|number| ClusterId::new(number).unwrap());
         let sent = Lineage { id, former: vec![former] };
         let mut out = BytesMut::new();
-        encode(&mut out, [ServerEntry { id: 3, address: "a:1", role: 2 }].into_iter(), &sent);
+        encode(&mut out, [ServerEntry { id: 3, address: "a:1", role: 2 }].into_iter(), Some(&sent));
         let (header, body) = split(out);
         let decode = |size| Response::decode(header, body.slice(..size), ClusterFormat::V1);
         let Ok(Response::Members(servers, lineage)) = decode(body.len()) else { panic!("not MEMBERS") };
         assert_eq!(servers, [ServerEntry { id: 3, address: "a:1".into(), role: 2 }]);
-        assert_eq!(lineage, sent);
+        assert_eq!(lineage, Some(sent));
         assert!((0..body.len()).all(|size| decode(size).is_err()));
     }
 }

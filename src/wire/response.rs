@@ -306,8 +306,8 @@ pub enum Response {
     },
     /// SERVERS. The roles are 0 if the format has none.
     Servers(Vec<ServerEntry<Bytes>>),
-    /// MEMBERS: the servers with their roles, and the ids of the cluster.
-    Members(Vec<ServerEntry<Bytes>>, Lineage),
+    /// MEMBERS: the servers with their roles, and the ids of the cluster. A new cluster has none yet.
+    Members(Vec<ServerEntry<Bytes>>, Option<Lineage>),
     /// DB.
     Db {
         /// Database id.

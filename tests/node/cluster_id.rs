@@ -18,7 +18,7 @@ fn start(id: u64, address: SocketAddr, directory: &Path) -> TestNode {
 
 fn lineage(node: &TestNode) -> Option<Lineage> {
     match node.connect().call(Request::Members).unwrap() {
-        Response::Members(_, lineage) => Some(lineage),
+        Response::Members(_, lineage) => lineage,
         _ => None,
     }
 }

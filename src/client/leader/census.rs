@@ -27,9 +27,21 @@ pub struct Claim {
 pub struct Listing {
     pub servers: Vec<Server>,
     pub lineage: Option<Lineage>,
+    /// Whether the cluster is so new that it has no id yet.
+    pub is_new: bool,
 }
 
 impl Listing {
+    /// Fails if the server belongs to another cluster than the `known` one. The text follows its address.
+    pub fn check(&self, known: Option<ClusterId>) -> Result<(), String> {
+        match known {
+            Some(known) if self.is_new => {
+                Err(format!("belongs to another cluster, a new one instead of {known}"))
+            }
+            _ => check_cluster(known, self.lineage.as_ref()),
+        }
+    }
+
     /// Returns the id of the cluster, if the server tells it.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.lineage.as_ref().map(|lineage| lineage.id)
@@ -38,7 +50,8 @@ impl Listing {
     /// Whether a client that knows this id and these servers can take the answer without a search. After any
     /// change but a new server it cannot: a copy of its cluster may have the address by now.
     pub fn is_unchanged(&self, cluster: Option<ClusterId>, servers: &[Server]) -> bool {
-        cluster.zip(self.cluster()).is_none_or(|(known, told)| known == told)
+        self.check(cluster).is_ok()
+            && cluster.zip(self.cluster()).is_none_or(|(known, told)| known == told)
             && servers.iter().all(|server| has(&self.servers, server))
     }
 }
@@ -228,7 +241,7 @@ pub struct Electorate {
 }
 
 impl Electorate {
-    /// Decides which server the client follows. The clusters must have passed [`check_cluster`].
+    /// Decides which server the client follows. The clusters must have passed [`Listing::check`].
     pub fn verdict<'a>(&self, clusters: &[Cluster<'a>]) -> Verdict<'a> {
         let alive = (0..clusters.len()).filter(|position| clusters[*position].is_alive());
         let kinship = |at: usize| compare(self.cluster, clusters[at].lineage());

@@ -59,6 +59,8 @@ struct Known {
     updated: Option<Instant>,
     /// Ids of the cluster that the client has met first, or of what recoveries have made of it.
     lineage: Option<Lineage>,
+    /// Whether the cluster is about to get its id, for which the client asks before each statement.
+    awaits_id: bool,
 }
 
 impl Known {
@@ -68,8 +70,10 @@ impl Known {
 
     /// Takes the ids that a server has told, unless they are those of another cluster.
     fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), CallError> {
-        check_cluster(self.cluster(), listing.lineage.as_ref())
+        listing
+            .check(self.cluster())
             .map_err(|problem| CallError::NotSent(Cause::Connection(format!("{address} {problem}"))))?;
+        self.awaits_id = listing.is_new;
         if listing.lineage.is_some() {
             self.lineage.clone_from(&listing.lineage);
         }
@@ -171,7 +175,8 @@ impl Locator {
         {
             let mut known = self.shared.known.lock();
             let is_replaced = || known.leader.as_ref().is_some_and(|leader| *leader != connection.address);
-            if !known.is_older_than(BUSY_REFRESH_PERIOD) || is_replaced() {
+            let is_due = known.awaits_id || known.is_older_than(BUSY_REFRESH_PERIOD);
+            if !is_due || is_replaced() {
                 return Ok(());
             }
             // Other connections need not ask meanwhile.

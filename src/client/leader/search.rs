@@ -12,7 +12,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::census::{Claim, Electorate, Listing, Verdict, check_cluster, clusters};
+use super::census::{Claim, Electorate, Listing, Verdict, clusters};
 use crate::client::connection::{Connection, unexpected};
 use crate::client::dial::Dialer;
 use crate::client::error::{CallError, Cause};
@@ -36,13 +36,13 @@ const STRANGER_PATIENCE: Duration = Duration::from_millis(500);
 /// Number of servers that one search asks. A server may name any number of others.
 const SEARCHED_MAX: usize = 256;
 
-/// Leader that a search has found.
+/// Server that has answered. That which a search returns is the leader.
 pub struct Found {
     pub connection: Connection,
     pub listing: Listing,
 }
 
-type Answer = Result<(Claim, Connection), String>;
+type Answer = Result<(Claim, Found), String>;
 
 /// Search while it runs.
 pub struct Search<'a> {
@@ -55,8 +55,8 @@ pub struct Search<'a> {
     pending: Vec<String>,
     answers: JoinSet<(String, Answer)>,
     claims: Vec<Claim>,
-    /// Connections to the servers that name themselves.
-    leaders: Vec<Connection>,
+    /// Servers that name themselves.
+    leaders: Vec<Found>,
     problems: Vec<String>,
     /// Number of servers that have answered for another cluster.
     strangers: usize,
@@ -137,16 +137,16 @@ impl<'a> Search<'a> {
 
     fn note(&mut self, address: &str, answer: Answer) {
         self.pending.retain(|pending| pending != address);
-        let claim = answer.as_ref().ok().map(|(claim, _)| claim);
-        let checked = check_cluster(self.electorate.cluster, claim.and_then(|claim| claim.lineage.as_ref()));
+        let checked =
+            answer.as_ref().map_or(Ok(()), |(_, found)| found.listing.check(self.electorate.cluster));
         match (answer, checked) {
             (_, Err(problem)) => {
                 self.strangers += 1;
                 self.problems.push(format!("{address} {problem}"));
             }
-            (Ok((claim, connection)), Ok(())) => {
+            (Ok((claim, found)), Ok(())) => {
                 match &claim.leader {
-                    Some(_) if claim.leads() => self.leaders.push(connection),
+                    Some(_) if claim.leads() => self.leaders.push(found),
                     Some(leader) => self.add(leader.clone()),
                     None if claim.servers.is_empty() => {
                         self.problems.push(format!("{address} knows no leader and no other server"));
@@ -187,11 +187,9 @@ impl<'a> Search<'a> {
 
     fn conclude(mut self) -> Result<Found, CallError> {
         let cause = match self.electorate.verdict(&clusters(&self.claims)) {
-            Verdict::Leader(Claim { address, servers, lineage, .. }) => {
-                let connection = self.leaders.into_iter().find(|leader| *leader.address == **address);
-                let connection = connection.expect("the connection to each leader is kept");
-                let listing = Listing { servers: servers.clone(), lineage: lineage.clone() };
-                return Ok(Found { connection, listing });
+            Verdict::Leader(Claim { address, .. }) => {
+                let found = self.leaders.into_iter().find(|leader| *leader.connection.address == **address);
+                return Ok(found.expect("the connection to each leader is kept"));
             }
             Verdict::Tie { text, is_lasting: true } => Cause::TwoClusters(text),
             Verdict::Tie { text, .. } => Cause::NoLeader(Cause::TwoClusters(text).to_string()),
@@ -250,13 +248,18 @@ async fn ask(dialer: &Dialer, address: &str) -> Answer {
         Ok::<_, CallError>(listing)
     };
     let listing = timeout(ANSWER_TIMEOUT, listing).await.map_err(|_| "no answer")?;
-    let Listing { mut servers, lineage } = listing.map_err(|error| error.to_string())?;
-    if let Some((id, address)) = leader.clone().filter(|(_, leader)| servers.is_empty() && leader == address)
-    {
-        servers.push(Server { id, address, role: Role::Voter });
+    let mut listing = listing.map_err(|error| error.to_string())?;
+    let is_alone = |(_, leader): &(u64, String)| listing.servers.is_empty() && leader == address;
+    if let Some((id, address)) = leader.clone().filter(is_alone) {
+        listing.servers.push(Server { id, address, role: Role::Voter });
     }
-    let leader = leader.map(|(_, address)| address);
-    Ok((Claim { address: address.into(), leader, servers, lineage }, connection))
+    let claim = Claim {
+        address: address.into(),
+        leader: leader.map(|(_, address)| address),
+        servers: listing.servers.clone(),
+        lineage: listing.lineage.clone(),
+    };
+    Ok((claim, Found { connection, listing }))
 }
 
 /// Converts a row of the table `dqlite_servers`.
@@ -278,9 +281,9 @@ pub async fn listing_of(connection: &mut Connection) -> Result<Listing, CallErro
 pub fn listing(response: Response) -> Result<Listing, CallError> {
     match response {
         Response::Members(entries, lineage) => {
-            Ok(Listing { servers: servers(Response::Servers(entries))?, lineage: Some(lineage) })
+            Ok(Listing { servers: servers(Response::Servers(entries))?, is_new: lineage.is_none(), lineage })
         }
-        other => Ok(Listing { servers: servers(other)?, lineage: None }),
+        other => Ok(Listing { servers: servers(other)?, ..Listing::default() }),
     }
 }
 

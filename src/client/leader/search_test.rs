@@ -16,7 +16,8 @@ use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::response::{self, ClusterFormat};
 use crate::wire::{failure, members};
 
-/// Leader that a server names, the voters that it lists and after them a digit for each id of its cluster, and the delay of its answers in milliseconds.
+/// Leader that a server names, the voters that it lists, and the delay of its answers in milliseconds. Digits
+/// after the voters are the ids of its cluster, the current one first; 0 is a new cluster without one.
 type State = (&'static str, &'static str, u64);
 
 const NEVER: u64 = 1_000_000;
@@ -52,6 +53,7 @@ impl Network {
 }
 
 async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> io::Result<()> {
+    let is_new = voters.ends_with('0');
     let (voters, ids) = voters.split_at(voters.find(|c: char| c.is_ascii_digit()).unwrap_or(voters.len()));
     let ids: Vec<_> = ids.bytes().filter_map(|digit| ClusterId::new((digit - b'0').into())).collect();
     stream.read_u64_le().await?;
@@ -73,8 +75,9 @@ async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> i
                 match ids.split_first() {
                     Some((id, former)) => {
                         let lineage = Lineage { id: *id, former: former.to_vec() };
-                        members::encode(&mut out, entries.into_iter(), &lineage);
+                        members::encode(&mut out, entries.into_iter(), Some(&lineage));
                     }
+                    None if is_new => members::encode(&mut out, entries.into_iter(), None),
                     None => response::servers(&mut out, ClusterFormat::V1, entries),
                 }
             }
@@ -217,4 +220,14 @@ async fn the_id_outlasts_a_time_under_an_earlier_release() {
 async fn ids_tell_clusters_apart_whose_lists_are_equal() {
     let network = Network::of(&[("a", ("a", "abc2", 0)), ("b", ("", "abc1", 0)), ("c", ("", "abc1", 0))]);
     assert!(network.client("abc").leader().await.unwrap_err().to_string().contains("two clusters"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_new_cluster_is_another_one_before_it_has_its_id() {
+    let network = Network::of(&[("a", ("a", "a1", 0))]);
+    let client = network.client("a");
+    assert_eq!(found(&client).await.0, "a");
+    network.set(&[("a", ("a", "a0", 0))]);
+    assert!(matches!(client.leader().await, Err(Error::NotCommitted(Cause::OtherCluster(_)))));
+    assert_eq!(found(&network.client("a")).await.0, "a");
 }

@@ -151,7 +151,9 @@ impl<'a> Call<'a> {
         self.meet(&link, &listed)?;
         self.database.with_entry(|entry| {
             entry.idle.retain(|idle| idle.address == link.address);
-            (entry.known.leader, entry.listed_at) = (Some(link.address.clone()), now());
+            entry.known.leader = Some(link.address.clone());
+            // A new cluster is about to get its id.
+            entry.listed_at = if listed.is_new { Duration::ZERO } else { now() };
             if !listed.servers.is_empty() {
                 entry.known.servers = listed.servers;
             }

@@ -13,7 +13,7 @@ use super::link::{Link, until};
 use super::now;
 use super::options::{Identity, Source};
 use crate::client::error::{CallError, Cause};
-use crate::client::leader::census::{Listing, check_cluster, has};
+use crate::client::leader::census::{Listing, has};
 use crate::client::leader::search::{ANSWER_TIMEOUT, Search, listing};
 use crate::client::{Dialer, Role, Server, ServerStore, YamlStore};
 use crate::cluster_id::{ClusterId, compare};
@@ -35,8 +35,7 @@ pub(super) struct Known {
 impl Known {
     /// Takes the id that a server has told. Fails if it is that of another cluster.
     pub(super) fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), Cause> {
-        check_cluster(self.cluster, listing.lineage.as_ref())
-            .map_err(|problem| Cause::Connection(format!("{address} {problem}")))?;
+        listing.check(self.cluster).map_err(|problem| Cause::Connection(format!("{address} {problem}")))?;
         self.cluster = listing.cluster().or(self.cluster);
         Ok(())
     }

@@ -83,6 +83,8 @@ pub struct View {
     pub has_started_alone: bool,
     /// Age of the cluster.
     pub origin: Origin,
+    /// Whether the start has found a cluster that was just founded, or has written nothing.
+    has_started_new: bool,
     /// Time at which this server has begun to take part at a new address.
     pub arrived_at: Option<Instant>,
 }
@@ -131,7 +133,19 @@ impl Membership {
 
     /// Publishes the age of the cluster.
     pub fn set_origin(&self, origin: Origin) {
-        self.view.send_modify(|view| view.origin = origin);
+        self.view.send_modify(|view| {
+            view.origin = origin;
+            view.has_started_new |= origin != Origin::Existing;
+        });
+    }
+
+    /// Whether this node leads a cluster that cannot have had an id before this start. A founder that was
+    /// alone may have rejoined an older cluster since.
+    pub fn leads_new_cluster(&self) -> bool {
+        let view = self.view.borrow();
+        let is_alone = view.configuration.servers.len() == 1;
+        view.leader.as_ref().is_some_and(|leader| leader.id == self.own.id)
+            && (view.origin == Origin::Founded || view.has_started_new && is_alone)
     }
 
     /// Notes that another server may know more about the id of the cluster.

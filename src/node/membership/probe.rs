@@ -130,7 +130,7 @@ pub async fn connect_within(
     let mut caller = Caller::connect(connect, address, deadline).await?;
     let Some(own) = own else { return Ok(caller) };
     match caller.call(&Request::Members).await? {
-        Response::Members(_, met) if compare(Some(own.id), Some(&met)) == Kinship::Different => {
+        Response::Members(_, Some(met)) if compare(Some(own.id), Some(&met)) == Kinship::Different => {
             let message = format!("{address} belongs to another cluster, {}", met.id);
             Err(CallError::Refused { code: CODE_NOT_LEADER, message })
         }

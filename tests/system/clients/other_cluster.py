@@ -15,6 +15,7 @@ WORK, PREFIX, ADDRESS = Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3]
 PROGRAM, LIBRARY = PREFIX / "bin/dqlite", Library(PREFIX / "lib")
 PATIENCE_MS = 60_000
 WRITE, READ = "INSERT INTO t VALUES (1)", "SELECT count(*) FROM t"
+CREATE = "CREATE TABLE t (n)"
 OTHER = "belongs to another cluster"
 PLACES = {WORK / "one": ["app"], WORK / "all": ["--all"]}
 
@@ -29,13 +30,18 @@ def found() -> Server:
     shutil.rmtree(WORK / "node", ignore_errors=True)
     server = Server(PROGRAM, WORK / "node", ADDRESS, [])
     server.start()
-    dqlite("-s", ADDRESS, "app", "CREATE TABLE t (n)")
     return server
+
+
+def create_table() -> None:
+    """The first write gives a server that is alone its id."""
+    dqlite("-s", ADDRESS, "app", CREATE)
+    wait_for("the id", linked_id)
 
 
 def linked_id() -> str:
     dqlite("link", "-s", ADDRESS, "app", WORK / "link")
-    return (WORK / "link").read_text().split("&_cluster=")[1][:32]
+    return (WORK / "link").read_text().partition("&_cluster=")[2][:32]
 
 
 def recorded_id(place: Path) -> str | None:
@@ -56,6 +62,7 @@ def named(parameter: str) -> str:
 
 
 node = found()
+create_table()
 first = linked_id()
 back_up(first)
 clients = LIBRARY.clients(ADDRESS, PATIENCE_MS)
@@ -80,6 +87,8 @@ back_up(recovered)
 
 node.kill()
 node = found()
+assert all(client.run(CREATE) != "ok" for client in clients)
+create_table()
 for client in clients + readers:
     assert client.run(READ) != "ok", vars(client)
 assert all(client.run(WRITE) != "ok" for client in clients)

@@ -18,7 +18,7 @@ pub use watch::LeasePermit;
 use super::busy_polling::{BusyPolling, RequestCounter};
 use super::log_reader::{Copied, LogReader};
 use super::socket::{Client, Closed};
-use crate::cluster_id::{Lineage, record::IdRecord};
+use crate::cluster_id::record::IdRecord;
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX};
 use crate::db::{
     self, DatabaseConnection, Failure, Fill, PageConnection, Query, Resources, Verdict, WatchedClient,
@@ -483,8 +483,8 @@ impl Session {
                 response::empty(&mut self.out);
             }
             Request::Interrupt { .. } => response::empty(&mut self.out),
-            Request::Cluster { format } => self.cluster(format, None)?,
-            Request::Members => self.cluster(1, self.gateway.membership.lineage())?,
+            Request::Cluster { format } => self.cluster(format, false)?,
+            Request::Members => self.cluster(1, true)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
             Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => {
@@ -592,7 +592,7 @@ impl Session {
         Ok(())
     }
 
-    fn cluster(&mut self, format: u64, lineage: Option<Lineage>) -> Result<(), Failure> {
+    fn cluster(&mut self, format: u64, tells_id: bool) -> Result<(), Failure> {
         if let Some(table) = status_table(format).and_then(|n| self.gateway.resources.tables().get(n)) {
             return Ok(report::answer(table, &mut self.out)?);
         }
@@ -604,9 +604,11 @@ impl Session {
             address: s.address.as_bytes(),
             role: WireRole::from(s.role) as u64,
         });
-        match lineage {
-            Some(lineage) => crate::wire::members::encode(&mut self.out, entries, &lineage),
-            None => response::servers(&mut self.out, format, entries),
+        let lineage = if tells_id { self.gateway.membership.lineage() } else { None };
+        if lineage.is_some() || tells_id && self.gateway.membership.leads_new_cluster() {
+            crate::wire::members::encode(&mut self.out, entries, lineage.as_ref());
+        } else {
+            response::servers(&mut self.out, format, entries);
         }
         Ok(())
     }
