@@ -80,9 +80,9 @@ impl From<ClusterId> for Lineage {
 /// Answer to the question whether a server belongs to a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kinship {
-    /// It belongs to that cluster, or to the one that a recovery has made of it.
+    /// The server belongs to that cluster, or to the one that a recovery has made of it.
     Same,
-    /// It belongs to another cluster.
+    /// The server belongs to another cluster.
     Different,
     /// The ids do not tell.
     Unknown,

@@ -1,5 +1,5 @@
-//! Record that a server keeps of the id of its cluster. The file `cluster-id`, CONNECT and IDENTIFY have it as
-//! the same text. Readers ignore lines that they do not know.
+//! Record that a server keeps of the id of its cluster. The file `cluster-id`, CONNECT and IDENTIFY have it
+//! as the same text. Readers ignore lines that they do not know.
 //!
 //! ```text
 //! id 0f3c...               32 hexadecimal digits

@@ -99,8 +99,7 @@ impl Running {
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
         exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
         let own = Peer { id: node.id, address: node.address.clone() };
-        let id_file = directory.id_file();
-        let membership = membership(node, &id_file)?;
+        let (membership, id_file) = membership(node, &directory)?;
         let monitor = add_tables(node, &resources, &records, &membership, &fence);
         answer_http(&clients, metrics, monitor)?;
         let ((orders, orders_in), (log, log_in)) = (Orders::new(), LogReader::new());
@@ -194,12 +193,16 @@ fn prepare_directory(node: &RawNode, settings: &Settings) -> Result<LockedDirect
     Ok(directory)
 }
 
-/// Creates the published state of the cluster, with the id that the directory has.
-fn membership(node: &RawNode, id_file: &store::IdFile) -> Result<Arc<Membership>, Error> {
+/// Creates the published state of the cluster, with the id that the directory has in the returned file.
+fn membership(
+    node: &RawNode,
+    directory: &LockedDirectory,
+) -> Result<(Arc<Membership>, store::IdFile), Error> {
+    let id_file = directory.id_file();
     let own = Peer { id: node.id, address: node.address.clone() };
     let membership = Membership::new(own).with_hints(node.hints());
     membership.set_record(id_file.read().map_err(Error::failed)?);
-    Ok(Arc::new(membership))
+    Ok((Arc::new(membership), id_file))
 }
 
 /// Creates the connections to other servers, and the queue of their events.
@@ -331,8 +334,8 @@ fn manage_memory(
     }
 }
 
-/// Starts the tasks that ask other servers: for readers, for the id of the cluster, for servers that move, and
-/// so that a spare keeps track of its cluster.
+/// Starts the tasks that ask other servers: for readers, for the id of the cluster, for servers that move,
+/// and so that a spare keeps track of its cluster.
 fn look_out(
     node: &RawNode,
     clients: &Runtime,

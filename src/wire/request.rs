@@ -490,10 +490,7 @@ impl Request {
             }
             Request::Dump { name } => out.put_text(name),
             Request::Cluster { format } | Request::Describe { format } => out.put_u64_le(*format),
-            Request::Members => {
-                out.put_u64_le(1);
-                out.put_u64_le(MEMBERS_WORD);
-            }
+            Request::Members => [1, MEMBERS_WORD].into_iter().for_each(|word| out.put_u64_le(word)),
             Request::Weight { weight } => out.put_u64_le(*weight),
             Request::Digest { index, name } => {
                 out.put_u64_le(DIGEST_FORMAT);

@@ -135,10 +135,17 @@ fn survivors_of_a_recovery_share_a_new_id_and_the_server_that_was_left_out_is_re
         };
         let survivors = Configuration { servers: vec![voter(0), voter(1)] };
         recovered.iter().for_each(|n| trio.nodes[*n].node.recover(&survivors).unwrap());
-        (0..3).for_each(|n| trio.restart(n));
+        (0..2).for_each(|n| trio.restart(n));
         let new = trio.await_one_id(&[0, 1]);
         assert!(new.id != old.id && new.former.contains(&old.id), "{new:?} after {old:?}");
         until("a leader", || leader_of(&trio.nodes[1]) != 0);
-        assert_eq!((lineage(&trio.nodes[2]), leader_of(&trio.nodes[2])), (Some(old), 0));
+        trio.restart(2);
+        let mut leader = trio.nodes[leader_of(&trio.nodes[1]) as usize - 1].connect();
+        leader
+            .call(Request::Add(Server { id: 3, address: trio.nodes[2].address.to_string().into() }))
+            .unwrap();
+        leader.call(Request::Assign { id: 3, role: Some(1) }).unwrap();
+        trio.await_refusal(2);
+        assert_eq!(lineage(&trio.nodes[2]), Some(old));
     }
 }

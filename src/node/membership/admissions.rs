@@ -87,9 +87,9 @@ pub struct Visitor<'a> {
 pub enum Gate {
     /// Its messages are read.
     Read,
-    /// It waits while [`super::moves`] checks its server.
+    /// The connection waits while [`super::moves`] checks its server.
     Check,
-    /// It is closed, because its server belongs to another cluster.
+    /// The connection is closed, because its server belongs to another cluster.
     Refuse,
 }
 

@@ -10,11 +10,12 @@
 //!
 //! **No crash or election gives a cluster two ids.** This is Paxos for one value, with terms as its ballots.
 //! A leader proposes only after a majority of the voters has told it their records. It takes a settled id if
-//! it hears of one, else the proposal of the highest term, and draws only if there is neither. It settles when
-//! a majority has its proposal on disk, and a read has confirmed afterwards that it still leads. So every
-//! later leader is elected after that majority had the id, hears of it from one of them, and proposes no
-//! other. A server of C or of an earlier release is never counted: it may have a file that it does not read.
-//! Until most voters run this release, the leader only has a proposal of term 0, which any other replaces.
+//! it hears of one, else the proposal of the highest term, and draws only if there is neither. It settles
+//! when a majority has its proposal on disk, and a read has confirmed afterwards that it still leads. So
+//! every later leader is elected after that majority had the id, hears of it from one of them, and proposes
+//! no other. A server of C or of an earlier release is never counted: it may have a file that it does not
+//! read. Until most voters run this release, the leader only has a proposal of term 0, which any other
+//! replaces.
 //!
 //! **No server is refused by its own cluster.** The argument needs majorities that overlap. They need not, if
 //! servers are replaced under an earlier release, which passes no id on. A majority may then settle a second

@@ -148,6 +148,13 @@ impl Identity {
         self.kinship(other).is_same_or(|| self.agrees_with(&other.cluster))
     }
 
+    /// Whether another node has an earlier id of the cluster of this one, which it should give up.
+    pub fn supersedes(&self, other: &Identity) -> bool {
+        let both = IdRecord::settled(self.record.as_ref()).zip(IdRecord::settled(other.record.as_ref()));
+        self.kinship(other) == Kinship::Unknown
+            && both.is_some_and(|(ours, theirs)| ours.is_newer_than(theirs))
+    }
+
     /// Guesses whether a list is that of the cluster of this node.
     pub fn agrees_with(&self, list: &Configuration) -> bool {
         fn pair(server: &Server) -> (u64, &str) {

@@ -108,6 +108,8 @@ impl Keeper {
         let addresses = agreement.addresses().into_iter().collect();
         let answers = probe_all(&self.connect, addresses, memory.has_news.then_some(&node.own)).await;
         memory.has_news &= answers.values().all(|answer| answer.node().is_none());
+        // A server with an earlier id asks nobody by itself.
+        memory.has_news |= answers.values().filter_map(Answer::node).any(|other| node.supersedes(other));
         memory.is_mixed = answers.values().any(|answer| match answer {
             Answer::Node(node) => !node.knows_ids,
             answer => matches!(answer, Answer::Anonymous(_)),

@@ -53,11 +53,11 @@ impl Volume {
 /// Way in which a node is started.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// As a server of its cluster, with the list of that cluster.
+    /// Server of its cluster, with the list of that cluster.
     Member,
-    /// The same, with a release that knows no ids.
+    /// Such a server with a release that knows no ids.
     EarlierRelease,
-    /// As a copy for staging, with a list of its own.
+    /// Copy for staging, with a list of its own.
     Copy,
 }
 

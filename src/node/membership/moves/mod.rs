@@ -56,7 +56,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(20);
 const REMEMBERED_MAX: usize = 64;
 
 /// Checks, before it starts, that the server of `node` does not run at its `former` address, and that its
-/// cluster does not run outside of its `list`. Returns the reason otherwise. A server that is alone gets no further check, so a doubt counts there.
+/// cluster does not run outside of its `list`. Returns the reason otherwise. A server that is alone gets no
+/// further check, so a doubt counts there.
 pub async fn check_before_start(
     connect: &Connect,
     directory: &Path,
