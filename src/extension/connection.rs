@@ -45,7 +45,7 @@ pub struct Connection {
     writer: Writer,
     /// Reason for which the transaction has failed for good.
     failure: Option<Error>,
-    /// Whether SQLite has the exclusive lock, under which it closes the WAL.
+    /// Whether SQLite has taken the exclusive lock to close the WAL, and still has a lock.
     pub is_leaving_wal: bool,
     /// Name of the database, while the program must not create it and it has not been seen to exist.
     pub must_exist: Option<String>,
@@ -164,8 +164,8 @@ impl Connection {
     /// Takes a lock on the main file above the shared one. Between transactions SQLite asks for it to close
     /// the WAL, which is harmless: the next transaction opens it again. Any other use would bypass the locks
     /// of the index, by which transactions are recognised.
-    pub fn lock_exclusively(&mut self, has_wal: bool) -> Result<(), Error> {
-        if self.is_leaving_wal || has_wal && !self.is_reading {
+    pub fn lock_main_file(&mut self, may_close_wal: bool) -> Result<(), Error> {
+        if may_close_wal && !self.is_reading {
             self.is_leaving_wal = true;
             return Ok(());
         }

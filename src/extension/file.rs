@@ -23,6 +23,7 @@ use crate::link_file::VFS_NAME;
 use crate::wal_index::REGION_BYTES;
 
 const LOCK_SHARED: c_int = 1;
+const LOCK_EXCLUSIVE: c_int = 4;
 /// Without it, SQLite would repeat the commit frame up to the end of a sector.
 const IOCAP_POWERSAFE_OVERWRITE: c_int = 0x1000;
 
@@ -113,17 +114,27 @@ pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connec
     unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &MAIN }, database }) };
 }
 
+/// Returns the database of a cluster that this thread has just locked, if the path is that of its WAL.
+fn owner_of_wal(path: &CStr) -> Option<*mut Database> {
+    let database = LOCKED.get();
+    let is_its_wal = |main: &CString| path.to_bytes().strip_suffix(b"-wal") == Some(main.to_bytes());
+    (!database.is_null() && paths().get(&database.addr()).is_some_and(is_its_wal)).then_some(database)
+}
+
+/// Whether a path is the WAL of a database of a cluster. That always exists, so that SQLite opens it also
+/// where it ignores page 1, as when it resets a database.
+pub fn is_wal(path: &CStr) -> bool {
+    owner_of_wal(path).is_some()
+}
+
 /// Opens a WAL if it belongs to a database of a cluster. Returns false for that of a local file.
 ///
 /// # Safety
 ///
 /// `file` is what SQLite has passed to `open`.
 pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
-    let database = LOCKED.replace(ptr::null_mut());
-    let is_its_wal = |main: &CString| path.to_bytes().strip_suffix(b"-wal") == Some(main.to_bytes());
-    if database.is_null() || !paths().get(&database.addr()).is_some_and(is_its_wal) {
-        return false;
-    }
+    let Some(database) = owner_of_wal(path) else { return false };
+    LOCKED.set(ptr::null_mut());
     // SAFETY: the database is open, and belongs to the calling connection.
     unsafe { (*database).has_wal = true };
     // SAFETY: the VFS asks for at least this much memory.
@@ -274,18 +285,21 @@ extern "C" fn sync(_: *mut File, _: c_int) -> c_int {
 
 unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
     if level > LOCK_SHARED {
+        let lock = |Database { connection, has_wal, .. }: &mut Database| {
+            connection.lock_main_file(level == LOCK_EXCLUSIVE && *has_wal).map(|()| OK)
+        };
         // SAFETY: SQLite calls this method.
-        return unsafe { call(file, |it| it.connection.lock_exclusively(it.has_wal).map(|()| OK)) };
+        return unsafe { call(file, lock) };
     }
     // SAFETY: the file is one of ours.
     LOCKED.set(unsafe { (*file.cast::<OpenFile>()).database });
     OK
 }
 
-unsafe extern "C" fn unlock(file: *mut File, _: c_int) -> c_int {
+unsafe extern "C" fn unlock(file: *mut File, level: c_int) -> c_int {
     LOCKED.set(ptr::null_mut());
     let unlock = |database: &mut Database| {
-        database.connection.is_leaving_wal = false;
+        database.connection.is_leaving_wal &= level >= LOCK_SHARED;
         Ok(OK)
     };
     // SAFETY: SQLite calls this method.

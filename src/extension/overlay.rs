@@ -49,14 +49,14 @@ impl<T> Copies<T> {
             return newest;
         }
         // SAFETY: the caller's VFS is valid, and the local ones are never freed.
-        let mark = |vfs: *const Vfs| unsafe { (*vfs).libraries_and_randomness[4] };
+        let mark = |vfs: *const Vfs| unsafe { (*vfs).delete };
         // SAFETY: copies are never freed.
         let mut all = std::iter::successors(Some(newest), |sqlite| unsafe { sqlite.older.as_ref() });
         all.find(|sqlite| mark(sqlite.local) == mark(vfs)).unwrap_or(newest)
     }
 }
 
-/// Gives a registered VFS the methods `open`, `full_path` and `sleep` of another one.
+/// Gives a registered VFS the methods `open`, `access`, `full_path` and `sleep` of another one.
 ///
 /// # Safety
 ///
@@ -66,6 +66,8 @@ pub unsafe fn replace_methods(vfs: *mut Vfs, ours: &Vfs) {
         // SAFETY: the place holds a function. Other threads may call it meanwhile, and get either one.
         unsafe { AtomicPtr::from_ptr(place) }.store(method, Ordering::Release);
     };
+    // SAFETY: promised by the caller.
+    store(unsafe { &raw mut (*vfs).access }.cast(), ours.access as *mut c_void);
     // SAFETY: promised by the caller.
     store(unsafe { &raw mut (*vfs).full_path }.cast(), ours.full_path as *mut c_void);
     // SAFETY: promised by the caller.

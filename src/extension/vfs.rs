@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use super::busy;
 use super::c_types::{CANTOPEN, File, LOCAL_VFS, NAMED_VFS, OK, SECOND_NAME, Vfs};
-use super::file::OpenFile;
+use super::file::{self, OpenFile};
 use super::file_name::cluster_parameters;
 use super::opening::Opening;
 use super::overlay::{Copies, replace_methods};
@@ -63,7 +63,7 @@ pub fn is_registered(routines: &Routines) -> bool {
 /// Gives SQLite the methods of the extension, for ever. They replace those of the preloaded library.
 pub fn register(routines: Routines) -> Result<(), String> {
     let local = local(&routines)?;
-    let ours = Vfs { open, full_path, sleep, ..local };
+    let ours = Vfs { open, access, full_path, sleep, ..local };
     COPIES.add(local, routines);
     // The last one tells other threads that all is done.
     for name in [LOCAL_VFS, SECOND_NAME, NAMED_VFS] {
@@ -92,6 +92,19 @@ unsafe extern "C" fn sleep(vfs: *mut Vfs, time_us: c_int) -> c_int {
     };
     busy::sleep(Duration::from_micros(time_us.max(0) as u64), is_handler, really);
     time_us
+}
+
+unsafe extern "C" fn access(vfs: *mut Vfs, path: *const c_char, right: c_int, result: *mut c_int) -> c_int {
+    // SAFETY: SQLite passes a string.
+    if file::is_wal(unsafe { CStr::from_ptr(path) }) {
+        // SAFETY: SQLite passes a place for the result.
+        unsafe { result.write(1) };
+        return OK;
+    }
+    // SAFETY: the method is in a VFS only after its copy was added.
+    let local = unsafe { COPIES.of(vfs) }.local;
+    // SAFETY: the call is passed on as it came.
+    unsafe { ((*local).access)(local, path, right, result) }
 }
 
 unsafe extern "C" fn full_path(vfs: *mut Vfs, name: *const c_char, room: c_int, path: *mut c_char) -> c_int {

@@ -338,20 +338,27 @@ async fn a_snapshot_goes_before_later_messages_and_is_reported_once() {
 async fn a_server_that_takes_a_long_message_piece_by_piece_is_reported_and_one_that_takes_nothing_is_not() {
     let (mut peers, mut events) = peers_with(Connect::Tcp, |_| true);
     let other = Other::new();
-    peers.send_snapshot(TWO, &other.address, snapshot(64 * MIB));
+    // The message is in one piece of memory, so each write ends only where the connection is full.
+    peers.send(TWO, &other.address, append(1, 64 * MIB));
     let accepted = other.accept().await;
-    let silence = tokio::time::timeout(Duration::from_millis(20 * CONTACT_PERIOD_MS), async {
-        while soon(events.recv()).await.is_some() {}
-    });
-    assert!(silence.await.is_err(), "the connection ended");
-    assert!(events.is_empty());
+    let period = Duration::from_millis(CONTACT_PERIOD_MS);
+    soon(async {
+        while !peers.links[&TWO].outbox.is_stalled.load(Ordering::Relaxed) {
+            tokio::time::sleep(period).await;
+        }
+        // The kernel enlarges its buffers for a while, but then the reports end.
+        while let Ok(event) = tokio::time::timeout(20 * period, events.recv()).await {
+            assert_eq!(event, Some(PeerEvent::Accepting { id: TWO }));
+        }
+    })
+    .await;
+    // So much is more than the buffers hold, so the sender must have written again.
     let mut piece = Vec::with_capacity(MIB);
-    while events.is_empty() {
+    let mut taken = 0;
+    while taken < 48 * MIB && events.is_empty() {
         soon(accepted.stream.readable()).await.unwrap();
         piece.clear();
-        let _ = accepted.stream.try_read(&mut piece);
-        // The connection is full again before the next piece is taken.
-        tokio::time::sleep(Duration::from_millis(2 * CONTACT_PERIOD_MS)).await;
+        taken += accepted.stream.try_read(&mut piece).unwrap_or(0);
     }
     assert_eq!(soon(events.recv()).await, Some(PeerEvent::Accepting { id: TWO }));
 }

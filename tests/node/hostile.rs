@@ -1,11 +1,23 @@
 //! Statements of one client that must not end the process, whatever they nest or pass. Each may fail.
 
-use crate::support::{Client, TestNode};
 use dqlite::internals::wire::tuple::Value;
+use parking_lot::Mutex;
+
+use crate::support::{Client, PATIENCE, TestNode};
+
+/// Held by each test. They compute for long or fill the memory, and must not slow each other down.
+static TURN: Mutex<()> = Mutex::new(());
+
+/// Returns a client that waits for statements which take a minute on a slow machine.
+fn patient(node: &TestNode, database: &str) -> Client {
+    let client = node.open(database);
+    client.stream.set_read_timeout(Some(15 * PATIENCE)).unwrap();
+    client
+}
 
 /// Runs `sql` and makes sure that the node still serves others.
 fn survives(node: &TestNode, what: &str, run: impl FnOnce(&mut Client)) {
-    run(&mut node.open("hostile"));
+    run(&mut patient(node, "hostile"));
     assert_eq!(node.open("other").integer("SELECT 7"), 7, "{what}");
 }
 
@@ -15,6 +27,7 @@ fn text(value: String) -> Value<bytes::Bytes> {
 
 #[test]
 fn statements_that_recurse_end_with_an_error_or_a_result() {
+    let _turn = TURN.lock();
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
     let steps = |step: &str| format!("replace(hex(zeroblob(400000)), '00', '{step}')");
@@ -54,6 +67,7 @@ fn chain(count: usize) -> String {
 
 #[test]
 fn definitions_that_refer_to_each_other_end_with_an_error_or_a_result() {
+    let _turn = TURN.lock();
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
     survives(&node, "views", |client| {
@@ -87,6 +101,7 @@ fn has_little_memory(test: &str) -> bool {
     if std::env::var_os(LIMITED).is_some() {
         return true;
     }
+    let _turn = TURN.lock();
     let this = std::env::current_exe().unwrap();
     let limited = "ulimit -v 2200000 && exec \"$0\" --exact \"$1\" --nocapture";
     let mut process = std::process::Command::new("sh");
@@ -122,7 +137,7 @@ fn without_memory_for_a_transaction_it_fails_and_all_others_stand() {
                   INSERT INTO t SELECT zeroblob(4000) FROM n LIMIT 60000";
     let mut tables = Vec::new();
     let failure = loop {
-        let mut client = node.open(&format!("{}.db", tables.len()));
+        let mut client = patient(&node, &format!("{}.db", tables.len()));
         client.exec("CREATE TABLE t (x)").unwrap();
         let inserted = client.exec(insert);
         tables.push((client, if inserted.is_ok() { 60_000 } else { 0 }));

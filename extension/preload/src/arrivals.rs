@@ -38,13 +38,14 @@ extern "C" fn note_start() {
 #[unsafe(no_mangle)]
 pub extern "C" fn __gmon_start__() {
     let _ = catch_unwind(|| {
-        let new = match &mut *SEEN.lock().unwrap_or_else(PoisonError::into_inner) {
-            Some(seen) => {
+        // Only a child of `fork` can find the lock taken, by a thread that it does not have.
+        let new = match SEEN.try_lock().as_deref_mut() {
+            Ok(Some(seen)) => {
                 let new: Vec<_> = sqlite_paths().into_iter().filter(|path| !seen.contains(path)).collect();
                 seen.extend_from_slice(&new);
                 new
             }
-            None => Vec::new(),
+            _ => Vec::new(),
         };
         for sqlite in new.into_iter().filter_map(Library::loaded) {
             install_without_starting(sqlite);

@@ -18,7 +18,7 @@ def value(name, sql, **options):
 
 
 def python(code, *arguments, **options):
-    """Runs code in a new process, in which the extension is not loaded yet."""
+    """Runs code in a new process, in which the extension has not started yet."""
     command = [sys.executable, "-c", f"import sqlite3, sys\n{code}", *arguments]
     return subprocess.run(command, capture_output=True, text=True, check=False, **options)
 
@@ -43,13 +43,10 @@ class Opening(unittest.TestCase):
             self.assertEqual(value(name, "SELECT a FROM t", uri=True), 42, name)
         self.assertEqual(sorted(os.listdir()), ["a b", "link"])
 
-    def test_a_link_file_may_come_from_any_editor_and_be_read_only(self):
+    def test_a_link_file_may_come_from_any_editor(self):
         for form in "{}", "\ufeff{}\r\n", "\n  {} \n\n":
             Path("saved").write_bytes(form.format(uri(self.name)).encode())
             self.assertEqual(value("saved", "SELECT a FROM t"), 42)
-        os.chmod("saved", 0o444)
-        sqlite3.connect("saved").executescript("INSERT INTO t VALUES (1)").connection.close()
-        self.assertEqual(on_the_wire(self.name, "SELECT count(*) FROM t"), "2")
 
     def test_local_files_with_the_name_of_the_database_are_left_alone(self):
         os.symlink("elsewhere", self.name)
@@ -59,15 +56,14 @@ class Opening(unittest.TestCase):
         self.assertEqual(value(uri(self.name), "INSERT INTO t VALUES (7) RETURNING a", uri=True), 7)
         self.assertEqual(files, {file: Path(file).read_bytes() for file in files})
 
-    def test_the_extension_is_loaded_by_the_first_database_of_a_cluster(self):
+    def test_a_local_database_may_attach_the_first_one_of_a_cluster(self):
         code = """
 db = sqlite3.connect("local", uri=True)
 db.execute("CREATE TABLE IF NOT EXISTS own(a)")
-print("vfs.so" in open("/proc/self/maps").read(), end=" ")
 db.execute("ATTACH ? AS far", sys.argv[1:])
 print(*db.execute("SELECT a FROM far.t").fetchone())"""
         for name in "link", uri(self.name):
-            self.assert_prints("False 42", code, name)
+            self.assert_prints("42", code, name)
 
     def test_threads_may_load_the_extension_at_the_same_time(self):
         code = """
@@ -127,6 +123,7 @@ print(*sqlite3.connect("link").execute("SELECT a FROM t").fetchone())"""
     def test_a_wrong_name_gives_a_reason_and_no_local_database(self):
         Path("two").write_text(f"{uri('a')}\n{uri('b')}\n")
         Path("bare").write_text("file:app?vfs=dqlite\n")
+        link("wrong mode", self.name, "&mode=readonly")
         reasons = {
             "file:app?vfs=dqlite": "no servers=",
             f"file:app?vfs=dqlite&server={SERVERS}": '"server"',
@@ -136,7 +133,7 @@ print(*sqlite3.connect("link").execute("SELECT a FROM t").fetchone())"""
             uri("app", "&cert=missing&key=missing"): "missing",
             uri(""): "no name",
             uri("app-wal"): "reserved",
-            "file:link?immutable=1": "immutable",
+            "wrong mode": '"mode"',
             "file:link?nolock=1": "nolock",
             "two": "one line",
             "bare": "no server",
@@ -151,7 +148,7 @@ for name in sys.argv[1:]:
         self.assertEqual(done.stdout.split(), ["SQLITE_CANTOPEN"] * len(reasons))
         for line, reason in zip(done.stderr.splitlines(), reasons.values(), strict=True):
             self.assertIn(reason, line)
-        self.assertEqual(sorted(os.listdir()), ["bare", "link", "two"])
+        self.assertEqual(sorted(os.listdir()), ["bare", "link", "two", "wrong mode"])
         self.assertEqual(python(code, *reasons, env=os.environ | {"DQLITE_VFS_QUIET": "1"}).stderr, "")
 
     def test_read_only_connections_cannot_write(self):

@@ -181,13 +181,14 @@ def nothing_stays_after_the_last_close():
 
     # A build that shares tokio with the tests keeps a pair of sockets for signals from the first search on.
     counting().close()
-    wait_for(lambda: status("Threads") == "1")
     before = resources()
     for number in range(20):
         database = connect(f"app{number}")
         assert all(database.execute("PRAGMA user_version").fetchall() == [(0,)] for _ in range(10))
         database.close()
-    wait_for(lambda: resources() == before)
+        assert resources()[0] == before[0]
+    # The kernel counts a thread for a moment after it was joined.
+    wait_for(lambda: resources() == (before[0], "1"))
 
 
 globals()[case]()

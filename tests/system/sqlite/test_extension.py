@@ -68,6 +68,11 @@ def test_opening(serve, program):
     program("opening.py", serve(1).servers)
 
 
+@pytest.mark.takes(15)
+def test_habits(serve, program):
+    program("habits.py", serve(1).servers)
+
+
 def test_transactions(serve, program):
     program("transactions.py", serve(1).servers)
 

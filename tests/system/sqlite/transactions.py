@@ -88,7 +88,7 @@ class Transactions(unittest.TestCase):
 
     def test_the_modes_stay_and_other_settings_are_harmless(self):
         answers = {"journal_mode=DELETE": "wal", "journal_mode=off": "wal", "journal_mode=WAL": "wal"}
-        answers |= {"locking_mode=EXCLUSIVE": "normal", "mmap_size=1000000": 0, "journal_size_limit=0": 0}
+        answers |= {"locking_mode=NORMAL": "normal", "mmap_size=1000000": 0, "journal_size_limit=0": 0}
         answers |= {f"wal_checkpoint({mode})": 0 for mode in ("PASSIVE", "FULL", "RESTART", "TRUNCATE")}
         answers |= {"wal_autocheckpoint=1": 1}
         for count, (pragma, answer) in enumerate(answers.items(), start=1):

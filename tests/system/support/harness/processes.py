@@ -95,13 +95,18 @@ class Runner:
             # The program gets SIGTERM if pytest is killed.
             prefix = ["setpriv", "--pdeathsig", "TERM", "nice", "-n", str(self.niceness)]
             streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
-            return subprocess.Popen(
+            process = subprocess.Popen(
                 prefix + words,
                 env=inherited | settings,
                 cwd=cwd,
                 start_new_session=True,
                 **streams | options,
             )
+        if self.niceness:
+            # Many kernels share the processors between sessions first, whatever the niceness within each.
+            with contextlib.suppress(OSError):
+                Path(f"/proc/{process.pid}/autogroup").write_text(str(self.niceness))
+        return process
 
     def __call__(self, *command: object, seconds: float | None = None, **options) -> str:
         """Runs a program and returns its output. Exit code 77 skips the test; any other but 0 fails it."""
