@@ -13,9 +13,10 @@ import sqlite3
 import sys
 from collections import Counter
 
-from cluster import Client, wait_for
 from failing_proxy import Fault, Proxy
 from linked import SERVERS
+
+from cluster import Client, wait_for
 
 ROW, DONE, BUSY, UNKNOWN = 100, 101, 5, 10506
 PATIENCE_S = 120
