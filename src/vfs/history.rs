@@ -3,10 +3,13 @@
 //! changed since a version, and what a page was at a version.
 //!
 //! A history has no gaps, and ends with the committed state of its database. All histories of a node share
-//! one limit, at which the oldest transaction of any database is dropped. Their lock is taken after that of a
-//! database.
+//! one limit, at which the largest one loses its oldest transaction. So a database keeps its equal share,
+//! however much is written to others. Their lock is taken after that of a database.
+//!
+//! Followers record the databases that have page clients on the leader, so that transactions can go on
+//! reading after a change of the leader.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -25,6 +28,9 @@ const BUDGET_DIVISOR: u64 = 4;
 /// Number of calls of [`Histories::expire`] for which a history outlives its last client, so that a client
 /// whose connection breaks can continue its transaction.
 const IDLE_CHECKS_MAX: u32 = 5;
+/// Number of such calls for which a history outlives the last transaction at which the leader had page
+/// clients. A follower does not learn when they leave.
+const FOLLOWED_CHECKS_MAX: u32 = 300;
 
 /// Transaction in a history.
 #[derive(Debug)]
@@ -54,35 +60,50 @@ struct History {
     /// Size of the steps in bytes.
     memory: usize,
     clients: usize,
-    /// Number of calls of [`Histories::expire`] since the last client has left.
-    idle_checks: u32,
+    /// Number of calls of [`Histories::expire`] for which the history stays without a client.
+    checks_left: u32,
 }
 
 #[derive(Debug, Default)]
 struct Recorded {
     /// Histories by the serial numbers of their databases.
     databases: HashMap<u64, History>,
-    /// Database of each step, oldest first.
-    order: VecDeque<u64>,
+    /// Size and database of each history that has steps.
+    by_size: BTreeSet<(usize, u64)>,
     /// Size of all steps in bytes.
     memory: usize,
 }
 
 impl Recorded {
-    fn take_steps(&mut self, database: u64) -> VecDeque<Step> {
-        let history = self.databases.get_mut(&database).filter(|history| !history.steps.is_empty());
-        let Some(history) = history else { return VecDeque::new() };
-        self.memory -= std::mem::take(&mut history.memory);
-        self.order.retain(|other| *other != database);
-        std::mem::take(&mut history.steps)
+    /// Changes a history if it exists, and keeps the sizes up to date.
+    fn change<T>(&mut self, database: u64, change: impl FnOnce(&mut History) -> T) -> Option<T> {
+        let history = self.databases.get_mut(&database)?;
+        self.by_size.remove(&(history.memory, database));
+        self.memory -= history.memory;
+        let result = change(history);
+        self.memory += history.memory;
+        if history.memory > 0 {
+            self.by_size.insert((history.memory, database));
+        }
+        Some(result)
     }
 
-    fn take_oldest(&mut self) -> Option<Step> {
-        let history = self.databases.get_mut(&self.order.pop_front()?)?;
-        let step = history.steps.pop_front()?;
-        history.memory -= step.memory();
-        self.memory -= step.memory();
-        Some(step)
+    fn take_steps(&mut self, database: u64) -> VecDeque<Step> {
+        let take = |history: &mut History| {
+            history.memory = 0;
+            std::mem::take(&mut history.steps)
+        };
+        self.change(database, take).unwrap_or_default()
+    }
+
+    /// Takes the oldest step of the largest history.
+    fn make_room(&mut self) -> Option<Step> {
+        let (_, largest) = *self.by_size.last()?;
+        self.change(largest, |history| {
+            let step = history.steps.pop_front()?;
+            history.memory -= step.memory();
+            Some(step)
+        })?
     }
 }
 
@@ -105,6 +126,7 @@ impl Drop for HistoryClient {
     fn drop(&mut self) {
         if let Some(history) = self.histories.recorded.write().databases.get_mut(&self.database) {
             history.clients -= 1;
+            history.checks_left = history.checks_left.max(IDLE_CHECKS_MAX);
         }
     }
 }
@@ -128,30 +150,38 @@ impl Histories {
         let mut recorded = self.recorded.write();
         let mut ended = Vec::new();
         for (database, history) in recorded.databases.iter_mut().filter(|(_, history)| history.clients == 0) {
-            history.idle_checks += 1;
-            if history.idle_checks > IDLE_CHECKS_MAX {
-                ended.push(*database);
+            match history.checks_left.checked_sub(1) {
+                Some(left) => history.checks_left = left,
+                None => ended.push(*database),
             }
         }
-        let unused: Vec<History> =
-            ended.iter().filter_map(|ended| recorded.databases.remove(ended)).collect();
-        if !unused.is_empty() {
-            let Recorded { databases, order, memory } = &mut *recorded;
-            *memory -= unused.iter().map(|history| history.memory).sum::<usize>();
-            order.retain(|database| databases.contains_key(database));
-            order.shrink_to_fit();
-            self.is_used.store(!databases.is_empty(), Ordering::Release);
+        let mut unused = Vec::new();
+        for database in ended {
+            unused.push(recorded.take_steps(database));
+            recorded.databases.remove(&database);
         }
+        self.is_used.store(!recorded.databases.is_empty(), Ordering::Release);
         drop(recorded);
         drop(unused);
     }
 
     pub(super) fn add_client(self: &Arc<Histories>, database: u64) -> HistoryClient {
         let mut recorded = self.recorded.write();
-        let history = recorded.databases.entry(database).or_default();
-        (history.clients, history.idle_checks) = (history.clients + 1, 0);
+        recorded.databases.entry(database).or_default().clients += 1;
         self.is_used.store(true, Ordering::Release);
         HistoryClient { histories: Arc::clone(self), database }
+    }
+
+    /// Begins or continues to record a database that has page clients on the leader.
+    pub(super) fn follow(&self, database: u64) {
+        let mut recorded = self.recorded.write();
+        recorded.databases.entry(database).or_default().checks_left = FOLLOWED_CHECKS_MAX;
+        self.is_used.store(true, Ordering::Release);
+    }
+
+    /// Whether a database has clients on this node.
+    pub(super) fn has_clients(&self, database: u64) -> bool {
+        self.is_used.load(Ordering::Acquire) && self.usage(database).0 > 0
     }
 
     /// Returns the number of clients of a database, and the size of its history in bytes.
@@ -169,13 +199,14 @@ impl Histories {
     #[must_use]
     pub(super) fn add(&self, database: u64, step: Step, limit: usize) -> VecDeque<Step> {
         let recorded = &mut *self.recorded.write();
-        let fitting = recorded.databases.get_mut(&database).filter(|_| step.memory() <= limit);
-        let Some(history) = fitting else { return recorded.take_steps(database) };
-        history.memory += step.memory();
-        recorded.memory += step.memory();
-        history.steps.push_back(step);
-        recorded.order.push_back(database);
-        std::iter::from_fn(|| if recorded.memory > limit { recorded.take_oldest() } else { None }).collect()
+        if step.memory() > limit {
+            return recorded.take_steps(database);
+        }
+        recorded.change(database, |history| {
+            history.memory += step.memory();
+            history.steps.push_back(step);
+        });
+        std::iter::from_fn(|| if recorded.memory > limit { recorded.make_room() } else { None }).collect()
     }
 
     /// Empties a history, because its database has changed in a way that is not recorded. The caller must
@@ -220,15 +251,32 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_transaction_of_any_database_makes_room() {
+    fn the_largest_history_makes_room_with_its_oldest_transaction() {
         let histories = Arc::<Histories>::default();
         let _clients = [1, 2].map(|database| histories.add_client(database));
-        for (database, index) in [(1, 1), (2, 2), (1, 3), (2, 4)] {
-            drop(histories.add(database, step(index, 3), LIMIT));
+        let add = |database, index| {
+            drop(histories.add(database, step(index, 1), LIMIT));
             assert!(histories.memory() <= LIMIT);
-        }
-        let kept = [(1, 1), (2, 2), (1, 3), (2, 4)].map(|(database, index)| has(&histories, database, index));
-        assert_eq!(kept, [false, true, true, true]);
+        };
+        let kept = |database| (1..200).filter(|index| has(&histories, database, *index)).collect::<Vec<_>>();
+        (1..=3).for_each(|index| add(1, index));
+        (4..=99).for_each(|index| add(2, index));
+        assert_eq!((kept(1), kept(2)), (vec![1, 2, 3], (94..=99).collect()));
+        (100..=199).for_each(|index| add(1, index));
+        assert_eq!((kept(1), kept(2)), ((195..=199).collect(), (96..=99).collect()));
+    }
+
+    #[test]
+    fn a_followed_history_needs_no_client_and_ends_long_after_its_last_transaction() {
+        let histories = Arc::<Histories>::default();
+        histories.follow(1);
+        drop(histories.add(1, step(1, 1), LIMIT));
+        assert!(!histories.has_clients(1));
+        drop(histories.add_client(1));
+        (0..FOLLOWED_CHECKS_MAX).for_each(|_| histories.expire());
+        assert!(has(&histories, 1, 1));
+        histories.expire();
+        assert!(!histories.records(1) && histories.memory() == 0);
     }
 
     #[test]

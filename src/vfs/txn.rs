@@ -7,6 +7,7 @@
 //! speculative view --------------------------------------------------^
 //! ```
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -185,8 +186,14 @@ impl VfsDatabase {
             self.history.fetch_add(1, Ordering::AcqRel);
         }
         let first = state.committed + 1;
-        let forgotten = self.histories.interrupt(self.serial);
-        state.append(pages);
+        let mut forgotten = VecDeque::new();
+        if !pages.is_empty() {
+            let revision = state.add_frames(pages);
+            let deletes = newest_page1_of(pages).is_some_and(|page1| declared_size(page1) == 0);
+            forgotten = self.record(&state, revision.last_frame, revision.size, deletes);
+            state.written += pages.len() as u64;
+            state.commit(revision);
+        }
         self.note_commit(&mut state, first);
         let reclaimed = state.reclaim_frames(self);
         drop((state, forgotten));
@@ -297,10 +304,8 @@ impl DatabaseState {
         self.wal.truncate(kept.last_frame)
     }
 
-    fn append(&mut self, pages: &[(PageNumber, PageRef)]) {
-        if pages.is_empty() {
-            return;
-        }
+    /// Adds the pages of a transaction behind the committed frames. Returns the revision that they form.
+    fn add_frames(&mut self, pages: &[(PageNumber, PageRef)]) -> Revision {
         for (number, page) in pages {
             self.wal.push(*number, PageRef::clone(page));
         }
@@ -309,9 +314,7 @@ impl DatabaseState {
         // wrong size, which would take memory for all pages up to it at every start.
         let most = self.size.saturating_add(u32::try_from(pages.len() * 2).unwrap_or(u32::MAX));
         let size = newest_page1_of(pages).map_or(self.size, |page1| declared_size(page1).clamp(1, most));
-        let revision = self.new_revision(self.wal.frame_count(), size);
-        self.written += pages.len() as u64;
-        self.commit(revision);
+        self.new_revision(self.wal.frame_count(), size)
     }
 }
 

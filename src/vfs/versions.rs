@@ -42,6 +42,16 @@ impl VfsDatabase {
         self.histories.add_client(self.serial)
     }
 
+    /// Does the same for page clients of the leader. Must precede a transaction at which it had some.
+    pub fn follow_page_clients(&self) {
+        self.histories.follow(self.serial);
+    }
+
+    /// Whether this database has page clients on this node.
+    pub fn has_page_clients(&self) -> bool {
+        self.histories.has_clients(self.serial)
+    }
+
     /// Returns the number of page clients, and the size of the history in bytes.
     pub fn history_usage(&self) -> (usize, usize) {
         self.histories.usage(self.serial)

@@ -247,7 +247,8 @@ fn a_page_client_with_a_greatest_age_gets_the_current_pages_of_a_node_without_a_
     assert_eq!(current(NAME, new, ANY_AGE).version.digest, new.digest);
     let read = |version| Operation::Read { version, first: 1, count: 9 };
     assert!(matches!(call(NAME, read(new)), Ok(Response::Pages(pages)) if pages.len() == 3 * 4096));
-    assert_eq!(call(NAME, read(old)).unwrap_err().code, 517);
+    assert!(call(NAME, read(old)).is_ok());
+    assert_eq!(call(NAME, read(Version { digest: 1, ..old })).unwrap_err().code, 517);
     let later = Version { index: new.index + 100, digest: 1 };
     for (name, operation) in [
         (NAME, read(later)),

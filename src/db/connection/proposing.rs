@@ -4,7 +4,7 @@
 use super::DatabaseConnection;
 use super::undo_point::Ending;
 use crate::db::outcomes::Registration;
-use crate::db::replication::command::{self, Mark};
+use crate::db::replication::command::{self, Additions, Mark};
 use crate::db::{Failure, Proposal, SessionRequest};
 use crate::sqlite;
 use crate::vfs::Transaction;
@@ -81,10 +81,12 @@ impl DatabaseConnection {
 
     fn send_proposal(&mut self, transaction: Transaction, mark: Option<Mark>) {
         let (Transaction { id, pages, room }, name) = (transaction, &self.database.name);
-        let command = match mark {
-            Some(mark) => command::encode_frames_with_mark(name, mark, &pages, room),
-            None => command::encode_frames(name, &pages, room),
+        let additions = Additions {
+            id: mark.map_or(0, |mark| mark.id),
+            receipt: mark.map(|mark| mark.receipt),
+            has_page_clients: self.database.vfs.has_page_clients(),
         };
+        let command = command::encode(name, additions, &pages, room);
         // Behind a transaction of several requests there are probably others, which need its commit.
         let began_earlier = self.conditions.base.is_none();
         let writers = if began_earlier { 0 } else { self.database.lane.waiting() };

@@ -11,7 +11,7 @@ mod schema;
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, Claim, LaneGuard, STALL_MS};
-use super::replication::command;
+use super::replication::command::{self, Additions};
 use super::replication::commit_ids::Found;
 use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::PAGE_SIZE;
@@ -149,15 +149,31 @@ impl PageConnection {
         }
     }
 
-    /// Executes READ, and appends its response to `out`. The digest determines the pages, so they need no
-    /// confirmation.
-    pub fn read(&self, version: Version, first: u32, count: u32, out: &mut BytesMut) -> Result<(), Failure> {
+    /// Executes READ, and appends its response to `out`. The digest determines the pages, so only a refusal
+    /// needs a confirmation: a new leader may not have applied the version yet.
+    pub async fn read(
+        &self,
+        version: Version,
+        first: u32,
+        count: u32,
+        out: &mut BytesMut,
+    ) -> Result<(), Failure> {
         if first == 0 {
             return Err(failure::INVALID_PARAMETER.into());
         }
-        let pages =
-            self.database.vfs.pages_at(version.index, version.digest, first, count.min(READ_PAGES_MAX));
-        let (pages, start) = (pages.ok_or(failure::VERSION_LOST)?, out.len());
+        let vfs = &self.database.vfs;
+        let find = || vfs.pages_at(version.index, version.digest, first, count.min(READ_PAGES_MAX));
+        let pages = match find() {
+            Some(pages) => pages,
+            None if self.resources.leadership.is_leading() => {
+                self.confirm().await?;
+                find().ok_or(failure::VERSION_LOST)?
+            }
+            // A server that is behind this version cannot tell whether the leader has it.
+            None if vfs.head().last_change <= version.index => return Err(Refused::NotLeader.into()),
+            None => find().ok_or(failure::VERSION_LOST)?,
+        };
+        let start = out.len();
         out.reserve(16 + pages.len() * PAGE_SIZE);
         pages_head(pages.len(), out);
         let mut room = [0; PAGE_SIZE];
@@ -289,7 +305,8 @@ impl PageConnection {
         let (pages, new_size, id) = (commit.pages().map(copy).collect(), commit.size, commit.id);
         drop(commit);
         let transaction = vfs.add_transaction(pages, new_size, charge).map_err(|_| Refused::NotLeader)?;
-        let command = command::encode_frames_with_id(&self.database.name, id, &transaction.pages, room);
+        let additions = Additions { id, receipt: None, has_page_clients: true };
+        let command = command::encode(&self.database.name, additions, &transaction.pages, room);
         let (done, outcome) = oneshot::channel();
         self.database.note_proposed(transaction.id);
         self.resources.send(SessionRequest::Propose(Proposal {

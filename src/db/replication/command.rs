@@ -4,7 +4,7 @@
 //!  0        u8 format = 1, u8 type, 6 bytes zero
 //!  FRAMES (type 2), L = padded name, N pages of P bytes
 //!  8        text  database name                    L bytes
-//!  8+L      u64   transaction id        u32 truncate = 0    u8 is_commit = 1    3 bytes zero
+//!  8+L      u64   transaction id        u32 truncate = 0    u8 is_commit = 1    u8 flags    2 bytes zero
 //! 24+L      u32   N                     u16 P = 4096        2 bytes zero
 //! 32+L      N x u64 page number, then N x P bytes of page image, in the same order
 //!  end      16 bytes: the receipt of a SQL request with an id, see [`crate::wire::outcome`]
@@ -12,8 +12,9 @@
 //!
 //! OPEN (1), UNDO (3) and CHECKPOINT (4) are decoded and have no effect; old C leaders still write
 //! CHECKPOINT. Pages are applied in order, so the last image of a page is valid. The id is 0 unless a client
-//! may ask for the outcome of the transaction. C dqlite writes 0. It ignores the id and all bytes behind the
-//! pages, and so do earlier releases.
+//! may ask for the outcome of the transaction. The flag 1 says that the database has page clients on the
+//! leader. C dqlite writes 0 for both. It ignores them and all bytes behind the pages, and so do releases
+//! that do not know them.
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
 use crate::config::{DATABASE_NAME_MAX, PAGE_SIZE};
@@ -26,6 +27,8 @@ const OPEN: u8 = 1;
 const FRAMES: u8 = 2;
 const UNDO: u8 = 3;
 const CHECKPOINT: u8 = 4;
+
+const HAS_PAGE_CLIENTS: u8 = 1;
 
 /// Decoded command.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +46,8 @@ pub struct Frames {
     pub database: Bytes,
     /// Page numbers and images, in the order in which they must be applied.
     pub pages: Vec<(u32, Bytes)>,
+    /// Whether the database had page clients on the leader.
+    pub has_page_clients: bool,
 }
 
 /// Id of a transaction, and the answer for a client that asks for its outcome.
@@ -84,10 +89,21 @@ pub enum CommandError {
     PageNumber(u64),
 }
 
-/// Encodes the pages of a transaction. Copies each page once. Appends to `out`, which must be empty; its
-/// memory is used if it is large enough.
+/// Content of a FRAMES command that C dqlite does not know.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Additions {
+    /// Id of the transaction, or 0.
+    pub id: u64,
+    /// Result of the SQL request with this id.
+    pub receipt: Option<Receipt>,
+    /// Whether the database has page clients.
+    pub has_page_clients: bool,
+}
+
+/// Encodes a transaction as C dqlite does.
+#[cfg(test)]
 pub fn encode_frames(database: &[u8], pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
-    encode_frames_with_id(database, 0, pages, out)
+    encode(database, Additions::default(), pages, out)
 }
 
 /// Returns the size of a FRAMES command with this number of pages, in bytes.
@@ -107,27 +123,22 @@ pub fn mark(payload: &[u8]) -> Option<Mark> {
     Some(Mark { id, receipt })
 }
 
-/// Does the same as [`encode_frames`] for a transaction with an id.
-pub fn encode_frames_with_id(database: &[u8], id: u64, pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
-    encode(database, id, pages, &[], out)
-}
-
-/// Does the same as [`encode_frames`] for a transaction with an id and a receipt.
-pub fn encode_frames_with_mark(database: &[u8], mark: Mark, pages: &[(u32, PageRef)], out: Vec<u8>) -> Bytes {
-    encode(database, mark.id, pages, &mark.receipt.to_bytes(), out)
-}
-
-fn encode(database: &[u8], id: u64, pages: &[(u32, PageRef)], receipt: &[u8], mut out: Vec<u8>) -> Bytes {
+/// Encodes the pages of a transaction. Copies each page once. Appends to `out`, which must be empty; its
+/// memory is used if it is large enough.
+pub fn encode(database: &[u8], additions: Additions, pages: &[(u32, PageRef)], mut out: Vec<u8>) -> Bytes {
+    let receipt = additions.receipt.map(Receipt::to_bytes);
+    let receipt = receipt.as_ref().map_or(&[][..], |bytes| bytes);
     let size = frames_size(database, pages.len()) + receipt.len();
     out.reserve_exact(size);
     out.put_u8(FORMAT);
     out.put_u8(FRAMES);
     out.put_bytes(0, 6);
     out.put_text(database);
-    out.put_u64_le(id);
+    out.put_u64_le(additions.id);
     out.put_u32_le(0);
     out.put_u8(1);
-    out.put_bytes(0, 3);
+    out.put_u8(u8::from(additions.has_page_clients) * HAS_PAGE_CLIENTS);
+    out.put_bytes(0, 2);
     out.put_u32_le(u32::try_from(pages.len()).expect("SQLite's page numbers have 32 bits"));
     out.put_u16_le(PAGE_SIZE as u16);
     out.put_bytes(0, 2);
@@ -174,7 +185,8 @@ fn decode_frames(mut r: Reader) -> Result<Frames, CommandError> {
     let database = r.text()?;
     r.take(12)?; // The id of the transaction and `truncate` do not affect the database.
     let is_commit = r.u8()?;
-    r.take(3)?;
+    let has_page_clients = r.u8()? & HAS_PAGE_CLIENTS != 0;
+    r.take(2)?;
     let count = r.u32()? as usize;
     let page_size = r.u16()?;
     r.take(2)?;
@@ -202,7 +214,7 @@ fn decode_frames(mut r: Reader) -> Result<Frames, CommandError> {
     for page in &mut pages {
         page.1 = r.take(PAGE_SIZE)?;
     }
-    Ok(Frames { database, pages })
+    Ok(Frames { database, pages, has_page_clients })
 }
 
 #[cfg(test)]
@@ -253,7 +265,8 @@ mod tests {
         let (marked, pages) =
             (Mark { id: 7, receipt: Receipt::new(counters, Receipt::DONE) }, [(2, page(1))]);
         let plain = encode_frames(b"eight.db", &pages, Vec::new());
-        let bytes = encode_frames_with_mark(b"eight.db", marked, &pages, Vec::new());
+        let additions = Additions { id: marked.id, receipt: Some(marked.receipt), has_page_clients: false };
+        let bytes = encode(b"eight.db", additions, &pages, Vec::new());
         assert_eq!((mark(&plain), mark(&bytes)), (None, Some(marked)));
         assert!(
             (0..bytes.len()).all(|len| mark(&bytes[..len]).is_none_or(|cut| cut.receipt == Receipt::NONE))

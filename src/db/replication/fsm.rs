@@ -61,7 +61,12 @@ impl Fsm {
         let Command::Frames(frames) = command::decode(payload)? else { return Ok(()) };
         let pages: Vec<(u32, PageRef)> =
             frames.pages.iter().map(|(number, image)| (*number, page(image))).collect();
-        self.on_database(&frames.database, |database| database.append(&pages))?;
+        self.on_database(&frames.database, |database| {
+            if frames.has_page_clients {
+                database.follow_page_clients();
+            }
+            database.append(&pages)
+        })?;
         self.registry.ids().add(self.registry.vfs().index(), mark);
         self.registry.note_applied();
         Ok(())

@@ -75,12 +75,20 @@ fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_i
     let old = client.version(Version::NONE);
     assert_eq!(old.changed, Changed::All);
     let mut recent = old.version;
+    let mut neighbour = node.connect();
+    let mut ask = |operation| neighbour.call(Request::Pages(PageRequest { name: "quiet".into(), operation }));
+    node.open("quiet").exec("CREATE TABLE t (x)").unwrap();
+    let Ok(Response::Version(quiet)) = ask(Operation::Version { held: Version::NONE, max_age_ms: 0 }) else {
+        panic!()
+    };
+    node.open("quiet").exec("INSERT INTO t VALUES (1)").unwrap();
     for round in 0..17 {
         recent = client.version(recent).version;
         sql.exec(&format!("UPDATE t SET x = printf('%4000d', {round} - rowid)")).unwrap();
     }
     assert!((1..=64 << 20).contains(&sql.integer("SELECT history_size FROM dqlite_status")));
-    assert_eq!(sql.integer("SELECT page_clients FROM dqlite_databases"), 1);
+    assert_eq!(sql.integer("SELECT max(page_clients) FROM dqlite_databases"), 1);
+    ask(Operation::Read { version: quiet.version, first: 2, count: 1 }).expect("it has kept its history");
     assert_eq!(client.version(old.version).changed, Changed::All);
     assert_eq!(client.file(old.version), refusal(failure::VERSION_LOST));
     assert!(client.file(recent).is_ok());

@@ -50,15 +50,7 @@ impl Session {
             Operation::Watch { held } => self.watch(held).await?,
             Operation::Lock { held, wait_us } => pages.lock(held, Duration::from_micros(wait_us)).await?,
             Operation::Read { version, first, count } => {
-                let read = pages.read(version, first, count, &mut self.out);
-                // A server that is behind this version cannot tell whether the leader has it.
-                let is_behind = || pages.database().vfs.head().last_change <= version.index;
-                return match read {
-                    Err(_) if !self.gateway.resources.leadership.is_leading() && is_behind() => {
-                        Err(failure::NOT_LEADER.into())
-                    }
-                    read => read,
-                };
+                return pages.read(version, first, count, &mut self.out).await;
             }
             Operation::Commit(commit) => {
                 return pages.commit(commit).await.map(|done| done.encode(&mut self.out));

@@ -87,7 +87,7 @@ impl Session {
             }
             Operation::Read { version, first, count } => {
                 let mut out = BytesMut::new();
-                pages.read(version, first, count, &mut out)?;
+                pages.read(version, first, count, &mut out).await?;
                 Answer::Pages(out.freeze().slice(PAGES_HEAD_SIZE..))
             }
             Operation::Commit(commit) => Answer::Committed(pages.commit(commit).await?),
