@@ -11,6 +11,7 @@
 //! invalid, which [`ReplicatedDatabase::void_count`] shows.
 
 use super::lane::Lane;
+use super::pages::Pollers;
 use super::read_leases::ReadLeases;
 use super::replication::commit_ids::CommitIds;
 use super::{Failure, Refused};
@@ -40,6 +41,8 @@ pub struct ReplicatedDatabase {
     pub vfs: Arc<vfs::VfsDatabase>,
     /// Write lane.
     pub lane: Arc<Lane>,
+    /// Page clients that ask for the lane again and again instead of waiting for it.
+    pub(super) pollers: Pollers,
     /// Read leases, which whoever gets the lane must recall.
     pub(super) leases: ReadLeases,
     /// Number of the newest transaction that was sent to the Raft thread. Written by the session that holds
@@ -67,6 +70,7 @@ impl ReplicatedDatabase {
             name,
             vfs,
             lane: Arc::default(),
+            pollers: Pollers::default(),
             leases: ReadLeases::default(),
             proposed: AtomicU64::new(0),
             published: AtomicU64::new(0),

@@ -165,10 +165,12 @@ impl Running {
         outcome
     }
 
-    /// Stops the node: see [`Shutdown`].
+    /// Lets page clients finish writing, and stops the node: see [`Shutdown`].
     pub fn stop(self) -> Result<(), Error> {
+        let begin = Instant::now();
+        let _pause = self.resources.leadership.page_locks.drain_blocking(self.stop_timeout / 3);
         self.resources.turns.stop();
-        self.shutdown.execute(self.stop_timeout).map_err(Error::failed)
+        self.shutdown.execute(self.stop_timeout.saturating_sub(begin.elapsed())).map_err(Error::failed)
     }
 }
 

@@ -6,6 +6,7 @@
 //! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
 
 mod checks;
+mod pollers;
 mod schema;
 
 use super::connection::check_name;
@@ -13,12 +14,15 @@ use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, Claim, LaneGuard, STALL_MS};
 use super::replication::command::{self, Additions};
 use super::replication::commit_ids::Found;
+use super::replication::page_locks::CountedLock;
 use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::PAGE_SIZE;
 use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, page_from};
 use crate::wire::failure;
 use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, pages_head};
 use bytes::{Bytes, BytesMut};
+use pollers::Poller;
+pub(super) use pollers::Pollers;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -49,6 +53,7 @@ struct Writing {
     /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
     _lane: LaneGuard,
+    _counted: CountedLock,
 }
 
 impl Drop for Writing {
@@ -65,6 +70,8 @@ pub struct PageConnection {
     /// Number of the leadership in which the connection was opened.
     period: u64,
     writing: Option<Writing>,
+    /// Set while LOCK is refused without a wait.
+    poller: Option<Poller>,
     _history: HistoryClient,
 }
 
@@ -90,6 +97,7 @@ impl PageConnection {
             progress,
             period,
             writing: None,
+            poller: None,
             _history,
         })
     }
@@ -190,7 +198,22 @@ impl PageConnection {
 
     /// Executes LOCK. Without a `wait`, fails if another writer is active or `held` is old.
     pub async fn lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
+        let locked = self.try_lock(held, wait).await;
+        let refusals = [failure::DATABASE_LOCKED, failure::VERSION_OLD];
+        if wait.is_zero() && refusals.iter().any(|refusal| locked == Err((*refusal).into())) {
+            self.poller.get_or_insert_with(|| Poller::new(&self.database)).note_refusal();
+        } else {
+            self.poller = None;
+        }
+        locked
+    }
+
+    async fn try_lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
         let is_old = |head: Head| wait.is_zero() && head.digest != held.digest;
+        if !self.resources.leadership.is_ready() {
+            // The version of the client may be newer than the state of a new leader.
+            self.confirm().await?;
+        }
         let writing = match self.take_writing() {
             Some(writing) => writing,
             // These refusals delay no writer and recall no lease.
@@ -198,7 +221,7 @@ impl PageConnection {
             None if wait.is_zero() && !self.database.vfs.drained() => {
                 return Err(failure::DATABASE_LOCKED.into());
             }
-            None => self.take_lane(Some(wait.min(LOCK_WAIT_MAX))).await?,
+            None => self.take_lane_for_lock(wait.min(LOCK_WAIT_MAX)).await?,
         };
         self.confirm().await?;
         if is_old(self.database.vfs.head()) {
@@ -206,6 +229,24 @@ impl PageConnection {
         }
         self.writing = Some(writing);
         Ok(self.current(held))
+    }
+
+    /// Takes the lane for a new lock. If the leadership is about to end, waits for that even without a
+    /// `wait`, because SQLite calls no busy handler for a transaction that has read.
+    async fn take_lane_for_lock(&self, wait: Duration) -> Result<Writing, Failure> {
+        let locks = &self.resources.leadership.page_locks;
+        let deadline = tokio::time::Instant::now() + wait;
+        loop {
+            let left = deadline.saturating_duration_since(tokio::time::Instant::now());
+            let writing = self.take_lane(Some(left)).await?;
+            if !locks.is_paused() {
+                return Ok(writing);
+            }
+            drop(writing);
+            self.progress.enter(Stage::Leadership);
+            locks.resumed().await;
+            self.check_period()?;
+        }
     }
 
     /// Executes UNLOCK.
@@ -234,6 +275,8 @@ impl PageConnection {
         }
         let is_large = commit.numbers.len() > SMALL_COMMIT_PAGES_MAX;
         let outcome = self.resources.turns.reserve.call(is_large, || self.propose(commit, head, &writing))?;
+        // A transfer must also wait until the proposal has reached the log.
+        let _counted = self.resources.leadership.page_locks.count();
         drop(writing);
         self.progress.enter(Stage::Commit);
         outcome.await.unwrap_or(Err(Refused::LeadershipLost))?;
@@ -334,14 +377,7 @@ impl PageConnection {
         let (database, leadership) = (&self.database, &self.resources.leadership);
         self.progress.enter(Stage::Lane);
         database.wait_for_memory().await?;
-        let lane = match wait {
-            Some(Duration::ZERO) => database.lane.try_acquire().ok_or(failure::DATABASE_LOCKED)?,
-            Some(wait) => database.lane.acquire(wait, Claim::Within(wait)).await.map_err(Busy::failure)?,
-            None => {
-                let lane = database.lane.acquire(self.resources.timeouts.busy(), Claim::First);
-                lane.await.map_err(Busy::failure)?
-            }
-        };
+        let lane = self.wait_for_lane(wait).await?;
         database.recall_leases(&self.resources.leases).await;
         if self.resources.disk_space.is_low() {
             return Err(failure::DISK_FULL.into());
@@ -349,8 +385,12 @@ impl PageConnection {
         if !leadership.is_ready() {
             self.resources.confirm_read().await?;
         }
-        let writing =
-            Writing { database: database.clone(), void_count: database.begin_writing()?, _lane: lane };
+        let writing = Writing {
+            database: database.clone(),
+            void_count: database.begin_writing()?,
+            _lane: lane,
+            _counted: leadership.page_locks.count(),
+        };
         // From here on, the end of the leadership makes the transaction invalid.
         self.check_period()?;
         let proposed = database.proposed();
@@ -362,6 +402,18 @@ impl PageConnection {
         }
         self.progress.enter(Stage::Execution);
         Ok(writing)
+    }
+
+    async fn wait_for_lane(&self, wait: Option<Duration>) -> Result<LaneGuard, failure::Failure> {
+        if let Some(reserved) = self.poller.as_ref().and_then(Poller::take_reserved) {
+            return Ok(reserved);
+        }
+        let lane = &self.database.lane;
+        match wait {
+            Some(Duration::ZERO) => lane.try_acquire().ok_or(failure::DATABASE_LOCKED),
+            Some(wait) => lane.acquire(wait, Claim::Within(wait)).await.map_err(Busy::failure),
+            None => lane.acquire(self.resources.timeouts.busy(), Claim::First).await.map_err(Busy::failure),
+        }
     }
 
     /// Confirms that the leadership of this connection lasts, and that the committed state contains

@@ -1,6 +1,7 @@
 //! Leadership and lease of this node. The Raft thread publishes them, and sessions read them without a
 //! request to it.
 
+use super::page_locks::PageLocks;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
@@ -17,6 +18,8 @@ pub struct Leadership {
     period: watch::Sender<u64>,
     /// Whether a transfer of the leadership is in progress. The next leader is known when it ends.
     is_transferring: watch::Sender<bool>,
+    /// Write locks of page clients, which should end before the leadership does.
+    pub page_locks: PageLocks,
 }
 
 impl Default for Leadership {
@@ -27,6 +30,7 @@ impl Default for Leadership {
             lease_until_ms: AtomicU64::new(0),
             period: watch::Sender::new(0),
             is_transferring: watch::Sender::new(false),
+            page_locks: PageLocks::default(),
         }
     }
 }

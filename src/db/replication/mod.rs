@@ -4,5 +4,6 @@ pub mod command;
 pub mod commit_ids;
 pub mod fsm;
 pub mod leadership;
+pub mod page_locks;
 pub mod proposal_group;
 pub mod snapshot;

@@ -194,8 +194,9 @@ impl Handover {
         ))
     }
 
-    /// Transfers leadership to a certain server, or to any voter.
+    /// Transfers leadership to a certain server, or to any voter, when page clients have finished writing.
     async fn transfer(&self, to: Option<ServerId>, deadline: Instant) -> Result<(), String> {
+        let _pause = self.leadership.page_locks.drain().await;
         match self.order(OrderKind::Transfer(to), deadline).await {
             Ok(()) => Ok(()),
             // Another server has become leader.

@@ -78,3 +78,34 @@ fn the_end_of_the_leadership_releases_the_lane_and_ends_the_wait_for_it() {
     watcher.open(NAME).unwrap();
     watcher.wait_for(HOLDERS, 0);
 }
+
+#[test]
+fn a_client_that_never_waits_gets_the_lock_although_others_always_do() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let mut watcher = node.open(NAME);
+    let mut holder = node.connect();
+    let mut waiter = node.connect();
+    let held = holder.lock(Version::NONE, LONG_WAIT_US).unwrap().version;
+    let mut connections = [node.connect(), node.connect()];
+    let poller = std::thread::spawn(move || {
+        for attempt in 0.. {
+            match connections[attempt % 2].lock(held, 0) {
+                Ok(_) => return,
+                refused => assert_eq!(refused, refusal(failure::DATABASE_LOCKED)),
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+    });
+    let begin = Instant::now();
+    while !poller.is_finished() {
+        assert!(begin.elapsed() < PATIENCE);
+        waiter.send(request(Operation::Lock { held, wait_us: LONG_WAIT_US })).unwrap();
+        watcher
+            .wait_for("SELECT count(*) FROM dqlite_statements WHERE waits_for = 'lane' AND lane_ms > 5", 1);
+        holder.pages(Operation::Unlock).unwrap();
+        waiter.receive().unwrap();
+        std::mem::swap(&mut holder, &mut waiter);
+    }
+    poller.join().unwrap();
+}

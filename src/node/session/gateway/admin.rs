@@ -8,7 +8,7 @@ use crate::db::Failure;
 use crate::node::moves::{self, admissions::Ground};
 use crate::node::raft_thread::orders::OrderError;
 use crate::node::replica::OrderKind;
-use crate::raft::{MembershipChange, Peer, Refusal, ServerId};
+use crate::raft::{MembershipChange, Peer, Refusal, Role, ServerId};
 use crate::wire::moves::MoveAction;
 use crate::wire::request::Server;
 use crate::wire::{failure, response};
@@ -74,10 +74,21 @@ impl Session {
         }
     }
 
-    /// Sends an order to the Raft thread and waits for its result.
+    /// Sends an order to the Raft thread and waits for its result. Page clients finish writing before an
+    /// order that ends the leadership.
     async fn order(&mut self, kind: OrderKind) -> Result<Result<(), Refusal>, Failure> {
         self.gateway.membership.probation_ended().await;
         self.require_leadership()?;
+        let ends_leadership = match &kind {
+            OrderKind::Transfer(to) => *to != Some(self.gateway.membership.own_id()),
+            OrderKind::Change(MembershipChange::Assign { role: Role::Voter, .. }) => false,
+            OrderKind::Change(MembershipChange::Assign { id, .. } | MembershipChange::Remove { id }) => {
+                *id == self.gateway.membership.own_id()
+            }
+            OrderKind::Change(_) => false,
+        };
+        let locks = &self.gateway.resources.leadership.page_locks;
+        let _pause = if ends_leadership { Some(Box::pin(locks.drain()).await) } else { None };
         match self.gateway.orders.execute(kind).await {
             Ok(()) => Ok(Ok(())),
             Err(OrderError::Refused(refusal)) => Ok(Err(refusal)),
