@@ -157,16 +157,21 @@ impl PageCopy {
         };
         let (pool, address) = (&self.database.pool, connection.address.clone());
         let (mut part, mut page) = (BytesMut::new(), [0; PAGE_SIZE]);
-        commit.encode_head(self.database.name.as_bytes(), &mut part).map_err(io::Error::other)?;
+        let mut checksum =
+            commit.encode_head(self.database.name.as_bytes(), &mut part).map_err(io::Error::other)?;
         for numbers in commit.numbers.chunks(SENT_PAGES) {
             for number in numbers {
                 read(*number, &mut page)?;
+                checksum.add(&page);
                 part.extend_from_slice(&page);
+            }
+            let is_last = numbers.last() == commit.numbers.last();
+            if is_last {
+                part.extend_from_slice(&checksum.finish());
             }
             let (deadline, part) =
                 (Repetition::new(self.database.timeout).deadline, std::mem::take(&mut part));
             if let Err(error) = pool.supervise(&address, deadline, connection.send_part(part)).await {
-                let is_last = numbers.last() == commit.numbers.last();
                 return Ok(Err(if is_last { error } else { error.before_execution() }));
             }
         }

@@ -137,6 +137,11 @@ failures! {
         transaction reads any more: end the transaction, repeat it";
     /// COMMIT that is refused, while the ids of the leader do not reach back to its version.
     FORGOTTEN = CODE_FORGOTTEN, "the leader does not remember whether this transaction was committed";
+    /// COMMIT with a wrong checksum. The connection is closed afterwards. After this code, clients send the
+    /// request again on another one.
+    COMMIT_DAMAGED = CODE_NOT_LEADER, "the transaction was damaged on its way to the node, and this copy is \
+        not committed: send it again on a new connection, and check that the program writes to no descriptor \
+        that it has closed";
     /// READ of a page that the disk or the memory of the node has lost or changed.
     PAGE_UNREADABLE = IOERR, "the node cannot read a page of the database: see its log";
     /// COMMIT with more pages than a log entry can hold.

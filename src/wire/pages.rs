@@ -8,7 +8,8 @@
 //!   "readpage"   version, u32 first page, u32 count
 //!   "lockpage"   version held, u64 microseconds to wait
 //!   "unlock\0."  nothing
-//!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page
+//!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page,
+//!                u64 checksum if the header says so
 //! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros
 //! 132 PAGES      u64 n, n x page
 //! 133 COMMITTED  version, u64 flags: 1 the digest is known
@@ -17,10 +18,18 @@
 //!
 //! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, and 4 if the database
 //! exists. Receivers ignore unknown flags and further words.
+//!
+//! A page client shares its process with a program that may write into its socket by mistake. So a COMMIT
+//! ends with the XXH3 of the body before it, and has [`HAS_CHECKSUM`] in the unused field of its header. A
+//! node that does not know this ignores both. Bytes that are inserted can push the checksum out of the frame,
+//! so only the header can say that there is one.
+
+use std::hash::Hasher;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use twox_hash::XxHash3_64;
 
-use super::frame::{self, TooLarge};
+use super::frame::{self, Header, TooLarge};
 use super::request::RequestType;
 use super::response::{self, ResponseType};
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -33,6 +42,9 @@ const READ_FORMAT: u64 = u64::from_be_bytes(*b"readpage");
 const LOCK_FORMAT: u64 = u64::from_be_bytes(*b"lockpage");
 const UNLOCK_FORMAT: u64 = u64::from_be_bytes(*b"unlock\0\0");
 const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
+
+/// Value of [`Header::extra`] in a COMMIT with a checksum.
+const HAS_CHECKSUM: u16 = u16::from_le_bytes(*b"ck");
 
 const ALL_CHANGED: u64 = 1;
 const MAY_WRITE: u64 = 2;
@@ -136,16 +148,21 @@ impl Commit {
     }
 
     /// Appends the frame of this request up to its images, and ignores [`Commit::images`]. The caller sends
-    /// one image for each number behind it, and so need not copy them.
-    pub fn encode_head(&self, name: &[u8], out: &mut BytesMut) -> Result<(), TooLarge> {
+    /// one image for each number behind it, and so need not copy them. It adds them to the checksum, which it
+    /// sends last.
+    pub fn encode_head(&self, name: &[u8], out: &mut BytesMut) -> Result<Checksum, TooLarge> {
         let count = self.numbers.len();
         let head = 8 + pad8(name.len() + 1) + 32 + pad8(4 * count);
-        let size = head as u64 + count as u64 * PAGE_SIZE as u64;
-        out.put_slice(&frame::header(RequestType::Cluster as u8, 0, size)?.encode());
+        let size = head as u64 + count as u64 * PAGE_SIZE as u64 + 8;
+        let header = frame::header(RequestType::Cluster as u8, 0, size)?;
+        out.put_slice(&Header { extra: HAS_CHECKSUM, ..header }.encode());
+        let start = out.len();
         out.put_u64_le(COMMIT_FORMAT);
         out.put_text(name);
         self.encode_fields(out);
-        Ok(())
+        let mut hasher = XxHash3_64::new();
+        hasher.write(&out[start..]);
+        Ok(Checksum(hasher))
     }
 
     fn encode_fields(&self, out: &mut BytesMut) {
@@ -161,6 +178,30 @@ impl Commit {
         let images = body.take(numbers.len() * PAGE_SIZE)?;
         Ok(Commit { base, id, size, numbers, images })
     }
+}
+
+/// Checksum of a COMMIT that is being sent.
+pub struct Checksum(XxHash3_64);
+
+impl Checksum {
+    /// Adds the next image.
+    pub fn add(&mut self, image: &[u8; PAGE_SIZE]) {
+        self.0.write(image);
+    }
+
+    /// Returns the last word of the request.
+    pub fn finish(&self) -> [u8; 8] {
+        self.0.finish().to_le_bytes()
+    }
+}
+
+/// Whether a frame is a COMMIT that does not have the checksum which its header announces.
+pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
+    let has_checksum = header.extra == HAS_CHECKSUM
+        && header.kind == RequestType::Cluster as u8
+        && body.starts_with(&COMMIT_FORMAT.to_le_bytes());
+    let is_intact = |(covered, checksum): (_, &_)| XxHash3_64::oneshot(covered).to_le_bytes() == *checksum;
+    has_checksum && !body.split_last_chunk::<8>().is_some_and(is_intact)
 }
 
 impl PageRequest {
@@ -336,8 +377,8 @@ fn decode_numbers(size: usize, body: &mut Reader) -> Result<Vec<u32>, Truncated>
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::frame::{HEADER_SIZE, Header};
-    use crate::wire::request::Request;
+    use crate::wire::frame::HEADER_SIZE;
+    use crate::wire::request::{DecodeError, Request};
     use crate::wire::response::{ClusterFormat, Response};
 
     const HELD: Version = Version { index: 7, digest: u64::MAX - 1 };
@@ -377,13 +418,45 @@ mod tests {
         }
     }
 
+    fn with_checksum(commit: &Commit) -> BytesMut {
+        let mut out = BytesMut::new();
+        let mut checksum = commit.encode_head(b"app", &mut out).unwrap();
+        commit.pages().for_each(|(_, image)| checksum.add(image.try_into().unwrap()));
+        out.put_slice(&commit.images);
+        out.put_slice(&checksum.finish());
+        out
+    }
+
     #[test]
-    fn the_head_of_a_commit_and_its_images_are_the_whole_request() {
+    fn a_commit_with_a_checksum_is_one_without_it_and_a_further_word() {
         for commit in [commit(&[4]), commit(&[1, 5])] {
-            let mut out = BytesMut::new();
-            commit.encode_head(b"app", &mut out).unwrap();
-            out.put_slice(&commit.images);
-            assert_eq!(out, encoded(Operation::Commit(commit)));
+            let (header, body) = split(with_checksum(&commit));
+            let (_, plain) = split(encoded(Operation::Commit(commit.clone())));
+            assert_eq!(body[..body.len() - 8], plain);
+            let Ok(Request::Pages(decoded)) = Request::decode(header, body) else { panic!() };
+            assert_eq!(decoded.operation, Operation::Commit(commit));
+        }
+    }
+
+    #[test]
+    fn no_commit_is_accepted_in_which_bytes_are_changed_or_inserted() {
+        let frame = with_checksum(&commit(&[4]));
+        for position in 0..frame.len() {
+            let mut damaged = Vec::new();
+            for stray in [&b"\n"[..], b"8 bytes\n", b"still alive\n"] {
+                damaged.push([&frame[..position], stray, &frame[position..]].concat());
+            }
+            if position >= HEADER_SIZE {
+                damaged.push([&frame[..position], &[frame[position] ^ 1], &frame[position + 1..]].concat());
+            }
+            for bytes in damaged.into_iter().filter(|bytes| !bytes.starts_with(&frame)) {
+                let header = Header::decode(*bytes.first_chunk().unwrap());
+                let Some(body) = bytes[HEADER_SIZE..].get(..header.body_size() as usize) else { continue };
+                let decoded = Request::decode(header, Bytes::copy_from_slice(body));
+                assert!(!matches!(decoded, Ok(Request::Pages(_))), "{position}");
+                // Behind the format, the frame is still known to be a COMMIT.
+                assert!(position < 16 || matches!(decoded, Err(DecodeError::DamagedCommit)), "{position}");
+            }
         }
     }
 

@@ -32,7 +32,7 @@ use super::frame::{self, Header, TooLarge};
 use super::moves::MoveAction;
 use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
 use super::outcome::{OUTCOME_FORMAT, Ticket};
-use super::pages::PageRequest;
+use super::pages::{PageRequest, is_damaged_commit};
 use super::reads::{AGE_FORMAT, INDEX_FORMAT, LOCAL_FORMAT, ReadRequest};
 use super::tuple::{self, Params, Schema, TooManyParams, Value};
 use crate::codec::{Reader, Truncated, Writer};
@@ -332,6 +332,9 @@ pub enum DecodeError {
     /// Body that ends before its last field, or text without an end.
     #[error("malformed request body: {0}")]
     Malformed(#[from] Truncated),
+    /// COMMIT of a page client with a wrong checksum. The bytes behind it may be no request.
+    #[error("the checksum of a commit is wrong")]
+    DamagedCommit,
 }
 
 impl DecodeError {
@@ -346,6 +349,7 @@ impl DecodeError {
             }
             DecodeError::UnknownSchema { .. } => Some(failure::UNKNOWN_SCHEMA),
             DecodeError::Malformed(_) => None,
+            DecodeError::DamagedCommit => Some(failure::COMMIT_DAMAGED),
         }
     }
 }
@@ -378,6 +382,9 @@ impl Request {
         }
         let kind = RequestType::from_u8(header.kind).ok_or(DecodeError::UnknownType { kind: header.kind })?;
         let schema = schema_of(kind, header.schema)?;
+        if is_damaged_commit(header, &body) {
+            return Err(DecodeError::DamagedCommit);
+        }
         let mut body = Reader::new(body);
         Ok(decode_body(kind, schema, &mut body)?)
     }

@@ -1,8 +1,9 @@
 //! Commits that the leader refuses because of their pages.
 
 use super::*;
-use crate::support::TestNode;
+use crate::support::{TestNode, disconnected};
 use dqlite::internals::wire::pages::LOCK_BYTE_PAGE;
+use std::io::Write;
 
 fn with_header(commit: &Commit, offset: usize, bytes: &[u8]) -> Commit {
     let mut images = commit.images.to_vec();
@@ -82,4 +83,28 @@ fn a_schema_that_would_exhaust_the_stack_of_the_node_is_refused() {
     assert!(refused.code == 11 && refused.message.contains("nested too deeply"), "{refused:?}");
     client.write(&chain(50)).unwrap();
     assert_eq!(sql.integer("SELECT x FROM v50"), 1);
+}
+
+#[test]
+fn a_commit_with_stray_bytes_is_refused_and_its_connection_ends() {
+    let directory = tempfile::tempdir().unwrap();
+    let node = TestNode::start(directory.path());
+    let commit = node.connect().transaction("CREATE TABLE t AS SELECT 7 AS x");
+    let mut frame = bytes::BytesMut::new();
+    let mut checksum = commit.encode_head(NAME.as_bytes(), &mut frame).unwrap();
+    commit.pages().for_each(|(_, image)| checksum.add(image.try_into().unwrap()));
+    let frame = [&frame[..], &commit.images, &checksum.finish()].concat();
+    // In the name, in the id, and in the free space of the last page.
+    for position in [17, 42, frame.len() - 2000] {
+        let mut client = node.connect();
+        client.lock(commit.base, LONG_WAIT_US).unwrap();
+        client.stream.write_all(&[&frame[..position], b"a line.\n", &frame[position..]].concat()).unwrap();
+        assert_eq!(client.receive().map(drop), refusal(failure::COMMIT_DAMAGED));
+        assert_eq!(client.pages(Operation::Unlock).map(drop), Err(disconnected()));
+    }
+    assert_eq!(node.open(NAME).integer("SELECT count(*) FROM dqlite_databases"), 0);
+    let mut client = node.connect();
+    client.stream.write_all(&frame).unwrap();
+    assert!(matches!(client.receive(), Ok(Response::Committed(_))));
+    assert_eq!(node.open(NAME).integer("SELECT x FROM t"), 7);
 }

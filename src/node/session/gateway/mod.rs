@@ -37,7 +37,7 @@ use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::Options;
 use crate::wire::reads::{Freshness, Seen};
-use crate::wire::request::{Request, Server, status_table};
+use crate::wire::request::{DecodeError, Request, Server, status_table};
 use crate::wire::response::{self, ClusterFormat, ExecResult, FileEntry, ServerEntry, Stmt};
 use crate::wire::role::Role as WireRole;
 use crate::wire::tuple::Schema;
@@ -222,6 +222,7 @@ impl Session {
             Ok(request) if !self.client.access.permits(&request) => Err(failure::NOT_PERMITTED.into()),
             Ok(Request::Connect(server)) => return self.receive_from(server).await,
             Ok(request) => Ok(request),
+            Err(DecodeError::DamagedCommit) => return Box::pin(self.refuse_damaged_commit()).await,
             Err(error) => match error.failure() {
                 Some(failure) => Err(failure.into()),
                 None => {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::Session;
+use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
 use crate::wire::access::Access;
@@ -59,6 +59,15 @@ impl Session {
         };
         self.put_current(current);
         Ok(())
+    }
+
+    /// Answers a COMMIT with a wrong checksum, and ends the session: the rest of its pages may follow, and
+    /// must not be taken for requests.
+    pub(super) async fn refuse_damaged_commit(&mut self) -> Result<(), Closed> {
+        tracing::warn!(client = %self.client.address, "a commit with a wrong checksum was refused");
+        self.pages = None;
+        self.refuse_further_requests(failure::COMMIT_DAMAGED).await?;
+        Err(Closed)
     }
 
     /// Appends the response VERSION, with the rights of the client.
