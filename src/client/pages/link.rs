@@ -115,11 +115,16 @@ impl Link {
     /// Sends a request.
     pub(super) fn send(&mut self, request: &Request, wait: Wait<'_>) -> Result<(), CallError> {
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
-        self.send_pages(&[], wait)
+        self.send_pages(&[], &[], wait)
     }
 
-    /// Sends [`Link::out`], and then pages. After an error the server lacks at least the last byte.
-    pub(super) fn send_pages(&mut self, pages: &[(u32, &Page)], wait: Wait<'_>) -> Result<(), CallError> {
+    /// Sends [`Link::out`], pages and `tail`. After an error the server lacks at least the last byte.
+    pub(super) fn send_pages(
+        &mut self,
+        pages: &[(u32, &Page)],
+        tail: &[u8],
+        wait: Wait<'_>,
+    ) -> Result<(), CallError> {
         let mut out = std::mem::take(&mut self.out);
         for (_, page) in pages {
             if out.len() >= SEND_SIZE {
@@ -128,6 +133,7 @@ impl Link {
             }
             out.extend_from_slice(&page[..]);
         }
+        out.extend_from_slice(tail);
         self.write_all(&out, wait).map_err(CallError::NotSent)?;
         if out.capacity() <= SEND_SIZE {
             out.clear();

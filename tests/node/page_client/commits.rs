@@ -24,6 +24,15 @@ fn a_commit_happens_once_wherever_its_connection_is_cut() {
 }
 
 #[test]
+fn a_commit_that_is_damaged_on_its_way_is_sent_again() {
+    let served = Proxied::start();
+    served.proxy.state().stray_lines = 2;
+    increment(&mut served.session("")).unwrap();
+    assert_eq!(served.proxy.count(|seen| matches!(seen, Operation::Commit(_))), 3);
+    assert_eq!(counter(&mut served.session("max_age=0")), 1);
+}
+
+#[test]
 fn a_repeated_commit_tells_the_truth_if_another_writer_came_between() {
     let served = Proxied::start();
     let (mut writer, node) = (served.session(""), served.node.address);

@@ -44,6 +44,8 @@ pub struct State {
     /// Function that runs after the next cut, before the client notices it.
     pub meanwhile: Option<Box<dyn FnOnce() + Send>>,
     pub delayed: Vec<u8>,
+    /// Number of further COMMITs that get a line of text into their last page.
+    pub stray_lines: usize,
     pub old: Option<Old>,
     /// Whether every connection ends at its next request.
     pub is_down: bool,
@@ -132,6 +134,11 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Mutex<State>) -
             let mut cut = None;
             if let Operation::Commit(commit) = &mut operation {
                 (commit.images, cut) = (Bytes::new(), state.cuts.pop_front());
+                if let Some(left) = state.stray_lines.checked_sub(1) {
+                    state.stray_lines = left;
+                    let position = request.len() - 4100;
+                    request.splice(position..position, *b"still alive\n");
+                }
             }
             state.seen.push(operation);
             if std::mem::take(&mut state.swallows) {

@@ -162,8 +162,10 @@ impl Session {
         let (mut repetition, mut last) = (Repetition::default(), None);
         loop {
             let answer = call.attempt(|link, wait| {
-                commit.encode_head(self.database.name(), &mut link.out).expect("the size is checked");
-                link.send_pages(pages, wait)
+                let mut checksum =
+                    commit.encode_head(self.database.name(), &mut link.out).expect("the size is checked");
+                pages.iter().for_each(|(_, page)| checksum.add(page));
+                link.send_pages(pages, &checksum.finish(), wait)
             });
             let error = match answer {
                 Ok(Response::Committed(committed)) => return Ok(committed),
