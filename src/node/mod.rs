@@ -31,6 +31,7 @@ pub mod threads;
 
 pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
+pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
 pub use lookout::Hints;
@@ -511,6 +512,7 @@ impl RawNode {
 
     /// Overwrites the configuration of the cluster in the log of this node, which must not be running.
     pub fn recover(&self, configuration: &Configuration) -> Result<(), Error> {
+        let _signal = FileSizeSignalBlock::begin();
         let lifecycle = self.lifecycle.lock();
         if let Stage::Running(_) = lifecycle.stage {
             return Err(store::Error::Locked.into());
@@ -524,6 +526,7 @@ impl RawNode {
 
     /// Returns the index and term of the last log entry on disk. An error if the node was started.
     pub fn last_entry(&self) -> Result<(u64, u64), Error> {
+        let _signal = FileSizeSignalBlock::begin();
         let lifecycle = self.lifecycle.lock();
         let Stage::Created(_) = lifecycle.stage else {
             return Err(Error::misuse("the node was started; its last entry can be read only before"));
@@ -535,6 +538,8 @@ impl RawNode {
     /// Locks and loads the directory, starts the threads, and returns when the node accepts connections.
     /// Blocks, but may be called inside an async runtime, as may all other methods.
     pub fn start(&self) -> Result<(), Error> {
+        // All threads of the node inherit this.
+        let _signal = FileSizeSignalBlock::begin();
         let mut lifecycle = self.lifecycle.lock();
         let lifecycle = &mut *lifecycle;
         let socket = match &mut lifecycle.stage {

@@ -17,6 +17,7 @@ use crate::wal_index::REGION_BYTES;
 
 use super::Fault;
 use super::database::{DatabaseState, VfsDatabase};
+use super::file_size::fits_in_file;
 use super::handle::MainHandle;
 use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, FilePage};
@@ -368,6 +369,14 @@ unsafe extern "C" fn wal_write(
     })
 }
 
+/// Whether a transaction with this number of frames may write another one.
+fn may_grow(frames: u32) -> bool {
+    /// Number of frames between two system calls for the limit of files.
+    const CHECK_FRAMES: u32 = 64;
+    let is_checked = frames > 0 && frames % CHECK_FRAMES == 0;
+    frames < TRANSACTION_PAGES_MAX && (!is_checked || fits_in_file((frames + CHECK_FRAMES) as usize))
+}
+
 /// Writes a part of a frame of the open write transaction.
 fn write_frame(
     database: &VfsDatabase,
@@ -379,7 +388,7 @@ fn write_frame(
         database.fault.record("SQLite writes to the WAL outside of its transaction");
         return ffi::SQLITE_IOERR_WRITE;
     };
-    if state.wal.frame_count() - writer.base >= TRANSACTION_PAGES_MAX && state.wal.extends(offset) {
+    if !may_grow(state.wal.frame_count() - writer.base) && state.wal.extends(offset) {
         return ffi::SQLITE_FULL;
     }
     if state.wal.extends(offset) && !state.has_memory(&database.budget) {

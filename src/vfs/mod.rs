@@ -22,6 +22,7 @@ mod checkpoint;
 mod database;
 mod digest;
 mod file;
+mod file_size;
 mod handle;
 mod history;
 mod locks;
@@ -37,6 +38,7 @@ mod wal;
 pub use capture::{DamagedPage, Image, Replacement, replace_all};
 pub use database::VfsDatabase;
 pub use digest::digest_part;
+pub use file_size::{FileSizeSignalBlock, fits_in_file};
 pub use history::HistoryClient;
 pub use pages::{
     PageRef, declared_size, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory,

@@ -147,6 +147,9 @@ failures! {
     /// COMMIT with more pages than a log entry can hold.
     TOO_MANY_PAGES = FULL, "database or disk is full: the transaction changes more pages than a log entry \
         can hold: divide it";
+    /// COMMIT whose log entry would exceed the limit of the process for the size of files.
+    FILE_TOO_LARGE = FULL, "database or disk is full: the transaction is larger than the files that the node \
+        may write: divide it, or raise the limit of the node (ulimit -f)";
     /// First request after a client was silent in a transaction for too long. The connection is closed
     /// afterwards.
     TRANSACTION_ENDED = ABORT_ROLLBACK, "the transaction was rolled back: its client was silent for too long";

@@ -17,7 +17,7 @@ use super::replication::commit_ids::Found;
 use super::replication::page_locks::CountedLock;
 use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::PAGE_SIZE;
-use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, page_from};
+use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, fits_in_file, page_from};
 use crate::wire::failure;
 use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, pages_head};
 use bytes::{Bytes, BytesMut};
@@ -334,6 +334,9 @@ impl PageConnection {
         if self.resources.disk_space.is_low() {
             return Err(failure::DISK_FULL.into());
         }
+        if count > SMALL_COMMIT_PAGES_MAX && !fits_in_file(count) {
+            return Err(failure::FILE_TOO_LARGE.into());
+        }
         let (size, mut charge) = (command::frames_size(&self.database.name, count), None);
         let budget = self.resources.registry.vfs().memory_budget();
         if count > SMALL_COMMIT_PAGES_MAX && !budget.charge(&mut charge, 2 * size) {
@@ -440,3 +443,7 @@ impl PageConnection {
         counter(&self.resources.page_commits).fetch_add(1, Ordering::Relaxed);
     }
 }
+
+#[cfg(test)]
+#[path = "mod_test.rs"]
+mod tests;
