@@ -222,6 +222,7 @@ impl Running {
     }
 
     fn stop(&self) -> Result<(), NodeError> {
+        let _signal = crate::node::FileSizeSignalBlock::begin();
         self.node.check_process()?;
         let mut contact = self.contact.lock();
         let Some(contact) = contact.take() else { return Ok(()) };

@@ -100,6 +100,7 @@ fn has_own_cluster(other: &str, setting: &str) -> NodeError {
 
 impl NodeBuilder {
     pub(super) fn start_unless(mut self, is_cancelled: &AtomicBool) -> Result<Node, NodeError> {
+        let _signal = crate::node::FileSizeSignalBlock::begin();
         let others = self.others()?;
         let files = Files::create(&self.directory)?;
         let identity = files.identity(&self.address, &others)?;

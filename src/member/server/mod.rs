@@ -211,6 +211,7 @@ impl Server {
     /// Starts the node and joins the cluster. If this fails, the server is not running, but the directory may
     /// contain its identity for the next start.
     pub fn start(&self) -> Result<(), Error> {
+        let _signal = crate::node::FileSizeSignalBlock::begin();
         let mut running = self.running.lock();
         if running.is_some() {
             return Err(Error::Running);
