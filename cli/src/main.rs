@@ -195,7 +195,17 @@ fn main() -> ExitCode {
     ExitCode::from(outcome as u8)
 }
 
+/// Lets a write beyond `ulimit -f` fail as on a full disk. By default a signal ends the program instead.
+fn survive_file_size_limit() {
+    // This fails only for a signal that cannot be caught.
+    let _ = signal_hook::flag::register(signal_hook::consts::SIGXFSZ, std::sync::Arc::default());
+}
+
 fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
+    // The program that `run` starts must inherit the signals as they are.
+    if matches.subcommand_name() != Some("run") {
+        survive_file_size_limit();
+    }
     if matches.subcommand_name().is_none() {
         return Ok(shell::run(shell::Arguments::from_arg_matches(matches)?, takes_servers));
     }
