@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::Session;
+use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
 use crate::wire::access::Access;
@@ -50,15 +50,7 @@ impl Session {
             Operation::Watch { held } => self.watch(held).await?,
             Operation::Lock { held, wait_us } => pages.lock(held, Duration::from_micros(wait_us)).await?,
             Operation::Read { version, first, count } => {
-                let read = pages.read(version, first, count, &mut self.out);
-                // A server that is behind this version cannot tell whether the leader has it.
-                let is_behind = || pages.database().vfs.head().last_change <= version.index;
-                return match read {
-                    Err(_) if !self.gateway.resources.leadership.is_leading() && is_behind() => {
-                        Err(failure::NOT_LEADER.into())
-                    }
-                    read => read,
-                };
+                return pages.read(version, first, count, &mut self.out).await;
             }
             Operation::Commit(commit) => {
                 return pages.commit(commit).await.map(|done| done.encode(&mut self.out));
@@ -67,6 +59,15 @@ impl Session {
         };
         self.put_current(current);
         Ok(())
+    }
+
+    /// Answers a COMMIT with a wrong checksum, and ends the session: the rest of its pages may follow, and
+    /// must not be taken for requests.
+    pub(super) async fn refuse_damaged_commit(&mut self) -> Result<(), Closed> {
+        tracing::warn!(client = %self.client.address, "a commit with a wrong checksum was refused");
+        self.pages = None;
+        self.refuse_further_requests(failure::COMMIT_DAMAGED).await?;
+        Err(Closed)
     }
 
     /// Appends the response VERSION, with the rights of the client.
