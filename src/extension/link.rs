@@ -14,7 +14,7 @@ use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_
 pub struct Link {
     /// The URI, whose paths do not depend on the place of a link file.
     pub uri: Uri,
-    /// What the first write must say, because this is a copy of a link.
+    /// Warning for the first write, because this is a copy of a link.
     pub write_warning: Option<String>,
 }
 

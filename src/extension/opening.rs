@@ -31,7 +31,7 @@ pub struct Opening {
     granted: *mut c_int,
 }
 
-/// What a path holds, as far as the local file that is open tells.
+/// Content of a path, as far as the local file that is open tells.
 enum Content {
     Link(Vec<u8>),
     Empty,

@@ -15,7 +15,7 @@ use super::c_types::Vfs;
 pub struct Sqlite<T> {
     /// The VFS as it was, which gets all local files.
     pub local: *mut Vfs,
-    /// What the methods need of this copy.
+    /// Functions of this copy that the methods need.
     pub state: T,
     older: *mut Sqlite<T>,
 }

@@ -1,6 +1,6 @@
 //! Decides about the pragmas that cannot act on a database of a cluster as they do on a file.
 
-/// What becomes of a pragma.
+/// Treatment of a pragma.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Treatment {
     /// SQLite executes it.
@@ -8,17 +8,18 @@ pub enum Treatment {
     /// SQLite executes it without its value, and so answers with the mode that stays. That is how it declines
     /// a mode for a file too; an error would stop the many programs that set one when they connect.
     Decline,
-    /// It is declined, and the connection keeps its write lock between transactions, or stops doing so.
+    /// SQLite declines it, and the connection keeps its write lock between transactions, or stops doing so.
     KeepLock(bool),
     /// The answer is the reason of the last error.
     LastError,
-    /// It fails for this reason.
+    /// The pragma fails for this reason.
     Refuse(String),
 }
 
 /// Warning for a program that asks for the exclusive mode.
 pub const EXCLUSIVE_WARNING: &str = "locking_mode stays normal for a database of a cluster. This connection \
-    keeps other writers out from its first write on, but not readers, and not across a change of the leader";
+    keeps other writers out from its first write on, but not readers, and not across a change of the leader. \
+    For an attached file, name it in the pragma";
 
 /// Returns the treatment of a pragma. `has_attached` says whether it may also be meant for other files.
 pub fn treatment(name: &str, value: Option<&str>, has_attached: bool) -> Treatment {

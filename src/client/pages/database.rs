@@ -1,6 +1,7 @@
 //! State that the sessions of a process share for each database. The cache and what is known of the servers
 //! outlive the last of them, because many programs open a connection for each request. Sockets do not: a
-//! program that has closed its connections may close all descriptors, and get their numbers for its own files.
+//! program that has closed its connections may close all descriptors, and get their numbers for its own
+//! files.
 //!
 //! A [`Database`] has what needs no lock. The rest is in the [`Registry`] and in the [`Caches`].
 

@@ -136,8 +136,8 @@ impl Cache {
         Some(self.current)
     }
 
-    /// Applies an answer like [`Cache::apply`] that has come from a server in place of the leader. That server
-    /// may be behind the cache, which then stays as it is.
+    /// Applies an answer like [`Cache::apply`] that has come from a server in place of the leader. That
+    /// server may be behind the cache, which then stays as it is.
     pub fn apply_unless_older(&mut self, held: &Snapshot, answer: &Current) -> Option<Snapshot> {
         if self.has_version() && answer.version.index <= self.current.version.index {
             return Some(self.current);
