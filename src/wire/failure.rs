@@ -137,11 +137,19 @@ failures! {
         transaction reads any more: end the transaction, repeat it";
     /// COMMIT that is refused, while the ids of the leader do not reach back to its version.
     FORGOTTEN = CODE_FORGOTTEN, "the leader does not remember whether this transaction was committed";
+    /// COMMIT with a wrong checksum. The connection is closed afterwards. After this code, clients send the
+    /// request again on another one.
+    COMMIT_DAMAGED = CODE_NOT_LEADER, "the transaction was damaged on its way to the node, and this copy is \
+        not committed: send it again on a new connection, and check that the program writes to no descriptor \
+        that it has closed";
     /// READ of a page that the disk or the memory of the node has lost or changed.
     PAGE_UNREADABLE = IOERR, "the node cannot read a page of the database: see its log";
     /// COMMIT with more pages than a log entry can hold.
     TOO_MANY_PAGES = FULL, "database or disk is full: the transaction changes more pages than a log entry \
         can hold: divide it";
+    /// COMMIT whose log entry would exceed the limit of the process for the size of files.
+    FILE_TOO_LARGE = FULL, "database or disk is full: the transaction is larger than the files that the node \
+        may write: divide it, or raise the limit of the node (ulimit -f)";
     /// First request after a client was silent in a transaction for too long. The connection is closed
     /// afterwards.
     TRANSACTION_ENDED = ABORT_ROLLBACK, "the transaction was rolled back: its client was silent for too long";
