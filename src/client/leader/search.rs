@@ -2,8 +2,8 @@
 //!
 //! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
 //! names itself, and only if it leads the cluster that most servers of the client belong to
-//! ([`super::census`]). The search ends as soon as further answers cannot change that. A client that knows the
-//! id of its cluster passes over the servers of all others.
+//! ([`super::census`]). The search ends as soon as further answers cannot change that. A client that knows
+//! the id of its cluster passes over the servers of all others.
 
 use std::collections::VecDeque;
 use std::time::Duration;

@@ -105,7 +105,7 @@ impl Archive {
         }
     }
 
-    /// Returns the id of the cluster that the backup had when it was opened. C and earlier releases tell none.
+    /// Returns the id of the cluster, if the backup had one when it was opened.
     pub fn cluster(&self) -> Result<Option<ClusterId>, String> {
         let cluster = self.place.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
         let file = self.place.shown(CLUSTER);

@@ -275,7 +275,7 @@ impl Follower {
         self.begin_again("gap", &reason)
     }
 
-    /// Records the id of the cluster whose data the backup has taken: the first one, or that after a recovery.
+    /// Records the id of the cluster whose data the backup has taken. A recovery changes it.
     fn record_cluster(&mut self) -> Result<(), String> {
         let met = self.context.client.cluster();
         if let Some(cluster) = met
