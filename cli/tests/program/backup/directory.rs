@@ -159,12 +159,19 @@ fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
 fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewritten_every_page() {
     let (scene, address) = (Scene::new(), free_address());
     let node = with_value(&scene, "right", address, "right");
+    // Only a copy of the directory has the same id.
+    let has_id = || node.open("app").integer("SELECT count(cluster_id) FROM dqlite_status") == 1;
+    wait_until(|| "the id".into(), has_id);
+    end(node);
+    let mut copy = std::process::Command::new("cp");
+    assert!(copy.arg("-r").args([scene.path("right"), scene.path("other")]).status().unwrap().success());
+    let node = scene.node("right", address);
     let backup = scene.follow(&node, "backup", &["--store-every", "100ms"]).after("copied");
     exec(&node, "app", "UPDATE t SET v = 'RIGHT'");
     wait_until(|| "the change".into(), || scene.newest("backup") == "RIGHT");
     backup.signal(Signal::STOP);
     end(node);
-    let other = with_value(&scene, "other", address, "other");
+    let other = scene.node("other", address);
     for value in ["OTHER", "later", "LATER"] {
         exec(&other, "app", &format!("UPDATE t SET v = '{value}'"));
     }
@@ -219,6 +226,11 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     assert!(scene.run(&["restore", "backup", "--index", &inside, "state.db"]).1.contains("a gap between"));
     let other = forgetful(&scene, "other");
     exec(&other, "app", "UPDATE t SET v = 1000");
+    scene.follow(&other, "backup", &[]).fails("belongs to another cluster");
+    // Earlier releases record no id.
+    for name in ["cluster", "diverged"] {
+        fs::remove_file(scene.path("backup").join(name)).unwrap();
+    }
     scene.follow(&other, "backup", &[]).fails("its log ends before index");
     (0..3).for_each(|_| outrun(&other));
     scene.follow(&other, "backup", &[]).fails("another content at index");
