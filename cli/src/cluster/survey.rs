@@ -224,3 +224,26 @@ pub async fn ask(client: &Client, address: &str) -> Answer {
         Err(error) => Err(error.to_string()),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use dqlite::tooling::census::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn a_server_with_the_same_list_and_another_id_is_foreign() {
+        let server = |(id, address): (u64, &str)| Server { id, address: address.into(), role: Role::Voter };
+        let claim = |address: &str, leader: Option<&str>, cluster: &str| Claim {
+            address: address.into(),
+            leader: leader.map(String::from),
+            servers: (1..).zip(["a", "b", "c"]).map(server).collect(),
+            lineage: Some(cluster.repeat(32).parse::<ClusterId>().unwrap().into()),
+        };
+        for leader in [Some("b"), None] {
+            let claims = [claim("a", None, "2"), claim("b", leader, "1"), claim("c", leader, "1")];
+            let (clusters, foreign) = sort_into_clusters(&claims, &["a".into()]);
+            assert_eq!((clusters.len(), foreign), (1, vec!["a".to_owned()]));
+        }
+    }
+}
