@@ -86,7 +86,12 @@ impl Database {
             }
             lease => lease?,
         };
-        if lease.collect("SELECT 1 FROM sqlite_master LIMIT 1", &[], deadline).await?.is_empty() {
+        let is_empty = match lease.collect("SELECT 1 FROM sqlite_master LIMIT 1", &[], deadline).await {
+            // The program of the database may have a newer SQLite than the server. A copy needs no schema.
+            Err(CallError::Refused(error)) if error.message.starts_with("malformed database schema") => false,
+            tables => tables?.is_empty(),
+        };
+        if is_empty {
             let text = "the database does not exist, or has no tables";
             return Err(CallError::Refused(SqlError::new(failure::NO_SUCH_DATABASE.code, text.as_bytes())));
         }
