@@ -4,10 +4,10 @@ use std::env;
 use std::ffi::{OsStr, OsString};
 use std::io::ErrorKind;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf, absolute};
 use std::process::{self, Command};
 
+use super::inherited;
 use crate::output::{Outcome, failed, printable};
 
 const PRELOADED: &str = "preload.so";
@@ -16,6 +16,7 @@ const EXTENSION: &str = "vfs.so";
 /// Runs a program so that its SQLite can open link files
 ///
 /// The program takes the place of this process, with preload.so in LD_PRELOAD, which its children inherit.
+/// Signals, descriptors, limits and the rest of the environment stay as they are.
 /// Preloading reaches a SQLite in a shared library. A program with its own SQLite must load the extension
 /// vfs.so instead. The exit code is that of the program, or 127 if it is not found, or 126 if it cannot be
 /// started.
@@ -33,11 +34,11 @@ impl Arguments {
     /// Returns only if the libraries are missing.
     pub fn run(&self) -> Outcome {
         let (program, arguments) = self.command.split_first().expect("clap demands a program");
-        let mut command = Command::new(program);
-        if let Err(problem) = self.directory().and_then(|directory| preload(&mut command, &directory)) {
-            return failed(false, &problem);
-        }
-        let error = command.args(arguments).exec();
+        let variables = match self.directory().and_then(|directory| preloading(&directory)) {
+            Ok(variables) => variables,
+            Err(problem) => return failed(false, &problem),
+        };
+        let error = inherited::exec(Command::new(program).args(arguments), &variables);
         failed(false, &format!("cannot run {}: {error}", printable(&program.to_string_lossy())));
         // The codes of shells and of `env`.
         process::exit(if error.kind() == ErrorKind::NotFound { 127 } else { 126 })
@@ -75,29 +76,27 @@ fn installed_beside(program: &Path) -> Vec<PathBuf> {
     folders.iter().map(|folder| prefix.join(folder).join("dqlite")).collect()
 }
 
-/// Adds the library to those that the environment preloads already.
-fn preload(command: &mut Command, directory: &Path) -> Result<(), String> {
+/// Returns the variables that add the library to those that the environment preloads already.
+fn preloading(directory: &Path) -> Result<Vec<(&'static str, OsString)>, String> {
     let has =
         |characters: &[u8]| directory.as_os_str().as_bytes().iter().any(|byte| characters.contains(byte));
     if has(b":;") {
         return Err(format!("the dynamic linker takes no path with : or ; such as {}", directory.display()));
     }
     // LD_PRELOAD cannot have a path with a space, but the search path can.
-    if has(b" ") {
-        append(command, "LD_LIBRARY_PATH", directory.as_os_str());
-        append(command, "LD_PRELOAD", PRELOADED.as_ref());
+    Ok(if has(b" ") {
+        vec![appended("LD_LIBRARY_PATH", directory.as_os_str()), appended("LD_PRELOAD", PRELOADED.as_ref())]
     } else {
-        append(command, "LD_PRELOAD", directory.join(PRELOADED).as_os_str());
-    }
-    Ok(())
+        vec![appended("LD_PRELOAD", directory.join(PRELOADED).as_os_str())]
+    })
 }
 
-/// Appends to a list in the environment. Those before stay first, as sanitizers demand.
-fn append(command: &mut Command, variable: &str, item: &OsStr) {
+/// Returns a variable whose list ends with an item. Those before stay first, as sanitizers demand.
+fn appended(variable: &'static str, item: &OsStr) -> (&'static str, OsString) {
     let mut list = env::var_os(variable).unwrap_or_default();
     if !list.as_bytes().split(|&byte| byte == b':').any(|old| old == item.as_bytes()) {
         list.push(if list.is_empty() { "" } else { ":" });
         list.push(item);
     }
-    command.env(variable, list);
+    (variable, list)
 }
