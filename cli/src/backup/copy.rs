@@ -12,7 +12,7 @@ use crate::cluster::arguments::{explain_read, runtime};
 use crate::files::{beside, create};
 use crate::output::progress::{Progress, megabytes};
 use crate::output::{print_json, program_name};
-use crate::sqlite_file::Verdict;
+use crate::sqlite_file::unchecked_note;
 
 /// Number of times that a copy is begun. Each may wait for another leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -30,7 +30,7 @@ struct Copied<'a> {
     size: u64,
     /// Index of its state, unless a C server has sent it.
     index: Option<u64>,
-    /// Reason why SQLite cannot check it.
+    /// Objects that SQLite cannot check, each with the reason.
     unchecked: Option<String>,
 }
 
@@ -40,10 +40,7 @@ pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: boo
     signals::remove_at_the_end(partial.path.clone())?;
     let position = copy(&db.with_read_mode(mode), &partial, !json, |_| ())?;
     let (size, verdict) = partial.complete(is_quick, !json)?;
-    let unchecked = match verdict {
-        Verdict::Sound => None,
-        Verdict::Uncheckable(reason) => Some(reason),
-    };
+    let unchecked = verdict.unchecked;
     let (file, index) = (file.to_string_lossy().into_owned(), position.map(|position| position.index));
     if json {
         print_json(&Copied { database, file, size, index, unchecked });
@@ -53,8 +50,8 @@ pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: boo
     if let Some(index) = index.filter(|_| mode == ReadMode::AnyAge) {
         println!("It has the state of log entry {index}. The cluster may have committed later ones.");
     }
-    if let Some(reason) = unchecked {
-        println!("The copy is complete, but SQLite cannot check it without your program: {reason}");
+    if let Some(unchecked) = unchecked {
+        println!("{}", unchecked_note("The copy", &unchecked));
     }
     Ok(())
 }

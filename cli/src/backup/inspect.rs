@@ -12,6 +12,7 @@ use crate::backup::time::utc;
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
+use crate::sqlite_file::{Verdict, unchecked_note};
 
 /// Depth to which a backup is examined.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,6 +52,8 @@ struct Report {
     /// Number of files with changes.
     pieces: usize,
     problems: Vec<String>,
+    /// Objects of the newest state that SQLite cannot check, each with the reason.
+    unchecked: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -171,6 +174,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         copies: contents.copies.iter().map(copy).collect(),
         pieces: contents.pieces.len(),
         problems: Vec::new(),
+        unchecked: None,
     };
     if let Depth::Verify { is_quick } = depth {
         let (mut progress, mut done) =
@@ -180,14 +184,17 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
             progress.update(done, report.size);
         })?;
         if report.problems.is_empty() {
-            report.problems.extend(check_newest(archive, &contents, is_quick).err());
+            match check_newest(archive, &contents, is_quick) {
+                Ok(verdict) => report.unchecked = verdict.unchecked,
+                Err(problem) => report.problems.push(problem),
+            }
         }
     }
     Ok(report)
 }
 
 /// Restores the newest state into a temporary file, and lets SQLite check it.
-fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<(), String> {
+fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<Verdict, String> {
     let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
     let name = tempfile::Builder::new().prefix("dqlite-verify-").tempfile();
     let name = name.map_err(|error| format!("cannot write a temporary file: {error}"))?.path().to_owned();
@@ -195,7 +202,7 @@ fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Resul
     signals::remove_at_the_end(partial.path.clone())?;
     archive.restore(contents, Target::Index(index), &partial.file)?;
     let checked = partial.check(JournalMode::Delete, is_quick);
-    checked.map(drop).map_err(|problem| format!("the state of index {index} is damaged: {problem}"))
+    checked.map_err(|problem| format!("the state of index {index} {problem}"))
 }
 
 impl Report {
@@ -236,6 +243,9 @@ impl Report {
         self.untimed.iter().for_each(|span| println!("{}", span.text));
         if self.diverged {
             println!("The last cluster that was to continue this backup had another history");
+        }
+        if let Some(unchecked) = &self.unchecked {
+            println!("{}", unchecked_note("The newest state", unchecked));
         }
         self.problems.iter().for_each(|problem| println!("Problem: {problem}"));
         println!();

@@ -6,7 +6,7 @@ use std::io::{self, ErrorKind, Seek};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rusqlite::{Connection, OpenFlags};
+use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
 use crate::files::{beside, is_link_file, remove, remove_companions};
@@ -135,24 +135,40 @@ impl Partial {
         (&self.file).rewind()
     }
 
-    /// Merges the write-ahead log into the file, and lets SQLite check the result.
+    /// Merges the write-ahead log into the file, and lets SQLite check the result. An error continues a
+    /// sentence about the file, as that of [`check`] does.
     pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<Verdict, String> {
+        let failed = |error: rusqlite::Error| match error.sqlite_error_code() {
+            Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => format!("is damaged: {error}"),
+            _ => format!("cannot be checked: {error}"),
+        };
+        if !self.merge(mode).map_err(failed)? {
+            return Err("cannot be checked: its write-ahead log stays separate".into());
+        }
+        check(&self.connect().map_err(failed)?, is_quick)
+    }
+
+    fn connect(&self) -> rusqlite::Result<Connection> {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         // A relative path that begins with "file:" could be taken for a URI.
-        let path = Path::new(".").join(&self.path);
-        let db = Connection::open_with_flags(path, flags).map_err(|error| error.to_string())?;
-        let is_merged = match mode {
+        Connection::open_with_flags(Path::new(".").join(&self.path), flags)
+    }
+
+    /// Merges the write-ahead log. Returns whether all of it is in the file.
+    fn merge(&self, mode: JournalMode) -> rusqlite::Result<bool> {
+        let db = self.connect()?;
+        // With the second pragma SQLite skips the definitions that it does not understand. It would also
+        // overlook that the file lacks its end, which the first one notices.
+        db.query_row("PRAGMA schema_version", [], |_| Ok(()))?;
+        db.execute_batch("PRAGMA writable_schema = ON")?;
+        match mode {
             JournalMode::Delete => db.query_row("PRAGMA journal_mode = DELETE", [], |row| {
                 row.get(0).map(|mode: String| mode == "delete")
             }),
             JournalMode::Wal => db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| {
                 row.get(0).map(|is_busy: bool| !is_busy)
             }),
-        };
-        if !is_merged.map_err(|error| error.to_string())? {
-            return Err("its write-ahead log stays separate".into());
         }
-        check(&db, is_quick)
     }
 
     /// Checks the complete content, and gives the file its name. Returns its size and what SQLite says.
@@ -162,7 +178,7 @@ impl Partial {
         drop(progress);
         let verdict = verdict.map_err(|problem| {
             self.is_kept = true;
-            format!("the copy is damaged: {problem}. It stays in {}", self.path.display())
+            format!("the copy {problem}. It stays in {}", self.path.display())
         })?;
         let size = self.rename().map_err(|error| format!("{}: {error}", self.target.display()))?;
         Ok((size, verdict))

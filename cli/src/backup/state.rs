@@ -11,6 +11,7 @@ use crate::backup::signals;
 use crate::backup::time::{self, utc};
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, failed, print_json, program_name};
+use crate::sqlite_file::{Verdict, unchecked_note};
 
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
@@ -41,6 +42,8 @@ struct Written {
     time: String,
     known: String,
     digest: String,
+    /// Objects that SQLite cannot check, each with the reason.
+    unchecked: Option<String>,
 }
 
 /// Runs the command.
@@ -75,13 +78,16 @@ fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -
     let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
     let Restored { index, time_ms, digest, known_ms } = archive.restore(&contents, target, &partial.file)?;
-    let (size, _) = partial.complete(false, !consent.json)?;
+    let (size, Verdict { unchecked, .. }) = partial.complete(false, !consent.json)?;
     let (file, time, known) = (file.display().to_string(), utc(time_ms), utc(known_ms));
     if consent.json {
-        print_json(&Written { file, size, index, time, known, digest: format!("{digest:016x}") });
+        print_json(&Written { file, size, index, time, known, digest: format!("{digest:016x}"), unchecked });
         return Ok(Outcome::Good);
     }
     println!("{file} has the state of index {index}, committed at {time} UTC");
+    if let Some(unchecked) = unchecked {
+        println!("{}", unchecked_note("The state", &unchecked));
+    }
     if matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
         println!("The backup knows nothing of the time between {known} UTC and the wanted one");
     }

@@ -22,6 +22,7 @@ use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, failed, print_json};
 use crate::quoting::identifier;
+use crate::sqlite_file::is_refused_schema;
 
 /// Largest content in bytes for SQL. Servers accept transactions of 127,000 pages, which is a little more.
 const SIZE_MAX: u64 = 480_000_000;
@@ -113,22 +114,19 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
     let client = cluster.builder()?.setup(setup).build();
     let (db, runtime) = (client.database(database), runtime()?);
-    let kinds = runtime.block_on(kinds_of_content(&db))?;
-    if !kinds.is_empty() && source.objects.is_empty() {
+    let content = runtime.block_on(content_of(&db))?;
+    if content.is_some() && source.objects.is_empty() {
         // A copy that lacks its write-ahead log can look like this.
         return Err(format!("{}: the file has no tables, and would only empty {database}", file.display()));
     }
-    let counts = ["table", "view"].into_iter().filter_map(|kind| {
-        let count = kinds.iter().filter(|other| *other == kind).count() as u64;
-        (count > 0).then(|| counted(count, kind))
-    });
-    let question =
-        format!("All content of {database} will be replaced, {}.", counts.collect::<Vec<_>>().join(" and "));
     // A larger file replaces nothing, so that there is nothing to ask. The database may be a copy of it.
     let fits = source.size <= SIZE_MAX.max(u64::from(way.replacing_pages_max()) * PAGE_SIZE as u64);
-    let replaces = fits && (*yes || !kinds.is_empty());
-    if replaces && !kinds.is_empty() && !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
-        return Ok(None);
+    let replaces = fits && (*yes || content.is_some());
+    if replaces && let Some(content) = content {
+        let question = format!("All content of {database} will be replaced, {content}.");
+        if !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
+            return Ok(None);
+        }
     }
     let progress = || Progress::new(&format!("restoring {database}"), !json);
     let copy = Copy { client: &client, db: &db, source: &source, path: file, way, replaces };
@@ -136,7 +134,7 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     let notes = match copied {
         Copied::Done { notes, .. } => notes,
         Copied::NeedsSql(reason) if source.size > SIZE_MAX => return Err(too_large(&source, file, &reason)),
-        Copied::NeedsSql(_) if !replaces && !runtime.block_on(kinds_of_content(&db))?.is_empty() => {
+        Copied::NeedsSql(_) if !replaces && runtime.block_on(content_of(&db))?.is_some() => {
             return Err(format!(
                 "{database} was not restored: another client has created tables in it meanwhile"
             ));
@@ -151,10 +149,21 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     Ok(Some(Restored { database, file, tables, size: source.size, notes }))
 }
 
-/// Returns "table" or "view" for each of them in the database.
-async fn kinds_of_content(db: &Database) -> Result<Vec<String>, String> {
-    let sql = "SELECT type FROM sqlite_master WHERE type IN ('table', 'view')";
-    db.query_as(sql, params![]).await.map_err(|error| explain(&error))
+/// Returns words for the tables and views of the database, if it has any.
+async fn content_of(db: &Database) -> Result<Option<String>, String> {
+    let sql =
+        "SELECT type, count(*) FROM sqlite_master WHERE type IN ('table', 'view') GROUP BY 1 ORDER BY 1";
+    match db.query_as::<(String, u64)>(sql, params![]).await {
+        Ok(kinds) if kinds.is_empty() => Ok(None),
+        Ok(kinds) => {
+            let counts: Vec<_> = kinds.iter().map(|(kind, count)| counted(*count, kind)).collect();
+            Ok(Some(counts.join(" and ")))
+        }
+        Err(Error::Sql(refusal)) if is_refused_schema(&refusal.message) => {
+            Ok(Some("with a schema that the SQLite of the leader does not understand".into()))
+        }
+        Err(error) => Err(explain(&error)),
+    }
 }
 
 /// Returns the refusal of a file that is too large for SQL, which is needed for this `reason`.

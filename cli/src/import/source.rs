@@ -1,5 +1,6 @@
 //! Content of a plain SQLite file, as `restore` and `load` copy it: the statements that create it, and rows.
 
+use std::borrow::Cow;
 use std::cell::OnceCell;
 use std::collections::HashMap;
 use std::path::Path;
@@ -34,8 +35,8 @@ pub struct Source {
     pub page_size: u32,
     /// Number of pages, the free ones included.
     pub page_count: u32,
-    /// Reason why SQLite cannot check and read all of the file: it lacks a function or a module.
-    pub unchecked: Option<String>,
+    /// What SQLite cannot check and read of the file.
+    pub verdict: Verdict,
 }
 
 /// Table with all that is needed to copy its rows.
@@ -69,14 +70,23 @@ impl Source {
             return Err(format!("{} {problem}", path.display()));
         }
         let _progress = Progress::new(&format!("checking {}", path.display()), shows_progress);
-        let read = connect(path).and_then(|(db, unchecked)| {
-            Source::read(db, unchecked).map_err(|error| unreadable(error).to_string())
+        let read = connect(path).and_then(|(db, verdict)| {
+            Source::read(db, verdict).map_err(|error| unreadable(error).to_string())
         });
         read.map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
-    fn read(db: Connection, unchecked: Option<String>) -> rusqlite::Result<Source> {
-        let objects = all(&db, OBJECTS, [], |row| <(_, _, _, _, _)>::try_from(row).map(Object::from))?;
+    fn read(db: Connection, mut verdict: Verdict) -> rusqlite::Result<Source> {
+        let objects = all(&db, OBJECTS, [], |row| {
+            let mut text = |column| -> rusqlite::Result<String> {
+                let text = String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?);
+                if matches!(text, Cow::Owned(_)) {
+                    verdict.unreadable.get_or_insert_with(|| "its schema is not UTF-8".into());
+                }
+                Ok(text.into_owned())
+            };
+            Ok(Object::from((text(0)?, text(1)?, text(2)?, text(3)?, row.get(4)?)))
+        })?;
         let virtuals = schema::virtual_tables(&objects)?;
         let owners: HashMap<&String, &String> = virtuals
             .iter()
@@ -101,16 +111,17 @@ impl Source {
         let header = [pragma(HEADER[0])?, pragma(HEADER[1])?];
         let (page_size, page_count) = (pragma("page_size")? as u32, pragma("page_count")? as u32);
         let size = (u64::from(page_count) - pragma("freelist_count")? as u64) * u64::from(page_size);
-        Ok(Source { db, objects, tables, header, size, page_size, page_count, unchecked })
+        Ok(Source { db, objects, tables, header, size, page_size, page_count, verdict })
     }
 
     /// Fails if the file at `path` cannot be copied through SQL, which is needed for this `reason`.
     pub fn check_for_sql(&self, path: &Path, reason: &str) -> Result<(), String> {
-        let Some(missing) = &self.unchecked else { return Ok(()) };
+        let Some(missing) = &self.verdict.unreadable else { return Ok(()) };
         let path = path.display();
         Err(format!(
-            "{path}: only your program can read it: {missing}. Its pages are not copied, because {reason}. \
-             If an SQLite extension has what is missing, name it with --extension"
+            "{path}: only your program can read it, and not SQLite version {}: {missing}. Its pages are not \
+             copied, because {reason}. If an SQLite extension has what is missing, name it with --extension",
+            rusqlite::version()
         ))
     }
 
@@ -228,9 +239,8 @@ impl Table {
     }
 }
 
-/// Opens a file for reading, begins a transaction, and checks the file. Also returns why the check is
-/// incomplete, if it is.
-fn connect(path: &Path) -> Result<(Connection, Option<String>), String> {
+/// Opens a file for reading, begins a transaction, and checks the file.
+fn connect(path: &Path) -> Result<(Connection, Verdict), String> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
         Err(_) if path == Path::new("-") => return Err(NO_STREAM.into()),
@@ -247,12 +257,9 @@ fn connect(path: &Path) -> Result<(Connection, Option<String>), String> {
     let db = Connection::open_with_flags(path, flags).map_err(|error| error.to_string())?;
     db.execute_batch("BEGIN").map_err(obstacle)?;
     // The first read takes the lock, and waits some seconds for it.
-    db.query_row("SELECT count(*) FROM sqlite_master", [], |_| Ok(())).map_err(obstacle)?;
-    let damaged = |problem| format!("the file is damaged: {problem}");
-    let Verdict::Uncheckable(reason) = check(&db, false).map_err(damaged)? else { return Ok((db, None)) };
-    // The quick check computes no keys of indexes.
-    check(&db, true).map_err(damaged)?;
-    Ok((db, Some(reason)))
+    db.query_row("PRAGMA schema_version", [], |_| Ok(())).map_err(obstacle)?;
+    let verdict = check(&db, false).map_err(|problem| format!("the file {problem}"))?;
+    Ok((db, verdict))
 }
 
 /// Explains why the first read of a file has failed.

@@ -1,53 +1,33 @@
-//! Check of plain SQLite files: those that `backup` writes, and those that `restore` and `load` read.
+//! Reports of `PRAGMA integrity_check` and `quick_check`, without those that are known to be false.
 
 use std::collections::HashSet;
 
-use rusqlite::{Connection, OptionalExtension, ffi};
+use rusqlite::{Connection, ErrorCode, OptionalExtension};
 
+use super::Fault;
 use crate::quoting::identifier;
 
 /// Number of problems that are listed of a damaged file.
 const PROBLEMS_SHOWN: usize = 3;
 
-/// Result of the check of a file that is not damaged.
-pub enum Verdict {
-    /// The check found nothing.
-    Sound,
-    /// SQLite cannot check the file, for this reason.
-    Uncheckable(String),
-}
-
-/// Checks a whole file. The quick check does not compare indexes with their tables. Returns the problems of a
-/// damaged file. A row that violates a CHECK is no damage: SQLite stores it on request.
-pub fn check(db: &Connection, is_quick: bool) -> Result<Verdict, String> {
-    db.execute_batch("PRAGMA ignore_check_constraints = ON").map_err(|error| error.to_string())?;
-    let kind = if is_quick { "quick_check" } else { "integrity_check" };
-    let checked = match problems(db, kind) {
-        Err(error) if error.to_string().contains("no such collation sequence") => {
-            // Only the program that defines the collation knows the order of its indexes. The quick check
-            // does not need it, but SQLite refuses to begin without a collation of this name.
-            let any_order = |db: &Connection, name: &str| db.create_collation(name, |a, b| a.cmp(b));
-            db.collation_needed(any_order).and_then(|()| problems(db, "quick_check"))
-        }
-        checked => checked,
-    };
-    match checked {
-        Ok(problems) if problems.is_empty() => Ok(Verdict::Sound),
-        Ok(problems) => Err(problems.join("; ")),
-        // A function or a module that belongs to the program that wrote the file.
-        Err(error) if error.sqlite_error_code() == Some(ffi::ErrorCode::Unknown) => {
-            Ok(Verdict::Uncheckable(error.to_string()))
-        }
-        Err(error) => Err(error.to_string()),
+/// Runs one of the pragmas for the file, or for the table with this quoted name. If SQLite cannot, returns
+/// what it lacks: a function, a collation or a module of the program that wrote the file.
+pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<Option<String>, Fault> {
+    match problems(db, pragma, table) {
+        Ok(problems) if problems.is_empty() => Ok(None),
+        Ok(problems) => Err(Fault::Damaged(problems.join("; "))),
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => Ok(Some(error.to_string())),
+        Err(error) => Err(error.into()),
     }
 }
 
-fn problems(db: &Connection, kind: &str) -> rusqlite::Result<Vec<String>> {
+fn problems(db: &Connection, pragma: &str, table: Option<&str>) -> rusqlite::Result<Vec<String>> {
     let (mut problems, mut refuted) = (Vec::new(), HashSet::new());
     // False reports use up the limit, and may hide true ones.
-    for limit in [PROBLEMS_SHOWN, i32::MAX as usize] {
+    let limits = [PROBLEMS_SHOWN.to_string(), i32::MAX.to_string()];
+    for argument in table.map_or(limits.to_vec(), |table| vec![table.into()]) {
         problems.clear();
-        let mut statement = db.prepare(&format!("PRAGMA {kind}({limit})"))?;
+        let mut statement = db.prepare(&format!("PRAGMA {pragma}({argument})"))?;
         let mut lines = statement.query_map([], |row| row.get::<_, String>(0))?;
         while problems.len() < PROBLEMS_SHOWN
             && let Some(line) = lines.next().transpose()?
@@ -88,30 +68,4 @@ fn is_refuted(db: &Connection, report: &str) -> rusqlite::Result<bool> {
     db.query_row(&format!("SELECT NOT EXISTS (SELECT 1 FROM ({values}) WHERE {condition})"), [], |row| {
         row.get(0)
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn false_reports_about_a_table_without_rowid_are_dropped_and_hide_no_true_ones() {
-        let directory = tempfile::tempdir().unwrap();
-        let open = || Connection::open(directory.path().join("file")).unwrap();
-        let sql = "CREATE TABLE a (x); CREATE TABLE z (x);
-                   INSERT INTO a VALUES (NULL); INSERT INTO z VALUES (NULL);
-                   CREATE TABLE t (a NOT NULL, b INT DEFAULT 'x', id PRIMARY KEY) WITHOUT ROWID;
-                   CREATE TABLE u (a INT DEFAULT 'x', b, id PRIMARY KEY) WITHOUT ROWID;
-                   INSERT INTO t VALUES (1, 1, 1), (2, 2, 2), (3, 3, 3), (4, 4, 4);
-                   INSERT INTO u SELECT * FROM t";
-        open().execute_batch(sql).unwrap();
-        assert!(matches!(check(&open(), false), Ok(Verdict::Sound)));
-        let sql =
-            "PRAGMA writable_schema = ON; UPDATE sqlite_master SET sql = replace(sql, '(x)', '(x NOT NULL)')";
-        open().execute_batch(sql).unwrap();
-        let problems = check(&open(), false).err().unwrap();
-        let mut problems: Vec<_> = problems.split("; ").collect();
-        problems.sort();
-        assert_eq!(problems, ["NULL value in a.x", "NULL value in z.x"]);
-    }
 }

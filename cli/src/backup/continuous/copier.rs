@@ -31,10 +31,19 @@ pub enum Report {
     NotStored(String),
 }
 
+/// Copy that is on this machine, and checked.
+struct Received {
+    partial: Partial,
+    point: Point,
+    unchecked: Option<String>,
+}
+
 /// Complete copy.
 pub struct Stored {
     pub point: Point,
     pub digest: Digest,
+    /// Objects that SQLite cannot check, each with the reason.
+    pub unchecked: Option<String>,
     /// Number of older files that were removed then.
     pub removed: Result<usize, String>,
 }
@@ -51,9 +60,7 @@ pub fn begin(
     let work = move || {
         let _turn = TURN.lock();
         let report = match receive(&db, &archive, &sender, is_approved) {
-            Ok((partial, point)) => {
-                store(&archive, partial, point, keep).map_or_else(Report::NotStored, Report::Stored)
-            }
+            Ok(received) => store(&archive, received, keep).map_or_else(Report::NotStored, Report::Stored),
             Err(problem) => Report::NotReceived(problem),
         };
         let _ = sender.send(report);
@@ -67,7 +74,7 @@ fn receive(
     archive: &Archive,
     reports: &Sender<Report>,
     is_approved: impl Fn(Point) -> bool,
-) -> Result<(Partial, Point), String> {
+) -> Result<Received, String> {
     let (partial, latest) = (Partial::create(&archive.path("copy.db"))?, Cell::new(None));
     let begun = |position: Option<Position>| {
         latest.set(position.map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) }));
@@ -75,18 +82,19 @@ fn receive(
     };
     copy(db, &partial, false, begun)?;
     let point = latest.get().ok_or("this needs servers of this library, and the leader runs C dqlite")?;
-    partial.check(JournalMode::Wal, false).map_err(|problem| format!("the copy is damaged: {problem}"))?;
+    let verdict = partial.check(JournalMode::Wal, false).map_err(|problem| format!("the copy {problem}"))?;
     if !is_approved(point) {
         let (approval, approved) = channel();
         let _ = reports.send(Report::Received(point, approval));
         approved.recv().map_err(|_| "it was given up")?;
     }
-    Ok((partial, point))
+    Ok(Received { partial, point, unchecked: verdict.unchecked })
 }
 
-fn store(archive: &Archive, partial: Partial, point: Point, keep: Duration) -> Result<Stored, String> {
+fn store(archive: &Archive, received: Received, keep: Duration) -> Result<Stored, String> {
+    let Received { partial, point, unchecked } = received;
     let digest = archive.add_copy(&partial.file, point)?;
     drop(partial);
     let since_ms = SystemTime::now().checked_sub(keep).map_or(0, milliseconds);
-    Ok(Stored { point, digest, removed: archive.prune(since_ms) })
+    Ok(Stored { point, digest, unchecked, removed: archive.prune(since_ms) })
 }

@@ -19,6 +19,7 @@ use crate::backup::archive::{Access, Archive, Digest, Point, Target, Unreadable}
 use crate::backup::signals;
 use crate::output::printable;
 use crate::output::progress::{counted, megabytes};
+use crate::sqlite_file::unchecked_note;
 
 /// Pause between two looks at a thread without which nothing can be done.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -338,13 +339,16 @@ impl Follower {
         );
     }
 
-    fn note_copy(&mut self, Stored { point, digest, removed }: Stored) -> Result<(), Fault> {
+    fn note_copy(&mut self, Stored { point, digest, unchecked, removed }: Stored) -> Result<(), Fault> {
         self.copy = None;
         if self.stream.is_none() && self.newest.is_none_or(|newest| newest.index() <= point.index()) {
             self.begin_at(point);
         }
         self.newest = self.newest.into_iter().chain([point]).max_by_key(Point::order);
         self.tell("copied", &format!("copy of index {}: {} MB", point.index(), megabytes(digest.size())));
+        if let Some(unchecked) = unchecked {
+            self.tell("unchecked", &unchecked_note("The copy", &unchecked));
+        }
         match removed {
             Ok(0) => {}
             Ok(count) => {

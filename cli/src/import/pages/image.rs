@@ -8,10 +8,10 @@ use std::path::Path;
 
 use dqlite::tooling::page_copy::{LOCK_BYTE_PAGE, PAGE_SIZE};
 use rusqlite::Connection;
-use rusqlite::backup::{Backup, StepResult};
 
 use super::header::{Header, Page};
 use crate::import::source::Source;
+use crate::sqlite_file;
 
 /// Pages of a file.
 pub struct Image {
@@ -87,15 +87,16 @@ impl Image {
 
 fn back_up(source: &Connection, path: &Path) -> rusqlite::Result<()> {
     let mut copy = Connection::open(path)?;
-    copy.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
-    let step = Backup::new(source, &mut copy)?.step(-1)?;
-    let busy = || rusqlite::Error::SqliteFailure(rusqlite::ffi::Error::new(rusqlite::ffi::SQLITE_BUSY), None);
-    if step == StepResult::Done { copy.close().map_err(|(_, error)| error) } else { Err(busy()) }
+    copy.execute_batch("PRAGMA journal_mode = OFF")?;
+    sqlite_file::back_up(source, &mut copy)?;
+    copy.close().map_err(|(_, error)| error)
 }
 
 /// Writes a file with pages of [`PAGE_SIZE`]. Unlike a plain VACUUM, this keeps the row ids.
 fn convert(from: &Path, to: &Path) -> rusqlite::Result<()> {
     let db = Connection::open(from)?;
+    // Views and triggers are copied as text, also those that SQLite does not understand.
+    db.execute_batch("PRAGMA writable_schema = ON")?;
     db.execute_batch(&format!("PRAGMA synchronous = OFF; PRAGMA page_size = {PAGE_SIZE}"))?;
     db.execute("VACUUM INTO ?", [to.to_string_lossy()]).map(drop)
 }

@@ -21,6 +21,7 @@ use dqlite::{Client, Database, Error};
 use super::source::Source;
 use crate::cluster::arguments::explain;
 use crate::output::progress::{Progress, megabytes};
+use crate::sqlite_file::unchecked_note;
 use header::{Header, Page};
 use image::Image;
 use pieces::{PIECE_PAGES, Pieces, used};
@@ -143,7 +144,7 @@ impl Copy<'_> {
 /// Adds to the error of a copy through SQL why the pages were not copied, if they would have helped.
 pub fn with_reason(problem: String, reason: &str) -> String {
     let lacks = |what| problem.contains(&format!("no such {what}"));
-    let is_inexact = problem.contains("the copy differs");
+    let is_inexact = problem.contains("the copy differs") || problem.contains("malformed database schema");
     match is_inexact || ["collation", "function", "module", "tokenizer"].into_iter().any(lacks) {
         true => format!("{problem}. The pages of the file are not copied, because {reason}"),
         false => problem,
@@ -289,9 +290,8 @@ impl Transfer<'_> {
     }
 
     fn done(&self, was_there: bool) -> Copied {
-        let unchecked = self.copy.source.unchecked.as_ref().map(|reason| {
-            format!("The file was not checked completely, because it needs your program: {reason}")
-        });
+        let unchecked = self.copy.source.verdict.unchecked.as_ref();
+        let unchecked = unchecked.map(|unchecked| unchecked_note("The file", unchecked));
         Copied::Done { was_there, notes: self.image.note.clone().into_iter().chain(unchecked).collect() }
     }
 

@@ -192,3 +192,50 @@ fn a_table_that_another_client_creates_between_two_pieces_stays() {
         assert_eq!(site.shell("app", sql), if verb == "load" { "mine,t\nok\n" } else { "mine\nok\n" });
     }
 }
+
+#[test]
+fn a_schema_in_newer_syntax_has_every_way_out_of_a_cluster_and_back() {
+    let site = Site::new();
+    let newer = "CREATE VIEW v AS SELECT 1; CREATE TRIGGER g AFTER DELETE ON t BEGIN SELECT 1; END;
+        PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, 'SELECT 1', 'SELECT sum(1 IN FUTURE SYNTAX)')";
+    let table = "UPDATE sqlite_master SET sql = sql || ' FUTURE' WHERE tbl_name = 't' AND rootpage";
+    let file = site.file("file", &format!("PRAGMA journal_mode = WAL; {ROWS}; {newer}; {table}"));
+    let assert_unchecked = |output: &str| {
+        assert_says(output, "table t (unknown table option: FUTURE), view v (near");
+        assert!(!output.contains("damaged"), "{output}");
+    };
+    assert_unchecked(&site.bring("restore", &["app", "file"], 0));
+    site.assert_exact(&file, "app");
+    assert_unchecked(&text(&site.command(&["backup"], &["app", "copy"]).output().unwrap()));
+    let state = site.follow("app", || {});
+    for copy in [site.path("copy"), state] {
+        assert!(fs::read(copy).unwrap()[100..] == fs::read(&file).unwrap()[100..]);
+    }
+    let place = shown(site.path("app.archive"));
+    let verified = succeeded(crate::run(&["backup", "verify", &place, "--json"]));
+    assert_unchecked(&String::from_utf8(verified).unwrap());
+    assert_says(&site.bring("restore", &["other", "file", "--sql"], 1), "not SQLite version 3.");
+
+    // Nothing replaces it without consent. Views and triggers survive a change of the page size.
+    site.file("small", &format!("PRAGMA page_size = 1024; {ROWS}; {newer}"));
+    assert_eq!(code(&site.command(&["restore"], &["app", "small"]).output().unwrap()), 1);
+    site.bring("load", &["app", "small"], 1);
+    site.assert_exact(&file, "app");
+    assert_says(&site.bring("restore", &["app", "small"], 0), "Not checked: view v");
+    let earlier = site.file("earlier", ROWS);
+    site.bring("restore", &["app", "earlier"], 0);
+    assert_same(&earlier, &site.backup("app"));
+}
+
+#[test]
+fn a_schema_that_is_not_utf_8_is_copied_exactly() {
+    let site = Site::new();
+    let latin = "PRAGMA writable_schema = ON;
+        UPDATE sqlite_master SET sql = replace(sql, ' b)', ' gr' || x'f6' || 'sse)') WHERE name = 't'";
+    let file = site.file("file", &format!("{ROWS}; {latin}"));
+    site.bring("restore", &["app", "file"], 0);
+    site.assert_exact(&file, "app");
+    site.backup("app");
+    assert_says(&site.bring("restore", &["other", "file", "--sql"], 1), "not UTF-8");
+}
