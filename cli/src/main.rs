@@ -118,7 +118,9 @@ fn definition() -> clap::Command {
         .mut_subcommands(|command| command.display_name("dqlite").mut_args(allow_repeated_switch))
         // The time limit goes into the link file.
         .mut_subcommand("link", |command| {
-            command.mut_arg("timeout", |timeout| timeout.default_value(link::create::DEFAULT_TIMEOUT.0))
+            command
+                .mut_arg("timeout", |timeout| timeout.default_value(link::create::DEFAULT_TIMEOUT.0))
+                .mut_arg("servers", |servers| servers.required(false).required_unless_present("move_back"))
         })
         // Without a cluster, it writes a state of a continuous backup into a file.
         .mut_subcommand("restore", |command| {

@@ -98,7 +98,12 @@ fn is_foreign(path: &Path) -> bool {
 impl Partial {
     /// Creates an empty file beside the one that it replaces in the end.
     pub fn create(target: &Path) -> Result<Partial, String> {
-        let target = resolve(target)?;
+        Partial::in_place_of(&resolve(target)?)
+    }
+
+    /// The same for a regular file that may be a link file.
+    pub fn in_place_of(target: &Path) -> Result<Partial, String> {
+        let target = target.to_owned();
         for suffix in ["-wal", "-journal"] {
             let other = beside(&target, suffix);
             if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
@@ -185,7 +190,7 @@ impl Partial {
     }
 
     /// Gives the file its name. Returns its size.
-    fn rename(&mut self) -> io::Result<u64> {
+    pub fn rename(&mut self) -> io::Result<u64> {
         self.file.sync_all()?;
         fs::rename(&self.path, &self.target)?;
         self.is_kept = true;

@@ -87,6 +87,12 @@ impl TlsArguments {
 }
 
 impl ClusterArguments {
+    /// Returns the arguments for servers, certificate and key that come from elsewhere.
+    pub fn new(servers: Vec<String>, tls: Option<(PathBuf, PathBuf)>, timeout: Duration) -> ClusterArguments {
+        let (certificate, key) = tls.unzip();
+        ClusterArguments { servers, timeout, tls: TlsArguments { certificate, key } }
+    }
+
     /// Returns a client of the cluster. Connects later.
     pub fn client(&self) -> Result<Client, String> {
         Ok(self.builder()?.build())

@@ -17,3 +17,5 @@ pub mod schema;
 pub mod source;
 mod target;
 mod tokens;
+
+pub use pages::{Header, Way};

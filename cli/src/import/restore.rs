@@ -5,8 +5,9 @@ use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
 use dqlite::tooling::page_copy::PAGE_SIZE;
-use dqlite::{Database, Error, Transaction, params};
+use dqlite::{Client, Database, Error, Transaction, params};
 use serde::Serialize;
+use tokio::runtime::Runtime;
 
 use super::pages::{Copied, Copy, Way, with_reason};
 use super::rows::{Batch, Inserter};
@@ -110,43 +111,96 @@ pub fn run(arguments: Arguments) -> Outcome {
 fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     let Arguments { cluster, database, file, way, yes, json, .. } = arguments;
     let source = Source::open(file, !json)?;
-    // The rows are copied as they are, also those that were stored in spite of a constraint.
-    let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
-    let client = cluster.builder()?.setup(setup).build();
-    let (db, runtime) = (client.database(database), runtime()?);
-    let content = runtime.block_on(content_of(&db))?;
-    if content.is_some() && source.objects.is_empty() {
-        // A copy that lacks its write-ahead log can look like this.
-        return Err(format!("{}: the file has no tables, and would only empty {database}", file.display()));
-    }
-    // A larger file replaces nothing, so that there is nothing to ask. The database may be a copy of it.
-    let fits = source.size <= SIZE_MAX.max(u64::from(way.replacing_pages_max()) * PAGE_SIZE as u64);
-    let replaces = fits && (*yes || content.is_some());
-    if replaces && let Some(content) = content {
+    let destination = Destination::new(cluster, database)?;
+    let content = destination.content(&source, file)?;
+    // A larger file replaces nothing, so that there is nothing to ask.
+    if let Some(content) = &content
+        && can_replace(&source, way)
+    {
         let question = format!("All content of {database} will be replaced, {content}.");
         if !consent::is_given(&Consent { yes: *yes, json: *json }, &question) {
             return Ok(None);
         }
     }
-    let progress = || Progress::new(&format!("restoring {database}"), !json);
-    let copy = Copy { client: &client, db: &db, source: &source, path: file, way, replaces };
-    let copied = runtime.block_on(copy.run(&mut progress()))?;
-    let notes = match copied {
-        Copied::Done { notes, .. } => notes,
-        Copied::NeedsSql(reason) if source.size > SIZE_MAX => return Err(too_large(&source, file, &reason)),
-        Copied::NeedsSql(_) if !replaces && runtime.block_on(content_of(&db))?.is_some() => {
-            return Err(format!(
-                "{database} was not restored: another client has created tables in it meanwhile"
-            ));
-        }
-        Copied::NeedsSql(reason) => {
-            source.check_for_sql(file, &reason)?;
-            let replaced = runtime.block_on(replace_through_sql(&db, &source, progress));
-            replaced.map_err(|problem| with_reason(problem, &reason))?
-        }
-    };
+    let existing = if *yes || content.is_some() { Existing::Replaced } else { Existing::Kept };
+    let notes = destination.fill(&source, file, way, existing, !json)?.ok_or_else(|| {
+        format!("{database} was not restored: another client has created tables in it meanwhile")
+    })?;
     let (file, tables) = (file.display().to_string(), source.user_tables().count() as u64);
     Ok(Some(Restored { database, file, tables, size: source.size, notes }))
+}
+
+/// Whether one transaction can have the whole file.
+fn can_replace(source: &Source, way: &Way) -> bool {
+    source.size <= SIZE_MAX.max(u64::from(way.replacing_pages_max()) * PAGE_SIZE as u64)
+}
+
+/// Fate of the tables and views that a database has.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Existing {
+    Kept,
+    Replaced,
+}
+
+/// Database that gets the content of a file.
+pub struct Destination {
+    client: Client,
+    db: Database,
+    runtime: &'static Runtime,
+}
+
+impl Destination {
+    /// Returns a database of a cluster. Connects later.
+    pub fn new(cluster: &ClusterArguments, database: &str) -> Result<Destination, String> {
+        // The rows are copied as they are, also those that were stored in spite of a constraint.
+        let setup = "PRAGMA foreign_keys = OFF; PRAGMA ignore_check_constraints = ON";
+        let client = cluster.builder()?.setup(setup).build();
+        Ok(Destination { db: client.database(database), client, runtime: runtime()? })
+    }
+
+    /// Returns words for its tables and views, if it has any. Then it refuses a file that has none.
+    pub fn content(&self, source: &Source, file: &Path) -> Result<Option<String>, String> {
+        let content = self.runtime.block_on(content_of(&self.db))?;
+        if content.is_some() && source.objects.is_empty() {
+            // A copy that lacks its write-ahead log can look like this.
+            let database = self.db.name();
+            return Err(format!(
+                "{}: the file has no tables, and would only empty {database}",
+                file.display()
+            ));
+        }
+        Ok(content)
+    }
+
+    /// Gives it the content of `source`, which is the file at `path`. Returns sentences about what is not
+    /// carried over, or `None` if it has other content that is kept.
+    pub fn fill(
+        &self,
+        source: &Source,
+        path: &Path,
+        way: &Way,
+        existing: Existing,
+        shows_progress: bool,
+    ) -> Result<Option<Vec<String>>, String> {
+        let Destination { client, db, runtime } = self;
+        // The database may be a copy of a file that is too large to replace it.
+        let replaces = existing == Existing::Replaced && can_replace(source, way);
+        let progress = || Progress::new(&format!("restoring {}", db.name()), shows_progress);
+        let copy = Copy { client, db, source, path, way, replaces };
+        let reason = match runtime.block_on(copy.run(&mut progress()))? {
+            Copied::Done { notes, .. } => return Ok(Some(notes)),
+            Copied::NeedsSql(reason) => reason,
+        };
+        if source.size > SIZE_MAX {
+            return Err(too_large(source, path, &reason));
+        }
+        if !replaces && runtime.block_on(content_of(db))?.is_some() {
+            return Ok(None);
+        }
+        source.check_for_sql(path, &reason)?;
+        let replaced = runtime.block_on(replace_through_sql(db, source, progress));
+        replaced.map(Some).map_err(|problem| with_reason(problem, &reason))
+    }
 }
 
 /// Returns words for the tables and views of the database, if it has any.

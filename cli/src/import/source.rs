@@ -104,7 +104,11 @@ impl Source {
             };
             // R*Tree has the row id in its first column.
             let is_tree = virtuals.get(&name).is_some_and(|table| table.storage.contains(&(name + "_node")));
-            tables.push(Table::read(&db, object, kind, is_tree)?);
+            tables.push(match Table::read(&db, object, kind, is_tree) {
+                // Only its pages will be copied.
+                Err(_) if verdict.unreadable.is_some() => Table::without_columns(object),
+                table => table?,
+            });
         }
         tables.sort_by_key(|table| (table.kind == Kind::Internal, table.is_virtual()));
         let pragma = |name: &str| db.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0));
@@ -225,6 +229,18 @@ impl Table {
             |column: &Column| ![name.as_str(), "rank", "docid", "__langid"].contains(&&*column.name);
         columns.retain(|column| column.hidden == 0 || column.hidden == 1 && has_data(column));
         Ok(Table { name: name.clone(), sql: sql.clone(), kind, columns, rowid, fingerprint: OnceCell::new() })
+    }
+
+    fn without_columns(object: &Object) -> Table {
+        let Object { name, sql, is_virtual, .. } = object;
+        Table {
+            name: name.clone(),
+            sql: sql.clone(),
+            kind: if *is_virtual { Kind::Virtual(VirtualRows::Opaque) } else { Kind::Ordinary },
+            columns: Vec::new(),
+            rowid: None,
+            fingerprint: OnceCell::new(),
+        }
     }
 
     /// Whether this is a virtual table.

@@ -1,20 +1,21 @@
-//! `dqlite link`: writes a link file.
+//! `dqlite link`: its arguments, and the form that only writes a link file.
 
-use std::fs::{self, File, Metadata, Permissions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown};
 use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
-use dqlite::tooling::link_files::{
-    COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Options, Session, Uri, VFS_NAME, is_link, record_path,
-};
+use dqlite::tooling::link_files::{COPIES, Options, Session, Uri, VFS_NAME, is_link};
 use serde::Serialize;
-use tempfile::NamedTempFile;
 
+use super::access::Access;
+use super::move_back::MoveBack;
+use super::move_in::{Move, Moved};
+use super::writing::{DATABASE_START, Prepared, read_start};
 use crate::cluster::arguments::ClusterArguments;
 use crate::files::beside;
 use crate::output::{Outcome, failed, print_json, printable, program_name};
+
+const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
+       dqlite link [OPTIONS] --move-back <FILE>";
 
 /// Time limit of a link file that states none, as `--timeout` takes it.
 pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
@@ -26,7 +27,11 @@ pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 /// other gets "file is not a database". The first write creates the database. Only another link file or an
 /// empty file is replaced. A hidden file .NAME.dqlite beside it keeps the path in the cluster if a program
 /// removes or empties the link.
+///
+/// --move and --move-back take the data along. Stop the program first. Both compare the copy with the
+/// original before one rename replaces FILE, keep its owner and mode, and may be interrupted and repeated.
 #[derive(clap::Args)]
+#[command(override_usage = USAGE)]
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
@@ -37,13 +42,26 @@ pub struct Arguments {
     /// original
     #[arg(long)]
     refuse_copies: bool,
+    /// If FILE is a SQLite database, move it into the cluster. A copy stays in FILE.before-dqlite
+    #[arg(long = "move")]
+    moves: bool,
+    /// Replace this link by a SQLite file with the content of its database, which stays in the cluster
+    #[arg(long, value_name = "FILE", conflicts_with_all =
+        ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
+    move_back: Option<PathBuf>,
+    /// With --move, replace other content of the database. With --move-back, go on although clients are
+    /// connected to it
+    #[arg(long)]
+    yes: bool,
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
     /// Name of the database in the cluster
-    database: String,
+    #[arg(required_unless_present = "move_back")]
+    database: Option<String>,
     /// Path at which the program expects its database
-    file: PathBuf,
+    #[arg(required_unless_present = "move_back")]
+    file: Option<PathBuf>,
 }
 
 fn parameter(text: &str) -> Result<(String, String), String> {
@@ -61,43 +79,85 @@ struct Linked<'a> {
     uri: String,
     /// Whether something was ever committed to the database.
     database_exists: bool,
+    #[serde(flatten)]
+    of_move: Option<OfMove>,
+}
+
+/// Members of the result with `--move`.
+#[derive(Serialize, Default)]
+struct OfMove {
+    /// False if there was no SQLite file to move.
+    moved: bool,
+    /// Copy of the file as it was moved.
+    kept: Option<String>,
+    /// Sentences about what is not carried over or not checked.
+    notes: Vec<String>,
 }
 
 impl Arguments {
     pub fn run(&self) -> Outcome {
-        let (uri, database_exists) = match self.link() {
-            Ok(linked) => linked,
-            Err(problem) => return failed(self.json, &printable(&problem)),
+        let done = match (&self.move_back, &self.database, &self.file) {
+            (Some(file), ..) => {
+                let timeout = self.cluster.timeout();
+                MoveBack { file, timeout, ignores_clients: self.yes, json: self.json }.run()
+            }
+            (None, Some(database), Some(file)) => self.link(database, file),
+            _ => unreachable!("clap demands a database and a file"),
         };
-        let file = self.file.to_string_lossy();
-        if self.json {
-            print_json(&Linked { result: "done", file: &file, uri: uri.to_string(), database_exists });
-        } else {
-            let (file, name) = (printable(&file), printable(&self.database));
-            let new = if database_exists { "" } else { ", which the first write will create" };
-            println!("{file} is a link to the database {name}{new}.");
-            println!("Start your program with: {} run -- PROGRAM", program_name());
-        }
-        Outcome::Good
+        done.map_or_else(|problem| failed(self.json, &printable(&problem)), |()| Outcome::Good)
     }
 
-    fn link(&self) -> Result<(Uri, bool), String> {
-        let mut uri = self.uri()?;
+    fn link(&self, database: &str, file: &Path) -> Result<(), String> {
+        let mut uri = self.uri(database)?;
         let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
         // SQLite follows symbolic links, so they stay.
-        let path = self.file.canonicalize().unwrap_or_else(|_| self.file.clone());
-        self.check_place(&path)?;
+        let path = file.canonicalize().unwrap_or_else(|_| file.into());
+        let has_data = self.moves && has_data_to_move(&path, &uri)?;
+        if !has_data {
+            check_place(&path)?;
+        }
         let view = Session::open(&options).and_then(|mut session| session.begin_read());
         let view = view.map_err(|error| format!("{}. No link file was written", error.message))?;
-        // A program may have created its database while the cluster was asked.
-        let replaced = self.check_place(&path)?;
-        let written = write_with_record(&path, &mut uri, replaced.as_ref());
-        written.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
-        Ok((uri, view.exists))
+        let mut of_move = self.moves.then(OfMove::default);
+        if has_data {
+            let job =
+                Move { cluster: &self.cluster, path: &path, replaces: self.yes, shows_progress: !self.json };
+            let Moved { kept, notes } = job.run(&mut uri)?;
+            of_move = Some(OfMove { moved: true, kept: Some(kept.to_string_lossy().into()), notes });
+        } else {
+            // A program may have created its database while the cluster was asked.
+            let replaced = check_place(&path)?;
+            let written = Prepared::new(&path, &mut uri, replaced.as_ref()).and_then(Prepared::publish);
+            written.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        }
+        let file = &file.to_string_lossy();
+        let database_exists = view.exists || has_data;
+        self.print(
+            database,
+            &Linked { result: "done", file, uri: uri.to_string(), database_exists, of_move },
+        );
+        Ok(())
+    }
+
+    fn print(&self, database: &str, linked: &Linked<'_>) {
+        if self.json {
+            return print_json(linked);
+        }
+        let new = if linked.database_exists { "" } else { ", which the first write will create" };
+        println!("{} is a link to the database {}{new}.", printable(linked.file), printable(database));
+        match &linked.of_move {
+            Some(OfMove { kept: Some(kept), notes, .. }) => {
+                println!("That has all of the file. A copy of the file stays in {}.", printable(kept));
+                notes.iter().for_each(|note| eprintln!("{note}"));
+            }
+            Some(_) => println!("There was no SQLite file to move."),
+            None => {}
+        }
+        println!("Start your program with: {} run -- PROGRAM", program_name());
     }
 
     /// Returns the URI. Its paths are absolute, so that the link file can be moved.
-    fn uri(&self) -> Result<Uri, String> {
+    fn uri(&self, database: &str) -> Result<Uri, String> {
         let whole = |path: &Path| {
             let whole = absolute(path).map_err(|error| format!("{}: {error}", path.display()))?;
             whole.into_os_string().into_string().map_err(|path| format!("{} is not UTF-8", path.display()))
@@ -107,7 +167,7 @@ impl Arguments {
             None => Ok(server.clone()),
         };
         let servers = self.cluster.servers().iter().map(server).collect::<Result<Vec<_>, String>>()?;
-        let mut uri = Uri { name: self.database.clone(), parameters: Vec::new() };
+        let mut uri = Uri { name: database.into(), parameters: Vec::new() };
         uri.set("vfs", VFS_NAME);
         uri.set("servers", &servers.join(","));
         if let Some((certificate, key)) = self.cluster.tls_files() {
@@ -123,79 +183,49 @@ impl Arguments {
         self.parameters.iter().for_each(|(name, value)| uri.set(name, value));
         Uri::from_link(format!("{uri}\n").as_bytes())
     }
+}
 
-    /// Checks that a link file may be put here. Returns the metadata of the file that it replaces.
-    fn check_place(&self, path: &Path) -> Result<Option<Metadata>, String> {
-        let shown = path.display();
-        // With them, a SQLite without the extension would write the pages of an old database over the link.
-        for companion in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
-            if companion.metadata().is_ok_and(|metadata| metadata.len() > 0) {
-                return Err(format!(
-                    "{} may have transactions of a local database. Stop its program, and move it to another \
-                     directory together with that database",
-                    companion.display()
-                ));
-            }
-        }
-        let metadata = match path.symlink_metadata() {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            found => found.map_err(|error| format!("{shown}: {error}"))?,
-        };
-        if !metadata.is_file() {
-            return Err(format!("{shown} is not a regular file: name the file of the program's database"));
-        }
-        let mut start = Vec::new();
-        let read = File::open(path).and_then(|file| file.take(LINK_BYTES_MAX as u64).read_to_end(&mut start));
-        read.map_err(|error| format!("{shown}: {error}"))?;
-        if start.is_empty() || is_link(&start) {
-            return Ok(Some(metadata));
-        }
-        if !start.starts_with(b"SQLite format 3\0") {
+/// Whether `--move` finds a database at this path. It also accepts an empty file, and the link that it has
+/// written before.
+fn has_data_to_move(path: &Path, uri: &Uri) -> Result<bool, String> {
+    let shown = path.display();
+    let start = read_start(path)?.ok_or_else(|| format!("there is no file {shown} to move"))?;
+    let is_same = |old: Uri| old.name == uri.name && old.parameter("servers") == uri.parameter("servers");
+    if is_link(&start) && !Uri::from_link(&start).is_ok_and(is_same) {
+        return Err(format!(
+            "{shown} is a link to another database or to other servers. Nothing was changed: --move-back \
+             makes it a file, which can be moved"
+        ));
+    }
+    Ok(start.starts_with(DATABASE_START))
+}
+
+/// Checks that a link file may be put here. Returns the rights of the file that it replaces.
+fn check_place(path: &Path) -> Result<Option<Access>, String> {
+    let shown = path.display();
+    let start = read_start(path)?;
+    if start.as_ref().is_some_and(|start| start.starts_with(DATABASE_START)) {
+        return Err(format!(
+            "{shown} is a SQLite database, and stays as it is. To move it into the cluster, stop its \
+             program, and add --move. `{} restore` only copies it",
+            program_name()
+        ));
+    }
+    // With them, a SQLite without the extension would write the pages of an old database over the link.
+    for companion in ["-wal", "-journal"].map(|suffix| beside(path, suffix)) {
+        if companion.metadata().is_ok_and(|metadata| metadata.len() > 0) {
             return Err(format!(
-                "{shown} exists and is no link file. It stays as it is: give it another name"
+                "{} may have transactions of a local database. Stop its program, and move it to another \
+                 directory together with that database",
+                companion.display()
             ));
         }
-        Err(format!(
-            "{shown} is a SQLite database, and stays as it is. To move it into the cluster, stop its \
-             program, copy it with `{} restore`, give the file another name, and repeat this command",
-            program_name()
-        ))
     }
-}
-
-/// Writes the link and then its record, and adds the path of the link to the URI.
-fn write_with_record(path: &Path, uri: &mut Uri, replaced: Option<&Metadata>) -> io::Result<()> {
-    let path = absolute(path)?;
-    let directory = path.parent().unwrap_or(&path).canonicalize()?;
-    let path = directory.join(path.file_name().ok_or(io::ErrorKind::InvalidInput)?);
-    uri.set(ORIGINAL, &path.to_string_lossy());
-    let link = prepare(&directory, uri, replaced)?;
-    let mut recorded = uri.clone();
-    recorded.set(DIRECTORY, &directory.metadata()?.ino().to_string());
-    let record = prepare(&directory, &recorded, replaced)?;
-    match replaced {
-        Some(_) => link.persist(&path)?,
-        None => link.persist_noclobber(&path)?,
-    };
-    match record.persist(record_path(&path)) {
-        // The longest names leave no room for that of a record.
-        Err(error) if error.error.kind() == io::ErrorKind::InvalidFilename => {}
-        persisted => drop(persisted?),
+    match start {
+        None => Ok(None),
+        Some(start) if start.is_empty() || is_link(&start) => Access::of(path).map(Some),
+        Some(_) => {
+            Err(format!("{shown} exists and is no link file. It stays as it is: give it another name"))
+        }
     }
-    File::open(directory)?.sync_all()
-}
-
-/// Writes the line under a temporary name. SQLite would take a link that is still empty for a new database.
-fn prepare(directory: &Path, uri: &Uri, replaced: Option<&Metadata>) -> io::Result<NamedTempFile> {
-    let mut file =
-        tempfile::Builder::new().permissions(Permissions::from_mode(0o644)).tempfile_in(directory)?;
-    file.write_all(format!("{uri}\n").as_bytes())?;
-    if let Some(replaced) = replaced {
-        // Only who may write the link may write the database, so owner and mode stay. Without the right to
-        // give the file away it becomes ours, as with any editor.
-        let _ = fchown(file.as_file(), Some(replaced.uid()), Some(replaced.gid()));
-        fs::set_permissions(&file, replaced.permissions())?;
-    }
-    file.as_file().sync_all()?;
-    Ok(file)
 }

@@ -41,7 +41,14 @@ int main(int count, char **arguments) {
 
 
 def as_a_service():
-    for number in signal.SIGPIPE, signal.SIGHUP, signal.SIGINT, signal.SIGSEGV, signal.SIGCHLD, signal.SIGXFSZ:
+    for number in (
+        signal.SIGPIPE,
+        signal.SIGHUP,
+        signal.SIGINT,
+        signal.SIGSEGV,
+        signal.SIGCHLD,
+        signal.SIGXFSZ,
+    ):
         signal.signal(number, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGPIPE, signal.SIGTERM, signal.SIGUSR1])
     resource.setrlimit(resource.RLIMIT_NOFILE, (100, 200))

@@ -22,7 +22,8 @@ use super::source::Source;
 use crate::cluster::arguments::explain;
 use crate::output::progress::{Progress, megabytes};
 use crate::sqlite_file::unchecked_note;
-use header::{Header, Page};
+pub use header::Header;
+use header::Page;
 use image::Image;
 use pieces::{PIECE_PAGES, Pieces, used};
 
@@ -41,9 +42,17 @@ pub struct Way {
     /// Number of pages in each commit into an empty database, and in the one commit into another.
     #[arg(long, hide = true, value_parser = clap::value_parser!(u32).range(2..=i64::from(PIECE_PAGES)))]
     piece_pages: Option<u32>,
+    /// Whether a file with another page size is converted just to see whether the database is a copy of it.
+    #[arg(skip)]
+    finds_converted: bool,
 }
 
 impl Way {
+    /// Returns the usual way, for a command whose repetition must recognise what it has copied.
+    pub fn repeatable() -> Way {
+        Way { sql: false, piece_pages: None, finds_converted: true }
+    }
+
     /// Returns the largest number of pages that can replace a database with tables.
     pub fn replacing_pages_max(&self) -> u32 {
         self.piece_pages.unwrap_or(TRANSACTION_PAGES_MAX)
@@ -113,7 +122,8 @@ impl Copy<'_> {
         let Some(Target { header, current }) = lock(&mut PageCopy::new(self.db)).await? else {
             return Ok(Copied::NeedsSql(NO_PAGES.into()));
         };
-        let may_be_equal = current.size == self.source.page_count;
+        let is_converted = self.source.page_size as usize != PAGE_SIZE;
+        let may_be_equal = current.size == self.source.page_count || is_converted && self.way.finds_converted;
         if !self.replaces && !header.is_empty() && !may_be_equal {
             return Ok(Copied::NeedsSql(NOT_EMPTY.into()));
         }

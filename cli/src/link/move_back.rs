@@ -1,0 +1,207 @@
+//! `dqlite link --move-back`: puts a plain SQLite file with the content of its database in place of a link.
+//!
+//! One rename replaces the link, under the write lock of the database, and only if the file has its digest.
+//! The database stays in the cluster.
+
+use std::fs::File;
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use dqlite::tooling::link_files::{Options, Uri, is_link, record_path};
+use dqlite::tooling::page_copy::{Current, PAGE_SIZE, PageCopy};
+use dqlite::{Client, Error};
+use serde::Serialize;
+
+use super::access::Access;
+use super::writing::{DATABASE_START, read_start, remove_record};
+use crate::backup::archive::Digest;
+use crate::backup::copy::copy;
+use crate::backup::partial::{JournalMode, Partial};
+use crate::backup::signals;
+use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::files::remove_companions;
+use crate::import::Header;
+use crate::output::progress::{counted, megabytes};
+use crate::output::{print_json, printable, program_name};
+use crate::sqlite_file::unchecked_note;
+
+/// Time for which the connections of programs that have just ended may still be listed.
+const CLOSING_TIME: Duration = Duration::from_secs(2);
+/// Pause between two looks at them.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Way back from a link.
+pub struct MoveBack<'a> {
+    pub file: &'a Path,
+    /// Time limit for each answer of the cluster.
+    pub timeout: Duration,
+    /// Whether other clients may be connected to the database.
+    pub ignores_clients: bool,
+    pub json: bool,
+}
+
+/// Result of the command.
+#[derive(Serialize, Default)]
+struct MovedBack {
+    result: &'static str,
+    file: String,
+    /// False if the file was a database already. Then the members below are empty.
+    moved: bool,
+    database: Option<String>,
+    size: Option<u64>,
+    /// Objects that SQLite cannot check, each with the reason.
+    unchecked: Option<String>,
+}
+
+impl MoveBack<'_> {
+    /// Replaces the link, and prints the result.
+    pub fn run(&self) -> Result<(), String> {
+        let path = self.file.canonicalize().unwrap_or_else(|_| self.file.into());
+        let mut result =
+            MovedBack { result: "done", file: self.file.to_string_lossy().into(), ..MovedBack::default() };
+        if let Some(uri) = read_link(&path)? {
+            self.replace(&path, &uri, &mut result)?;
+        }
+        let file = printable(&result.file);
+        if self.json {
+            print_json(&result);
+        } else if let Some((database, size)) = result.database.as_deref().map(printable).zip(result.size) {
+            println!("{file} is a SQLite file with the content of {database}: {} MB", megabytes(size));
+            println!("The cluster keeps {database}. What is written there from now on is not in the file.");
+            result
+                .unchecked
+                .iter()
+                .for_each(|unchecked| println!("{}", unchecked_note("The file", unchecked)));
+        } else {
+            println!("{file} is a SQLite file already. Nothing was changed.");
+        }
+        Ok(())
+    }
+
+    fn replace(&self, path: &Path, uri: &Uri, result: &mut MovedBack) -> Result<(), String> {
+        let shown = path.display();
+        let stays = |problem: String| format!("{}. {shown} stays a link", problem.trim_end_matches('.'));
+        let unwritable = |error: io::Error| stays(format!("cannot write the file: {error}"));
+        let changed = || stays(format!("{} was written meanwhile. Stop its programs first", uri.name));
+        let client = self.client(path, uri).map_err(stays)?;
+        let db = client.database(&uri.name);
+        let runtime = runtime()?;
+        if !self.ignores_clients {
+            runtime.block_on(check_unused(&client, &uri.name)).map_err(stays)?;
+        }
+        let access = Access::of(path)?;
+        let mut partial = Partial::in_place_of(path).map_err(stays)?;
+        signals::remove_at_the_end(partial.path.clone())?;
+        access.demand_owner(&partial.file, path)?;
+        // The lock is not held during the copy. A writer would wait for it, and commit behind the last look.
+        let (before, header) = runtime.block_on(lock(&mut PageCopy::new(&db))).map_err(stays)?;
+        if header.is_empty() {
+            (&partial.file).write_all(&header.with_free_pages(1, 0, 0).0).map_err(unwritable)?;
+        } else {
+            copy(&db, &partial, !self.json, |_| ()).map_err(stays)?;
+        }
+        let verdict = partial.check(JournalMode::Wal, false);
+        result.unchecked = verdict.map_err(|problem| stays(format!("the copy {problem}")))?.unchecked;
+        if !header.is_empty() && digest(&partial.file).map_err(unwritable)? != before.version.digest {
+            return Err(changed());
+        }
+        access.give_rights(&partial.file).and_then(|()| partial.file.sync_all()).map_err(unwritable)?;
+        let mut holder = PageCopy::new(&db);
+        if runtime.block_on(lock(&mut holder)).map_err(stays)?.0.version.digest != before.version.digest {
+            return Err(changed());
+        }
+        if read_link(path)?.as_ref() != Some(uri) {
+            return Err(format!("another program has replaced {shown} meanwhile. Nothing was changed"));
+        }
+        // A link works without its record, but a record beside a database means that the link was lost.
+        remove_record(path).map_err(unwritable)?;
+        remove_companions(path);
+        let size =
+            partial.rename().map_err(|error| format!("cannot write {shown}: {error}. Run it again"))?;
+        result.moved = true;
+        result.database = Some(uri.name.clone());
+        result.size = Some(size);
+        Ok(())
+    }
+
+    /// Returns a client of the cluster that the link names. Its relative paths start at its directory.
+    fn client(&self, path: &Path, uri: &Uri) -> Result<Client, String> {
+        Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
+        let whole = |file: &str| path.with_file_name("").join(file);
+        let server = |server: &str| match server.trim().strip_prefix("file://") {
+            Some(file) => format!("file://{}", whole(file).display()),
+            None => server.trim().to_owned(),
+        };
+        let servers = uri.parameter("servers").unwrap_or_default().split(',').map(server).collect();
+        let tls = uri.parameter("cert").map(whole).zip(uri.parameter("key").map(whole));
+        ClusterArguments::new(servers, tls, self.timeout).client()
+    }
+}
+
+/// Returns the URI of a link, or `None` for a database that no record claims.
+fn read_link(path: &Path) -> Result<Option<Uri>, String> {
+    let shown = path.display();
+    let start = read_start(path)?;
+    let record = record_path(path);
+    match start {
+        Some(start) if is_link(&start) => {
+            Uri::from_link(&start).map(Some).map_err(|problem| format!("{shown}: {problem}"))
+        }
+        _ if record.exists() => Err(format!(
+            "{shown} is no link any more, but {} has the one that it was. Give a file in its place another \
+             name, write the link again with `{} link`, and repeat this command",
+            record.display(),
+            program_name()
+        )),
+        Some(start) if start.starts_with(DATABASE_START) => Ok(None),
+        Some(_) => Err(format!("{shown} is no link file")),
+        None => Err(format!("there is no file {shown}")),
+    }
+}
+
+/// Fails if the leader has connections to the database.
+async fn check_unused(client: &Client, database: &str) -> Result<(), String> {
+    let count = async || {
+        let rows = client.status_of(&client.leader().await?.address, "dqlite_connections").await?;
+        let names = rows.iter().filter_map(|row| row.get::<String>("database").ok());
+        Ok::<_, Error>(names.filter(|name| name == database).count() as u64)
+    };
+    let deadline = Instant::now() + CLOSING_TIME;
+    loop {
+        let count = count().await.map_err(|error| explain_read(&error))?;
+        if count == 0 {
+            return Ok(());
+        }
+        if Instant::now() >= deadline {
+            return Err(format!(
+                "{database} has {} of other clients, which `status --table connections` shows. Stop them \
+                 first, or add --yes if they do not write",
+                counted(count, "connection")
+            ));
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+}
+
+/// Takes the write lock of the database. Returns its state and its first page.
+async fn lock(holder: &mut PageCopy) -> Result<(Current, Header), String> {
+    let locked = holder.lock().await.map_err(|error| explain_read(&error))?;
+    let (current, page) = locked.ok_or(
+        "the database cannot be locked: the leader is C dqlite or an older release, or the certificate of \
+         the link lacks the right admin. `backup` copies it without a lock",
+    )?;
+    Ok((current, Header(page)))
+}
+
+/// Returns the digest that a database with the pages of this file has.
+fn digest(file: &File) -> io::Result<u64> {
+    let mut digest = Digest::default();
+    let mut page = [0; PAGE_SIZE];
+    for offset in (0..file.metadata()?.len()).step_by(PAGE_SIZE) {
+        file.read_exact_at(&mut page, offset)?;
+        digest.push(&page);
+    }
+    Ok(digest.sum())
+}

@@ -1,0 +1,120 @@
+//! `dqlite link --move`: moves a SQLite file into the cluster, and leaves the link in its place.
+//!
+//! The file is locked from the first step to the last, and one rename replaces it. Until then it is the
+//! database of its program, whatever interrupts the command. A repetition finds its pages in the cluster.
+
+use std::path::{Path, PathBuf};
+
+use dqlite::tooling::link_files::Uri;
+use dqlite::tooling::page_copy::PageCopy;
+
+use super::access::Access;
+use super::original::Original;
+use super::writing::Prepared;
+use crate::backup::partial::Partial;
+use crate::backup::signals;
+use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::files::{beside, remove_companions};
+use crate::import::Way;
+use crate::import::restore::{Destination, Existing};
+use crate::import::source::Source;
+
+/// End of the name of the copy that stays beside the link.
+const KEPT: &str = ".before-dqlite";
+
+/// Move of a file.
+pub struct Move<'a> {
+    pub cluster: &'a ClusterArguments,
+    /// Canonical path of the file.
+    pub path: &'a Path,
+    /// Whether other content of the database may be replaced.
+    pub replaces: bool,
+    pub shows_progress: bool,
+}
+
+/// Result of a move.
+pub struct Moved {
+    /// Copy of the file as it was moved.
+    pub kept: PathBuf,
+    /// Sentences about what is not carried over or not checked.
+    pub notes: Vec<String>,
+}
+
+impl Move<'_> {
+    /// Moves the file into the database of this URI, to which it adds the path of the link.
+    pub fn run(&self, uri: &mut Uri) -> Result<Moved, String> {
+        let shown = self.path.display();
+        let stays = |problem: String| format!("{}. {shown} was not moved", problem.trim_end_matches('.'));
+        let original = Original::lock(self.path).map_err(stays)?;
+        let (moved, link) = self.prepare(&original, uri).map_err(stays)?;
+        // They have no transactions any more, and SQLite must not take them for those of the link.
+        remove_companions(self.path);
+        let published = link.publish();
+        let retired = original.retire();
+        published.and(retired).map_err(|error| {
+            format!("{} has all of the file, but {shown} cannot be written: {error}. Run it again", uri.name)
+        })?;
+        Ok(moved)
+    }
+
+    /// Does all but the replacement of the file.
+    fn prepare(&self, original: &Original, uri: &mut Uri) -> Result<(Moved, Prepared), String> {
+        let access = Access::of(self.path)?;
+        let kept = self.name_of_copy();
+        let unwritable = |error| format!("cannot write {}: {error}", kept.display());
+        let mut copy = Partial::create(&kept)?;
+        signals::remove_at_the_end(copy.path.clone())?;
+        access.demand_owner(&copy.file, self.path)?;
+        original.copy_to(&copy.file).map_err(unwritable)?;
+        self.check_writable(&uri.name)?;
+        let notes = self.restore(&uri.name, &copy.path)?;
+        remove_companions(&copy.path);
+        let link = Prepared::new(self.path, uri, Some(&access));
+        let link = link.map_err(|error| format!("cannot write the link: {error}"))?;
+        original.check_alone()?;
+        access.give_rights(&copy.file).and_then(|()| copy.rename()).map_err(unwritable)?;
+        Ok((Moved { kept, notes }, link))
+    }
+
+    /// Fails if the program could not write through the link. A restore would still succeed, through SQL.
+    fn check_writable(&self, database: &str) -> Result<(), String> {
+        let db = self.cluster.client()?.database(database);
+        match runtime()?.block_on(async { PageCopy::new(&db).lock().await }) {
+            Ok(Some(_)) => Ok(()),
+            Ok(None) => {
+                Err("a SQLite program could not write with this certificate: it lacks the right admin".into())
+            }
+            Err(error) => Err(explain_read(&error)),
+        }
+    }
+
+    /// Returns a name that no file has.
+    fn name_of_copy(&self) -> PathBuf {
+        let mut name = beside(self.path, KEPT);
+        let mut number = 1;
+        while name.symlink_metadata().is_ok() {
+            number += 1;
+            name = beside(self.path, &format!("{KEPT}-{number}"));
+        }
+        name
+    }
+
+    /// Gives the database the content of the copy, which nobody else knows. Returns the notes of that.
+    fn restore(&self, database: &str, copy: &Path) -> Result<Vec<String>, String> {
+        let named = |problem: String| problem.replace(&*copy.to_string_lossy(), &self.path.to_string_lossy());
+        let source = Source::open(copy, self.shows_progress).map_err(named)?;
+        let destination = Destination::new(self.cluster, database)?;
+        let existing = match destination.content(&source, self.path)? {
+            Some(_) if self.replaces => Existing::Replaced,
+            _ => Existing::Kept,
+        };
+        let way = Way::repeatable();
+        let notes = destination.fill(&source, copy, &way, existing, self.shows_progress).map_err(named)?;
+        notes.ok_or_else(|| {
+            format!(
+                "the database {database} exists, and differs from the file. Name another one, or save it \
+                 with `backup` and let --yes replace it"
+            )
+        })
+    }
+}
