@@ -1,8 +1,9 @@
 #!/bin/sh
-# deps.sh [build|deb|runner|architectures]: installs what is missing of what the build and the demo need, and without "build" also what
+# deps.sh [build|deb|runner|architectures|php]: installs what is missing of what the build and the demo need, and without "build" also what
 # the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
 # with its tests, cargo-deny and the S3 server MinIO. "runner" stops after the packages and pytest.
 # "deb" adds to "build" only the tools of `make deb`.
+# "php" adds to "build" only PHP with its SQLite modules, for tests/system/sqlite/test_applications.py.
 # "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
 # is there. Rust is installed if there is none and the distribution has one that is new enough; Go is not installed here.
 set -eu
@@ -171,9 +172,10 @@ case ${1:-all} in
 build) packages=$BUILD_PACKAGES ;;
 deb) packages="$BUILD_PACKAGES build-essential debhelper git python3" ;;
 all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES cmake" ;;
+php) packages="$BUILD_PACKAGES php-cli php-sqlite3" ;;
 architectures) packages="$BUILD_PACKAGES $TEST_PACKAGES $CROSS_PACKAGES" ;;
 *)
-    echo "usage: deps.sh [build|deb|runner|architectures]" >&2
+    echo "usage: deps.sh [build|deb|runner|architectures|php]" >&2
     exit 2
     ;;
 esac
