@@ -16,7 +16,8 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
 APPLICATIONS = Path(__file__).parent / "applications"
 DATASETTE = "datasette==0.65.7"
 DAEMON = "python-daemon==3.1.2"
-HOME_ASSISTANT = "homeassistant==2025.4.4"
+# Without the others, pip builds twenty releases to find these.
+HOME_ASSISTANT = ["homeassistant==2025.4.4", "bluetooth-data-tools==1.28.4", "habluetooth==6.1.0"]
 
 LIBRARY = """
     CREATE TABLE authors (id INTEGER PRIMARY KEY, name TEXT);
@@ -126,7 +127,7 @@ def test_python_daemon(cluster, places, stage, run, python_with):
 
 
 def test_home_assistant(cluster, stage, run, work, python_with, clients_python):
-    python = python_with(HOME_ASSISTANT, python=clients_python)
+    python = python_with(*HOME_ASSISTANT, python=clients_python)
     database = work / "home/home-assistant_v2.db"
     database.parent.mkdir()
     run(stage.program, "link", "-s", cluster.servers, "home", database)
