@@ -12,11 +12,13 @@
 //!
 //! It runs on the threads of the program, one at a time.
 
+use std::path::PathBuf;
 use std::time::Instant;
 
 use super::busy::Writer;
 use super::c_types::{BUSY, BUSY_SNAPSHOT, CANTOPEN, IOERR_LOCK, IOERR_READ, IOERR_WRITE};
 use super::first_page::{self, Cookie, PLACEHOLDER_PAGES};
+use super::link::check_not_moved_back;
 use super::memory;
 use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
 use super::wal::{Commit, Wal};
@@ -51,6 +53,8 @@ pub struct Connection {
     pub must_exist: Option<String>,
     /// Warning that the first write prints.
     pub write_warning: Option<String>,
+    /// Path of the link file through which it was opened.
+    pub link_path: Option<PathBuf>,
 }
 
 impl Connection {
@@ -72,6 +76,7 @@ impl Connection {
             is_leaving_wal: false,
             must_exist: None,
             write_warning: None,
+            link_path: None,
         }
     }
 
@@ -139,6 +144,9 @@ impl Connection {
                 self.writer.refuse();
             }
             return Err(error);
+        }
+        if let Some(path) = &self.link_path {
+            check_not_moved_back(path).inspect_err(|_| self.source.unlock())?;
         }
         // A checkpoint may have restarted the WAL.
         if self.index.frames() == 0 {

@@ -4,11 +4,15 @@
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
+use super::source::{Error, PAGE_SIZE, error};
 use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_path};
+
+/// `SQLITE_READONLY_DBMOVED`, which a file gives when another one has taken its name.
+const READONLY_DBMOVED: i32 = 8 | 4 << 8;
 
 /// Way to a database of a cluster.
 pub struct Link {
@@ -16,11 +20,13 @@ pub struct Link {
     pub uri: Uri,
     /// What the first write must say, because this is a copy of a link.
     pub write_warning: Option<String>,
+    /// Path of the link file, unless the program has named a URI.
+    pub path: Option<PathBuf>,
 }
 
 impl From<Uri> for Link {
     fn from(uri: Uri) -> Link {
-        Link { uri, write_warning: None }
+        Link { uri, write_warning: None, path: None }
     }
 }
 
@@ -48,7 +54,7 @@ impl Link {
             Some(reason) if uri.parameter(COPIES) == Some("refuse") => Err(reason),
             _ => {
                 resolve_files(&mut uri, path);
-                Ok(Link { uri, write_warning })
+                Ok(Link { uri, write_warning, path: Some(path.into()) })
             }
         }
     }
@@ -143,6 +149,19 @@ pub fn replaced(link: &Path) -> String {
         link.display(),
         record_path(link).display()
     )
+}
+
+/// Fails if `dqlite link --move-back` has put the database in place of the link. That command holds the write
+/// lock meanwhile, so a writer that asks this under the lock commits nothing that the file would lack.
+pub fn check_not_moved_back(link: &Path) -> Result<(), Error> {
+    // The size tells a database. Opening and closing it would release the locks that the program has on it.
+    let has_pages = link.metadata().is_ok_and(|found| found.len() > 0 && found.len() % PAGE_SIZE as u64 == 0);
+    if has_pages && !record_path(link).exists() {
+        let problem =
+            format!("{} is a local database now, and no link any more: open it again", link.display());
+        return Err(error(READONLY_DBMOVED, problem));
+    }
+    Ok(())
 }
 
 /// Makes the relative paths in a link file start at its directory.

@@ -178,6 +178,7 @@ impl Opening {
         let mut connection = Connection::new(Box::new(Session::open(&options)?));
         connection.must_exist = must_exist.then(|| link.uri.name.clone());
         connection.write_warning.clone_from(&link.write_warning);
+        connection.link_path.clone_from(&link.path);
         for name in WITHOUT_LOCKS {
             // SAFETY: this is the path of a database, and SQLite reads these parameters after `open`.
             unsafe { self.routines.turn_off(self.path, name) };

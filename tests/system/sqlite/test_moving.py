@@ -238,3 +238,6 @@ def test_the_way_back_is_refused_while_others_use_the_database(site):
     assert site.names() == [".db.dqlite", "db", "db.before-dqlite"]
     assert writer.ask("COMMIT") == "[]"
     assert site.link("--move-back", "db", "--yes")["moved"] and "'late'" in site.content("db")
+    assert writer.ask("INSERT INTO t VALUES ('too late', 1)") == "attempt to write a readonly database"
+    site.cluster.exec("INSERT INTO t VALUES ('unlocked', 1)", "db")
+    assert site.cluster.query("SELECT a FROM t WHERE b = 1", "db") == [("late",), ("unlocked",)]
