@@ -136,7 +136,7 @@ def test_home_assistant(cluster, stage, run, work, python_with, clients_python):
         return run(stage.program, "run", python, APPLICATIONS / "home.py", database.parent, state)
 
     def recorded():
-        sql = "SELECT state FROM states JOIN states_meta USING (metadata_id) WHERE entity_id = 'sensor.test'"
+        sql = "SELECT state FROM states JOIN states_meta m USING (metadata_id) WHERE m.entity_id = 'sensor.test'"
         return [state for (state,) in cluster.query(f"{sql} ORDER BY state_id", "home")]
 
     assert "recorded first" in start("first")
