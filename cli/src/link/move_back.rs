@@ -107,7 +107,7 @@ impl MoveBack<'_> {
         if !header.is_empty() && digest(&partial.file).map_err(unwritable)? != before.version.digest {
             return Err(changed());
         }
-        access.give_rights(&partial.file).and_then(|()| partial.file.sync_all()).map_err(unwritable)?;
+        partial.file.sync_all().map_err(unwritable)?;
         let mut holder = PageCopy::new(&db);
         if runtime.block_on(lock(&mut holder)).map_err(stays)?.0.version.digest != before.version.digest {
             return Err(changed());
@@ -115,6 +115,7 @@ impl MoveBack<'_> {
         if read_link(path)?.as_ref() != Some(uri) {
             return Err(format!("another program has replaced {shown} meanwhile. Nothing was changed"));
         }
+        access.give_rights(&partial.file).map_err(unwritable)?;
         // A link works without its record, but a record beside a database means that the link was lost.
         remove_record(path).map_err(unwritable)?;
         remove_companions(path);

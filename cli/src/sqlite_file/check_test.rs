@@ -17,7 +17,7 @@ const CONTENT: &str = "CREATE TABLE t (a UNIQUE, b, c AS (abs(b)) NOT NULL); CRE
     INSERT INTO w SELECT a, b FROM t; INSERT INTO plain VALUES ('needle')";
 
 /// Object, a part of its statement, what replaces that, and what the verdict names.
-const FOREIGN: [[&str; 4]; 11] = [
+const FOREIGN: [[&str; 4]; 12] = [
     ["v", "SELECT 1", "SELECT sum(1 IN FUTURE SYNTAX)", "view v"],
     ["v", "SELECT 1", "SELECT 1 FROM t WHERE 1 QUALIFY 1", "view v"],
     ["g", "SELECT 1", "MERGE INTO t", "trigger g"],
@@ -25,6 +25,7 @@ const FOREIGN: [[&str; 4]; 11] = [
     ["w", "ROWID", "ROWID, FUTURE", "table w"],
     ["i", "(abs(b))", "(b) INCLUDE (a)", "index i"],
     ["i", "abs(b)", "abs(b, 1)", "index i"],
+    ["i", "abs", "hex", "index i (this SQLite computes other keys"],
     ["i", "abs", "own", "table t (unknown function"],
     ["t", "abs", "own", "table t (unknown function"],
     ["w", "NOCASE", "own", "table w (no such collation"],

@@ -84,15 +84,19 @@ fn examine(db: &Connection, pragma: &str) -> Result<Verdict, Fault> {
     if !incomplete.is_empty() {
         unchecked.extend(check_tables(db, pragma, &definitions, &incomplete)?);
         check_structure(db, false)?;
-    } else if let Some(missing) = reports::run(db, pragma, None)? {
-        unchecked.extend(check_tables(db, pragma, &definitions, &[])?);
-        check_structure(db, true)?;
-        if unchecked.is_empty() {
-            unchecked.push(missing.clone());
-        }
-        // Rows can be read without their collations.
-        if !missing.contains("no such collation sequence") {
-            unreadable.get_or_insert(missing);
+    } else {
+        let findings = reports::run(db, pragma, None)?;
+        unchecked.extend(findings.unchecked_indexes());
+        if let Some(missing) = findings.missing {
+            unchecked.extend(check_tables(db, pragma, &definitions, &[])?);
+            check_structure(db, true)?;
+            if unchecked.is_empty() {
+                unchecked.push(missing.clone());
+            }
+            // Rows can be read without their collations.
+            if !missing.contains("no such collation sequence") {
+                unreadable.get_or_insert(missing);
+            }
         }
     }
     for table in definitions.iter().filter(|table| table.kind == "table" && !table.has_pages()) {
@@ -135,9 +139,11 @@ fn check_tables(
         // The pragma takes such a name for a number of reports.
         if table.name.trim_start_matches(['+', '-']).starts_with(|first: char| first.is_ascii_digit()) {
             unchecked.push(table.with_reason("SQLite cannot check it without the others"));
-        } else if let Some(missing) = reports::run(db, pragma, Some(&text(&table.name)))? {
-            unchecked.push(table.with_reason(&missing));
+            continue;
         }
+        let findings = reports::run(db, pragma, Some(&text(&table.name)))?;
+        unchecked.extend(findings.unchecked_indexes());
+        unchecked.extend(findings.missing.map(|missing| table.with_reason(&missing)));
     }
     Ok(unchecked)
 }
@@ -148,7 +154,7 @@ fn check_structure(db: &Connection, knows_all_trees: bool) -> Result<(), Fault> 
     // Only the program that defines a collation knows the order of its indexes. Neither the quick check nor a
     // scan needs it, but SQLite refuses to begin without a collation of this name.
     db.collation_needed(any_order)?;
-    if knows_all_trees && reports::run(db, "quick_check", None)?.is_none() {
+    if knows_all_trees && reports::run(db, "quick_check", None)?.missing.is_none() {
         return Ok(());
     }
     structure::check(db)

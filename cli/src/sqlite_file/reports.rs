@@ -1,6 +1,6 @@
 //! Reports of `PRAGMA integrity_check` and `quick_check`, without those that are known to be false.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 
 use rusqlite::{Connection, ErrorCode, OptionalExtension};
 
@@ -10,19 +10,46 @@ use crate::quoting::identifier;
 /// Number of problems that are listed of a damaged file.
 const PROBLEMS_SHOWN: usize = 3;
 
-/// Runs one of the pragmas for the file, or for the table with this quoted name. If SQLite cannot, returns
-/// what it lacks: a function, a collation or a module of the program that wrote the file.
-pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<Option<String>, Fault> {
-    match problems(db, pragma, table) {
-        Ok(problems) if problems.is_empty() => Ok(None),
-        Ok(problems) => Err(Fault::Damaged(problems.join("; "))),
-        Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => Ok(Some(error.to_string())),
-        Err(error) => Err(error.into()),
+/// Result of a pragma that has found no damage.
+#[derive(Default)]
+pub struct Findings {
+    /// Reason why SQLite cannot run it: it lacks a function, a collation or a module of the program.
+    pub missing: Option<String>,
+    /// Indexes with computed keys that this SQLite computes differently. The program may have replaced a
+    /// built-in function, and releases differ, for instance in the digits of a number that becomes a text.
+    differing: BTreeSet<String>,
+}
+
+impl Findings {
+    /// Returns the indexes that could not be compared with their tables, each with the reason.
+    pub fn unchecked_indexes(&self) -> impl Iterator<Item = String> {
+        let reason = "this SQLite computes other keys; if your program's does too, run REINDEX there";
+        self.differing.iter().map(move |name| format!("index {name} ({reason})"))
     }
 }
 
-fn problems(db: &Connection, pragma: &str, table: Option<&str>) -> rusqlite::Result<Vec<String>> {
-    let (mut problems, mut refuted) = (Vec::new(), HashSet::new());
+/// Runs one of the pragmas for the file, or for the table with this quoted name.
+pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<Findings, Fault> {
+    let mut findings = Findings::default();
+    match problems(db, pragma, table, &mut findings.differing) {
+        Ok(problems) if problems.is_empty() => {}
+        Ok(problems) => return Err(Fault::Damaged(problems.join("; "))),
+        Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {
+            findings.missing = Some(error.to_string());
+        }
+        Err(error) => return Err(error.into()),
+    }
+    Ok(findings)
+}
+
+fn problems(
+    db: &Connection,
+    pragma: &str,
+    table: Option<&str>,
+    differing: &mut BTreeSet<String>,
+) -> rusqlite::Result<Vec<String>> {
+    let mut problems = Vec::new();
+    let mut refuted = HashSet::new();
     // False reports use up the limit, and may hide true ones.
     let limits = [PROBLEMS_SHOWN.to_string(), i32::MAX.to_string()];
     for argument in table.map_or(limits.to_vec(), |table| vec![table.into()]) {
@@ -32,17 +59,29 @@ fn problems(db: &Connection, pragma: &str, table: Option<&str>) -> rusqlite::Res
         while problems.len() < PROBLEMS_SHOWN
             && let Some(line) = lines.next().transpose()?
         {
-            if refuted.contains(&line) || is_refuted(db, &line) == Ok(true) {
+            if let Some((_, index)) = line.split_once(" missing from index ")
+                && (differing.contains(index) || has_computed_keys(db, index) == Ok(true))
+            {
+                differing.insert(index.into());
+            } else if refuted.contains(&line) || is_refuted(db, &line) == Ok(true) {
                 refuted.insert(line);
             } else if line != "ok" {
                 problems.push(line);
             }
         }
-        if refuted.is_empty() {
+        if refuted.is_empty() && differing.is_empty() {
             break;
         }
     }
     Ok(problems)
+}
+
+/// Whether an index has an expression, or a generated column that is not stored.
+fn has_computed_keys(db: &Connection, index: &str) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_master i, pragma_index_info(i.name) k \
+               LEFT JOIN pragma_table_xinfo(i.tbl_name) c ON c.cid = k.cid \
+               WHERE i.type = 'index' AND i.name = ? AND (k.cid = -2 OR c.hidden = 2))";
+    db.query_row(sql, [index], |row| row.get(0))
 }
 
 /// Whether a query refutes a report such as "NULL value in t.a". SQLite 3.40 makes them about sound tables

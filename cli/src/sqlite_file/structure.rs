@@ -34,7 +34,7 @@ pub fn check(db: &Connection) -> Result<(), Fault> {
 fn check_in_place(db: &Connection) -> Result<(), Fault> {
     let transaction = db.unchecked_transaction()?;
     db.execute_batch(STAND_INS)?;
-    if let Some(problem) = reports::run(db, "quick_check", None)? {
+    if let Some(problem) = reports::run(db, "quick_check", None)?.missing {
         return Err(Fault::Failed(problem));
     }
     Ok(transaction.rollback()?)
