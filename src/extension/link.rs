@@ -18,7 +18,7 @@ const READONLY_DBMOVED: i32 = 8 | 4 << 8;
 pub struct Link {
     /// The URI, whose paths do not depend on the place of a link file.
     pub uri: Uri,
-    /// What the first write must say, because this is a copy of a link.
+    /// Warning for the first write, because this is a copy of a link.
     pub write_warning: Option<String>,
     /// Path of the link file, unless the program has named a URI.
     pub path: Option<PathBuf>,
