@@ -101,7 +101,7 @@ impl Partial {
         Partial::in_place_of(&resolve(target)?)
     }
 
-    /// The same for a regular file that may be a link file.
+    /// Creates an empty file beside a regular one that it replaces, which may be a link file.
     pub fn in_place_of(target: &Path) -> Result<Partial, String> {
         let target = target.to_owned();
         for suffix in ["-wal", "-journal"] {

@@ -35,7 +35,7 @@ pub struct Source {
     pub page_size: u32,
     /// Number of pages, the free ones included.
     pub page_count: u32,
-    /// What SQLite cannot check and read of the file.
+    /// Parts of the file that SQLite cannot check or read.
     pub verdict: Verdict,
 }
 

@@ -38,7 +38,7 @@ impl Access {
         fchown(file, Some(self.metadata.uid()), Some(self.metadata.gid()))
     }
 
-    /// The same for a command that must not go on otherwise. `path` names the original.
+    /// Gives a file the owner and the group, or returns the refusal of a move of the file at `path`.
     pub fn demand_owner(&self, file: &File, path: &Path) -> Result<(), String> {
         self.give_owner(file).map_err(|error| {
             let shown = path.display();

@@ -1,7 +1,7 @@
 //! State of the process before Rust's runtime changes it, which `dqlite run` passes on as `env` would.
 //!
-//! Before `main`, the runtime ignores SIGPIPE, and opens /dev/null on each closed descriptor from 0 to 2. Only
-//! a constructor of the C library runs earlier. This is the one file of the program with `unsafe`.
+//! Before `main`, the runtime ignores SIGPIPE, and opens /dev/null on each closed descriptor from 0 to 2.
+//! Only a constructor of the C library runs earlier. This is the one file of the program with `unsafe`.
 
 use std::ffi::OsStr;
 use std::os::fd::AsFd;

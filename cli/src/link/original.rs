@@ -47,7 +47,7 @@ impl Original {
     }
 
     /// Makes the file no database, if it has lost its name. A program that has it open without a lock, and
-    /// that this process could not see, then gets an error, and does not commit into a file that nobody reads.
+    /// that this process could not see, then gets an error, and does not commit into a lost file.
     pub fn retire(self) -> io::Result<()> {
         if self.file.metadata()?.nlink() == 0 {
             self.file.write_all_at(MOVED, 0)?;

@@ -30,7 +30,9 @@ def serve():
 
 
 with closing(sqlite3.connect(DATABASE)) as setup:
-    setup.executescript("PRAGMA journal_mode = WAL; CREATE TABLE events (text); INSERT INTO events VALUES ('start')")
+    setup.executescript(
+        "PRAGMA journal_mode = WAL; CREATE TABLE events (text); INSERT INTO events VALUES ('start')"
+    )
 
 with daemon.DaemonContext(detach_process=True):
     try:
