@@ -12,7 +12,6 @@ use crate::cluster::arguments::{explain_read, runtime};
 use crate::files::{beside, create};
 use crate::output::progress::{Progress, megabytes};
 use crate::output::{print_json, program_name};
-use crate::sqlite_file::unchecked_note;
 
 /// Number of times that a copy is begun. Each may wait for another leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -51,7 +50,11 @@ pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: boo
         println!("It has the state of log entry {index}. The cluster may have committed later ones.");
     }
     if let Some(unchecked) = unchecked {
-        println!("{}", unchecked_note("The copy", &unchecked));
+        let version = rusqlite::version();
+        println!(
+            "The copy is complete, but SQLite cannot check it without your program or a newer release than \
+             {version}. Its pages have a sound structure. Not checked: {unchecked}"
+        );
     }
     Ok(())
 }
