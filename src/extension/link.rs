@@ -145,7 +145,7 @@ impl Record {
 pub fn replaced(link: &Path) -> String {
     format!(
         "{} has been a link to a cluster, and is a local file now: what is written to it is NOT replicated. \
-         `dqlite link --help` says how to move it in. If it shall stay local, remove {}",
+         `dqlite link --move` moves it in. If it shall stay local, remove {}",
         link.display(),
         record_path(link).display()
     )
