@@ -80,8 +80,8 @@ impl Trio {
     /// Waits until a server says that it refuses the others.
     fn await_refusal(&self, n: usize) {
         until("the refusal", || {
-            let status = format!("{:?}", crate::tables::table(&mut self.nodes[n].connect(), "dqlite_status"));
-            status.contains("it belongs to the cluster")
+            let events = format!("{:?}", crate::tables::table(&mut self.nodes[n].connect(), "dqlite_events"));
+            events.contains("is refused: it belongs to the cluster")
         });
         assert_eq!(leader_of(&self.nodes[n]), 0);
     }

@@ -15,7 +15,7 @@ use crate::node::membership::agreement::Origin;
 use crate::node::membership::founder::{Finding, FounderCheck};
 use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::node::session::log_reader::{LogSource, Question};
-use crate::raft::{Index, Raft, Start, Term, Time};
+use crate::raft::{Index, Peer, Raft, Start, Term, Time};
 use crate::store;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -23,6 +23,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+
+/// Number of servers of other clusters that become events. Anybody can claim to be one.
+const REFUSALS_MAX: usize = 64;
 
 /// Parts of a driver.
 pub struct Parts {
@@ -68,6 +71,8 @@ pub struct Driver {
     is_held: bool,
     /// Whether this server is a founder that has written nothing.
     is_blank: bool,
+    /// Refusals that were reported.
+    refusals: BTreeSet<String>,
 }
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
@@ -120,6 +125,7 @@ impl Driver {
             lease_mark: parts.lease_mark,
             is_held: false,
             is_blank: false,
+            refusals: BTreeSet::new(),
         }
     }
 
@@ -321,12 +327,22 @@ impl Driver {
     /// this thread, which avoids waking it from another one.
     fn add_inbound(&mut self, inbound: Inbound) {
         if let Some(reason) = self.ports.membership.refusal(inbound.visitor()) {
-            self.sources.receivers.warn_unusable(&inbound.peer, &reason);
-            return self.ports.watcher.refused(inbound.peer.id, reason);
+            return self.report_refusal(&inbound.peer, reason);
         }
         self.ports.peers.note_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
         self.sources.receivers.add(inbound);
+    }
+
+    /// Reports a server of another cluster, once: it connects again every second.
+    fn report_refusal(&mut self, server: &Peer, reason: String) {
+        let text = format!("server {} at {} is refused: {reason}", server.id, server.address.escape_debug());
+        if self.refusals.len() < REFUSALS_MAX && self.refusals.insert(text.clone()) {
+            self.ports.watcher.warn(text);
+        } else if !self.refusals.contains(&text) {
+            self.sources.receivers.warn_unusable(server, &reason);
+        }
+        self.ports.watcher.refused(server.id, reason);
     }
 
     /// Lets a founder rejoin a cluster that counts it as a member, or stops it if that is impossible.

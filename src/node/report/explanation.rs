@@ -197,7 +197,8 @@ impl Facts<'_> {
         let name = format!("Server {id}");
         let heard = self.view.heard.get(&id);
         let is_heard = heard.is_some_and(|Time(ms)| self.now.0.saturating_sub(*ms) < HEARD_LATELY_MS);
-        let problem = self.view.unreachable.get(&id).or_else(|| self.view.elections.problems.get(&id));
+        // A server that is refused closes its connections too, which says less.
+        let problem = self.view.elections.problems.get(&id).or_else(|| self.view.unreachable.get(&id));
         match (answer, problem) {
             (Some(Answer { is_granted: true, .. }), _) => format!("{name} agreed."),
             (Some(Answer { term, .. }), _) if term > campaign.term => {

@@ -112,6 +112,11 @@ impl Watcher {
         self.view.elections.received(from, message);
     }
 
+    /// Adds a warning to the events and the log.
+    pub fn warn(&self, text: String) {
+        self.records.journal.warn(text);
+    }
+
     /// Notes why the messages of a server cannot be used.
     pub fn refused(&mut self, from: ServerId, problem: String) {
         if self.view.configuration.contains(from) {

@@ -10,6 +10,8 @@ from cluster import OURS, C, wait_for
 from harness.fixtures import each_release
 
 pytestmark = [pytest.mark.usefixtures("release", "c_library")]
+# Snapshots, but a log from which a follower catches up: a leader of C repeats a lost snapshot only after 30 s.
+SNAPSHOTS = {"threshold": 8, "trailing": 256}
 
 
 def settled_id(member):
@@ -45,7 +47,7 @@ def write(cluster, first):
 @each_release
 @pytest.mark.parametrize("size", [1, 3])
 def test_id_outlasts_a_time_under_the_other_library(members, size):
-    with members(*[C] * size, threshold=8, trailing=8) as cluster:
+    with members(*[C] * size, **SNAPSHOTS) as cluster:
         write(cluster, 0)
         restart(cluster, OURS, cluster.members)
         first = common_id(cluster.members)
@@ -59,7 +61,7 @@ def test_id_outlasts_a_time_under_the_other_library(members, size):
 
 @each_release
 def test_no_server_is_refused_if_most_have_joined_under_the_other_library(members):
-    with members(OURS, threshold=8, trailing=8) as cluster:
+    with members(OURS, **SNAPSHOTS) as cluster:
         [founder] = cluster.members
         write(cluster, 0)
         first = common_id([founder])
