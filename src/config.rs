@@ -126,8 +126,9 @@ pub const HEARTBEAT_TIMEOUT_MS: u64 = 500;
 /// Largest network latency that can be set, in milliseconds: one hour.
 pub const NETWORK_LATENCY_MAX_MS: u64 = 3_600_000;
 
-/// Longest lease of a leader in milliseconds. It is also limited to a quarter of the election timeout. One
-/// round of heartbeats then serves many reads, and the lease does not delay a failover noticeably.
+/// Longest lease of a leader in milliseconds. It is also limited to a quarter of the election timeouts of
+/// the leader and its voters. One round of heartbeats then serves many reads, and the lease does not delay a
+/// failover noticeably. Servers of all releases rely on each other to have this value.
 pub const LEASE_MS_MAX: u64 = 150;
 /// Largest number of servers that an error text or log line lists.
 pub const SERVERS_NAMED_MAX: usize = 5;

@@ -24,6 +24,7 @@
 //! from 2 vote t5 granted                               also pre-vote, denied
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
 //! from 2 append-result t5 last=8 stamp=3               rejected=7 refuses
+//!     promise=18 / earlier / partial                       a lease; from an earlier release; more is committed
 //! from 2 install t5 7/t4 change@1 1@one/voter
 //! from 2 timeout-now t5 7/t4
 //! unreachable 2 / connection-lost 2 / contact 2
@@ -297,7 +298,11 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
     // A C server says nothing about leases.
     let supports_lease = !has("c");
     let stamp = Stamp(value("stamp")?.unwrap_or(0));
+    // An earlier release says nothing about promises.
+    let knows_promises = supports_lease && !has("earlier");
     let features = if supports_lease { Features::lease(stamp) } else { Features(0) };
+    let features = features.with_promise(if knows_promises { value("promise")?.unwrap_or(150) } else { 0 });
+    let stamp = if knows_promises { stamp.marked(has("partial")) } else { stamp };
     let features = if has("past-unknown") { features.with_amnesia() } else { features };
     Ok(match words[0] {
         "request-vote" | "request-pre-vote" => {
@@ -546,7 +551,7 @@ fn print_message(message: &Message) -> String {
             stamp,
         }) => {
             let mut out = format!("append t{term} {prev_index}/t{prev_term} commit={leader_commit}");
-            write!(out, " stamp={stamp}").unwrap();
+            write!(out, " stamp={}", stamp.unmarked()).unwrap();
             for entry in entries {
                 write!(out, ", {}", print_entry(entry)).unwrap();
             }

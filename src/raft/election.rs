@@ -98,7 +98,8 @@ impl Raft {
     /// Returns the time at which this server campaigns; `None` if it must not, because it is no voter
     /// (dissertation 4.2.1) or its disk has failed.
     pub(super) fn election_deadline(&self) -> Option<Time> {
-        let earliest = self.timer.fires_at.max(self.abstains_until());
+        let free = if self.keeps_promises() { self.vote_window_end() } else { self.abstains_until() };
+        let earliest = self.timer.fires_at.max(free);
         (self.may_lead() && !self.persistence.has_failed()).then_some(earliest)
     }
 
@@ -141,13 +142,13 @@ impl Raft {
     /// Returns the end of the time in which this server grants no vote; see the modules `lease` and
     /// `read_leases`.
     pub(super) fn vote_window_end(&self) -> Time {
-        let started = if self.has(RaftDefect::LeaseForgottenByRestart) { Time(0) } else { self.started_at };
-        let since = self.last_contact.map_or(started, |contact| contact.max(started));
-        let window_ms = match self.has(RaftDefect::LeaseWithoutMargin) {
-            true => self.options.lease_ms(),
-            false => self.options.vote_window_ms(),
-        };
-        Time(since.0 + window_ms).max(self.abstains_until())
+        self.promised_until.max(self.abstains_until())
+    }
+
+    /// Whether this server observes the rule for voters, as it does without a planted defect.
+    fn keeps_promises(&self) -> bool {
+        let lost = matches!(&self.state, StateData::Follower(Follower { connection_lost: true, .. }));
+        !(self.has(RaftDefect::NoLeaseSupport) || lost && self.has(RaftDefect::ConnectionLostIsDeath))
     }
 
     /// Handles the end of the connection from the leader. The leader may be alive and hold a lease, so this
@@ -410,6 +411,7 @@ impl Raft {
     /// Delays the own campaign, and protects the leader from others.
     pub(super) fn heard_from_leader(&mut self) {
         self.last_contact = Some(self.now);
+        self.promise(self.options.lease_ms());
         self.restart_timer();
     }
 
@@ -489,10 +491,7 @@ impl Raft {
 
     /// Whether granting a vote could disrupt a leader or violate its lease (dissertation 4.2.3, 6.4.1).
     pub(super) fn protects_leader(&self) -> bool {
-        let lost = matches!(&self.state, StateData::Follower(Follower { connection_lost: true, .. }));
-        let observes_rule =
-            !(self.has(RaftDefect::NoLeaseSupport) || lost && self.has(RaftDefect::ConnectionLostIsDeath));
-        if observes_rule && self.now < self.vote_window_end() {
+        if self.keeps_promises() && self.now < self.vote_window_end() {
             return true;
         }
         match &self.state {

@@ -52,6 +52,7 @@ impl Raft {
             return;
         }
         self.follow(message.term, from.clone(), out);
+        self.protect_earlier_release(stamp);
         let end = Index(prev_index.0 + message.entries.len() as u64);
         self.ask_for_log_end(&from, Some(end.max(message.leader_commit)), out);
         if self.installation.is_some() && !self.has(RaftDefect::AppendDuringInstallation) {
@@ -164,7 +165,7 @@ impl Raft {
     }
 
     fn result(&self, rejected: Index, last_index: Index, stamp: Stamp) -> AppendEntriesResult {
-        let features = Features::lease(stamp);
+        let features = Features::lease(stamp).with_promise(self.options.lease_ms());
         let features = if self.has_amnesia() { features.with_amnesia() } else { features };
         AppendEntriesResult { term: self.term, rejected, last_index, features }
     }

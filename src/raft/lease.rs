@@ -7,26 +7,31 @@
 //! no later leader had been elected when the read arrived. The commit of an entry that was appended after the
 //! read proves the same.
 //!
-//! **With a lease**, a read is confirmed at once. Let L be [`Options::lease_ms`](super::Options::lease_ms)
-//! and W, which is a little longer, [`Options::vote_window_ms`](super::Options::vote_window_ms).
+//! **With a lease**, a read is confirmed at once. Servers may have different settings, so the lease rests on
+//! promises. Let M be [`LEASE_MS_MAX`], which is the same in all releases, and W(p) the
+//! [window](vote_window_ms) for a lease p, which is a little longer than p.
 //!
+//! * *A promise* p <= M is part of each acknowledgement ([`Features`](super::message::Features)). It is the
+//!   [`Options::lease_ms`](super::Options::lease_ms) of the server that acknowledges.
 //! * *The rule for voters*, observed by servers of every role: a server grants no vote, not even to itself,
-//!   until W has passed since it last processed a message from a leader **and since its own start**, because
-//!   it may have processed one before that. Elections requested by a leader are the only exception.
-//! * *The lease* lasts until s + L, where s is the latest time such that a quorum of voters has acknowledged
-//!   a message sent at s or later. An acknowledgement returns the [`Stamp`] of the message, from which the
-//!   leader knows when it was sent. The time at which the answer arrives does not matter.
+//!   until W(p) has passed since it processed a message from a leader, **and W(M) since its own start**,
+//!   because it may have promised that much before, with another setting. Elections requested by a leader are
+//!   the only exception.
+//! * *The lease* lasts until the latest time e such that each voter of a quorum has acknowledged a message
+//!   sent at some s with a promise p, and s + p >= e. An acknowledgement returns the [`Stamp`] of the message,
+//!   from which the leader knows s. The time at which the answer arrives does not matter. The leader's own
+//!   setting only shortens the lease. It counts itself, since it gives no vote while it leads.
 //!
 //! *Claim*: while a leader X of term T has a lease, no leader of a later term has been elected.
 //!
 //! *Proof*: let U be the first leader of a later term. Two quorums of one configuration intersect, and so do
 //! quorums of successive configurations. The configurations of X and of U's voters are the same or
 //! successive, because a further change would need a leader between T and U. So there is a voter that
-//! acknowledged X's message, which it processed at time c >= s, and that voted for U at time u. It did not
-//! vote first: it would have been in a later term and refused X's message. So u > c, and there are three
-//! cases. Either u >= c + W, which is later than s + L even if the two clocks drift apart by an eighth and
-//! both are rounded. Or the voter restarted in between, which makes u even later. Or a leader requested the
-//! election.
+//! acknowledged X's message with a promise p, having processed it at time c >= s, and that voted for U at
+//! time u. It did not vote first: it would have been in a later term and refused X's message. So u > c, and
+//! there are three cases. Either u >= c + W(p), which is later than s + p even if the two clocks drift apart
+//! by an eighth and both are rounded. Or the voter restarted in between, so that u >= c + W(M) >= c + W(p).
+//! Or a leader requested the election.
 //!
 //! *Elections requested by a leader*, with TimeoutNow, are not delayed. If X requested the election, X has no
 //! lease: it ends before the message is sent and **does not return in that term**, since the message may
@@ -43,22 +48,29 @@
 //! [`Features`](super::message::Features)). Rounds do not depend on the rule, so C servers count in them
 //! ([`round_marker`](super::round_marker)).
 //!
+//! *Earlier releases* observe the rule with the window of their own setting, which they do not tell. So their
+//! promise is 0, and a leader that needs them for its quorum confirms reads by rounds. As leaders they read no
+//! promise and take up to M. Their stamps lack the [mark](Stamp::marked), and a voter keeps W(M) after a
+//! message with such a stamp.
+//!
 //! **Fast failover.** The end of the connection from the leader is a hint that the leader failed
-//! ([`Input::ConnectionLost`](super::Input)). The follower then campaigns when W has passed, instead of an
-//! election timeout, and grants votes by the same rule. This is safe because of the rule for voters alone,
-//! whatever the reason for the end of the connection. Followers that still receive messages from the leader
-//! refuse their votes.
+//! ([`Input::ConnectionLost`](super::Input)). The follower then campaigns at the end of its window, instead
+//! of an election timeout, and grants votes by the same rule. This is safe because of the rule for voters
+//! alone, whatever the reason for the end of the connection. Followers that still receive messages from the
+//! leader refuse their votes.
 //!
 //! *A sole voter* always has the lease, because every other server would need its vote. It need not wait
 //! after a restart either, unless other servers may have led before; then the rule applies to it as well.
 
 use super::configuration::Configuration;
 use super::leader::Leader;
+use super::options::vote_window_ms;
 use super::output::{Output, Outputs, Refusal};
 use super::planted::RaftDefect;
 use super::progress::Progress;
 use super::types::{Index, ServerId, Stamp, Time, Token};
 use super::{Raft, StateData};
+use crate::config::LEASE_MS_MAX;
 use std::collections::VecDeque;
 
 /// Read that waits for its confirmation or for the applied index.
@@ -137,8 +149,8 @@ impl Leases {
     /// Returns the earliest time at which a message with this stamp or a later one can have been sent; `None`
     /// if that is too long ago for a lease.
     fn given_at(&self, stamp: Stamp) -> Option<Time> {
-        let given = self.given.iter().rev().find(|(given, _)| *given <= stamp);
-        given.map(|(_, time)| *time)
+        let count = self.given.partition_point(|(given, _)| *given <= stamp);
+        self.given.get(count.checked_sub(1)?).map(|(_, time)| *time)
     }
 
     /// Returns the newest stamp given out.
@@ -195,25 +207,57 @@ impl Raft {
         if leader.leases.ended || !voters.all(|voter| observes_rule(voter.id)) {
             return None;
         }
-        let since = leader.leases.given_at(self.quorum_stamp(leader, |voter| voter.answered_stamp))?;
-        Some(Time(since.0 + self.options.lease_ms()))
+        let own_ms = self.options.lease_ms();
+        let end = |stamp, lease_ms| leader.leases.given_at(stamp).map(|sent| Time(sent.0 + lease_ms));
+        let promised_end = |voter: &Progress| {
+            let promise_ms = if self.ignores_promises() { own_ms } else { voter.promise_ms.min(own_ms) };
+            end(voter.answered_stamp, promise_ms)
+        };
+        self.reached_by_quorum(leader, end(leader.leases.current, own_ms), promised_end)
     }
 
-    /// Returns the newest stamp that a quorum has returned, if `returned` is that of each other voter.
-    fn quorum_stamp(&self, leader: &Leader, returned: fn(&Progress) -> Stamp) -> Stamp {
+    /// Returns the newest stamp up to which a quorum confirms reads.
+    fn quorum_stamp(&self, leader: &Leader) -> Stamp {
+        self.reached_by_quorum(leader, leader.leases.current, Progress::confirmed_stamp)
+    }
+
+    /// Returns the highest value that a quorum reaches, if this server has `own` and each other voter `other`.
+    fn reached_by_quorum<T>(&self, leader: &Leader, own: T, other: impl Fn(&Progress) -> T) -> T
+    where
+        T: Ord + Copy + Default,
+    {
         let configuration: &Configuration = self.configurations.current();
-        let answered = |id: ServerId| {
-            if id == self.options.id {
-                leader.leases.current
-            } else {
-                leader.progress.get(&id).map_or(Stamp(0), returned)
-            }
+        let value = |id: ServerId| {
+            if id == self.options.id { own } else { leader.progress.get(&id).map(&other).unwrap_or_default() }
         };
-        let mut stamps: Vec<Stamp> = configuration.voters().map(|voter| answered(voter.id)).collect();
-        stamps.sort_unstable_by(|a, b| b.cmp(a));
+        let mut values: Vec<T> = configuration.voters().map(|voter| value(voter.id)).collect();
+        values.sort_unstable_by(|a, b| b.cmp(a));
         let quorum = configuration.quorum();
         let quorum = if self.has(RaftDefect::ReadQuorumTooSmall) { (quorum - 1).max(1) } else { quorum };
-        stamps.get(quorum - 1).copied().unwrap_or(Stamp(0))
+        values.get(quorum - 1).copied().unwrap_or_default()
+    }
+
+    /// Gives no vote for as long as a lease of this length that begins now needs it.
+    pub(super) fn promise(&mut self, lease_ms: u64) {
+        let has_margin = !self.has(RaftDefect::LeaseWithoutMargin);
+        let window_ms = if has_margin { vote_window_ms(lease_ms) } else { lease_ms };
+        self.promised_until = self.promised_until.max(Time(self.now.0 + window_ms));
+    }
+
+    /// Keeps whatever an earlier process of this server may have promised.
+    pub(super) fn inherit_promises(&mut self) {
+        if self.has(RaftDefect::RestartShortensPromise) {
+            self.promise(self.options.lease_ms());
+        } else if !self.has(RaftDefect::LeaseForgottenByRestart) {
+            self.promise(LEASE_MS_MAX);
+        }
+    }
+
+    /// Allows for the longest lease after a message with this stamp, if its leader reads no promises.
+    pub(super) fn protect_earlier_release(&mut self, stamp: Stamp) {
+        if !stamp.is_marked() && !self.has(RaftDefect::EarlierReleaseUnprotected) {
+            self.promise(LEASE_MS_MAX);
+        }
     }
 
     /// Notes whether a server observes the rule for voters. This may change when the server is replaced by C.
@@ -266,7 +310,7 @@ impl Raft {
     /// Starts a round for the waiting reads. If one is in progress, the next starts when it ends.
     fn ask_for_reads(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &self.state else { return };
-        if self.quorum_stamp(leader, Progress::confirmed_stamp) < leader.leases.round {
+        if self.quorum_stamp(leader) < leader.leases.round {
             return;
         }
         let StateData::Leader(leader) = &mut self.state else { return };
@@ -293,7 +337,7 @@ impl Raft {
             return;
         }
         let leased = self.lease_until().is_some_and(|until| self.now < until);
-        let stamp = self.quorum_stamp(leader, Progress::confirmed_stamp);
+        let stamp = self.quorum_stamp(leader);
         let (committed, applied) = (self.commit_index, self.applied_index);
         // Every message asks for its stamp, but C servers are asked only by rounds.
         let has_c_voters = leader.progress.keys().any(|id| self.needs_round_markers(*id));

@@ -10,7 +10,8 @@
 //!
 //! * [`AppendEntries::stamp`] is the last word of the header, behind the entry headers. C leaders send
 //!   uninitialised memory there. The arbitrary number is returned to them in the features word, which they
-//!   ignore. cowsql leaders send 0 and must get 0 back, see [`Features`].
+//!   ignore. cowsql leaders send 0 and must get 0 back, see [`Features`]. Only the low 48 bits are returned;
+//!   the others are those of [`Stamp::marked`].
 //! * [`Features`] is the features word of AppendEntriesResult, where C sends 0. RequestVote and its answer
 //!   have further flag bits, which are 0 from C.
 
@@ -105,8 +106,31 @@ pub struct AppendEntries {
     pub leader_commit: Index,
     /// Entries to append; empty in a heartbeat.
     pub entries: Vec<Entry>,
-    /// Stamp that the answer returns; 0 or arbitrary from C.
+    /// Stamp that the answer returns, with the bits of [`Stamp::marked`]; 0 or arbitrary from C.
     pub stamp: Stamp,
+}
+
+impl Stamp {
+    const NUMBER: u64 = (1 << 48) - 1;
+    /// Bits 49 to 63. A single bit would often be set in the uninitialised memory of a C leader.
+    const MARK: u64 = 0xd91e << 48;
+    const IS_PARTIAL: u64 = 1 << 48;
+
+    /// Adds the mark of a leader whose lease rests on the promises of its voters, which earlier releases do
+    /// not send. `is_partial` says that it has committed entries behind those of the message.
+    pub fn marked(self, is_partial: bool) -> Stamp {
+        Stamp(self.0 | Stamp::MARK | if is_partial { Stamp::IS_PARTIAL } else { 0 })
+    }
+
+    /// Whether the stamp has that mark.
+    pub fn is_marked(self) -> bool {
+        self.0 & !(Stamp::NUMBER | Stamp::IS_PARTIAL) == Stamp::MARK
+    }
+
+    /// Returns the stamp without the mark.
+    pub fn unmarked(self) -> Stamp {
+        Stamp(self.0 & Stamp::NUMBER)
+    }
 }
 
 /// Answers [`AppendEntries`] and [`InstallSnapshot`].
@@ -124,8 +148,8 @@ pub struct AppendEntriesResult {
     pub features: Features,
 }
 
-/// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, and the stamp in the
-/// low 48 bits.
+/// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, the promise in bits 48
+/// to 55, and the stamp in the low 48 bits.
 ///
 /// A cowsql leader reads bits 0 to 15 as features and bits 16 to 31 as free disk space, and refuses writes if
 /// that is too little. So these bits may only return a stamp that the leader of the answer's term has sent.
@@ -135,11 +159,21 @@ pub struct Features(pub u64);
 impl Features {
     const SUPPORTS_LEASE: u64 = 1 << 63;
     const HAS_AMNESIA: u64 = 1 << 62;
-    const STAMP: u64 = (1 << 48) - 1;
+    const PROMISE_SHIFT: u32 = 48;
 
     /// Creates the word of a server that supports leases, with the stamp of the message that it answers.
     pub fn lease(stamp: Stamp) -> Features {
-        Features(Features::SUPPORTS_LEASE | (stamp.0 & Features::STAMP))
+        Features(Features::SUPPORTS_LEASE | stamp.unmarked().0)
+    }
+
+    /// Adds the longest [lease](super::lease) that may rest on this answer, in milliseconds.
+    pub fn with_promise(self, lease_ms: u64) -> Features {
+        Features(self.0 | lease_ms.min(u8::MAX.into()) << Features::PROMISE_SHIFT)
+    }
+
+    /// Returns that lease in milliseconds; 0 from C and earlier releases, which do not tell it.
+    pub fn promise_ms(self) -> u64 {
+        self.stamp().map_or(0, |_| ((self.0 >> Features::PROMISE_SHIFT) as u8).into())
     }
 
     /// Adds that the sender may have forgotten votes and acknowledgements. See [`amnesia`](super::amnesia).
@@ -154,7 +188,7 @@ impl Features {
 
     /// Returns the stamp; `None` from servers that do not support leases.
     pub fn stamp(self) -> Option<Stamp> {
-        (self.0 & Features::SUPPORTS_LEASE != 0).then_some(Stamp(self.0 & Features::STAMP))
+        (self.0 & Features::SUPPORTS_LEASE != 0).then_some(Stamp(self.0).unmarked())
     }
 }
 
@@ -288,6 +322,21 @@ mod tests {
     #[test]
     fn garbage_from_a_c_leader_is_sent_back_without_pretending_anything() {
         assert_eq!(Features::lease(Stamp(u64::MAX)).0, (1 << 63) | ((1 << 48) - 1));
+    }
+
+    #[test]
+    fn marks_and_promises_leave_the_stamp_as_earlier_releases_read_it() {
+        let stamp = Stamp(77);
+        let low_bits = (1 << 48) - 1;
+        for marked in [stamp.marked(false), stamp.marked(true)] {
+            assert!(marked.is_marked());
+            let features = Features::lease(marked).with_promise(150);
+            assert_eq!((features.0 & low_bits, features.promise_ms()), (77, 150));
+            assert!(!features.has_amnesia());
+        }
+        assert!(!stamp.is_marked() && !Stamp(u64::MAX).is_marked());
+        assert_eq!(Features::lease(stamp).promise_ms(), 0);
+        assert_eq!(Features(u64::MAX >> 1).promise_ms(), 0);
     }
 
     #[test]

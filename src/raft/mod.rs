@@ -89,7 +89,8 @@ pub struct Raft {
     now: Time,
     /// Time of the first input after the last pause of the process.
     resumed_at: Time,
-    started_at: Time,
+    /// Time before which this server gives no vote, because a [`lease`] may rest on that.
+    promised_until: Time,
     term: Term,
     voted_for: Option<ServerId>,
     state: StateData,
@@ -175,7 +176,7 @@ impl Raft {
             started: false,
             now: Time(0),
             resumed_at: Time(0),
-            started_at: Time(0),
+            promised_until: Time(0),
             term: Term(0),
             voted_for: None,
             state: StateData::Follower(Follower::default()),

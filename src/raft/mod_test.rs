@@ -74,7 +74,7 @@ pub(super) fn receive(id: u64, message: Message) -> Input {
 /// Creates an answer to AppendEntries in term 1. If `rejected` is 0, it is a success.
 pub(super) fn answer(id: u64, rejected: u64, last_index: u64) -> Input {
     let (rejected, last_index) = (Index(rejected), Index(last_index));
-    let features = message::Features::lease(Stamp(0));
+    let features = message::Features::lease(Stamp(0)).with_promise(150);
     let result = message::AppendEntriesResult { term: Term(1), rejected, last_index, features };
     receive(id, Message::AppendEntriesResult(result))
 }

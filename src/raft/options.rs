@@ -53,17 +53,20 @@ impl Options {
         self.snapshot_trailing.saturating_mul(SNAPSHOT_DISTANCE_FACTOR).max(self.snapshot_threshold)
     }
 
-    /// Returns the duration of a lease in milliseconds: for this long after sending a message that a quorum
-    /// acknowledged, the leader may assume that no other leader was elected. See [`lease`](super::lease).
+    /// Returns the longest lease in milliseconds that this server takes as a leader, and promises as a voter.
+    /// See [`lease`](super::lease).
     pub fn lease_ms(&self) -> u64 {
         LEASE_MS_MAX.min(self.election_timeout_ms / 4)
     }
 
-    /// Returns the time in milliseconds for which a server gives no vote after a message from a leader, and
-    /// after its own start. It is longer than the lease by the drift of two clocks (at most an eighth) and
-    /// their rounding to milliseconds.
+    /// Returns the time in milliseconds for which a server gives no vote to keep that promise.
     pub fn vote_window_ms(&self) -> u64 {
-        let lease_ms = self.lease_ms();
-        lease_ms + lease_ms / 8 + 2
+        vote_window_ms(self.lease_ms())
     }
+}
+
+/// Returns the time in milliseconds without a vote that protects a lease. It is longer by the drift of two
+/// clocks (at most an eighth) and their rounding to milliseconds.
+pub fn vote_window_ms(lease_ms: u64) -> u64 {
+    lease_ms + lease_ms / 8 + 2
 }

@@ -151,6 +151,12 @@ defects! {
     LeaseWithoutMargin,
     /// A voter may vote immediately after a restart.
     LeaseForgottenByRestart,
+    /// The lease is as long as the leader's own setting allows, whatever its voters have promised.
+    LeaseByOwnSetting,
+    /// After a restart, a voter waits as long as its new setting demands, whatever it has promised before.
+    RestartShortensPromise,
+    /// A voter keeps only its own promise to a leader of an earlier release, which does not read it.
+    EarlierReleaseUnprotected,
     /// The lease continues during a transfer of leadership.
     LeaseAfterTransfer,
     /// The lease continues after a transfer that failed.
@@ -260,6 +266,11 @@ impl Raft {
             Some(_) if counts_from_arrival => Some(leader.leases.stamp(self.now)),
             _ => None,
         }
+    }
+
+    /// Whether a leader takes the lease of its own setting, whatever its voters have promised.
+    pub(super) fn ignores_promises(&self) -> bool {
+        self.has(RaftDefect::LeaseByOwnSetting) || self.has(RaftDefect::LeaseCountsCServers)
     }
 
     /// Whether a candidate marks its further elections as requested by a leader.

@@ -85,6 +85,8 @@ pub struct Progress {
     pub checks_since_answer: u32,
     /// Newest stamp that the server returned.
     pub answered_stamp: Stamp,
+    /// Lease that the server promised with that stamp, in milliseconds.
+    pub promise_ms: u64,
     /// Whether answers carry no stamps, as those of C servers. They are counted instead.
     pub lacks_stamps: bool,
     answers: AnswerCounter,
@@ -135,6 +137,7 @@ impl Progress {
             is_active: false,
             checks_since_answer: 0,
             answered_stamp: Stamp(0),
+            promise_ms: 0,
             lacks_stamps: false,
             answers: AnswerCounter::new(),
             round_markers: RoundMarkers::default(),
@@ -282,6 +285,15 @@ impl Progress {
     /// Returns the newest stamp up to which the server confirms reads.
     pub fn confirmed_stamp(&self) -> Stamp {
         self.answered_stamp.max(self.round_markers.answered())
+    }
+
+    /// Notes a stamp that the server has returned, with its promise. The promise of a late answer does not
+    /// hold for a newer stamp, because the server may have restarted with another setting.
+    pub fn stamp_returned(&mut self, stamp: Stamp, promise_ms: u64) {
+        if stamp >= self.answered_stamp {
+            self.answered_stamp = stamp;
+            self.promise_ms = promise_ms;
+        }
     }
 
     /// Notes an answer, whatever it says.

@@ -4,9 +4,10 @@
 //! own writers away from that database. The core keeps away all others: later leaders, and later processes of
 //! this server. It knows neither databases nor holders, only the time at which the last read lease ends.
 //!
-//! A read lease is granted with a confirmed read, and ends within the [lease](super::lease) of the leader. A
-//! leader may give up its own lease at any moment, because it simply stops using it. A read lease is in the
-//! hands of a client, so everything that would end the leader's lease early must wait for it:
+//! A read lease is granted with a confirmed read, and ends within the [lease](super::lease) of the leader,
+//! and so within the promises of its voters. A leader may give up its own lease at any moment, because it
+//! simply stops using it. A read lease is in the hands of a client, so everything that would end the leader's
+//! lease early must wait for it:
 //!
 //! * **A transfer** lets voters elect another leader at once.
 //! * **A new configuration** may have a quorum without any of the voters on which the lease rests.

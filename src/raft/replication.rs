@@ -93,7 +93,7 @@ impl Raft {
         progress.lacks_stamps = stamp.is_none();
         progress.has_amnesia = result.features.has_amnesia();
         if let Some(stamp) = stamp.filter(|_| !progress.has_amnesia && progress.loss_notice.is_none()) {
-            progress.answered_stamp = progress.answered_stamp.max(stamp);
+            progress.stamp_returned(stamp, result.features.promise_ms());
         }
         // A C server whose log has become shorter may also have forgotten a vote.
         if stamp.is_none() && result.last_index >= progress.match_index {
@@ -431,7 +431,6 @@ impl Sender<'_> {
         entries: Vec<Entry>,
         leases: &mut Leases,
     ) -> AppendEntries {
-        let stamp = leases.stamp(self.now);
         // A C server commits all entries that it stores up to this index, even other leaders' entries behind
         // the message.
         let end = Index(prev_index.0 + entries.len() as u64);
@@ -441,7 +440,7 @@ impl Sender<'_> {
             prev_term,
             leader_commit: self.commit_index.min(end),
             entries,
-            stamp,
+            stamp: leases.stamp(self.now).marked(end < self.commit_index),
         }
     }
 }

@@ -38,7 +38,7 @@ impl Raft {
         self.log = Log::new(snapshot_index, snapshot_term, start.log);
         self.persistence = Persistence::new(self.log.last_index());
         self.started = true;
-        self.started_at = self.now;
+        self.inherit_promises();
         if start.has_lease_mark && !self.has(RaftDefect::StartIgnoresReadLeases) {
             self.read_leases.inherit(self.now);
         }

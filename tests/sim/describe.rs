@@ -29,6 +29,20 @@ pub fn as_plain(message: Message, commit_index: Index, entries_max: usize) -> Me
     }
 }
 
+/// Converts a message to the one that an earlier release would send: without a mark and without a promise.
+pub fn as_earlier_release(message: Message) -> Message {
+    match message {
+        Message::AppendEntries(append) => {
+            Message::AppendEntries(AppendEntries { stamp: append.stamp.unmarked(), ..append })
+        }
+        Message::AppendEntriesResult(result) => {
+            let features = Features(result.features.0 & !Features(0).with_promise(u64::MAX).0);
+            Message::AppendEntriesResult(AppendEntriesResult { features, ..result })
+        }
+        other => other,
+    }
+}
+
 pub fn describe_message(message: &Message) -> String {
     match message {
         Message::AppendEntries(m) => format!(
@@ -37,7 +51,7 @@ pub fn describe_message(message: &Message) -> String {
             m.prev_index,
             m.prev_term,
             m.leader_commit,
-            m.stamp,
+            m.stamp.unmarked(),
             m.entries.iter().map(|entry| (entry.term.0, entry.kind)).collect::<Vec<_>>()
         ),
         Message::AppendEntriesResult(m) => format!(

@@ -51,6 +51,10 @@ pub struct Settings {
     pub transfers: u64,
     /// Whether clients hold read leases.
     pub read_leases: bool,
+    /// Whether each start of a server draws another network latency.
+    pub unequal_latencies: bool,
+    /// Server that has an earlier release, which knows nothing of promises. Two would endanger each other.
+    pub earlier_release: Option<usize>,
 }
 
 impl Settings {
@@ -93,6 +97,8 @@ impl Settings {
             coups: false,
             transfers: 0,
             read_leases: false,
+            unequal_latencies: false,
+            earlier_release: None,
         }
     }
 
@@ -126,7 +132,31 @@ impl Settings {
             coups: true,
             transfers: random.one_of(&[200, 200, 700]),
             read_leases: false,
+            unequal_latencies: false,
+            earlier_release: None,
         }
+    }
+
+    /// Lets the latencies of the servers differ.
+    pub fn vary_latencies(&mut self, random: &mut Random) {
+        self.unequal_latencies = true;
+        if random.permille(300) {
+            self.earlier_release = self.plain.iter().position(|plain| !plain);
+        }
+    }
+
+    /// Draws the options for one start of a server. The heartbeats of every leader stay more frequent than the
+    /// election timeouts of its followers, or the cluster could not keep a leader.
+    pub fn draw_options(&self, node: usize, random: &mut Random) -> Options {
+        let mut options = self.options(node);
+        if self.unequal_latencies && self.coups {
+            let divisor = random.one_of(&[1, 1, 4, 8]);
+            options.election_timeout_ms /= divisor;
+            options.heartbeat_timeout_ms /= divisor;
+        } else if self.unequal_latencies {
+            options.election_timeout_ms += self.election_ms * random.between(0, 2) / 2;
+        }
+        options
     }
 
     pub fn options(&self, node: usize) -> Options {

@@ -44,6 +44,8 @@ const EVENTS_PER_SECOND_MAX: u64 = 20_000;
 
 /// One of this many seeds has holders of read leases. The waits for them would hide other defects.
 const READ_LEASES_EVERY: u64 = 4;
+/// One of this many seeds has servers with unequal network latencies.
+const UNEQUAL_LATENCIES_EVERY: u64 = 3;
 
 /// Event of the world. `node` is the server that it concerns, and `life` the number of that server's process.
 /// Some events are those of the replica with the same name. The others are:
@@ -240,7 +242,10 @@ impl World {
     pub fn new(seed: u64, seconds: u64, defect: Option<Defect>, traced: bool) -> World {
         let mut random = Random::new(seed);
         let settings = Settings::draw(&mut random, seconds);
-        let settings = Settings { read_leases: seed.is_multiple_of(READ_LEASES_EVERY), ..settings };
+        let mut settings = Settings { read_leases: seed.is_multiple_of(READ_LEASES_EVERY), ..settings };
+        if seed.is_multiple_of(UNEQUAL_LATENCIES_EVERY) {
+            settings.vary_latencies(&mut random);
+        }
         let founders = if settings.together { settings.nodes } else { 1 };
         let servers = (0..founders)
             .map(|n| Server { id: id_of(n), address: address_of(n), role: Role::Voter })
@@ -294,13 +299,21 @@ impl World {
         if world.settings.read_leases {
             world.schedule(1000, Event::ReadLeases);
         }
-        if world.settings.drift > 0 {
-            world.count("world with clocks that run apart");
-        }
-        if world.settings.plain.iter().any(|plain| *plain) {
-            world.count("world with C servers");
-        }
+        world.count_kind();
         world
+    }
+
+    fn count_kind(&mut self) {
+        for (applies, kind) in [
+            (self.settings.drift > 0, "world with clocks that run apart"),
+            (self.settings.plain.contains(&true), "world with C servers"),
+            (self.settings.unequal_latencies, "world with unequal latencies"),
+            (self.settings.earlier_release.is_some(), "world with an earlier release"),
+        ] {
+            if applies {
+                self.count(kind);
+            }
+        }
     }
 
     /// Runs until no events are left, or until the first violation.

@@ -24,13 +24,16 @@ impl World {
             self.count("restart while another has a lease");
         }
         let seed = self.random.draw();
+        let options = self.settings.draw_options(node, &mut self.random);
+        trace!(self, "server {} has an election timeout of {} ms", node + 1, options.election_timeout_ms);
         #[allow(unused_mut)]
-        let mut raft = Raft::new(self.settings.options(node), seed);
+        let mut raft = Raft::new(options, seed);
         #[cfg(feature = "planted-bugs")]
         {
-            let plain = self.settings.plain[node]
-                .then_some(Defect::Core(dqlite::internals::raft::RaftDefect::NoLeaseSupport));
-            if let Some(Defect::Core(defect)) = plain.or(self.defect) {
+            use dqlite::internals::raft::RaftDefect::{LeaseByOwnSetting, NoLeaseSupport};
+            let earlier = (self.settings.earlier_release == Some(node)).then_some(LeaseByOwnSetting);
+            let release = self.settings.plain[node].then_some(NoLeaseSupport).or(earlier);
+            if let Some(Defect::Core(defect)) = release.map(Defect::Core).or(self.defect) {
                 raft.plant(defect);
             }
         }
