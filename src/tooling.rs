@@ -67,6 +67,14 @@ pub mod page_copy {
     pub use crate::wire::pages::{Current, LOCK_BYTE_PAGE, Version};
 }
 
+/// Readiness of a node.
+pub mod readiness {
+    /// Returns why the node is not ready, if there is a reason.
+    pub fn why_not_ready(node: &crate::member::app::Node) -> Option<String> {
+        node.why_not_ready()
+    }
+}
+
 /// Rules of role management.
 pub mod role_management {
     pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};

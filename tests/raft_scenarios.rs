@@ -9,6 +9,7 @@
 //!     memory=0                                             bytes of the log that may be in memory
 //!     log-bytes=8..64                                      least and most log between two snapshots
 //! start term=2 vote=1 first=5                          what its disk holds; indented lines follow:
+//!     committed=6/t2 began=3/t2                            positions that an earlier process has noted
 //!   snapshot 4 t1 change@1 1@one/voter                   last index, term, configuration's index, servers
 //!   5 t2 command aa                                      one entry of the log: index, term, kind, content
 //!   6 t2 barrier
@@ -24,7 +25,7 @@
 //! from 2 vote t5 granted                               also pre-vote, denied
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
 //! from 2 append-result t5 last=8 stamp=3               rejected=7 refuses
-//!     promise=18 / earlier / partial                       a lease; from an earlier release; more is committed
+//!     promise=18 / earlier / partial                       its lease; earlier release; more is committed
 //! from 2 install t5 7/t4 change@1 1@one/voter
 //! from 2 timeout-now t5 7/t4
 //! unreachable 2 / connection-lost 2 / contact 2
@@ -33,7 +34,7 @@
 //! change 9 add 2 two / change 9 assign 2 voter / change 9 remove 2
 //! snapshot-sent 2 ok / snapshot-installed 7 ok         or failed
 //! entries-read 2                                       for whom; indented lines follow: one entry each
-//! status / log / deadline                              prints the server
+//! status / log / deadline / arrears                    prints the server
 //! ```
 
 // A broken script ends the test; that is what a panic is for here.
@@ -137,6 +138,7 @@ fn run_command(
             let deadline = server.raft.deadline().map_or("none".into(), |time| time.to_string());
             writeln!(trace, "deadline {deadline}").unwrap();
         }
+        "arrears" => writeln!(trace, "arrears: {:?}", server.raft.arrears()).unwrap(),
         "status" => trace.push_str(&print_status(&server.raft)),
         "log" => {
             let first = server.raft.status().first_index.0;
@@ -391,6 +393,7 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
         has_amnesia: false,
         has_losses: false,
         has_lease_mark: false,
+        recollection: Default::default(),
     };
     let (mut first_index, mut entries) = (Index(1), Vec::new());
     for detail in details {
@@ -417,6 +420,8 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
             None if *word == "read-leases" => start.has_lease_mark = true,
             None if *word == "losses" => start.has_losses = true,
             Some(("vote", value)) => start.voted_for = Some(ServerId(number(Some(&value))?)),
+            Some(("committed", value)) => start.recollection.committed = Some(parse_position(Some(&value))?),
+            Some(("began", value)) => start.recollection.term_starts.push(parse_position(Some(&value))?),
             Some(("first", value)) => first_index = Index(number(Some(&value))?),
             _ => return Err(format!("unknown word {word:?}")),
         }
@@ -617,6 +622,9 @@ fn print_output(output: &Output) -> String {
         }
         Output::HistoriesDiffer { leader, index } => {
             format!("another history than that of leader {leader}, at {index} if not before")
+        }
+        Output::CommitsContradicted { leader, index, term } => {
+            format!("keep aside: leader {leader} lacks commits up to {index}/t{term}")
         }
         Output::LogLost { id, acknowledged, stored } => {
             format!("{id} lost its log: acknowledged {acknowledged}, stored {stored}")

@@ -122,7 +122,7 @@ impl Running {
         };
         let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
         let (raft, stop_raft, spools) = start_raft(node, settings, directory, loaded, wiring)?;
-        let observer = Observer::new(&membership, &resources.disk_space, &fence);
+        let observer = Observer::new(&membership, &resources.disk_space, &fence, records.clone());
         let warnings: Vec<Warning> = membership.warning().into_iter().chain(loss).collect();
         warnings.iter().for_each(|warning| tracing::warn!("{}", warning.text));
         let gateway = Gateway {
@@ -228,6 +228,7 @@ fn add_tables(
     let slow = report::SlowRequests::new(records.clone());
     let report_slow: db::ReportSlow = Box::new(move |request| slow.report(&request, Instant::now()));
     resources.latency.report_slow.get_or_init(|| report_slow);
+    records.loss_alarm.begin(node.directory.path(), &records.journal);
     let sources = report::Sources {
         own: Peer { id: node.id, address: node.address.clone() },
         started: Instant::now(),
@@ -484,6 +485,7 @@ fn raft_thread(
     };
     parts.ports.peers.run_on(runtime.handle().clone());
     let has_lease_mark = parts.lease_mark.may_exist();
+    let recollection = parts.ports.store.recollection();
     let mut driver = Driver::new(parts);
     let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
     let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
@@ -496,6 +498,7 @@ fn raft_thread(
         has_amnesia: loaded.has_amnesia,
         has_losses: loaded.has_losses,
         has_lease_mark,
+        recollection,
     };
     let started =
         driver.start(start, content).map_err(|fault| Error::failed(format!("raft_start(): {fault}")));

@@ -5,8 +5,10 @@
 
 use super::fault::Fence;
 use super::membership::{Membership, View};
+use super::report::Records;
 use crate::db::DiskSpace;
 use crate::raft::{Peer, Server};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 /// State of a node at one moment.
@@ -28,15 +30,22 @@ pub struct Observer {
     cluster: watch::Receiver<View>,
     is_space_low: watch::Receiver<bool>,
     fault: watch::Receiver<Option<String>>,
+    records: Arc<Records>,
 }
 
 impl Observer {
     /// Creates an observer of the node that consists of these parts.
-    pub(super) fn new(membership: &Membership, disk_space: &DiskSpace, fence: &Fence) -> Observer {
+    pub(super) fn new(
+        membership: &Membership,
+        disk_space: &DiskSpace,
+        fence: &Fence,
+        records: Arc<Records>,
+    ) -> Observer {
         Observer {
             cluster: membership.subscribe(),
             is_space_low: disk_space.subscribe(),
             fault: fence.subscribe(),
+            records,
         }
     }
 
@@ -49,6 +58,12 @@ impl Observer {
             is_space_low: *self.is_space_low.borrow_and_update(),
             fault: self.fault.borrow_and_update().clone(),
         }
+    }
+
+    /// Returns why the node is not ready, if there is a reason. A change wakes no observer.
+    pub fn why_not_ready(&self) -> Option<String> {
+        let fault = self.fault.borrow().clone();
+        fault.or_else(|| self.records.why_not_ready())
     }
 
     /// Whether the start has found a cluster that never had another server than this one.

@@ -343,6 +343,7 @@ impl Raft {
         self.report_role(out);
         if let StateData::Leader(leader) = before {
             leader.fail_pending(out);
+            self.completeness.note(true, self.now);
             self.read_leases.refuse_orders(out);
         }
     }

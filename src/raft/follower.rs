@@ -4,6 +4,7 @@
 //! Messages that no correct leader sends are ignored.
 
 use super::Raft;
+use super::arrears::is_partial;
 use super::companions::Companions;
 use super::configuration::Configuration;
 use super::history::ConfigurationHistory;
@@ -53,6 +54,7 @@ impl Raft {
         }
         self.follow(message.term, from.clone(), out);
         self.protect_earlier_release(stamp);
+        self.completeness.note(false, self.now);
         let end = Index(prev_index.0 + message.entries.len() as u64);
         self.ask_for_log_end(&from, Some(end.max(message.leader_commit)), out);
         if self.installation.is_some() && !self.has(RaftDefect::AppendDuringInstallation) {
@@ -63,7 +65,7 @@ impl Raft {
             }
             return;
         }
-        if !self.is_of_our_history(&from, &message, out) {
+        if !self.is_of_our_history(&from, &message, out) || !self.check_commits(&from, &message, out) {
             return;
         }
         if !self.matches_at(&message) {
@@ -71,11 +73,23 @@ impl Raft {
             self.press_c_leader(&from, &message, out);
             return;
         }
+        self.accept_entries(&from, message, changes, out);
+    }
+
+    /// Handles a message that matches the log before its first entry.
+    fn accept_entries(
+        &mut self,
+        from: &Peer,
+        message: AppendEntries,
+        changes: Vec<(Index, Configuration)>,
+        out: &mut Outputs,
+    ) {
         if let StateData::Follower(follower) = &mut self.state {
             follower.refusals.count = 0;
         }
+        let AppendEntries { prev_index, leader_commit, stamp, .. } = message;
+        let end = Index(prev_index.0 + message.entries.len() as u64);
         let mut last_new = end;
-        let leader_commit = message.leader_commit;
         let first_missing = match self.compare_tail(&message) {
             TailComparison::Missing(first) | TailComparison::Differs(_, first)
                 if self.disk_retry_at.is_some() =>
@@ -89,7 +103,6 @@ impl Raft {
                 None
             }
             TailComparison::Missing(first) => Some(first),
-            TailComparison::Differs(index, _) if index <= self.commit_index => return,
             TailComparison::Differs(index, first) => {
                 let seq = self.persistence.truncate(index);
                 out.push(Output::Truncate { from: index, seq });
@@ -97,6 +110,8 @@ impl Raft {
                 Some(first)
             }
         };
+        self.agree_up_to(last_new);
+        self.completeness.note(last_new == end && !is_partial(&message), self.now);
         if let Some(first) = first_missing {
             self.append_as_follower(message.entries, first, changes, out);
         }
@@ -105,7 +120,7 @@ impl Raft {
             self.commit_as_follower(leader_commit, last_new, out);
             self.end_amnesia_if_safe(last_new, out);
         }
-        self.acknowledge(&from, last_new, first_missing.is_some(), stamp, out);
+        self.acknowledge(from, last_new, first_missing.is_some(), stamp, out);
         self.commit_as_follower(leader_commit, last_new, out);
     }
 
@@ -196,7 +211,7 @@ impl Raft {
     fn where_logs_may_meet(&self, prev_index: Index) -> Index {
         let Some(conflicting) = self.log.term_at(prev_index) else { return self.log.last_index() };
         let mut index = prev_index;
-        while index > self.commit_index && self.log.term_at(index) == Some(conflicting) {
+        while index > self.known_commit() && self.log.term_at(index) == Some(conflicting) {
             index = Index(index.0 - 1);
         }
         index
@@ -268,6 +283,9 @@ impl Raft {
         if !self.may_take_snapshot(&from, last_index, out) {
             return;
         }
+        if !self.check_snapshot(&from, (last_index, last_term), out) {
+            return;
+        }
         let present = last_index <= self.commit_index || self.log.term_at(last_index) == Some(last_term);
         if present && !self.has(RaftDefect::InstallOlderSnapshot) {
             // The snapshot contains nothing new (dissertation 5.3).
@@ -333,6 +351,7 @@ impl Raft {
         self.persistence.replace_log(index);
         self.commit_index = index;
         self.applied_index = index;
+        self.agree_up_to(index);
         self.snapshots.restart_at(index, size_bytes);
         (self.configurations, self.companions) = (ConfigurationHistory::default(), Companions::default());
         self.adopt_configuration(configuration_index.min(index), configuration, out);

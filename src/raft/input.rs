@@ -1,6 +1,7 @@
 //! Events that a server reacts to. The driver creates them, and only the core reads them.
 
 use super::configuration::Configuration;
+use super::lost_commits::Recollection;
 use super::message::Message;
 use super::stored_log::StoredLog;
 use super::types::{Entry, Index, Role, Seq, ServerId, Term, Token};
@@ -39,6 +40,8 @@ pub struct Start {
     pub has_losses: bool,
     /// Whether clients may still hold [read leases](super::read_leases) of an earlier process.
     pub has_lease_mark: bool,
+    /// Committed entries that an earlier process has noted.
+    pub recollection: Recollection,
 }
 
 /// Another server, as it introduced itself when the connection was opened.

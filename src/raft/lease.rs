@@ -18,9 +18,9 @@
 //!   because it may have promised that much before, with another setting. Elections requested by a leader are
 //!   the only exception.
 //! * *The lease* lasts until the latest time e such that each voter of a quorum has acknowledged a message
-//!   sent at some s with a promise p, and s + p >= e. An acknowledgement returns the [`Stamp`] of the message,
-//!   from which the leader knows s. The time at which the answer arrives does not matter. The leader's own
-//!   setting only shortens the lease. It counts itself, since it gives no vote while it leads.
+//!   sent at some s with a promise p, and s + p >= e. An acknowledgement returns the [`Stamp`] of the
+//!   message, from which the leader knows s. The time at which the answer arrives does not matter. The
+//!   leader's own setting only shortens the lease. It counts itself, since it gives no vote while it leads.
 //!
 //! *Claim*: while a leader X of term T has a lease, no leader of a later term has been elected.
 //!
@@ -49,8 +49,8 @@
 //! ([`round_marker`](super::round_marker)).
 //!
 //! *Earlier releases* observe the rule with the window of their own setting, which they do not tell. So their
-//! promise is 0, and a leader that needs them for its quorum confirms reads by rounds. As leaders they read no
-//! promise and take up to M. Their stamps lack the [mark](Stamp::marked), and a voter keeps W(M) after a
+//! promise is 0, and a leader that needs them for its quorum confirms reads by rounds. As leaders they read
+//! no promise and take up to M. Their stamps lack the [mark](Stamp::marked), and a voter keeps W(M) after a
 //! message with such a stamp.
 //!
 //! **Fast failover.** The end of the connection from the leader is a hint that the leader failed
@@ -221,7 +221,8 @@ impl Raft {
         self.reached_by_quorum(leader, leader.leases.current, Progress::confirmed_stamp)
     }
 
-    /// Returns the highest value that a quorum reaches, if this server has `own` and each other voter `other`.
+    /// Returns the highest value that a quorum reaches, if this server has `own` and each other voter
+    /// `other`.
     fn reached_by_quorum<T>(&self, leader: &Leader, own: T, other: impl Fn(&Progress) -> T) -> T
     where
         T: Ord + Copy + Default,
@@ -392,6 +393,7 @@ mod tests {
             has_amnesia: false,
             has_losses: false,
             has_lease_mark: false,
+            recollection: Default::default(),
         };
         let mut raft = Raft::new(options, 1);
         raft.step(Time(0), Input::Start(start), &mut Outputs::new()).unwrap();

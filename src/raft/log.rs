@@ -27,6 +27,9 @@ pub const INDEX_MAX: Index = Index(u64::MAX / 2);
 /// Size of an entry without its payload, in bytes, in a message and on the disk.
 pub const ENTRY_HEADER_SIZE: usize = 16;
 
+/// Number of terms whose beginning is remembered after their entries were dropped.
+const TERM_STARTS_MAX: usize = 32;
+
 /// Part of an evicted entry that stays in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryHeader {
@@ -54,6 +57,8 @@ pub struct Log {
     /// Term of the entry before `first_index`, if known. With it, a follower whose log ends there gets the
     /// rest.
     term_before: Option<Term>,
+    /// First known entry of each of the newest terms before `first_index`, oldest first.
+    dropped_term_starts: Vec<(Index, Term)>,
     first_index: Index,
     /// Headers of the evicted entries, which begin at `first_index`.
     headers: VecDeque<EntryHeader>,
@@ -76,8 +81,16 @@ impl Log {
         let entries_size = entries.iter().map(Entry::size_in_memory).sum();
         let entries = VecDeque::from(entries);
         let term_before = (first_index == snapshot_index.next()).then_some(snapshot_term);
-        let log =
-            Log { snapshot_index, snapshot_term, term_before, first_index, headers, entries, entries_size };
+        let log = Log {
+            snapshot_index,
+            snapshot_term,
+            term_before,
+            dropped_term_starts: Vec::new(),
+            first_index,
+            headers,
+            entries,
+            entries_size,
+        };
         assert!(first_index >= Index(1), "the log begins at index 1 at the earliest");
         assert!(first_index <= snapshot_index.next(), "gap from {snapshot_index} to {first_index}");
         assert!(log.last_index() >= snapshot_index, "log ends at {}", log.last_index());
@@ -220,6 +233,8 @@ impl Log {
         );
         while self.first_index <= index {
             self.term_before = self.term_at(self.first_index);
+            let term = self.term_before.unwrap_or_default();
+            note_term_start(&mut self.dropped_term_starts, self.first_index, term);
             if self.headers.pop_front().is_none() {
                 let entry = self.entries.pop_front().expect("the log reaches to the snapshot");
                 self.entries_size -= entry.size_in_memory();
@@ -228,9 +243,37 @@ impl Log {
         }
     }
 
+    /// Returns the first known entry of each of the newest terms up to the index `last`, oldest first.
+    pub fn term_starts(&self, last: Index) -> Vec<(Index, Term)> {
+        let mut starts = self.dropped_term_starts.clone();
+        for index in (self.first_index.0..=last.0).map(Index) {
+            note_term_start(&mut starts, index, self.term_at(index).unwrap_or_default());
+        }
+        starts
+    }
+
+    /// Takes over an earlier result of [`Log::term_starts`], as far as it is about dropped entries.
+    pub fn recall_term_starts(&mut self, starts: Vec<(Index, Term)>) {
+        for (index, term) in starts {
+            if index < self.first_index && term <= self.snapshot_term {
+                note_term_start(&mut self.dropped_term_starts, index, term);
+            }
+        }
+    }
+
     /// Returns the position of `index` in `entries`.
     fn offset(&self, index: Index) -> Option<usize> {
         Some(saturated(index.0.checked_sub(self.first_in_memory().0)?))
+    }
+}
+
+/// Adds the position of an entry if it begins a term. Every log begins with term 1.
+fn note_term_start(starts: &mut Vec<(Index, Term)>, index: Index, term: Term) {
+    if term > starts.last().map_or(Term(1), |(_, last)| *last) {
+        if starts.len() == TERM_STARTS_MAX {
+            starts.remove(0);
+        }
+        starts.push((index, term));
     }
 }
 

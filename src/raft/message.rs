@@ -127,6 +127,11 @@ impl Stamp {
         self.0 & !(Stamp::NUMBER | Stamp::IS_PARTIAL) == Stamp::MARK
     }
 
+    /// Whether a marked stamp says that entries behind its message are committed.
+    pub fn is_partial(self) -> bool {
+        self.0 & Stamp::IS_PARTIAL != 0
+    }
+
     /// Returns the stamp without the mark.
     pub fn unmarked(self) -> Stamp {
         Stamp(self.0 & Stamp::NUMBER)

@@ -14,11 +14,13 @@
 //!
 //! The modules: `election`; `follower` for the follower's side of replication; `replication`, `progress`,
 //! `answer_counter` and `read_back` for the leader's; `membership` for changes of the configuration;
-//! [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that lost their disk.
+//! [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that lost their disk, and
+//! [`lost_commits`] for leaders that were elected with the help of such servers.
 
 pub mod amnesia;
 mod announced;
 mod answer_counter;
+mod arrears;
 mod barrier;
 mod commit;
 mod companions;
@@ -32,6 +34,7 @@ pub mod input;
 mod leader;
 pub mod lease;
 mod log;
+pub mod lost_commits;
 mod membership;
 pub mod message;
 mod options;
@@ -50,10 +53,12 @@ mod start;
 mod stored_log;
 pub mod types;
 
+pub use arrears::Arrears;
 pub use configuration::{Configuration, Server};
 pub use error::StepError;
 pub use input::{Input, MembershipChange, Peer, SnapshotPoint, Start};
 pub use log::EntryHeader;
+pub use lost_commits::Recollection;
 pub use message::{Message, SnapshotData, SnapshotSource};
 pub use options::{Options, TrailingStrategy};
 pub use output::{Output, Outputs, Refusal, ServerState};
@@ -67,12 +72,14 @@ pub use types::{Entry, EntryKind, Index, Role, Seq, ServerId, Term, Time, Token}
 
 use crate::config::{PEER_STEP_MAX, PEER_TERM_MAX};
 use amnesia::Amnesia;
+use arrears::Completeness;
 use companions::Companions;
 use election::{Candidate, ElectionTimer, Follower, TERM_MAX};
 use follower::Installation;
 use history::ConfigurationHistory;
 use leader::Leader;
 use log::Log;
+use lost_commits::LostCommits;
 use membership::Transfer;
 use persistence::Persistence;
 use read_leases::ReadLeases;
@@ -103,6 +110,8 @@ pub struct Raft {
     amnesia: Option<Amnesia>,
     /// Whether `HistoriesDiffer` was put out, which happens once.
     difference_reported: bool,
+    lost_commits: LostCommits,
+    completeness: Completeness,
     /// Other servers that observe the rule for voters described in [`lease`].
     lease_supporters: BTreeSet<ServerId>,
     read_leases: ReadLeases,
@@ -185,6 +194,8 @@ impl Raft {
             last_contact: None,
             amnesia: None,
             difference_reported: false,
+            lost_commits: LostCommits::default(),
+            completeness: Completeness::default(),
             lease_supporters: BTreeSet::new(),
             read_leases: ReadLeases::default(),
             transfer: None,

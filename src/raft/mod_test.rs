@@ -46,6 +46,7 @@ pub(super) fn start_of(term: u64, entries: Vec<Entry>) -> Start {
         has_amnesia: false,
         has_losses: false,
         has_lease_mark: false,
+        recollection: Default::default(),
     }
 }
 
@@ -354,6 +355,7 @@ fn any_start() -> impl Strategy<Value = Start> {
             has_amnesia: term == 3,
             has_losses: term == 2,
             has_lease_mark: false,
+            recollection: Default::default(),
         },
     )
 }
@@ -800,6 +802,7 @@ impl Machine {
                 | Output::SendSnapshot { .. }
                 | Output::ReadEntries { .. }
                 | Output::ReadLease { .. }
+                | Output::CommitsContradicted { .. }
                 | Output::InstallSnapshot { .. } => panic!("a sole voter needs no {output:?}"),
             }
         }

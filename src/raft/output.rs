@@ -222,6 +222,17 @@ pub enum Output {
         /// An index at which the histories differ. There may be lower ones.
         index: Index,
     },
+    /// Warns that a leader lacks entries that this server knows as committed; see
+    /// [`lost_commits`](super::lost_commits). Snapshot and log must be kept aside before any later disk
+    /// request.
+    CommitsContradicted {
+        /// Id of that leader.
+        leader: ServerId,
+        /// Last entry that this server knows as committed.
+        index: Index,
+        /// Term of that entry.
+        term: Term,
+    },
     /// Tells the configuration that is now in effect. It may be uncommitted.
     ConfigurationChanged {
         /// Configuration in effect.

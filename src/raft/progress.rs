@@ -19,7 +19,7 @@
 use super::answer_counter::AnswerCounter;
 use super::round_marker::RoundMarkers;
 use super::types::{Entry, Index, Stamp, Term, Time};
-use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
+use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS, LEASE_MS_MAX};
 use std::collections::VecDeque;
 
 /// Number of unacknowledged bytes above which no further entries are sent to a follower.
@@ -160,6 +160,13 @@ impl Progress {
         }
     }
 
+    /// Returns the interval of heartbeats to this server, if the leader's setting is `own_ms`. A short
+    /// promise is a quarter of the server's election timeout, and it would campaign between slower
+    /// heartbeats.
+    pub fn heartbeat_ms(&self, own_ms: u64) -> u64 {
+        if (1..LEASE_MS_MAX).contains(&self.promise_ms) { own_ms.min(2 * self.promise_ms) } else { own_ms }
+    }
+
     /// Whether entries may be sent now, without waiting for the next heartbeat.
     pub fn may_send(&self) -> bool {
         match self.mode {
@@ -202,7 +209,8 @@ impl Progress {
         }
     }
 
-    fn message_sent(&mut self, now: Time) {
+    /// Notes a message that gets an answer.
+    pub fn message_sent(&mut self, now: Time) {
         self.last_send = Some(now);
         self.answers.message_sent();
     }

@@ -49,7 +49,7 @@ impl Raft {
             now: self.now,
             term: self.term,
             commit_index: self.commit_index,
-            heartbeat_ms: self.options.heartbeat_timeout_ms,
+            heartbeat_ms: progress.heartbeat_ms(self.options.heartbeat_timeout_ms),
             reading: self.reading.contains_key(&id),
             readable,
             needs_round_markers,
@@ -291,8 +291,9 @@ impl Raft {
             if server.id == own_id || (server.role == Role::Spare && !promoted) {
                 return None;
             }
-            let last_send = leader.progress.get(&server.id)?.last_send;
-            Some(last_send.map_or(self.now, |sent| Time(sent.0 + self.options.heartbeat_timeout_ms)))
+            let progress = leader.progress.get(&server.id)?;
+            let heartbeat_ms = progress.heartbeat_ms(self.options.heartbeat_timeout_ms);
+            Some(progress.last_send.map_or(self.now, |sent| Time(sent.0 + heartbeat_ms)))
         });
         let quorum_check = (!configuration.is_sole_voter(own_id))
             .then_some(Time(leader.quorum_checked.0 + self.options.election_timeout_ms));
@@ -357,6 +358,7 @@ impl Sender<'_> {
             let in_snapshot = matches!(progress.mode, Mode::Snapshot { .. });
             let prev = self.prev(progress).filter(|_| !in_snapshot && !self.replaces_by_snapshot(progress));
             if prev.is_none() && progress.may_send_snapshot(self.now) {
+                self.send_term_starts(progress, leases, &mut send);
                 progress.snapshot_started(self.now, self.log.snapshot_index());
                 send(ToSend::Snapshot(self.log.snapshot_index()));
                 continue;
@@ -392,6 +394,20 @@ impl Sender<'_> {
             progress.append_sent(self.now, Index(prev_index.0 + entries.len() as u64), size);
             send(ToSend::Append(self.message(prev_index, prev_term, entries, leases)));
             heartbeat = false;
+        }
+    }
+
+    /// Tells a server where the terms in the snapshot began, as far as its log may differ there; see
+    /// [`lost_commits`](super::lost_commits). C servers may end their process at a contradiction.
+    fn send_term_starts(&self, progress: &mut Progress, leases: &mut Leases, send: &mut impl FnMut(ToSend)) {
+        if progress.has_amnesia || progress.lacks_stamps {
+            return;
+        }
+        let mut starts = self.log.term_starts(self.log.snapshot_index());
+        starts.retain(|(index, _)| *index > progress.match_index);
+        for (index, term) in starts {
+            progress.message_sent(self.now);
+            send(ToSend::Append(self.message(index, term, Vec::new(), leases)));
         }
     }
 

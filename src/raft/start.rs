@@ -36,6 +36,7 @@ impl Raft {
         self.term = start.term;
         self.voted_for = start.voted_for;
         self.log = Log::new(snapshot_index, snapshot_term, start.log);
+        self.recall(start.recollection);
         self.persistence = Persistence::new(self.log.last_index());
         self.started = true;
         self.inherit_promises();

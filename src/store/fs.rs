@@ -21,6 +21,9 @@ const FILE_MODE: u32 = 0o600;
 /// Extended attribute of an open segment: the index of its first entry, a little-endian u64.
 const FIRST_INDEX_ATTRIBUTE: &str = "user.dqlite.first-index";
 
+/// Number of bytes of a file that are copied at a time.
+const COPY_PIECE_SIZE: usize = 1 << 20;
+
 /// Behaviour when a file to be created exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Existing {
@@ -56,6 +59,11 @@ pub trait Fs: Send + Sync {
     fn open(&self, path: &Path) -> io::Result<Box<dyn File>>;
     /// Renames a file atomically, replacing the one at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    /// Gives a file that never changes a second name, which must not exist. The content is durable, the name
+    /// only after a sync of its directory.
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        copy_file(self, from, to)
+    }
     /// Creates a directory.
     fn create_dir(&self, path: &Path) -> io::Result<()>;
     /// Removes a file.
@@ -124,6 +132,24 @@ pub(super) fn write_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) -> i
         let _ = fs.remove(&temporary);
     })?;
     synced(fs.sync_dir(dir))
+}
+
+/// Copies a file to a name that does not exist, and makes the content durable.
+fn copy_file(fs: &(impl Fs + ?Sized), from: &Path, to: &Path) -> io::Result<()> {
+    if fs.size(to).is_ok() {
+        return Err(io::ErrorKind::AlreadyExists.into());
+    }
+    let temporary = to.with_file_name(format!("{TEMPORARY_PREFIX}copy"));
+    let source = fs.open_read(from)?;
+    let target = fs.create(&temporary, Existing::Replace)?;
+    let mut piece = vec![0; COPY_PIECE_SIZE];
+    let mut offset = 0;
+    while let size @ 1.. = source.read_at(&mut piece, offset)? {
+        target.write_at(&piece[..size], offset)?;
+        offset += size as u64;
+    }
+    synced(target.sync())?;
+    fs.rename(&temporary, to)
 }
 
 /// Replaces a file on a full disk: writes into the blocks of the old one, under a temporary name. After a
@@ -201,6 +227,11 @@ impl Fs for Disk {
         fs::rename(from, to)
     }
 
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        // Some file systems have no hard links.
+        fs::hard_link(from, to).or_else(|_| copy_file(self, from, to))
+    }
+
     fn create_dir(&self, path: &Path) -> io::Result<()> {
         fs::create_dir(path)
     }
@@ -271,6 +302,10 @@ impl Fs for DiskWithOpenDir {
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
         Disk.rename(from, to)
+    }
+
+    fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
+        Disk.link(from, to)
     }
 
     fn create_dir(&self, path: &Path) -> io::Result<()> {

@@ -69,6 +69,8 @@ pub enum FileKind {
     Unfinished,
     /// Damaged file that an earlier start has set aside.
     SetAside,
+    /// Directory with committed entries that a leader has lacked.
+    Dropped,
     /// Mark of a server with amnesia.
     AmnesiaMark,
     /// Mark of a node that has had TLS.
@@ -172,6 +174,7 @@ fn files(fs: &dyn Fs, path: &Path) -> io::Result<Vec<FoundFile>> {
             Name::Foreign if name == super::lease_mark::LEASE_MARK => FileKind::LeaseMark,
             Name::Foreign if name == LOCK_NAME => FileKind::Lock,
             Name::Foreign if name.starts_with(SET_ASIDE_PREFIX) => FileKind::SetAside,
+            Name::Foreign if super::dropped::is_dropped(&name) => FileKind::Dropped,
             Name::Foreign => FileKind::Foreign,
         };
         files.push(FoundFile { name, size, kind });

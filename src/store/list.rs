@@ -7,8 +7,8 @@
 //! tmp-*, .probe, .probe_fallocate     unfinished file
 //! ```
 //!
-//! Other files are `metadata1`, `metadata2`, `dqlite-lock`, `committed`, and `past-unknown`, which marks a
-//! server with [`amnesia`](crate::raft::amnesia).
+//! Other files are `metadata1`, `metadata2`, `dqlite-lock`, `committed`, `term-starts`, and `past-unknown`,
+//! which marks a server with [`amnesia`](crate::raft::amnesia).
 //!
 //! A name is recognised only if it is spelt exactly as the writer spells it. All other files are foreign, and
 //! are neither read nor removed.

@@ -49,6 +49,11 @@ fn is_missing(error: &io::Error) -> bool {
 }
 
 impl Metadata {
+    /// Returns the first version, which is stored as `metadata1`, with this term and no vote.
+    pub(super) fn first(term: Term) -> Metadata {
+        Metadata { version: 1, term, ..Metadata::default() }
+    }
+
     /// Whether the directory contains no metadata.
     pub fn is_absent(&self) -> bool {
         self.version == 0

@@ -37,6 +37,7 @@ mod blocks;
 mod committed;
 mod crc;
 mod directory;
+mod dropped;
 mod error;
 pub mod fs;
 mod inspect;
@@ -63,6 +64,7 @@ mod truncate;
 mod writer;
 
 pub use directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory};
+pub use dropped::{dropped_path, find_dropped};
 pub use error::Error;
 pub use inspect::{Contents, FileKind, FoundFile, Inspection};
 pub use install::InstallRequest;
@@ -286,6 +288,11 @@ impl Store {
     pub fn truncate(&self, from: Index, seq: Seq) {
         self.request(DiskRequest::Truncate { from, seq });
         self.read(ReadBack::Forget);
+    }
+
+    /// Requests that snapshot and log are kept in [`dropped_path`], as they are after all earlier requests.
+    pub fn keep_aside(&self, index: Index, term: Term) {
+        self.request(DiskRequest::KeepAside { path: dropped_path(&self.directory.path, index, term) });
     }
 
     /// Accepts appends again after [`Event::Full`].

@@ -6,6 +6,7 @@ use crate::config::SLOW_DISK_MS;
 use crate::histogram::Histogram;
 use crate::raft::{Entry, Index, Seq, ServerId, Term};
 use parking_lot::{Condvar, Mutex};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender};
@@ -31,6 +32,10 @@ pub(super) enum DiskRequest {
     Truncate {
         from: Index,
         seq: Seq,
+    },
+    /// Keeps snapshot and log in this directory.
+    KeepAside {
+        path: PathBuf,
     },
     /// Ends the state in which appends are dropped.
     Resume,

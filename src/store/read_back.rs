@@ -15,7 +15,7 @@
 //! have a segment each in the cache. They get copies of the entries, which do not keep whole segments in
 //! memory while a slow network transfers them. Entries that are to be applied are neither cached nor copied.
 
-use super::committed::Unwritten;
+use super::committed::{Unwritten, write_term_starts};
 use super::error::Error;
 use super::fs::Fs;
 use super::list::{ClosedName, Listing};
@@ -24,7 +24,7 @@ use super::segment::{FORMAT, Segment, entry_size};
 use super::segment_buffers::SegmentBuffers;
 use crate::codec::Reader as Words;
 use crate::config::{APPEND_BYTES_MAX, APPEND_ENTRIES_MAX};
-use crate::raft::{Entry, Index};
+use crate::raft::{Entry, Index, Term};
 use bytes::Bytes;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -64,6 +64,8 @@ pub(super) enum ReadBack {
     Forget,
     /// Stores the position of a commit, which must not delay the disk thread.
     Committed(Arc<Unwritten>),
+    /// Stores where the terms in a snapshot began.
+    TermStarts(Vec<(Index, Term)>),
 }
 
 /// Durable entries of a segment that was read.
@@ -111,6 +113,7 @@ impl Reader {
                     reply(self.read_guarded(first, last, portion));
                     read_at = Instant::now();
                 }
+                Ok(ReadBack::TermStarts(starts)) => write_term_starts(&*self.fs, &self.dir, &starts),
                 Ok(ReadBack::Committed(position)) => position.write(&*self.fs, &self.dir),
                 Ok(ReadBack::Forget) | Err(RecvTimeoutError::Timeout) => {
                     (self.cached, self.listed, self.buffers) = Default::default();

@@ -25,6 +25,7 @@
 
 use super::blocks::{BLOCK_SIZE, Blocks};
 use super::directory::set_amnesia_mark;
+use super::dropped::keep_aside;
 use super::error::{Error, Shortages, describe, is_shortage, synced};
 use super::fs::Fs;
 use super::list::ClosedName;
@@ -40,7 +41,7 @@ use crate::config::{
 use crate::raft::{Entry, Index, Seq};
 use parking_lot::Mutex;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::mpsc::{Receiver, Sender};
@@ -211,6 +212,10 @@ impl Writer {
                 self.retry(|writer| writer.truncate(from))?;
                 self.acknowledge(seq);
                 Ok(())
+            }
+            DiskRequest::KeepAside { path } => {
+                self.flush()?;
+                self.retry(|writer| writer.keep_aside(&path))
             }
             DiskRequest::Resume => {
                 self.flush()?;
@@ -454,6 +459,13 @@ impl Writer {
         drop(names);
         self.next_index = from;
         Ok(())
+    }
+
+    fn keep_aside(&mut self, path: &Path) -> Result<(), Error> {
+        self.close_current();
+        self.segments.wait_until_closed()?;
+        let _names = self.names.lock();
+        keep_aside(&*self.fs, &self.dir, path, self.metadata.term)
     }
 
     /// Gives the log to the snapshot thread, and waits until it is returned.

@@ -3,7 +3,7 @@
 
 use crate::random::Random;
 use dqlite::internals::raft::{
-    Entry, EntryKind, Index, Raft, Seq, ServerId, SnapshotPoint, Start, StoredLog, Term,
+    Entry, EntryKind, Index, Raft, Recollection, Seq, ServerId, SnapshotPoint, Start, StoredLog, Term,
 };
 use dqlite::internals::store::{self, Event};
 use std::collections::VecDeque;
@@ -38,6 +38,8 @@ pub struct Disk<S = Vec<u64>> {
     pub has_amnesia: bool,
     /// Whether a process has been asked for read leases. A node syncs this mark before it asks its core.
     pub has_lease_mark: bool,
+    /// Positions that the processes have noted.
+    pub recollection: Recollection,
     pub snapshot: Option<(SnapshotPoint, S)>,
     /// Size of the last snapshot that this server has taken, in bytes.
     pub snapshot_bytes: u64,
@@ -243,6 +245,7 @@ impl<S: Clone + Default> Disk<S> {
             has_amnesia: self.has_amnesia,
             has_losses: false,
             has_lease_mark: self.has_lease_mark,
+            recollection: self.recollection.clone(),
         }
     }
 }

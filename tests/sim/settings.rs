@@ -140,17 +140,18 @@ impl Settings {
     /// Lets the latencies of the servers differ.
     pub fn vary_latencies(&mut self, random: &mut Random) {
         self.unequal_latencies = true;
-        if random.permille(300) {
+        if random.permille(400) {
             self.earlier_release = self.plain.iter().position(|plain| !plain);
         }
     }
 
-    /// Draws the options for one start of a server. The heartbeats of every leader stay more frequent than the
-    /// election timeouts of its followers, or the cluster could not keep a leader.
+    /// Draws the options for one start of a server. The heartbeats of every leader stay more frequent than
+    /// the election timeouts of its followers, or the cluster could not keep a leader.
     pub fn draw_options(&self, node: usize, random: &mut Random) -> Options {
         let mut options = self.options(node);
         if self.unequal_latencies && self.coups {
-            let divisor = random.one_of(&[1, 1, 4, 8]);
+            // An earlier release is in danger when it has the longest lease.
+            let divisor = if self.earlier_release == Some(node) { 1 } else { random.one_of(&[1, 1, 4, 8]) };
             options.election_timeout_ms /= divisor;
             options.heartbeat_timeout_ms /= divisor;
         } else if self.unequal_latencies {

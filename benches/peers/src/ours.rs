@@ -264,6 +264,7 @@ impl Node {
             has_amnesia: loaded.has_amnesia,
             has_losses: loaded.has_losses,
             has_lease_mark: false,
+            recollection: Default::default(),
         };
         let mut node = Node {
             replica: Replica::new(Raft::new(options(position), position as u64), Callers),

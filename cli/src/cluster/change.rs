@@ -204,7 +204,9 @@ impl Change<'_> {
         while begun.elapsed() < limit {
             let servers = self.servers().await.map_err(|error| reason(&error))?;
             let view = self.client.view_of(&server.address).await.map_err(|error| reason(&error))?;
-            if view.servers == servers {
+            // A leader that manages roles may want no stand-by. It sends the data for the promotion, too.
+            let is_spare = servers.iter().any(|other| other.id == server.id && other.role == Role::Spare);
+            if view.servers == servers || is_spare {
                 return Ok(());
             }
             if begun.elapsed() > SILENCE_MAX && !is_told {

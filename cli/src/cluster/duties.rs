@@ -12,6 +12,7 @@ use crate::cluster::change::{
     Change, ChangeArguments, for_role_management, has_majority, member, reason, run,
 };
 use crate::cluster::json::member_json;
+use crate::cluster::readiness::unready_voters;
 use crate::cluster::status::voters;
 use crate::cluster::survey::{Member, Survey};
 use crate::output::table::aligned;
@@ -105,75 +106,136 @@ impl Drain {
             change.tell(format!("{} can be stopped: it is a {role}, which has no duties.", server.address));
             return Ok(());
         }
-        let leads = leader.id == server.id;
-        let is_other = |member: &&Member| member.server.id != server.id && member.is_voter();
-        let has_heir = survey.members.iter().filter(is_other).any(|member| member.view().is_some());
-        if leads && has_heir {
-            change.lead_elsewhere(&survey, server).await?;
-        }
-        let has_successor = promote_successor(change, &survey, server).await;
-        let (survey, leader) = change.survey().await?;
-        if leader.id == server.id {
-            change.lead_elsewhere(&survey, server).await?;
-        }
-        // An odd number of voters survives no more failures without one of them.
-        let is_useful = has_successor || voters(survey.members.iter()).1 % 2 == 0;
-        if is_useful && has_majority(survey.members.iter().filter(|member| member.server.id != server.id)) {
-            change.assign(server, Role::Standby, true).await?;
-        }
-        // The program of the leader may manage roles, and give the vote back.
-        sleep(ROLE_PERIOD).await;
-        judge(change, server).await
+        check_others(change, &survey, server).await?;
+        // A leader that manages roles sees one voter too many, or too few, for a moment. The weight makes it
+        // choose as this command does.
+        let weight = found.view().map(|view| view.metadata.weight);
+        set_weight(change, server, weight.map(|_| u64::MAX)).await;
+        let drained = take_duties(change, &survey, server, leader.id == server.id).await;
+        set_weight(change, server, weight).await;
+        drained
     }
 }
 
-/// Gives another server a vote, if there is one that can take it.
-async fn promote_successor(change: &mut Change<'_>, survey: &Survey, server: &Server) -> bool {
+async fn set_weight(change: &Change<'_>, server: &Server, weight: Option<u64>) {
+    let Some(weight) = weight else { return };
+    if let Err(error) = change.limited_client().set_weight(&server.address, weight).await {
+        eprintln!("{}", printable(&format!("{} keeps its weight: {}", server.address, reason(&error))));
+    }
+}
+
+/// Takes leadership and vote from a voter, as far as that is useful, and says whether it can be stopped.
+async fn take_duties(
+    change: &mut Change<'_>,
+    survey: &Survey,
+    server: &Server,
+    leads: bool,
+) -> Result<(), String> {
+    if leads && others(survey, server).any(|other| other.is_voter() && other.view().is_some()) {
+        change.lead_elsewhere(survey, server).await?;
+    }
+    let successor = promote_successor(change, survey, server).await;
+    let (survey, leader) = change.survey().await?;
+    if leader.id == server.id {
+        change.lead_elsewhere(&survey, server).await?;
+    }
+    // An odd number of voters survives no more failures without one of them.
+    let is_useful = successor.is_some() || voters(survey.members.iter()).1 % 2 == 0;
+    let is_demoted = is_useful && has_vote(&survey, server) && has_majority(others(&survey, server));
+    if is_demoted {
+        change.assign(server, Role::Standby, true).await?;
+    }
+    // The program of the leader may manage roles, and undo both changes, so only their result is told. A
+    // silent server delays that.
+    let do_all_answer = survey.members.iter().all(|member| member.answer.is_ok());
+    sleep(if do_all_answer { ROLE_PERIOD } else { 2 * ROLE_PERIOD }).await;
+    let (survey, _) = change.survey().await?;
+    if let Some(successor) = successor.filter(|successor| has_vote(&survey, successor)) {
+        change.tell(format!("{} has a vote now.", successor.address));
+    }
+    judge(change, &survey, server, is_demoted)
+}
+
+/// Returns all members but one server.
+fn others<'a>(survey: &'a Survey, server: &Server) -> impl Iterator<Item = &'a Member> {
+    let id = server.id;
+    survey.members.iter().filter(move |member| member.server.id != id)
+}
+
+fn has_vote(survey: &Survey, server: &Server) -> bool {
+    survey.members.iter().any(|member| member.server.id == server.id && member.is_voter())
+}
+
+/// Refuses to drain a voter, before anything is changed, if the other servers cannot do without it.
+async fn check_others(change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
+    let unready = unready_voters(&change.limited_client(), survey).await;
+    if let Some(other) = unready.iter().find(|other| other.address != server.address) {
+        return Err(format!(
+            "do not stop {} yet: {}. Try again when this shows no problem: {}",
+            server.address,
+            other.text,
+            change.command("status", "")
+        ));
+    }
+    let has_successor = others(survey, server).any(|other| !other.is_voter() && other.view().is_some());
+    if has_successor || has_majority(others(survey, server)) { Ok(()) } else { Err(too_few(survey, server)) }
+}
+
+/// Says that the cluster has no majority without a voter.
+fn too_few(survey: &Survey, server: &Server) -> String {
+    let (_, all) = voters(survey.members.iter());
+    let (online, _) = voters(others(survey, server));
+    format!(
+        "do not stop {}: the cluster needs {} of its {all} voters, and without this one only {online} would \
+         answer. Start the others or add a server first",
+        server.address,
+        all / 2 + 1
+    )
+}
+
+/// Gives another server a vote, if there is one that can take it, and returns that server.
+async fn promote_successor(change: &Change<'_>, survey: &Survey, server: &Server) -> Option<Server> {
     let members = for_role_management(survey);
     for id in successors(&members, ServerId(server.id), Role::Voter.into()) {
         let Some(other) = survey.members.iter().find(|member| member.server.id == id.0) else { continue };
         match change.assign(&other.server, Role::Voter, true).await {
-            Ok(()) => {
-                change.tell(format!("{} has a vote now.", other.server.address));
-                return true;
-            }
+            Ok(()) => return Some(other.server.clone()),
             // The next one may be able to.
             Err(why) => eprintln!("{}", printable(&why)),
         }
     }
-    false
+    None
 }
 
-/// Says whether the server can be stopped.
-async fn judge(change: &mut Change<'_>, server: &Server) -> Result<(), String> {
-    let (survey, _) = change.survey().await?;
+/// Says whether the server can be stopped. `was_demoted` is whether this command has taken its vote.
+fn judge(change: &mut Change<'_>, survey: &Survey, server: &Server, was_demoted: bool) -> Result<(), String> {
     let address = &server.address;
-    let is_voter = survey.members.iter().any(|member| member.server.id == server.id && member.is_voter());
-    if !is_voter {
+    if !has_vote(survey, server) {
         let command = change.command("assign", &format!("{} voter", server.id));
         change.tell(format!(
             "{address} can be stopped: it has no vote any more. To give it back later: {command}"
         ));
         return Ok(());
     }
-    let (online, all) = voters(survey.members.iter());
-    let others = online.saturating_sub(1);
-    if (online, all) == (2, 2) {
+    let (_, all) = voters(survey.members.iter());
+    let (online, _) = voters(others(survey, server));
+    if (online, all) == (1, 2) {
         return Err(format!(
             "do not stop {address} without a handover: the cluster needs both of its voters. `dqlite serve` \
              gives up its vote by itself when it gets SIGTERM. For other programs, add a server first"
         ));
     }
-    if others <= all / 2 {
-        return Err(format!(
-            "do not stop {address}: the cluster needs {} of its {all} voters, and without this one only \
-             {others} would answer. Start the others or add a server first",
-            all / 2 + 1
-        ));
+    if online <= all / 2 {
+        return Err(too_few(survey, server));
     }
+    let cause = if was_demoted {
+        "the leader manages the roles and gave it back"
+    } else {
+        "no other server can take it"
+    };
     change.tell(format!(
-        "{address} can be stopped. It keeps its vote, because no other server can take it. Until it is back, \
-         the cluster needs {} of the {others} other voters.",
+        "{address} can be stopped. It keeps its vote, because {cause}. Until it is back, the cluster needs \
+         {} of the {online} other voters that answer.",
         all / 2 + 1
     ));
     Ok(())

@@ -7,6 +7,7 @@ pub mod duties;
 pub mod json;
 pub mod members;
 pub mod moves;
+mod readiness;
 pub mod reports;
 pub mod status;
 pub mod survey;

@@ -91,10 +91,29 @@ pub fn versions(reports: &[Report]) -> HashMap<String, String> {
     reports.iter().filter_map(version).collect()
 }
 
+/// Returns a text of a table `status`, unless it is NULL or the release of the server lacks the column.
+pub fn text_of(report: &Report, column: &str) -> Option<String> {
+    report.rows.as_ref().ok()?.first()?.get(column).ok()
+}
+
+/// Returns a problem for each server that keeps commits which the cluster has lost, from the tables `status`.
+pub fn lost_commits(reports: &[Report]) -> Vec<String> {
+    let problem = |report: &Report| {
+        let directories = text_of(report, "lost_commits")?;
+        Some(format!(
+            "Acknowledged writes may be lost: {} had committed entries that a leader lacked, and keeps them \
+             in {directories}. To read them and end this alarm, move that out of its data directory, and see \
+             \"Lost commits\" in recovery.md.",
+            report.address
+        ))
+    };
+    reports.iter().filter_map(problem).collect()
+}
+
 /// Returns a warning if the servers have different SQLite extensions, from their tables `status`. It is no
 /// problem of the cluster, because a rolling restart that adds one passes through this state.
 pub fn different_extensions(reports: &[Report]) -> Option<String> {
-    let names = |report: &Report| report.rows.as_ref().ok()?.first()?.get::<String>("extensions").ok();
+    let names = |report: &Report| text_of(report, "extensions");
     let known: Vec<_> = reports.iter().filter_map(|report| Some((&report.address, names(report)?))).collect();
     let (_, first) = known.first()?;
     known.iter().any(|(_, names)| names != first).then(|| {

@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
+use crate::cluster::readiness::unready_voters;
 use crate::cluster::reports::{self, Explanation, Report};
 use crate::cluster::survey::{Member, Survey};
 use crate::output::table::aligned;
@@ -16,8 +17,8 @@ use crate::output::{Outcome, failed, print_json, printable};
 /// Shows all servers, whom each believes to be the leader, and what is wrong
 ///
 /// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
-/// no leader, a server does not answer, or servers disagree. If they belong to two clusters, the
-/// first line says so.
+/// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, or servers
+/// disagree. If they belong to two clusters, the first line says so.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -63,6 +64,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
         let tables = reports::collect(client, answering, table).await;
         return Ok(print_tables(&survey, tables, arguments.json));
     }
+    let unready = unready_voters(client, &survey).await;
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
     let tables = reports::collect(client, addresses(&mut online), "status").await;
     let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
@@ -78,6 +80,13 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
     let mut problems = problems(&survey);
+    for voter in unready {
+        // One cause is enough for each server.
+        if !problems.iter().any(|problem| problem.starts_with(&format!("{} ", voter.address))) {
+            problems.push(format!("{}.", voter.text));
+        }
+    }
+    problems.extend(reports::lost_commits(&tables));
     problems.append(&mut details.comparison.problems);
     if arguments.json {
         print_json(&as_json(&survey, &problems, &details));

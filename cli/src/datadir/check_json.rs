@@ -167,6 +167,7 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
         FileKind::EncryptionMark => ("tls_mark", "the node has had TLS, and warns if it starts without"),
         FileKind::LeaseMark => ("lease_mark", "has granted read leases, so the next start waits 150 ms"),
         FileKind::SetAside => ("set_aside", "damaged, set aside by an earlier start"),
+        FileKind::Dropped => ("dropped_entries", "committed entries that the cluster has lost: keep them"),
         // An empty identity or list counts as missing.
         FileKind::Foreign => match (&*file.name, file.size) {
             (INFO | SERVER_INFO, 1..) => ("identity", "id and address of this server"),
@@ -177,6 +178,7 @@ pub fn kind(file: &FoundFile) -> (&'static str, String) {
             ("founding.yaml", 1..) => ("founding_list", "servers of a cluster that is being founded"),
             (JOIN, _) => ("join_mark", "the server has yet to join its cluster"),
             ("committed", _) => ("commit_position", "how much of the log readers may see without a leader"),
+            ("term-starts", _) => ("term_starts", "where the terms in the snapshot began"),
             _ => ("foreign", "not a file of dqlite, ignored"),
         },
     };

@@ -16,7 +16,8 @@ use crate::units::{duration, duration_in, positive_duration, size_in};
 /// Runs a node, which creates a cluster or joins one
 ///
 /// It runs until SIGTERM or Ctrl-C, and then hands leadership and vote over to another server. It tells
-/// systemd when it is ready (Type=notify).
+/// systemd when it is ready (Type=notify): when it has the data of its cluster and gives votes, or when too
+/// few other servers run to elect a leader.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Directory of this node, which is created if it does not exist
@@ -63,7 +64,7 @@ pub struct Arguments {
     no_role_management: bool,
     /// Time that a message takes to another server, from 1ms to 1h. A number alone is milliseconds. An
     /// election begins 15 to 30 times this long after the leader has fallen silent; by default after 3 to 6
-    /// seconds. The same for all servers
+    /// seconds. All servers should have the same, and it can be changed one by one
     #[arg(long, value_name = "DURATION", value_parser = latency)]
     network_latency: Option<Duration>,
     /// Number of the rack or zone. Voters are spread over different ones

@@ -4,11 +4,12 @@ mod arguments;
 mod notify;
 mod own_address;
 pub mod probe;
+mod readiness;
 
 use std::process::exit;
 use std::time::Duration;
 
-use dqlite::{Client, Event, Node, NodeError, Role, Server};
+use dqlite::{Event, Node, NodeError, Role, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -16,9 +17,8 @@ use signal_hook::iterator::Signals;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::cluster::arguments::{ANSWER_TIMEOUT, TlsArguments, role_name, runtime};
+use crate::cluster::arguments::{role_name, runtime};
 use crate::cluster::status::REMOVED;
-use crate::cluster::survey::survey;
 use crate::output::{Outcome, announce, failed};
 use crate::serve::notify::notify;
 
@@ -151,13 +151,10 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
             return Ok(());
         }
     };
-    let (id, address, directory) = (node.id(), node.address(), node.directory().display());
-    let text = format!("Server {id} is ready at {address}. Its directory is {directory}.");
-    announce(arguments.json, "ready", &text, &Ready { address, id, id_text: id.to_string() });
-    notify("READY=1");
     let fault = tokio::select! {
-        fault = watch_events(&node, arguments) => fault,
+        biased;
         never = watch_membership(&node, arguments) => never,
+        fault = watch_events(&node, arguments) => fault,
         _ = stops.changed() => None,
     };
     notify("STOPPING=1\nSTATUS=Handing leadership and vote over");
@@ -197,11 +194,16 @@ async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
     Some("the node has stopped by itself".into())
 }
 
-/// Says so if the cluster has removed this server, which only the others know.
+/// Says when the node is ready, and later if the cluster has removed this server, which only the others know.
 async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
+    let remark = readiness::wait(node, arguments).await.map_or(String::new(), |text| format!(" {text}"));
+    let (id, address, directory) = (node.id(), node.address(), node.directory().display());
+    let text = format!("Server {id} is ready at {address}. Its directory is {directory}.{remark}");
+    announce(arguments.json, "ready", &text, &Ready { address, id, id_text: id.to_string() });
+    notify("READY=1");
     loop {
         sleep(MEMBERSHIP_PERIOD).await;
-        if node.leader().is_none() && is_removed(node, &arguments.tls).await == Some(true) {
+        if node.leader().is_none() && is_removed(node, arguments).await == Some(true) {
             arguments.tell("removed", &format!("This server was removed from its cluster. {REMOVED}"));
             notify("STATUS=Removed from its cluster");
             std::future::pending::<()>().await;
@@ -210,10 +212,8 @@ async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
 }
 
 /// Asks the other servers whether this one was removed. Returns `None` if they have no leader.
-async fn is_removed(node: &Node, tls: &TlsArguments) -> Option<bool> {
-    let others: Vec<_> = node.servers().into_iter().map(|server| server.address).collect();
-    let client = Client::builder(&others).dialer(tls.dialer().ok()?).timeout(ANSWER_TIMEOUT).build();
-    let found = survey(&client, others).await.ok()?;
+async fn is_removed(node: &Node, arguments: &Arguments) -> Option<bool> {
+    let found = readiness::ask_others(node, arguments).await?;
     found.leader?;
     Some(found.members.iter().all(|member| member.server.id != node.id()))
 }

@@ -12,10 +12,10 @@ use crate::units::positive_duration;
 /// Largest answer that is read. A node answers with one line.
 const ANSWER_SIZE_MAX: u64 = 4096;
 
-/// Asks one node whether it is ready for clients, as a health check of a container
+/// Asks one node whether it is ready, as a health check of a container
 ///
-/// This requests /readyz at the address for metrics. The exit code is 0 if the node is ready, and 1
-/// otherwise. To check a whole cluster, use `status`.
+/// This requests /readyz at the address for metrics. The exit code is 0 if the node has a leader, its data
+/// and its vote, and 1 otherwise. To check a whole cluster, use `status`.
 #[derive(clap::Args)]
 pub struct Arguments {
     /// Address that `serve` has in its option of this name. 0.0.0.0 means this machine

@@ -20,6 +20,7 @@ mod csv_import;
 mod environment;
 mod lost_disks;
 mod random_database;
+mod readiness;
 mod recovery;
 mod served;
 mod serving;

@@ -62,6 +62,12 @@ impl Served {
         if output().contains("is ready at") { Ok(output()) } else { Err(output()) }
     }
 
+    /// Sends a signal to the process.
+    pub fn signal(&self, signal: rustix::process::Signal) {
+        let process = rustix::process::Pid::from_child(self.process.as_ref().unwrap());
+        rustix::process::kill_process(process, signal).unwrap();
+    }
+
     /// Kills the process if it runs.
     pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {

@@ -186,6 +186,11 @@ impl Node {
         Events::new(self.id(), self.running().observer.clone())
     }
 
+    /// Returns the reason that `/readyz` would give.
+    pub(crate) fn why_not_ready(&self) -> Option<String> {
+        self.running().observer.why_not_ready()
+    }
+
     fn status(&self) -> Status {
         self.running().observer.clone().status()
     }

@@ -222,7 +222,9 @@ impl Ports<Applier> for NodePorts {
         match output {
             Output::TakeSnapshot { .. } | Output::SendSnapshot { .. } => {
                 self.store.keep_log_behind(replica.core().log_needed_behind());
+                self.store.note_term_starts(replica.core().term_starts());
             }
+            Output::CommitsContradicted { index, term, .. } => self.store.keep_aside(*index, *term),
             Output::RoleChanged { state, leader, .. } => {
                 self.membership.set_leader(leader.clone());
                 if *state != ServerState::Leader {

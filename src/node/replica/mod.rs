@@ -472,8 +472,8 @@ impl<M: StateMachine> Replica<M> {
                 self.proposals.end_leading(&mut self.machine);
             }
             // `Ports::observe` has handled these outputs.
-            Output::HistoriesDiffer { .. } | Output::LogLost { .. } | Output::ConfigurationChanged { .. } => {
-            }
+            Output::HistoriesDiffer { .. } | Output::CommitsContradicted { .. } => {}
+            Output::LogLost { .. } | Output::ConfigurationChanged { .. } => {}
         }
         Ok(())
     }

@@ -241,6 +241,7 @@ impl Scene {
             has_amnesia: false,
             has_losses: false,
             has_lease_mark: false,
+            recollection: Default::default(),
         };
         let mut scene = Scene {
             replica: Replica::new(Raft::new(options, 1), List::default()),

@@ -49,7 +49,7 @@ impl Journal {
         }
     }
 
-    /// Logs and keeps an event after which the node works no more.
+    /// Logs and keeps an event after which the node works no more, or data may be lost.
     pub fn error(&self, text: String) {
         tracing::error!("{text}");
         self.keep("error", text);

@@ -4,13 +4,10 @@
 //! The format is a line for each value, so the few lines that write it are our own: the registries of the
 //! usual crates hold values that a program changes, and would have to be filled anew for each answer.
 
+use super::Sources;
 use super::names::distinct;
 use super::tables::stages;
-use super::{Sighting, Sources, View};
-use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
-use crate::db::clock_ms;
 use crate::net::http::Answer;
-use crate::raft::Time;
 use crate::sqlite::{Cell, Rows, Table};
 use crate::wire::request::STATUS_TABLES;
 use std::sync::Arc;
@@ -68,6 +65,8 @@ const METRICS: [Metrics; 6] = [
             ("dqlite_snapshot_index", Number("snapshot_index"), "Newest entry in a snapshot."),
             ("dqlite_disk_full", Number("disk_full"), "Whether writes are refused because the disk is full."),
             ("dqlite_fault", IsSet("fault"), "Whether this node has stopped working."),
+            ("dqlite_not_ready", IsSet("not_ready"), "Whether the cluster cannot count on this server."),
+            ("dqlite_lost_commits", IsSet("lost_commits"), "Whether it keeps commits that a leader lacked."),
             ("dqlite_uptime_seconds", Seconds("uptime_ms"), "Time since the start."),
             ("dqlite_read_leases", Number("read_leases"), "Read leases that page clients hold."),
             (
@@ -177,11 +176,7 @@ impl Monitor {
                 Answer { status: 200, content_type, body: self.metrics() }
             }
             "/healthz" => state(self.sources.fence.reason()),
-            "/readyz" => {
-                let Sources { fence, records, .. } = &self.sources;
-                let (view, sighting) = (records.view(), records.sighting());
-                state(fence.reason().or_else(|| obstacle(&view, sighting.as_deref(), Time(clock_ms()))))
-            }
+            "/readyz" => state(self.sources.fence.reason().or_else(|| self.sources.records.why_not_ready())),
             _ => Answer::line(404, "there are /metrics, /healthz and /readyz"),
         }
     }
@@ -213,24 +208,6 @@ impl Monitor {
         }
         out
     }
-}
-
-/// Returns why this server must get no clients now, if there is a reason.
-fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<String> {
-    // A spare has no data that could be old. It only shows clients the way.
-    if let Some(Sighting { leader, at, .. }) = sighting {
-        let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
-        return (!is_led).then(|| "this server is a spare and finds no leader".into());
-    }
-    if view.leader.is_none() {
-        return Some("this server knows no leader".into());
-    }
-    if !view.hears_leader(now, READY_SILENCE_MS.max(2 * view.election_timeout_ms)) {
-        return Some("the leader is silent".into());
-    }
-    let known = view.commit_index.max(view.leader_commit);
-    let lag = known.0.saturating_sub(view.applied_index.0);
-    (lag > READY_LAG_MAX).then(|| format!("this server lacks {lag} entries"))
 }
 
 /// Rows of a table.
@@ -327,38 +304,6 @@ fn line(out: &mut String, name: &str, labels: &str, value: f64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::{Index, ServerId};
-
-    #[test]
-    fn a_server_is_ready_with_a_leader_and_with_nearly_all_that_the_leader_has_committed() {
-        let mut view = View::default();
-        let now = Time(100_000);
-        assert!(obstacle(&view, None, now).unwrap().contains("no leader"));
-        (view.leader, view.leader_commit) = (Some(ServerId(2)), Index(READY_LAG_MAX + 5));
-        (view.commit_index, view.applied_index) = (Index(4), Index(4));
-        view.heard.insert(ServerId(2), now);
-        assert_eq!(
-            obstacle(&view, None, now),
-            Some(format!("this server lacks {} entries", READY_LAG_MAX + 1))
-        );
-        view.applied_index = Index(5);
-        assert_eq!(obstacle(&view, None, now), None);
-        let later = Time(now.0 + READY_SILENCE_MS + 1);
-        assert_eq!(obstacle(&view, None, later), Some("the leader is silent".into()));
-        view.own = ServerId(2);
-        assert_eq!(obstacle(&view, None, later), None);
-    }
-
-    #[test]
-    fn a_spare_is_ready_while_it_finds_a_leader() {
-        let (view, at) = (View::default(), Time(100_000));
-        let leader = Some(crate::raft::Peer { id: ServerId(2), address: "b".into() });
-        let mut sighting = Sighting { leader, servers: Vec::new(), at };
-        assert_eq!(obstacle(&view, Some(&sighting), at), None);
-        assert!(obstacle(&view, Some(&sighting), Time(at.0 + READY_SILENCE_MS + 1)).is_some());
-        sighting.leader = None;
-        assert!(obstacle(&view, Some(&sighting), at).is_some());
-    }
 
     #[test]
     fn names_of_clients_cannot_forge_metrics() {

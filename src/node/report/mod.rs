@@ -8,8 +8,10 @@ mod elections;
 mod events;
 mod explanation;
 mod journal;
+mod loss_alarm;
 mod metrics;
 mod names;
+mod readiness;
 mod sessions;
 mod slow;
 mod tables;
@@ -25,6 +27,7 @@ pub use view::{Sighting, View};
 pub use watcher::Watcher;
 
 use crate::config::HANDOVER_WAIT_MS;
+use loss_alarm::LossAlarm;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -34,6 +37,8 @@ use std::time::{Duration, Instant};
 pub struct Records {
     /// Latest events.
     pub journal: Journal,
+    /// Alarm about committed entries that a leader lacks.
+    pub loss_alarm: LossAlarm,
     /// Connections of clients.
     pub sessions: Arc<Sessions>,
     view: Mutex<Arc<View>>,

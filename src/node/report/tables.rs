@@ -85,6 +85,8 @@ const STATUS: &[(&str, &str)] = &[
     ("page_commits_conflicting", "INTEGER"),
     ("page_commits_malformed", "INTEGER"),
     ("extensions", "TEXT"),
+    ("not_ready", "TEXT"),
+    ("lost_commits", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -245,6 +247,8 @@ fn status(sources: &Sources) -> Rows {
         commits.conflicts.load(Relaxed).into(),
         commits.malformed.load(Relaxed).into(),
         sqlite::extension_names().join(",").into(),
+        sources.fence.reason().or_else(|| sources.records.why_not_ready()).into(),
+        sources.records.loss_alarm.directories().into(),
     ]]
 }
 

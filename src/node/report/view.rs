@@ -2,7 +2,8 @@
 
 use super::elections::Elections;
 use crate::raft::{
-    CampaignObstacle, Configuration, Index, Peer, Replication, Server, ServerId, ServerState, Term, Time,
+    Arrears, CampaignObstacle, Configuration, Index, Peer, Replication, Server, ServerId, ServerState, Term,
+    Time,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -46,6 +47,8 @@ pub struct View {
     pub leaderless_since: Time,
     /// Latest time at which the thread continued after a pause, and the length of the pause in milliseconds.
     pub paused: Option<(Time, u64)>,
+    /// Reason why the cluster cannot count on this server.
+    pub arrears: Option<Arrears>,
     /// Reason why this server does not ask for votes.
     pub campaign_obstacle: Option<CampaignObstacle>,
     /// Time at which this server asks for votes again.
@@ -103,6 +106,7 @@ impl Default for View {
             heard: BTreeMap::new(),
             leaderless_since: Time(0),
             paused: None,
+            arrears: None,
             campaign_obstacle: None,
             next_campaign: None,
             election_timeout_ms: 0,

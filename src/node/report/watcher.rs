@@ -1,8 +1,9 @@
 //! Part of the Raft thread that publishes its state for the report of the node.
 //!
-//! The thread publishes before it waits for the next event: at once after a change of its role, and otherwise
-//! at most every [`VIEW_INTERVAL_MS`]. If the last events came too early for that, a timer wakes the thread
-//! after [`VIEW_DELAY_MS`]. So the view is never older than that, and an idle thread sleeps.
+//! The thread publishes before it waits for the next event: at once after a change of its role or its
+//! readiness, and otherwise at most every [`VIEW_INTERVAL_MS`]. If the last events came too early for that, a
+//! timer wakes the thread after [`VIEW_DELAY_MS`]. So the view is never older than that, and an idle thread
+//! sleeps.
 
 use super::explanation::Facts;
 use super::{Records, View, events};
@@ -140,6 +141,9 @@ impl Watcher {
                 self.view.configuration = Arc::new(configuration.clone());
                 self.is_urgent = true;
             }
+            Output::CommitsContradicted { leader, index, term } => {
+                self.records.loss_alarm.raise(*leader, *index, *term, &self.records.journal);
+            }
             _ => {}
         }
     }
@@ -168,6 +172,7 @@ impl Watcher {
     /// [`Watcher::delayed`] must be awaited together with the event.
     pub fn refresh(&mut self, core: &Raft, now: Time, peers: &Peers, log: &LogSource) {
         self.core_deadline = core.deadline();
+        self.is_urgent |= self.view.arrears != core.arrears();
         if self.is_urgent || now.0 >= self.published_at.0 + VIEW_INTERVAL_MS {
             if self.view.leaderless_since == Time(0) {
                 self.view.leaderless_since = now;
@@ -195,6 +200,7 @@ impl Watcher {
         view.replication = core.replication();
         let since = |other: &Replication| Some((other.id, log.applied_at(other.match_index.next())?));
         view.behind_since = view.replication.iter().filter_map(since).collect();
+        view.arrears = core.arrears();
         view.campaign_obstacle = core.campaign_obstacle();
         view.next_campaign = view.leader.is_none().then(|| core.deadline()).flatten();
     }

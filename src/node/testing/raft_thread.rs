@@ -112,6 +112,7 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         has_amnesia: loaded.has_amnesia,
         has_losses: loaded.has_losses,
         has_lease_mark: false,
+        recollection: Default::default(),
     };
     (parts, start, Controls { resources, fence, store_events, orders, stop, _peer_events, _inbound })
 }

@@ -205,7 +205,9 @@ impl World {
         }
         if self.random.permille(600) {
             let third = (0..self.nodes.len()).find(|node| *node != leader && *node != other);
-            let delay = self.random.between(50_000, 700_000);
+            // A voter that returns with a lower setting could vote long before the end of the lease.
+            let delays = if self.settings.unequal_latencies { (100, 50_000) } else { (50_000, 700_000) };
+            let delay = self.random.between(delays.0, delays.1);
             self.schedule(delay, Event::Blink { node: third.unwrap_or(other) });
         }
     }

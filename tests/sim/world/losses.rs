@@ -29,6 +29,8 @@ pub(super) struct Loss {
     noticed: Option<Term>,
     /// Whether the server cannot notice the loss by itself.
     hidden: bool,
+    /// Number of entries that were committed at the time of the loss.
+    committed: u64,
 }
 
 impl super::Node {
@@ -216,7 +218,7 @@ impl World {
         let lost = std::mem::replace(&mut server.disk, disk);
         let mut before = server.loss.take().map_or(Vec::new(), |loss| loss.before);
         before.push(lost);
-        server.loss = Some(Loss { before, noticed: None, hidden });
+        server.loss = Some(Loss { before, noticed: None, hidden, committed: self.checker.committed_len() });
         server.saved = None;
         self.checker.forgot_votes(node);
     }
@@ -230,6 +232,15 @@ impl World {
             // A message that proves the loss may arrive after the snapshot that has ended it.
             None if server.had_loss => self.count("loss of a log noticed after its end"),
             None => self.fail(format!("server {} believes that {id} has lost its log", leader + 1)),
+        }
+    }
+
+    /// Checks that a server whose amnesia ends has all that was committed before its loss. C leaders cannot
+    /// ensure that.
+    pub(super) fn check_end_of_amnesia(&mut self, node: usize, raft: &Raft) {
+        let committed = self.nodes[node].loss.as_ref().map_or(0, |loss| loss.committed);
+        if raft.status().last_index.0 < committed && !self.settings.plain.contains(&true) {
+            self.fail(format!("the amnesia of server {} ends before it has entry {committed}", node + 1));
         }
     }
 

@@ -278,7 +278,18 @@ impl Ports<List> for Hands<'_> {
         }
         match output {
             Output::Append { first_index, entries, .. } => world.appended(node, *first_index, entries, raft),
-            Output::Commit { up_to } => world.committed(node, (replica.committed().next(), *up_to), raft),
+            Output::Commit { up_to } => {
+                world.committed(node, (replica.committed().next(), *up_to), raft);
+                world.nodes[node].disk.recollection.committed =
+                    raft.term_at(*up_to).map(|term| (*up_to, term));
+            }
+            Output::TakeSnapshot { .. } => {
+                world.nodes[node].disk.recollection.term_starts = raft.term_starts()
+            }
+            Output::PersistAmnesia { has_amnesia: false, .. } => world.check_end_of_amnesia(node, raft),
+            Output::CommitsContradicted { leader, index, .. } => {
+                world.fail(format!("server {} finds that {leader} lacks commits up to {index}", node + 1));
+            }
             Output::ReadEntries { first, last, .. } => {
                 let range = (*first, *last);
                 let verdict = world.checker.evicted(node, raft, range, &world.nodes[node].disk);

@@ -1,0 +1,92 @@
+//! Readiness of a node: it hears a leader, has the data of its cluster and gives votes. So it can serve
+//! clients, and a rolling restart may go on with the next node.
+
+use super::{Records, Sighting, View};
+use crate::config::{READY_LAG_MAX, READY_SILENCE_MS};
+use crate::db::clock_ms;
+use crate::raft::{Arrears, Time};
+
+impl Records {
+    /// Returns why this server is not ready, if there is a reason other than a fault.
+    pub fn why_not_ready(&self) -> Option<String> {
+        obstacle(&self.view(), self.sighting().as_deref(), Time(clock_ms()))
+    }
+}
+
+fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<String> {
+    // A spare has no data that could be old. It only shows clients the way.
+    if let Some(Sighting { leader, at, .. }) = sighting {
+        let is_led = leader.is_some() && now.0.saturating_sub(at.0) <= READY_SILENCE_MS;
+        return (!is_led).then(|| "this server is a spare and finds no leader".into());
+    }
+    if view.leader.is_none() {
+        return Some("this server knows no leader".into());
+    }
+    if !view.hears_leader(now, READY_SILENCE_MS.max(2 * view.election_timeout_ms)) {
+        return Some("the leader is silent".into());
+    }
+    let known = view.commit_index.max(view.leader_commit);
+    let lag = known.0.saturating_sub(view.applied_index.0);
+    if lag > READY_LAG_MAX && view.arrears != Some(Arrears::Diverged) {
+        return Some(format!("this server lacks {lag} entries"));
+    }
+    let reason = match view.arrears? {
+        Arrears::Diverged => {
+            "this server has applied entries that the leader lacks, and cannot follow it: restart it. If \
+             that does not help, rename its directory and start it with a new one"
+        }
+        Arrears::Behind => "this server has not received all data of the cluster yet",
+        Arrears::Amnesia => "this server gives no votes yet, because its directory is new or was replaced",
+    };
+    Some(reason.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::{Index, ServerId};
+
+    #[test]
+    fn a_server_is_ready_with_a_leader_and_with_nearly_all_that_the_leader_has_committed() {
+        let mut view = View::default();
+        let now = Time(100_000);
+        assert!(obstacle(&view, None, now).unwrap().contains("no leader"));
+        (view.leader, view.leader_commit) = (Some(ServerId(2)), Index(READY_LAG_MAX + 5));
+        (view.commit_index, view.applied_index) = (Index(4), Index(4));
+        view.heard.insert(ServerId(2), now);
+        assert_eq!(
+            obstacle(&view, None, now),
+            Some(format!("this server lacks {} entries", READY_LAG_MAX + 1))
+        );
+        view.applied_index = Index(5);
+        assert_eq!(obstacle(&view, None, now), None);
+        let later = Time(now.0 + READY_SILENCE_MS + 1);
+        assert_eq!(obstacle(&view, None, later), Some("the leader is silent".into()));
+        view.own = ServerId(2);
+        assert_eq!(obstacle(&view, None, later), None);
+    }
+
+    #[test]
+    fn a_spare_is_ready_while_it_finds_a_leader() {
+        let (view, at) = (View::default(), Time(100_000));
+        let leader = Some(crate::raft::Peer { id: ServerId(2), address: "b".into() });
+        let mut sighting = Sighting { leader, servers: Vec::new(), at };
+        assert_eq!(obstacle(&view, Some(&sighting), at), None);
+        assert!(obstacle(&view, Some(&sighting), Time(at.0 + READY_SILENCE_MS + 1)).is_some());
+        sighting.leader = None;
+        assert!(obstacle(&view, Some(&sighting), at).is_some());
+    }
+
+    #[test]
+    fn a_server_without_its_data_or_its_vote_is_not_ready() {
+        let now = Time(100_000);
+        let mut view = View { leader: Some(ServerId(2)), ..View::default() };
+        view.heard.insert(ServerId(2), now);
+        for (arrears, expected) in
+            [(Arrears::Behind, "all data"), (Arrears::Amnesia, "no votes"), (Arrears::Diverged, "restart it")]
+        {
+            view.arrears = Some(arrears);
+            assert!(obstacle(&view, None, now).unwrap().contains(expected));
+        }
+    }
+}
