@@ -34,9 +34,11 @@ metadata:
 spec:
   serviceName: dqlite
   replicas: 3
-  # The first pod does not become ready without the others. Updates still replace one pod at a time.
+  # The first pod does not become ready without the others.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # Before Kubernetes 1.37, a rolling update of such pods replaces one although a lower one is down, which ends
+  # the majority. So a change of this file replaces no pod; docs/deploying.md has the commands.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels:
       app.kubernetes.io/name: dqlite
@@ -79,6 +81,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # Clients are sent to the address of the leader, so it must also work in other namespaces.
             - {name: DOMAIN, value: dqlite.$(NAMESPACE).svc}
+            # These accept IPv6 and IPv4. Remove them if the kernel was started without IPv6.
+            - {name: DQLITE_LISTEN, value: "[::]:9001"}
+            - {name: DQLITE_METRICS, value: "[::]:9101"}
             # As variables, these also serve commands such as: kubectl exec dqlite-0 -- dqlite status
             - {name: DQLITE_CERT, value: /tls/tls.crt}
             - {name: DQLITE_KEY, value: /tls/tls.key}

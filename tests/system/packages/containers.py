@@ -157,6 +157,8 @@ def kubernetes():
     # Without these, no pod would have a name before it is ready, and the second one would never start.
     assert service["clusterIP"] == "None" and service["publishNotReadyAddresses"]
     assert pods["podManagementPolicy"] == "Parallel"
+    # Older controllers would replace such a pod while another one is down.
+    assert pods["updateStrategy"]["type"] == "OnDelete"
     assert pods["serviceName"] == objects["Service"]["metadata"]["name"]
     assert service["selector"] == budget["selector"]["matchLabels"] == pods["template"]["metadata"]["labels"]
     assert budget["maxUnavailable"] < pods["replicas"] / 2
