@@ -19,7 +19,7 @@
 use super::answer_counter::AnswerCounter;
 use super::round_marker::RoundMarkers;
 use super::types::{Entry, Index, Stamp, Term, Time};
-use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS};
+use crate::config::{INFLIGHT_MESSAGES_MAX, INSTALL_SNAPSHOT_TIMEOUT_MS, LEASE_MS_MAX};
 use std::collections::VecDeque;
 
 /// Number of unacknowledged bytes above which no further entries are sent to a follower.
@@ -85,6 +85,8 @@ pub struct Progress {
     pub checks_since_answer: u32,
     /// Newest stamp that the server returned.
     pub answered_stamp: Stamp,
+    /// Lease that the server promised with that stamp, in milliseconds.
+    pub promise_ms: u64,
     /// Whether answers carry no stamps, as those of C servers. They are counted instead.
     pub lacks_stamps: bool,
     answers: AnswerCounter,
@@ -135,6 +137,7 @@ impl Progress {
             is_active: false,
             checks_since_answer: 0,
             answered_stamp: Stamp(0),
+            promise_ms: 0,
             lacks_stamps: false,
             answers: AnswerCounter::new(),
             round_markers: RoundMarkers::default(),
@@ -155,6 +158,13 @@ impl Progress {
             inflight: VecDeque::new(),
             inflight_size: 0,
         }
+    }
+
+    /// Returns the interval of heartbeats to this server, if the leader's setting is `own_ms`. A short
+    /// promise is a quarter of the server's election timeout, and it would campaign between slower
+    /// heartbeats.
+    pub fn heartbeat_ms(&self, own_ms: u64) -> u64 {
+        if (1..LEASE_MS_MAX).contains(&self.promise_ms) { own_ms.min(2 * self.promise_ms) } else { own_ms }
     }
 
     /// Whether entries may be sent now, without waiting for the next heartbeat.
@@ -199,7 +209,8 @@ impl Progress {
         }
     }
 
-    fn message_sent(&mut self, now: Time) {
+    /// Notes a message that gets an answer.
+    pub fn message_sent(&mut self, now: Time) {
         self.last_send = Some(now);
         self.answers.message_sent();
     }
@@ -282,6 +293,15 @@ impl Progress {
     /// Returns the newest stamp up to which the server confirms reads.
     pub fn confirmed_stamp(&self) -> Stamp {
         self.answered_stamp.max(self.round_markers.answered())
+    }
+
+    /// Notes a stamp that the server has returned, with its promise. The promise of a late answer does not
+    /// hold for a newer stamp, because the server may have restarted with another setting.
+    pub fn stamp_returned(&mut self, stamp: Stamp, promise_ms: u64) {
+        if stamp >= self.answered_stamp {
+            self.answered_stamp = stamp;
+            self.promise_ms = promise_ms;
+        }
     }
 
     /// Notes an answer, whatever it says.

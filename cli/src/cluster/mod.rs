@@ -8,6 +8,7 @@ mod ids;
 pub mod json;
 pub mod members;
 pub mod moves;
+mod readiness;
 pub mod reports;
 pub mod status;
 pub mod survey;
