@@ -117,6 +117,7 @@ impl Record {
     }
 
     fn write(&self, link: &Path) -> io::Result<()> {
+        crate::host::occupy_standard_descriptors();
         let record = fs::metadata(record_path(link))?;
         let mut file = match OpenOptions::new().write(true).create_new(true).mode(record.mode()).open(link) {
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {

@@ -104,6 +104,7 @@ impl Node {
             has_amnesia: volume.has_amnesia,
             has_losses: false,
             has_lease_mark: false,
+            recollection: Default::default(),
         };
         let record = if kind == Kind::EarlierRelease { None } else { volume.record.clone() };
         let mut node = Node {
