@@ -129,7 +129,7 @@ impl MoveBack<'_> {
 
     /// Returns a client of the cluster that the link names. Its relative paths start at its directory.
     fn client(&self, path: &Path, uri: &Uri) -> Result<Client, String> {
-        Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
+        let options = Options::parse(&uri.name, uri.pairs()).map_err(|error| error.message)?;
         let whole = |file: &str| path.with_file_name("").join(file);
         let server = |server: &str| match server.trim().strip_prefix("file://") {
             Some(file) => format!("file://{}", whole(file).display()),
@@ -137,7 +137,11 @@ impl MoveBack<'_> {
         };
         let servers = uri.parameter("servers").unwrap_or_default().split(',').map(server).collect();
         let tls = uri.parameter("cert").map(whole).zip(uri.parameter("key").map(whole));
-        ClusterArguments::new(servers, tls, self.timeout).client()
+        let client = ClusterArguments::new(servers, tls, self.timeout).client()?;
+        if let Some(cluster) = options.cluster() {
+            client.keep_to(cluster).map_err(|error| explain_read(&error))?;
+        }
+        Ok(client)
     }
 }
 

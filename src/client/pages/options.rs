@@ -172,6 +172,11 @@ impl Options {
         Ok(())
     }
 
+    /// Returns the id of the cluster that the URI names.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.identity.cluster
+    }
+
     /// Whether the URI forbids writing.
     pub fn is_read_only(&self) -> bool {
         self.has_read_only_mode || self.identity.max_age.is_some()

@@ -84,6 +84,7 @@ assert named(f"cluster={first}") == "ok"
 recovered = linked_id()
 assert recovered != first
 back_up(recovered)
+shutil.copy(WORK / "link", WORK / "former")
 
 node.kill()
 node = found()
@@ -96,6 +97,7 @@ assert OTHER in clients[0].run(WRITE)
 assert OTHER in shell.communicate(f"{WRITE};\n")[1]
 assert "ok" not in [named(f"{name}={recovered}") for name in ("cluster", "_cluster")]
 assert OTHER in dqlite("link", "-s", ADDRESS, "-p", f"cluster={first}", "app", WORK / "link", code=1)
+assert OTHER in dqlite("link", "--move-back", WORK / "former", "--yes", code=1)
 for place, what in PLACES.items():
     assert OTHER in dqlite("backup", "-s", ADDRESS, *what, "--continuous", place, code=1)
     assert recorded_id(place) == recovered

@@ -36,7 +36,7 @@ def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     (work / "symbolic").symlink_to("db")
     shutil.copy(cluster.members[0].directory / "cluster.yaml", work)
     options = ["-s", "file://cluster.yaml", "--timeout", "90", "-p", "cache_size=8MiB", "--json"]
-    result = json.loads(dqlite("link", *options, "a b?", "symbolic")[1])
+    result = json.loads(dqlite("link", *options, "-p", "cluster=any", "a b?", "symbolic")[1])
     uri = f"file:a%20b%3F?vfs=dqlite&servers=file://{work}/cluster.yaml&timeout=90000ms&cache_size=8MiB"
     uri += f"&_original={work}/db"
     assert result == {"result": "done", "file": "symbolic", "uri": uri, "database_exists": True}
