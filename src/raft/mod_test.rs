@@ -46,6 +46,7 @@ pub(super) fn start_of(term: u64, entries: Vec<Entry>) -> Start {
         has_amnesia: false,
         has_losses: false,
         has_lease_mark: false,
+        recollection: Default::default(),
     }
 }
 
@@ -74,7 +75,7 @@ pub(super) fn receive(id: u64, message: Message) -> Input {
 /// Creates an answer to AppendEntries in term 1. If `rejected` is 0, it is a success.
 pub(super) fn answer(id: u64, rejected: u64, last_index: u64) -> Input {
     let (rejected, last_index) = (Index(rejected), Index(last_index));
-    let features = message::Features::lease(Stamp(0));
+    let features = message::Features::lease(Stamp(0)).with_promise(150);
     let result = message::AppendEntriesResult { term: Term(1), rejected, last_index, features };
     receive(id, Message::AppendEntriesResult(result))
 }
@@ -354,6 +355,7 @@ fn any_start() -> impl Strategy<Value = Start> {
             has_amnesia: term == 3,
             has_losses: term == 2,
             has_lease_mark: false,
+            recollection: Default::default(),
         },
     )
 }
@@ -800,6 +802,7 @@ impl Machine {
                 | Output::SendSnapshot { .. }
                 | Output::ReadEntries { .. }
                 | Output::ReadLease { .. }
+                | Output::CommitsContradicted { .. }
                 | Output::InstallSnapshot { .. } => panic!("a sole voter needs no {output:?}"),
             }
         }

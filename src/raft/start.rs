@@ -36,9 +36,10 @@ impl Raft {
         self.term = start.term;
         self.voted_for = start.voted_for;
         self.log = Log::new(snapshot_index, snapshot_term, start.log);
+        self.recall(start.recollection);
         self.persistence = Persistence::new(self.log.last_index());
         self.started = true;
-        self.started_at = self.now;
+        self.inherit_promises();
         if start.has_lease_mark && !self.has(RaftDefect::StartIgnoresReadLeases) {
             self.read_leases.inherit(self.now);
         }

@@ -87,6 +87,8 @@ const STATUS: &[(&str, &str)] = &[
     ("extensions", "TEXT"),
     ("cluster_id", "TEXT"),
     ("cluster_id_state", "TEXT"),
+    ("not_ready", "TEXT"),
+    ("lost_commits", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -250,6 +252,8 @@ fn status(sources: &Sources) -> Rows {
         sqlite::extension_names().join(",").into(),
         record.as_ref().map(|record| record.lineage.id.to_string()).into(),
         record.as_ref().map(|record| record.state()).into(),
+        sources.fence.reason().or_else(|| sources.records.why_not_ready()).into(),
+        sources.records.loss_alarm.directories().into(),
     ]]
 }
 
