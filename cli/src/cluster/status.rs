@@ -113,14 +113,13 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
     }
     let (online, voters) = voters(survey.members.iter());
     let leader = printable(survey.leader.as_ref().map_or("none", |leader| &leader.address));
-    println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.\n", voters / 2 + 1);
+    let id = details.ids.common(survey.leader.as_ref().map(|leader| &*leader.address));
+    let id = id.map(|id| format!(" Cluster id: {}", printable(id))).unwrap_or_default();
+    println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.{id}\n", voters / 2 + 1);
     let heading =
         ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
     let rows = survey.members.iter().map(|member| row(member, details));
     print!("{}", aligned([heading.to_vec()].into_iter().chain(rows)));
-    if let Some(id) = details.ids.common(survey.leader.as_ref().map(|leader| &*leader.address)) {
-        println!("\nId of the cluster: {}", printable(id));
-    }
     if !problems.is_empty() {
         println!("\nProblems:");
         problems.iter().for_each(|problem| println!("  {}", printable(problem)));
