@@ -60,7 +60,7 @@ const LAYERS: &[(&str, &[&str])] = &[
         ],
     ),
     ("client", &["cluster_id", "codec", "config", "host", "sql_tokens", "wire", "net"]),
-    ("extension", &["config", "link_file", "wal_index", "client::pages"]),
+    ("extension", &["config", "host", "link_file", "wal_index", "client::pages"]),
     ("member", &["cluster_id", "codec", "config", "raft", "wire", "net", "node", "client"]),
     (
         "ffi",

@@ -74,9 +74,13 @@ def test_downloads(downloads):
         pytest.skip(" ".join(missing))
 
 
+@pytest.mark.busy(niceness=0)
 @pytest.mark.parametrize(("source", "folder", "threads"), list(programs()))
 def test_rust(request, run, built, seed, source, folder, threads):
-    """Runs a program as `cargo test` does, which would wait for the lock that clippy holds."""
+    """Runs a program as `cargo test` does, which would wait for the lock that clippy holds.
+
+    Its nodes have time limits, so it does not give way to others as the compilers do.
+    """
     is_long = request.config.option.long
     env = {
         "CARGO_MANIFEST_DIR": folder,
