@@ -6,8 +6,6 @@
 
 use std::marker::PhantomData;
 
-use rustix::process::{Resource, getrlimit};
-
 use crate::config::PAGE_SIZE;
 
 /// Room in a segment for all that surrounds the pages of a transaction and their numbers, in bytes.
@@ -17,7 +15,16 @@ const ENTRY_OVERHEAD_MAX: u64 = 16 << 10;
 /// a larger one would have to step down, and its client could not be told that nothing is committed.
 pub fn fits_in_file(pages: usize) -> bool {
     let size = pages as u64 * (PAGE_SIZE as u64 + 8) + ENTRY_OVERHEAD_MAX;
-    getrlimit(Resource::Fsize).current.is_none_or(|limit| size <= limit)
+    limit_bytes().is_none_or(|limit| size <= limit)
+}
+
+/// Returns the limit, if there is one. `rustix` would panic if a seccomp filter denies the call.
+#[allow(clippy::useless_conversion, reason = "the type of a limit depends on the processor")]
+fn limit_bytes() -> Option<u64> {
+    let mut limit = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
+    // SAFETY: the structure is writable. It stays as it is if the call fails.
+    unsafe { libc::getrlimit(libc::RLIMIT_FSIZE, &mut limit) };
+    (limit.rlim_cur != libc::RLIM_INFINITY).then_some(limit.rlim_cur.into())
 }
 
 /// Blocks SIGXFSZ on this thread while it exists. Threads that are started meanwhile block it for ever, and
@@ -46,7 +53,7 @@ impl Drop for FileSizeSignalBlock {
             return;
         }
         // A signal that a write has raised meanwhile would arrive as soon as it is unblocked.
-        if getrlimit(Resource::Fsize).current.is_some() {
+        if limit_bytes().is_some() {
             // SAFETY: a time is plain data, for which zeros are a valid value.
             let no_wait: libc::timespec = unsafe { std::mem::zeroed() };
             // SAFETY: the set and the time are initialised, and the details of the signal are not asked for.
