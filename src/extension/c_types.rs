@@ -11,11 +11,14 @@ pub const NAMED_VFS: &CStr = c"dqlite";
 pub const SECOND_NAME: &CStr = c"dqlite-links";
 /// Name of SQLite's VFS for files, which is the default.
 pub const LOCAL_VFS: &CStr = c"unix";
+/// Names of its VFSes for files with other locks. They have the same methods, and find links too.
+pub const OTHER_LOCAL_VFSES: [&CStr; 2] = [c"unix-excl", c"unix-dotfile"];
 /// Directory that cannot exist.
 pub const NOWHERE: &CStr = c"/dev/null/nowhere/";
 
 pub const OK: c_int = 0;
 pub const ERROR: c_int = 1;
+pub const ABORT: c_int = 4;
 pub const BUSY: c_int = 5;
 pub const IOERR: c_int = 10;
 pub const NOTFOUND: c_int = 12;
@@ -37,6 +40,9 @@ pub const OPEN_MAIN_DB: c_int = 0x100;
 pub const OPEN_PRIVATECACHE: c_int = 0x40000;
 pub const OPEN_WAL: c_int = 0x80000;
 
+/// Method of a VFS that opens a file.
+pub type Open = unsafe extern "C" fn(*mut Vfs, *const c_char, *mut File, c_int, *mut c_int) -> c_int;
+
 /// `sqlite3_vfs`, version 3.
 #[repr(C)]
 #[derive(Clone, Copy)]
@@ -47,7 +53,7 @@ pub struct Vfs {
     pub next: *mut Vfs,
     pub name: *const c_char,
     pub data: *mut c_void,
-    pub open: unsafe extern "C" fn(*mut Vfs, *const c_char, *mut File, c_int, *mut c_int) -> c_int,
+    pub open: Open,
     pub delete: *const c_void,
     pub access: unsafe extern "C" fn(*mut Vfs, *const c_char, c_int, *mut c_int) -> c_int,
     pub full_path: unsafe extern "C" fn(*mut Vfs, *const c_char, c_int, *mut c_char) -> c_int,

@@ -182,6 +182,11 @@ impl Connection {
         Err(error(IOERR_LOCK, problem))
     }
 
+    /// Whether a write transaction is open.
+    pub fn is_writing(&self) -> bool {
+        self.has_write_lock
+    }
+
     /// Says whether the write lock stays between transactions, from the next write on.
     pub fn keep_write_lock(&mut self, keeps: bool) {
         self.source.keep_lock(keeps);

@@ -11,8 +11,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{ptr, slice};
 
 use super::c_types::{
-    BUSY, BUSY_SNAPSHOT, ERROR, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE, Methods, NOTFOUND,
-    OK,
+    ABORT, BUSY, BUSY_SNAPSHOT, ERROR, File, IOERR, IOERR_READ, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE,
+    Methods, NOTFOUND, OK,
 };
 use super::connection::Connection;
 use super::pragma::{self, EXCLUSIVE_WARNING, Treatment};
@@ -66,11 +66,30 @@ impl Database {
 
     /// Returns the code of a read.
     fn finish_read(&self, read: Result<bool, Error>) -> Result<c_int, Error> {
-        if let (Err(_), Some(owner)) = (&read, self.owner()) {
-            // SAFETY: the connection is calling this method.
-            unsafe { self.routines.interrupt_checks(owner) };
+        match read {
+            Ok(is_complete) => Ok(if is_complete { OK } else { IOERR_SHORT_READ }),
+            Err(error) => Err(self.make_noticed(error)),
         }
-        read.map(|is_complete| if is_complete { OK } else { IOERR_SHORT_READ })
+    }
+
+    /// Keeps SQLite from hiding a read that has failed.
+    fn make_noticed(&self, error: Error) -> Error {
+        let Some(owner) = self.owner() else { return error };
+        // SAFETY: the connection is calling this method.
+        let running = unsafe { self.routines.running(owner) };
+        // A check would go on, and return a row that reports damage.
+        if running.iter().any(|statement| statement.is_check) {
+            // SAFETY: the connection is open.
+            unsafe { self.routines.interrupt(owner) };
+        }
+        // After an I/O error SQLite rolls back, and commits each later statement by itself. But it ignores
+        // the errors of some of its own queries, as in `PRAGMA table_list`. With this code the transaction
+        // stays open, and its commit fails.
+        let only_queries = !running.is_empty() && running.iter().all(|statement| statement.is_query);
+        if only_queries && self.connection.is_writing() && error.code == IOERR_READ {
+            return Error { code: ABORT, ..error };
+        }
+        error
     }
 }
 

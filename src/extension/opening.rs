@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use super::c_types::{
-    CANTOPEN, File, OK, OPEN_CREATE, OPEN_MAIN_DB, OPEN_READONLY, OPEN_READWRITE, OPEN_WAL, Vfs,
+    CANTOPEN, File, OK, OPEN_CREATE, OPEN_MAIN_DB, OPEN_READONLY, OPEN_READWRITE, OPEN_WAL, Open, Vfs,
 };
 use super::connection::Connection;
 use super::link::{self, Link, Record};
@@ -23,7 +23,9 @@ const WITHOUT_LOCKS: [&CStr; 2] = [c"immutable", c"nolock"];
 
 /// Call of `open`.
 pub struct Opening {
-    local: *mut Vfs,
+    open_file: Open,
+    /// The VFS that was called, by which SQLite chooses the locks of a local file.
+    vfs: *mut Vfs,
     routines: Routines,
     path: *const c_char,
     file: *mut File,
@@ -41,16 +43,17 @@ enum Content {
 impl Opening {
     /// # Safety
     ///
-    /// `local` is SQLite's VFS for files, and the last four are the arguments of a running call of `open`.
+    /// `open_file` is SQLite's own method, and all but `routines` are the arguments of a running call of `open`.
     pub unsafe fn new(
-        local: *mut Vfs,
+        open_file: Open,
+        vfs: *mut Vfs,
         routines: Routines,
         path: *const c_char,
         file: *mut File,
         flags: c_int,
         granted: *mut c_int,
     ) -> Opening {
-        Opening { local, routines, path, file, flags, granted }
+        Opening { open_file, vfs, routines, path, file, flags, granted }
     }
 
     /// Opens the file, with `open_main` if it is a database. Returns SQLite's code.
@@ -148,7 +151,7 @@ impl Opening {
     /// Opens the path as a local file. Returns SQLite's code, and the flags that the file allows.
     fn open_local(&self, mut flags: c_int) -> (c_int, c_int) {
         // SAFETY: the call is passed on as it came, and the memory is large enough for a local file.
-        let code = unsafe { ((*self.local).open)(self.local, self.path, self.file, flags, &raw mut flags) };
+        let code = unsafe { (self.open_file)(self.vfs, self.path, self.file, flags, &raw mut flags) };
         self.grant(flags);
         (code, flags)
     }

@@ -30,10 +30,20 @@ pub struct Routines {
     interrupt: unsafe extern "C" fn(*mut c_void),
     next_stmt: unsafe extern "C" fn(*mut c_void, *mut c_void) -> *mut c_void,
     stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
+    stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
+    column_count: unsafe extern "C" fn(*mut c_void) -> c_int,
     sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
     db_name: Option<unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char>,
     /// The function that allocates texts.
     pub texts: Texts,
+}
+
+/// Statement that SQLite is executing.
+pub struct Running {
+    /// Whether it returns rows and changes nothing.
+    pub is_query: bool,
+    /// Whether it is `integrity_check` or `quick_check`.
+    pub is_check: bool,
 }
 
 /// `sqlite3_mprintf`, which every SQLite has.
@@ -91,6 +101,8 @@ impl Table {
                 interrupt: self.function(64)?,
                 next_stmt: self.function(152)?,
                 stmt_busy: self.function(184)?,
+                stmt_readonly: self.function(185)?,
+                column_count: self.function(22)?,
                 sql: self.function(153)?,
                 db_name: if version >= VERSION_WITH_DB_NAME { self.function(264).ok() } else { None },
                 texts: self.texts()?,
@@ -185,29 +197,44 @@ impl Routines {
         self.db_name.is_some_and(|name| !unsafe { name(connection, 2) }.is_null())
     }
 
-    /// Makes a running `integrity_check` or `quick_check` fail. It would go on after a page that cannot be
-    /// read, and return a row that reports damage.
+    /// Returns the statements that a connection is executing, also those that SQLite runs for itself.
     ///
     /// # Safety
     ///
     /// `connection` is open, and is calling the VFS.
-    pub unsafe fn interrupt_checks(&self, connection: *mut c_void) {
-        // SAFETY: promised by the caller. The statement is null or one of this connection.
-        let next =
-            |statement| Some(unsafe { (self.next_stmt)(connection, statement) }).filter(|s| !s.is_null());
-        let statements = std::iter::successors(next(ptr::null_mut()), |&statement| next(statement));
-        // SAFETY: SQLite has just returned the statement.
-        let running = statements.filter(|&statement| unsafe { (self.stmt_busy)(statement) } != 0);
-        // SAFETY: SQLite has just returned the statement.
-        let texts = running.map(|statement| unsafe { (self.sql)(statement) }).filter(|sql| !sql.is_null());
-        // SAFETY: the text of a statement is a string.
-        let mut texts = texts.map(|sql| unsafe { CStr::from_ptr(sql) }.to_bytes());
-        let has =
-            |sql: &[u8], word: &[u8]| sql.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word));
-        if texts.any(|sql| has(sql, b"integrity_check") || has(sql, b"quick_check")) {
-            // SAFETY: promised by the caller.
-            unsafe { (self.interrupt)(connection) };
+    pub unsafe fn running(&self, connection: *mut c_void) -> Vec<Running> {
+        let mut running = Vec::new();
+        let mut statement = ptr::null_mut();
+        loop {
+            // SAFETY: promised by the caller. The statement is null or one of this connection.
+            statement = unsafe { (self.next_stmt)(connection, statement) };
+            if statement.is_null() {
+                return running;
+            }
+            // SAFETY: SQLite has just returned the statement.
+            let ask =
+                |question: unsafe extern "C" fn(*mut c_void) -> c_int| unsafe { question(statement) } != 0;
+            if !ask(self.stmt_busy) {
+                continue;
+            }
+            // SAFETY: the text of a statement is a string or null.
+            let sql = unsafe { (self.sql)(statement).as_ref().map(|sql| CStr::from_ptr(sql)) };
+            let sql = sql.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+            running.push(Running {
+                is_query: ask(self.stmt_readonly) && ask(self.column_count),
+                is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
+            });
         }
+    }
+
+    /// Makes the running statements of a connection fail.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open.
+    pub unsafe fn interrupt(&self, connection: *mut c_void) {
+        // SAFETY: promised by the caller.
+        unsafe { (self.interrupt)(connection) };
     }
 
     /// Opens a connection, executes statements and closes it. Returns the first column of the last row, or

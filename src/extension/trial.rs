@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 
-use super::c_types::{CANTOPEN, File, Vfs};
+use super::c_types::{CANTOPEN, File, Open, Vfs};
 use super::connection::Connection;
 use super::opening::Opening;
 use super::routines::Routines;
@@ -72,7 +72,7 @@ impl Source for Memory {
 #[repr(C)]
 struct TrialVfs {
     vfs: Vfs,
-    local: Vfs,
+    open_file: Open,
     routines: Routines,
     memory: Memory,
 }
@@ -85,10 +85,9 @@ unsafe extern "C" fn open(
     granted: *mut c_int,
 ) -> c_int {
     // SAFETY: SQLite passes the VFS that was registered. It changes only `next`, which is not read here.
-    let TrialVfs { local, routines, memory, .. } = unsafe { &*vfs.cast() };
-    // SAFETY: these are the arguments of `open`. SQLite does not write to a VFS that is not registered.
-    let opening =
-        unsafe { Opening::new((&raw const *local).cast_mut(), *routines, path, file, flags, granted) };
+    let TrialVfs { open_file, routines, memory, .. } = unsafe { &*vfs.cast() };
+    // SAFETY: these are the arguments of `open`.
+    let opening = unsafe { Opening::new(*open_file, vfs, *routines, path, file, flags, granted) };
     let connection = || Connection::new(Box::new(memory.clone()));
     let open = || opening.open(|opening, path| opening.open_as_asked(connection(), path));
     catch_unwind(AssertUnwindSafe(open)).unwrap_or(CANTOPEN)
@@ -99,7 +98,7 @@ pub fn run(routines: Routines) -> Result<(), String> {
     let memory = Memory(Arc::new(Mutex::new((vec![first_page::empty()], 0))));
     let local = vfs::local(&routines)?;
     let vfs = Vfs { name: TRIAL_VFS.as_ptr(), open, ..local };
-    let vfs = Box::into_raw(Box::new(TrialVfs { vfs, local, routines, memory }));
+    let vfs = Box::into_raw(Box::new(TrialVfs { vfs, open_file: local.open, routines, memory }));
     // SAFETY: the VFS is freed below, after its connections are closed.
     unsafe { routines.register(vfs.cast()) }?;
     let execute = |sql| routines.execute(TRIAL_VFS, c"/dqlite-trial", sql);

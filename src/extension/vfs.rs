@@ -12,7 +12,7 @@ use std::ptr;
 use std::time::Duration;
 
 use super::busy;
-use super::c_types::{CANTOPEN, File, LOCAL_VFS, NAMED_VFS, OK, SECOND_NAME, Vfs};
+use super::c_types::{CANTOPEN, File, LOCAL_VFS, NAMED_VFS, OK, OTHER_LOCAL_VFSES, SECOND_NAME, Vfs};
 use super::file::{self, OpenFile};
 use super::file_name::cluster_parameters;
 use super::opening::Opening;
@@ -65,6 +65,10 @@ pub fn register(routines: Routines) -> Result<(), String> {
     let local = local(&routines)?;
     let ours = Vfs { open, access, full_path, sleep, ..local };
     COPIES.add(local, routines);
+    for vfs in OTHER_LOCAL_VFSES.into_iter().filter_map(|name| routines.find(Some(name))) {
+        // SAFETY: SQLite has just returned it, and its files are those of the local one.
+        unsafe { replace_methods(vfs, &ours) };
+    }
     // The last one tells other threads that all is done.
     for name in [LOCAL_VFS, SECOND_NAME, NAMED_VFS] {
         match routines.find(Some(name)) {
@@ -152,7 +156,8 @@ unsafe extern "C" fn open(
     // SAFETY: SQLite passes memory for a file. Without methods it counts as not open.
     unsafe { (*file).methods = ptr::null() };
     // SAFETY: these are the arguments of `open`.
-    let opening = unsafe { Opening::new(sqlite.local, sqlite.state, path, file, flags, granted) };
+    let opening =
+        unsafe { Opening::new((*sqlite.local).open, vfs, sqlite.state, path, file, flags, granted) };
     let open = || opening.open(|opening, path| opening.open_database(name_of(path).as_deref(), path));
     catch_unwind(AssertUnwindSafe(open)).unwrap_or(CANTOPEN)
 }

@@ -12,8 +12,8 @@ use std::ptr;
 use std::sync::{Mutex, PoisonError};
 
 use crate::c_types::{
-    CANTOPEN, File, LOCAL_VFS, NAMED_VFS, OK, OPEN_MAIN_DB, OPEN_PRIVATECACHE, OPEN_READWRITE, SECOND_NAME,
-    Vfs,
+    CANTOPEN, File, LOCAL_VFS, NAMED_VFS, OK, OPEN_MAIN_DB, OPEN_PRIVATECACHE, OPEN_READWRITE,
+    OTHER_LOCAL_VFSES, SECOND_NAME, Vfs,
 };
 use crate::file_name::cluster_parameters;
 use crate::link_file::{self, START_BYTES};
@@ -72,8 +72,10 @@ pub fn install(sqlite: Library) -> Option<()> {
     let [second, named] =
         [SECOND_NAME, NAMED_VFS].map(|name| Box::into_raw(Box::new(Vfs { name: name.as_ptr(), ..ours })));
     COPIES.add(original, Host { sqlite, named, parameter });
-    // SAFETY: SQLite has returned the VFS, and the stand-ins open only its files.
-    unsafe { replace_methods(local, &ours) };
+    for vfs in OTHER_LOCAL_VFSES.into_iter().filter_map(find).chain([local]) {
+        // SAFETY: SQLite has returned the VFS, and the stand-ins open only its files.
+        unsafe { replace_methods(vfs, &ours) };
+    }
     for vfs in [second, named] {
         // SAFETY: the VFS is never freed.
         unsafe { register(vfs, 0) };
@@ -172,8 +174,8 @@ unsafe extern "C" fn open(
 ) -> c_int {
     // SAFETY: the method is in a VFS only after its copy was added.
     let sqlite = unsafe { COPIES.of(vfs) };
-    // SAFETY: the call is passed on.
-    let open_with = move |next: *mut Vfs| unsafe { ((*next).open)(next, path, file, flags, granted) };
+    // SAFETY: the call is passed on as it came. SQLite chooses the locks of a file by its VFS.
+    let open_with = move |next: *mut Vfs| unsafe { ((*next).open)(vfs, path, file, flags, granted) };
     if path.is_null() || flags & OPEN_MAIN_DB == 0 {
         return open_with(sqlite.local);
     }

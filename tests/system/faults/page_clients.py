@@ -23,9 +23,9 @@ PYTHON = "/usr/bin/python3"
 PROGRAM = os.path.join(os.path.dirname(os.path.abspath(__file__)), "page_process.py")
 # Longer than any fault with the recovery from it, so a majority always returns in time.
 TIMEOUT_S = 8 * WHOLE_S
-CANTOPEN, IOERR_READ, IOERR_WRITE = 14, 266, 778
+ABORT, CANTOPEN, IOERR_READ, IOERR_WRITE = 4, 14, 266, 778
 # Codes with which a page client promises that nothing was committed.
-NOT_DONE = (BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, FULL, NO_MEMORY, CANTOPEN, IOERR_READ, IOERR_WRITE)
+NOT_DONE = (BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, FULL, NO_MEMORY, ABORT, CANTOPEN, IOERR_READ, IOERR_WRITE)
 # The last one has room for two pages.
 PARAMETERS = ("", "&lease=0", "&cache_size=9kB")
 FORKS_MAX = 4

@@ -23,6 +23,7 @@ PATIENCE_S = 120
 ROWS = 12
 SCHEMA = f"""
     CREATE TABLE t (id INTEGER PRIMARY KEY, n, pad); CREATE TABLE other (a);
+    CREATE VIRTUAL TABLE words USING fts5(word);
     CREATE TABLE people (name, town); CREATE INDEX by_name ON people (name); CREATE INDEX by_town ON people (town);
     WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {ROWS})
     INSERT INTO t SELECT i, 0, zeroblob(1300) FROM c"""
@@ -32,6 +33,8 @@ CONTENT = """SELECT (SELECT group_concat(n) FROM t), (SELECT count(*) FROM other
 READS = {
     "SELECT id FROM t": [str(number) for number in range(1, ROWS + 1)],
     "PRAGMA integrity_check": ["ok"],
+    # SQLite ignores the errors of the queries with which it connects to virtual tables here.
+    "PRAGMA table_list(words)": ["main"],
 }
 # Busy, no memory, read-only, I/O, refused pages, full, no right, an old version, forgotten, not the leader.
 REFUSALS = [5, 7, 8, 10, 11, 13, 23, 517, 1010, 10250]
@@ -104,6 +107,7 @@ class Program:
                 break
         library.sqlite3_finalize(statement)
         if code == DONE:
+            assert self.is_in_transaction() or not was_in_transaction or sql in ("COMMIT", "ROLLBACK"), sql
             assert rows == READS.get(sql, []), f"{sql} returns {rows}"
             self.note_success(sql)
         return code == DONE
@@ -210,8 +214,8 @@ oracle.executescript(SCHEMA)
 seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
 choose.shuffle(writes)
-scan, check = READS
-fail_each_request(["BEGIN IMMEDIATE", *writes, "COMMIT"])
+scan, check, listing = READS
+fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
 fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
 print(dict(seen))
 # Conflicts, failed fetches, failed commits, and an interrupted check have all happened.

@@ -73,6 +73,26 @@ class Habits(unittest.TestCase):
             self.assertEqual(self.rows(), 1 + 2 * count)
             self.assertEqual((Path("link").read_text(), os.stat("link").st_mode & 0o777), (line, 0o600))
 
+    def test_the_other_vfses_for_files_find_links_and_keep_their_locks(self):
+        for vfs in "unix-excl", "unix-dotfile":
+            self.assertEqual(self.insert(f"file:link?vfs={vfs}"), "")
+            os.remove("link")
+            self.assertIn("removed or emptied", self.insert(f"file:link?vfs={vfs}"))
+            with contextlib.closing(sqlite3.connect(f"file:{vfs}?vfs={vfs}", uri=True)) as db:
+                db.execute("BEGIN EXCLUSIVE")
+                self.assertEqual(os.path.exists(f"{vfs}.lock"), vfs == "unix-dotfile")
+        self.assertEqual(self.rows(), 9)
+
+    def test_lack_of_descriptors_is_no_outage(self):
+        code = """
+            import resource
+            db = connect("link")
+            resource.setrlimit(resource.RLIMIT_NOFILE, (3, 3))
+            show(db, "SELECT a FROM t")"""
+        output, errors = python(code)
+        self.assertEqual(output, "SQLITE_CANTOPEN")
+        self.assertIn("ulimit -n", errors)
+
     def test_a_record_that_cannot_be_read_makes_no_local_database(self):
         os.remove("link")
         Path(".link.dqlite").write_text("damaged")

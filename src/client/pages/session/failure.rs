@@ -48,6 +48,11 @@ pub(super) fn more_telling(earlier: Option<CallError>, later: CallError) -> Call
     }
 }
 
+/// Whether the process has reached its limit of descriptors. A cause keeps only the text of that error.
+fn lacks_descriptors(cause: &Cause) -> bool {
+    cause.to_string().contains(&std::io::Error::from(rustix::io::Errno::MFILE).to_string())
+}
+
 impl Session {
     /// Returns the time limit of a request, or the error of the outage if it is too early for an attempt.
     pub(super) fn limit_in_outage(&mut self, stage: Stage, limit: Duration) -> Result<Duration, Error> {
@@ -93,6 +98,10 @@ impl Session {
         let (at_first, later) = (CANTOPEN, if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY });
         let code = if self.was_served { later } else { at_first };
         match error {
+            // A file could not be opened either.
+            CallError::NotSent(cause) if !self.was_served && lacks_descriptors(cause) => {
+                Some(self.error(code, format_args!("{cause}. Close files, or raise the limit (ulimit -n)")))
+            }
             // Later, such a leader is mostly a step of a rolling upgrade.
             CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
             CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
