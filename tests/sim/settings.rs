@@ -151,7 +151,8 @@ impl Settings {
         let mut options = self.options(node);
         if self.unequal_latencies && self.coups {
             // An earlier release is in danger when it has the longest lease.
-            let divisor = if self.earlier_release == Some(node) { 1 } else { random.one_of(&[1, 1, 4, 8]) };
+            let is_earlier = self.earlier_release == Some(node);
+            let divisor = if is_earlier { 1 } else { random.one_of(&[1, 1, 1, 1, 4, 8, 8, 8]) };
             options.election_timeout_ms /= divisor;
             options.heartbeat_timeout_ms /= divisor;
         } else if self.unequal_latencies {

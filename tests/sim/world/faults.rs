@@ -195,7 +195,7 @@ impl World {
             let order = OrderKind::Transfer(Some(id_of(other)));
             return self.handle(leader, replica::Event::Order(order, None));
         }
-        let all = self.random.permille(500);
+        let all = self.random.permille(if self.settings.unequal_latencies { 800 } else { 500 });
         trace!(self, "server {} loses {} (all: {all}) for {length} us", leader + 1, other + 1);
         for node in (0..self.nodes.len()).filter(|node| *node != leader && (all || *node == other)) {
             self.block(node, leader, self.now + length);
@@ -206,7 +206,7 @@ impl World {
         if self.random.permille(600) {
             let third = (0..self.nodes.len()).find(|node| *node != leader && *node != other);
             // A voter that returns with a lower setting could vote long before the end of the lease.
-            let delays = if self.settings.unequal_latencies { (100, 50_000) } else { (50_000, 700_000) };
+            let delays = if self.settings.unequal_latencies { (100, 10_000) } else { (50_000, 700_000) };
             let delay = self.random.between(delays.0, delays.1);
             self.schedule(delay, Event::Blink { node: third.unwrap_or(other) });
         }
