@@ -35,6 +35,7 @@
 
 #[cfg(feature = "client")]
 mod client;
+mod cluster_id;
 mod codec;
 mod config;
 #[cfg(feature = "node")]
@@ -48,6 +49,7 @@ mod extension;
 mod ffi;
 #[cfg(feature = "node")]
 mod histogram;
+mod host;
 #[cfg(any(extension, feature = "node"))]
 mod link_file;
 #[cfg(feature = "node")]
@@ -108,5 +110,5 @@ pub mod internals {
 
     pub use crate::client::pages;
 
-    open!(config db member node raft sqlite store vfs wire);
+    open!(cluster_id config db member node raft sqlite store vfs wire);
 }

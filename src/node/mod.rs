@@ -10,12 +10,9 @@
 mod exposure;
 mod fault;
 pub mod follower_reads;
-mod founder;
 mod id;
-mod lookout;
-mod membership;
+pub mod membership;
 mod memory;
-pub mod moves;
 pub mod raft_thread;
 pub mod replica;
 mod report;
@@ -34,10 +31,11 @@ pub use crate::store::AutoRecovery;
 pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
 pub use id::generate_node_id;
-pub use lookout::Hints;
+pub use membership::lookout::Hints;
 pub use settings::{Bootstrap, LiveSettings, Settings};
 pub use status::{Observer, Status};
 
+use crate::cluster_id::record::IdRecord;
 use crate::config;
 use crate::db::{Leadership, Timeouts};
 use crate::net::addr::BindAddress;
@@ -54,7 +52,7 @@ use roles::rules::Metadata;
 use running::Running;
 use std::io;
 use std::net::SocketAddr;
-use std::os::fd::{AsRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -186,7 +184,7 @@ impl RawNode {
     ) -> Result<RawNode, Error> {
         settings.check()?;
         check_random_numbers()?;
-        occupy_standard_descriptors();
+        crate::host::occupy_standard_descriptors();
         let directory = Directory::open(data_dir)?;
         sqlite::initialize()?;
         if sqlite::threading() == sqlite::Threading::OneAtATime {
@@ -524,6 +522,18 @@ impl RawNode {
         Ok(())
     }
 
+    /// Returns the record of the id of the cluster that is on disk.
+    pub fn id_record(&self) -> Result<Option<IdRecord>, Error> {
+        store::IdFile::read_in(self.directory.path()).map_err(Error::failed)
+    }
+
+    /// Replaces that record in a directory without a log, which an earlier cluster may have left there.
+    pub fn set_id_record(&self, record: Option<&IdRecord>) -> Result<(), Error> {
+        let directory = self.directory.lock()?;
+        let file = directory.id_file();
+        record.map_or_else(|| file.remove(), |record| file.write(record)).map_err(Error::failed)
+    }
+
     /// Returns the index and term of the last log entry on disk. An error if the node was started.
     pub fn last_entry(&self) -> Result<(u64, u64), Error> {
         let _signal = FileSizeSignalBlock::begin();
@@ -655,16 +665,6 @@ fn check_random_numbers() -> Result<(), Error> {
     match rustix::rand::getrandom(&mut [0; 1], rustix::rand::GetRandomFlags::empty()) {
         Ok(_) | Err(Errno::PERM | Errno::NOSYS | Errno::INTR) => Ok(()),
         Err(e) => Err(Error::failed(format!("this system refuses random numbers (getrandom): {e}"))),
-    }
-}
-
-/// Opens `/dev/null` for each standard descriptor that the host has closed, as SQLite does. Otherwise a
-/// segment or a socket would get its number, and whatever the process prints would be written there.
-fn occupy_standard_descriptors() {
-    let open = || std::fs::File::options().read(true).write(true).open("/dev/null");
-    // The system always assigns the lowest free number.
-    while let Some(null) = open().ok().filter(|null| null.as_raw_fd() <= 2) {
-        let _ = null.into_raw_fd();
     }
 }
 

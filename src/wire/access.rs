@@ -42,6 +42,7 @@ impl Access {
             Request::Leader
             | Request::Client { .. }
             | Request::Cluster { .. }
+            | Request::Members
             | Request::Describe { .. }
             | Request::Interrupt { .. }
             | Request::Changes { .. }
@@ -61,6 +62,7 @@ impl Access {
             | Request::ExecSql(_)
             | Request::QuerySql(_) => Access::ReadOnly,
             Request::Connect(_)
+            | Request::ConnectWithId(..)
             | Request::Add(_)
             | Request::Moves(..)
             | Request::Assign { .. }

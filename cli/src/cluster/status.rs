@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::digests::{self, Comparison};
+use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
 use crate::cluster::readiness::unready_voters;
 use crate::cluster::reports::{self, Explanation, Report};
@@ -35,6 +36,7 @@ pub struct Arguments {
 #[derive(Default)]
 struct Details {
     versions: HashMap<String, String>,
+    ids: ClusterIds,
     /// Number of entries that a server lacks, by its id.
     lags: HashMap<u64, u64>,
     /// Reasons why there is no leader.
@@ -68,6 +70,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let mut online = survey.members.iter().filter(|member| member.view().is_some());
     let tables = reports::collect(client, addresses(&mut online), "status").await;
     let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
+    details.ids = ClusterIds::of(&tables);
     details.warnings.extend(reports::different_extensions(&tables));
     match &survey.leader {
         Some(leader) => {
@@ -80,6 +83,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
     let mut problems = problems(&survey);
+    problems.extend(details.ids.problems(survey.leader.as_ref().map(|leader| &*leader.address)));
     for voter in unready {
         // One cause is enough for each server.
         if !problems.iter().any(|problem| problem.starts_with(&format!("{} ", voter.address))) {
@@ -118,7 +122,9 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
     }
     let (online, voters) = voters(survey.members.iter());
     let leader = printable(survey.leader.as_ref().map_or("none", |leader| &leader.address));
-    println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.\n", voters / 2 + 1);
+    let id = details.ids.common(survey.leader.as_ref().map(|leader| &*leader.address));
+    let id = id.map(|id| format!(" Cluster id: {}", printable(id))).unwrap_or_default();
+    println!("Leader: {leader}. {online} of {voters} voters answer, {} are needed.{id}\n", voters / 2 + 1);
     let heading =
         ["SERVER", "ID", "ROLE", "ANSWER", "ITS LEADER", "LAG", "DATA", "VERSION"].map(str::to_owned);
     let rows = survey.members.iter().map(|member| row(member, details));
@@ -280,6 +286,7 @@ pub fn belongs_to(view: &ServerView) -> String {
 #[derive(Serialize)]
 struct StatusJson<'a> {
     result: &'static str,
+    cluster_id: Option<&'a str>,
     leader: Option<&'a str>,
     servers: Vec<RowJson<'a>>,
     problems: &'a [String],
@@ -296,6 +303,7 @@ struct RowJson<'a> {
     lag: Option<u64>,
     same_data: Option<bool>,
     version: Option<&'a String>,
+    cluster_id: Option<&'a str>,
 }
 
 #[derive(Serialize)]
@@ -310,6 +318,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
         lag: details.lags.get(&server.id).copied(),
         same_data: details.comparison.is_same.get(&server.address).copied(),
         version: details.versions.get(&server.address),
+        cluster_id: details.ids.at(&server.address),
     });
     let clusters = survey.clusters.iter().map(|cluster| ClusterJson {
         leader: cluster.leader.as_deref(),
@@ -317,6 +326,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
     });
     StatusJson {
         result: if problems.is_empty() { "sound" } else { "problems" },
+        cluster_id: details.ids.common(survey.leader.as_ref().map(|leader| &*leader.address)),
         leader: survey.leader.as_ref().map(|leader| &*leader.address),
         servers: servers.collect(),
         problems,

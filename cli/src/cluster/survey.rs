@@ -140,8 +140,13 @@ fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<
     let alive = all.iter().enumerate().filter(|(_, cluster)| cluster.is_alive());
     let mut alive: Vec<_> = alive.map(|(at, cluster)| (census::weight(&all, at, named), cluster)).collect();
     alive.sort_by_key(|(named, cluster)| Reverse((*named, cluster.servers().len())));
-    let foreign = alive.iter().skip(1).flat_map(|(_, cluster)| &cluster.claims);
-    let foreign = foreign.map(|claim| claim.address.clone()).collect();
+    let heaviest = || all.iter().enumerate().min_by_key(|(at, _)| Reverse(census::weight(&all, *at, named)));
+    let first = alive.first().map(|(_, cluster)| *cluster).or_else(|| Some(heaviest()?.1));
+    let is_foreign = |claim: &&Claim| {
+        alive.iter().skip(1).any(|(_, other)| other.has_answer_of(&claim.address))
+            || first.is_some_and(|first| first.excludes(claim))
+    };
+    let foreign = claims.iter().filter(is_foreign).map(|claim| claim.address.clone()).collect();
     let clusters = alive.into_iter().map(|(named, cluster)| Cluster {
         leader: cluster.leader().map(|leader| leader.address.clone()),
         servers: cluster.servers().to_vec(),
@@ -161,7 +166,7 @@ async fn claim(client: &Client, address: &str, view: &ServerView) -> Claim {
     };
     let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
     let servers = if learned.is_empty() { view.servers.clone() } else { learned };
-    Claim { address: address.into(), leader, servers }
+    Claim { address: address.into(), leader, servers, lineage: client.lineage_of(address).await }
 }
 
 async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<Claim>) {
@@ -204,14 +209,41 @@ async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answe
 
 /// Asks one server.
 pub async fn ask(client: &Client, address: &str) -> Answer {
-    let begun = Instant::now();
-    match client.view_of(address).await {
-        Ok(view) => Ok((view, begun.elapsed())),
+    let asking = async {
+        client.await_name(address).await?;
+        let begun = Instant::now();
+        Ok((client.view_of(address).await?, begun.elapsed()))
+    };
+    match asking.await {
+        Ok(answer) => Ok(answer),
         Err(Error::NotCommitted(cause)) => {
             let text = cause.to_string();
             let prefix = format!("cannot connect to {address}: ");
             Err(text.strip_prefix(&prefix).unwrap_or(&text).to_owned())
         }
         Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use dqlite::tooling::census::ClusterId;
+
+    use super::*;
+
+    #[test]
+    fn a_server_with_the_same_list_and_another_id_is_foreign() {
+        let server = |(id, address): (u64, &str)| Server { id, address: address.into(), role: Role::Voter };
+        let claim = |address: &str, leader: Option<&str>, cluster: &str| Claim {
+            address: address.into(),
+            leader: leader.map(String::from),
+            servers: (1..).zip(["a", "b", "c"]).map(server).collect(),
+            lineage: Some(cluster.repeat(32).parse::<ClusterId>().unwrap().into()),
+        };
+        for leader in [Some("b"), None] {
+            let claims = [claim("a", None, "2"), claim("b", leader, "1"), claim("c", leader, "1")];
+            let (clusters, foreign) = sort_into_clusters(&claims, &["a".into()]);
+            assert_eq!((clusters.len(), foreign), (1, vec!["a".to_owned()]));
+        }
     }
 }

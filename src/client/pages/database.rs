@@ -227,7 +227,7 @@ impl Registry {
             sessions: 0,
             closed_at: Duration::ZERO,
             idle: Vec::new(),
-            known: Known::default(),
+            known: Known { cluster: identity.cluster, ..Known::default() },
             listed_at: Duration::ZERO,
             demand: Demand::default(),
             is_watched: false,

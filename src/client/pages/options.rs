@@ -9,12 +9,15 @@
 //! | `lease` | `0` or `1` | `1` |
 //! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
 //! | `copies` | `warn` or `refuse`: what a copy of a link file does | `warn` |
+//! | `cluster` | id of the cluster | the first one that is met |
+//! | `_cluster` | the same, as `dqlite link` records it. Earlier releases pass over it | |
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use super::PAGE_SIZE;
 use super::error::{CANTOPEN, Error};
+use crate::cluster_id::{ClusterId, InvalidClusterId};
 use crate::config::{CALL_TIMEOUT_MS, DATABASE_NAME_MAX};
 
 const CACHE_SIZE: u64 = 64 << 20;
@@ -23,7 +26,8 @@ const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
 /// Longest duration. Adding it to the time of a clock cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-const OWN: [&str; 8] = ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age", "copies"];
+const OWN: [&str; 9] =
+    ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age", "copies", "cluster"];
 /// Parameters that SQLite documents or that its VFS for files reads, and that change nothing here.
 const OF_SQLITE: [&str; 5] = ["vfs", "psow", "modeof", "8_3_names", "exclusive"];
 
@@ -53,6 +57,7 @@ pub(super) struct Identity {
     /// Certificate and key.
     pub(super) tls: Option<(PathBuf, PathBuf)>,
     pub(super) max_age: Option<MaxAge>,
+    pub(super) cluster: Option<ClusterId>,
 }
 
 /// Item of the parameter `servers`.
@@ -85,7 +90,13 @@ impl Options {
             return Err(fail(format!("a name has 1 to {DATABASE_NAME_MAX} bytes, and no NUL")));
         }
         let mut options = Options {
-            identity: Identity { name: name.to_owned(), servers: Vec::new(), tls: None, max_age: None },
+            identity: Identity {
+                name: name.to_owned(),
+                servers: Vec::new(),
+                tls: None,
+                max_age: None,
+                cluster: None,
+            },
             timeout: Duration::from_millis(CALL_TIMEOUT_MS),
             cache_pages: pages_in(CACHE_SIZE),
             uses_leases: true,
@@ -143,6 +154,12 @@ impl Options {
             }
             "copies" if matches!(value, "warn" | "refuse") => {}
             "copies" => return Err("expected `warn` or `refuse`".into()),
+            "cluster" => {
+                let id = value.parse().map_err(|error: InvalidClusterId| error.to_string())?;
+                self.identity.cluster = Some(id);
+            }
+            // With another value it is a parameter of a driver.
+            "_cluster" => self.identity.cluster = self.identity.cluster.or(value.parse().ok()),
             "mode" if matches!(value, "ro" | "rw" | "rwc") => self.has_read_only_mode |= value == "ro",
             "mode" => return Err("expected ro, rw or rwc".into()),
             "cache" if matches!(value, "shared" | "private") => {}
@@ -153,6 +170,11 @@ impl Options {
             _ => return Err(format!("it is unknown: beside those of SQLite there are {}", OWN.join(", "))),
         }
         Ok(())
+    }
+
+    /// Returns the id of the cluster that the URI names.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.identity.cluster
     }
 
     /// Whether the URI forbids writing.
@@ -267,7 +289,7 @@ mod tests {
     fn a_wrong_parameter_is_named_in_the_error() {
         let wrong = "servers= servers=a servers=a:0 servers=a:1, servers=http://a:1 server=a:1 timeout=0 \
             timeout=-1 timeout=nan timeout=1y cache_size=2000 cache_size=-1M lease=2 max_age=all cert= \
-            cert=a key=a mode=memory mode=r cache=1 copies=no nolock=yes";
+            cert=a key=a mode=memory mode=r cache=1 copies=no cluster=7 nolock=yes";
         for pair in wrong.split(' ') {
             let error = parsed(&format!("{pair}&servers=a:1")).unwrap_err();
             assert_eq!(error.code, CANTOPEN);

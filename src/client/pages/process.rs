@@ -11,6 +11,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockW
 
 use super::database::{Caches, Registry};
 use super::socket::Inode;
+use crate::net::resolver;
 
 /// Held while code runs that takes the locks of certificates.
 static CERTIFICATES: Mutex<()> = Mutex::new(());
@@ -74,16 +75,19 @@ pub fn before_fork() {
             sockets: sockets(),
         });
     });
+    resolver::before_fork();
 }
 
 /// Releases the locks of [`before_fork`].
 pub fn after_fork_in_parent() {
+    resolver::after_fork();
     drop(HELD.try_with(RefCell::take));
 }
 
 /// Keeps the caches, and forgets sockets, leases and the thread. `close` must close the descriptor if it has
 /// this inode: a copy in the child would keep the write lock of a parent that is killed.
 pub fn after_fork_in_child(mut close: impl FnMut(RawFd, Inode)) {
+    resolver::after_fork();
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };
     locks.sockets.drain(..).for_each(|(descriptor, inode)| close(descriptor, inode));

@@ -1,7 +1,7 @@
 //! Way from a page client to the leader: what it knows about the servers, the search, and new links.
 //!
-//! The search is that of the SQL clients, on a runtime that lives as long as it does. So no runtime exists
-//! between calls, which would not survive `fork`.
+//! The search is that of the SQL clients, on a thread and a runtime that live as long as it does. So neither
+//! exists between calls, which would not survive `fork`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,9 +13,11 @@ use super::link::{Link, until};
 use super::now;
 use super::options::{Identity, Source};
 use crate::client::error::{CallError, Cause};
-use crate::client::leader::census::has;
-use crate::client::leader::search::{ANSWER_TIMEOUT, Search, servers};
+use crate::client::leader::census::{Listing, has};
+use crate::client::leader::search::{ANSWER_TIMEOUT, Search, listing};
 use crate::client::{Dialer, Role, Server, ServerStore, YamlStore};
+use crate::cluster_id::{ClusterId, compare};
+use crate::host;
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
 use crate::wire::request::Request;
@@ -26,6 +28,17 @@ pub(super) struct Known {
     pub(super) leader: Option<Arc<str>>,
     /// Servers of the last list.
     pub(super) servers: Vec<Server>,
+    /// Id that the URI names or that the process has met first, or the one that a recovery has made of it.
+    pub(super) cluster: Option<ClusterId>,
+}
+
+impl Known {
+    /// Takes the id that a server has told. Fails if it is that of another cluster.
+    pub(super) fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), Cause> {
+        listing.check(self.cluster).map_err(|problem| Cause::Connection(format!("{address} {problem}")))?;
+        self.cluster = listing.cluster().or(self.cluster);
+        Ok(())
+    }
 }
 
 /// Addresses that the URI names, and the method of connecting.
@@ -74,13 +87,14 @@ impl Route {
     }
 
     /// Connects to the leader, and returns its list of servers too. Searches if the leader is unknown, cannot
-    /// be reached, or lacks a known server: then another cluster may have its address.
-    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+    /// be reached, or has another id or lacks a known server: then another cluster may have its address.
+    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Listing), Cause> {
         if let Some(leader) = &known.leader {
             // A silent server must leave time for the search.
             let half = now() + deadline.saturating_sub(now()) / 2;
-            let has_all = |listed: &[Server]| known.servers.iter().all(|server| has(listed, server));
-            if let Some(found) = self.dial(leader, half).ok().filter(|(_, listed)| has_all(listed)) {
+            let is_unchanged =
+                |(_, listing): &(Link, Listing)| listing.is_unchanged(known.cluster, &known.servers);
+            if let Some(found) = self.dial(leader, half).ok().filter(is_unchanged) {
                 return Ok(found);
             }
         }
@@ -95,20 +109,26 @@ impl Route {
     }
 
     /// Connects to a server in place of the leader. Another cluster may have its address by now.
-    pub(super) fn stand_in(&self, address: &Arc<str>, known: &Known, deadline: Duration) -> Option<Link> {
-        let (link, listed) = self.dial(address, deadline).ok()?;
-        let shared = known.servers.iter().filter(|server| has(&listed, server)).count();
-        (shared >= known.servers.len().min(2)).then_some(link)
+    pub(super) fn stand_in(
+        &self,
+        address: &Arc<str>,
+        known: &Known,
+        deadline: Duration,
+    ) -> Option<(Link, Listing)> {
+        let (link, listing) = self.dial(address, deadline).ok()?;
+        let shared = known.servers.iter().filter(|server| has(&listing.servers, server)).count();
+        let kinship = compare(known.cluster, listing.lineage.as_ref());
+        kinship.is_same_or(|| shared >= known.servers.len().min(2)).then_some((link, listing))
     }
 
-    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Vec<Server>), Cause> {
+    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Listing), Cause> {
         let deadline = deadline.min(now() + ANSWER_TIMEOUT);
         let mut link = Link::dial(address, deadline)?;
         #[cfg(feature = "tls")]
         if let Some(tls) = &self.tls {
             link.encrypt(tls, &mut until(deadline))?;
         }
-        let listed = link.call(&Request::Cluster { format: 1 }, &mut until(deadline)).and_then(servers);
+        let listed = link.call(&Request::Members, &mut until(deadline)).and_then(listing);
         Ok((link, listed.map_err(cause)?))
     }
 
@@ -116,25 +136,22 @@ impl Route {
     pub(super) fn search(&self, known: &Known, deadline: Duration) -> Result<Arc<str>, Cause> {
         let failed = |error| Cause::Connection(format!("cannot search for the leader: {error}"));
         let search = || {
+            host::occupy_standard_descriptors();
             let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
-            let found = runtime.block_on(async {
+            runtime.block_on(async {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
-                let search = Search::among(&self.dialer, &self.named, known.servers.clone(), true);
+                let search =
+                    Search::among(&self.dialer, &self.named, known.servers.clone(), true, known.cluster);
                 let found = timeout_at(deadline, search.run(deadline)).await.map_err(|_| Cause::Timeout)?;
                 Ok(found.map_err(cause)?.connection.address.clone())
-            });
-            // Dropping it would wait for the lookup of a host name.
-            runtime.shutdown_background();
-            found
+            })
         };
-        if Handle::try_current().is_err() {
-            return search();
+        // The stack of the caller may be small, and a thread cannot run two runtimes.
+        match host::run_on_own_thread("dqlite/search", search) {
+            Ok(found) => found,
+            Err(_) if Handle::try_current().is_err() => search(),
+            Err(error) => Err(failed(error)),
         }
-        // A thread cannot run two runtimes.
-        std::thread::scope(|scope| {
-            let thread = std::thread::Builder::new().spawn_scoped(scope, search).map_err(failed)?;
-            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
     }
 }
 
@@ -153,8 +170,7 @@ fn encrypting(tls: Arc<Tls>) -> Dialer {
     Dialer::new(move |address: String| {
         let tls = tls.clone();
         async move {
-            let stream = tokio::net::TcpStream::connect(&address).await?;
-            stream.set_nodelay(true)?;
+            let stream = crate::net::connect::open_tcp(&address).await?;
             let mut handshake = std::pin::pin!(tls.connect(stream, &address));
             std::future::poll_fn(|context| {
                 let _certificates = super::process::certificates();

@@ -13,7 +13,11 @@ fn waits(address: &str, plan: &[Server]) -> Answer {
 fn runs(servers: &[(u64, &str)], leader: Option<&str>) -> Answer {
     let server =
         |(id, address): &(u64, &str)| Server { id: *id, address: (*address).into(), role: Role::Voter };
-    Answer::Runs { servers: servers.iter().map(server).collect(), leader: leader.map(Into::into) }
+    Answer::Runs {
+        servers: servers.iter().map(server).collect(),
+        leader: leader.map(Into::into),
+        identity: None,
+    }
 }
 
 /// Returns the step of a server that has listed all addresses with an answer.
@@ -42,6 +46,22 @@ fn joined_id(step: Step) -> (u64, bool) {
         Step::Join(place) => (place.id, place.is_member()),
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn an_empty_server_takes_no_id_that_answers_elsewhere_and_learns_the_id_of_its_cluster() {
+    use crate::raft::{Configuration, Peer, ServerId};
+    let record = IdRecord { is_settled: true, ..IdRecord::proposed("7".repeat(32).parse().unwrap(), 2) };
+    let step_beside = |id| {
+        let mut leader = runs(&[(1, "a"), (2, "b"), (3, "c")], Some("b"));
+        let Answer::Runs { identity, .. } = &mut leader else { unreachable!() };
+        let own = Peer { id: ServerId(id), address: "b".into() };
+        *identity = Some(Box::new(Identity::at_rest(own, Configuration::default(), Some(record.clone()))));
+        step(&waiting("a", &[]), &[("b", leader)])
+    };
+    assert_waits(step_beside(1), "that server runs at b");
+    let Step::Join(place) = step_beside(2) else { panic!("it does not join") };
+    assert_eq!((place.id, place.record), (1, Some(record)));
 }
 
 #[test]
@@ -76,14 +96,17 @@ fn no_node_starts_before_all_have_stored_the_same_plan() {
         |third: &[Server]| step(&waiting("a", &plan), &[("b", waits("b", &plan)), ("c", waits("c", third))]);
     assert_waits(with(&[]), "c does not reach all");
     assert_waits(with(&plan_of("c", &["a"])), "the lists differ: c would found a,c with 2 voters");
-    assert_eq!(with(&plan), Step::Found(Place { id: plan[0].id, servers: plan.clone() }));
+    assert_eq!(with(&plan), Step::Found(Place { id: plan[0].id, servers: plan.clone(), record: None }));
 }
 
 #[test]
 fn only_a_server_that_has_kept_its_plan_is_a_founding_member_of_a_running_cluster() {
     let plan = plan_of("a", &["b", "c"]);
-    let running =
-        |leader: Option<&str>| Answer::Runs { servers: plan.clone(), leader: leader.map(Into::into) };
+    let running = |leader: Option<&str>| Answer::Runs {
+        servers: plan.clone(),
+        leader: leader.map(Into::into),
+        identity: None,
+    };
     let answers = |leader| [("b", running(leader)), ("c", Answer::None("refused".into()))];
     assert!(matches!(step(&waiting("a", &plan), &answers(None)), Step::Found(_)));
     assert_waits(step(&waiting("a", &[]), &answers(None)), "has no leader");

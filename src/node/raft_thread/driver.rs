@@ -10,11 +10,12 @@ use crate::db::{Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
 use crate::node::follower_reads::Publisher;
-use crate::node::founder::{Finding, FounderCheck};
-use crate::node::moves::admissions::{Admission, Standing};
+use crate::node::membership::admissions::{Admission, Standing};
+use crate::node::membership::agreement::Origin;
+use crate::node::membership::founder::{Finding, FounderCheck};
 use crate::node::replica::{Awaited, Event, Fault, Ports, Replica};
 use crate::node::session::log_reader::{LogSource, Question};
-use crate::raft::{Index, Raft, Start, Term, Time};
+use crate::raft::{Index, Peer, Raft, Start, Term, Time};
 use crate::store;
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -22,6 +23,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
+
+/// Number of servers of other clusters that become events. Anybody can claim to be one.
+const REFUSALS_MAX: usize = 64;
 
 /// Parts of a driver.
 pub struct Parts {
@@ -65,6 +69,10 @@ pub struct Driver {
     lease_mark: store::LeaseMark,
     /// Whether the core gets no ticks, because this server has moved and may be a copy.
     is_held: bool,
+    /// Whether this server is a founder that has written nothing.
+    is_blank: bool,
+    /// Refusals that were reported.
+    refusals: BTreeSet<String>,
 }
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
@@ -116,6 +124,8 @@ impl Driver {
             fence: parts.fence,
             lease_mark: parts.lease_mark,
             is_held: false,
+            is_blank: false,
+            refusals: BTreeSet::new(),
         }
     }
 
@@ -123,6 +133,7 @@ impl Driver {
     /// the only voter is the leader when this returns.
     pub fn start(&mut self, start: Start, snapshot: Option<Snapshot>) -> Result<(), Fault> {
         let now = self.now();
+        self.ports.peers.introduce(self.ports.membership.own(), self.ports.membership.record().as_ref());
         self.replica.start(&mut self.ports, now, start, snapshot)?;
         self.publisher.start(&self.replica, self.ports.store.read_committed());
         Ok(())
@@ -134,8 +145,15 @@ impl Driver {
         self.sources.founder.check_mark().map_err(Fault)?;
         self.ports.membership.hold_if_moved();
         self.is_held = self.ports.membership.admissions.decisions().standing == Standing::Held;
+        if is_founded {
+            self.ports.membership.set_origin(Origin::Founded);
+        }
         if self.is_lone_founder() {
             let has_written = self.has_written();
+            if !has_written {
+                self.is_blank = true;
+                self.ports.membership.set_origin(Origin::Blank);
+            }
             self.ports.membership.set_started_alone();
             self.sources.founder.begin(has_written);
         }
@@ -187,6 +205,10 @@ impl Driver {
             };
             if let Err(fault) = happened {
                 break Some(fault);
+            }
+            if self.is_blank && (self.has_written() || !self.is_lone_founder()) {
+                self.is_blank = false;
+                self.ports.membership.set_origin(Origin::Existing);
             }
         };
         if let Some(fault) = fault {
@@ -301,12 +323,26 @@ impl Driver {
         free.into_iter().for_each(|inbound| self.add_inbound(inbound));
     }
 
-    /// Adds a connection of another server. Its messages are read on this thread, which avoids waking it from
-    /// another one.
+    /// Adds a connection of another server, unless that belongs to another cluster. Its messages are read on
+    /// this thread, which avoids waking it from another one.
     fn add_inbound(&mut self, inbound: Inbound) {
+        if let Some(reason) = self.ports.membership.refusal(inbound.visitor()) {
+            return self.report_refusal(&inbound.peer, reason);
+        }
         self.ports.peers.note_contact(inbound.peer.id);
         self.ports.watcher.connected(&inbound.peer);
         self.sources.receivers.add(inbound);
+    }
+
+    /// Reports a server of another cluster, once: it connects again every second.
+    fn report_refusal(&mut self, server: &Peer, reason: String) {
+        let text = format!("server {} at {} is refused: {reason}", server.id, server.address.escape_debug());
+        if self.refusals.len() < REFUSALS_MAX && self.refusals.insert(text.clone()) {
+            self.ports.watcher.warn(text);
+        } else if !self.refusals.contains(&text) {
+            self.sources.receivers.warn_unusable(server, &reason);
+        }
+        self.ports.watcher.refused(server.id, reason);
     }
 
     /// Lets a founder rejoin a cluster that counts it as a member, or stops it if that is impossible.
@@ -333,7 +369,11 @@ impl Driver {
             self.ports.membership.set_leader(None);
             return Err(Fault(reason));
         }
+        self.ports.peers.introduce(self.ports.membership.own(), decisions.record.as_ref());
         let was_held = std::mem::replace(&mut self.is_held, decisions.standing == Standing::Held);
+        if was_held && !self.is_held {
+            self.ports.membership.set_arrived();
+        }
         let route =
             |one: &Admission| Some((one.server.id, (one.listed.clone()?, one.server.address.clone())));
         let has_changed = self.ports.peers.set_moved(decisions.moved().filter_map(route).collect());
