@@ -85,7 +85,7 @@ impl Database {
         // After an I/O error SQLite rolls back, and commits each later statement by itself. But it ignores
         // the errors of some of its own queries, as in `PRAGMA table_list`. With this code the transaction
         // stays open, and its commit fails.
-        let only_queries = !running.is_empty() && running.iter().all(|statement| statement.is_query);
+        let only_queries = !running.is_empty() && !running.iter().any(|statement| statement.changes_pages);
         if only_queries && self.connection.is_writing() && error.code == IOERR_READ {
             return Error { code: ABORT, ..error };
         }

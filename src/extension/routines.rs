@@ -31,7 +31,6 @@ pub struct Routines {
     next_stmt: unsafe extern "C" fn(*mut c_void, *mut c_void) -> *mut c_void,
     stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
     stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
-    column_count: unsafe extern "C" fn(*mut c_void) -> c_int,
     sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
     db_name: Option<unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char>,
     /// The function that allocates texts.
@@ -40,8 +39,8 @@ pub struct Routines {
 
 /// Statement that SQLite is executing.
 pub struct Running {
-    /// Whether it returns rows and changes nothing.
-    pub is_query: bool,
+    /// Whether it may change pages in SQLite's cache, so that an error leaves them half changed.
+    pub changes_pages: bool,
     /// Whether it is `integrity_check` or `quick_check`.
     pub is_check: bool,
 }
@@ -102,7 +101,6 @@ impl Table {
                 next_stmt: self.function(152)?,
                 stmt_busy: self.function(184)?,
                 stmt_readonly: self.function(185)?,
-                column_count: self.function(22)?,
                 sql: self.function(153)?,
                 db_name: if version >= VERSION_WITH_DB_NAME { self.function(264).ok() } else { None },
                 texts: self.texts()?,
@@ -212,16 +210,16 @@ impl Routines {
                 return running;
             }
             // SAFETY: SQLite has just returned the statement.
-            let ask =
-                |question: unsafe extern "C" fn(*mut c_void) -> c_int| unsafe { question(statement) } != 0;
-            if !ask(self.stmt_busy) {
+            if unsafe { (self.stmt_busy)(statement) } == 0 {
                 continue;
             }
+            // SAFETY: SQLite has just returned the statement.
+            let is_read_only = unsafe { (self.stmt_readonly)(statement) } != 0;
             // SAFETY: the text of a statement is a string or null.
             let sql = unsafe { (self.sql)(statement).as_ref().map(|sql| CStr::from_ptr(sql)) };
             let sql = sql.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
             running.push(Running {
-                is_query: ask(self.stmt_readonly) && ask(self.column_count),
+                changes_pages: !is_read_only || sql.contains("rollback"),
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
             });
         }
