@@ -328,10 +328,11 @@ impl Raft {
             StateData::Leader(leader) => self.leader_deadline(leader),
             StateData::Follower(_) | StateData::Candidate(_) => self.election_deadline(),
         };
-        // With `flatten`, optimised code compares the unused bytes of a `None`, and valgrind reports that.
+        // Optimised code would otherwise compare the unused bytes of a `None`, and valgrind reports that.
         const NEVER: Time = Time(u64::MAX);
         let all = [deadline, self.transfer_deadline(), self.read_leases_deadline(), self.disk_retry_at];
-        all.into_iter().map(|time| time.unwrap_or(NEVER)).min().filter(|time| *time != NEVER)
+        let all = std::hint::black_box(all.map(|time| time.unwrap_or(NEVER)));
+        all.into_iter().min().filter(|time| *time != NEVER)
     }
 
     /// Whether [`Input::Persisted`] may cause outputs at once. Otherwise the owner may pass it later,

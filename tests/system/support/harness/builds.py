@@ -28,7 +28,7 @@ class Builds:
     def __init__(self, logs: Path, is_gate: bool, is_long: bool) -> None:
         self.logs, self.is_gate, self.is_long = logs, is_gate, is_long
 
-    def once(self, name: str, build: Callable[[Runner], object], niceness: int = 5):
+    def once(self, name: str, build: Callable[[Runner], object], niceness: int = 0):
         """Returns the result of `build`, which must fit into JSON. If it fails, so do all that need it."""
         __tracebackhide__ = True
         log, record = self.logs / f"build-{name}.log", self.logs / f"builds/{name}.json"
@@ -54,7 +54,7 @@ class Builds:
         """What `make deps` installs into build, which the gate downloads while the compilers run."""
         if not self.is_gate:
             return ""
-        return self.once("downloads", lambda run: run("sh", "tests/deps.sh", seconds=BUILD_S), niceness=0)
+        return self.once("downloads", lambda run: run("sh", "tests/deps.sh", seconds=BUILD_S))
 
     def stage(self) -> str | None:
         """Library and program in build/stage. Only the gate builds them. Returns what the build has printed."""
@@ -87,7 +87,7 @@ class Builds:
             # It puts its own build of the library in the place of that of the tests, so it comes first.
             self.simulator()
         # It gives way to the stage, for which more tests wait.
-        return self.once("rust", build, niceness=12)
+        return self.once("rust", build, niceness=2)
 
     def program(self, name: str) -> Path:
         """A program of testkit, or an example as in "examples/people"."""
