@@ -104,6 +104,8 @@ pub enum Claim {
     Within(Duration),
     /// The request has had the lane before.
     Continued,
+    /// The lane is only kept free for a client that is about to ask for it.
+    Reservation,
 }
 
 #[derive(Default)]
@@ -119,6 +121,8 @@ struct LaneState {
     /// Other sessions that continue.
     later: VecDeque<Waiter>,
     arrivals: u64,
+    /// Number of the latest [`Claim::Reservation`].
+    reservation: Option<u64>,
     /// Time of the last progress while sessions waited.
     progress_at: Option<Instant>,
     /// End of the holder's last request, if its transaction has stayed open.
@@ -160,6 +164,9 @@ impl Lane {
             state.arrivals += 1;
             let number = state.arrivals;
             let guard = LaneGuard { lane: self.clone(), number, requested_at: Instant::now(), claim };
+            if claim == Claim::Reservation {
+                state.reservation = Some(number);
+            }
             if state.holder.is_none() {
                 state.give_to(number);
                 return Ok(guard);
@@ -167,7 +174,7 @@ impl Lane {
             let signal = Arc::new(Notify::new());
             let waiter = Waiter { number, needs_notice: false, signal: signal.clone() };
             match claim {
-                Claim::First | Claim::Within(_) => state.queue.push_back(waiter),
+                Claim::First | Claim::Within(_) | Claim::Reservation => state.queue.push_back(waiter),
                 Claim::Continued => {
                     state.later.push_back(waiter);
                     state.let_one_continue();
@@ -235,6 +242,12 @@ impl Lane {
     /// Whether no session holds the lane.
     pub fn is_free(&self) -> bool {
         self.state.lock().holder.is_none()
+    }
+
+    /// Whether a session holds the lane. Otherwise it is free, or only reserved.
+    pub fn has_writer(&self) -> bool {
+        let state = self.state.lock();
+        state.holder.is_some() && state.reservation != Some(state.holder_number)
     }
 
     /// Returns the number of waiting sessions.
@@ -345,7 +358,7 @@ impl LaneGuard {
         let until = until.max(self.requested_at + busy_timeout);
         match self.claim {
             Claim::Within(patience) => until.min(self.requested_at + patience),
-            Claim::First | Claim::Continued => until,
+            Claim::First | Claim::Continued | Claim::Reservation => until,
         }
     }
 

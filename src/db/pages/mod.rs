@@ -413,7 +413,10 @@ impl PageConnection {
         }
         let lane = &self.database.lane;
         match wait {
-            Some(Duration::ZERO) => lane.try_acquire().ok_or(failure::DATABASE_LOCKED),
+            Some(Duration::ZERO) => {
+                let taken = pollers::take_unless_written(&self.database, self.poller.as_ref()).await;
+                taken.ok_or(failure::DATABASE_LOCKED)
+            }
             Some(wait) => lane.acquire(wait, Claim::Within(wait)).await.map_err(Busy::failure),
             None => lane.acquire(self.resources.timeouts.busy(), Claim::First).await.map_err(Busy::failure),
         }

@@ -3,7 +3,8 @@
 //!
 //! While a poller is refused again and again, a task waits in the queue for the pollers of the database. When
 //! it gets the lane, it *reserves* it until the poller that has tried for longest should have come again.
-//! Requests never wait here, because such a handler may exist to let other threads of its program run.
+//! A request never waits for a writer here, because such a handler may exist to let other threads of its
+//! program run. It does wait for the end of a reservation: a file is never locked while nobody writes.
 //!
 //! A process may send each attempt on another connection. So the place belongs to no connection, and each one
 //! that has tried for about as long as the first may take the lane.
@@ -27,6 +28,8 @@ const RESERVATION_SLACK: Duration = Duration::from_millis(20);
 /// Time without reservations after one, as a multiple of its duration. So pollers that are slow or have given
 /// up cost the other writers at most a fifth of the time.
 const RESERVATION_PAUSE_FACTOR: u32 = 4;
+/// Time between two attempts of a request that waits for the end of a reservation.
+const RESERVATION_CHECK_PERIOD: Duration = Duration::from_millis(1);
 /// Time for which the task keeps its place while the queue makes no progress.
 const PLACE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -154,11 +157,27 @@ impl Pollers {
     }
 }
 
+/// Takes the lane for a LOCK without a wait, unless a writer has it.
+pub(super) async fn take_unless_written(
+    database: &ReplicatedDatabase,
+    poller: Option<&Poller>,
+) -> Option<LaneGuard> {
+    // A reservation that lasts longer is waiting for the commit of a writer.
+    let deadline = Instant::now() + 2 * POLL_GAP_MAX;
+    loop {
+        let lane = poller.and_then(Poller::take_reserved).or_else(|| database.lane.try_acquire());
+        if lane.is_some() || database.lane.has_writer() || Instant::now() >= deadline {
+            return lane;
+        }
+        sleep(RESERVATION_CHECK_PERIOD).await;
+    }
+}
+
 /// Waits in the queue of the lane while pollers are starving, and reserves the lane for them.
 async fn keep_place(database: Arc<ReplicatedDatabase>) {
     let lane = tokio::select! {
         biased;
-        lane = database.lane.acquire(PLACE_TIMEOUT, Claim::First) => lane.ok(),
+        lane = database.lane.acquire(PLACE_TIMEOUT, Claim::Reservation) => lane.ok(),
         () = database.pollers.gone() => None,
     };
     if let Some(lane) = lane {

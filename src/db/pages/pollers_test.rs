@@ -103,3 +103,19 @@ async fn a_poller_that_never_takes_its_turn_costs_at_most_a_fifth_of_the_time() 
     let lost = crowded.lost_since(begin);
     assert!(POLL_GAP_MAX < lost && lost <= begin.elapsed() / 5, "{lost:?}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_reservation_that_nobody_takes_refuses_no_other_writer() {
+    let registry = Registry::new(Arc::new(Vfs::register(u32::MAX).unwrap()));
+    let database = registry.open(&"db".into()).unwrap();
+    let writer = database.lane.try_acquire();
+    let gone = Poller::new(&database);
+    for _ in 0..STARVING_REFUSALS {
+        assert!(take_unless_written(&database, Some(&gone)).await.is_none());
+        gone.note_refusal();
+        sleep(MS).await;
+    }
+    drop(writer);
+    assert!(!database.lane.is_free());
+    assert!(take_unless_written(&database, None).await.is_some());
+}
