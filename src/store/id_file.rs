@@ -77,11 +77,24 @@ impl IdFile {
         removed.map_err(|error| describe("remove", &self.path(), &error))
     }
 
-    /// Gives the `survivors` of a recovery in `term` a new id, which continues that of `old`.
-    pub(super) fn renew(&self, old: &IdRecord, term: Term, survivors: &Configuration) -> Result<(), Error> {
+    /// Gives the `survivors` of a recovery in `term` a new id, which continues that of `old`, if any.
+    pub(super) fn renew(
+        &self,
+        old: Option<&IdRecord>,
+        term: Term,
+        survivors: &Configuration,
+    ) -> Result<(), Error> {
         let id = draw_cluster_id().map_err(|error| Error::Recover(format!("io: getrandom: {error}")))?;
         let survivors = survivors.servers.iter().map(|server| (server.id.0, server.address.as_str()));
-        self.write(&old.recovered(id, term.0, survivors)).map_err(|e| Error::Recover(format!("io: {e}")))
+        let record = match old {
+            Some(old) => old.recovered(id, term.0, survivors),
+            None => {
+                let mut record = IdRecord::proposed(id, term.0);
+                record.settle(survivors);
+                record
+            }
+        };
+        self.write(&record).map_err(|e| Error::Recover(format!("io: {e}")))
     }
 
     fn path(&self) -> PathBuf {

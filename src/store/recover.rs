@@ -15,7 +15,7 @@
 //! * If the same configuration is forced upon several directories, the most complete log remains the most
 //!   complete, and the other servers follow it. That is why the step is a constant.
 //!
-//! An empty directory gets term 1, as at a bootstrap. A cluster that has an id gets a new one, so servers
+//! An empty directory gets term 1, as at a bootstrap. Any other gets a new id of the cluster, so servers
 //! that are left out cannot take part with their old directories.
 
 use super::directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, set_amnesia_mark, write_closed};
@@ -23,6 +23,7 @@ use super::error::{Error, describe};
 use super::inspect;
 use super::load::{self, AutoRecovery};
 use super::metadata::Metadata;
+use crate::cluster_id::record::IdRecord;
 use crate::config::FORCED_TERM_STEP;
 use crate::raft::{Configuration, Entry, EntryKind, Index, Term};
 use std::io::{self, Read};
@@ -44,6 +45,25 @@ impl LockedDirectory {
         recovery: AutoRecovery,
     ) -> Result<Recovered, Error> {
         let record = self.id_file().read().map_err(|e| Error::Recover(format!("io: {e}")))?;
+        self.force(configuration, recovery, record.as_ref())
+    }
+
+    /// Does the same with a copy. The result has no former ids, so no client takes it for the original.
+    pub fn recover_copy(
+        &mut self,
+        configuration: &Configuration,
+        recovery: AutoRecovery,
+    ) -> Result<Recovered, Error> {
+        self.force(configuration, recovery, None)
+    }
+
+    /// Appends the configuration, and writes a new id that continues the `former` one.
+    fn force(
+        &mut self,
+        configuration: &Configuration,
+        recovery: AutoRecovery,
+        former: Option<&IdRecord>,
+    ) -> Result<Recovered, Error> {
         let checked = |content: &mut dyn Read| io::copy(content, &mut io::sink()).map_err(|e| e.to_string());
         let loaded = self.load_with(recovery, checked).map_err(|error| match error {
             Error::Load(reason) => Error::Recover(format!("io: {reason}")),
@@ -70,8 +90,8 @@ impl LockedDirectory {
                 removed.map_err(|e| Error::Recover(describe("io: remove", &mark, &e)))?;
             }
         }
-        if let Some(record) = record {
-            self.id_file().renew(&record, term, configuration)?;
+        if former.is_some() || index > Index(1) {
+            self.id_file().renew(former, term, configuration)?;
         }
         Ok(Recovered { index, term })
     }

@@ -64,6 +64,21 @@ fn a_forced_configuration_is_the_last_entry_in_a_term_far_above_the_log() {
 }
 
 #[test]
+fn a_recovery_continues_the_id_of_the_cluster_unless_the_directory_is_a_copy() {
+    let dir = written(&[1, 2], 2);
+    let record = || crate::store::IdFile::read_in(dir.path()).unwrap().unwrap();
+    recover(dir.path());
+    let first = record();
+    assert!(first.is_settled && first.lineage.former.is_empty() && first.unheard.len() == 3, "{first}");
+    recover(dir.path());
+    let second = record().lineage;
+    assert_eq!(second.former, [first.lineage.id]);
+    locked(dir.path()).recover_copy(&forced(), AutoRecovery::On).unwrap();
+    let copy = record();
+    assert!(copy.is_settled && copy.lineage.id != second.id && copy.lineage.former.is_empty(), "{copy}");
+}
+
+#[test]
 fn metadata_of_a_higher_term_keep_term_and_vote() {
     let dir = written(&[1], 5 * FORCED_TERM_STEP);
     assert_eq!(recover(dir.path()).term, Term(1 + FORCED_TERM_STEP));

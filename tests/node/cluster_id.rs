@@ -34,6 +34,12 @@ fn leader_of(node: &TestNode) -> u64 {
     }
 }
 
+fn await_event(node: &TestNode, text: &str) {
+    until(text, || {
+        format!("{:?}", crate::tables::table(&mut node.connect(), "dqlite_events")).contains(text)
+    });
+}
+
 /// Servers 1, 2 and 3 at given addresses.
 struct Trio {
     nodes: Vec<TestNode>,
@@ -79,10 +85,7 @@ impl Trio {
 
     /// Waits until a server says that it refuses the others.
     fn await_refusal(&self, n: usize) {
-        until("the refusal", || {
-            let events = format!("{:?}", crate::tables::table(&mut self.nodes[n].connect(), "dqlite_events"));
-            events.contains("is refused: it belongs to the cluster")
-        });
+        await_event(&self.nodes[n], "is refused: it belongs to the cluster");
         assert_eq!(leader_of(&self.nodes[n]), 0);
     }
 }
@@ -148,4 +151,40 @@ fn survivors_of_a_recovery_share_a_new_id_and_the_server_that_was_left_out_is_re
         trio.await_refusal(2);
         assert_eq!(lineage(&trio.nodes[2]), Some(old));
     }
+}
+
+#[test]
+fn a_server_that_is_alone_goes_on_at_the_address_of_a_server_of_another_cluster() {
+    let trio = Trio::found([(); 3].map(|()| free_address()), "theirs");
+    let directory = TempDir::new().unwrap();
+    let lone = start(1, free_address(), directory.path());
+    lone.open("app").exec("CREATE TABLE t (v); INSERT INTO t VALUES ('own')").unwrap();
+    until("its id", || lineage(&lone).is_some());
+    lone.node.stop().unwrap();
+    // The other cluster has another id at the first address, and the same one at the second.
+    for n in [2, 0] {
+        trio.nodes[n].node.stop().unwrap();
+        let lone = start(1, trio.nodes[n].address, directory.path());
+        await_event(&lone, "is refused: it belongs to the cluster");
+        assert_eq!(lone.open("app").text("SELECT v FROM t"), "own");
+        lone.node.stop().unwrap();
+    }
+}
+
+#[test]
+fn servers_without_an_id_that_a_recovery_has_left_out_do_not_replace_its_writes() {
+    let mut trio = Trio::found([(); 3].map(|()| free_address()), "old");
+    trio.stop();
+    trio.directories.iter().for_each(|dir| fs::remove_file(dir.path().join("cluster-id")).unwrap());
+    let own = raft::Server { id: ServerId(1), address: trio.nodes[0].address.to_string(), role: Role::Voter };
+    trio.nodes[0].node.recover(&Configuration { servers: vec![own] }).unwrap();
+    trio.restart(0);
+    until("it leads", || leader_of(&trio.nodes[0]) == 1);
+    trio.nodes[0].open("app").exec("UPDATE t SET v = 'new'").unwrap();
+    trio.restart(1);
+    await_event(&trio.nodes[0], "is ignored");
+    trio.restart(2);
+    until("their own id", || lineage(&trio.nodes[1]).is_some());
+    assert_ne!(lineage(&trio.nodes[1]), lineage(&trio.nodes[0]));
+    assert_eq!(trio.nodes[0].open("app").text("SELECT v FROM t"), "new");
 }

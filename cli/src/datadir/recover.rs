@@ -35,6 +35,9 @@ pub struct Arguments {
     /// Demand that this directory is kept. The command fails if another one has a newer log
     #[arg(long, value_name = "DIR")]
     keep: Option<PathBuf>,
+    /// Make a separate cluster, as for staging. Clients, links and backups of the original refuse it
+    #[arg(long)]
+    copy: bool,
     #[command(flatten)]
     consent: Consent,
 }
@@ -81,6 +84,16 @@ struct Plan<'a> {
     candidates: &'a [Candidate],
     kept: &'a Candidate,
     configuration: Configuration,
+    purpose: Purpose,
+}
+
+/// Relation of the result to the cluster that the directory had.
+#[derive(Clone, Copy)]
+enum Purpose {
+    /// The result takes the place of that cluster.
+    Successor,
+    /// That cluster goes on beside the result.
+    Copy,
 }
 
 /// Executes the command. Everything is checked before the question, so that exactly the printed plan is
@@ -106,7 +119,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     if let Err(problem) = servers::check_addresses(&configuration, kept.configuration()) {
         return wrong_usage(problem);
     }
-    let plan = Plan { candidates: &candidates, kept, configuration };
+    let purpose = if arguments.copy { Purpose::Copy } else { Purpose::Successor };
+    let plan = Plan { candidates: &candidates, kept, configuration, purpose };
     if !options.json {
         plan.print();
     }
@@ -114,7 +128,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
         plan.say(options, None);
         return Outcome::Bad;
     }
-    match write(kept, &plan.configuration) {
+    match write(kept, &plan.configuration, purpose) {
         Ok(recovered) => {
             plan.say(options, Some(recovered));
             Outcome::Good
@@ -192,7 +206,7 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
     let identity = Identity::of(directory);
     let kept = Candidate { directory: directory.to_owned(), contents, identity };
     servers::check_addresses(&configuration, kept.configuration()).map_err(in_list)?;
-    write(&kept, &configuration)?;
+    write(&kept, &configuration, Purpose::Successor)?;
     if let Some(own) = kept.identity.server() {
         let (id, address) = (own.id, harmless(&own.address));
         match kept.heir(&configuration) {
@@ -211,11 +225,15 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
 }
 
 /// Writes a new list of servers into the log of a directory, and into the files beside it.
-fn write(kept: &Candidate, configuration: &Configuration) -> Result<Recovered, String> {
+fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> Result<Recovered, String> {
     let directory = &kept.directory;
     let failed = |error| format!("{}: {}", directory.display(), reason(&error));
     let mut locked = Directory::open(directory).and_then(|directory| directory.lock()).map_err(failed)?;
-    let written = locked.recover(configuration, AutoRecovery::Off).map_err(failed).and_then(|recovered| {
+    let recovered = match purpose {
+        Purpose::Successor => locked.recover(configuration, AutoRecovery::Off),
+        Purpose::Copy => locked.recover_copy(configuration, AutoRecovery::Off),
+    };
+    let written = recovered.map_err(failed).and_then(|recovered| {
         let (listed, own) = (servers::listed(configuration), kept.heir(configuration).map(|heir| heir.id.0));
         mark_recovered(directory, &listed)
             .and_then(|()| {
@@ -313,6 +331,16 @@ impl Plan<'_> {
         }
         println!("New list of servers:");
         print_servers(&self.configuration);
+        match self.purpose {
+            Purpose::Successor => {
+                println!("Clients, links and backups of the cluster will follow the result. If the cluster");
+                println!("goes on, and this is a copy for another use, add --copy.");
+            }
+            Purpose::Copy => {
+                println!("The result is a separate cluster. Clients, links and backups that know the id of");
+                println!("the original refuse it.");
+            }
+        }
         self.warnings().iter().for_each(|warning| println!("WARNING: {}.", harmless(warning)));
     }
 

@@ -306,6 +306,19 @@ fn the_directory_of_a_second_cluster_is_recovered_only_by_itself() {
 }
 
 #[test]
+fn a_copy_has_no_former_ids_and_the_plan_of_a_recovery_advises_it() {
+    let dir = directory(1);
+    let path = shown(&dir);
+    let former = || json(&["check", &path]).1["former_cluster_ids"].as_array().unwrap().len();
+    let plain = ["recover", "--yes", "--server", "1@a:1", "--from", &path];
+    assert!(text(&run(&plain)).contains("add --copy"));
+    assert_eq!(code(&run(&plain)), 0);
+    assert_eq!(former(), 1);
+    assert!(text(&run(&[&plain[..], &["--copy"]].concat())).contains("a separate cluster"));
+    assert_eq!(former(), 0);
+}
+
+#[test]
 fn each_file_has_a_code_that_never_changes() {
     let dir = directory(1);
     let named = [

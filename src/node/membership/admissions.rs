@@ -62,6 +62,8 @@ pub struct Decisions {
     /// Whether this node is held, and its list may be that of another cluster. It then names no servers to
     /// its clients, which would go on to the cluster from which it was copied.
     pub may_be_outside: bool,
+    /// Whether this node has started as the only voter that is left of a cluster, as after a recovery.
+    pub has_started_as_last_voter: bool,
     /// Other servers, the oldest admission first.
     pub admitted: Vec<Admission>,
     /// Voters that must not help to commit their own new addresses.
@@ -129,7 +131,8 @@ impl Decisions {
     }
 
     /// Decides about a connection to the node `own`. A server outside the configuration may lead a later one,
-    /// or another cluster. So it is checked while there is a leader, and if only one side has an id.
+    /// or another cluster. So it is checked while there is a leader, and if only one side has an id. The last
+    /// voter always checks: the servers that it has left behind may return.
     pub fn gate(
         &self,
         own: &Peer,
@@ -145,7 +148,8 @@ impl Decisions {
                 Kinship::Same => has_leader,
                 Kinship::Unknown => has_leader || ours.is_some() || visitor.record.is_some(),
             };
-        let doubts_strangers = doubts_strangers && configuration.servers.len() > 1;
+        let is_last_voter = self.has_started_as_last_voter && configuration.is_sole_voter(own.id);
+        let doubts_strangers = is_last_voter || doubts_strangers && configuration.servers.len() > 1;
         if self.admit(visitor.server, configuration, doubts_strangers) { Gate::Read } else { Gate::Check }
     }
 

@@ -168,10 +168,17 @@ impl Agreement<'_> {
     fn sources<'a>(&'a self, answers: &'a Answers) -> impl Iterator<Item = &'a Identity> {
         nodes(answers).filter(move |node| match self.leader {
             _ if self.node.kinship(node) == Kinship::Different => false,
+            _ if self.node.leads && self.is_left_out_by(node) => false,
             _ if self.node.leads => self.others().any(|server| self.member(server, answers) == Some(node)),
             Some(leader) => node.leads && node.own == *leader && node.term == self.node.term,
             None => node.leads && node.lists(&self.node.own) && self.node.is_related(node),
         })
+    }
+
+    /// Whether a node has an id of a later term, and a list without this one, as after a recovery.
+    fn is_left_out_by(&self, other: &Identity) -> bool {
+        let is_later = IdRecord::settled(other.record.as_ref()).is_some_and(|id| id.term > self.node.term.0);
+        is_later && !other.cluster.contains(self.node.own.id)
     }
 
     fn cluster(&self) -> &Configuration {

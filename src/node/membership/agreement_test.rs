@@ -105,3 +105,10 @@ fn a_server_is_unheard_until_it_has_the_id_or_is_removed() {
     let follower = node(2, Some(settled(7, 4, &[3])));
     assert_eq!(decide(&follower, &[node(1, Some(settled(7, 4, &[])))]), IdStep::Store(settled(7, 4, &[])));
 }
+
+#[test]
+fn a_leader_does_not_take_the_id_of_a_recovery_that_has_left_it_out() {
+    let mut survivor = node(3, Some(settled(8, 1_000_005, &[])));
+    survivor.cluster.servers.remove(0);
+    assert_eq!(decide(&node(1, None), &[node(2, None), survivor]), IdStep::Store(proposed(FRESH, 5)));
+}

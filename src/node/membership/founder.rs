@@ -14,7 +14,8 @@
 //! further starts: a service manager would start it again, perhaps while the others cannot reach it.
 //!
 //! The id of the cluster does not help here: it was lost with the directory. A founder settles a new one only
-//! when it has written something, so that it can take that of the others if it rejoins.
+//! when it has written something, so that it can take that of the others if it rejoins. With a settled id it
+//! goes on if it has only got the address of a server of another cluster ([`FounderCheck::is_meant`]).
 //!
 //! This relies on time and on servers that run. `server::founding` relies on neither.
 
@@ -29,8 +30,9 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Membership;
-use super::admissions::is_placeholder;
+use super::admissions::{Visitor, is_placeholder};
 use super::probe::Probe;
+use crate::cluster_id::record::IdRecord;
 use crate::config::{BOOTSTRAP_IDS, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::inbound::Inbound;
@@ -69,6 +71,10 @@ pub struct Claim {
     pub id: ServerId,
     /// Addresses of the servers of that cluster.
     addresses: Vec<String>,
+    /// Server that has connected.
+    claimant: Peer,
+    /// Its record of the id of that cluster.
+    record: Option<IdRecord>,
 }
 
 /// Result of a question.
@@ -131,7 +137,8 @@ impl FounderCheck {
         if self.questions.len() >= QUESTIONS_MAX || inbound.peer.address == self.own.address {
             return Some(inbound);
         }
-        let question = ask(self.connect.clone(), inbound.peer.clone(), self.own.clone());
+        let question =
+            ask(self.connect.clone(), inbound.peer.clone(), inbound.record.clone(), self.own.clone());
         let (held, free) = if must_wait { (Some(inbound), None) } else { (None, Some(inbound)) };
         self.questions.spawn_on(async move { Finding { claim: question.await, held } }, &self.runtime);
         free
@@ -164,9 +171,34 @@ impl FounderCheck {
         }
     }
 
+    /// Whether a claim may be about this server. If the ids of the clusters differ, it must name the id of
+    /// this server, and that must be at the address at which it has founded its cluster.
+    pub fn is_meant(&self, claim: &Claim) -> bool {
+        let visitor = Visitor { server: &claim.claimant, record: claim.record.as_ref() };
+        let configuration = self.membership.configuration();
+        let has_stayed = configuration.get(self.own.id).is_some_and(|own| own.address == self.own.address);
+        self.membership.refusal(visitor).is_none() || claim.id == self.own.id && has_stayed
+    }
+
+    /// Returns why this server stops, and refuses further starts unless it is new and meant to be alone.
+    pub fn give_up(&self, claim: &Claim, has_own_history: bool) -> String {
+        let list = self.membership.hints().named().cluster;
+        if has_own_history || list.is_empty() || list.iter().any(|address| *address != self.own.address) {
+            return self.record(claim);
+        }
+        format!(
+            "the address {} is in use: the cluster of {} has its server {} there. Start this server at \
+             another address, or remove that one from its cluster. To take its place instead, start with a \
+             new directory and the servers of that cluster in the list",
+            self.own.address,
+            claim.claimant.address.escape_debug(),
+            claim.id
+        )
+    }
+
     /// Writes the file that refuses further starts, and returns its text. Waits for the disk, so the node
     /// must have stopped serving.
-    pub fn record(&self, claim: &Claim) -> String {
+    fn record(&self, claim: &Claim) -> String {
         let (directory, mark) = (self.directory.display(), self.directory.join(CLAIM_MARK));
         let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
         let addresses: Vec<String> = addresses.map(|address| address.escape_debug().to_string()).collect();
@@ -176,8 +208,8 @@ impl FounderCheck {
              acknowledged since is in {directory} and not in that cluster. To rejoin, rename that directory \
              and keep it, and start the server with a new one and the id {} ('dqlite serve --cluster {}' \
              finds the id). To read the old data, give the renamed directory an unused address with 'dqlite \
-             recover --from DIR --server {}@ADDRESS', and serve it there. If the other cluster has added \
-             this server by mistake, remove it there, and then the marker file {}",
+             recover --copy --from DIR --server {}@ADDRESS', and serve it there. If the other cluster has \
+             added this server by mistake, remove it there, and then the marker file {}",
             claim.id,
             addresses.join(","),
             self.own.id,
@@ -209,9 +241,9 @@ pub fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()
     File::open(directory)?.sync_all()
 }
 
-/// Returns the claim of the cluster of the server `other`, if it has the address or the id of `own`.
-async fn ask(connect: Connect, other: Peer, own: Peer) -> Option<Claim> {
-    let Peer { id: other, address } = other;
+/// Returns the claim of the cluster of the `claimant`, if it has the address or the id of `own`.
+async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Peer) -> Option<Claim> {
+    let Peer { id: other, address } = claimant.clone();
     for _ in 0..ATTEMPTS {
         let members = async { Probe::open(&connect, &address).await?.servers().await };
         match members.await.map(|list| list.servers) {
@@ -222,7 +254,7 @@ async fn ask(connect: Connect, other: Peer, own: Peer) -> Option<Claim> {
                 let id = by_address.or_else(|| members.iter().find(|member| member.id == own.id))?.id;
                 let addresses: Vec<String> = members.into_iter().map(|member| member.address).collect();
                 // The address may lead to this server itself, or to another founder that is alone.
-                return (addresses.len() > 1).then_some(Claim { id, addresses });
+                return (addresses.len() > 1).then_some(Claim { id, addresses, claimant, record });
             }
             Err(error) => tracing::debug!(address, %error, "a server that has connected does not answer"),
         }

@@ -148,6 +148,11 @@ impl Driver {
         if is_founded {
             self.ports.membership.set_origin(Origin::Founded);
         }
+        let membership = &self.ports.membership;
+        let is_sole_voter = membership.configuration().is_sole_voter(membership.own_id());
+        if is_sole_voter && !self.replica.core().is_lone_founder() {
+            membership.admissions.decide(|decisions| decisions.has_started_as_last_voter = true);
+        }
         if self.is_lone_founder() {
             let has_written = self.has_written();
             if !has_written {
@@ -347,7 +352,7 @@ impl Driver {
 
     /// Lets a founder rejoin a cluster that counts it as a member, or stops it if that is impossible.
     fn on_finding(&mut self, Finding { claim, held }: Finding) -> Result<(), Fault> {
-        let Some(claim) = claim else {
+        let Some(claim) = claim.filter(|claim| self.sources.founder.is_meant(claim)) else {
             held.into_iter().for_each(|inbound| self.add_inbound(inbound));
             return Ok(());
         };
@@ -359,7 +364,7 @@ impl Driver {
         }
         self.ports.membership.set_leader(None);
         self.disconnect();
-        Err(Fault(self.sources.founder.record(&claim)))
+        Err(Fault(self.sources.founder.give_up(&claim, has_own_history)))
     }
 
     /// Applies the admissions. When a server can be reached again, an election need not wait for its timeout.

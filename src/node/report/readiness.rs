@@ -20,7 +20,7 @@ fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<Strin
         return (!is_led).then(|| "this server is a spare and finds no leader".into());
     }
     if view.leader.is_none() {
-        return Some("this server knows no leader".into());
+        return Some(without_leader(view));
     }
     if !view.hears_leader(now, READY_SILENCE_MS.max(2 * view.election_timeout_ms)) {
         return Some("the leader is silent".into());
@@ -39,6 +39,18 @@ fn obstacle(view: &View, sighting: Option<&Sighting>, now: Time) -> Option<Strin
         Arrears::Amnesia => "this server gives no votes yet, because its directory is new or was replaced",
     };
     Some(reason.into())
+}
+
+/// Says that there is no leader, with the cause if the view has one.
+fn without_leader(view: &View) -> String {
+    let text = "this server knows no leader";
+    if !view.configuration.servers.is_empty() && !view.configuration.contains(view.own) {
+        return format!("{text}: it was removed from its cluster, or has not joined yet");
+    }
+    match view.elections.problems.iter().next() {
+        Some((id, problem)) => format!("{text}. It has refused server {id}: {problem}"),
+        None => text.into(),
+    }
 }
 
 #[cfg(test)]
@@ -64,6 +76,15 @@ mod tests {
         assert_eq!(obstacle(&view, None, later), Some("the leader is silent".into()));
         view.own = ServerId(2);
         assert_eq!(obstacle(&view, None, later), None);
+    }
+
+    #[test]
+    fn a_server_without_a_leader_tells_a_refusal_or_its_removal() {
+        let mut view = View { own: ServerId(3), ..View::default() };
+        view.elections.note_problem(ServerId(2), "it belongs to the cluster 1".into());
+        assert!(without_leader(&view).ends_with("refused server 2: it belongs to the cluster 1"));
+        view.configuration = crate::node::testing::configuration(&[crate::raft::Role::Voter; 2]).into();
+        assert!(without_leader(&view).contains("removed"));
     }
 
     #[test]

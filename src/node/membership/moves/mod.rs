@@ -126,7 +126,7 @@ fn outside(address: &str) -> String {
     format!(
         "this server takes no part: its cluster runs at {}, and its list of servers names none that runs \
          there. If it has moved, add that address to the list. If its directory is a copy for another \
-         cluster, stop it and run 'dqlite recover'",
+         cluster, stop it and run 'dqlite recover --copy'",
         address.escape_debug()
     )
 }
@@ -338,6 +338,10 @@ impl Moves {
                 text
             }
             Verdict::Foreign => format!("the node {id} at {address} is ignored: it has another cluster"),
+            Verdict::LeftOut => format!(
+                "the node {id} at {address} is ignored: it is no server of this cluster, as after a recovery \
+                 that has left it out. Stop it. It can join with a new directory"
+            ),
             Verdict::Occupied => occupied(id, old.unwrap_or_default()),
             Verdict::MajorityMissing => format!(
                 "server {id} cannot move to {address}: most voters cannot be reached, and may work on with \

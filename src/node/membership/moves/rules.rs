@@ -2,6 +2,8 @@
 //! another cluster. They depend on nothing but the answers of one round of questions.
 
 use crate::cluster_id::Kinship;
+use crate::cluster_id::record::IdRecord;
+use crate::config::FORCED_TERM_STEP;
 use crate::net::advertised::is_wildcard;
 use crate::node::membership::admissions::{Claim, Decisions, Ground, is_placeholder};
 use crate::node::membership::identity::Identity;
@@ -17,6 +19,8 @@ pub enum Verdict {
     Copy(String),
     /// The claim is that of a node of another cluster.
     Foreign,
+    /// The claim is that of a node that has stayed behind, outside the configuration.
+    LeftOut,
     /// A process at the old address does not say who it is.
     Occupied,
     /// So many voters cannot be reached that they may work on with the original.
@@ -161,9 +165,24 @@ impl Round<'_> {
             _ if !self.is_related(new) && !is_recalled => Verdict::Foreign,
             // Clusters that have grown from copies of one directory have the same id.
             None if self.node.hears_leader && !self.node.agrees_with(&new.cluster) => Verdict::Foreign,
+            None if self.is_left_out(new) => Verdict::LeftOut,
             None => Verdict::Accept(Ground::Unverified),
             Some(old) => self.judge_member(new, old),
         }
+    }
+
+    /// Whether a server outside the configuration cannot lead a later one, or none that this node needs now.
+    /// Any answer would tell it the term of a recovery. With other such servers it could then elect a leader
+    /// in a higher term, whose log replaces that of the survivors.
+    fn is_left_out(&self, stranger: &Identity) -> bool {
+        let settled = IdRecord::settled(self.node.record.as_ref());
+        let is_before_id = settled.is_some_and(|record| stranger.term.0 < record.term);
+        let lacks_id =
+            settled.is_some() && stranger.knows_ids && self.node.kinship(stranger) != Kinship::Same;
+        // A recovery by an earlier release keeps the id, and shows only in the term.
+        let is_before_recovery = self.node.term.0.saturating_sub(stranger.term.0) > FORCED_TERM_STEP / 2;
+        let is_led = self.node.hears_leader || self.configuration.is_sole_voter(self.node.own.id);
+        is_before_id || is_led && (lacks_id || is_before_recovery)
     }
 
     /// Decides about a server of this cluster that does not answer at its `old` address.

@@ -163,6 +163,29 @@ fn ids_of_clusters_decide_whatever_the_lists_say() {
 }
 
 #[test]
+fn a_server_outside_the_configuration_is_read_only_if_it_may_lead_a_later_one() {
+    const RECOVERED: u64 = FORCED_TERM_STEP + 5;
+    let record =
+        |term| IdRecord { is_settled: true, ..IdRecord::proposed("1".repeat(32).parse().unwrap(), term) };
+    let accepted = Verdict::Accept(Ground::Unverified);
+    for (id_term, hears_leader, their_term, has_id, expected) in [
+        (RECOVERED, false, 6, false, Verdict::LeftOut),
+        (RECOVERED, true, RECOVERED, false, Verdict::LeftOut),
+        (RECOVERED, false, RECOVERED, false, accepted.clone()),
+        (2, true, 6, true, Verdict::LeftOut),
+        (2, true, RECOVERED + 1, true, accepted),
+    ] {
+        let own =
+            Identity { term: Term(RECOVERED), hears_leader, record: Some(record(id_term)), ..node(1, "a:1") };
+        let theirs = has_id.then(|| record(id_term));
+        let stranger = Identity { term: Term(their_term), record: theirs, ..node(4, "d:1") };
+        let claim = Claim { server: stranger.own.clone(), has_connection: true };
+        let verdict = in_round(&own, vec![("d:1", Answer::Node(stranger))], |round| round.judge(&claim));
+        assert_eq!(verdict, expected, "{id_term} {hears_leader} {their_term} {has_id}");
+    }
+}
+
+#[test]
 fn a_new_name_of_a_machine_is_recorded_if_all_servers_can_use_it() {
     let unrecorded = |name: &str, is_reached: bool| {
         let own = leader(1, "a:1");
