@@ -339,8 +339,9 @@ impl Moves {
             }
             Verdict::Foreign => format!("the node {id} at {address} is ignored: it has another cluster"),
             Verdict::LeftOut => format!(
-                "the node {id} at {address} is ignored: it is no server of this cluster, as after a recovery \
-                 that has left it out. Stop it. It can join with a new directory"
+                "the node {id} at {address} is ignored: it is no server of this cluster. If a recovery has \
+                 left it out, it can join with a new directory. If this server is a copy for another use, \
+                 stop this one and run 'dqlite recover --copy'"
             ),
             Verdict::Occupied => occupied(id, old.unwrap_or_default()),
             Verdict::MajorityMissing => format!(
