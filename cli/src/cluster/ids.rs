@@ -40,17 +40,4 @@ impl ClusterIds {
             .and_then(|leader| self.at(leader))
             .or_else(|| self.settled().map(|(_, id)| id).max_by_key(holders))
     }
-
-    /// Returns a sentence for each server that has the id of another cluster.
-    pub fn problems(&self, leader: Option<&str>) -> Vec<String> {
-        let common = self.common(leader);
-        let Some((_, common)) = self.settled().find(|(_, id)| Some(*id) == common) else { return Vec::new() };
-        let problem = |(address, id)| {
-            format!(
-                "{address} has the directory of another cluster, {id}, so the servers of {common} refuse it. \
-                 Start it with its own directory, or rename this one and let it join with a new one."
-            )
-        };
-        self.settled().filter(|(_, id)| *id != common).map(problem).collect()
-    }
 }

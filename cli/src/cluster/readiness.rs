@@ -6,7 +6,7 @@ use dqlite::{Client, Row};
 use tokio::time::sleep;
 
 use crate::cluster::reports::{self, Report};
-use crate::cluster::survey::Survey;
+use crate::cluster::survey::{Member, Survey};
 
 /// Age of the oldest committed entry that a voter may lack, in milliseconds.
 const LAG_MS_MAX: i64 = 2000;
@@ -55,4 +55,40 @@ fn lag(row: &Row) -> Option<String> {
     let is_old = row.get::<i64>("lag_ms").is_ok_and(|ms| ms > LAG_MS_MAX);
     let is_catching_up = row.get::<String>("transfer").is_ok();
     (entries > 0 && (is_old || is_catching_up)).then(|| format!("it lacks {entries} entries"))
+}
+
+/// Returns a problem if so many voters have new directories that the others are no majority, from the tables
+/// `status`. Waiting does not end that: a new directory gives votes only after a commit without it.
+pub fn lost_majority(survey: &Survey, tables: &[Report]) -> Option<String> {
+    let says_so = |report: &Report| {
+        let texts = ["not_ready", "asked"].map(|column| reports::text_of(report, column));
+        texts.iter().flatten().any(|text| text.contains("its directory is new"))
+    };
+    let is_new = |member: &&Member| match &member.answer {
+        Ok(_) => tables.iter().any(|report| report.address == member.server.address && says_so(report)),
+        Err(reason) => reason.contains("has no cluster yet"),
+    };
+    let (new, kept): (Vec<_>, Vec<_>) = survey.members.iter().filter(|m| m.is_voter()).partition(is_new);
+    // A leader brings its only companion up to date without a commit.
+    let is_mending = survey.leader.is_some() && new.len() == 1;
+    if kept.len() > new.len() || new.is_empty() || is_mending {
+        return None;
+    }
+    let addresses = |members: &[&Member]| {
+        members.iter().map(|member| &*member.server.address).collect::<Vec<_>>().join(", ")
+    };
+    let source = match kept.len() {
+        0 => "the one with the newest data, if any is left".to_owned(),
+        _ => format!("what is left ({})", addresses(&kept)),
+    };
+    let program = crate::output::program_name();
+    Some(format!(
+        "The majority is lost: {} of {} voters have lost their directories ({}), so nothing can be committed, \
+         and waiting does not help. To keep the data, stop all servers and run `{program} recover` on \
+         {source}; see `{program} recover --help`. To begin without data, stop all servers, and only then \
+         empty all their directories.",
+        new.len(),
+        new.len() + kept.len(),
+        addresses(&new)
+    ))
 }

@@ -9,9 +9,9 @@ use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
-use crate::cluster::readiness::unready_voters;
+use crate::cluster::readiness::{lost_majority, unready_voters};
 use crate::cluster::reports::{self, Explanation, Report};
-use crate::cluster::survey::{Member, Survey};
+use crate::cluster::survey::{Foreign, Member, Survey};
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json, printable};
 
@@ -76,14 +76,16 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
         Some(leader) => {
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
             details.lags = reports::lags(&tables);
+            for member in survey.members.iter().filter(|member| member.foreign.is_some()) {
+                details.lags.remove(&member.server.id);
+            }
         }
         None => details.explanations = reports::explanations(&tables),
     }
     // Servers with C dqlite have no such tables.
     let comparable = tables.iter().filter(|table| table.rows.is_ok()).map(|table| table.address.clone());
     details.comparison = digests::compare(client, comparable.collect()).await;
-    let mut problems = problems(&survey);
-    problems.extend(details.ids.problems(survey.leader.as_ref().map(|leader| &*leader.address)));
+    let mut problems = problems(&survey, lost_majority(&survey, &tables));
     for voter in unready {
         // One cause is enough for each server.
         if !problems.iter().any(|problem| problem.starts_with(&format!("{} ", voter.address))) {
@@ -145,7 +147,9 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
 fn row(member: &Member, details: &Details) -> Vec<String> {
     let Server { id, address, role } = &member.server;
     let (mut answer, mut leader) = ("none".to_owned(), "-");
-    if let Ok((view, time)) = &member.answer {
+    if member.foreign.is_some() {
+        answer = "foreign".into();
+    } else if let Ok((view, time)) = &member.answer {
         answer = format!("{:.1} ms", time.as_secs_f64() * 1000.0);
         leader = view.leader.as_ref().map_or("-", |leader| &leader.address);
     }
@@ -166,13 +170,15 @@ pub fn voters<'a>(members: impl Iterator<Item = &'a Member>) -> (usize, usize) {
     (voters.iter().filter(|voter| voter.view().is_some()).count(), voters.len())
 }
 
-/// Returns everything that is wrong, in sentences.
-fn problems(survey: &Survey) -> Vec<String> {
+/// Returns everything that is wrong, in sentences. A lost majority is also the reason for a missing leader.
+fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
     let mut problems =
         Vec::from_iter(survey.split().map(|split| format!("{split} {}", split_advice(survey))));
     let (online, voters) = voters(survey.members.iter());
     let needed = voters / 2 + 1;
-    if survey.leader.is_none() && online < needed {
+    if let Some(problem) = lost_majority {
+        problems.push(problem);
+    } else if survey.leader.is_none() && online < needed {
         problems.push(format!(
             "There is no leader: {online} of {voters} voters answer, and {needed} are needed. Start the \
              others. If they are lost for good: {} recover --help",
@@ -189,6 +195,7 @@ fn problems(survey: &Survey) -> Vec<String> {
     for member in &survey.members {
         problems.extend(problem(member, survey.leader.as_ref(), &list));
     }
+    problems.extend(survey.outsiders.iter().map(foreign_problem));
     for (address, view) in &survey.strangers {
         let is_member =
             |server: &Server| list.iter().any(|own| own.id == server.id && own.address == server.address);
@@ -212,6 +219,12 @@ fn problems(survey: &Survey) -> Vec<String> {
 
 /// Says what follows from several clusters, and what to do.
 fn split_advice(survey: &Survey) -> String {
+    if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
+        return "Clients follow the first one if they reach it, and it lacks what was written to the servers that \
+                it has left out. Stop those, rename their directories, and let them join with new ones. \
+                \"Lost commits\" in recovery.md shows how to read a renamed directory."
+            .into();
+    }
     let followed = if survey.is_tie() { "neither" } else { "the first one" };
     format!(
         "What is written to one is not in the other. Clients that name these servers follow {followed}. If \
@@ -227,8 +240,8 @@ fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<
         Ok((view, _)) => view,
         Err(reason) => return Some(format!("{address} does not answer: {reason}")),
     };
-    if member.is_foreign {
-        return Some(format!("{address} is listed in this cluster, but runs another one."));
+    if let Some(foreign) = &member.foreign {
+        return Some(foreign_problem(foreign));
     }
     // The leader sends nothing to spares.
     if *role == Role::Spare {
@@ -250,6 +263,22 @@ fn problem(member: &Member, leader: Option<&Server>, list: &[Server]) -> Option<
         (Some(named), Some(_)) => Some(format!("{address} believes that {} leads.", named.address)),
         (None, Some(leader)) => Some(format!("{address} does not know that {} leads.", leader.address)),
     }
+}
+
+/// Says which cluster a server answers for, and what to do.
+fn foreign_problem(Foreign { address, cluster, is_left_out }: &Foreign) -> String {
+    let id = cluster.map(|id| format!(", {id}")).unwrap_or_default();
+    if *is_left_out {
+        return format!(
+            "{address} was left out when this cluster was recovered, and runs the former one{id}. Stop it, \
+             rename its directory, and let it join with a new one."
+        );
+    }
+    format!(
+        "{address} has the directory of another cluster{id}, and does not count for this one. Start it with \
+         its own directory, or rename this one and let it join with a new one. But if that cluster has taken \
+         over the address, leave its node alone, and start the server of this one at another address."
+    )
 }
 
 /// Describes how the list of a server differs from that of the leader.
@@ -303,7 +332,7 @@ struct RowJson<'a> {
     lag: Option<u64>,
     same_data: Option<bool>,
     version: Option<&'a String>,
-    cluster_id: Option<&'a str>,
+    cluster_id: Option<String>,
 }
 
 #[derive(Serialize)]
@@ -313,12 +342,18 @@ struct ClusterJson<'a> {
 }
 
 fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details) -> StatusJson<'a> {
-    let servers = survey.members.iter().map(|Member { server, answer, .. }| RowJson {
-        member: member_json(server, answer.as_ref().map(|(view, _)| view).map_err(String::as_str)),
+    let servers = survey.members.iter().map(|Member { server, answer, foreign }| RowJson {
+        member: match foreign {
+            Some(_) => member_json(server, Err("it answers for another cluster")),
+            None => member_json(server, answer.as_ref().map(|(view, _)| view).map_err(String::as_str)),
+        },
         lag: details.lags.get(&server.id).copied(),
         same_data: details.comparison.is_same.get(&server.address).copied(),
         version: details.versions.get(&server.address),
-        cluster_id: details.ids.at(&server.address),
+        cluster_id: match foreign {
+            Some(foreign) => foreign.cluster.map(|id| id.to_string()),
+            None => details.ids.at(&server.address).map(String::from),
+        },
     });
     let clusters = survey.clusters.iter().map(|cluster| ClusterJson {
         leader: cluster.leader.as_deref(),
@@ -352,11 +387,18 @@ mod tests {
         let leader = leader.map(|id| server(id, Role::Voter));
         let metadata = Metadata { failure_domain: 0, weight: 0 };
         let view = ServerView { leader, servers: servers.to_vec(), metadata };
-        Member { server: server(id, role), answer: Ok((view, Duration::ZERO)), is_foreign: false }
+        Member { server: server(id, role), answer: Ok((view, Duration::ZERO)), foreign: None }
     }
 
     fn survey(leader: Option<Server>, members: Vec<Member>) -> Survey {
-        Survey { leader, members, strangers: Vec::new(), unlisted: Vec::new(), clusters: Vec::new() }
+        Survey {
+            leader,
+            members,
+            strangers: Vec::new(),
+            unlisted: Vec::new(),
+            outsiders: Vec::new(),
+            clusters: Vec::new(),
+        }
     }
 
     #[test]
@@ -377,12 +419,12 @@ mod tests {
             member(5, Role::Spare, None, &[]),
         ];
         let mut survey = survey(Some(list[0].clone()), members);
-        assert_eq!(problems(&survey), Vec::<String>::new());
+        assert_eq!(problems(&survey, None), Vec::<String>::new());
         survey.members[1] = healthy(2, Role::Voter, Some(2));
         survey.members[2] = member(3, Role::Voter, Some(1), &other);
         survey.members[3] = member(4, Role::Standby, None, &[]);
         survey.members[4].answer = Err("refused".into());
-        let found = problems(&survey);
+        let found = problems(&survey, None);
         for (problem, expected) in found.iter().zip([
             "s2 believes that s2 leads.",
             "s3 has another list of servers: without s1, s2 is a spare there.",
@@ -399,8 +441,22 @@ mod tests {
         let list = [server(1, Role::Voter), server(2, Role::Voter)];
         let members = vec![member(1, Role::Voter, None, &list), member(2, Role::Voter, None, &list)];
         let mut survey = survey(None, members);
-        assert!(problems(&survey)[0].contains("although enough voters answer"));
+        assert!(problems(&survey, None)[0].contains("although enough voters answer"));
         survey.members[1].answer = Err("refused".into());
-        assert!(problems(&survey)[0].contains("1 of 2 voters answer, and 2 are needed"));
+        assert!(problems(&survey, None)[0].contains("1 of 2 voters answer, and 2 are needed"));
+    }
+
+    #[test]
+    fn a_majority_without_directories_is_named_with_the_server_that_has_the_data() {
+        let list = [1, 2, 3].map(|id| server(id, Role::Voter));
+        let mut survey = survey(None, [1, 2, 3].map(|id| member(id, Role::Voter, None, &list)).into());
+        let empty = "this server has no cluster yet and waits for the other servers";
+        survey.members[0].answer = Err(empty.into());
+        survey.members[1].answer = Err("refused".into());
+        assert_eq!(lost_majority(&survey, &[]), None);
+        survey.members[1].answer = Err(empty.into());
+        let found = problems(&survey, lost_majority(&survey, &[]));
+        assert!(found[0].contains("directories (s1, s2)") && found[0].contains("left (s3)"), "{found:?}");
+        assert!(!found.concat().contains("There is no leader"), "{found:?}");
     }
 }

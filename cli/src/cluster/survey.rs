@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::census::{self, Claim, server_in};
+use dqlite::tooling::census::{self, Claim, ClusterId, Electorate, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
@@ -23,8 +23,19 @@ pub struct Member {
     pub server: Server,
     /// Knowledge of the server itself, or the reason why it does not answer.
     pub answer: Answer,
-    /// Whether it answers for another cluster, and so is of no use to this one.
-    pub is_foreign: bool,
+    /// Its answer for another cluster, with which it is of no use to this one.
+    pub foreign: Option<Foreign>,
+}
+
+/// Server that answers for another cluster than the surveyed one.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Foreign {
+    /// Address at which it answers.
+    pub address: String,
+    /// Id of its cluster, if it tells one.
+    pub cluster: Option<ClusterId>,
+    /// Whether the surveyed cluster is a recovery of that one.
+    pub is_left_out: bool,
 }
 
 /// One of several clusters that the servers belong to.
@@ -33,8 +44,10 @@ pub struct Cluster {
     pub leader: Option<String>,
     /// Its list of servers.
     pub servers: Vec<Server>,
-    /// Number of the named addresses that belong to it.
-    pub named: usize,
+    /// Whether it is the cluster of a client with the named addresses, or one of those in a tie.
+    pub is_chosen: bool,
+    /// Whether the first cluster is a recovery of this one.
+    pub is_left_out: bool,
     /// Leader and servers, as a part of a sentence.
     pub description: String,
 }
@@ -50,8 +63,10 @@ pub struct Survey {
     /// Addresses that were named and answer, but are not in the cluster: those of strangers, other names of
     /// members, and the new addresses of members that have moved.
     pub unlisted: Vec<String>,
-    /// Clusters that have a leader or can elect one. The other fields are about the first, to which most of
-    /// the named addresses belong.
+    /// Servers that were named and answer for another cluster, and that no cluster below lists.
+    pub outsiders: Vec<Foreign>,
+    /// Clusters that have a leader or can elect one, after the one that clients with the named addresses
+    /// choose. The other fields are about the first.
     pub clusters: Vec<Cluster>,
 }
 
@@ -64,19 +79,26 @@ impl Survey {
             _ => "more than two",
         };
         let all: Vec<&str> = self.clusters.iter().map(|cluster| &*cluster.description).collect();
-        Some(format!("There are {count} clusters: {}.", all.join(", and ")))
+        let recovery = match &self.clusters[1..] {
+            [second] if second.is_left_out => " The first is a recovery of the second.",
+            others if others.iter().all(|other| other.is_left_out) => {
+                " The first is a recovery of the others."
+            }
+            _ => "",
+        };
+        Some(format!("There are {count} clusters: {}.{recovery}", all.join(", and ")))
     }
 
-    /// Whether two clusters have the same number of the named addresses, so that clients follow neither.
+    /// Whether two clusters have the same share in the named addresses, so that clients follow neither.
     pub fn is_tie(&self) -> bool {
-        matches!(&self.clusters[..], [first, second, ..] if first.named == second.named)
+        matches!(&self.clusters[..], [_, second, ..] if second.is_chosen)
     }
 }
 
 impl Member {
     /// Returns what the server knows, if it answers for this cluster.
     pub fn view(&self) -> Option<&ServerView> {
-        self.answer.as_ref().ok().map(|(view, _)| view).filter(|_| !self.is_foreign)
+        self.answer.as_ref().ok().map(|(view, _)| view).filter(|_| self.foreign.is_none())
     }
 
     /// Whether the server votes.
@@ -92,8 +114,9 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     addresses.sort();
     addresses.dedup();
     let (clusters, foreign) = sort_into_clusters(&claims, &addresses);
+    let foreign_at = |address: &str| foreign.iter().find(|foreign| foreign.address == address);
     let views = || {
-        let own = answers.iter().filter(|(address, _)| !foreign.contains(address));
+        let own = answers.iter().filter(|(address, _)| foreign_at(address).is_none());
         own.filter_map(|(address, answer)| Some((address, &answer.as_ref().ok()?.0)))
     };
     let leading = clusters.first().and_then(|cluster| cluster.leader.as_ref());
@@ -114,44 +137,53 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
         let answer = answer.unwrap_or_else(|| Err("too many servers were named to ask all of them".into()));
-        members.push(Member {
-            server: server.clone(),
-            answer,
-            is_foreign: foreign.contains(&server.address),
-        });
+        let foreign = foreign_at(&server.address).cloned();
+        members.push(Member { server: server.clone(), answer, foreign });
     }
+    answers.retain(|(address, _)| foreign_at(address).is_none());
     let unlisted = answers.iter().filter(|(_, answer)| answer.is_ok()).map(|(address, _)| address.clone());
     let unlisted = unlisted.collect();
     for (address, answer) in answers {
         // A server may have several names, and then has the same list.
         if let Ok((view, _)) = answer
             && view.servers != list
-            && !foreign.contains(&address)
         {
             strangers.push((address, view));
         }
     }
-    Ok(Survey { leader, members, strangers, unlisted, clusters })
+    let listed = || clusters.iter().flat_map(|cluster| &cluster.servers).chain(&list);
+    let outside = addresses.iter().filter(|address| listed().all(|server| server.address != **address));
+    let outsiders = outside.filter_map(|address| foreign_at(address)).cloned().collect();
+    Ok(Survey { leader, members, strangers, unlisted, outsiders, clusters })
 }
 
-/// Returns the clusters that are alive, and the addresses that answer for another than the first.
-fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<String>) {
+/// Returns [`Survey::clusters`], and the servers that answer for another cluster than the first.
+fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<Foreign>) {
     let all = census::clusters(claims);
-    let alive = all.iter().enumerate().filter(|(_, cluster)| cluster.is_alive());
-    let mut alive: Vec<_> = alive.map(|(at, cluster)| (census::weight(&all, at, named), cluster)).collect();
-    alive.sort_by_key(|(named, cluster)| Reverse((*named, cluster.servers().len())));
-    let heaviest = || all.iter().enumerate().min_by_key(|(at, _)| Reverse(census::weight(&all, *at, named)));
-    let first = alive.first().map(|(_, cluster)| *cluster).or_else(|| Some(heaviest()?.1));
-    let is_foreign = |claim: &&Claim| {
-        alive.iter().skip(1).any(|(_, other)| other.has_answer_of(&claim.address))
-            || first.is_some_and(|first| first.excludes(claim))
-    };
-    let foreign = claims.iter().filter(is_foreign).map(|claim| claim.address.clone()).collect();
-    let clusters = alive.into_iter().map(|(named, cluster)| Cluster {
-        leader: cluster.leader().map(|leader| leader.address.clone()),
-        servers: cluster.servers().to_vec(),
-        named,
-        description: cluster.describe(),
+    let chosen = Electorate { all: named.to_vec(), ..Electorate::default() }.choose(&all);
+    let mut shown: Vec<usize> =
+        (0..all.len()).filter(|at| chosen.contains(at) || all[*at].is_alive()).collect();
+    let rank = |at: usize| (chosen.contains(&at), census::weight(&all, at, named), all[at].servers().len());
+    shown.sort_by_key(|at| Reverse(rank(*at)));
+    let Some(first) = shown.first().map(|at| &all[*at]) else { return Default::default() };
+    let mut foreign = Vec::new();
+    for (at, cluster) in all.iter().enumerate() {
+        let is_foreign = |claim: &&&Claim| shown[1..].contains(&at) || first.excludes(claim);
+        foreign.extend(cluster.claims.iter().filter(is_foreign).map(|claim| Foreign {
+            address: claim.address.clone(),
+            cluster: cluster.id(),
+            is_left_out: first.is_recovery_of(cluster),
+        }));
+    }
+    if shown.len() == 1 && !first.is_alive() {
+        return (Vec::new(), foreign);
+    }
+    let clusters = shown.into_iter().map(|at| Cluster {
+        leader: all[at].leader().map(|leader| leader.address.clone()),
+        servers: all[at].servers().to_vec(),
+        is_chosen: chosen.contains(&at),
+        is_left_out: first.is_recovery_of(&all[at]),
+        description: all[at].describe(),
     });
     (clusters.collect(), foreign)
 }
@@ -227,23 +259,37 @@ pub async fn ask(client: &Client, address: &str) -> Answer {
 
 #[cfg(test)]
 mod tests {
-    use dqlite::tooling::census::ClusterId;
-
     use super::*;
 
-    #[test]
-    fn a_server_with_the_same_list_and_another_id_is_foreign() {
-        let server = |(id, address): (u64, &str)| Server { id, address: address.into(), role: Role::Voter };
-        let claim = |address: &str, leader: Option<&str>, cluster: &str| Claim {
+    /// Returns the claim of a voter. Each digit of `ids` is an id of its cluster, the current one first.
+    fn claim(address: &str, leader: Option<&str>, voters: &str, ids: &str) -> Claim {
+        let server = |name: char| Server { id: name.into(), address: name.into(), role: Role::Voter };
+        let ids: Vec<ClusterId> = ids.bytes().filter_map(|digit| ClusterId::new(digit.into())).collect();
+        let mut claim = Claim {
             address: address.into(),
             leader: leader.map(String::from),
-            servers: (1..).zip(["a", "b", "c"]).map(server).collect(),
-            lineage: Some(cluster.repeat(32).parse::<ClusterId>().unwrap().into()),
+            servers: voters.chars().map(server).collect(),
+            lineage: Some(ids[0].into()),
         };
-        for leader in [Some("b"), None] {
-            let claims = [claim("a", None, "2"), claim("b", leader, "1"), claim("c", leader, "1")];
-            let (clusters, foreign) = sort_into_clusters(&claims, &["a".into()]);
-            assert_eq!((clusters.len(), foreign), (1, vec!["a".to_owned()]));
-        }
+        claim.lineage.as_mut().unwrap().former = ids[1..].to_vec();
+        claim
+    }
+
+    /// Returns the leaders of the clusters, and the foreign addresses. Those that were left out have a "!".
+    fn sorted(claims: &[Claim], named: &str) -> [String; 2] {
+        let named: Vec<String> = named.chars().map(String::from).collect();
+        let (clusters, foreign) = sort_into_clusters(claims, &named);
+        let leaders = clusters.iter().map(|cluster| cluster.leader.as_deref().unwrap_or("-"));
+        let marked = |one: &Foreign| one.address.clone() + if one.is_left_out { "!" } else { "" };
+        [leaders.collect(), foreign.iter().map(marked).collect()]
+    }
+
+    #[test]
+    fn the_first_cluster_is_that_of_the_named_servers_or_its_recovery() {
+        let beside = |a| [a, claim("b", Some("b"), "abc", "1"), claim("c", Some("b"), "abc", "1")];
+        let rebuilt = beside(claim("a", None, "abc", "2"));
+        assert_eq!(sorted(&rebuilt, "abc"), ["b", "a"]);
+        assert_eq!(sorted(&rebuilt, "a"), ["-b", "bc"]);
+        assert_eq!(sorted(&beside(claim("a", Some("a"), "a", "21")), "abc"), ["ab", "b!c!"]);
     }
 }

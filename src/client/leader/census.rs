@@ -1,8 +1,9 @@
 //! Census of servers: sorts them into clusters by what each of them says, and finds the cluster that a client
 //! follows.
 //!
-//! Clusters are told apart by their ids. Servers of C and of earlier releases tell none, and then their lists
-//! of servers decide ([`crate::cluster_id`]). A copy of a cluster has its id, but a leader of its own.
+//! Clusters are told apart by their ids, and the client's own servers say which id is meant. Servers of C
+//! and of earlier releases tell none, and then their lists of servers decide ([`crate::cluster_id`]). A copy
+//! of a cluster has its id, but a leader of its own.
 
 use std::cmp::Reverse;
 
@@ -161,6 +162,24 @@ impl<'a> Cluster<'a> {
         self.claims.iter().find_map(|claim| claim.lineage.as_ref())
     }
 
+    /// Returns the id of the cluster, if one of its servers tells it.
+    pub fn id(&self) -> Option<ClusterId> {
+        self.lineage().map(|lineage| lineage.id)
+    }
+
+    /// Whether a recovery has made this cluster of the other one, whose servers it has left out.
+    pub fn is_recovery_of(&self, other: &Cluster<'_>) -> bool {
+        self.id() != other.id() && compare(other.id(), self.lineage()) == Kinship::Same
+    }
+
+    /// Whether the cluster has this address. Without a leader, any of its lists may be the newest.
+    fn lists(&self, address: &str) -> bool {
+        match self.leader() {
+            Some(leader) => leader.lists(address),
+            None => self.claims.iter().any(|claim| claim.lists(address)),
+        }
+    }
+
     /// Whether the ids show that a server is none of this cluster.
     pub fn excludes(&self, claim: &Claim) -> bool {
         self.claims.iter().any(|member| member.kinship(claim) == Kinship::Different)
@@ -180,11 +199,15 @@ impl<'a> Cluster<'a> {
 
     /// Describes the cluster, as a part of a sentence.
     pub fn describe(&self) -> String {
-        let addresses = addresses(self.servers());
         match self.leader() {
-            Some(leader) => format!("{} leads {addresses}", leader.address),
-            None => format!("{addresses} have no leader"),
+            Some(leader) => format!("{} leads {}", leader.address, self.name()),
+            None => format!("{} have no leader", self.name()),
         }
+    }
+
+    fn name(&self) -> String {
+        let id = self.id().map(|id| format!(" (id {id})")).unwrap_or_default();
+        addresses(self.servers()) + &id
     }
 }
 
@@ -240,48 +263,101 @@ pub struct Electorate {
     pub cluster: Option<ClusterId>,
 }
 
+/// Share of a cluster in the servers of a client. The first field counts most.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Support {
+    /// Number of those that it lists, or that have answered for it.
+    listed: usize,
+    /// Number of those that have answered for it.
+    answered: usize,
+}
+
+/// Returns the positions that have the highest key.
+fn highest<K: Ord>(mut positions: Vec<usize>, key: impl Fn(usize) -> K) -> Vec<usize> {
+    let most = positions.iter().map(|at| key(*at)).max();
+    positions.retain(|at| Some(key(*at)) == most);
+    positions
+}
+
 impl Electorate {
+    /// Returns the position of the cluster of the client, with or without a leader, or several on a tie. The
+    /// clusters must have passed [`Listing::check`].
+    pub fn choose(&self, clusters: &[Cluster<'_>]) -> Vec<usize> {
+        let is_left_out = |at: &usize| clusters.iter().any(|other| other.is_recovery_of(&clusters[*at]));
+        let mut chosen: Vec<usize> = (0..clusters.len()).filter(|at| !is_left_out(at)).collect();
+        let support = |at: usize| self.support(clusters, at);
+        let has_id = |at: usize| clusters[at].id().is_some();
+        if self.cluster.is_none() && chosen.iter().any(|at| has_id(*at) && support(*at).answered > 0) {
+            // An address that is only in a list may belong to anybody by now. Servers without an id that can
+            // elect nobody may have been removed.
+            chosen.retain(|at| support(*at).answered > 0 && (has_id(*at) || clusters[*at].is_alive()));
+            chosen = highest(chosen, support);
+            let ids: Vec<ClusterId> = chosen.iter().filter_map(|at| clusters[*at].id()).collect();
+            if ids.iter().any(|id| *id != ids[0]) {
+                return chosen;
+            }
+        }
+        let is_known = |at: usize| compare(self.cluster, clusters[at].lineage()) == Kinship::Same;
+        let rank = |at: usize| (clusters[at].is_alive(), is_known(at), weight(clusters, at, &self.all));
+        chosen = highest(chosen, rank);
+        if chosen.iter().all(|at| !clusters[*at].is_alive()) {
+            chosen.truncate(1);
+        }
+        chosen
+    }
+
+    /// Returns the support of a cluster, with that of its copies and of the clusters that it continues.
+    fn support(&self, clusters: &[Cluster<'_>], position: usize) -> Support {
+        let own = &clusters[position];
+        let is_continued = |other: &&Cluster<'_>| compare(other.id(), own.lineage()) == Kinship::Same;
+        let family = || clusters.iter().filter(is_continued).chain([own]);
+        let has_answered = |address: &&String| family().any(|cluster| cluster.has_answer_of(address));
+        let is_listed = |address: &&String| has_answered(address) || family().any(|c| c.lists(address));
+        Support {
+            listed: self.all.iter().filter(is_listed).count(),
+            answered: self.all.iter().filter(has_answered).count(),
+        }
+    }
+
     /// Decides which server the client follows. The clusters must have passed [`Listing::check`].
     pub fn verdict<'a>(&self, clusters: &[Cluster<'a>]) -> Verdict<'a> {
-        let alive = (0..clusters.len()).filter(|position| clusters[*position].is_alive());
-        let kinship = |at: usize| compare(self.cluster, clusters[at].lineage());
-        let rank = |at| (kinship(at) == Kinship::Same, weight(clusters, at, &self.all));
-        let mut ranked: Vec<_> = alive.map(|at| (rank(at), at)).collect();
-        ranked.sort_by_key(|(weight, at)| (Reverse(*weight), *at));
         let Some(led) = clusters.iter().find(|cluster| cluster.leader().is_some()) else {
             return Verdict::NoLeader(None);
         };
-        let outvoted = |loser: &Cluster<'_>, winner: &[Server]| {
-            let (loser, winner) = (loser.describe(), addresses(winner));
-            let text = format!("there are two clusters: {loser}, but most of the servers belong to {winner}");
+        let outvoted = |loser: &Cluster<'_>, winner: String| {
+            let loser = loser.describe();
+            let text = format!("there are two clusters: {loser}, but this client belongs to {winner}");
             Verdict::NoLeader(Some(text))
         };
-        let (most, position) = ranked[0];
+        let position = match self.choose(clusters)[..] {
+            [] => return Verdict::NoLeader(None),
+            [position] => position,
+            [one, other, ..] => {
+                let text = format!("{}, and {}", clusters[one].describe(), clusters[other].describe());
+                let is_lasting = !overlap(clusters[one].servers(), clusters[other].servers());
+                return Verdict::Tie { text, is_lasting };
+            }
+        };
         let best = &clusters[position];
-        if let Some((_, other)) = ranked.get(1).filter(|(weight, _)| *weight == most) {
-            let other = &clusters[*other];
-            let text = format!("{}, and {}", best.describe(), other.describe());
-            return Verdict::Tie { text, is_lasting: !overlap(best.servers(), other.servers()) };
-        }
-        let Some(leader) = best.leader() else { return outvoted(led, best.servers()) };
-        if kinship(position) == Kinship::Same {
+        let Some(leader) = best.leader() else { return outvoted(led, best.name()) };
+        if compare(self.cluster, best.lineage()) == Kinship::Same {
             return Verdict::Leader(leader);
         }
-        // A cluster that is down is still that of the client.
-        let down = clusters.iter().filter(|cluster| !cluster.is_alive()).map(Cluster::servers);
+        // A cluster without an id that is down is still that of the client.
+        let down = clusters.iter().filter(|cluster| !cluster.is_alive() && cluster.id().is_none());
         let named = weight(clusters, position, &self.named);
         let has_more = |servers: &&[Server]| {
             !overlap(servers, best.servers())
                 && self.named.iter().filter(|address| lists(servers, address)).count() > named
         };
-        match down.chain([&self.followed[..]]).find(has_more) {
-            Some(servers) => outvoted(best, servers),
+        match down.map(Cluster::servers).chain([&self.followed[..]]).find(has_more) {
+            Some(servers) => outvoted(best, addresses(servers)),
             None => Verdict::Leader(leader),
         }
     }
 
     /// Whether more than half of the servers have answered for the cluster of this leader and name no other
-    /// one, so that further answers cannot change the verdict.
+    /// one, so that only an id can change the verdict.
     pub fn confirms(&self, clusters: &[Cluster<'_>], leader: &Claim) -> bool {
         let own = clusters.iter().filter(|cluster| cluster.leader() == Some(leader));
         let agrees = |claim: &&&Claim| claim.leader.is_none() || claim.leader == leader.leader;
@@ -294,13 +370,17 @@ impl Electorate {
 mod tests {
     use super::*;
 
-    /// Parses claims such as "b>a:abc", where b names the leader a and the voters a, b and c.
+    /// Parses claims such as "b>a:abc", where b names the leader a and the voters a, b and c. Digits
+    /// at the end are the ids of its cluster, the current one first.
     fn claims(text: &str) -> Vec<Claim> {
         let claim = |word: &str| {
             let (head, list) = word.split_once(':').unwrap();
             let (address, leader) = head.split_once('>').unwrap();
             let leader = (!leader.is_empty()).then(|| leader.into());
-            Claim { address: address.into(), leader, servers: voters(list), lineage: None }
+            let ids: Vec<_> = list.chars().filter_map(|c| ClusterId::new(c.to_digit(10)?.into())).collect();
+            let lineage = ids.split_first().map(|(id, former)| Lineage { id: *id, former: former.to_vec() });
+            let servers = voters(list.trim_end_matches(char::is_numeric));
+            Claim { address: address.into(), leader, servers, lineage }
         };
         text.split(' ').map(claim).collect()
     }
@@ -354,6 +434,47 @@ mod tests {
         assert_eq!(verdict("abc", "", "a>a:a b>:abc c>:abc"), "none");
         assert_eq!(verdict("xbc", "", "x>x:x b>:abc"), "none");
         assert_eq!(verdict("xbc", "abc", "x>x:x"), "none");
+    }
+
+    #[test]
+    fn the_named_servers_decide_by_their_id() {
+        // The server b of another cluster has the address of a dead one.
+        let moved = "a>:abc1 b>y:byz2 y>y:byz2 z>y:byz2";
+        for (named, answers, expected) in [
+            ("abc", moved, "none"),
+            ("ab", moved, "none"),
+            ("a", moved, "none"),
+            ("byz", moved, "y"),
+            ("ay", moved, "tie"),
+            ("a", "a>b:abc1 b>b:b2", "none"),
+            ("a", "a>:abc1 b>b:b", "none"),
+            ("abc", "a>:abc1 b>b:bc2 c>b:bc2", "none"),
+            ("ab", "a>a:a2 b>b:abc1 c>b:abc1", "b"),
+            // The cluster was built again, and one server has kept its directory.
+            ("abc", "a>:abc1 b>b:abc2 c>b:abc2", "b"),
+            ("a", "a>:abc1 b>b:abc2 c>b:abc2", "none"),
+            ("ab", "a>:abc1 b>b:abc2 c>b:abc2", "doubt"),
+            // Servers without an id.
+            ("abc", "a>a:a1 b>:ab c>:abc", "a"),
+            ("xbc", "x>x:x1 b>:abc", "none"),
+            ("abc", "a>a:a1 b>b:abc c>b:abc", "b"),
+        ] {
+            assert_eq!(verdict(named, "", answers), expected, "{named}: {answers}");
+        }
+    }
+
+    #[test]
+    fn a_recovered_cluster_wins_against_the_servers_that_it_has_left_out() {
+        for (named, answers, expected) in [
+            ("abc", "a>a:a21 b>b:abc1 c>b:abc1", "a"),
+            ("b", "a>a:a21 b>b:abc1 c>b:abc1", "a"),
+            ("abc", "a>a:a321 b>b:b21 c>:abc1", "a"),
+            ("xbc", "x>x:x21 b>:abc1", "x"),
+            ("abc", "a>:ad21 b>b:abc1 c>b:abc1", "none"),
+            ("abc", "a>a:a21 b>b:b31 c>:abc1", "tie"),
+        ] {
+            assert_eq!(verdict(named, "", answers), expected, "{named}: {answers}");
+        }
     }
 
     #[test]

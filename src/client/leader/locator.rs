@@ -80,6 +80,12 @@ impl Known {
         Ok(())
     }
 
+    /// Whether a recovery may have left out the known leader since its last list. It would answer as before.
+    fn may_be_left_out(&self) -> bool {
+        let has_others = self.servers.as_ref().is_some_and(|servers| servers.len() > 1);
+        self.lineage.is_some() && has_others && self.is_older_than(BUSY_REFRESH_PERIOD)
+    }
+
     fn is_older_than(&self, age: Duration) -> bool {
         self.updated.is_none_or(|updated| updated.elapsed() >= age)
     }
@@ -251,16 +257,23 @@ impl Shared {
         }
         let _turn = self.search.lock().await;
         // Another caller may have found it meanwhile.
-        match self.connect_to_known().await {
-            Some(connection) => Ok(connection),
-            None => self.find_leader(deadline).await,
+        if let Some(connection) = self.connect_to_known().await {
+            return Ok(connection);
         }
+        let leader = self.leader();
+        let mut doubt = Doubt { shared: self, address: leader.as_deref() };
+        let connection = self.find_leader(deadline).await?;
+        doubt.address = None;
+        Ok(connection)
     }
 
     /// Connects to the known leader if it still has the known id and servers. Otherwise another cluster may
     /// have its address by now, which only a search finds out.
     async fn connect_to_known(&self) -> Option<Connection> {
         let address = self.leader()?;
+        if self.known.lock().may_be_left_out() {
+            return None;
+        }
         let is_old = self.known.lock().is_older_than(IDLE_REFRESH_PERIOD / 2);
         let connecting = async {
             let dialed = timeout(ANSWER_TIMEOUT, Connection::dial(&self.dialer, address.clone())).await;

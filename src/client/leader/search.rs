@@ -1,9 +1,9 @@
 //! Search for the leader: asks the servers of a client, and those that they name.
 //!
 //! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
-//! names itself, and only if it leads the cluster that most servers of the client belong to
-//! ([`super::census`]). The search ends as soon as further answers cannot change that. A client that knows
-//! the id of its cluster passes over the servers of all others.
+//! names itself, and only if it leads the cluster that the servers of the client belong to
+//! ([`super::census`]). A client that knows the id of its cluster passes over the servers of all others. A
+//! leader cannot tell that a recovery has left it out, so its voters and stand-bys are asked too.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -28,7 +28,7 @@ const ASKED_SERVERS_MAX: usize = 10;
 
 /// Time limit for one answer of a server.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
-/// Longest wait for servers that the leader lists, unless most servers have confirmed it. They are down
+/// Longest wait for servers that the leader lists, and for all once most have confirmed it. They are down
 /// rather than in another cluster, and the time adds to a failover.
 const MEMBER_PATIENCE: Duration = Duration::from_millis(50);
 /// Longest wait for servers that the leader does not list. They may be the cluster of the client, or gone.
@@ -146,7 +146,10 @@ impl<'a> Search<'a> {
             }
             (Ok((claim, found)), Ok(())) => {
                 match &claim.leader {
-                    Some(_) if claim.leads() => self.leaders.push(found),
+                    Some(_) if claim.leads() => {
+                        self.leaders.push(found);
+                        witnesses(&claim).for_each(|address| self.add(address.clone()));
+                    }
                     Some(leader) => self.add(leader.clone()),
                     None if claim.servers.is_empty() => {
                         self.problems.push(format!("{address} knows no leader and no other server"));
@@ -176,8 +179,12 @@ impl<'a> Search<'a> {
             Verdict::NoLeader(_) => return None,
         };
         let mut deciding = self.pending.iter().filter(|address| self.electorate.all.contains(address));
+        let may_tell_id = |address: &String| {
+            leader.lineage.is_some() && self.electorate.all.contains(address)
+                || witnesses(leader).any(|witness| witness == address)
+        };
         Some(if self.electorate.confirms(&clusters, leader) {
-            Duration::ZERO
+            if self.pending.iter().any(may_tell_id) { MEMBER_PATIENCE } else { Duration::ZERO }
         } else if clusters.len() == 1 && deciding.all(|address| leader.lists(address)) {
             MEMBER_PATIENCE
         } else {
@@ -204,6 +211,13 @@ impl<'a> Search<'a> {
         };
         Err(CallError::NotSent(cause))
     }
+}
+
+/// Returns the addresses of the servers from which the cluster of a leader may have been recovered. Without
+/// an id, their answers would not show that.
+fn witnesses(leader: &Claim) -> impl Iterator<Item = &String> {
+    let servers = if leader.lineage.is_some() { &leader.servers[..] } else { &[] };
+    servers.iter().filter(|server| server.role != Role::Spare).map(|server| &server.address)
 }
 
 /// Returns each address once, in their order.

@@ -231,3 +231,24 @@ async fn a_new_cluster_is_another_one_before_it_has_its_id() {
     assert!(matches!(client.leader().await, Err(Error::NotCommitted(Cause::OtherCluster(_)))));
     assert_eq!(found(&network.client("a")).await.0, "a");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_recovered_cluster_is_found_although_those_that_it_has_left_out_answer_first() {
+    let (network, idle) = client_of_first_cluster("a").await;
+    network.set(&[("a", ("a", "abc1", 0)), ("b", ("a", "abc1", 0)), ("c", ("c", "c21", 10))]);
+    sleep(Duration::from_secs(3)).await;
+    for client in [idle, network.client("abc"), network.client("a")] {
+        assert_eq!(found(&client).await.0, "c");
+    }
+    network.set(&[("a", ("a", "abc1", 0)), ("b", ("a", "abc1", 0)), ("c", ("", "", NEVER))]);
+    assert_eq!(found(&network.client("abc")).await, ("a".into(), MEMBER_PATIENCE.as_millis()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_address_in_a_list_leads_to_no_other_cluster() {
+    let network = Network::of(&[("a", ("", "abc1", 20)), ("b", ("y", "by2", 0)), ("y", ("y", "by2", 0))]);
+    for named in ["a", "abc"] {
+        let text = network.client(named).leader().await.unwrap_err().to_string();
+        assert!([1, 2].iter().all(|id| text.contains(&format!("(id {id:032})"))), "{text}");
+    }
+}

@@ -138,10 +138,10 @@ impl<'a> Call<'a> {
                 let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&address));
                 (link, listed.and_then(listing).inspect_err(forget).map_err(cause)?)
             }
-            None if self.database.identity.max_age.is_none() => self.connect(self.deadline)?,
+            None if self.database.identity.max_age.is_none() => self.connect(self.deadline, needs_list)?,
             None => {
                 let half = now() + self.deadline.saturating_sub(now()) / 2;
-                match self.connect(half.min(now() + STAND_IN_DELAY)) {
+                match self.connect(half.min(now() + STAND_IN_DELAY), needs_list) {
                     Ok(connected) => connected,
                     Err(cause) if cause.is_wrong_cluster() => return Err(cause),
                     Err(cause) => return self.stand_in().ok_or(cause),
@@ -171,13 +171,17 @@ impl<'a> Call<'a> {
         refusal.map_or(Ok(()), Err)
     }
 
-    fn connect(&mut self, deadline: Duration) -> Result<(Link, Listing), Cause> {
-        let known = self.database.with_entry(|entry| entry.known.clone());
+    /// Connects to the leader. If the list `is_old`, a recovery may have left out the known one since, which
+    /// only a search finds out.
+    fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(Link, Listing), Cause> {
+        let mut known = self.database.with_entry(|entry| entry.known.clone());
+        let leader = known.leader.clone().unwrap_or_default();
+        if is_old && known.cluster.is_some() && known.servers.len() > 1 {
+            known.leader = None;
+        }
         self.has_searched = known.leader.is_none();
-        self.database.route.connect(&known, deadline).inspect_err(|_| {
-            let leader = known.leader.as_deref().unwrap_or_default();
-            self.database.with_entry(|entry| entry.forget_leader(leader));
-        })
+        let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&leader));
+        self.database.route.connect(&known, deadline).inspect_err(forget)
     }
 
     /// Connects to the next server that can be reached.
