@@ -83,10 +83,10 @@ pub fn lost_majority(survey: &Survey, tables: &[Report]) -> Option<String> {
     };
     let program = crate::output::program_name();
     Some(format!(
-        "The majority is lost: {} of {} voters have lost their directories ({}), so nothing can be committed, \
-         and waiting does not help. To keep the data, stop all servers and run `{program} recover` on \
-         {source}; see `{program} recover --help`. To begin without data, stop all servers, and only then \
-         empty all their directories.",
+        "The majority is lost: {} of {} voters have lost their directories ({}), so nothing can be \
+         committed, and waiting does not help. To keep the data, stop all servers and run \
+         `{program} recover` on {source}; see `{program} recover --help`. To begin without data, stop all \
+         servers, and only then empty all their directories.",
         new.len(),
         new.len() + kept.len(),
         addresses(&new)

@@ -220,9 +220,9 @@ fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
 /// Says what follows from several clusters, and what to do.
 fn split_advice(survey: &Survey) -> String {
     if survey.clusters[1..].iter().all(|cluster| cluster.is_left_out) {
-        return "Clients follow the first one if they reach it, and it lacks what was written to the servers that \
-                it has left out. Stop those, rename their directories, and let them join with new ones. \
-                \"Lost commits\" in recovery.md shows how to read a renamed directory."
+        return "Clients follow the first one if they reach it, and it lacks what was written to the \
+                servers that it has left out. Stop those, rename their directories, and let them join with \
+                new ones. \"Lost commits\" in recovery.md shows how to read a renamed directory."
             .into();
     }
     let followed = if survey.is_tie() { "neither" } else { "the first one" };
