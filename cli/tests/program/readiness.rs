@@ -88,6 +88,8 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
     let index = sql(&list, "SELECT last_index FROM dqlite_status").parse().ok();
     wait_until("the position on its disk", || stored() >= index);
 
+    let term = |servers: &str| sql(servers, "SELECT term FROM dqlite_status").parse::<u64>().unwrap();
+    let lost_term = term(&list);
     witness.signal(Signal::STOP);
     rolled_back.kill();
     fs::remove_dir_all(&rolled_back.directory).unwrap();
@@ -96,6 +98,14 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
         [rolled_back, lagging].map(|node| drop(scope.spawn(|| node.start().unwrap())))
     });
     let others = format!("{},{}", nodes[1].address, nodes[2].address);
+    // On a slow machine the witness was elected again, in a term that the others have just used once more.
+    let mut successors = nodes[1..].iter().cycle();
+    wait_until("a term that the witness has not had", || {
+        term(&others) > lost_term || {
+            run(&["transfer", "-s", &others, &successors.next().unwrap().address]);
+            false
+        }
+    });
     sql(&others, "INSERT INTO t VALUES ('new')");
     nodes[0].signal(Signal::CONT);
     let says = |words: &str| status(&list).1.contains(words);

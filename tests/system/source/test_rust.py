@@ -5,6 +5,7 @@ more work when it has only two left. "cargo" has all that compiles, because carg
 """
 
 import json
+import os
 import subprocess
 from pathlib import Path
 
@@ -24,6 +25,8 @@ WAITING = {
     "conformance": "program",
     "unit-dqlite-cli": "program",
 }
+# Tests that compute gain nothing from more threads than this, and would slow down those with time limits.
+PROCESSORS = min(len(os.sched_getaffinity(0)), 4)
 # The long form of the tests that have one. Each test explains its variable.
 LONG_SIZES = {
     "CRASH_IMAGES": 10000,
@@ -54,7 +57,7 @@ def programs():
                 found[name] = target["src_path"], Path(package["manifest_path"]).parent
     for name in WAITING | found:
         group = pytest.mark.xdist_group(WAITING.get(name, "computing"))
-        yield pytest.param(*found[name], 4 if name in WAITING else 3, id=name, marks=group)
+        yield pytest.param(*found[name], 4 if name in WAITING else PROCESSORS, id=name, marks=group)
 
 
 @pytest.fixture
