@@ -92,7 +92,7 @@ struct Plan<'a> {
 enum Purpose {
     /// The result takes the place of that cluster.
     Successor,
-    /// That cluster goes on beside the result.
+    /// The result is separate, and that cluster goes on beside it.
     Copy,
 }
 
