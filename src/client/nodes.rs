@@ -196,7 +196,7 @@ impl Search<'_> {
         if self.locator.cluster().is_none() && listing.lineage.is_some() && self.locator.named().len() > 1 {
             // The client keeps to its first cluster, also for writes. So the other addresses get a say.
             let deadline = Instant::now() + limit(FIRST_SEARCH_TIMEOUT);
-            let _ = timeout_at(deadline, self.locator.connect(deadline)).await;
+            self.locator.choose_cluster(deadline).await;
         }
         let stranger = |problem: &str| CallError::NotSent(Cause::Connection(format!("it {problem}")));
         let cluster = self.locator.cluster();

@@ -445,7 +445,7 @@ mod tests {
             ("ab", moved, "none"),
             ("a", moved, "none"),
             ("byz", moved, "y"),
-            ("ay", moved, "tie"),
+            ("ay", moved, "doubt"),
             ("a", "a>b:abc1 b>b:b2", "none"),
             ("a", "a>:abc1 b>b:b", "none"),
             ("abc", "a>:abc1 b>b:bc2 c>b:bc2", "none"),

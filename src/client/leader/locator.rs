@@ -4,6 +4,7 @@
 //! new connection, between its statements, and from a task while it is idle. That task needs a runtime that
 //! runs between the calls, which a C client and a blocking client do not have.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -48,6 +49,8 @@ struct Shared {
     known: Mutex<Known>,
     /// Held during a search, so that many callers cause only one.
     search: tokio::sync::Mutex<()>,
+    /// Whether the last search has met two clusters.
+    is_contested: AtomicBool,
 }
 
 #[derive(Default)]
@@ -100,7 +103,8 @@ impl Locator {
     ) -> Locator {
         let known = Mutex::new(Known { lineage: cluster.map(Lineage::from), ..Known::default() });
         let search = tokio::sync::Mutex::default();
-        let shared = Shared { dialer, store, named: distinct(named), known, search };
+        let shared =
+            Shared { dialer, store, named: distinct(named), known, search, is_contested: false.into() };
         Locator { shared: Arc::new(shared), refresher: OnceLock::new() }
     }
 
@@ -124,6 +128,14 @@ impl Locator {
         let mut known = self.shared.known.lock();
         check_cluster(Some(cluster), Some(known.lineage.get_or_insert(cluster.into())))
             .map_err(|problem| Cause::OtherCluster(format!("the leader {problem}")))
+    }
+
+    /// Makes the client keep to the cluster that its servers decide for until `deadline`. Needs no leader.
+    pub(crate) async fn choose_cluster(&self, deadline: Instant) {
+        let search = Search::among(&self.shared.dialer, self.named(), self.servers().await, false, None);
+        if let Some(lineage) = Box::pin(search.lineage(deadline)).await {
+            self.shared.known.lock().lineage.get_or_insert(lineage);
+        }
     }
 
     /// Returns the addresses that the application has named.
@@ -299,7 +311,7 @@ impl Shared {
         let is_followed = self.known.lock().updated.is_some();
         let cluster = self.known.lock().cluster();
         let search = Search::among(&self.dialer, &self.named, servers, is_followed, cluster);
-        let Found { connection, listing } = search.run(deadline).await?;
+        let Found { connection, listing } = search.run(deadline, &self.is_contested).await?;
         {
             let mut known = self.known.lock();
             known.meet(&connection.address, &listing)?;

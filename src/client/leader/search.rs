@@ -6,6 +6,7 @@
 //! leader cannot tell that a recovery has left it out, so its voters and stand-bys are asked too.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use crate::client::dial::Dialer;
 use crate::client::error::{CallError, Cause};
 use crate::client::row::{Page, Row};
 use crate::client::{Role, Server};
-use crate::cluster_id::ClusterId;
+use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
@@ -101,7 +102,28 @@ impl<'a> Search<'a> {
     }
 
     /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
-    pub async fn run(mut self, deadline: Instant) -> Result<Found, CallError> {
+    /// They get their full time if the client's last search has met two clusters, as `is_contested` records:
+    /// otherwise the faster cluster would win the last attempt of a call.
+    pub async fn run(mut self, mut deadline: Instant, is_contested: &AtomicBool) -> Result<Found, CallError> {
+        if is_contested.load(Ordering::Relaxed) {
+            deadline += 2 * STRANGER_PATIENCE;
+        }
+        self.gather(deadline).await;
+        is_contested.store(clusters(&self.claims).len() > 1, Ordering::Relaxed);
+        self.conclude()
+    }
+
+    /// Returns the ids of the client's cluster by the answers until `deadline`, also if it has no leader.
+    pub async fn lineage(mut self, deadline: Instant) -> Option<Lineage> {
+        let _ = timeout_at(deadline, self.gather(deadline)).await;
+        let clusters = clusters(&self.claims);
+        match self.electorate.choose(&clusters)[..] {
+            [position] => clusters[position].lineage().cloned(),
+            _ => None,
+        }
+    }
+
+    async fn gather(&mut self, deadline: Instant) {
         let mut led_since = None;
         loop {
             let patience = self.patience();
@@ -122,7 +144,7 @@ impl<'a> Search<'a> {
             match next {
                 Some(Ok((address, answer))) => self.note(&address, answer),
                 Some(Err(error)) => self.problems.push(format!("the connect function failed: {error}")),
-                None => return self.conclude(),
+                None => return,
             }
         }
     }

@@ -11,7 +11,6 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::client::{Client, Error};
-use crate::cluster_id::Lineage;
 use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::response::{self, ClusterFormat};
 use crate::wire::{failure, members};

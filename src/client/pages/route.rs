@@ -4,6 +4,7 @@
 //! exists between calls, which would not survive `fork`.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
@@ -45,6 +46,8 @@ impl Known {
 pub(super) struct Route {
     named: Vec<String>,
     dialer: Dialer,
+    /// Whether the last search has met two clusters.
+    is_contested: AtomicBool,
     #[cfg(feature = "tls")]
     tls: Option<Arc<Tls>>,
 }
@@ -72,6 +75,7 @@ impl Route {
             None => Ok(Route {
                 named,
                 dialer: Dialer::tcp(),
+                is_contested: false.into(),
                 #[cfg(feature = "tls")]
                 tls: None,
             }),
@@ -79,7 +83,12 @@ impl Route {
             Some((certificate, key)) => {
                 let _certificates = super::process::certificates();
                 let tls = Arc::new(Tls::load(certificate, key)?);
-                Ok(Route { named, dialer: encrypting(tls.clone()), tls: Some(tls) })
+                Ok(Route {
+                    named,
+                    dialer: encrypting(tls.clone()),
+                    is_contested: false.into(),
+                    tls: Some(tls),
+                })
             }
             #[cfg(not(feature = "tls"))]
             Some(_) => Err("this library was built without TLS: see the feature `tls`".into()),
@@ -142,7 +151,8 @@ impl Route {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
                 let search =
                     Search::among(&self.dialer, &self.named, known.servers.clone(), true, known.cluster);
-                let found = timeout_at(deadline, search.run(deadline)).await.map_err(|_| Cause::Timeout)?;
+                let running = search.run(deadline, &self.is_contested);
+                let found = timeout_at(deadline, running).await.map_err(|_| Cause::Timeout)?;
                 Ok(found.map_err(cause)?.connection.address.clone())
             })
         };
