@@ -43,7 +43,7 @@ enum Content {
 impl Opening {
     /// # Safety
     ///
-    /// `open_file` is SQLite's own method, and all but `routines` are the arguments of a running call of `open`.
+    /// `open_file` is SQLite's own method, and all but `routines` are the arguments of a running `open`.
     pub unsafe fn new(
         open_file: Open,
         vfs: *mut Vfs,

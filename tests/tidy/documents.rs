@@ -19,18 +19,23 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const NOT_OURS: [&str; 3] = [".git", "build", "target"];
 
 /// Names of SQLite, the kernel, the C library and tools, which need not occur in our code.
-const FOREIGN: [&str; 11] = [
+const FOREIGN: [&str; 16] = [
+    "ASAN_OPTIONS",
     "CLOCK_BOOTTIME",
     "ERROR_contentChecksum_invalid",
     "LZ4F_decompress",
     "O_DIRECT",
+    "SQLITE_ABORT",
+    "SQLITE_FCNTL_LOCKSTATE",
     "UV_THREADPOOL_SIZE",
     "_FORTIFY_SOURCE",
     "apt-mark",
     "dlclose",
     concat!("dqlite-ut", "ils"),
     "ldd",
+    "sqlite3_serialize",
     "systemctl",
+    "verify_asan_link_order",
 ];
 
 /// A part of a document: where it begins, and its text.
