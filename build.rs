@@ -5,8 +5,6 @@ use std::env;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // extension/vfs/build.rs sets it.
-    println!("cargo:rustc-check-cfg=cfg(extension)");
     #[cfg(all(feature = "node", not(feature = "bundled-sqlite")))]
     require_system_sqlite();
     if env::var("CARGO_CFG_TARGET_OS").as_deref() == Ok("linux") {

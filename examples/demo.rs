@@ -74,7 +74,9 @@ struct Progress {
 
 impl Progress {
     fn new() -> Progress {
-        let (now, pause, chart) = (Instant::now(), Duration::ZERO, Vec::new());
+        let now = Instant::now();
+        let pause = Duration::ZERO;
+        let chart = Vec::new();
         Progress { begun: now, written: 0, read: 0, lost: 0, last_write: now, pause, chart, is_over: false }
     }
 
@@ -106,7 +108,8 @@ impl Progress {
 /// Client that writes one value after the other until the end, and then reads them all.
 fn write_and_read(client: usize, services: &[String], progress: &Mutex<Progress>) {
     let agent: ureq::Agent = ureq::Agent::config_builder().timeout_global(Some(PATIENCE)).build().into();
-    let (mut count, mut service) = (0, client % services.len());
+    let mut count = 0;
+    let mut service = client % services.len();
     let url = |service: usize, number: u64| format!("http://{}/{client}-{number}", services[service]);
     let value = |number: u64| format!("value {number} of client {client}");
     while !progress.lock().is_over {
@@ -290,7 +293,8 @@ async fn run(directory: &Path, kills: usize) -> Result<(), Box<dyn Error>> {
     let services: Arc<[String]> = demo.services.iter().map(|service| service.web.clone()).collect();
     let clients: Vec<_> = (0..CLIENTS)
         .map(|client| {
-            let (services, progress) = (services.clone(), demo.progress.clone());
+            let services = services.clone();
+            let progress = demo.progress.clone();
             thread::spawn(move || write_and_read(client, &services, &progress))
         })
         .collect();

@@ -1,7 +1,9 @@
-//! Defaults and limits that users see, and those that several files share, each with the reason for its
+//! Defaults and limits of a node that users see or several files share, each with the reason for its
 //! value. A number that one file uses stands in that file.
 
 use std::ops::RangeInclusive;
+
+pub use dqlite_protocol::config::*;
 
 /// C release whose API and behaviour this library reproduces.
 pub const COMPATIBLE_VERSION: &str = "1.18.7";
@@ -10,10 +12,6 @@ pub const COMPATIBLE_VERSION_NUMBER: i32 = 11807;
 
 /// Whether addresses have 32 bits. They reach 2 to 4 GiB, which data and the stacks of all threads share.
 pub const SHORT_ADDRESSES: bool = usize::BITS == 32;
-
-/// Page size of all databases in bytes. The format of replicated commands allows others, but no public
-/// function sets one.
-pub const PAGE_SIZE: usize = 4096;
 
 /// Number of committed WAL frames at which a database is checkpointed. A checkpoint only moves references,
 /// so it is done early: hundreds of databases then keep few old pages, and new pages reuse warm memory.
@@ -41,10 +39,6 @@ pub const RETURNED_BYTES_MIN: usize = 16 << 20;
 /// Interval at which freed memory is checked, in milliseconds.
 pub const RETURN_MEMORY_PERIOD_MS: u64 = 1000;
 
-/// Longest name of a database in bytes, without the final NUL. The C library limits SQLite paths to 512 bytes
-/// with it.
-pub const DATABASE_NAME_MAX: usize = 511;
-
 /// Largest number of executed transactions of one database that wait for their commit.
 pub const PIPELINE_TRANSACTIONS_MAX: usize = 4096;
 /// Total size of these transactions in bytes from which the next one must wait. A small write waits for the
@@ -53,9 +47,6 @@ pub const PIPELINE_BYTES_MAX: usize = 16 << 20;
 /// Number of proposals for which the queues of a leader keep room while they are empty.
 pub const IDLE_PROPOSALS_CAPACITY: usize = 256;
 
-/// Largest body of a client request in bytes. A connection with a larger one is closed before the body is
-/// read.
-pub const REQUEST_SIZE_MAX: u64 = 512 << 20;
 /// Memory for the bodies of all client requests above [`LARGE_ALLOCATION`] together, in bytes. Two of the
 /// largest fit into it.
 pub const LARGE_REQUESTS_SIZE_MAX: u64 = 2 * REQUEST_SIZE_MAX;
@@ -68,16 +59,10 @@ pub const LARGE_REQUEST_RATE_MIN: u64 = 10 << 20;
 /// Time that a large request may take in addition to that, and interval at which this is checked, in
 /// milliseconds.
 pub const LARGE_REQUEST_GRACE_MS: u64 = 2000;
-/// Time without an acknowledgement after which a client's connection is closed, in milliseconds. The same
-/// limit applies to a client that does not read its answer while it holds a write transaction. It is longer
-/// than for other servers, because a virtual machine may pause for seconds when it moves to another host.
-pub const CLIENT_DEAD_AFTER_MS: u64 = 20_000;
 /// Time limit for each answer, or part of a long one, to a client that has closed its sending side, in
 /// milliseconds. It is enough for requests sent right before that, and stops endless statements for which
 /// nobody waits.
 pub const HALF_CLOSED_PATIENCE_MS: u64 = 10_000;
-/// Smallest size of a read from a client's socket in bytes, and the buffer size of an idle connection.
-pub const READ_SIZE: usize = 4096;
 /// Number of file descriptors that are kept free of client connections, for segments, snapshots, temporary
 /// files of SQLite, and connections between servers. It is reduced to a quarter of the process's limit if
 /// that is less.
@@ -188,12 +173,6 @@ pub const INBOUND_CONNECTIONS_MAX: usize = 256;
 /// Largest number of connections from one server. A server uses one, but old ones may remain after a failure
 /// of its host or the network. A new connection replaces the oldest.
 pub const INBOUND_PER_SERVER_MAX: usize = 4;
-/// Time limit for connecting to another server, in milliseconds. C leaves it to the kernel, which takes about
-/// two minutes.
-pub const PEER_CONNECT_TIMEOUT_MS: u64 = 2000;
-/// Longest wait for the first lookup of a host name, in milliseconds: enough for two dead name servers. A
-/// later result is still kept.
-pub const NAME_LOOKUP_TIMEOUT_MS: u64 = 15_000;
 /// Longest delay between attempts to connect to another server, in milliseconds.
 pub const PEER_RECONNECT_MAX_MS: u64 = 1000;
 
@@ -225,17 +204,9 @@ pub const CHANGE_RETRY_MS: u64 = 50;
 /// servers, in milliseconds. C allows 5 seconds but fails at once without a leader, so that servers that
 /// start together all fail. An election takes up to twice [`ELECTION_TIMEOUT_MS`].
 pub const SERVER_JOIN_TIMEOUT_MS: u64 = 10_000;
-/// Time limit for one server to tell who leads, in milliseconds. A server that is down must not use up the
-/// time for the others.
-pub const LEADER_ANSWER_TIMEOUT_MS: u64 = 1500;
 /// Default time limit for a node of the Rust API to join a cluster at its first start, in milliseconds. The
 /// first server of the cluster may be starting, too.
 pub const NODE_JOIN_TIMEOUT_MS: u64 = 30_000;
-/// Largest number of connections whose other side has not shown a certificate yet. Each may need 64 KiB.
-pub const TLS_HANDSHAKES_MAX: usize = 256;
-/// Shortest time between two checks whether the files with certificate and key have changed, in milliseconds.
-#[cfg(feature = "tls")]
-pub const TLS_FILES_CHECK_MS: u64 = 1000;
 /// Default number of voters in a cluster of the Rust API, and the number of stand-bys below: those of
 /// go-dqlite, so that programs in both languages agree in one cluster.
 pub const NODE_VOTERS: u32 = 3;
@@ -244,8 +215,6 @@ pub const NODE_STANDBYS: u32 = 3;
 /// Default busy timeout of the Rust API in milliseconds, as in rusqlite. Without it, programs would have to
 /// repeat writes that meet a longer transaction.
 pub const NODE_BUSY_TIMEOUT_MS: u64 = 5000;
-/// Interval at which a `dqlite_server` updates its list of servers, in milliseconds, as in C.
-pub const SERVER_REFRESH_PERIOD_MS: u64 = 30_000;
 
 /// Default of the smallest number of log entries between two snapshots.
 pub const SNAPSHOT_THRESHOLD: u64 = 1024;
@@ -286,21 +255,13 @@ pub const DISK_FULL_RETRY_MS: u64 = 250;
 /// Longest path of a data directory in bytes, as in C.
 pub const DATA_DIR_PATH_MAX: usize = 894;
 
-/// Node ids that bootstrap a new cluster: 1, and the id derived from the text "1" at time 0.
-pub const BOOTSTRAP_IDS: [u64; 2] = [1, 0x2dc1_7185_8c31_55be];
-
 /// Interval at which a long statement checks the socket of its client, in milliseconds.
 pub const CLIENT_CHECK_INTERVAL_MS: u64 = 50;
-/// Largest row in bytes. It has room for SQLite's largest value of 1,000,000,000 bytes. Rows are never split.
-pub const ROW_SIZE_MAX: usize = 1 << 30;
 /// Largest total size of the column names of a result, in bytes. An expression without a name is named by its
 /// text, and every frame repeats the names.
 pub const COLUMN_NAMES_SIZE_MAX: usize = 64 << 20;
 /// Memory that a session keeps for its next answer, in bytes.
 pub const ANSWER_MEMORY_MAX: usize = 256 << 10;
-/// Size in bytes above which an allocation may fail without ending the process. It matters where a client
-/// chooses the size.
-pub const LARGE_ALLOCATION: usize = 1 << 20;
 /// Number of bytes of ROWS frames that are collected before they are written to the socket.
 pub const ROWS_CHUNK_SIZE: usize = 64 << 10;
 /// Number of bytes of rows that a writing statement holds back until its commit. Larger results are sent
@@ -342,8 +303,6 @@ pub const LOG_READERS_MAX: usize = 4;
 pub const LOG_FOLLOWED_MS: u64 = 2 * CHANGES_WAIT_MAX_MS;
 /// Longest time for which a request for changes waits for the first one, in milliseconds.
 pub const CHANGES_WAIT_MAX_MS: u64 = 10_000;
-/// Longest time for which `PRAGMA dqlite_wait` waits for a commit, in milliseconds.
-pub const COMMIT_WAIT_MAX_MS: u64 = 10_000;
 
 /// Largest size of the text of a problem with another server, in bytes.
 pub const PROBLEM_SIZE_MAX: usize = 200;
@@ -357,23 +316,5 @@ pub const READY_SILENCE_MS: u64 = 10_000;
 /// Number of committed entries that a server may lack and still be ready for clients.
 pub const READY_LAG_MAX: u64 = 1000;
 
-/// Largest number of pages that a transaction may write. Its entry must fit in a message to a C server, which
-/// accepts 500 MiB.
-pub const TRANSACTION_PAGES_MAX: u32 = 127_000;
 /// Smallest memory budget that can be set, in bytes. SQLite's half is enough for the caches of 8 connections.
 pub const MEMORY_BUDGET_MIN: u64 = 32 << 20;
-
-/// Default time limit of a call of the client, in milliseconds. It includes the search for the leader and all
-/// repetitions. Two elections of C servers fit into it, which take up to 6 seconds each.
-pub const CALL_TIMEOUT_MS: u64 = 20_000;
-/// Idle time of a connection after which a client lets its runtime look whether the server has closed it, in
-/// milliseconds. This is a system call, which a program that sends one request after the other saves.
-pub const CONNECTION_CHECK_MS: u64 = 1;
-/// Default number of connections that a client uses at a time.
-pub const POOL_SIZE: usize = 16;
-/// Largest number of prepared statements of a client's connection.
-pub const CACHED_STATEMENTS_MAX: usize = 64;
-/// Longest text of such a statement in bytes. Longer ones are prepared for each use.
-pub const CACHED_TEXT_MAX: usize = 16 << 10;
-/// Largest result in bytes that a client collects in memory. Larger ones must be read as a stream.
-pub const COLLECTED_SIZE_MAX: usize = 1 << 30;

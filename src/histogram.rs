@@ -107,7 +107,8 @@ mod tests {
         let found = histogram.distribution();
         assert_eq!(found.total, Duration::from_millis(500_500));
         for percent in [1, 50, 90, 99, 100] {
-            let (ms, exact) = (found.percentile(percent).unwrap().as_millis(), u128::from(percent) * 10);
+            let ms = found.percentile(percent).unwrap().as_millis();
+            let exact = u128::from(percent) * 10;
             assert!((exact..=2 * exact).contains(&ms), "{percent}: {ms} ms");
         }
         assert_eq!(found.percentile(100), Some(Duration::from_secs(1)));

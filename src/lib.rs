@@ -30,40 +30,28 @@
 //! protocol and data directory. Programs in C, Go, Python and Rust can share one cluster.
 
 #![deny(unsafe_code)]
-// The client uses only a part of the limits and of the protocol. A build with the node finds unused code.
-#![cfg_attr(not(feature = "node"), allow(dead_code))]
 
-#[cfg(feature = "client")]
-mod client;
-mod cluster_id;
-mod codec;
+#[cfg(feature = "node")]
 mod config;
 #[cfg(feature = "node")]
 mod db;
-// Only the package of the extension sets this, so that libdqlite stays without it.
-#[cfg(any(extension, all(test, feature = "node")))]
-#[allow(unsafe_code)]
-mod extension;
 #[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod ffi;
 #[cfg(feature = "node")]
 mod histogram;
-mod host;
-#[cfg(any(extension, feature = "node"))]
-mod link_file;
 #[cfg(feature = "node")]
 mod lock_order;
 #[cfg(feature = "node")]
 mod member;
 #[cfg(feature = "node")]
 mod memory_budget;
+#[cfg(feature = "node")]
 mod net;
 #[cfg(feature = "node")]
 mod node;
 #[cfg(feature = "node")]
 mod raft;
-mod sql_tokens;
 #[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod sqlite;
@@ -77,14 +65,16 @@ mod trace;
 #[cfg(feature = "node")]
 #[allow(unsafe_code)]
 mod vfs;
-#[cfg(any(extension, feature = "node"))]
-mod wal_index;
+#[cfg(feature = "node")]
 mod wire;
+
+#[cfg(feature = "client")]
+use dqlite_client as client;
+#[cfg(feature = "node")]
+use dqlite_protocol::{cluster_id, codec, host, sql_tokens, wal_index};
 
 #[cfg(feature = "serde_json")]
 pub use client::Json;
-#[cfg(feature = "client")]
-pub use client::blocking;
 #[cfg(feature = "client")]
 pub use client::{
     Cause, Change, Changes, Client, ClientBuilder, ColumnIndex, Connection, Database, Dialer, Dump,
@@ -92,6 +82,8 @@ pub use client::{
     ReadMode, Role, Row, RowStream, Server, ServerStore, ServerView, SqlError, ToValue, Transaction,
     Transport, Value, Watch, YamlStore,
 };
+#[cfg(feature = "client")]
+pub use client::{blocking, named_params, params};
 #[cfg(feature = "node")]
 pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};
 #[cfg(feature = "node")]

@@ -149,7 +149,9 @@ mod tests {
 
     #[test]
     fn locks_can_be_taken_in_their_order_and_again_after_their_release() {
-        let (early, late, other) = (Early::default(), Late::default(), Late::default());
+        let early = Early::default();
+        let late = Late::default();
+        let other = Late::default();
         for _ in 0..2 {
             let held = early.lock();
             *late.write() += 1;
@@ -163,7 +165,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "wrong order of locks: registry after pages")]
     fn an_earlier_lock_is_refused() {
-        let (early, late) = (Early::default(), Late::default());
+        let early = Early::default();
+        let late = Late::default();
         let _held = late.read();
         early.lock();
     }
@@ -171,7 +174,8 @@ mod tests {
     #[test]
     #[should_panic(expected = "wrong order of locks: pages after pages")]
     fn a_second_lock_of_the_same_level_is_refused() {
-        let (first, second) = (Late::default(), Late::default());
+        let first = Late::default();
+        let second = Late::default();
         let _held = first.read();
         second.read();
     }

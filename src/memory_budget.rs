@@ -60,7 +60,9 @@ mod tests {
 
     #[test]
     fn charges_grow_up_to_the_limit_and_are_free_again_when_they_are_dropped() {
-        let (budget, mut first, mut second) = (Arc::<MemoryBudget>::default(), None, None);
+        let budget = Arc::<MemoryBudget>::default();
+        let mut first = None;
+        let mut second = None;
         budget.set_limit(100);
         assert!(budget.charge(&mut first, 40) && budget.charge(&mut first, 70));
         assert!(!budget.charge(&mut second, 31) && second.is_none());

@@ -145,7 +145,8 @@ impl Visit for LogLine {
 impl LogLine {
     /// Collects the parts of an event.
     fn of(event: &Event<'_>) -> LogLine {
-        let (level, target) = (*event.metadata().level(), event.metadata().target());
+        let level = *event.metadata().level();
+        let target = event.metadata().target();
         let mut line = LogLine { level, target, message: String::new(), fields: Vec::new() };
         event.record(&mut line);
         line
@@ -153,8 +154,11 @@ impl LogLine {
 
     fn text(&self, place: &Metadata<'_>) -> String {
         let LogLine { level, message, fields, .. } = self;
-        let (process, time, thread) = (std::process::id(), timestamp(), thread_name());
-        let (file, line) = (place.file().unwrap_or_default(), place.line().unwrap_or_default());
+        let process = std::process::id();
+        let time = timestamp();
+        let thread = thread_name();
+        let file = place.file().unwrap_or_default();
+        let line = place.line().unwrap_or_default();
         let fields: String = fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
         format!("LIBDQLITE[{process:06}] {time} {thread} {level:<5} {file}:{line} {message}{fields}\n")
     }

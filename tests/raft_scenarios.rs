@@ -395,7 +395,8 @@ fn parse_start(words: &[&str], details: &[&str]) -> Result<Start, String> {
         has_lease_mark: false,
         recollection: Default::default(),
     };
-    let (mut first_index, mut entries) = (Index(1), Vec::new());
+    let mut first_index = Index(1);
+    let mut entries = Vec::new();
     for detail in details {
         let words: Vec<&str> = detail.split_whitespace().collect();
         if words[0] == "snapshot" {

@@ -74,7 +74,8 @@ fn manual_page(mut definition: Command, page: &mut Vec<u8>) -> io::Result<()> {
 fn command_sections(parent: &Command, parent_name: &str, page: &mut Vec<u8>) -> io::Result<()> {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
         let name = format!("{parent_name} {}", command.get_name());
-        let (manual, mut parts) = (Man::new(command.clone()), Vec::new());
+        let manual = Man::new(command.clone());
+        let mut parts = Vec::new();
         manual.render_synopsis_section(&mut parts)?;
         manual.render_description_section(&mut parts)?;
         manual.render_options_section(&mut parts)?;

@@ -27,11 +27,14 @@ pub fn real_literal(number: f64) -> String {
     if let Some(digits) = decimals.into_iter().find(|digits| read(digits) == Some(number)) {
         return digits;
     }
-    let (biased, fraction) = ((number.to_bits() >> 52 & 0x7ff) as i32, number.to_bits() & ((1 << 52) - 1));
+    let biased = (number.to_bits() >> 52 & 0x7ff) as i32;
+    let fraction = number.to_bits() & ((1 << 52) - 1);
     let (mantissa, exponent) =
         if biased == 0 { (fraction, -1074) } else { (fraction | 1 << 52, biased - 1075) };
-    let (sign, operator) = (if number < 0.0 { "-" } else { "" }, if exponent < 0 { '/' } else { '*' });
-    let (whole, rest) = (exponent.unsigned_abs() as usize / 62, exponent.unsigned_abs() % 62);
+    let sign = if number < 0.0 { "-" } else { "" };
+    let operator = if exponent < 0 { '/' } else { '*' };
+    let whole = exponent.unsigned_abs() as usize / 62;
+    let rest = exponent.unsigned_abs() % 62;
     format!(
         "(CAST({sign}{mantissa} AS REAL){}{operator}(1<<{rest}))",
         format!("{operator}(1<<62)").repeat(whole)

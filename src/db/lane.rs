@@ -261,14 +261,16 @@ impl LaneState {
     fn give_to(&mut self, number: u64) {
         self.holder = Some(Holder::Statement);
         self.holder_number = number;
-        (self.request_ended_at, self.refused_for_rows) = (None, false);
+        self.request_ended_at = None;
+        self.refused_for_rows = false;
     }
 
     fn release(&mut self) {
         // A holder that ends because it has stalled must not prolong the wait of the others.
         let has_backlog = self.holder == Some(Holder::Backlog);
         let is_progress = !has_backlog && !self.refused_for_rows;
-        (self.holder, self.client) = (None, None);
+        self.holder = None;
+        self.client = None;
         if let Some(waiter) = self.queue.pop_front() {
             if is_progress {
                 self.progress_at = Some(Instant::now());
@@ -315,7 +317,8 @@ impl LaneState {
         if self.holder_number == waiting.number {
             return Decision::Granted;
         }
-        let (now, stalls_at) = (Instant::now(), self.stalls_at(waiting));
+        let now = Instant::now();
+        let stalls_at = self.stalls_at(waiting);
         let has_many_requests = self.request_ended_at.is_some_and(|at| at > waiting.requested_at);
         let is_first = self.queue.front().is_some_and(|first| first.number == waiting.number);
         let pause_ends_at = match self.holder {
@@ -380,7 +383,8 @@ impl LaneGuard {
             _ => tokio::time::timeout_at(until, commit).await.map_err(|_| Busy::Backlog)?,
         };
         let mut state = self.lane.state.lock();
-        (state.holder, state.progress_at) = (Some(Holder::Statement), Some(Instant::now()));
+        state.holder = Some(Holder::Statement);
+        state.progress_at = Some(Instant::now());
         Ok(committed)
     }
 
@@ -395,7 +399,8 @@ impl LaneGuard {
     /// Must be called when the holder begins or continues to execute a statement.
     pub fn resume(&self) {
         let mut state = self.lane.state.lock();
-        (state.holder, state.client) = (Some(Holder::Statement), None);
+        state.holder = Some(Holder::Statement);
+        state.client = None;
     }
 
     /// Must be called when a request of this client ends and its transaction stays open.
@@ -403,7 +408,8 @@ impl LaneGuard {
         let mut state = self.lane.state.lock();
         debug_assert_eq!(state.holder_number, self.number, "only the holder keeps the lane");
         let now = Instant::now();
-        (state.holder, state.client) = (Some(Holder::Idle(now)), Some(client));
+        state.holder = Some(Holder::Idle(now));
+        state.client = Some(client);
         state.request_ended_at = Some(now);
         state.wake_watcher();
     }

@@ -49,7 +49,8 @@ async fn a_new_request_waits_for_one_that_continues_and_not_for_all() {
         ("given up", Claim::Continued),
         ("newer", Claim::First),
     ] {
-        let (lane, order) = (lane.clone(), order.clone());
+        let lane = lane.clone();
+        let order = order.clone();
         waiting.push(tokio::spawn(async move {
             let _guard = lane.acquire(FOREVER, claim).await.unwrap();
             order.lock().push(name);
@@ -101,9 +102,11 @@ async fn a_holder_learns_that_its_rows_have_made_a_writer_fail_and_its_end_prolo
     let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
     holder.wait_for_reader();
     assert!(tokio::time::timeout(FOREVER, lane.refused_for_rows()).await.is_err(), "nobody waits");
-    let (begin, first) = (Instant::now(), waiter(&lane, Duration::ZERO));
+    let begin = Instant::now();
+    let first = waiter(&lane, Duration::ZERO);
     tokio::time::sleep(STALL / 2).await;
-    let (second, third) = (waiter(&lane, Duration::ZERO), waiter(&lane, Duration::ZERO));
+    let second = waiter(&lane, Duration::ZERO);
+    let third = waiter(&lane, Duration::ZERO);
     lane.refused_for_rows().await;
     assert!(matches!(first.await.unwrap(), Err(Busy::Rows)));
     drop(holder);
@@ -115,7 +118,8 @@ async fn a_holder_learns_that_its_rows_have_made_a_writer_fail_and_its_end_prolo
 
 #[tokio::test(start_paused = true)]
 async fn the_patience_of_a_client_ends_every_wait() {
-    let (lane, patience) = (Arc::new(Lane::default()), Duration::from_secs(2));
+    let lane = Arc::new(Lane::default());
+    let patience = Duration::from_secs(2);
     let holder = lane.acquire(FOREVER, Claim::Within(patience)).await.unwrap();
     let begin = Instant::now();
     assert_eq!(holder.wait_for_commit(FOREVER, tokio::time::sleep(STALL)).await, Err(Busy::Backlog));
@@ -163,7 +167,8 @@ async fn a_backlog_is_waited_for_as_long_as_commits_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn all_that_wait_for_a_backlog_without_commits_fail_together() {
-    let (lane, begin) = (Arc::new(Lane::default()), Instant::now());
+    let lane = Arc::new(Lane::default());
+    let begin = Instant::now();
     let session = |_| {
         let lane = lane.clone();
         tokio::spawn(async move {
@@ -264,7 +269,8 @@ async fn nobody_waits_beyond_timeout_and_patience_for_a_transaction_that_goes_on
     let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
     holder.keep_for_transaction(silent());
     let begin = Instant::now();
-    let (impatient, patient) = (waiter(&lane, Duration::ZERO), waiter(&lane, 3 * STALL));
+    let impatient = waiter(&lane, Duration::ZERO);
+    let patient = waiter(&lane, 3 * STALL);
     settle().await;
     go_on(&holder, STALL_MS / TRANSACTION_PAUSE_MS - 1).await;
     assert!(!impatient.is_finished());

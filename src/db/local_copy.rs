@@ -160,7 +160,8 @@ impl CopyState {
             if !self.has_applied(position) && !is_hasty {
                 break;
             }
-            (self.confirmed, self.recovered) = (Some(question), None);
+            self.confirmed = Some(question);
+            self.recovered = None;
             self.unapplied.pop_front();
         }
     }
@@ -181,7 +182,9 @@ impl LocalCopy {
             confirmed: None,
             obstacle: (0, failure::COPY_UNCONFIRMED),
         });
-        let (progress, urged, renewed_ms) = (Notify::new(), Notify::new(), AtomicU64::new(0));
+        let progress = Notify::new();
+        let urged = Notify::new();
+        let renewed_ms = AtomicU64::new(0);
         LocalCopy { vfs, leadership, state, progress, urged, renewed_ms, clock: OnceLock::new() }
     }
 
@@ -208,7 +211,8 @@ impl LocalCopy {
         if has_lease && freshness.max_age_ms == 0 {
             return true;
         }
-        let (mut state, at_ms) = (self.state.lock(), self.now_ms());
+        let mut state = self.state.lock();
+        let at_ms = self.now_ms();
         if state.unusable.is_none() && state.note_reader(freshness.max_age_ms, at_ms) {
             self.urged.notify_one();
         }
@@ -272,7 +276,8 @@ impl LocalCopy {
     pub fn set_applied(&self, applied: Position, is_replicated: bool) {
         self.update(|state| {
             state.is_dismissed &= state.applied == applied;
-            (state.applied, state.unusable) = (applied, (!is_replicated).then_some(failure::NO_COPY));
+            state.applied = applied;
+            state.unusable = (!is_replicated).then_some(failure::NO_COPY);
             state.recovered.take_if(|last| last.index <= applied.index);
             state.confirm_applied(false);
         });
@@ -329,7 +334,8 @@ impl LocalCopy {
         }
         let mut is_ahead = false;
         self.update(|state| {
-            (state.is_leased, state.is_dismissed) = (answer.has_lease, false);
+            state.is_leased = answer.has_lease;
+            state.is_dismissed = false;
             if !answer.has_lease {
                 state.demands[1] = Demand::default();
             }
@@ -355,7 +361,8 @@ impl LocalCopy {
         self.update(|state| {
             state.obstacle = (state.obstacle.0 + 1, why);
             state.is_dismissed |= why == failure::NO_COPY;
-            (state.is_awaited, state.demands) = (false, Default::default());
+            state.is_awaited = false;
+            state.demands = Default::default();
         });
     }
 }

@@ -132,7 +132,8 @@ mod tests {
     async fn a_session_is_ended_only_with_its_first_id_and_its_rights() {
         let question = Request::Outcome(Ticket { first_id: 7, id: 8, index: 0 });
         assert_eq!(Access::ALL.map(|access| access.permits(&question)), [false, false, true, true]);
-        let (all, client) = (Arc::new(TrackedConnections::default()), Arc::new(Dismissed::default()));
+        let all = Arc::new(TrackedConnections::default());
+        let client = Arc::new(Dismissed::default());
         let watch: ClientWatch = client.clone();
         let registration = all.register(7, Access::Admin, &watch).unwrap();
         assert!(all.register(7, Access::ReadWrite, &watch).is_none());

@@ -103,7 +103,8 @@ impl ReadLeases {
 
     /// Calls `change` with the leases that are not over, and keeps their count up to date.
     fn update<T>(&self, returned: Option<u64>, change: impl FnOnce(&mut Holders, Instant) -> T) -> T {
-        let (mut holders, now) = (self.holders.lock(), Instant::now());
+        let mut holders = self.holders.lock();
+        let now = Instant::now();
         holders.remove(returned, now);
         let result = change(&mut holders, now);
         let count = holders.all.len();
@@ -127,7 +128,8 @@ impl ReadLeases {
     }
 
     async fn recall(&self, figures: &LeaseFigures) {
-        let (begin, mut has_waited) = (Instant::now(), false);
+        let begin = Instant::now();
+        let mut has_waited = false;
         loop {
             // Must precede the check. Otherwise a notification between the check and the wait would be lost.
             let returned = self.returned.notified();
@@ -223,7 +225,8 @@ impl ReadLease {
         resources: &Resources,
         database: &Arc<ReplicatedDatabase>,
     ) -> Result<Option<ReadLease>, Refused> {
-        let (asked_at, recall) = (Instant::now(), Arc::new(Notify::new()));
+        let asked_at = Instant::now();
+        let recall = Arc::new(Notify::new());
         database.leases.is_wanted.store(true, Ordering::Relaxed);
         while asked_at.elapsed() < GRANT_WAIT {
             match database.leases.update(None, |holders, now| database.no_lease_before(holders, now)) {
@@ -234,7 +237,8 @@ impl ReadLease {
                 }
                 None => {}
             }
-            let (period, sent_at) = (resources.leadership.current_period(), Instant::now());
+            let period = resources.leadership.current_period();
+            let sent_at = Instant::now();
             let promised = promise(resources).await?;
             let end = (sent_at + promised).min(asked_at + Duration::from_millis(LEASE_MS_MAX));
             let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else {
@@ -296,7 +300,8 @@ impl Drop for ReadLease {
 
 impl Tenure {
     fn begin(resources: &Resources, database: &ReplicatedDatabase, number: u64, end: Instant) -> Tenure {
-        let (registry, figures) = (resources.registry.clone(), resources.leases.clone());
+        let registry = resources.registry.clone();
+        let figures = resources.leases.clone();
         let database = registry.open(&database.name).expect("the session has this database open");
         figures.held.fetch_add(1, Ordering::Relaxed);
         figures.granted.fetch_add(1, Ordering::Relaxed);

@@ -68,9 +68,11 @@ fn ms(count: u64) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn a_writer_recalls_all_leases_at_once_and_waits_for_the_last_return() {
     let leader = Leader::new();
-    let (first, second) = (leader.lease().await.unwrap(), leader.lease().await.unwrap());
+    let first = leader.lease().await.unwrap();
+    let second = leader.lease().await.unwrap();
     assert_eq!((first.duration(), leader.figures()), (PROMISED, [2, 2, 0, 0]));
-    let (begin, writer) = (Instant::now(), leader.execute(WRITE));
+    let begin = Instant::now();
+    let writer = leader.execute(WRITE);
     tokio::join!(first.due(), second.due());
     assert_eq!(begin.elapsed(), Duration::ZERO);
     first.give_back();
@@ -124,7 +126,8 @@ async fn a_lease_waits_for_the_end_of_a_short_transaction_and_is_refused_during_
 #[tokio::test(start_paused = true)]
 async fn readers_recall_nothing_and_a_lease_is_due_after_half_of_its_time() {
     let leader = Leader::new();
-    let (begin, lease) = (Instant::now(), leader.lease().await.unwrap());
+    let begin = Instant::now();
+    let lease = leader.lease().await.unwrap();
     leader.execute("BEGIN; SELECT * FROM sqlite_schema; COMMIT").await.unwrap();
     lease.due().await;
     assert_eq!(begin.elapsed(), PROMISED / 2);

@@ -147,7 +147,8 @@ pub unsafe extern "C" fn dqlite_client_open_node(
     let create = || {
         // SAFETY: the module's contract for handles of nodes.
         let node = unsafe { object(node.cast_const()) }?.node()?;
-        let (connect, address) = (node.connect(), node.address());
+        let connect = node.connect();
+        let address = node.address();
         let dialer = Dialer::of_node(connect, address.to_owned(), node.bind_address(), WaitingStream::new);
         Ok(Client::builder([address]).dialer(dialer).build())
     };

@@ -140,7 +140,8 @@ struct Handle(*mut ClientHandle);
 
 impl Handle {
     fn open(address: &str, database: &str) -> Handle {
-        let (address, database) = (CString::new(address).unwrap(), CString::new(database).unwrap());
+        let address = CString::new(address).unwrap();
+        let database = CString::new(database).unwrap();
         let mut handle = null_mut();
         assert_eq!(unsafe { dqlite_client_open(address.as_ptr(), database.as_ptr(), &mut handle) }, OK);
         Handle(handle)
@@ -159,7 +160,9 @@ impl Drop for Handle {
 
 impl Subject for Handle {
     fn query(&mut self, sql: &str) -> Outcome {
-        let (sql, mut statement, mut rows) = (CString::new(sql).unwrap(), null_mut(), Vec::new());
+        let sql = CString::new(sql).unwrap();
+        let mut statement = null_mut();
+        let mut rows = Vec::new();
         unsafe {
             if dqlite_client_prepare(self.0, sql.as_ptr(), &mut statement) != OK {
                 return Err(self.code());
@@ -284,11 +287,13 @@ impl Comparison<'_> {
             _ => self.draw(&READS),
         };
         self.history.push(sql.clone());
-        let (seen, expected) = (self.client.query(&sql), self.plain.query(&sql));
+        let seen = self.client.query(&sql);
+        let expected = self.plain.query(&sql);
         let has_failed = expected.is_err();
         self.assert_same(seen, expected);
         let changes_rows = ["INSERT", "UPDATE", "DELETE"].iter().any(|verb| sql.starts_with(verb));
-        let (seen, expected) = (self.client.counters(), self.plain.counters());
+        let seen = self.client.counters();
+        let expected = self.plain.counters();
         if changes_rows && !has_failed {
             self.assert_same(seen, expected);
         } else if self.is_exact {
@@ -311,15 +316,16 @@ impl Comparison<'_> {
 
     fn batch(&mut self) {
         let is_open = !self.plain.is_autocommit();
-        let (first, last) = (self.draw(&SETTINGS), self.draw(&SETTINGS[..2]));
+        let first = self.draw(&SETTINGS);
+        let last = self.draw(&SETTINGS[..2]);
         let body =
             [&CHANGES[..], &READS, &CHANGES, &SETTINGS[2..], &CHANGES].map(|some| self.draw(some)).join(";");
         let script = format!("{first};BEGIN;{body};COMMIT;{last}");
         let is_script = !is_open && self.below(2) == 0;
         let sql = if is_script { script.clone() } else { format!("{first};{body};{last}") };
         self.history.push(sql.clone());
-        let (seen, expected) =
-            (self.client.batch(&sql), self.plain.batch(if is_open { &sql } else { &script }));
+        let seen = self.client.batch(&sql);
+        let expected = self.plain.batch(if is_open { &sql } else { &script });
         let has_failed = expected.is_err();
         self.assert_same(seen, expected);
         if !is_open && !is_script && !self.plain.is_autocommit() {
@@ -327,7 +333,8 @@ impl Comparison<'_> {
         }
         self.end_aborted(is_open);
         if !has_failed {
-            let (seen, (row_id, changes)) = (self.client.counters(), self.plain.counters());
+            let seen = self.client.counters();
+            let (row_id, changes) = self.plain.counters();
             self.assert_same(seen, (row_id, if self.is_c { 0 } else { changes }));
         }
     }
@@ -356,7 +363,8 @@ impl Comparison<'_> {
 
 #[test]
 fn random_sessions_give_the_results_of_plain_sqlite() {
-    let (directory, listener) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let directory = tempfile::tempdir().unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
     // No other test has this IP address, so none takes the port before the node has it.
     let behind = TcpListener::bind("127.0.0.3:0").unwrap().local_addr().unwrap().to_string();
@@ -368,7 +376,9 @@ fn random_sessions_give_the_results_of_plain_sqlite() {
     let seeds =
         number("SESSION_SEED").map_or(0..number("SESSION_SEEDS").unwrap_or(16), |seed| seed..seed + 1);
     for seed in seeds {
-        let (name, is_c, is_exact) = (format!("session{seed}"), seed % 2 == 0, seed % 4 < 2);
+        let name = format!("session{seed}");
+        let is_c = seed % 2 == 0;
+        let is_exact = seed % 4 < 2;
         proxy.hides_options.store(!is_exact, Ordering::SeqCst);
         let database = blocking::Database::new(Client::new([&address]).database(&name)).unwrap();
         database.execute_batch(SCHEMA).unwrap();
@@ -376,7 +386,8 @@ fn random_sessions_give_the_results_of_plain_sqlite() {
         plain.execute_batch(&format!("PRAGMA foreign_keys = ON; {SCHEMA}")).unwrap();
         let client: Box<dyn Subject> =
             if is_c { Box::new(Handle::open(&address, &name)) } else { Box::new(database.connection()) };
-        let (rng, history) = (seed, vec![format!("SESSION_SEED={seed}")]);
+        let rng = seed;
+        let history = vec![format!("SESSION_SEED={seed}")];
         let mut session =
             Comparison { plain, client, is_c, proxy: &proxy, is_exact, lacks_row_id: false, rng, history };
         (0..STEPS).for_each(|_| session.step());

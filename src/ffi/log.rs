@@ -88,7 +88,8 @@ pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: 
 impl LogCallback {
     /// Starts the thread, which ends when its receiver is replaced.
     fn start(self, level: Level) -> Result<JoinHandle<()>, Failure> {
-        let ((queue, lines), lost) = (sync_channel(LOG_LINES_QUEUED_MAX), Arc::<AtomicU64>::default());
+        let (queue, lines) = sync_channel(LOG_LINES_QUEUED_MAX);
+        let lost = Arc::<AtomicU64>::default();
         let counted = lost.clone();
         let thread = std::thread::Builder::new().name("dqlite/log".into());
         super::process::prepare();
@@ -119,7 +120,8 @@ impl LogCallback {
         let level = LEVELS.into_iter().find(|(_, level)| *level == line.level);
         let Some((function, (level, _))) = self.function.zip(level) else { return };
         let text = |text: &str| CString::new(text).unwrap_or_default();
-        let (target, message) = (text(line.target), text(&line.message));
+        let target = text(line.target);
+        let message = text(&line.message);
         let texts: Vec<_> = line.fields.iter().flat_map(|(name, value)| [text(name), text(value)]).collect();
         let fields: Vec<_> = texts.iter().map(|text| text.as_ptr()).chain([std::ptr::null()]).collect();
         // SAFETY: the host keeps function and argument valid until it replaces them.

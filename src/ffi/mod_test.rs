@@ -197,7 +197,8 @@ fn a_connect_function_that_fails_gives_nothing() {
 
 /// Creates and starts a node, and returns the text of `errmsg`.
 fn start(id: u64, address: &str, directory: &std::path::Path) -> (*mut NodeHandle, String) {
-    let (address, path) = (CString::new(address).unwrap(), directory.to_str().unwrap());
+    let address = CString::new(address).unwrap();
+    let path = directory.to_str().unwrap();
     let path = CString::new(path).unwrap();
     let mut node = null_mut();
     unsafe {

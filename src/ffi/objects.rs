@@ -119,7 +119,7 @@ impl From<Error> for Problem {
             Error::NotCommitted(_) => NOT_COMMITTED,
             Error::Unknown(_) => UNKNOWN,
             Error::Misuse(_) => MISUSE,
-            Error::Sql(_) | Error::Decode(_) | Error::NoRows | Error::Migration(_) => ERROR,
+            _ => ERROR,
         };
         Problem { code, sql_code, text: error.to_string() }
     }

@@ -131,7 +131,8 @@ pub fn of_server(
     directory: &Path,
     address: Option<&str>,
 ) -> Result<(Option<ServerInfo>, Option<Vec<Server>>), FileError> {
-    let (files, recovered) = (Files::new(directory), recovered(directory)?);
+    let files = Files::new(directory);
+    let recovered = recovered(directory)?;
     match recovered.iter().find(|server| Some(&*server.address) == address).cloned() {
         Some(Server { id, address, .. }) => Ok((Some(ServerInfo { id, address }), Some(recovered))),
         None => Ok((files.server_info()?, files.node_store()?)),

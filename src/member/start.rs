@@ -204,7 +204,8 @@ impl Setup {
                 is_cancelled,
             };
             let place = founding.find_place(&mut node)?;
-            (identity.own.id, identity.must_join) = (place.id, !place.is_member());
+            identity.own.id = place.id;
+            identity.must_join = !place.is_member();
             identity.known = place.servers;
             home.write_place(&mut identity)?;
         }

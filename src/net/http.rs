@@ -50,7 +50,8 @@ pub async fn serve(listener: Listener, respond: Respond) {
     let places = Arc::new(Semaphore::new(HTTP_CONNECTIONS_MAX));
     loop {
         let place = places.clone().acquire_owned().await;
-        let (stream, respond) = (listener.accept().await, respond.clone());
+        let stream = listener.accept().await;
+        let respond = respond.clone();
         // The last file descriptors are for other servers and clients.
         if Room::beside(&stream) == Room::Ample {
             tokio::spawn(async move {
@@ -87,7 +88,9 @@ fn answer(request: &[u8], respond: &Respond) -> Vec<u8> {
     let line = request.split(|byte| *byte == b'\r').next().unwrap_or_default();
     let line = String::from_utf8_lossy(line);
     let mut words = line.split(' ');
-    let (method, target, version) = (words.next(), words.next(), words.next());
+    let method = words.next();
+    let target = words.next();
+    let version = words.next();
     let (Some(target), true) = (target, version.is_some_and(|version| version.starts_with("HTTP/1."))) else {
         return encode(&Answer::line(400, "this is no request of HTTP/1.1"), true);
     };

@@ -4,25 +4,20 @@
 //! Two nodes can bind the same TCP address, because SO_REUSEADDR permits this while no socket listens. The
 //! second one then fails when it starts.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, UnixListener};
-use tokio::sync::oneshot;
-use tracing::{debug, info, warn};
+use tracing::{debug, warn};
 
 use super::addr::BindAddress;
 use super::stream::Stream;
-use super::tls::Tls;
-use crate::config::{DESCRIPTORS_FOR_SERVERS, DESCRIPTORS_RESERVED, TLS_HANDSHAKES_MAX};
+use crate::config::{DESCRIPTORS_FOR_SERVERS, DESCRIPTORS_RESERVED};
 use crate::host;
-use crate::wire::access::Access;
 
 /// Backlog of the listening socket: connections that the kernel accepts in advance.
 const LISTEN_BACKLOG: i32 = 128;
@@ -136,47 +131,6 @@ impl Room {
     }
 }
 
-/// Connections whose other side has not shown a certificate yet. Strangers can open any number of them, so
-/// there is a limit. Further ones end the oldest: a client with a certificate shows it within milliseconds.
-#[derive(Default)]
-pub struct Handshakes(VecDeque<oneshot::Sender<()>>);
-
-/// Connection whose other side must show a certificate.
-pub struct Handshake {
-    stream: Stream,
-    tls: Arc<Tls>,
-    /// Completed when there are too many.
-    ended: oneshot::Receiver<()>,
-}
-
-impl Handshakes {
-    /// Adds a connection, which the caller must then complete.
-    pub fn add(&mut self, stream: Stream, tls: Arc<Tls>) -> Handshake {
-        if self.0.len() >= TLS_HANDSHAKES_MAX {
-            self.0.retain(|handshake| !handshake.is_closed());
-        }
-        if self.0.len() >= TLS_HANDSHAKES_MAX {
-            self.0.pop_front();
-        }
-        let (handshake, ended) = oneshot::channel();
-        self.0.push_back(handshake);
-        Handshake { stream, tls, ended }
-    }
-}
-
-impl Handshake {
-    /// Returns the encrypted connection and the rights of the other side. Logs why there is none.
-    pub async fn complete(self) -> Option<(Stream, Access)> {
-        let address = self.stream.peer_address();
-        let accepted = tokio::select! {
-            biased;
-            accepted = self.tls.accept(self.stream) => accepted,
-            _ = self.ended => Err(io::Error::other("too many others have connected since")),
-        };
-        accepted.inspect_err(|why| info!(address, %why, "refused a connection")).ok()
-    }
-}
-
 /// Socket that accepts connections.
 #[derive(Debug)]
 pub enum Listener {
@@ -246,8 +200,8 @@ fn admit(stream: &Stream) -> io::Result<bool> {
             Ok(own)
         }
         // Connections are encrypted later.
-        #[cfg(feature = "tls")]
-        Stream::Tls(_) => Ok(false),
+        #[allow(unreachable_patterns, reason = "only the feature tls has a third kind")]
+        _ => Ok(false),
     }
 }
 

@@ -160,7 +160,8 @@ fn the_longest_abstract_name_can_be_bound() {
 
 #[test]
 fn the_kernel_chooses_the_name_of_an_unnamed_socket() {
-    let (a, b) = (bind("@"), bind("@"));
+    let a = bind("@");
+    let b = bind("@");
     for socket in [&a, &b] {
         let BindAddress::Abstract(name) = socket.address() else { panic!("not abstract") };
         assert_eq!(name.len(), 5, "{name}");

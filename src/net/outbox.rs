@@ -240,7 +240,9 @@ impl Outbox {
     pub fn clear(&self) -> bool {
         let mut state = self.state.lock();
         let dropped = std::mem::take(&mut state.parcels);
-        (state.bytes, state.count, state.snapshot) = (0, 0, false);
+        state.bytes = 0;
+        state.count = 0;
+        state.snapshot = false;
         self.is_stalled.store(false, Ordering::Relaxed);
         let connection = state.connection.take();
         drop(state);

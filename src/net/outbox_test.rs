@@ -98,7 +98,8 @@ fn bytes_are_written_in_order_however_few_the_socket_takes() {
 
 #[tokio::test]
 async fn a_snapshot_is_reported_when_its_last_byte_was_written_and_not_before() {
-    let (outbox, count) = (Outbox::default(), Arc::new(AtomicU32::new(0)));
+    let outbox = Outbox::default();
+    let count = Arc::new(AtomicU32::new(0));
     let counted = || count.load(Ordering::Relaxed);
     outbox.push(message(b"1", 0));
     let size = 3 * SNAPSHOT_PIECE_SIZE + 8;
@@ -148,7 +149,8 @@ impl SnapshotSource for Damaged {
 #[tokio::test]
 async fn the_last_bytes_of_a_snapshot_that_turns_out_damaged_are_never_written() {
     for size in [1, SNAPSHOT_PIECE_SIZE - 1, SNAPSHOT_PIECE_SIZE, SNAPSHOT_PIECE_SIZE + 1] {
-        let (outbox, count) = (Outbox::default(), Arc::new(AtomicU32::new(0)));
+        let outbox = Outbox::default();
+        let count = Arc::new(AtomicU32::new(0));
         let encoded = Encoded { snapshot: Some(SnapshotData::new(Damaged(size))), ..message(b"2", 0) };
         outbox.push_snapshot(encoded, Box::new(Count(count.clone())));
         let mut writing = Writing::default();
@@ -174,7 +176,8 @@ async fn the_last_bytes_of_a_snapshot_that_turns_out_damaged_are_never_written()
 
 #[test]
 fn a_second_snapshot_is_dropped_while_the_first_one_waits() {
-    let (outbox, count) = (Outbox::default(), Arc::new(AtomicU32::new(0)));
+    let outbox = Outbox::default();
+    let count = Arc::new(AtomicU32::new(0));
     outbox.push_snapshot(snapshot(b"1", 8), Box::new(Count(count.clone())));
     outbox.take(&mut Writing::default());
     outbox.push_snapshot(snapshot(b"1", 8), Box::new(Count(Arc::default())));
@@ -185,7 +188,8 @@ fn a_second_snapshot_is_dropped_while_the_first_one_waits() {
 
 #[test]
 fn everything_is_forgotten_when_the_connection_breaks() {
-    let (outbox, count) = (Outbox::default(), Arc::new(AtomicU32::new(0)));
+    let outbox = Outbox::default();
+    let count = Arc::new(AtomicU32::new(0));
     assert!(!outbox.clear());
     outbox.push(message(b"1", 0));
     let mut writing = Writing::default();

@@ -284,9 +284,12 @@ impl Peers {
         }
         self.sends += 1;
         let link = self.links.entry(to).or_insert_with(|| {
-            let (outbox, heard) = (Arc::new(Outbox::default()), Arc::new(Notify::new()));
-            let (shared, address) = (self.shared.clone(), address.to_owned());
-            let (task_outbox, task_heard) = (outbox.clone(), heard.clone());
+            let outbox = Arc::new(Outbox::default());
+            let heard = Arc::new(Notify::new());
+            let shared = self.shared.clone();
+            let address = address.to_owned();
+            let task_outbox = outbox.clone();
+            let task_heard = heard.clone();
             let problem = Problem::default();
             let task = Task {
                 to,
@@ -377,7 +380,8 @@ impl Task {
                 Ok(stream) => {
                     *self.problem.lock() = None;
                     let since = Instant::now();
-                    let (stream, is_name) = (Arc::new(stream), self.shared.connect.looks_up(&self.address));
+                    let stream = Arc::new(stream);
+                    let is_name = self.shared.connect.looks_up(&self.address);
                     let error = tokio::select! {
                         biased;
                         error = self.converse(&stream) => error,
@@ -436,7 +440,8 @@ impl Task {
     }
 
     async fn open(&self) -> Result<Stream, LinkError> {
-        let (connect, address) = (self.shared.connect.clone(), self.address.clone());
+        let connect = self.shared.connect.clone();
+        let address = self.address.clone();
         let open = async move {
             let stream = connect.connect(&address).await?;
             stream.notice_dead_host()?;
@@ -474,7 +479,8 @@ impl Task {
         let mut attached = false;
         // A socket takes some bytes even if the other host has disappeared. Only a full one proves, by taking
         // more, that the other side has accepted some.
-        let (mut is_full, mut reported) = (false, Instant::now());
+        let mut is_full = false;
+        let mut reported = Instant::now();
         self.outbox.take(&mut writing);
         loop {
             if writing.is_empty() && !stream.has_unsent() {

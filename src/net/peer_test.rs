@@ -216,7 +216,8 @@ async fn messages_are_dropped_and_reported_until_the_peer_listens() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_peer_that_moves_gets_what_is_sent_to_its_new_address_only() {
     let (mut peers, mut events) = peers(Connect::Tcp);
-    let (old, new) = (Other::new(), Other::new());
+    let old = Other::new();
+    let new = Other::new();
     peers.send(TWO, &old.address, message(1));
     let accepted = old.accept().await;
     peers.send(TWO, &new.address, message(2));
@@ -229,10 +230,12 @@ async fn a_peer_that_moves_gets_what_is_sent_to_its_new_address_only() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connections_end_with_membership_and_with_their_owner() {
     let (mut peers, _events) = peers(Connect::Tcp);
-    let (two, three) = (Other::new(), Other::new());
+    let two = Other::new();
+    let three = Other::new();
     peers.send(TWO, &two.address, message(1));
     peers.send(ServerId(3), &three.address, message(1));
-    let (two, three) = (two.accept().await, three.accept().await);
+    let two = two.accept().await;
+    let three = three.accept().await;
     peers.set_members([ServerId(3)].into());
     assert!(matches!(two.receive(9).await.1, Ended::Closed));
     assert!(peers.links.contains_key(&ServerId(3)));
@@ -243,10 +246,13 @@ async fn connections_end_with_membership_and_with_their_owner() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_leads_no_more_ends_its_long_messages_and_no_others() {
     let (mut peers, _events) = peers(Connect::Tcp);
-    let (two, three) = (Other::new(), Other::new());
+    let two = Other::new();
+    let three = Other::new();
     peers.send(TWO, &two.address, append(1, 64 * MIB));
     peers.send(ServerId(3), &three.address, message(1));
-    let (address, two, three) = (three.address.clone(), two.accept().await, three.accept().await);
+    let address = three.address.clone();
+    let two = two.accept().await;
+    let three = three.accept().await;
     let is_stalled = |peers: &Peers| peers.links[&TWO].outbox.is_stalled.load(Ordering::Relaxed);
     soon(async {
         while !is_stalled(&peers) {

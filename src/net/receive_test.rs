@@ -62,7 +62,8 @@ impl SpoolSource for Memory {
         if self.taken.swap(true, Ordering::SeqCst) {
             return Err(io::ErrorKind::WouldBlock.into());
         }
-        let (taken, largest_write) = (self.taken.clone(), self.largest_write.clone());
+        let taken = self.taken.clone();
+        let largest_write = self.largest_write.clone();
         Ok(Box::new(Received { bytes: Vec::new(), space: self.space, largest_write, taken }))
     }
 }
@@ -129,7 +130,8 @@ async fn a_snapshot_arrives_whole_and_piece_by_piece_and_what_follows_behind_it(
         let bytes = [bytes_of(&[timeout_now(1)]), snapshot(2, size), bytes_of(&[timeout_now(3)])].concat();
         for split in [0, 60, 150, bytes.len()] {
             let (mut theirs, ours) = pair();
-            let (before, rest) = (bytes[..split].to_vec(), bytes[split..].to_vec());
+            let before = bytes[..split].to_vec();
+            let rest = bytes[split..].to_vec();
             let writing = std::thread::spawn(move || theirs.write_all(&rest).unwrap());
             let memory = Memory::default();
             let largest_write = memory.largest_write.clone();
@@ -298,7 +300,8 @@ async fn nothing_is_delivered_after_the_node_stops_taking() {
 async fn a_sender_that_is_too_fast_is_held_up_and_loses_nothing() {
     let (theirs, ours) = pair();
     theirs.set_nonblocking(true).unwrap();
-    let (mut theirs, messages) = (theirs, (1..=100).map(|term| append(term, 64 << 10)).collect::<Vec<_>>());
+    let mut theirs = theirs;
+    let messages = (1..=100).map(|term| append(term, 64 << 10)).collect::<Vec<_>>();
     let bytes = bytes_of(&messages);
     let (release, released) = tokio::sync::oneshot::channel::<()>();
     let (taken, mut takes) = tokio::sync::mpsc::unbounded_channel();

@@ -24,7 +24,8 @@ const DATABASES_CHECK_MS: u64 = 10_000;
 
 /// Returns memory to the system whenever much of it was freed. Runs until the node stops.
 pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Arc<Fence>) {
-    let (mut peak_used, mut idle) = (0, IdleReturn::default());
+    let mut peak_used = 0;
+    let mut idle = IdleReturn::default();
     loop {
         pause().await;
         vfs.histories().expire();
@@ -56,7 +57,8 @@ pub async fn move_pages(vfs: Arc<Vfs>, fence: Arc<Fence>) {
         if !has_failed {
             vfs.wait_for_pages().await;
         }
-        let (vfs, fence) = (vfs.clone(), fence.clone());
+        let vfs = vfs.clone();
+        let fence = fence.clone();
         let moving = move || {
             let mut moved = Ok(());
             fence.guard("for disk mode", || moved = vfs.move_pages());
@@ -154,7 +156,8 @@ impl IdleReturn {
 
     fn returned(&mut self, resident: usize) {
         if resident + RETURNED_BYTES_MIN / 8 <= self.before {
-            (self.resident, self.pause) = (resident, 0);
+            self.resident = resident;
+            self.pause = 0;
         }
         self.pause = (2 * self.pause).clamp(1, RETURN_PAUSE_PERIODS_MAX);
         self.wait = self.pause;

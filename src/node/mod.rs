@@ -517,7 +517,8 @@ impl RawNode {
         }
         let mut directory = self.directory.lock()?;
         let recovered = directory.recover(configuration, lifecycle.settings.auto_recovery)?;
-        let (index, term) = (recovered.index, recovered.term);
+        let index = recovered.index;
+        let term = recovered.term;
         tracing::warn!(%index, %term, "the configuration in the log was overwritten");
         Ok(())
     }
@@ -563,7 +564,8 @@ impl RawNode {
         let Some(socket) = socket else {
             return Err(Error::misuse("no bind address set: call dqlite_node_set_bind_address first"));
         };
-        let (settings, connect) = (&lifecycle.settings, lifecycle.connect());
+        let settings = &lifecycle.settings;
+        let connect = lifecycle.connect();
         let metrics = lifecycle.metrics.take();
         let start = || Running::start(self, settings, &socket, metrics.as_ref(), connect);
         let started = threads::run_outside_runtime("dqlite/start", start)

@@ -39,8 +39,9 @@ use super::{Error, RawNode, Warning};
 use crate::config::{self, CLIENT_THREADS_MAX};
 use crate::db::{self, Latency, Resources, Snapshot};
 use crate::net::connect::Connect;
+use crate::net::handshakes::{Handshake, Handshakes};
 use crate::net::http;
-use crate::net::listen::{BoundSocket, Handshake, Handshakes, Listener, Room};
+use crate::net::listen::{BoundSocket, Listener, Room};
 use crate::net::peer::{PeerEvent, Peers};
 use crate::net::tls::Tls;
 use crate::raft::{Options, Peer, Raft, Start};
@@ -92,7 +93,9 @@ impl Running {
         let spare_thread = occupy_thread(&clients);
         let listener = listen(&clients, socket)?;
         let (requests, requests_in) = mpsc::unbounded_channel();
-        let (vfs, leadership, timeouts) = (node.vfs.clone(), node.leadership.clone(), node.timeouts.clone());
+        let vfs = node.vfs.clone();
+        let leadership = node.leadership.clone();
+        let timeouts = node.timeouts.clone();
         let resources = Arc::new(Resources::new(vfs, leadership, timeouts, requests).with_group(group));
         let records = Arc::<Records>::default();
         let fence = Arc::new(Fence::new(records.clone()));
@@ -102,7 +105,8 @@ impl Running {
         let (membership, id_file) = membership(node, &directory)?;
         let monitor = add_tables(node, &resources, &records, &membership, &fence);
         answer_http(&clients, metrics, monitor)?;
-        let ((orders, orders_in), (log, log_in)) = (Orders::new(), LogReader::new());
+        let (orders, orders_in) = Orders::new();
+        let (log, log_in) = LogReader::new();
         let (inbound, inbound_in) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
         let (peers, peer_events) = peers(&own, &connect, &clients);
         let runtime = clients.handle().clone();
@@ -161,7 +165,8 @@ impl Running {
     /// Starts a handover, which is cancelled when the node stops.
     pub fn hand_over(&self) -> Arc<Outcome> {
         let outcome = Arc::<Outcome>::default();
-        let (handover, report) = (self.handover.clone(), Report(outcome.clone()));
+        let handover = self.handover.clone();
+        let report = Report(outcome.clone());
         self.shutdown.clients.spawn(async move { report.send(handover.run().await) });
         outcome
     }
@@ -303,7 +308,8 @@ fn content(loaded: &Loaded<Snapshot>) -> String {
 /// Returns the warning that a start has renamed damaged files. If this server is the only voter, the entries
 /// in these files are lost.
 fn loss_warning(directory: &LockedDirectory, notes: &[String]) -> Warning {
-    let (path, notes) = (directory.path().display(), notes.join("; "));
+    let path = directory.path().display();
+    let notes = notes.join("; ");
     let text = format!(
         "acknowledged writes may be lost, unless other servers have them: {notes}; the damaged files are \
          kept as corrupt-* in {path}: see 'dqlite check {path}'"
@@ -347,8 +353,10 @@ fn look_out(
     file: store::IdFile,
     has_monitor: bool,
 ) {
-    let (membership, records) = (gateway.membership.clone(), gateway.records.clone());
-    let (resources, log) = (gateway.resources.clone(), gateway.log.clone());
+    let membership = gateway.membership.clone();
+    let records = gateway.records.clone();
+    let resources = gateway.resources.clone();
+    let log = gateway.log.clone();
     let for_readers = connect.clone().one_at_a_time();
     clients.spawn(Asker { resources, membership: membership.clone(), log, connect: for_readers }.run());
     let keeper = Keeper {
@@ -359,7 +367,8 @@ fn look_out(
         file,
     };
     clients.spawn(keeper.run());
-    let (orders, directory) = (gateway.orders.clone(), node.directory.path().to_owned());
+    let orders = gateway.orders.clone();
+    let directory = node.directory.path().to_owned();
     let for_moves = connect.clone().one_at_a_time();
     let moves = Moves {
         membership: membership.clone(),
@@ -375,7 +384,8 @@ fn look_out(
 
 /// Starts the task for role management, and creates the handover that disables it.
 fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway) -> Arc<Handover> {
-    let (id, settings) = (node.id, node.roles.clone());
+    let id = node.id;
+    let settings = node.roles.clone();
     let poller = Poller::new(id, connect.clone(), node.metadata.clone());
     let poller = Arc::new(poller.within(gateway.membership.clone()));
     let handover = Handover {
@@ -437,8 +447,11 @@ fn start_raft(
     // The cell is still empty, because each start of a node creates new `Resources`.
     wiring.latency.disk.get_or_init(|| store.write_times());
     let core = Raft::new(core_options(node, settings), seed());
-    let (fence, guard, leadership) = (wiring.fence.clone(), wiring.fence.clone(), node.leadership.clone());
-    let ((stop_raft, stop), (reports, reads)) = (oneshot::channel(), mpsc::unbounded_channel());
+    let fence = wiring.fence.clone();
+    let guard = wiring.fence.clone();
+    let leadership = node.leadership.clone();
+    let (stop_raft, stop) = oneshot::channel();
+    let (reports, reads) = mpsc::unbounded_channel();
     let ports = NodePorts {
         store,
         held,
@@ -577,7 +590,9 @@ fn core_options(node: &RawNode, settings: &Settings) -> Options {
 
 /// Creates the runtime for clients, with `threads` workers and another one in reserve.
 fn client_runtime(threads: u32, group: &Arc<db::ProposalGroup>) -> std::io::Result<Runtime> {
-    let (number, sleeping, waking) = (AtomicUsize::new(0), group.clone(), group.clone());
+    let number = AtomicUsize::new(0);
+    let sleeping = group.clone();
+    let waking = group.clone();
     runtime::Builder::new_multi_thread()
         .worker_threads(threads.clamp(1, CLIENT_THREADS_MAX) as usize + 1)
         .max_blocking_threads(config::LONG_STATEMENTS_MAX + BLOCKING_THREADS_MAX)
@@ -622,9 +637,11 @@ async fn accept_clients(
     tls: Option<Arc<Tls>>,
     mut stopped: oneshot::Receiver<()>,
 ) {
-    let (mut sessions, mut handshakes) = (JoinSet::new(), Handshakes::default());
+    let mut sessions = JoinSet::new();
+    let mut handshakes = Handshakes::default();
     let request_memory = RequestMemory::new(gateway.resources.registry.vfs().memory_budget().clone());
-    let (mut is_crowded, mut peak) = (false, memory::SessionPeak::default());
+    let mut is_crowded = false;
+    let mut peak = memory::SessionPeak::default();
     loop {
         if peak.has_fallen(sessions.len()) {
             vfs::note_much_freed();

@@ -70,7 +70,8 @@ impl Shutdown {
     /// or why the node was fenced.
     pub fn execute(self, timeout: Duration) -> Result<(), String> {
         let progress = Arc::new(Progress::default());
-        let (fence, shown) = (self.fence.clone(), progress.clone());
+        let fence = self.fence.clone();
+        let shown = progress.clone();
         match threads::run_with_timeout("dqlite/stop", timeout, move || self.run(timeout / 3, &shown)) {
             ThreadOutcome::Finished => {}
             ThreadOutcome::Panicked => fence.raise("internal error while stopping".into()),

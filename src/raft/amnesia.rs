@@ -254,10 +254,14 @@ impl Raft {
     /// Asks the leader where its log ends, after a message from it. If that was an AppendEntries, `end` is
     /// its last index or its commit index, whichever is higher.
     pub(super) fn ask_for_log_end(&mut self, leader: &Peer, end: Option<Index>, out: &mut Outputs) {
-        let (now, term) = (self.now, self.term);
+        let now = self.now;
+        let term = self.term;
         let Some(amnesia) = &mut self.amnesia else { return };
         if amnesia.term != term {
-            (amnesia.term, amnesia.asked, amnesia.first_end, amnesia.end) = (term, None, None, None);
+            amnesia.term = term;
+            amnesia.asked = None;
+            amnesia.first_end = None;
+            amnesia.end = None;
             amnesia.matched = Index(0);
         }
         if let Some(end) = end.filter(|end| *end < LOG_END_MAX) {
@@ -273,7 +277,8 @@ impl Raft {
     }
 
     fn send_log_end_question(&self, leader: &Peer, term: Term, nonce: Nonce, out: &mut Outputs) {
-        let (last_index, last_term) = (self.log.last_index(), self.log.last_term());
+        let last_index = self.log.last_index();
+        let last_term = self.log.last_term();
         let question = RequestVote {
             term,
             candidate: self.options.id,
@@ -305,7 +310,8 @@ impl Raft {
         }
         let term = self.term;
         if let Some(amnesia) = self.amnesia.as_mut().filter(|it| it.term == term && it.asked.is_some()) {
-            let (nonce, is_refusal) = (amnesia.nonce, !result.granted && result.log_end.is_none());
+            let nonce = amnesia.nonce;
+            let is_refusal = !result.granted && result.log_end.is_none();
             let returned_term = Term(term.0 + 2 + u64::from(nonce.0));
             amnesia.end = match result.log_end {
                 // An earlier end is sufficient and is reached sooner.
@@ -370,7 +376,8 @@ impl Raft {
         if amnesia.proven.is_some() || self.persistence.has_failed() {
             return;
         }
-        let (matched, end) = (amnesia.matched, amnesia.end);
+        let matched = amnesia.matched;
+        let end = amnesia.end;
         let reaches = |end: LogEnd| {
             commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };
@@ -482,7 +489,8 @@ impl Raft {
     /// Answers the question of a server with amnesia where the log ends, and appends a barrier. The commit of
     /// that barrier ends the amnesia.
     pub(super) fn send_log_end(&mut self, to: &Peer, request: &RequestVote, nonce: Nonce, out: &mut Outputs) {
-        let (now, pause_ms) = (self.now, self.options.heartbeat_timeout_ms);
+        let now = self.now;
+        let pause_ms = self.options.heartbeat_timeout_ms;
         if request.term != self.term.next() || self.accepting_leader().is_none() {
             return;
         }
@@ -502,7 +510,8 @@ impl Raft {
     /// understand the notice, as one of an earlier release, counts again after some attempts: without it
     /// there may be no quorum.
     pub(super) fn notify_log_lost(&mut self, to: &Peer, out: &mut Outputs) {
-        let (now, pause_ms) = (self.now, self.options.heartbeat_timeout_ms);
+        let now = self.now;
+        let pause_ms = self.options.heartbeat_timeout_ms;
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(progress) = leader.progress.get_mut(&to.id) else { return };
         let has_amnesia = progress.has_amnesia;

@@ -129,7 +129,8 @@ impl Raft {
     }
 
     pub(super) fn applied(&mut self, index: Index, out: &mut Outputs) -> Result<(), StepError> {
-        let (applied, committed) = (self.applied_index, self.commit_index);
+        let applied = self.applied_index;
+        let committed = self.commit_index;
         if index < applied || index > committed {
             return Err(StepError::AppliedOutOfOrder { index, applied, committed });
         }

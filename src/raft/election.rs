@@ -357,7 +357,8 @@ impl Raft {
 
     /// Reports state, term and leader if they have changed since the last report.
     pub(super) fn report_role(&mut self, out: &mut Outputs) {
-        let (state, leader) = (self.role().0, self.leader());
+        let state = self.role().0;
+        let leader = self.leader();
         let role = (state, self.term, leader.clone());
         if self.reported_role.as_ref() != Some(&role) {
             self.reported_role = Some(role);
@@ -385,7 +386,8 @@ impl Raft {
     /// Enters a higher term as a follower without a known leader (dissertation 3.3).
     pub(super) fn adopt_term(&mut self, term: Term, out: &mut Outputs) {
         if self.has(RaftDefect::TermNotPersisted) {
-            (self.term, self.voted_for) = (term, None);
+            self.term = term;
+            self.voted_for = None;
             self.become_follower(None, out);
             return;
         }

@@ -305,7 +305,8 @@ impl Raft {
             configuration: message.configuration,
             configuration_index: message.configuration_index,
         };
-        let (term, size_bytes) = (self.term, message.data.size());
+        let term = self.term;
+        let size_bytes = message.data.size();
         self.installation = Some(Installation { point: point.clone(), leader: from, term, size_bytes });
         out.push(Output::InstallSnapshot { snapshot: point, data: message.data });
     }
@@ -353,7 +354,8 @@ impl Raft {
         self.applied_index = index;
         self.agree_up_to(index);
         self.snapshots.restart_at(index, size_bytes);
-        (self.configurations, self.companions) = (ConfigurationHistory::default(), Companions::default());
+        self.configurations = ConfigurationHistory::default();
+        self.companions = Companions::default();
         self.adopt_configuration(configuration_index.min(index), configuration, out);
     }
 }

@@ -339,13 +339,15 @@ impl Raft {
         }
         let leased = self.lease_until().is_some_and(|until| self.now < until);
         let stamp = self.quorum_stamp(leader);
-        let (committed, applied) = (self.commit_index, self.applied_index);
+        let committed = self.commit_index;
+        let applied = self.applied_index;
         // Every message asks for its stamp, but C servers are asked only by rounds.
         let has_c_voters = leader.progress.keys().any(|id| self.needs_round_markers(*id));
         let asked = if has_c_voters { leader.leases.round } else { leader.leases.current };
         let StateData::Leader(leader) = &mut self.state else { return };
         let confirmed = |read: &PendingRead| leased || read.stamp <= stamp || read.last_index < committed;
-        let (reads, mut lessees) = (&mut leader.leases.reads, Vec::new());
+        let reads = &mut leader.leases.reads;
+        let mut lessees = Vec::new();
         while reads.front().is_some_and(|read| confirmed(read) && read.index <= applied) {
             match reads.pop_front().expect("front() has just returned it") {
                 PendingRead { token, wants_lease: true, .. } => lessees.push(token),
@@ -402,7 +404,8 @@ mod tests {
 
     #[test]
     fn a_leader_awaits_its_disk_while_a_read_waits() {
-        let (mut raft, mut out) = (founder(), Outputs::new());
+        let mut raft = founder();
+        let mut out = Outputs::new();
         raft.step(Time(1), Input::Read { token: Token(7) }, &mut out).unwrap();
         assert!(raft.awaits_disk());
         raft.step(Time(2), Input::Applied { index: Index(1) }, &mut out).unwrap();

@@ -196,7 +196,8 @@ impl Raft {
     fn start_promotion(&mut self, token: Token, id: ServerId, out: &mut Outputs) {
         let round_index = self.log.last_index();
         let StateData::Leader(leader) = &mut self.state else { return };
-        let (round_start, awaits_read_leases) = (self.now, false);
+        let round_start = self.now;
+        let awaits_read_leases = false;
         leader.promotion =
             Some(Promotion { id, token, awaits_read_leases, round: 1, round_index, round_start });
         self.replicate(out);

@@ -74,7 +74,8 @@ pub(super) fn receive(id: u64, message: Message) -> Input {
 
 /// Creates an answer to AppendEntries in term 1. If `rejected` is 0, it is a success.
 pub(super) fn answer(id: u64, rejected: u64, last_index: u64) -> Input {
-    let (rejected, last_index) = (Index(rejected), Index(last_index));
+    let rejected = Index(rejected);
+    let last_index = Index(last_index);
     let features = message::Features::lease(Stamp(0)).with_promise(150);
     let result = message::AppendEntriesResult { term: Term(1), rejected, last_index, features };
     receive(id, Message::AppendEntriesResult(result))
@@ -138,7 +139,8 @@ fn entries_of_older_terms_commit_only_with_one_of_the_current_term() {
 
 /// Creates a message of each kind from server 2.
 fn messages_of(term: u64) -> Vec<Message> {
-    let (term, index) = (Term(term), Index(1));
+    let term = Term(term);
+    let index = Index(1);
     let vote = |pre_vote| message::RequestVote {
         term,
         candidate: ServerId(2),
@@ -244,7 +246,8 @@ fn a_cluster_that_was_brought_to_a_high_term_goes_on_electing() {
 fn a_follower_awaits_its_disk_only_when_it_is_handed_the_leadership() {
     let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2]))]));
     let from = || Peer { id: ServerId(2), address: "s2".into() };
-    let (term, index) = (Term(2), Index(2));
+    let term = Term(2);
+    let index = Index(2);
     let append = message::AppendEntries {
         term,
         prev_index: Index(1),
@@ -407,7 +410,8 @@ fn any_message() -> impl Strategy<Value = Message> {
     let entries = proptest::collection::vec(any_entry(), 0..4);
     let append = (any_term(), any_index(), 0..3u64, any_index(), entries, any::<u64>()).prop_map(
         |(term, prev_index, prev_term, leader_commit, entries, stamp)| {
-            let (prev_term, stamp) = (Term(prev_term), Stamp(stamp));
+            let prev_term = Term(prev_term);
+            let stamp = Stamp(stamp);
             Message::AppendEntries(AppendEntries {
                 term,
                 prev_index,
@@ -502,7 +506,8 @@ fn any_input() -> impl Strategy<Value = Input> {
 #[test]
 fn a_leader_that_gets_no_answers_gives_up_although_others_accept_its_messages() {
     let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2]))]));
-    let (mut now, mut out) = (Time(0), Outputs::new());
+    let mut now = Time(0);
+    let mut out = Outputs::new();
     let granted = |term, pre_vote| {
         let result = message::RequestVoteResult {
             term: Term(term),
@@ -579,7 +584,8 @@ proptest! {
     #[test]
     fn cowsql_never_gets_bits_that_it_reads_as_features_or_free_space(script in any_script()) {
         let is_of_cowsql = |term: Term| term.0 % 2 == 0;
-        let (mut raft, mut out) = (Raft::new(options(), 1), Outputs::new());
+        let mut raft = Raft::new(options(), 1);
+        let mut out = Outputs::new();
         for (now, mut input) in (0..).step_by(400).map(Time).zip(script) {
             let mut asks_log_end = false;
             if let Input::Receive { message, .. } = &mut input {

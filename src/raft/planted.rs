@@ -245,7 +245,8 @@ impl Raft {
 
     /// Returns the result of a wrong comparison with a candidate's log.
     pub(super) fn wrongly_compared_logs(&self, request: &RequestVote) -> Option<bool> {
-        let (last_term, last_index) = (self.log.last_term(), self.log.last_index());
+        let last_term = self.log.last_term();
+        let last_index = self.log.last_index();
         match () {
             () if self.has(RaftDefect::VoteIgnoresLog) => Some(true),
             () if self.has(RaftDefect::VoteIgnoresLastTerm) => Some(request.last_index >= last_index),

@@ -453,7 +453,8 @@ impl Progress {
     /// to the stamp `newest`, the newest one given out, do not count.
     pub fn log_lost(&mut self, newest: Stamp, last_index: Index) {
         self.match_index = Index(0);
-        (self.match_stamp, self.loss_stamp) = (newest, newest);
+        self.match_stamp = newest;
+        self.loss_stamp = newest;
         self.probe_from(Index(last_index.0.saturating_add(1)).min(self.next_index));
     }
 

@@ -167,7 +167,8 @@ fn the_log_behind_a_snapshot_is_needed_until_the_server_has_caught_up_or_is_sile
     assert_eq!(progress.log_needed_behind(Time(6)), Some(Index(12)));
     let later = Time(6 + CATCH_UP_SILENCE_MS_MAX);
     assert_eq!(progress.log_needed_behind(later), Some(Index(12)), "the snapshot is still being sent");
-    (progress.is_sending_snapshot, progress.last_contact) = (false, Time(6));
+    progress.is_sending_snapshot = false;
+    progress.last_contact = Time(6);
     assert_eq!(progress.log_needed_behind(later), None);
     progress.succeeded(Index(20));
     progress.caught_up_with(Index(20));

@@ -126,7 +126,8 @@ impl Raft {
         if self.now < self.read_leases.end {
             return;
         }
-        let (change, transfer) = (self.read_leases.change.take(), self.read_leases.transfer.take());
+        let change = self.read_leases.change.take();
+        let transfer = self.read_leases.transfer.take();
         if let Some((token, change)) = change {
             self.start_change(token, change, out);
         }

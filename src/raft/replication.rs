@@ -35,7 +35,8 @@ impl Raft {
 
     /// Sends new entries to a server; with `heartbeat`, at least one message.
     pub(super) fn replicate_to(&mut self, id: ServerId, heartbeat: bool, out: &mut Outputs) {
-        let (readable, needs_round_markers) = (self.readable_index(), self.needs_round_markers(id));
+        let readable = self.readable_index();
+        let needs_round_markers = self.needs_round_markers(id);
         let StateData::Leader(leader) = &mut self.state else { return };
         let Some(server) = self.configurations.current().get(id) else { return };
         let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == id);
@@ -224,7 +225,8 @@ impl Raft {
     pub(super) fn snapshot_sent(&mut self, to: ServerId, ok: bool) {
         let StateData::Leader(leader) = &mut self.state else { return };
         if let Some(progress) = leader.progress.get_mut(&to) {
-            (progress.is_sending_snapshot, progress.last_contact) = (false, self.now);
+            progress.is_sending_snapshot = false;
+            progress.last_contact = self.now;
             match ok {
                 true => progress.snapshot_sent(),
                 false => progress.snapshot_failed(self.now, self.options.heartbeat_timeout_ms),
@@ -252,8 +254,8 @@ impl Raft {
     /// (dissertation 6.2).
     fn check_quorum(&mut self, out: &mut Outputs) {
         let StateData::Leader(leader) = &mut self.state else { return };
-        let (election_ms, heartbeat_ms) =
-            (self.options.election_timeout_ms, self.options.heartbeat_timeout_ms);
+        let election_ms = self.options.election_timeout_ms;
+        let heartbeat_ms = self.options.heartbeat_timeout_ms;
         if self.now.0 < leader.quorum_checked.0 + election_ms {
             return;
         }
@@ -372,7 +374,8 @@ impl Sender<'_> {
                 // entry of this term, so that a C server that accepts it has no other leader's entries behind
                 // it.
                 if heartbeat || probe {
-                    let (prev_index, prev_term) = (self.log.last_index(), self.log.last_term());
+                    let prev_index = self.log.last_index();
+                    let prev_term = self.log.last_term();
                     progress.heartbeat_sent(self.now, prev_index, prev.is_some());
                     send(ToSend::Append(self.message(prev_index, prev_term, Vec::new(), leases)));
                 }
@@ -492,7 +495,8 @@ mod tests {
 
     #[test]
     fn a_message_is_filled_up_to_its_limit_and_a_larger_entry_is_sent_alone() {
-        let (half, large) = (APPEND_BYTES_MAX / 2, APPEND_BYTES_MAX + 8);
+        let half = APPEND_BYTES_MAX / 2;
+        let large = APPEND_BYTES_MAX + 8;
         assert_eq!(first_batch(&[half, half, 24]), (2, APPEND_BYTES_MAX));
         assert_eq!(first_batch(&[half, half + 8, 24]), (1, half));
         assert_eq!(first_batch(&[large, 24]), (1, large));

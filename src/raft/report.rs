@@ -60,7 +60,8 @@ impl Raft {
                 _ if self.reading.contains_key(id) => Some(CatchUp::ReadBack),
                 Mode::Probe { .. } | Mode::Pipeline => None,
             };
-            let (match_index, last) = (progress.match_index, self.log.last_index());
+            let match_index = progress.match_index;
+            let last = self.log.last_index();
             let is_counted =
                 match_index.next() >= self.log.first_index() && last.0 <= match_index.0 + LAG_ENTRIES_MAX;
             let lag_size = is_counted.then(|| self.log.size_between(match_index, last));

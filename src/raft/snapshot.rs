@@ -82,7 +82,8 @@ impl Raft {
         if is_urgent && !self.has(RaftDefect::UrgentSnapshotWaits) {
             return entries > 0;
         }
-        let (least, most) = (*snapshot_log_bytes.start(), *snapshot_log_bytes.end());
+        let least = *snapshot_log_bytes.start();
+        let most = *snapshot_log_bytes.end();
         let least = if self.has(RaftDefect::SnapshotBelowFloor) { 0 } else { least };
         let is_paid = log_bytes >= log_bytes_due.max(least).min(most) || self.has(RaftDefect::SnapshotUnpaid);
         let is_long = entries >= self.options.snapshot_distance_max();

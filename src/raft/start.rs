@@ -25,7 +25,8 @@ impl Raft {
         self.companions = Companions::of(&start, self.options.id);
         let was_always_alone = was_always_alone(&start, self.options.id);
 
-        let (had_amnesia, had_no_log) = (start.has_amnesia, has_no_log(&start));
+        let had_amnesia = start.has_amnesia;
+        let had_no_log = has_no_log(&start);
         let (snapshot_index, snapshot_term) = snapshot_position(&start);
         // The bootstrap entry is committed by definition, as the log of every server in the cluster begins
         // with it.

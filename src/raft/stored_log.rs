@@ -22,7 +22,8 @@ pub struct StoredLog {
 impl StoredLog {
     /// Creates a log of `entries`, which begin at `first_index`.
     pub fn new(first_index: Index, entries: Vec<Entry>) -> StoredLog {
-        let (evicted, evicted_changes) = (VecDeque::new(), Vec::new());
+        let evicted = VecDeque::new();
+        let evicted_changes = Vec::new();
         StoredLog { first_index, evicted, evicted_changes, entries }
     }
 

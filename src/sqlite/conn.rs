@@ -360,7 +360,8 @@ impl Connection {
     /// Removes the function that returns the address of a tokenizer and installs tokenizers at any address.
     /// SQLite's setting for it does not prevent this if the address is a parameter, which clients can send.
     fn remove_fts3_tokenizer(&self) -> Result<(), Error> {
-        let (handle, name) = (self.inner.handle, c"fts3_tokenizer".as_ptr());
+        let handle = self.inner.handle;
+        let name = c"fts3_tokenizer".as_ptr();
         for count in [1, 2] {
             let data = ptr::null_mut();
             let encoding = ffi::SQLITE_UTF8;

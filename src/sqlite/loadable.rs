@@ -103,7 +103,8 @@ fn try_all() -> Result<(), String> {
     if code != ffi::SQLITE_OK {
         return Err(Error::from_code(code).message);
     }
-    let (mut handle, flags) = (ptr::null_mut(), ffi::SQLITE_OPEN_READWRITE);
+    let mut handle = ptr::null_mut();
+    let flags = ffi::SQLITE_OPEN_READWRITE;
     // SAFETY: the name ends with a NUL, and the result is written to a local variable.
     let code = unsafe { ffi::sqlite3_open_v2(c":memory:".as_ptr(), &mut handle, flags, ptr::null()) };
     // SAFETY: the handle is that of the last call, and may be NULL.

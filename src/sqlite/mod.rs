@@ -167,7 +167,8 @@ fn detect_threading() -> Result<Threading, Error> {
 /// Whether SQLite has allocated memory, which it does only after its initialisation. If the application has
 /// disabled the memory statistics, this returns false.
 fn has_allocated() -> bool {
-    let (mut current, mut highest) = (0, 0);
+    let mut current = 0;
+    let mut highest = 0;
     let operation = ffi::SQLITE_STATUS_MEMORY_USED;
     // SAFETY: needs no initialisation. The results are written to local variables.
     let code = unsafe { ffi::sqlite3_status(operation, &mut current, &mut highest, 0) };

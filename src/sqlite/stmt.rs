@@ -135,7 +135,8 @@ impl Statement {
         };
         let changes_rows = || begins_with(sql, &["INSERT", "REPLACE", "UPDATE", "WITH"]);
         let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows());
-        let (inner, Properties { pragma, begins_savepoint, .. }) = (Arc::clone(inner), found);
+        let inner = Arc::clone(inner);
+        let Properties { pragma, begins_savepoint, .. } = found;
         Statement { raw, inner, writes, deepens_schema, pragma, begins_savepoint }
     }
 
@@ -208,12 +209,14 @@ impl Statement {
             Value::Text(text) => {
                 let encoding = ffi::SQLITE_UTF8 as c_uchar;
                 let copy = ffi::SQLITE_TRANSIENT();
-                let (start, len) = (text.as_ptr().cast(), text.len() as u64);
+                let start = text.as_ptr().cast();
+                let len = text.len() as u64;
                 // SAFETY: see `Null`. SQLite copies the `len` readable bytes during the call.
                 unsafe { ffi::sqlite3_bind_text64(raw, number, start, len, copy, encoding) }
             }
             Value::Blob(blob) => {
-                let (start, len) = (blob.as_ptr().cast(), blob.len() as u64);
+                let start = blob.as_ptr().cast();
+                let len = blob.len() as u64;
                 // SAFETY: see `Null`. SQLite copies the `len` readable bytes during the call.
                 unsafe { ffi::sqlite3_bind_blob64(raw, number, start, len, ffi::SQLITE_TRANSIENT()) }
             }

@@ -140,7 +140,8 @@ impl Connection {
     /// Adds a table to this connection.
     pub fn add_table(&self, table: &Arc<Table>) -> Result<(), Error> {
         let _guard = self.inner.enter();
-        let (handle, name) = (self.inner.handle(), table.name.as_ptr());
+        let handle = self.inner.handle();
+        let name = table.name.as_ptr();
         self.inner.noticed().add_table(table);
         let data = Arc::into_raw(table.clone()).cast_mut().cast();
         // SAFETY: the handle is open and locked, and the module is static. SQLite calls `release` once for
@@ -200,7 +201,8 @@ unsafe extern "C" fn disconnect(table: *mut ffi::sqlite3_vtab) -> c_int {
 unsafe extern "C" fn best_index(_: *mut ffi::sqlite3_vtab, info: *mut ffi::sqlite3_index_info) -> c_int {
     // SAFETY: SQLite passes its own object, which no other thread uses.
     let info = unsafe { &mut *info };
-    (info.estimatedCost, info.estimatedRows) = (100.0, 10);
+    info.estimatedCost = 100.0;
+    info.estimatedRows = 10;
     ffi::SQLITE_OK
 }
 
@@ -231,7 +233,8 @@ unsafe extern "C" fn filter(
     // SAFETY: `open` made the cursor, and SQLite makes one call for it at a time.
     let cursor = unsafe { &mut *cursor.cast::<Cursor>() };
     guarded(|| {
-        (cursor.rows, cursor.position) = (table.table.rows(), 0);
+        cursor.rows = table.table.rows();
+        cursor.position = 0;
         ffi::SQLITE_OK
     })
 }
@@ -261,8 +264,10 @@ unsafe extern "C" fn column(
         // SAFETY: SQLite passes the place of the result.
         Some(Cell::Integer(number)) => unsafe { ffi::sqlite3_result_int64(result, *number) },
         Some(Cell::Text(text)) => {
-            let (start, len) = (text.as_ptr().cast(), text.len() as u64);
-            let (copy, encoding) = (ffi::SQLITE_TRANSIENT(), ffi::SQLITE_UTF8 as u8);
+            let start = text.as_ptr().cast();
+            let len = text.len() as u64;
+            let copy = ffi::SQLITE_TRANSIENT();
+            let encoding = ffi::SQLITE_UTF8 as u8;
             // SAFETY: see `Integer`. SQLite copies the `len` readable bytes during the call.
             unsafe { ffi::sqlite3_result_text64(result, start, len, copy, encoding) }
         }

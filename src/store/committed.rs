@@ -54,7 +54,8 @@ fn encode(index: Index, term: Term) -> Vec<u8> {
 
 fn decode(bytes: &[u8]) -> Option<(Index, Term)> {
     let (index, rest) = bytes.split_first_chunk()?;
-    let (index, term) = (Index(u64::from_le_bytes(*index)), Term(u64::from_le_bytes(*rest.first_chunk()?)));
+    let index = Index(u64::from_le_bytes(*index));
+    let term = Term(u64::from_le_bytes(*rest.first_chunk()?));
     (encode(index, term) == bytes).then_some((index, term))
 }
 

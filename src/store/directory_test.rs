@@ -197,7 +197,8 @@ fn a_directory_with_any_part_of_a_log_and_no_term_is_not_bootstrapped() {
 
 #[test]
 fn a_failed_bootstrap_says_why() {
-    let (dir, test_fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+    let dir = tempfile::tempdir().unwrap();
+    let test_fs = TestFs::new();
     test_fs.fail("sync");
     let directory = Directory::open_on(Arc::new(test_fs), dir.path()).unwrap();
     let error = directory.lock().unwrap().bootstrap(&configuration()).unwrap_err().to_string();

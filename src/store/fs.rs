@@ -155,7 +155,8 @@ fn copy_file(fs: &(impl Fs + ?Sized), from: &Path, to: &Path) -> io::Result<()> 
 /// Replaces a file on a full disk: writes into the blocks of the old one, under a temporary name. After a
 /// crash there is no file of this name, or the new one, so the old content must not be needed any more.
 pub(super) fn overwrite_file(fs: &dyn Fs, dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    let (path, temporary) = (dir.join(name), temporary_path(dir, name));
+    let path = dir.join(name);
+    let temporary = temporary_path(dir, name);
     fs.rename(&path, &temporary)?;
     synced(fs.sync_dir(dir))?;
     let file = fs.open(&temporary)?;
@@ -360,7 +361,8 @@ impl DiskFile {
     fn write_direct(&self, bytes: &[u8], offset: u64, flags: ReadWriteFlags) -> rustix::io::Result<()> {
         let mut done = 0;
         while done < bytes.len() {
-            let (rest, offset) = (&bytes[done..], offset + done as u64);
+            let rest = &bytes[done..];
+            let offset = offset + done as u64;
             let written = match flags.is_empty() {
                 true => pwrite(&self.file, rest, offset),
                 false => pwritev2(&self.file, &[IoSlice::new(rest)], offset, flags),
@@ -555,7 +557,8 @@ mod tests {
     #[test]
     fn syncs_reach_the_kernel_and_their_failures_the_caller() {
         // The kernel refuses to sync this device and this directory.
-        let (file, dir) = (DiskFile::new(fs::File::open("/dev/null").unwrap()), Path::new("/proc"));
+        let file = DiskFile::new(fs::File::open("/dev/null").unwrap());
+        let dir = Path::new("/proc");
         let held = Disk.with_open_dir(dir).unwrap().unwrap();
         for result in [file.sync(), file.sync_data(), Disk.sync_dir(dir), held.sync_dir(dir)] {
             assert_eq!(result.unwrap_err().kind(), io::ErrorKind::InvalidInput);
@@ -573,7 +576,8 @@ mod tests {
 
     #[test]
     fn a_file_system_that_cannot_tell_is_not_full_and_has_no_unused_files() {
-        let (plain, path) = (CrashFs::default(), Path::new("/data/file"));
+        let plain = CrashFs::default();
+        let path = Path::new("/data/file");
         assert_eq!(plain.free_space(Path::new("/data")), None);
         assert_eq!(plain.create(path, Existing::Refuse).unwrap().size_if_unused(), None);
     }

@@ -59,7 +59,8 @@ fn a_lock_file_that_cannot_be_opened_is_not_taken_for_a_missing_one() {
 
 #[test]
 fn a_directory_with_a_term_or_a_log_is_not_new() {
-    let (only_term, only_log) = (Built::new(), Built::founded());
+    let only_term = Built::new();
+    let only_log = Built::founded();
     fs::remove_file(only_log.path().join("metadata1")).unwrap();
     for dir in [only_term, only_log] {
         assert!(!Inspection::of(dir.path()).unwrap().is_new());

@@ -176,7 +176,8 @@ fn an_installed_snapshot_takes_the_place_of_the_log_and_the_log_goes_on_behind_i
 
 #[test]
 fn what_was_asked_for_before_is_durable_first_and_what_is_asked_for_after_waits() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start(Arc::new(fs.clone()), dir.path());
     fs.hold("write open-1");
     running.append(1, 1..=1);
@@ -189,7 +190,8 @@ fn what_was_asked_for_before_is_durable_first_and_what_is_asked_for_after_waits(
     running.wait_for(5);
     assert_eq!(running.wait(), Event::SnapshotInstalled { index: Index(20) });
     running.wait_for(22);
-    let (mut done, mut steps) = (fs.operations().into_iter(), Vec::new());
+    let mut done = fs.operations().into_iter();
+    let mut steps = Vec::new();
     for step in [
         "sync_data open-1",
         "rename open-",
@@ -209,7 +211,8 @@ fn what_was_asked_for_before_is_durable_first_and_what_is_asked_for_after_waits(
 fn an_installation_that_fails_before_it_exists_leaves_log_and_snapshots_as_they_are() {
     let meta = ["create tmp-snapshot", "write tmp-snapshot", "sync tmp-snapshot", "rename tmp-snapshot"];
     for failing in meta.into_iter().chain(["rename tmp-received"]) {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = start(Arc::new(fs.clone()), dir.path());
         running.append(1, 1..=5);
         running.wait_for(5);
@@ -253,7 +256,8 @@ fn a_snapshot_that_cannot_count_is_not_installed() {
 #[test]
 fn a_log_that_cannot_be_removed_ends_the_store_and_the_next_start_finds_the_new_state() {
     for failing in ["remove 0000000000000004", "remove 0000000000000001"] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = start(Arc::new(fs.clone()), dir.path());
         // The entries are appended one by one, so that three fill the first segment.
         for index in 1..=5 {
@@ -272,7 +276,8 @@ fn a_log_that_cannot_be_removed_ends_the_store_and_the_next_start_finds_the_new_
 
 #[test]
 fn a_snapshot_that_may_have_stayed_ends_the_store() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start(Arc::new(fs.clone()), dir.path());
     running.append(1, 1..=5);
     running.wait_for(5);
@@ -297,7 +302,8 @@ fn an_installation_is_given_up_when_the_node_stops_or_fails() {
     assert_eq!(state(&load(dir.path())), (0, 1, entries(1, 1..=5)));
     assert!(names(dir.path()).iter().all(|name| !name.starts_with("tmp-")));
 
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start(Arc::new(fs.clone()), dir.path());
     fs.fail("write open-1");
     running.append(1, 1..=1);
@@ -350,7 +356,8 @@ fn a_damaged_snapshot_is_not_read() {
 
 #[test]
 fn without_descriptors_an_installation_waits_where_there_is_no_way_back_and_fails_where_there_is_one() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start(Arc::new(fs.clone()), dir.path());
     running.append(1, 1..=5);
     running.wait_for(5);

@@ -270,7 +270,8 @@ pub(super) fn load<T>(
     recovery: AutoRecovery,
     restore: impl FnOnce(&mut dyn Read) -> Result<T, String>,
 ) -> Result<Loaded<T>, Error> {
-    let (fs, path) = (&*dir.fs, dir.path.as_path());
+    let fs = &*dir.fs;
+    let path = dir.path.as_path();
     let listing = Listing::scan(fs, path).map_err(|e| Error::Load(describe("list", path, &e)))?;
     // The core may have to compare all entries of a server with amnesia.
     let log_memory_bytes = if has_amnesia_mark(fs, path)? { usize::MAX } else { LOG_MEMORY_BYTES };
@@ -374,7 +375,8 @@ impl Source<'_> {
             let last = corrupt.filter(|name| closed.last() == Some(name));
             Damage { text, segment: last.map(SegmentName::Closed) }
         })?;
-        let (has_lost_vote, has_lost_voters) = (false, false);
+        let has_lost_vote = false;
+        let has_lost_voters = false;
         let mut attempt = Attempt { snapshot, log, repairs, notes, has_lost_vote, has_lost_voters };
         self.load_open(open, &mut attempt)?;
         if let Some(reason) = supersession(&attempt, &listing.closed, &closed) {

@@ -58,11 +58,14 @@ impl ClosedSegments<'_> {
     /// Returns the number and the size in bytes of the old segments: those behind which the others fill the
     /// memory. A file without a size counts as empty here, and fails when it is read.
     fn find_old(&self, names: &[ClosedName]) -> (usize, u64) {
-        let (mut old, mut old_bytes, mut new_bytes) = (0, 0_u64, 0_u64);
+        let mut old = 0;
+        let mut old_bytes = 0_u64;
+        let mut new_bytes = 0_u64;
         for name in names.iter().rev() {
             let size = self.fs.size(&self.dir.join(name.to_string())).unwrap_or(0);
             if new_bytes >= self.memory_bytes as u64 {
-                (old, old_bytes) = (old + 1, old_bytes.saturating_add(size));
+                old = old + 1;
+                old_bytes = old_bytes.saturating_add(size);
             } else {
                 new_bytes = new_bytes.saturating_add(size);
             }
@@ -73,7 +76,8 @@ impl ClosedSegments<'_> {
     /// Loads segments one after the other. The entries of the first `old` ones leave the memory at once, so
     /// that one buffer serves all of them and stays in the cache of the processor.
     fn load_part(&self, first: Index, names: &[ClosedName], old: usize) -> Result<StoredLog, Unloadable> {
-        let (mut log, buffers) = (StoredLog::new(first, Vec::new()), SegmentBuffers::default());
+        let mut log = StoredLog::new(first, Vec::new());
+        let buffers = SegmentBuffers::default();
         for (position, name) in names.iter().enumerate() {
             let next = log.next_index();
             if name.first != next {

@@ -135,7 +135,8 @@ impl Built {
     fn load_with_crashes(&self, recovery: AutoRecovery) -> (Loaded, Vec<(String, Files)>) {
         let crash_fs = CrashFs::new(Model::new(&files(self.path())));
         let crashed = Arc::new(parking_lot::Mutex::new(Vec::new()));
-        let (taken, mut random) = (Arc::clone(&crashed), Random(1));
+        let taken = Arc::clone(&crashed);
+        let mut random = Random(1);
         crash_fs.before_each(move |operation, model| {
             let crashes = model.crashes(&mut random, false);
             taken
@@ -517,7 +518,8 @@ fn an_entry_of_an_unknown_type_is_not_taken_for_a_torn_write() {
 #[test]
 fn a_start_fails_if_it_cannot_make_durable_what_it_has_read() {
     for operation in ["open", "write metadata1", "write open-1"] {
-        let (dir, fs) = (Built::founded(), TestFs::new());
+        let dir = Built::founded();
+        let fs = TestFs::new();
         let dir = if operation == "open" { dir } else { dir.open(1, 4..=5, ZEROS) };
         fs.short(rustix::io::Errno::IO, &[operation]);
         let error = load_on(Arc::new(fs), dir.path()).unwrap_err().to_string();
@@ -625,7 +627,8 @@ fn two_threads_load_one_log_and_report_its_first_damage() {
 
     // The second half begins with the segment 14-15.
     for (missing, behind) in [(14, 16), (12, 14)] {
-        let (path, hidden) = (dir.path().join(name(missing)), dir.path().join("hidden"));
+        let path = dir.path().join(name(missing));
+        let hidden = dir.path().join("hidden");
         fs::rename(&path, &hidden).unwrap();
         let expected = format!("segment {}: first index should have been {missing}", name(behind));
         assert!(dir.refusal().contains(&expected), "{}", dir.refusal());

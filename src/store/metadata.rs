@@ -112,7 +112,8 @@ impl Metadata {
             Err(e) if e.kind() == io::ErrorKind::NotFound => Ok((0, Some(Metadata::default()))),
             Err(e) => Err(Error::Metadata(format!("read {name}: {e}"))),
         };
-        let ((first_size, first), (second_size, second)) = (read("metadata1")?, read("metadata2")?);
+        let (first_size, first) = read("metadata1")?;
+        let (second_size, second) = read("metadata2")?;
         // Only the first write of a file, which has version 1 or 2, can leave it too short.
         let short = match (first, second) {
             (None, Some(second)) if !second.is_absent() => Some(("metadata1", first_size)),
@@ -122,7 +123,8 @@ impl Metadata {
         if let Some((name, size)) = short {
             return Err(Error::Metadata(format!("{name} has size {size} instead of {SIZE}")));
         }
-        let (first, second) = (first.unwrap_or_default(), second.unwrap_or_default());
+        let first = first.unwrap_or_default();
+        let second = second.unwrap_or_default();
         if first.version == second.version && !first.is_absent() {
             let version = first.version;
             return Err(Error::Metadata(format!("metadata1 and metadata2 are both at version {version}")));
@@ -147,7 +149,8 @@ impl Metadata {
     ) -> Result<(), Error> {
         let version = self.version + if self.is_misplaced { 2 } else { 1 };
         let next = Metadata { version, is_misplaced: false, term, voted_for };
-        let (name, bytes) = (next.file_name(), next.encode());
+        let name = next.file_name();
+        let bytes = next.encode();
         // A file that the next start would refuse must not replace a valid one.
         Metadata::decode(name, bytes.clone())?;
         let written = write_file(fs, dir, name, &bytes).or_else(|e| match is_no_space(&e) {

@@ -93,7 +93,8 @@ fn damaged_files_are_refused_in_the_words_of_the_c_library() {
 
 #[test]
 fn a_short_file_counts_as_absent_if_a_crash_can_have_left_it() {
-    let (short, first) = (&GOLDEN[..16], patched(8, 1));
+    let short = &GOLDEN[..16];
+    let first = patched(8, 1);
     for (files, version) in [
         (vec![("metadata1", short)], Some(0)),
         (vec![("metadata1", short), ("metadata2", short)], Some(0)),

@@ -246,7 +246,8 @@ impl Store {
             Arc::clone(&cancelled),
         );
         let (reads, to_read) = channel();
-        let (fs, dir) = (Arc::clone(&directory.fs), directory.path.clone());
+        let fs = Arc::clone(&directory.fs);
+        let dir = directory.path.clone();
         let mut store = Store {
             queue,
             spools: Spools::new(fs, dir, Arc::clone(&cancelled), Arc::clone(&snapshots)),

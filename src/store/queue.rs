@@ -246,7 +246,9 @@ mod tests {
 
     #[test]
     fn an_operation_is_repeated_only_after_its_delay_and_never_after_the_end() {
-        let (queue, delay, begin) = (Queue::default(), Duration::from_millis(20), Instant::now());
+        let queue = Queue::default();
+        let delay = Duration::from_millis(20);
+        let begin = Instant::now();
         assert!(queue.wait_to_retry(delay));
         assert!(begin.elapsed() >= delay);
         queue.close();

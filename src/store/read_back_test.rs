@@ -90,7 +90,8 @@ impl Running {
     }
 
     fn truncate(&mut self, from: u64) {
-        (self.seq, self.next) = (self.seq + 1, from);
+        self.seq = self.seq + 1;
+        self.next = from;
         self.store.truncate(Index(from), Seq(self.seq));
         assert_eq!(self.wait(), Event::Persisted { seq: Seq(self.seq) });
     }
@@ -163,7 +164,8 @@ fn an_answer_has_as_many_entries_as_a_message_and_a_large_one_alone() {
 
 #[test]
 fn appends_do_not_wait_for_a_disk_that_takes_long_to_read() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=4, 1));
     fs.hold("read 0000000000000001-0000000000000003");
@@ -176,7 +178,8 @@ fn appends_do_not_wait_for_a_disk_that_takes_long_to_read() {
 
 #[test]
 fn a_failed_read_is_an_answer_and_the_next_one_may_succeed() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=4, 1));
     fs.fail("read 0000000000000001");
@@ -205,7 +208,8 @@ fn a_damaged_entry_is_refused_and_those_before_it_are_read() {
 
 #[test]
 fn what_a_snapshot_has_removed_is_not_there_and_the_rest_is() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=9, 1));
     // The file is renamed after it was found and before it is opened.
@@ -227,7 +231,8 @@ fn what_a_snapshot_has_removed_is_not_there_and_the_rest_is() {
 
 #[test]
 fn a_segment_that_is_truncated_meanwhile_still_gives_what_stays() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=7, 1));
     // At this moment no file name contains these indexes.
@@ -238,7 +243,8 @@ fn a_segment_that_is_truncated_meanwhile_still_gives_what_stays() {
     std::thread::sleep(Duration::from_millis(50));
     fs.release();
     assert_eq!(running.wait(), Event::Persisted { seq: Seq(8) });
-    (running.seq, running.next) = (8, 6);
+    running.seq = 8;
+    running.next = 6;
     running.append(entries(6..=8, 2));
     assert_eq!(answer.recv_timeout(PATIENCE).unwrap(), Ok(entries(4..=5, 1)));
     assert_eq!(running.read_all(4, 8), [entries(4..=5, 1), entries(6..=8, 2)].concat());
@@ -257,7 +263,8 @@ fn what_was_kept_of_a_segment_does_not_come_back_after_a_truncation() {
 
 #[test]
 fn an_installed_snapshot_leaves_nothing_of_the_old_log_to_read() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=7, 1));
     fs.hold("read 0000000000000004-0000000000000006");
@@ -279,13 +286,15 @@ fn wait_for(fs: &TestFs, begin: &str) {
 
 #[test]
 fn a_store_stops_while_entries_are_read() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=4, 1));
     // Otherwise the first read would close the current segment.
     wait_for(&fs, "rename open-1");
     fs.hold("read 0000000000000001-0000000000000003");
-    let (held, later) = (running.ask(1, 3), running.ask(4, 4));
+    let held = running.ask(1, 3);
+    let later = running.ask(4, 4);
     fs.wait_until_held();
     let stopping = std::thread::spawn(move || running.store.stop());
     wait_for(&fs, "rename open-2");
@@ -297,7 +306,8 @@ fn a_store_stops_while_entries_are_read() {
 
 #[test]
 fn followers_that_are_far_from_each_other_make_the_thread_read_each_segment_once() {
-    let (dir, fs) = (directory(), Arc::new(TestFs::new()));
+    let dir = directory();
+    let fs = Arc::new(TestFs::new());
     let mut running = start(Arc::new(Disk), dir.path(), SEGMENT_SIZE);
     running.append(entries(1..=13, 1));
     running.read(13, 13).unwrap();
@@ -339,7 +349,8 @@ fn an_answer_does_not_keep_its_segment_in_memory() {
 fn a_stop_returns_only_after_the_last_answer() {
     let dir = directory();
     let running = start(Arc::new(TestFs::new()), dir.path(), SEGMENT_SIZE);
-    let ((stopped, has_stopped), (answered, has_answered)) = (channel(), channel());
+    let (stopped, has_stopped) = channel();
+    let (answered, has_answered) = channel();
     // The callback gives the stop a chance to overtake it.
     let reply = move |_| answered.send(has_stopped.recv_timeout(Duration::from_millis(100)).is_ok()).unwrap();
     running.store.read_entries(Index(1), Index(1), Box::new(reply));

@@ -96,8 +96,10 @@ fn a_vote_in_the_forced_term_itself_is_kept() {
 #[test]
 fn logs_keep_their_order_whatever_the_metadata_are() {
     // The server with the shorter log has the higher term, because it campaigned without success.
-    let (ahead, behind) = (written(&[1, 3, 3], 3), written(&[1, 3], 9));
-    let (ahead, behind) = (recover(ahead.path()), recover(behind.path()));
+    let ahead = written(&[1, 3, 3], 3);
+    let behind = written(&[1, 3], 9);
+    let ahead = recover(ahead.path());
+    let behind = recover(behind.path());
     assert!((ahead.term, ahead.index) > (behind.term, behind.index));
 }
 
@@ -155,7 +157,8 @@ fn a_crash_at_any_point_leaves_the_old_log_or_the_forced_configuration() {
     directory.recover(&forced(), AutoRecovery::On).unwrap();
     drop(directory);
     models.lock().push(fs.model());
-    let (mut random, mut found) = (Random(1), Vec::new());
+    let mut random = Random(1);
+    let mut found = Vec::new();
     for model in models.lock().iter() {
         for fates in model.crashes(&mut random, false) {
             let after = CrashFs::new(Model::new(&model.after_crash(&fates)));

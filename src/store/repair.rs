@@ -87,7 +87,8 @@ impl RepairPlan {
     pub(super) fn plan_on(fs: Arc<dyn Fs>, path: &Path) -> Result<RepairPlan, Error> {
         let found = Inspection::of_on(&*fs, path)?;
         let lock = lock_if_present(path)?;
-        let (steps, last_index) = (Vec::new(), Index(0));
+        let steps = Vec::new();
+        let last_index = Index(0);
         let mut plan = RepairPlan { steps, last_index, fs, path: path.to_owned(), lock };
         if let Some(contents) = found.contents.as_ref().ok().filter(|contents| !contents.is_lossy()) {
             plan.last_index = contents.last_index;
@@ -409,7 +410,8 @@ impl LogSelection<'_> {
         if let Some(snapshot) = self.snapshot.filter(|snapshot| self.next <= snapshot.index) {
             // A start drops closed segments that end before the snapshot, but only without open ones.
             self.steps.truncate(closed_steps);
-            (self.next, self.is_cut) = (snapshot.index.next(), true);
+            self.next = snapshot.index.next();
+            self.is_cut = true;
             return self.open(listing);
         }
         if self.next > Index(1) {

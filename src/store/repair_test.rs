@@ -149,10 +149,12 @@ fn a_directory_that_cannot_start_is_never_called_sound() {
 
 #[test]
 fn metadata_that_is_missing_or_older_than_the_log_is_replaced() {
-    let (dir, term) = (Built::founded().closed_of(12, 4, 5), 12 + FORCED_TERM_STEP);
+    let dir = Built::founded().closed_of(12, 4, 5);
+    let term = 12 + FORCED_TERM_STEP;
     let reason = "the log is at term 12, the metadata at 9";
     assert_repair(dir, &format!("move metadata1, term {term} as {reason}, keep 5"));
-    let (dir, term) = (Built::founded(), 1 + FORCED_TERM_STEP);
+    let dir = Built::founded();
+    let term = 1 + FORCED_TERM_STEP;
     fs::remove_file(dir.path().join("metadata1")).unwrap();
     assert_repair(dir, &format!("term {term} as metadata1 and metadata2 are missing, keep 3"));
 }
@@ -171,7 +173,8 @@ fn metadata_is_replaced_if_one_of_its_files_was_lost() {
 
 #[test]
 fn each_repair_moves_files_into_a_new_folder_or_says_why_it_cannot() {
-    let (dir, test_fs) = (Built::founded().torn(1), TestFs::new());
+    let dir = Built::founded().torn(1);
+    let test_fs = TestFs::new();
     let run = || RepairPlan::plan_on(Arc::new(test_fs.clone()), dir.path()).unwrap().run();
     fs::create_dir(dir.path().join("removed-1")).unwrap();
     test_fs.no_space(&["create_dir removed-2"], 1);

@@ -61,7 +61,8 @@ pub(super) fn fill_batch(batch: &mut [u8], entries: &[Entry]) {
     assert!((1..=BATCH_ENTRIES_MAX).contains(&count), "a batch of {count} entries");
     let (head, data) = batch.split_at_mut(BATCH_HEADER_SIZE + entries.len() * ENTRY_HEADER_SIZE);
     let (mut checksums, head) = head.split_at_mut(8);
-    let (mut out, mut payloads) = (&mut *head, &mut *data);
+    let mut out = &mut *head;
+    let mut payloads = &mut *data;
     out.put_u64_le(count);
     for entry in entries {
         let size = u32::try_from(entry.payload.len()).expect("callers bound payloads far below 4 GiB");
@@ -332,7 +333,9 @@ pub(super) enum LatestChange {
 /// checksum of their own, so the types of its entries are often known although payloads are damaged. `count`
 /// is the number of entries that the segment must have, if that is known.
 pub(super) fn latest_change(bytes: &Bytes, count: Option<u64>) -> LatestChange {
-    let (mut offset, mut found, mut latest) = (HEADER_SIZE, 0, LatestChange::Absent);
+    let mut offset = HEADER_SIZE;
+    let mut found = 0;
+    let mut latest = LatestChange::Absent;
     while bytes.get(offset..).is_some_and(|rest| rest.iter().any(|byte| *byte != 0)) {
         let Ok(BatchHead { records, unknown: None, data, data_crc }) = read_head(bytes, offset) else {
             return LatestChange::Unknown;

@@ -54,7 +54,8 @@ impl SegmentBuffers {
         let fits = |blocks: &Blocks| (size..=size.saturating_mul(2)).contains(&blocks.capacity());
         let mut blocks = spare.filter(fits).unwrap_or_default();
         blocks.keep(0..0);
-        let (content, mut filled) = (blocks.extend(size)?, 0);
+        let content = blocks.extend(size)?;
+        let mut filled = 0;
         while filled < size {
             match file.read_at(&mut content[filled..], filled as u64) {
                 Ok(0) => break,

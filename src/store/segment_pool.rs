@@ -188,7 +188,8 @@ impl SegmentPool {
             wanted: AtomicBool::new(false),
             batch_bytes: AtomicUsize::new(0),
         });
-        let (shared_too, segment_size) = (Arc::clone(&shared), context.segment_size);
+        let shared_too = Arc::clone(&shared);
+        let segment_size = context.segment_size;
         let mut worker = Worker { context, next_counter: 1, shared: shared_too };
         let thread = std::thread::Builder::new()
             .name("dqlite/segments".into())
@@ -399,7 +400,8 @@ impl Worker {
                 None => self.shared.work.wait(&mut state),
                 Some(retry_at) => {
                     if self.shared.work.wait_until(&mut state, retry_at).timed_out() {
-                        (state.no_spare, state.retry_at) = (None, None);
+                        state.no_spare = None;
+                        state.retry_at = None;
                     }
                 }
             }
@@ -677,7 +679,9 @@ mod tests {
         let context = || {
             let sender = sender.clone();
             let on_event: Arc<OnEvent> = Arc::new(Box::new(move |event| drop(sender.send(event))));
-            let (fs, dir, queue) = (Arc::new(fs.clone()), dir.path().into(), Arc::default());
+            let fs = Arc::new(fs.clone());
+            let dir = dir.path().into();
+            let queue = Arc::default();
             PoolContext { fs, dir, segment_size: ODD_SIZE, queue, on_event, cancelled: Arc::default() }
         };
         let shared = Arc::clone(&SegmentPool::start(context()).unwrap().shared);
@@ -686,7 +690,9 @@ mod tests {
 
     #[test]
     fn a_full_disk_is_tried_again_after_a_delay_and_has_space_when_all_spares_are_ready() {
-        let (dir, fs, begin) = (tempfile::tempdir().unwrap(), TestFs::new(), Instant::now());
+        let dir = tempfile::tempdir().unwrap();
+        let fs = TestFs::new();
+        let begin = Instant::now();
         let (mut worker, events) = worker(&fs, &dir);
         let prepare = |worker: &mut Worker| {
             let prepared = worker.prepare();
@@ -705,7 +711,8 @@ mod tests {
 
     #[test]
     fn a_file_system_without_reservations_gets_zeros_up_to_the_end_of_a_spare() {
-        let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+        let dir = tempfile::tempdir().unwrap();
+        let fs = TestFs::new();
         fs.short(rustix::io::Errno::OPNOTSUPP, &["allocate"]);
         assert_eq!(worker(&fs, &dir).0.prepare().unwrap().filled, ODD_SIZE as u64);
         assert_eq!(fs.size(&dir.path().join("open-1")).unwrap(), ODD_SIZE as u64);
@@ -713,7 +720,8 @@ mod tests {
 
     #[test]
     fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_behind_it_and_two_segments() {
-        let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+        let dir = tempfile::tempdir().unwrap();
+        let fs = TestFs::new();
         let create = |name: &str, size| std::fs::write(dir.path().join(name), vec![1; size]).unwrap();
         for (first, size) in [(1, 100), (4, 200), (7, 400)] {
             create(&format!("{first:016}-{:016}", first + 2), size);

@@ -87,7 +87,10 @@ fn decode_meta(name: SnapshotName, bytes: Bytes) -> Result<SnapshotPoint, String
     let short = |need: usize| move |_: Truncated| format!("short read: {have} bytes instead of {need}");
     let mut reader = Reader::new(bytes.clone());
     let mut word = || reader.u64().map_err(short(META_HEADER_SIZE));
-    let (format, checksum, configuration_index, size) = (word()?, word()?, word()?, word()?);
+    let format = word()?;
+    let checksum = word()?;
+    let configuration_index = word()?;
+    let size = word()?;
     if format != META_FORMAT {
         return Err(format!("unexpected format version {format}"));
     }
@@ -315,7 +318,8 @@ impl Target<'_> {
     }
 
     fn or_remove(&self, done: io::Result<()>) -> Result<(), Error> {
-        let (data, meta) = (self.name.to_string(), self.name.meta());
+        let data = self.name.to_string();
+        let meta = self.name.meta();
         let path = self.dir.join(&data);
         done.map_err(|e| {
             for name in [
@@ -415,7 +419,8 @@ pub(super) struct Sink {
 impl Sink {
     pub(super) fn create(fs: &Arc<dyn Fs>, path: &Path, cancelled: &Arc<AtomicBool>) -> io::Result<Sink> {
         let file = fs.create(path, Existing::Replace)?;
-        let (fs, cancelled) = (Arc::clone(fs), Arc::clone(cancelled));
+        let fs = Arc::clone(fs);
+        let cancelled = Arc::clone(cancelled);
         let dir = path.parent().unwrap_or(path).to_owned();
         Ok(Sink { fs, dir, file, buffer: Vec::new(), offset: 0, unsynced: 0, stays_cached: true, cancelled })
     }

@@ -47,7 +47,8 @@ fn write(dir: &Path, content: &Content, compression: Compression) -> Result<(), 
 
 /// Reads the whole content of a snapshot file.
 fn decode_content(stored: Vec<u8>) -> Result<Vec<u8>, String> {
-    let (size, file) = (stored.len() as u64, Arc::new(stored));
+    let size = stored.len() as u64;
+    let file = Arc::new(stored);
     let read = || {
         let content = StoredContent::of("file".into(), file, size)?;
         let mut bytes = Vec::new();

@@ -85,7 +85,8 @@ impl Running {
     }
 
     fn snapshot_of(&self, index: u64, trailing: u64, content: impl SnapshotContent + 'static) -> Event {
-        let (point, content) = (point(index), Box::new(content));
+        let point = point(index);
+        let content = Box::new(content);
         self.store.store_snapshot(SnapshotRequest {
             point,
             content,
@@ -133,7 +134,8 @@ fn the_log_that_a_follower_needs_stays_however_few_entries_are_to_remain() {
 
 #[test]
 fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_behind_it() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
     running.store.keep_log_behind(Some(Index(1)));
     for index in [6, 12] {
@@ -169,7 +171,8 @@ fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_behind_it() {
 #[test]
 fn a_nearly_full_disk_keeps_no_old_log_except_for_a_follower_that_needs_it() {
     for (needed, first_kept) in [(None, None), (Some(Index(3)), Some(Index(4)))] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let mut running = start(Arc::new(fs.clone()), dir.path());
         running.store.keep_log_behind(needed);
         running.append_to(9);
@@ -194,7 +197,8 @@ fn the_next_snapshot_is_worth_a_log_of_the_size_of_this_one() {
 
 #[test]
 fn a_snapshot_is_urgent_while_it_still_fits_on_a_disk_that_fills_up() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
     running.append_to(3);
     running.snapshot(3, 9);
@@ -269,7 +273,8 @@ fn segments_go_when_all_their_entries_are_behind_the_trailing_ones() {
 
 #[test]
 fn a_snapshot_that_fails_leaves_no_files_and_the_log_goes_on() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
     running.append_to(2);
     let Event::SnapshotFailed { index: Index(2), error } = running.snapshot_of(2, 0, Broken) else {
@@ -289,7 +294,8 @@ fn a_snapshot_that_fails_leaves_no_files_and_the_log_goes_on() {
 
 #[test]
 fn the_space_that_a_snapshot_lacked_is_told_when_it_is_there() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
     running.append_to(2);
     fs.set_space(1000);
@@ -313,7 +319,8 @@ fn the_space_that_a_snapshot_lacked_is_told_when_it_is_there() {
 
 #[test]
 fn a_snapshot_that_lacked_a_descriptor_is_tried_again_soon() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
     running.append_to(2);
     for operation in ["create tmp-snapshot", "list"] {
@@ -382,7 +389,8 @@ impl SnapshotContent for Slow {
 
 #[test]
 fn an_old_snapshot_is_freed_in_steps_unless_it_has_a_reader_or_a_hard_link() {
-    let (dir, backup) = (directory(), directory());
+    let dir = directory();
+    let backup = directory();
     let mut running = start(Arc::new(Disk), dir.path());
     running.append_to(5);
     let size = 2 * SNAPSHOT_SYNC_BYTES as u64 + 1;
@@ -420,7 +428,8 @@ fn snapshot_writer(fs: &TestFs, dir: &Path) -> SnapshotWriter {
 
 #[test]
 fn a_huge_snapshot_is_freed_in_a_limited_number_of_steps() {
-    let (dir, fs) = (tempfile::tempdir().unwrap(), TestFs::new());
+    let dir = tempfile::tempdir().unwrap();
+    let fs = TestFs::new();
     let path = dir.path().join("old");
     let file = fs.create(&path, Existing::Refuse).unwrap();
     file.set_len(2 * FREE_STEPS_MAX * SNAPSHOT_SYNC_BYTES as u64).unwrap();
@@ -464,7 +473,8 @@ fn a_listing_is_not_repeated_after_a_real_failure_or_when_the_node_stops() {
 fn the_first_segment_is_truncated_as_an_open_one_only_if_a_start_could_tell_where_it_begins() {
     // The log begins at 1 without a snapshot, right behind the snapshot of entry 1, or before its end.
     for (snapshot_after, first, is_opened) in [(None, 1, true), (Some(1), 2, true), (Some(3), 1, false)] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let mut running = start(Arc::new(fs.clone()), dir.path());
         if let Some(last) = snapshot_after {
             running.append_to(last);

@@ -304,9 +304,12 @@ impl Writer {
                 }
             }
             let durable = group.requests[reported..].iter().take_while(|(end, ..)| *end <= written);
-            let (mut last, mut bytes) = (None, 0);
+            let mut last = None;
+            let mut bytes = 0;
             for (_, seq, size) in durable {
-                (last, bytes, reported) = (Some(*seq), bytes + size, reported + 1);
+                last = Some(*seq);
+                bytes = bytes + size;
+                reported = reported + 1;
             }
             self.queue.release(bytes);
             if let Some(seq) = last {
@@ -373,7 +376,8 @@ impl Writer {
     fn undo_write(&mut self, mut current: CurrentSegment) -> Result<(), Error> {
         current.spare.filled = current.spare.filled.min(self.segment_size as u64);
         let CurrentSegment { spare, used, .. } = &current;
-        let (size, start) = (self.segment_size as u64, first_block(*used));
+        let size = self.segment_size as u64;
+        let start = first_block(*used);
         let durable = (used - start) as usize;
         self.blocks.as_mut_slice()[durable..].fill(0);
         let dirty = (self.blocks.len() as u64).min(size.saturating_sub(start)) as usize;
@@ -418,7 +422,8 @@ impl Writer {
         self.blocks.keep(0..0);
         let header = self.blocks.extend(HEADER_SIZE).map_err(|e| Error::disk("write", &self.dir, &e))?;
         header.copy_from_slice(&FORMAT.to_le_bytes());
-        let (spare, used) = (self.segments.take()?, HEADER_SIZE as u64);
+        let spare = self.segments.take()?;
+        let used = HEADER_SIZE as u64;
         // The name does not tell the index, by which start-up notices that a file before this one is missing.
         spare.file.note_first_index(self.next_index);
         let current = CurrentSegment { spare, used, first_index: self.next_index };

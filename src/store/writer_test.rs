@@ -150,7 +150,8 @@ fn a_stop_serves_what_is_queued() {
 
 #[test]
 fn what_queues_during_a_sync_is_made_durable_by_one_more() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     let all: Vec<_> = (1..=101).map(|index| entry(index, 8)).collect();
     fs.hold("write open-1");
@@ -169,7 +170,8 @@ fn what_queues_during_a_sync_is_made_durable_by_one_more() {
 
 #[test]
 fn nothing_is_reported_before_it_is_synced() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     fs.hold("sync_data open-1");
     running.append_each(1, &entries(1..=1));
@@ -279,7 +281,8 @@ fn votes_and_appends_become_durable_in_order() {
 #[test]
 fn a_failure_is_reported_once_and_nothing_is_written_after_it() {
     for failing in ["write open-1", "sync_data open-1", "create open-1", "allocate open-1", "sync_dir"] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = start_on(Arc::new(fs.clone()), dir.path());
         fs.fail(failing);
         running.append_each(1, &entries(1..=1));
@@ -303,7 +306,8 @@ fn a_failure_is_reported_once_and_nothing_is_written_after_it() {
 
 #[test]
 fn a_failure_leaves_what_was_reported() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     running.append_each(1, &entries(1..=3));
     running.wait_for(3);
@@ -326,7 +330,8 @@ fn an_append_at_the_wrong_index_is_a_failure() {
 
 #[test]
 fn a_segment_that_cannot_be_closed_is_a_failure() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     running.append_each(1, &entries(1..=1));
     running.wait_for(1);
@@ -339,7 +344,8 @@ fn a_segment_that_cannot_be_closed_is_a_failure() {
 
 #[test]
 fn a_segment_that_cannot_be_closed_is_reported_by_an_idle_node() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     fs.hold("set_len open-1");
     fs.fail("set_len open-1");
@@ -380,7 +386,8 @@ fn a_truncated_log_goes_on_with_other_entries() {
 /// The C library would read either of the two segments, and fail later because of the other.
 #[test]
 fn a_truncated_segment_and_the_shorter_one_are_never_both_there() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     running.append_each(1, &entries(1..=200));
     running.wait_for(200);
@@ -460,11 +467,13 @@ fn with_spares(fs: &TestFs, dir: &Path) -> Running {
 fn spares_that_find_no_space_are_reported_and_prepared_once_there_is_some() {
     // Full, over its quota, or above the size that the process may write (`ulimit -f`).
     for errno in [Errno::NOSPC, Errno::DQUOT, Errno::FBIG] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = with_spares(&fs, dir.path());
         fs.short(errno, &["allocate"]);
         running.store.append(Index(4), vec![entry(4, SEGMENT_SIZE - 96)], Seq(4));
-        let (mut low, mut durable) = (false, false);
+        let mut low = false;
+        let mut durable = false;
         while !(low && durable) {
             match running.wait() {
                 Event::Persisted { .. } => durable = true,
@@ -493,7 +502,8 @@ const OPENS: &[&str] = &["create", "list", "open", "read"];
 #[test]
 fn a_shortage_stops_appends_only_when_all_segments_are_full_and_only_as_long_as_it_lasts() {
     for errno in [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::AGAIN] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = with_spares(&fs, dir.path());
         fs.short(errno, OPENS);
         for index in 4..=6 {
@@ -523,7 +533,8 @@ fn a_shortage_stops_appends_only_when_all_segments_are_full_and_only_as_long_as_
 
 #[test]
 fn votes_and_truncations_wait_for_descriptors() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = with_spares(&fs, dir.path());
     fs.short(Errno::MFILE, OPENS);
     running.store.persist_vote(Term(2), Some(ServerId(7)), Seq(4));
@@ -560,7 +571,8 @@ fn the_directory_is_held_open_for_its_syncs() {
 
 /// Lets the append of the fourth entry fail for lack of space `times` times, and then continues.
 fn drop_and_resume(operation: &'static str, times: usize, entry_4: Entry) {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = with_spares(&fs, dir.path());
     fs.no_space(&[operation], times);
     running.store.append(Index(4), vec![entry_4], Seq(4));
@@ -615,7 +627,8 @@ fn an_entry_larger_than_a_segment_that_finds_no_space_leaves_no_trace() {
 
 #[test]
 fn of_a_request_that_fills_two_segments_what_is_durable_counts() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = with_spares(&fs, dir.path());
     fs.no_space(&["write open-2"], 1);
     let big = |index| entry(index, SEGMENT_SIZE / 2 - 300);
@@ -628,7 +641,8 @@ fn of_a_request_that_fills_two_segments_what_is_durable_counts() {
 
 #[test]
 fn a_vote_needs_no_space_once_both_metadata_files_exist() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     running.store.persist_vote(Term(2), None, Seq(1));
     running.wait_for(1);
@@ -644,7 +658,8 @@ fn a_vote_needs_no_space_once_both_metadata_files_exist() {
 
 #[test]
 fn a_vote_that_finds_no_space_waits_and_holds_up_no_stop() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = start_on(Arc::new(fs.clone()), dir.path());
     fs.no_space(&["create", "rename"], FOREVER);
     running.store.persist_vote(Term(2), None, Seq(1));
@@ -670,12 +685,14 @@ fn a_stop_does_not_wait_for_space() {
     ];
     let ends: [(&str, End); 2] = [("stop", |store| Some(store.stop().unwrap_err())), ("drop", |_| None)];
     for ((what, ask), (end, ended)) in waiting.iter().flat_map(|ask| ends.iter().map(move |end| (ask, end))) {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = with_spares(&fs, dir.path());
         fs.no_space(&["rename open-1 0"], FOREVER);
         ask(&running.store);
         let (sender, answer) = channel();
-        let (store, ended) = (running.store, *ended);
+        let store = running.store;
+        let ended = *ended;
         std::thread::spawn(move || sender.send(ended(store)));
         let error = answer.recv_timeout(PATIENCE).unwrap_or_else(|e| panic!("{what} holds up {end}: {e}"));
         if let Some(error) = error {
@@ -706,7 +723,8 @@ impl SnapshotContent for NoContent {
 
 #[test]
 fn a_sync_that_fails_for_lack_of_space_is_final() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = with_spares(&fs, dir.path());
     fs.no_space(&["sync_data open-1"], FOREVER);
     running.store.append(Index(4), vec![entry(4, 8)], Seq(4));
@@ -720,7 +738,8 @@ fn a_sync_that_fails_for_lack_of_space_is_final() {
 #[test]
 fn the_first_vote_leaves_room_for_the_next_one() {
     for votes_before in [0, 1] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let running = start_on(Arc::new(fs.clone()), dir.path());
         (1..=votes_before).for_each(|seq| running.store.persist_vote(Term(seq + 1), None, Seq(seq)));
         if votes_before > 0 {
@@ -734,7 +753,8 @@ fn the_first_vote_leaves_room_for_the_next_one() {
 
 #[test]
 fn a_truncation_needs_no_more_space_than_a_spare() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = with_spares(&fs, dir.path());
     fs.no_space(&["create", "allocate"], FOREVER);
     running.store.truncate(Index(3), Seq(4));
@@ -758,7 +778,8 @@ impl Running {
 
 #[test]
 fn a_segment_in_which_nothing_is_durable_is_removed_in_the_end() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let running = with_spares(&fs, dir.path());
     fs.no_space(&["write open-2"], 1);
     running.store.append(Index(4), vec![entry(4, 5 * SEGMENT_SIZE)], Seq(4));
@@ -801,7 +822,8 @@ fn stepwise(fs: &TestFs, dir: &Path, segment_size: usize) -> Result<Writer, Erro
 #[test]
 fn a_store_starts_without_space_for_the_second_metadata_file_but_not_on_a_broken_disk() {
     for (errno, starts) in [(Errno::NOSPC, true), (Errno::IO, false)] {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         fs.short(errno, &["create tmp-metadata2"]);
         assert_eq!(stepwise(&fs, dir.path(), SEGMENT_SIZE).is_ok(), starts, "{errno}");
     }
@@ -826,7 +848,8 @@ fn a_busy_disk_thread_keeps_a_buffer_of_up_to_two_segments_or_a_huge_page() {
 
 #[test]
 fn a_write_behind_the_first_block_repeats_only_the_last_one_and_can_be_undone() {
-    let (dir, fs) = (directory(), TestFs::new());
+    let dir = directory();
+    let fs = TestFs::new();
     let mut writer = stepwise(&fs, dir.path(), 4 * BLOCK_SIZE).unwrap();
     let all = [entry(1, BLOCK_SIZE), entry(2, 8)];
     writer.write_batch(&all[..1]).unwrap();
@@ -845,7 +868,8 @@ fn a_write_without_space_is_a_failure_if_its_traces_may_stay() {
     for (times, done, failing, action) in
         [(1, "set_len open-1", "sync open-1", "clean "), (2, "remove open-1", "sync_dir", "remove ")]
     {
-        let (dir, fs) = (directory(), TestFs::new());
+        let dir = directory();
+        let fs = TestFs::new();
         let mut writer = stepwise(&fs, dir.path(), SEGMENT_SIZE).unwrap();
         writer.current = Some(writer.make_room(&[]).unwrap().0);
         fs.no_space(&["write open-1"], times);

@@ -162,8 +162,10 @@ impl VfsDatabase {
             planted,
         };
         state.digest.replace(&state.pages);
-        let (history, state) = (Arc::default(), Ordered::new(RwLock::new(state)));
-        let (fault, index) = (Arc::clone(&registration.fault), Arc::clone(&registration.index));
+        let history = Arc::default();
+        let state = Ordered::new(RwLock::new(state));
+        let fault = Arc::clone(&registration.fault);
+        let index = Arc::clone(&registration.index);
         let name = name.to_vec();
         let Limits { checkpoint_threshold, pinned_pages_max } = limits;
         VfsDatabase {
@@ -293,7 +295,9 @@ impl DatabaseState {
 
     /// Lets the committed view show a revision.
     pub(super) fn commit(&mut self, revision: Revision) {
-        (self.revision, self.committed, self.size) = (revision.id, revision.last_frame, revision.size);
+        self.revision = revision.id;
+        self.committed = revision.last_frame;
+        self.size = revision.size;
         self.is_new = false;
     }
 

@@ -109,7 +109,8 @@ unsafe fn wal<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
 /// # Safety
 /// `buffer` must be valid for writes of `amount` bytes.
 unsafe fn read_request<'a>(buffer: *mut c_void, amount: c_int, offset: i64) -> Option<(&'a mut [u8], u64)> {
-    let (amount, offset) = (usize::try_from(amount).ok()?, u64::try_from(offset).ok()?);
+    let amount = usize::try_from(amount).ok()?;
+    let offset = u64::try_from(offset).ok()?;
     // SAFETY: guaranteed by the caller. The zeros initialise the memory.
     unsafe { buffer.cast::<u8>().write_bytes(0, amount) };
     // SAFETY: guaranteed by the caller.
@@ -158,7 +159,8 @@ unsafe extern "C" fn main_read(
 
 /// Returns the page and the part of it that an access means, unless that is not within one page.
 fn part_of_page(amount: c_int, offset: i64) -> Option<(PageNumber, Range<usize>)> {
-    let (amount, offset) = (usize::try_from(amount).ok()?, u64::try_from(offset).ok()?);
+    let amount = usize::try_from(amount).ok()?;
+    let offset = u64::try_from(offset).ok()?;
     let number = PageNumber::try_from(offset / PAGE_SIZE as u64 + 1).ok()?;
     let start = (offset % PAGE_SIZE as u64) as usize;
     (amount <= PAGE_SIZE - start).then_some((number, start..start + amount))

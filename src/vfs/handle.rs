@@ -161,7 +161,8 @@ impl MainHandle {
         if handle.writing != Writing::No {
             return Err(Error::InTransaction);
         }
-        (handle.view, handle.permit) = (View::Committed, false);
+        handle.view = View::Committed;
+        handle.permit = false;
         if let Some(reading) = &mut handle.reading {
             let mut state = self.database.state.write();
             let generation = state.locks.last_generation();
@@ -239,7 +240,8 @@ impl MainHandle {
         self.unlock_write();
         self.unlock_read();
         let mut handle = self.state.lock();
-        (handle.index, handle.cached) = (WalIndex::default(), None);
+        handle.index = WalIndex::default();
+        handle.cached = None;
     }
 
     /// Executes a call of `xShmLock`.
@@ -298,7 +300,8 @@ impl MainHandle {
         state.locks.acquire(generation);
         state.speculative_holders += u32::from(!is_reader);
         handle.reading = Some(Reading { revision, generation, fetches: 0 });
-        (handle.cached, handle.delayed_at) = (Some(revision.id), None);
+        handle.cached = Some(revision.id);
+        handle.delayed_at = None;
         Ok(())
     }
 
@@ -318,7 +321,8 @@ impl MainHandle {
         let reclaimed = state.reclaim_frames(&self.database);
         drop(state);
         if std::mem::take(&mut handle.reverts) {
-            (handle.view, handle.permit) = (View::Committed, false);
+            handle.view = View::Committed;
+            handle.permit = false;
         }
         drop((handle, unused));
         reclaimed.finish(&self.database);
@@ -342,7 +346,8 @@ impl MainHandle {
             return Err(Error::Outdated);
         }
         if is_reader {
-            (handle.view, handle.reverts) = (View::Speculative, true);
+            handle.view = View::Speculative;
+            handle.reverts = true;
             state.speculative_holders += 1;
         }
         // Only this connection can write now, so its view cannot prevent a checkpoint of other writes.

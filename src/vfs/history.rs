@@ -241,7 +241,8 @@ mod tests {
     const LIMIT: usize = 10 * PAGE_SIZE;
 
     fn step(index: u64, pages: u32) -> Step {
-        let (numbers, replaced) = ((1..=pages).collect(), vec![zeros(); pages as usize]);
+        let numbers = (1..=pages).collect();
+        let replaced = vec![zeros(); pages as usize];
         Step { index, digest: index * 10, size: pages, numbers, replaced }
     }
 

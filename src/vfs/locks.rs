@@ -109,7 +109,8 @@ mod tests {
 
     #[test]
     fn a_lock_is_safe_exactly_while_it_is_kept_for_good() {
-        let (mut locks, mut generation) = (Locks::default(), 0);
+        let mut locks = Locks::default();
+        let mut generation = 0;
         locks.acquire(generation);
         locks.transfer(&mut generation, FOR_GOOD);
         assert!(!locks.begin_generation() && !locks.begin_generation() && !locks.are_free());

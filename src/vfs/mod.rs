@@ -173,7 +173,8 @@ impl Vfs {
         };
         let registration = Registration::register(name)?;
         let pinned_pages_max = AtomicU32::new(PINNED_PAGES_MAX);
-        let (file, planted) = (Mutex::default(), Planted::default());
+        let file = Mutex::default();
+        let planted = Planted::default();
         Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, file, planted })
     }
 

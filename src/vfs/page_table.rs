@@ -118,7 +118,9 @@ mod tests {
         fn a_table_acts_like_a_vector_and_its_copies_never_change(
             steps in proptest::collection::vec((0..3 * PART + 2, any::<Option<u8>>()), 0..40),
         ) {
-            let (mut table, mut model, mut copies) = (PageTable::default(), Vec::new(), Vec::new());
+            let mut table = PageTable::default();
+            let mut model = Vec::new();
+            let mut copies = Vec::new();
             for (number, byte) in steps {
                 if let Some(byte) = byte {
                     table.get_mut(number).into_iter().for_each(|place| *place = page(byte));

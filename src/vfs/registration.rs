@@ -85,7 +85,9 @@ impl Registration {
         // SAFETY: SQLite never frees its own registered VFS objects.
         let unix_file_size = unsafe { (*unix).szOsFile };
         let vfs = Box::into_raw(Box::new(methods(name.as_ptr(), unix_file_size)));
-        let (databases, fault, index) = (RwLock::default(), Arc::default(), Arc::default());
+        let databases = RwLock::default();
+        let fault = Arc::default();
+        let index = Arc::default();
         let registration = Arc::new(Registration {
             vfs,
             name,
@@ -395,7 +397,8 @@ mod tests {
         let vfs = Vfs::register(1000).unwrap();
         vfs.create_database("test.db").unwrap();
         for (name, expected) in [(c"test.db-wal", 1), (c"test.db-journal", 0), (c"other.db-wal", 0)] {
-            let (object, mut exists) = (vfs.registration.vfs, -1);
+            let object = vfs.registration.vfs;
+            let mut exists = -1;
             // SAFETY: the VFS is registered, the name ends with a NUL, and the result has a variable.
             let code = unsafe { access(object, name.as_ptr(), ffi::SQLITE_ACCESS_EXISTS, &raw mut exists) };
             assert_eq!((code, exists), (ffi::SQLITE_OK, expected), "{name:?}");

@@ -15,7 +15,8 @@ use crate::vfs::{Error, Image};
 fn on_disk(checkpoint_threshold: u32) -> (Vfs, Arc<ScratchFile>, Arc<VfsDatabase>) {
     let vfs = Vfs::register(checkpoint_threshold).unwrap();
     vfs.use_file(tempfile::tempfile().unwrap());
-    let (file, database) = (vfs.page_store().0.unwrap(), vfs.create_database("test.db").unwrap());
+    let file = vfs.page_store().0.unwrap();
+    let database = vfs.create_database("test.db").unwrap();
     (vfs, file, database)
 }
 
@@ -25,7 +26,8 @@ fn filled(byte: u8) -> PageRef {
 
 /// Commits a transaction that fills the last pages of the database with a byte.
 fn write(database: &VfsDatabase, numbers: RangeInclusive<usize>, byte: u8) {
-    let (mut first, page) = (empty_database(0), filled(byte));
+    let mut first = empty_database(0);
+    let page = filled(byte);
     PageRef::make_mut(&mut first)[28..32].copy_from_slice(&(*numbers.end() as u32).to_be_bytes());
     let pages = numbers.map(|number| (number as u32, PageRef::clone(&page)));
     database.append(&pages.chain([(1, first)]).collect::<Vec<_>>()).unwrap();

@@ -131,7 +131,8 @@ impl VfsDatabase {
         pages.into_iter().for_each(|(number, page)| state.wal.push_hashed(number, page));
         let result = state.new_revision(state.wal.frame_count(), size);
         let speculative = state.add_speculative(result);
-        (speculative.taken, speculative._charge) = (true, charge);
+        speculative.taken = true;
+        speculative._charge = charge;
         let id = speculative.id;
         Ok(Transaction { id, pages: images, room: Vec::new() })
     }
@@ -144,7 +145,8 @@ impl VfsDatabase {
             oldest => return Err(Error::NotOldest { expected: oldest.map(|s| s.id), given: id }),
         }
         let Some(oldest) = state.pipeline.pop_front() else { return Ok(()) };
-        let (first, last) = (state.committed + 1, oldest.result.last_frame);
+        let first = state.committed + 1;
+        let last = oldest.result.last_frame;
         assert_eq!(state.committed + oldest.frames, last, "a transaction must follow the committed frames");
         let forgotten = self.record(&state, last, oldest.result.size, oldest.deletes);
         state.written += u64::from(oldest.frames);
@@ -203,7 +205,8 @@ impl VfsDatabase {
 
     /// Must be called after the frames from `first` on were committed.
     fn note_commit(&self, state: &mut DatabaseState, first: u32) {
-        let (index, existed) = (self.index.load(Ordering::Relaxed), state.digest.current().is_some());
+        let index = self.index.load(Ordering::Relaxed);
+        let existed = state.digest.current().is_some();
         state.update_digest(first, index);
         if state.digest.current().is_none() {
             self.last_deletion.store(index, Ordering::Release);
@@ -215,7 +218,8 @@ impl VfsDatabase {
 impl DatabaseState {
     /// Begins a write transaction. No other one may be open.
     pub(super) fn begin_write(&mut self) {
-        let (result, frames) = (self.revision_of(View::Speculative), self.wal.frame_count());
+        let result = self.revision_of(View::Speculative);
+        let frames = self.wal.frame_count();
         assert_eq!(result.last_frame, frames, "frames of nobody lie above the speculative view");
         self.writer = Some(OpenWrite { base: frames, result, deletion: Deletion::None });
     }
@@ -263,11 +267,13 @@ impl DatabaseState {
     pub(super) fn end_write(&mut self) -> Vec<Page> {
         let writer = self.writer.take().expect("the WRITE lock is held exactly while `writer` is set");
         let unused = self.wal.truncate(writer.result.last_frame);
-        let (room, charge) = (std::mem::take(&mut self.room), self.charge.take());
+        let room = std::mem::take(&mut self.room);
+        let charge = self.charge.take();
         if writer.result.last_frame > writer.base {
             let closed = self.add_speculative(writer.result);
-            (closed.deletes, closed.room, closed._charge) =
-                (writer.deletion == Deletion::Written, room, charge);
+            closed.deletes = writer.deletion == Deletion::Written;
+            closed.room = room;
+            closed._charge = charge;
         }
         unused
     }
@@ -278,7 +284,9 @@ impl DatabaseState {
         let id = TransactionId(self.next_transaction);
         self.next_transaction += 1;
         self.wal.index_new_frames();
-        let (taken, deletes, room) = (false, false, Vec::new());
+        let taken = false;
+        let deletes = false;
+        let room = Vec::new();
         self.pipeline.push_back(Speculative { id, frames, result, taken, deletes, room, _charge: None });
         self.pipeline.back_mut().expect("it was added above")
     }

@@ -76,7 +76,8 @@ impl VfsDatabase {
     /// version with this index and digest; `None` if any may.
     pub fn changes_since(&self, index: u64, digest: u64) -> (Head, Option<Vec<PageNumber>>) {
         let state = self.state.read();
-        let (head, mut numbers) = (self.head_of(&state), Vec::new());
+        let head = self.head_of(&state);
+        let mut numbers = Vec::new();
         if head.digest == digest {
             return (head, Some(numbers));
         }
@@ -130,7 +131,8 @@ impl VfsDatabase {
         if !self.histories.records(self.serial) {
             return VecDeque::new();
         }
-        let (before, limit) = (self.head_of(state), size_limit(&self.budget));
+        let before = self.head_of(state);
+        let limit = size_limit(&self.budget);
         if deletes || before.size.saturating_sub(size) as usize > limit / PAGE_SIZE {
             return self.histories.interrupt(self.serial);
         }

@@ -1,34 +1,29 @@
-//! Encoding and decoding of the client protocol and of the protocol between servers ([`raft`],
-//! [`raft_decoder`]). This module uses no sockets, no clock and no SQL.
-//!
-//! ```text
-//! client -> server   u64 protocol version, then request frames
-//! server -> client   one response frame per request, or a series of ROWS frames
-//! frame              header (8 bytes, [`frame::Header`]), body (whole 8-byte words)
-//! ```
-//!
-//! Texts, SQL and blobs are byte strings and need not be valid UTF-8, because neither SQLite nor C dqlite
-//! checks this. Decoded values are slices of the received frame.
+//! Encoding and decoding of the protocol between servers ([`raft`], [`raft_decoder`]), beside the client
+//! protocol. This module uses no sockets, no clock and no SQL.
 
-#[cfg(any(feature = "tls", feature = "node"))]
-pub mod access;
-pub mod changes;
-pub mod failure;
-pub mod files;
-pub mod frame;
-pub mod handshake;
-pub mod members;
-pub mod moves;
-pub mod options;
-pub mod outcome;
-pub mod pages;
-#[cfg(feature = "node")]
 pub mod raft;
-#[cfg(feature = "node")]
 pub mod raft_decoder;
-pub mod reads;
-pub mod request;
-pub mod response;
-pub mod role;
-pub mod rows;
-pub mod tuple;
+
+pub use dqlite_protocol::wire::*;
+
+use crate::raft::Role as CoreRole;
+
+impl From<CoreRole> for role::Role {
+    fn from(role: CoreRole) -> role::Role {
+        match role {
+            CoreRole::Voter => role::Role::Voter,
+            CoreRole::Standby => role::Role::Standby,
+            CoreRole::Spare => role::Role::Spare,
+        }
+    }
+}
+
+impl From<role::Role> for CoreRole {
+    fn from(role: role::Role) -> CoreRole {
+        match role {
+            role::Role::Voter => CoreRole::Voter,
+            role::Role::Standby => CoreRole::Standby,
+            role::Role::Spare => CoreRole::Spare,
+        }
+    }
+}

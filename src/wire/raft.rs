@@ -301,7 +301,8 @@ impl Preamble {
     /// Decodes a preamble.
     pub fn decode(bytes: [u8; PREAMBLE_SIZE]) -> Result<Preamble, MessageError> {
         let mut bytes = &bytes[..];
-        let (word, size) = (bytes.get_u64_le(), bytes.get_u64_le());
+        let word = bytes.get_u64_le();
+        let size = bytes.get_u64_le();
         let kind = MessageType::from_word(word).ok_or(MessageError::UnknownType(word))?;
         let refused = MessageError::HeaderSize { kind, size };
         let header_size = usize::try_from(size).map_err(|_| refused.clone())?;
@@ -492,7 +493,9 @@ fn decode_install_snapshot(header: &mut Reader) -> Result<Head, MessageError> {
 }
 
 fn decode_timeout_now(header: &mut Reader) -> Result<Message, MessageError> {
-    let (term, last_index, last_term) = (Term(header.u64()?), Index(header.u64()?), Term(header.u64()?));
+    let term = Term(header.u64()?);
+    let last_index = Index(header.u64()?);
+    let last_term = Term(header.u64()?);
     Ok(Message::TimeoutNow(TimeoutNow { term, last_index, last_term }))
 }
 

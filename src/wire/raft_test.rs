@@ -27,7 +27,8 @@ fn cowsql_reads_neither_features_nor_free_space_in_our_answers() {
     let features = Features::lease(Stamp(0)).with_amnesia();
     let result = AppendEntriesResult { term: Term(2), rejected: Index(7), last_index: Index(5), features };
     assert_eq!(header_of(&Message::AppendEntriesResult(result))[24..28], [0; 4]);
-    let (term, pre_vote) = (Term(2), Some(true));
+    let term = Term(2);
+    let pre_vote = Some(true);
     let vote = RequestVoteResult {
         term,
         granted: true,
@@ -249,7 +250,8 @@ fn every_prefix_of_a_header_is_an_error_or_an_older_form_never_a_panic() {
     let messages =
         [Message::AppendEntries(append(vec![entry])), Message::InstallSnapshot(snapshot(b"12345678"))];
     for message in messages {
-        let (header, kind) = (header_of(&message), preamble_of(&message).kind);
+        let header = header_of(&message);
+        let kind = preamble_of(&message).kind;
         for size in 0..header.len() - 8 {
             assert!(decode_header(kind, header[..size].to_vec()).is_err(), "{kind:?}, {size} bytes");
         }
@@ -388,7 +390,8 @@ proptest! {
         message in prop_oneof![append_entries(), install_snapshot(), votes(), others()]
     ) {
         let head = encode(message).head;
-        let (kind, size) = ((&head[..8]).get_u64_le(), (&head[8..16]).get_u64_le());
+        let kind = (&head[..8]).get_u64_le();
+        let size = (&head[8..16]).get_u64_le();
         prop_assert_eq!(size, (head.len() - PREAMBLE_SIZE) as u64);
         prop_assert!(c_accepts_header(kind, &head[PREAMBLE_SIZE..]));
     }

@@ -54,7 +54,8 @@ pub fn request(header: Header, body: Bytes) -> Result<Bytes, String> {
 
 /// A response, decoded and encoded again.
 pub fn response(frame: &[u8], format: ClusterFormat) -> Result<Bytes, String> {
-    let (header, body) = (header(frame), Bytes::copy_from_slice(&frame[HEADER_SIZE..]));
+    let header = header(frame);
+    let body = Bytes::copy_from_slice(&frame[HEADER_SIZE..]);
     let mut out = BytesMut::new();
     match Response::decode(header, body, format).map_err(|error| error.to_string())? {
         Response::Failure { code, message } => response::failure(&mut out, code, &message),

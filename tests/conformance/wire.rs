@@ -66,7 +66,8 @@ fn replay_all<N>(
             result.err().map(|problem| report(fixture, &problem))
         })
         .collect();
-    let (failed, played) = (failures.len(), fixtures.len());
+    let failed = failures.len();
+    let played = fixtures.len();
     assert!(failures.is_empty(), "{failed} of {played} transcripts:\n\n{}\n", failures.join("\n\n"));
 }
 
@@ -183,7 +184,8 @@ fn a_superseded_transcript_asks_what_its_successor_asks_and_is_answered_otherwis
             .unwrap_or_else(|| panic!("no transcript {case}"))
     };
     for entry in SUPERSEDED_BY_1_18_6 {
-        let (old, new) = (find(entry.case, false), find(entry.case, true));
+        let old = find(entry.case, false);
+        let new = find(entry.case, true);
         let same = old.client_side().zip(new.client_side()).all(|(old, new)| old == new);
         assert!(same, "{}: the two clients did different things", entry.case);
         assert!(
@@ -203,7 +205,8 @@ fn every_exception_is_about_a_recorded_answer() {
         assert!(fixtures.iter().any(|f| f.case == entry.case), "no transcript {}", entry.case);
     }
     for difference in DIFFERENCES {
-        let (case, step) = (difference.case, difference.step);
+        let case = difference.case;
+        let step = difference.step;
         assert!(!difference.why.is_empty());
         let mut answers = fixtures
             .iter()

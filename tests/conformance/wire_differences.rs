@@ -215,7 +215,8 @@ pub const DIFFERENCES: &[Difference] = &[
         case: "pragmas",
         step: 8,
         instead: Instead::Frame(|_| {
-            let (name, types) = (b"journal_mode\0\0\0\0", 3u64.to_le_bytes());
+            let name = b"journal_mode\0\0\0\0";
+            let types = 3u64.to_le_bytes();
             frame(7, &[&1u64.to_le_bytes(), name, &types, b"wal\0\0\0\0\0", &[0xff; 8]])
         }),
         why: "many programs begin with PRAGMA journal_mode=wal, which changes nothing",

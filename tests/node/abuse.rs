@@ -50,7 +50,9 @@ fn a_write_waits_for_a_long_statement_and_reads_do_not() {
     for begin in ["", "BEGIN IMMEDIATE"] {
         let work = Uninterruptible::new();
         let (_directory, node) = node();
-        let (mut slow, mut writer, mut reader) = (open(&node), open(&node), open(&node));
+        let mut slow = open(&node);
+        let mut writer = open(&node);
+        let mut reader = open(&node);
         slow.exec(&format!("CREATE TABLE other (n); {begin}")).unwrap();
         let end = if begin.is_empty() { "" } else { "COMMIT" };
         slow.send(exec(&format!("INSERT INTO other SELECT {}; {end}", work.expression()))).unwrap();
@@ -88,7 +90,8 @@ fn statements_that_cannot_be_interrupted_leave_others_their_answers() {
 #[test]
 fn a_request_of_very_many_statements_lets_others_read_and_write_in_between() {
     let (_directory, node) = node();
-    let (mut busy, mut other) = (open(&node), open(&node));
+    let mut busy = open(&node);
+    let mut other = open(&node);
     other.exec("CREATE TABLE t (n INTEGER PRIMARY KEY); CREATE TABLE other (n)").unwrap();
     busy.send(exec(&"REPLACE INTO t VALUES (1);".repeat(10_000))).unwrap();
     while other.integer("SELECT count(*) FROM t") == 0 {}
@@ -109,7 +112,8 @@ fn a_request_of_very_many_statements_lets_others_read_and_write_in_between() {
 #[test]
 fn an_interrupt_ends_a_request_of_very_many_statements() {
     let (_directory, node) = node();
-    let (mut busy, mut other) = (open(&node), open(&node));
+    let mut busy = open(&node);
+    let mut other = open(&node);
     other.exec("CREATE TABLE t (n INTEGER)").unwrap();
     busy.send(exec(&"INSERT INTO t VALUES (1);".repeat(400_000))).unwrap();
     while other.integer("SELECT count(*) FROM t") == 0 {}

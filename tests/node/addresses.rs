@@ -176,7 +176,8 @@ fn a_copy_of_any_server_stops_and_changes_nothing() {
 fn an_original_that_returns_after_a_copy_has_replaced_it_stops() {
     let mut cluster = with_table(&[VOTER; 3]);
     cluster.members[2].stop();
-    let (old, original) = (cluster.members[2].address, copy_of(cluster.members[2].directory.path()));
+    let old = cluster.members[2].address;
+    let original = copy_of(cluster.members[2].directory.path());
     cluster.members[2].address = free_address();
     cluster.members[2].start();
     is_whole(&cluster);
@@ -186,7 +187,8 @@ fn an_original_that_returns_after_a_copy_has_replaced_it_stops() {
 
 #[test]
 fn a_server_of_another_cluster_with_the_same_id_at_the_old_address_does_not_prevent_a_move() {
-    let (mut cluster, mut other) = (with_table(&[VOTER; 3]), with_table(&[VOTER; 3]));
+    let mut cluster = with_table(&[VOTER; 3]);
+    let mut other = with_table(&[VOTER; 3]);
     other.exec("CREATE TABLE IF NOT EXISTS theirs AS SELECT 7 AS n");
     cluster.members[0].stop();
     other.members[0].stop();

@@ -90,7 +90,8 @@ async fn three_nodes_go_on_without_the_leader_which_comes_back_by_itself() {
     let db = third.database("app");
     db.execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
     db.execute("INSERT INTO t VALUES (?)", params![1]).await.unwrap();
-    let (mut events, address) = (second.events(), first.address().to_owned());
+    let mut events = second.events();
+    let address = first.address().to_owned();
     // Without a handover, like a crash.
     drop(first);
     let is_other = |event: &Event| matches!(event, Event::LeaderChanged(Some(to)) if *to != address);
@@ -244,7 +245,8 @@ async fn a_cluster_under_load_gets_another_certificate_and_no_request_fails() {
 
 #[tokio::test]
 async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
-    let (place, own) = (Place::new(), Place::new());
+    let place = Place::new();
+    let own = Place::new();
     place.write_certificates(&[CERTIFICATE], KEY);
     own.write_certificates(&[include_str!("tls/client.crt"), CERTIFICATE], include_str!("tls/client.key"));
     let node = place.builder().tls().allow("client", Access::ReadOnly).start().await.unwrap();
@@ -264,7 +266,8 @@ async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
 #[tokio::test]
 async fn the_right_dump_copies_and_follows_and_only_admin_writes_the_schema_table() {
     for access in [Access::Dump, Access::ReadWrite] {
-        let (place, own) = (Place::new(), Place::new());
+        let place = Place::new();
+        let own = Place::new();
         place.write_certificates(&[CERTIFICATE], KEY);
         own.write_certificates(
             &[include_str!("tls/client.crt"), CERTIFICATE],
@@ -346,7 +349,8 @@ async fn a_founder_tells_its_leadership_and_the_end() {
 
 #[tokio::test]
 async fn a_server_without_a_cluster_to_join_says_so_and_keeps_its_id() {
-    let (founder, joiner) = (Place::new(), Place::new());
+    let founder = Place::new();
+    let joiner = Place::new();
     let join = || joiner.builder().join([founder.address]);
     let error = join().join_timeout(Duration::from_secs(3)).start().await.err().unwrap();
     assert!(
@@ -373,7 +377,8 @@ async fn a_server_that_has_founded_a_cluster_refuses_to_join_another() {
 
 #[tokio::test]
 async fn nodes_of_the_c_api_start_fail_and_stop_inside_a_runtime_of_the_host() {
-    let (first, second) = (Place::new(), Place::new());
+    let first = Place::new();
+    let second = Place::new();
     let node = TestNode::start(first.directory.path());
     assert!(node.node.handover().is_err());
     node.node.stop().unwrap();

@@ -61,12 +61,14 @@ fn a_copy_with_the_changes_behind_it_is_the_database_at_each_position() {
     let node = TestNode::start(directory.path());
     runtime().block_on(async {
         let client = Client::new([node.address.to_string()]);
-        let (db, other) = (client.database("app"), client.database("other"));
+        let db = client.database("app");
+        let other = client.database("other");
         db.execute_batch("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)").await.unwrap();
         other.execute_batch("CREATE TABLE t (n)").await.unwrap();
         let mut copy = Copy::take(&db).await;
         let mut changes = db.changes(copy.position);
-        let (begin, mut copies) = (SystemTime::now(), BTreeMap::new());
+        let begin = SystemTime::now();
+        let mut copies = BTreeMap::new();
         for round in 0..20i64 {
             for size in [9000, 100] {
                 let values: [Value; 1] = [Value::Integer(size)];
@@ -226,7 +228,8 @@ fn a_server_knows_the_digest_behind_each_recent_transaction() {
     runtime().block_on(async {
         let address = node.address.to_string();
         let client = Client::new([address.clone()]);
-        let (db, other) = (client.database("app"), client.database("other"));
+        let db = client.database("app");
+        let other = client.database("other");
         let mut copies = Vec::new();
         for table in 0..5 {
             for db in [&db, &other] {

@@ -25,7 +25,9 @@ pub struct Member {
 
 impl Member {
     pub fn start(&mut self) {
-        let (id, latency_ms, set) = (self.id, self.latency_ms, self.set);
+        let id = self.id;
+        let latency_ms = self.latency_ms;
+        let set = self.set;
         let settings = |node: &RawNode| {
             node.set_network_latency_ms(latency_ms).unwrap();
             node.set_busy_timeout(BUSY_TIMEOUT_MS).unwrap();
@@ -77,7 +79,8 @@ impl Cluster {
     /// A voter has to catch up for this, the others have not.
     pub fn join_as(&mut self, id: u64, role: u64) {
         let directory = TempDir::new().unwrap();
-        let (latency_ms, set) = (self.latency_ms, self.set);
+        let latency_ms = self.latency_ms;
+        let set = self.set;
         let mut member = Member { id, address: free_address(), directory, latency_ms, set, node: None };
         member.start();
         let address = member.address;

@@ -32,7 +32,8 @@ impl Library {
             |id| TestNode::start_member(id, free_address(), directories[id as usize - 1].path(), |_| {});
         let nodes: Vec<TestNode> = (1..=voters).map(start).collect();
         let client = || Client::new(nodes.iter().map(|node| node.address.to_string()));
-        let (runtime, admin) = (tokio::runtime::Runtime::new().unwrap(), client());
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let admin = client();
         for (id, node) in (1..).zip(&nodes).skip(1) {
             runtime.block_on(admin.add(id, &node.address.to_string())).unwrap();
             runtime.block_on(admin.assign(id, Role::Voter)).unwrap();

@@ -30,11 +30,12 @@ fn integers(client: &mut Client, sql: &str) -> Vec<i64> {
 fn a_prepared_statement_that_had_nothing_to_do_writes_when_it_has() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut client, mut other) = (node.open("test.db"), node.open("test.db"));
+    let mut client = node.open("test.db");
+    let mut other = node.open("test.db");
     let drop = prepare(&mut client, "DROP TABLE IF EXISTS t");
     other.exec("CREATE TABLE t(a)").unwrap();
-    let (create, reindex) =
-        (prepare(&mut client, "CREATE TABLE IF NOT EXISTS t(a)"), prepare(&mut client, "REINDEX"));
+    let create = prepare(&mut client, "CREATE TABLE IF NOT EXISTS t(a)");
+    let reindex = prepare(&mut client, "REINDEX");
     other.exec("CREATE INDEX i ON t(a); INSERT INTO t VALUES (1)").unwrap();
     for statement in [reindex, drop, create] {
         exec_prepared(&mut client, statement).unwrap();
@@ -50,7 +51,8 @@ fn pragmas_act_when_they_are_executed_and_never_in_a_statement_that_is_refused()
     for (pragma, value) in
         [("foreign_keys", 0), ("recursive_triggers", 1), ("cache_size", 7), ("temp_store", 2)]
     {
-        let (get, set) = (format!("PRAGMA {pragma}"), format!("PRAGMA {pragma} = {value}"));
+        let get = format!("PRAGMA {pragma}");
+        let set = format!("PRAGMA {pragma} = {value}");
         let before = client.integer(&get);
         assert_ne!(before, value);
         for refused in [format!("SELECT 1; {set}"), format!("{set}; SELECT 1"), format!(" ;{set};{set}")] {
@@ -123,7 +125,8 @@ fn a_database_is_deleted_by_nothing_but_the_commit_of_a_transaction_that_only_de
 fn an_exec_whose_commit_fails_leaves_no_transaction_open() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut client, mut other) = (node.open("test.db"), node.open("test.db"));
+    let mut client = node.open("test.db");
+    let mut other = node.open("test.db");
     let child = "CREATE TABLE child(a REFERENCES parent(id) DEFERRABLE INITIALLY DEFERRED)";
     let trigger = "CREATE TRIGGER g BEFORE INSERT ON t BEGIN \
                    INSERT INTO child VALUES(new.a); SELECT raise(IGNORE); END";
@@ -149,7 +152,8 @@ fn an_exec_whose_commit_fails_leaves_no_transaction_open() {
 fn a_statement_that_rolls_its_transaction_back_leaves_none_open() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut client, mut other) = (node.open("test.db"), node.open("test.db"));
+    let mut client = node.open("test.db");
+    let mut other = node.open("test.db");
     let trigger =
         "CREATE TRIGGER g BEFORE INSERT ON t WHEN new.a = 9 BEGIN SELECT raise(ROLLBACK, 'no'); END";
     client.exec(&format!("CREATE TABLE t(a UNIQUE); INSERT INTO t VALUES(1); {trigger}")).unwrap();
@@ -180,7 +184,8 @@ fn optimize_has_its_effect_however_it_is_asked_for() {
         )
     };
     for (name, sql) in [("pragma", "PRAGMA optimize"), ("table", "SELECT * FROM pragma_optimize")] {
-        let (mut client, mut other) = (node.open(name), node.open(name));
+        let mut client = node.open(name);
+        let mut other = node.open(name);
         client.exec(&format!("CREATE TABLE t(a); CREATE INDEX i ON t(a); {}; ANALYZE", rows(30))).unwrap();
         client.exec(&rows(3000)).unwrap();
         let mut client = node.open(name);

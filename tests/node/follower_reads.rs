@@ -137,7 +137,8 @@ fn a_handle_reads_on_its_first_address_and_never_misses_a_write_of_its_client() 
 #[test]
 fn a_read_after_a_wait_sees_the_commit_that_has_ended_the_wait() {
     let cluster = cluster_of(&[VOTER, STANDBY]);
-    let (db, mut watch) = (database(&cluster, 1).with_read_mode(ReadMode::AnyAge), Watch::new());
+    let db = database(&cluster, 1).with_read_mode(ReadMode::AnyAge);
+    let mut watch = Watch::new();
     for n in 1..=10 {
         cluster.exec(&format!("REPLACE INTO t VALUES ({n})"));
         db.changed(&mut watch).unwrap();
@@ -163,13 +164,15 @@ async fn an_embedded_node_reads_its_own_copy_and_certificates_keep_their_rights(
     let nodes = [nodes.0, nodes.1, nodes.2];
     nodes[0].database(NAME).execute("CREATE TABLE t (n)", params![]).await.unwrap();
     for node in &nodes {
-        let (db, begin) = (node.database(NAME).with_read_mode(ReadMode::Linearizable), Instant::now());
+        let db = node.database(NAME).with_read_mode(ReadMode::Linearizable);
+        let begin = Instant::now();
         let executor = async || db.query_as::<String>("SELECT address FROM dqlite_status", params![]).await;
         while executor().await.unwrap() != [node.address()] {
             assert!(begin.elapsed() < PATIENCE, "{} never answers", node.address());
         }
     }
-    let (certificate, key) = (folders[0].path().join("own.crt"), folders[0].path().join("own.key"));
+    let certificate = folders[0].path().join("own.crt");
+    let key = folders[0].path().join("own.key");
     std::fs::write(&certificate, [include_str!("tls/client.crt"), include_str!("tls/cluster.crt")].concat())
         .unwrap();
     std::fs::write(&key, include_str!("tls/client.key")).unwrap();
@@ -329,7 +332,8 @@ fn a_reader_follows_changes_of_the_schema_and_a_database_that_is_deleted_and_cre
 fn an_open_read_keeps_its_state_while_entries_are_applied_and_does_not_delay_a_snapshot() {
     let cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, node| node.set_segment_size(1 << 16).unwrap());
     cluster.exec("CREATE TABLE t (n PRIMARY KEY); CREATE TABLE other (n); INSERT INTO other VALUES (1)");
-    let (mut open, mut newest) = (reader(&cluster, 1, ANY_AGE), reader(&cluster, 1, 0));
+    let mut open = reader(&cluster, 1, ANY_AGE);
+    let mut newest = reader(&cluster, 1, 0);
     open.exec("BEGIN").unwrap();
     assert_eq!(count(&mut open), 0);
     cluster.exec("INSERT INTO t VALUES (0)");

@@ -46,7 +46,8 @@ struct Loss {
 impl Loss {
     /// `role` is the number of the role that the founder has in the end.
     fn new(role: u64) -> Loss {
-        let (address, lost) = (free_address(), TempDir::new().unwrap());
+        let address = free_address();
+        let lost = TempDir::new().unwrap();
         let founder = start(1, address, lost.path());
         let mut client = founder.open("app");
         client.exec("CREATE TABLE t (v); INSERT INTO t VALUES ('old')").unwrap();
@@ -154,7 +155,8 @@ fn after_writes_it_stops_for_good_keeps_them_and_its_advice_works() {
 fn it_also_stops_if_another_server_has_joined_it_meanwhile() {
     let mut loss = Loss::new(0);
     loss.stop_others();
-    let (founder, directory) = (loss.start_founder(), TempDir::new().unwrap());
+    let founder = loss.start_founder();
+    let directory = TempDir::new().unwrap();
     let joiner = start(7, free_address(), directory.path());
     let mut client = founder.open("app");
     client.call(Request::Add(request::Server { id: 7, address: joiner.address.to_string().into() })).unwrap();
@@ -195,8 +197,8 @@ fn another_server_that_is_started_as_a_founder_stops_and_is_told_its_id() {
 #[test]
 fn a_server_that_was_added_with_a_wrong_id_stops_no_founder() {
     let directories = [(); 2].map(|()| TempDir::new().unwrap());
-    let (founder, other) =
-        (TestNode::start(directories[0].path()), start(4, free_address(), directories[1].path()));
+    let founder = TestNode::start(directories[0].path());
+    let other = start(4, free_address(), directories[1].path());
     let mut client = founder.connect();
     client.call(Request::Add(request::Server { id: 5, address: other.address.to_string().into() })).unwrap();
     // The other server has the configuration of the founder, as after entries from it.

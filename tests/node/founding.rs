@@ -132,7 +132,8 @@ async fn a_server_without_its_disk_waits_for_the_others_and_takes_its_former_pla
     let mut all = machines::<3>();
     let nodes = start_all(all.iter().map(|one| one.with(&all))).await;
     write(&nodes[0]).await;
-    let (id, servers) = (nodes[0].id(), nodes[0].servers());
+    let id = nodes[0].id();
+    let servers = nodes[0].servers();
     // Without a handover, which would change the roles.
     drop(nodes);
     let is_down = |one: &Machine| dqlite::internals::store::Inspection::of(one.directory.path()).is_ok();

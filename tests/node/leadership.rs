@@ -136,7 +136,8 @@ fn every_request_is_answered_as_the_leadership_it_belongs_to_demands() {
     let cluster = Cluster::with_latency(3, 100);
     cluster.exec("CREATE TABLE t (n INTEGER)");
     let here = cluster.leader_index();
-    let (there, aside) = ((here + 1) % 3, (here + 2) % 3);
+    let there = (here + 1) % 3;
+    let aside = (here + 2) % 3;
     let id = cluster.members[here].id;
 
     let mut stranger = Client::connect(cluster.members[aside].address).unwrap();
@@ -205,7 +206,8 @@ impl InFlight {
         let mut holder = self.client("rows nobody takes and a transaction");
         holder.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
         self.add("rows nobody takes and a transaction", holder, query_sql(ENDLESS_ROWS), NOT_LEADER);
-        let (mut holder, queued) = (self.client("queue"), self.client("queue"));
+        let mut holder = self.client("queue");
+        let queued = self.client("queue");
         holder.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
         self.add("queue", queued, exec_sql("INSERT INTO t VALUES (1)"), NOT_LEADER);
         // What was committed before the part that was cut off stands, so that "not leader" would be wrong.
@@ -515,7 +517,8 @@ fn clients_that_follow_the_leader_see_no_failure_when_it_is_transferred() {
     cluster.exec("CREATE TABLE t (n INTEGER)");
     let nodes: Vec<SocketAddr> = cluster.members.iter().map(|m| m.address).collect();
     let client = || Following { nodes: nodes.clone(), leader: None, connection: None };
-    let (stop, acknowledged) = (AtomicBool::new(false), Acknowledged::default());
+    let stop = AtomicBool::new(false);
+    let acknowledged = Acknowledged::default();
     let mut answered = Vec::new();
     std::thread::scope(|scope| {
         let _stop = Stop(&stop);
@@ -555,7 +558,8 @@ fn clients_that_follow_the_leader_see_no_failure_when_it_is_transferred() {
     assert_eq!(gaps.len(), transfers);
     answered.sort_unstable_by(f64::total_cmp);
     for (what, times) in [("ms without a write", gaps), ("ms until TRANSFER was answered", answered)] {
-        let (median, worst) = (times[times.len() / 2], times[times.len() - 1]);
+        let median = times[times.len() / 2];
+        let worst = times[times.len() - 1];
         let load = format!("{transfers} transfers, {writers} writers, {writes} writes");
         println!("{load}: {what}: median {median:.1}, worst {worst:.1}");
     }

@@ -29,7 +29,8 @@ fn waiting(db: &blocking::Database) -> Result<(), Error> {
 
 #[test]
 fn the_examples_for_migrations_rows_and_waiting_run() {
-    let (page, source) = (include_str!("../../docs/clients.md"), include_str!("manual.rs"));
+    let page = include_str!("../../docs/clients.md");
+    let source = include_str!("manual.rs");
     for heading in ["\n## Rows and parameters in Rust", "\n## Migrations", "\n## Waiting for a commit"] {
         let (_, rest) = page.split_once(heading).unwrap().1.split_once("```rust,ignore\n").unwrap();
         let lines = rest.lines().take_while(|line| *line != "```");

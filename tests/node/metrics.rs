@@ -60,7 +60,8 @@ fn skip_labels(line: &str) -> Option<&str> {
 fn parse(text: &str) -> BTreeMap<String, String> {
     let mut kinds = BTreeMap::new();
     let mut current = String::new();
-    let (mut below, mut series) = (0.0, BTreeSet::new());
+    let mut below = 0.0;
+    let mut series = BTreeSet::new();
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
             current = help.split_once(' ').expect("each metric has a description").0.to_owned();
@@ -133,7 +134,8 @@ fn documented_order(text: &str) -> Vec<String> {
 
 #[test]
 fn a_node_is_healthy_while_it_works_and_ready_once_it_knows_a_leader() {
-    let (first, second) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let first = TempDir::new().unwrap();
+    let second = TempDir::new().unwrap();
     let (_leader, leading) = start(first.path(), 1);
     let (_stranger, alone) = start(second.path(), 2);
     for address in [leading, alone] {
@@ -154,7 +156,9 @@ fn a_node_is_not_ready_while_it_lacks_many_entries() {
     // The test is a leader whose entries do not arrive.
     let mut leader = node.connect();
     leader.send(Request::Connect(Server { id: 1, address: free_address().to_string().into() })).unwrap();
-    let (term, last, entries) = (Term(1), Index(5000), Vec::new());
+    let term = Term(1);
+    let last = Index(5000);
+    let entries = Vec::new();
     let heartbeat = AppendEntries {
         term,
         prev_index: last,
@@ -163,7 +167,8 @@ fn a_node_is_not_ready_while_it_lacks_many_entries() {
         entries,
         stamp: Stamp(0),
     };
-    let (heartbeat, deadline) = (encode(Message::AppendEntries(heartbeat)).head, Instant::now() + PATIENCE);
+    let heartbeat = encode(Message::AppendEntries(heartbeat)).head;
+    let deadline = Instant::now() + PATIENCE;
     loop {
         leader.stream.write_all(&heartbeat).unwrap();
         let answer = ask(address, "GET /readyz");

@@ -33,10 +33,12 @@ async fn programs_that_start_at_once_apply_each_migration_once_while_the_leader_
     all.extend((2..=20).map(|n| (n * 10, format!("INSERT INTO t VALUES ({n}); CREATE TABLE t{n} (n)"))));
     let mut programs = tokio::task::JoinSet::new();
     for _ in 0..5 {
-        let (db, all) = (client().database("app"), all.clone());
+        let db = client().database("app");
+        let all = all.clone();
         programs.spawn(async move { db.migrate(&all).await.unwrap() });
     }
-    let (db, mut watch) = (client().database("app"), dqlite::Watch::new());
+    let db = client().database("app");
+    let mut watch = dqlite::Watch::new();
     while db.query("SELECT * FROM t3", params![]).await.is_err() {
         db.changed(&mut watch).await.unwrap();
     }
@@ -65,7 +67,9 @@ fn a_migration_that_fails_has_no_effect_and_those_before_it_stay() {
 #[test]
 fn a_history_that_differs_from_the_list_is_noticed_before_anything_is_applied() {
     let (_directory, _node, db) = start();
-    let (first, third, last) = ((1, LIBRARY), (3, "SELECT 1"), (9, "DELETE FROM book"));
+    let first = (1, LIBRARY);
+    let third = (3, "SELECT 1");
+    let last = (9, "DELETE FROM book");
     assert_eq!(db.migrate(&[first, third]).unwrap(), 2);
     assert_eq!(db.migrate(&[(1, &*LIBRARY.replace('\n', "\r\n")), third]).unwrap(), 0);
     for (list, expected) in [

@@ -45,7 +45,8 @@ fn file(directory: &TempDir, name: &str) -> String {
 impl Site {
     async fn of(size: usize, settings: Settings) -> Site {
         let directories = (0..size).map(|_| TempDir::new().unwrap()).collect();
-        let (addresses, nodes) = ((0..size).map(|_| address()).collect(), (0..size).map(|_| None).collect());
+        let addresses = (0..size).map(|_| address()).collect();
+        let nodes = (0..size).map(|_| None).collect();
         let mut site = Site { directories, addresses, nodes, settings, rows: 0 };
         site.start_all().await;
         site.node(0)
@@ -143,14 +144,16 @@ async fn a_spare_and_the_only_voter_move() {
 async fn a_copy_is_refused_beside_its_original_and_also_while_that_is_down() {
     for size in [1, 3] {
         let mut site = Site::of(size, |builder| builder).await;
-        let (copy, elsewhere) = (copy_of(site.directories[0].path()), address());
+        let copy = copy_of(site.directories[0].path());
+        let elsewhere = address();
         let refusal = async || builder(&copy, &elsewhere).start().await.err().unwrap().to_string();
         assert!(refusal().await.starts_with("a copy: "));
         site.nodes[0].take().unwrap().stop().await.unwrap();
         assert!(refusal().await.contains(&site.addresses[0]));
         // The advice works.
         fs::remove_file(copy.path().join("copied")).unwrap();
-        (site.directories[0], site.addresses[0]) = (copy, elsewhere);
+        site.directories[0] = copy;
+        site.addresses[0] = elsewhere;
         site.start_all().await;
         let leader = || site.node(0).leader();
         until("a leader", async || leader().is_some()).await;

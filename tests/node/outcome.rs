@@ -90,7 +90,8 @@ fn stop_leader(cluster: &mut Cluster) {
 
 /// Restarts the only node after it has stored so many snapshots with later entries.
 fn restart_after(cluster: &mut Cluster, snapshots: usize) {
-    let (mut client, begin) = (cluster.members[0].node.as_ref().unwrap().open("other"), Instant::now());
+    let mut client = cluster.members[0].node.as_ref().unwrap().open("other");
+    let begin = Instant::now();
     client.exec("CREATE TABLE IF NOT EXISTS filler (n)").unwrap();
     for _ in 0..snapshots {
         let newest = client.integer("SELECT applied_index FROM dqlite_status");
@@ -183,7 +184,8 @@ const PATHS: [(&str, Path); 10] = [
 
 #[test]
 fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connection_breaks() {
-    let (stage, mut value) = (Stage::new(1), 0);
+    let stage = Stage::new(1);
+    let mut value = 0;
     let is_sql = |request: &Request| executes(request) || matches!(request, Request::Prepare { .. });
     for (name, path) in PATHS {
         for fault in [Fault::Delay, Fault::Cut, Fault::LoseAnswer] {
@@ -304,7 +306,8 @@ fn temporary_tables_are_reported_as_lost_after_a_commit_without_an_answer() {
 
 /// Opens a connection whose requests have ids.
 fn tracked(node: &TestNode) -> (support::Client, Tracking) {
-    let (mut client, options) = (node.open("app"), Options { tracks_commits: true, ..Options::default() });
+    let mut client = node.open("app");
+    let options = Options { tracks_commits: true, ..Options::default() };
     let Response::Tracking(tracking) = client.call(Request::Options { options, last_insert_id: 0 }).unwrap()
     else {
         panic!("no ids")
@@ -344,7 +347,9 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
     let committed = |last_insert_id, rows_affected, code| {
         Outcome::Committed(Receipt::new(ExecResult { last_insert_id, rows_affected }, code))
     };
-    let (done, part, no) = (Receipt::DONE, Receipt::PART, Outcome::NotCommitted);
+    let done = Receipt::DONE;
+    let part = Receipt::PART;
+    let no = Outcome::NotCommitted;
     let outcomes = [1, 2, 3, 4, 5].map(|number| ask(&node, tracking.ticket(number)));
     assert_eq!(outcomes, [committed(0, 0, done), no, committed(2, 2, done), committed(2, 2, part), no]);
     assert_eq!(client.call(Request::Leader).unwrap_err(), support::disconnected());
@@ -358,7 +363,8 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
 fn a_client_that_does_not_ask_for_ids_gets_no_further_frames() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut client, options) = (node.open("app"), Options { limits_waits: true, ..Options::default() });
+    let mut client = node.open("app");
+    let options = Options { limits_waits: true, ..Options::default() };
     assert!(matches!(client.call(Request::Options { options, last_insert_id: 0 }), Ok(Response::Options(_))));
     client.exec("CREATE TABLE t (n)").unwrap();
     assert!(matches!(client.call(Request::Leader), Ok(Response::Server { .. })));
@@ -385,7 +391,8 @@ fn the_question_ends_a_statement_that_runs_or_waits_for_the_lane() {
     let clients = [ENDLESS_INSERT, "INSERT INTO t VALUES (1)"].map(|sql| {
         let (mut client, tracking) = tracked(&node);
         client.send(Request::ExecSql(text(sql, &[]))).unwrap();
-        let (begin, running) = (Instant::now(), "SELECT count(*) FROM dqlite_statements WHERE ");
+        let begin = Instant::now();
+        let running = "SELECT count(*) FROM dqlite_statements WHERE ";
         let state = if sql == ENDLESS_INSERT {
             "sql LIKE 'INSERT%' AND running_ms > 50"
         } else {

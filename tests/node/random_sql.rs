@@ -118,12 +118,14 @@ impl Generator {
 
     /// Returns the end of a subquery that depends on the row of the outer query.
     fn correlated(&mut self, scope: Scope<'_>) -> String {
-        let (source, comparison) = (self.pick(&SOURCES), self.pick(&COMPARISONS));
+        let source = self.pick(&SOURCES);
+        let comparison = self.pick(&COMPARISONS);
         format!("FROM {source} s WHERE {} {comparison} {}", self.column(&["s"]), self.column(scope))
     }
 
     fn condition(&mut self, scope: Scope<'_>, depth: u32) -> String {
-        let (left, not) = (self.expression(scope, depth), self.pick(&["", "NOT "]));
+        let left = self.expression(scope, depth);
+        let not = self.pick(&["", "NOT "]);
         match self.below(if depth == 0 { 7 } else { 11 }) {
             0..=2 => format!("{left} {} {}", self.pick(&COMPARISONS), self.expression(scope, 0)),
             3 => format!("{left} {not}BETWEEN {} AND {}", self.below(5), self.below(KEYS)),
@@ -144,8 +146,10 @@ impl Generator {
         let scope = &["x", "y", "z"][..self.random.one_of(&[1, 1, 2, 2, 3])];
         let mut from = format!("FROM {} x", self.pick(&SOURCES));
         for (before, name) in (1..).zip(&scope[1..]) {
-            let (join, source) = (self.pick(&["JOIN", "LEFT JOIN", "CROSS JOIN"]), self.pick(&SOURCES));
-            let (key, other) = (self.pick(&["id", "id", "a"]), self.column(&scope[..before]));
+            let join = self.pick(&["JOIN", "LEFT JOIN", "CROSS JOIN"]);
+            let source = self.pick(&SOURCES);
+            let key = self.pick(&["id", "id", "a"]);
+            let other = self.column(&scope[..before]);
             write!(from, " {join} {source} {name} ON {name}.{key} = {other}").unwrap();
         }
         if self.random.permille(700) {
@@ -157,7 +161,8 @@ impl Generator {
     fn query(&mut self) -> String {
         let (from, scope) = self.tables();
         let [first, second] = [1, 2].map(|depth| self.expression(scope, depth));
-        let (key, aggregate) = (self.column(scope), self.pick(&AGGREGATES));
+        let key = self.column(scope);
+        let aggregate = self.pick(&AGGREGATES);
         let distinct = self.pick(&["", "", "DISTINCT "]);
         match self.below(9) {
             0 => format!("SELECT * {from}"),
@@ -191,8 +196,10 @@ impl Generator {
     fn write(&mut self) -> String {
         let table = self.pick(&TABLES);
         let conflict = self.pick(&["", " OR IGNORE", " OR REPLACE", " OR REPLACE", " OR FAIL"]);
-        let (column, value) = (self.pick(&COLUMNS[1..]), self.expression(&[table], 1));
-        let (condition, key) = (self.condition(&[table], 1), self.below(KEYS));
+        let column = self.pick(&COLUMNS[1..]);
+        let value = self.expression(&[table], 1);
+        let condition = self.condition(&[table], 1);
+        let key = self.below(KEYS);
         match self.below(9) {
             0..=2 => format!("INSERT{conflict} INTO {table} VALUES {}", self.list(3, Generator::row)),
             3 => format!(
@@ -217,7 +224,8 @@ impl Generator {
 
     /// Replaces an index, a view or a trigger, or works on all indexes.
     fn change_of_schema(&mut self) -> String {
-        let (table, number) = (self.pick(&TABLES), self.below(4));
+        let table = self.pick(&TABLES);
+        let number = self.below(4);
         match self.below(8) {
             0..=2 => {
                 let unique = self.pick(&["", "", "", "UNIQUE "]);
@@ -229,7 +237,8 @@ impl Generator {
                 )
             }
             3 | 4 => {
-                let (view, other) = (number % 2, self.pick(&TABLES));
+                let view = number % 2;
+                let other = self.pick(&TABLES);
                 let query = match self.below(3) {
                     0 => format!("SELECT id, a + 1, upper(b), c FROM {table} WHERE id % 4 <> {number}"),
                     1 => format!("SELECT min(id), a, max(b), count(*) FROM {table} GROUP BY a"),
@@ -240,7 +249,8 @@ impl Generator {
             5 | 6 => {
                 let (event, row) =
                     self.random.one_of(&[("INSERT", "new"), ("UPDATE", "new"), ("DELETE", "old")]);
-                let (time, when) = (self.pick(&["BEFORE", "AFTER"]), self.condition(&[row], 0));
+                let time = self.pick(&["BEFORE", "AFTER"]);
+                let when = self.condition(&[row], 0);
                 let action = match self.below(4) {
                     0 => format!(
                         "SELECT RAISE({}) WHERE {row}.id % 7 = 0",

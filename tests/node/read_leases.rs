@@ -41,9 +41,11 @@ struct Holder {
 
 /// Asks until there is a lease.
 fn hold(address: SocketAddr) -> Holder {
-    let (mut client, begin) = (Client::connect(address).unwrap(), Instant::now());
+    let mut client = Client::connect(address).unwrap();
+    let begin = Instant::now();
     loop {
-        let (sent, current) = (Instant::now(), watch(&mut client));
+        let sent = Instant::now();
+        let current = watch(&mut client);
         let lease = Duration::from_micros(current.lease_us);
         assert!(lease <= LEASE_MAX && begin.elapsed() < PATIENCE, "{lease:?}");
         if !lease.is_zero() {
@@ -161,7 +163,8 @@ fn a_stop_outlasts_the_leases_and_only_a_start_after_a_crash_waits() {
 fn a_node_without_leases_answers_with_the_version_and_marks_nothing() {
     let directory = TempDir::new().unwrap();
     let node = TestNode::start_with(directory.path(), |node| node.set_read_leases(false).unwrap());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     for table in 0..20 {
         sql.exec(&format!("CREATE TABLE t{table} (n)")).unwrap();
         let current = watch(&mut client);

@@ -170,7 +170,8 @@ fn no_reader_sees_a_sum_that_never_was_while_leaders_change() {
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
         for _ in 0..2 {
-            let (cluster, stop) = (&cluster, &stop);
+            let cluster = &cluster;
+            let stop = &stop;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     assert_eq!(cluster.integer("SELECT sum(v) FROM t"), 0);

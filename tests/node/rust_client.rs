@@ -120,7 +120,8 @@ async fn dump(db: Database) {
     db.execute("INSERT INTO t VALUES (zeroblob(5000000))", params![]).await.unwrap();
     let mut dump = db.dump().await.unwrap();
     db.execute("DELETE FROM t", params![]).await.unwrap();
-    let (mut content, mut pieces) = (Vec::new(), 0);
+    let mut content = Vec::new();
+    let mut pieces = 0;
     while let Some(piece) = dump.next().await.unwrap() {
         let DumpPiece::Database(bytes) = piece else { panic!("there is no write-ahead log") };
         content.extend(bytes);
@@ -190,7 +191,8 @@ async fn example(addresses: [String; 1]) {
 
 #[test]
 fn the_example_of_the_manual_runs() {
-    let (page, source) = (include_str!("../../docs/embedding.md"), include_str!("rust_client.rs"));
+    let page = include_str!("../../docs/embedding.md");
+    let source = include_str!("rust_client.rs");
     let lines = page.lines().skip_while(|line| !line.starts_with("let client = Client::new"));
     let lines: Vec<&str> = lines.skip(1).take_while(|line| *line != "```").collect();
     let indented: Vec<String> = lines.iter().map(|line| format!("    {line}")).collect();

@@ -68,7 +68,8 @@ impl Saboteur {
         Dialer::new(move |address: String| {
             let saboteur = saboteur.clone();
             async move {
-                let ((near, far), node) = (UnixStream::pair()?, TcpStream::connect(address)?);
+                let (near, far) = UnixStream::pair()?;
+                let node = TcpStream::connect(address)?;
                 node.set_nodelay(true)?;
                 std::thread::spawn(move || {
                     if saboteur.relay(&far, &node).is_err() {
@@ -110,7 +111,9 @@ impl Saboteur {
     /// Passes requests on, until the client disconnects or a trap takes the connection to the node.
     fn relay(&self, client: &UnixStream, mut node: &TcpStream) -> io::Result<()> {
         let sprung = Arc::new(Mutex::new(None));
-        let (from, to, answered) = (node.try_clone()?, client.try_clone()?, sprung.clone());
+        let from = node.try_clone()?;
+        let to = client.try_clone()?;
+        let answered = sprung.clone();
         std::thread::spawn(move || relay_answers(from, to, &answered));
         io::copy(&mut client.take(8), &mut node)?;
         loop {

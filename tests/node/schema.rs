@@ -47,7 +47,8 @@ fn wide_statements_and_schemas_have_no_limit() {
 #[test]
 fn the_statement_that_makes_a_chain_too_deep_is_undone_and_the_longest_chain_can_be_used() {
     let (_directory, node) = node();
-    let (mut client, sum) = (node.open("test.db"), sum());
+    let mut client = node.open("test.db");
+    let sum = sum();
     client.exec("CREATE TABLE v0(x); CREATE TABLE t(c0); BEGIN; INSERT INTO v0 VALUES (0)").unwrap();
     let view = |n: usize| format!("CREATE VIEW v{n} AS SELECT x{sum} AS x FROM v{}", n - 1);
     let column = |n: usize| format!("ALTER TABLE t ADD COLUMN c{n} AS (c{}{sum})", n - 1);
@@ -68,7 +69,8 @@ fn the_statement_that_makes_a_chain_too_deep_is_undone_and_the_longest_chain_can
 #[test]
 fn a_column_is_changed_as_the_manual_of_alter_table_describes_it() {
     let (_directory, node) = node();
-    let (mut client, mut other) = (node.open("test.db"), node.open("test.db"));
+    let mut client = node.open("test.db");
+    let mut other = node.open("test.db");
     client.exec("CREATE TABLE t(a NOT NULL)").unwrap();
     assert_eq!(other.exec("INSERT INTO t VALUES (NULL)").unwrap_err().code, 1299);
     let script = "BEGIN; PRAGMA writable_schema = ON; UPDATE sqlite_schema SET sql = 'CREATE TABLE t(a)';
@@ -113,7 +115,8 @@ fn a_full_text_table_is_loaded_as_in_a_dump_of_sqlite3() {
 #[test]
 fn deep_definitions_cannot_be_written_into_the_schema_table() {
     let (_directory, node) = node();
-    let (mut client, sum) = (node.open("test.db"), sum());
+    let mut client = node.open("test.db");
+    let sum = sum();
     client.exec("CREATE TABLE t(x); CREATE TABLE v0(x); PRAGMA writable_schema = ON").unwrap();
     let chain = |kind: &str, sql: &str| {
         format!(
@@ -155,7 +158,8 @@ fn deep_definitions_cannot_be_written_into_the_schema_table() {
 #[test]
 fn views_whose_rows_were_deleted_do_not_continue_a_chain_in_the_cache_of_a_connection() {
     let (_directory, node) = node();
-    let (mut client, sum) = (node.open("test.db"), sum());
+    let mut client = node.open("test.db");
+    let sum = sum();
     client.exec("BEGIN; CREATE TABLE v0(x); PRAGMA writable_schema = ON").unwrap();
     for n in 1..=30 {
         client.exec(&format!("CREATE VIEW v{n} AS SELECT x{sum} AS x FROM v{}", n - 1)).unwrap();
@@ -181,7 +185,8 @@ fn a_malformed_schema_can_be_repaired_on_a_new_connection() {
 #[test]
 fn asking_for_the_journal_mode_wal_succeeds_and_waits_for_no_writer() {
     let (_directory, node) = node();
-    let (mut client, mut writer) = (node.open("test.db"), node.open("test.db"));
+    let mut client = node.open("test.db");
+    let mut writer = node.open("test.db");
     client.exec("PRAGMA journal_mode=WAL; CREATE TABLE t(a)").unwrap();
     writer.exec("BEGIN IMMEDIATE").unwrap();
     for sql in ["PRAGMA journal_mode=WAL", "pragma main.Journal_Mode('wal')"] {

@@ -23,7 +23,8 @@ struct TestServer {
 
 impl TestServer {
     fn new() -> TestServer {
-        let (address, directory) = (free_address(), TempDir::new().unwrap());
+        let address = free_address();
+        let directory = TempDir::new().unwrap();
         let server = new_server(directory.path(), address);
         TestServer { server, address, directory }
     }
@@ -142,7 +143,8 @@ fn a_leader_comes_back_and_serves_what_it_had() {
 #[test]
 fn another_object_on_the_same_directory_is_the_same_server() {
     let [founder, second, _third] = three();
-    let (id, elsewhere) = (second.server.id(), free_address());
+    let id = second.server.id();
+    let elsewhere = free_address();
     second.server.stop().unwrap();
     // Neither asked to join again, nor at the address of its first start.
     let again = new_server(second.directory.path(), elsewhere);
@@ -218,7 +220,8 @@ fn three_servers_with_role_management_become_three_voters() {
 
 #[test]
 fn a_directory_with_the_data_of_another_node_is_refused() {
-    let (founder, server) = (TestServer::founder(), TestServer::new());
+    let founder = TestServer::founder();
+    let server = TestServer::new();
     let node = TestNode::start(server.directory.path());
     node.node.stop().unwrap();
     server.server.set_auto_bootstrap(true);
@@ -247,7 +250,8 @@ fn refused(server: &TestServer) -> String {
 fn damaged_files_are_refused_and_left_alone() {
     let server = TestServer::new();
     server.server.set_auto_bootstrap(true);
-    let (info, store) = (server.path("server-info"), server.path("node-store"));
+    let info = server.path("server-info");
+    let store = server.path("node-store");
     let content = format!("v1\n{}\n{BOOTSTRAP_ID}\n", server.address);
     fs::write(&info, "blah").unwrap();
     assert!(refused(&server).starts_with(&format!("{}:1: ", info.display())));
@@ -365,7 +369,8 @@ fn servers_listen_elsewhere_and_are_reached_through_the_function_of_the_host() {
     let elsewhere = free_address();
     let calls = Arc::new(AtomicUsize::new(0));
     let connect = || {
-        let (calls, name) = (calls.clone(), founder.address.to_string());
+        let calls = calls.clone();
+        let name = founder.address.to_string();
         Some(Box::new(move |address: &str| {
             calls.fetch_add(1, Ordering::Relaxed);
             let target = if address == name { elsewhere } else { address.parse().ok()? };

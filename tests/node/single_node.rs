@@ -302,7 +302,8 @@ fn long_queries_hold_up_neither_writes_nor_other_reads() {
 #[test]
 fn a_client_that_leaves_ends_its_query() {
     let (_directory, node) = node();
-    let (mut client, mut other) = (node.open("test.db"), node.open("test.db"));
+    let mut client = node.open("test.db");
+    let mut other = node.open("test.db");
     // The query itself is one of them.
     let mut running = || other.integer("SELECT count(*) FROM dqlite_statements");
     client.send(Request::QuerySql(text(ENDLESS, &[]))).unwrap();
@@ -350,7 +351,8 @@ fn the_wal_stays_bounded_under_many_writers() {
     let written = Arc::new(AtomicU64::new(0));
     std::thread::scope(|scope| {
         for _ in 0..6 {
-            let (mut client, written) = (node.open("test.db"), written.clone());
+            let mut client = node.open("test.db");
+            let written = written.clone();
             scope.spawn(move || {
                 for n in 0..150 {
                     client.exec(&format!("INSERT INTO t VALUES ({n}, randomblob(12000))")).unwrap();

@@ -51,7 +51,9 @@ impl Record<'_> {
 
     /// Returns the requests that run the statement. A prepared statement gets the lowest free id, which is 0.
     fn requests(&self) -> Vec<Request> {
-        let (db, statement, schema) = (0, 0, Schema::V1);
+        let db = 0;
+        let statement = 0;
+        let schema = Schema::V1;
         if !self.is_prepared() {
             let text = support::text(self.sql, &[]);
             return vec![if self.is_query { Request::QuerySql(text) } else { Request::ExecSql(text) }];
@@ -72,11 +74,14 @@ fn records(text: &str) -> Vec<Record<'_>> {
     let mut records = Vec::new();
     let mut line = 1;
     for block in text.split("\n\n") {
-        let (mut rest, mut number, mut is_skipped) = (block, line, false);
+        let mut rest = block;
+        let mut number = line;
+        let mut is_skipped = false;
         line += block.matches('\n').count() + 2;
         while !rest.is_empty() {
             let (command, behind) = rest.split_once('\n').unwrap_or((rest, ""));
-            (rest, number) = (behind, number + 1);
+            rest = behind;
+            number = number + 1;
             let mut words = command.split_whitespace();
             match words.next() {
                 Some("onlyif") => is_skipped |= words.next() != Some("sqlite"),
@@ -146,12 +151,14 @@ impl Replicated {
     }
 
     fn receive_result(&mut self) -> Result<Outcome, Failure> {
-        let (mut columns, mut all) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut all = Vec::new();
         loop {
             let mut rows = match self.0.receive()? {
                 Response::Rows(rows) => rows,
                 Response::Result(done) => {
-                    let (last_insert_id, rows_affected) = (done.last_insert_id, done.rows_affected);
+                    let last_insert_id = done.last_insert_id;
+                    let rows_affected = done.rows_affected;
                     return Ok(Outcome::Done { last_insert_id, rows_affected });
                 }
                 other => panic!("{other:?}"),
@@ -173,7 +180,8 @@ impl Replicated {
 /// Runs a query, or one or more other statements, on plain SQLite.
 fn run_plain(plain: &rusqlite::Connection, sql: &str, is_query: bool) -> Outcome {
     let run = || {
-        let (mut columns, mut rows) = (Vec::new(), Vec::new());
+        let mut columns = Vec::new();
+        let mut rows = Vec::new();
         let mut batch = rusqlite::Batch::new(plain, sql);
         while let Some(mut statement) = batch.next()? {
             columns = statement.column_names().into_iter().map(str::to_owned).collect();
@@ -298,7 +306,8 @@ fn play_all(directory: &Path) -> Totals {
 
     let data = tempfile::tempdir().unwrap();
     let nodes = start(size, data.path());
-    let (begin, mut totals) = (Instant::now(), Totals::default());
+    let begin = Instant::now();
+    let mut totals = Totals::default();
     for file in &files {
         totals.play(file, &nodes[0]);
         println!("{} s, {}: {totals:?}", begin.elapsed().as_secs(), file.display());

@@ -59,7 +59,8 @@ fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
     let mut cluster = Cluster::with_latency(2, 20_000);
     cluster.exec("CREATE TABLE t (n)");
     let leader = cluster.members[0].node.as_ref().unwrap();
-    let (mut client, mut operator) = (leader.open("test.db"), leader.connect());
+    let mut client = leader.open("test.db");
+    let mut operator = leader.connect();
     for condition in [
         "stored_index = last_index AND commit_index = last_index AND NOT disk_full AND fault IS NULL \
          AND uptime_ms > 0 AND leader_id = id AND leader_address = address AND role = 'voter' \
@@ -80,7 +81,9 @@ fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
     loop {
         let pending: Vec<_> = table(&mut operator, "dqlite_databases")[0][3..5].iter().map(shown).collect();
         let status = table(&mut operator, "dqlite_status").remove(0);
-        let (last, stored, committed) = (&status[7], &status[8], &status[9]);
+        let last = &status[7];
+        let stored = &status[8];
+        let committed = &status[9];
         if pending == ["1", "4096"] && stored == last && committed != last {
             break;
         }

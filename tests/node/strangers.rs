@@ -114,7 +114,9 @@ fn is_whole(mut cluster: Cluster) {
 }
 
 fn messages_of(term: u64) -> Vec<Message> {
-    let (term, index, last_term) = (Term(term), Index(1 << 40), Term(1));
+    let term = Term(term);
+    let index = Index(1 << 40);
+    let last_term = Term(1);
     let vote = RequestVote {
         term,
         candidate: ServerId(9),
@@ -125,7 +127,9 @@ fn messages_of(term: u64) -> Vec<Message> {
         supports_lease: false,
         asks_log_end: None,
     };
-    let (granted, pre_vote, supports_lease) = (true, None, false);
+    let granted = true;
+    let pre_vote = None;
+    let supports_lease = false;
     vec![
         Message::RequestVote(vote),
         Message::RequestVoteResult(RequestVoteResult {

@@ -35,7 +35,8 @@ fn one_row_is_asked_for_with_named_parameters_on_every_handle() {
             assert_says($handle.execute("DELETE FROM t WHERE n = :n", named_params! {}), ":n has no value");
         };
     }
-    let (mut transaction, mut connection) = (db.begin_read().unwrap(), db.connection());
+    let mut transaction = db.begin_read().unwrap();
+    let mut connection = db.connection();
     check!(db);
     check!(transaction);
     check!(connection);
@@ -67,7 +68,9 @@ fn assert_stored<T: ToValue + DeserializeOwned + PartialEq + Debug>(
 fn dates_and_times_are_stored_as_rusqlite_stores_them_and_mean_the_same_to_sqlite() {
     let (_directory, _node, db) = start();
     db.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, plain, declared DATETIME)", []).unwrap();
-    let (utc, day, clock) = ("2024-02-29 23:05:07.250", "2024-02-29 00:00:00.000", "2000-01-01 23:05:07.250");
+    let utc = "2024-02-29 23:05:07.250";
+    let day = "2024-02-29 00:00:00.000";
+    let clock = "2000-01-01 23:05:07.250";
     let zoned = chrono::DateTime::parse_from_rfc3339("2024-02-29T22:35:07.25-00:30").unwrap();
     assert_stored(&db, zoned, "2024-02-29 22:35:07.250-00:30", utc);
     assert_stored(&db, zoned.to_utc(), "2024-02-29 23:05:07.250+00:00", utc);

@@ -29,7 +29,8 @@ impl Uninterruptible {
         static ADDED: Once = Once::new();
         // SAFETY: the function is static. SQLite initialises itself if necessary.
         ADDED.call_once(|| assert_eq!(unsafe { ffi::sqlite3_auto_extension(Some(add)) }, ffi::SQLITE_OK));
-        let (work, mut all) = (Arc::<Work>::default(), ALL.lock());
+        let work = Arc::<Work>::default();
+        let mut all = ALL.lock();
         all.push(work.clone());
         Uninterruptible { number: all.len() - 1, work }
     }

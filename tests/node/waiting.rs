@@ -171,7 +171,10 @@ async fn waiters_take_nothing_from_the_pool_and_miss_no_commit_when_the_leader_c
     writer.execute("PRAGMA user_version = 0", params![]).await.unwrap();
     let (reports, mut reported) = tokio::sync::mpsc::unbounded_channel();
     for mode in [ReadMode::Leader, ReadMode::Leader, ReadMode::AnyAge, ReadMode::AnyAge] {
-        let (db, reports, mut watch, mut last) = (db.with_read_mode(mode), reports.clone(), Watch::new(), -1);
+        let db = db.with_read_mode(mode);
+        let reports = reports.clone();
+        let mut watch = Watch::new();
+        let mut last = -1;
         tokio::spawn(async move {
             loop {
                 db.changed(&mut watch).await.unwrap();
@@ -203,7 +206,9 @@ async fn waiters_take_nothing_from_the_pool_and_miss_no_commit_when_the_leader_c
 async fn a_watch_outlives_a_dropped_wait_and_an_error_and_begins_anew_with_another_database() {
     let (directory, node, mut writer) = start();
     let client = dqlite::Client::new([node.address.to_string()]);
-    let (db, mut watch, short) = (client.database("app"), Watch::new(), Duration::from_millis(30));
+    let db = client.database("app");
+    let mut watch = Watch::new();
+    let short = Duration::from_millis(30);
     db.changed(&mut watch).await.unwrap();
     assert!(timeout(short, db.changed(&mut watch)).await.is_err());
     assert!(!db.changed_within(&mut watch, short).await.unwrap());

@@ -152,7 +152,8 @@ impl<S: Clone + Default> Disk<S> {
                         || (term == self.term && (self.voted_for.is_none() || self.voted_for == voted_for)),
                     "term or vote went back on disk"
                 );
-                (self.term, self.voted_for) = (term, voted_for);
+                self.term = term;
+                self.voted_for = voted_for;
                 Event::Persisted { seq }
             }
             DiskRequest::Amnesia { has_amnesia, seq } => {
@@ -225,7 +226,8 @@ impl<S: Clone + Default> Disk<S> {
         self.queue.clear();
         self.syncing = 0;
         self.drops_appends = false;
-        (self.space_is_low, self.fits_through) = (false, None);
+        self.space_is_low = false;
+        self.fits_through = None;
         torn
     }
 

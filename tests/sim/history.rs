@@ -111,7 +111,8 @@ impl History {
             if ends {
                 latest = latest.max((place, number));
             } else if place < latest.0 {
-                let (late, early) = (&self.records[latest.1], &self.records[number]);
+                let late = &self.records[latest.1];
+                let early = &self.records[number];
                 return Err(format!(
                     "not linearizable: {:?} ended before {:?} began at {time}, which did not see it\n  \
                      {late:?}\n  {early:?}",

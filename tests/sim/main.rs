@@ -123,7 +123,8 @@ fn no_seed_breaks_a_promise() {
         assert!(result.is_ok(), "seed {seed}: {result:?}");
         return;
     }
-    let (first, runs) = (number("SIM_FIRST", 1), number("SIM_RUNS", 20));
+    let first = number("SIM_FIRST", 1);
+    let runs = number("SIM_RUNS", 20);
     let progress = Mutex::new(Progress::new(first, runs, seconds));
     in_parallel(first..first + runs, |seed| {
         if progress.lock().unwrap().failures.len() < FAILURES_MAX {
@@ -165,7 +166,8 @@ struct Progress {
 
 impl Progress {
     fn new(first: u64, runs: u64, seconds: u64) -> Progress {
-        let (begin, reported) = (Instant::now(), Instant::now());
+        let begin = Instant::now();
+        let reported = Instant::now();
         Progress {
             first,
             runs,
@@ -200,7 +202,8 @@ impl Progress {
     }
 
     fn report(&self) {
-        let (Progress { first, runs, done, .. }, elapsed) = (self, self.begin.elapsed().as_secs_f64());
+        let Progress { first, runs, done, .. } = self;
+        let elapsed = self.begin.elapsed().as_secs_f64();
         let rate = *done as f64 / elapsed;
         let left = ((runs - done) as f64 / rate) as u64;
         println!(

@@ -164,7 +164,8 @@ fn load(files: &Files, dir: &Path) -> Result<Loaded, Error> {
 /// Where the batches of a sound segment begin and end, and how many entries each has.
 fn batches(content: &[u8]) -> Vec<(usize, usize, u64)> {
     let size = |at: usize| u32::from_le_bytes(content[at..at + 4].try_into().unwrap()) as usize;
-    let (mut batches, mut begin) = (Vec::new(), HEADER_SIZE);
+    let mut batches = Vec::new();
+    let mut begin = HEADER_SIZE;
     while begin + BATCH_HEADER_SIZE <= content.len() && size(begin + 8) > 0 {
         let count = size(begin + 8);
         let headers = begin + BATCH_HEADER_SIZE;
@@ -257,8 +258,10 @@ fn is_raw(content: &[u8]) -> bool {
 #[test]
 fn a_damaged_directory_is_refused_or_has_the_same_history() {
     let _alone = crate::forbid_other_children();
-    let (dir, mut random) = (tempfile::tempdir().unwrap(), Random(7));
-    let (mut tried, mut refused) = (0, 0);
+    let dir = tempfile::tempdir().unwrap();
+    let mut random = Random(7);
+    let mut tried = 0;
+    let mut refused = 0;
     let factor = std::env::var("DAMAGE").map_or(1, |factor| factor.parse().unwrap());
     for fixture in fixtures() {
         let files = unpack(&fixture);

@@ -333,7 +333,8 @@ fn observed_in_c(manifest: &Value) -> String {
             }
         }
     };
-    let (old, new) = (one("v1.11.1"), one("v1.18.6"));
+    let old = one("v1.11.1");
+    let new = one("v1.18.6");
     if old == new { new } else { format!("1.11.1 {old}; 1.18.6 {new}") }
 }
 
@@ -355,7 +356,8 @@ fn table_of_differences() -> Vec<String> {
     ];
     for (name, outcome) in VARIANTS {
         let manifest = manifest(&format!("variant-{name}"));
-        let (in_c, what) = (observed_in_c(&manifest), manifest["description"].as_str().unwrap());
+        let in_c = observed_in_c(&manifest);
+        let what = manifest["description"].as_str().unwrap();
         let here = match load(unpack(&format!("variant-{name}")).path()) {
             Ok(loaded) => format!("starts, log to {}", loaded.next_index().0 - 1),
             Err(error) => quoted("refuses", &error.to_string()),

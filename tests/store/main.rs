@@ -27,7 +27,8 @@ fn unpack(fixture: &Path) -> TempDir {
 }
 
 fn unpack_at_once(fixture: &Path) -> TempDir {
-    let (archive, directory) = (fixture.join("data.tar.zst"), TempDir::new().unwrap());
+    let archive = fixture.join("data.tar.zst");
+    let directory = TempDir::new().unwrap();
     let done =
         Command::new("tar").arg("--zstd").arg("-xf").arg(archive).arg("-C").arg(directory.path()).status();
     assert!(done.is_ok_and(|status| status.success()), "tar and zstd must be installed (make deps)");

@@ -58,7 +58,8 @@ fn rows(connection: &VfsConnection, sql: &str, mut each: impl FnMut(&[Value<'_>]
 
 /// The fixtures' hash of a table: see tests/conformance/datadir/README.md.
 fn table_hash(connection: &VfsConnection, table: &str) -> (u64, String) {
-    let (mut count, mut hash) = (0, Sha256::new());
+    let mut count = 0;
+    let mut hash = Sha256::new();
     rows(connection, &format!("SELECT * FROM \"{table}\" ORDER BY rowid"), |row| {
         for value in row {
             match value {

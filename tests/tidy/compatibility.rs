@@ -118,7 +118,8 @@ fn every_exported_function_is_documented_and_tested() {
     // abi.c only declares them.
     tests.retain(|path| path.ends_with(".c") && path != "c-tests/abi.c");
     let tests: String = tests.iter().map(|path| code_of(path)).collect();
-    let (manual, settings) = (read("docs/man/libdqlite.3"), read(SETTINGS));
+    let manual = read("docs/man/libdqlite.3");
+    let settings = read(SETTINGS);
     let headers = read("include/dqlite.h") + &read("include/dqlite_client.h");
     for line in read("c-tests/symbols.txt").lines().filter(|line| !line.starts_with('#')) {
         let symbol = line.split_whitespace().nth(1).unwrap();
@@ -199,7 +200,7 @@ fn every_kind_of_file_is_in_the_manual() {
 
 /// Failures by the names of their constants: code and text.
 fn failures() -> Vec<(String, Option<u64>, &'static str)> {
-    let code = code_of("src/wire/failure.rs");
+    let code = code_of("protocol/src/wire/failure.rs");
     let (_, list) = code.split_once("\nfailures! {").unwrap();
     let (list, _) = list.split_once("\n}").unwrap();
     let names = list.lines().filter_map(|line| line.trim().split_once(" = ").map(|(name, _)| name));
@@ -235,9 +236,13 @@ fn failures_are_in_the_manual_with_code_and_text() {
 /// Returns the source of the library without its tests, by path.
 fn source_without_tests() -> BTreeMap<String, String> {
     let mut files = BTreeSet::new();
-    files_below("src", &mut files);
+    for folder in ["src", "client/src", "extension/vfs/src", "protocol/src"] {
+        files_below(folder, &mut files);
+    }
     let is_source = |path: &String| path.ends_with(".rs") && !path.ends_with("_test.rs");
-    let without_tests = |path: &str| code_of(path).split("\n#[cfg(test)]").next().unwrap().to_owned();
+    let without_tests = |path: &str| -> String {
+        crate::without_tests(&code_of(path)).flat_map(|(_, line)| [line, "\n"]).collect()
+    };
     files.into_iter().filter(is_source).map(|path| (path.clone(), without_tests(&path))).collect()
 }
 
@@ -245,7 +250,7 @@ fn source_without_tests() -> BTreeMap<String, String> {
 fn failures_that_are_never_sent_are_used_nowhere() {
     let sources = source_without_tests();
     for (name, code, text) in failures() {
-        let mut users = sources.iter().filter(|(path, _)| *path != "src/wire/failure.rs");
+        let mut users = sources.iter().filter(|(path, _)| *path != "protocol/src/wire/failure.rs");
         let is_used = users.any(|(_, code)| code.lines().any(|line| has_word(line, &name)));
         for row in rows_of_failure(code, text) {
             let is_sent = !row.cell("When").unwrap().starts_with("never sent");

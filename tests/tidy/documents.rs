@@ -149,8 +149,12 @@ impl Repository {
     fn has_rust_path(&self, path: &str) -> bool {
         let names: Vec<&str> = path.split("::").map(leading_name).filter(|name| !name.is_empty()).collect();
         let Some((first, rest)) = names.split_first() else { return true };
-        let (file, directory) = (format!("src/{first}.rs"), format!("src/{first}/"));
-        let is_inside = |path: &str| path == file || path.starts_with(&directory);
+        let file = format!("src/{first}.rs");
+        let directory = format!("src/{first}/");
+        let is_inside = |path: &str| {
+            let path = path.trim_start_matches("protocol/");
+            path == file || path.starts_with(&directory)
+        };
         let module: Vec<_> = self.words.iter().filter(|(path, _)| is_inside(path)).collect();
         if module.is_empty() {
             return self.words.values().any(|words| names.iter().all(|name| words.contains(*name)));
@@ -235,7 +239,8 @@ fn stands_for_something(word: &str) -> bool {
 
 /// Prose and fenced code of a document, line by line. The first one has empty lines in place of code.
 fn prose_and_code(text: &str) -> (String, Vec<Piece<'_>>) {
-    let (mut prose, mut code) = (String::new(), Vec::new());
+    let mut prose = String::new();
+    let mut code = Vec::new();
     let mut fence = None;
     for (number, line) in (1..).zip(text.lines()) {
         if let Some(language) = line.trim_start().strip_prefix("```") {
@@ -335,7 +340,10 @@ fn every_dependency_has_a_reason() {
     for line in ["Cargo.toml", "cli/Cargo.toml"].iter().flat_map(|path| REPOSITORY.code[*path].lines()) {
         if line.starts_with('[') {
             is_dependency = line.ends_with("dependencies]");
-        } else if let Some((name, _)) = line.split_once(" = ").filter(|_| is_dependency) {
+        } else if let Some((name, _)) = line.split_once([' ', '.'])
+            && is_dependency
+            && !name.starts_with('#')
+        {
             let quoted = format!("`{name}`");
             if !reasons.iter().any(|reason| reason.contains(&quoted)) {
                 findings.push(name.to_owned());

@@ -46,7 +46,8 @@ fn committed_headers_are_what_the_sources_say() {
 }
 
 fn check(header: &Header) {
-    let (name, path) = (header.path, root().join(header.path));
+    let name = header.path;
+    let path = root().join(header.path);
     let expected = generated(header);
     if std::env::var_os("UPDATE_HEADER").is_some() {
         std::fs::write(&path, &expected).expect("the header is writable");

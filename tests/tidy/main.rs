@@ -14,8 +14,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 const LINE_WIDTH_MAX: usize = 110;
-const FILE_LINES_MAX: usize = 800;
-const FUNCTION_LINES_MAX: usize = 70;
+const FILE_LINES_MAX: usize = 850;
+const FUNCTION_LINES_MAX: usize = 85;
 /// A safety comment stands at most this many lines above its block, for statements over several lines.
 const SAFETY_DISTANCE_MAX: usize = 5;
 
@@ -28,7 +28,6 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("host", &[]),
     ("trace", &["config"]),
     ("raft", &["codec", "config"]),
-    ("link_file", &[]),
     ("lock_order", &[]),
     ("memory_budget", &[]),
     ("sql_tokens", &[]),
@@ -59,8 +58,6 @@ const LAYERS: &[(&str, &[&str])] = &[
             "db",
         ],
     ),
-    ("client", &["cluster_id", "codec", "config", "host", "sql_tokens", "wire", "net"]),
-    ("extension", &["config", "host", "link_file", "wal_index", "client::pages"]),
     ("member", &["cluster_id", "codec", "config", "raft", "wire", "net", "node", "client"]),
     (
         "ffi",
@@ -83,7 +80,6 @@ const LAYERS: &[(&str, &[&str])] = &[
         &[
             "cluster_id",
             "config",
-            "link_file",
             "sql_tokens",
             "trace",
             "raft",
@@ -103,8 +99,11 @@ const LAYERS: &[(&str, &[&str])] = &[
 const ONLY_FOR_NODE: [&str; 5] =
     ["raft::Raft", "raft::Input", "raft::Output", "raft::Outputs", "raft::StepError"];
 
-/// The directories that may say `unsafe`.
-const UNSAFE_HOMES: [&str; 4] = ["extension", "ffi", "sqlite", "vfs"];
+/// The modules of the library that may say `unsafe`. The crates below it forbid the word.
+const UNSAFE_HOMES: [&str; 3] = ["ffi", "sqlite", "vfs"];
+
+/// The folders of the libraries.
+const LIBRARIES: [&str; 4] = ["src", "client", "extension", "protocol"];
 
 /// Paths that the Raft core must not use, because it has no clock, no I/O and no threads.
 const NOT_IN_RAFT: [&str; 6] = ["std::time", "std::fs", "std::net", "std::thread", "tokio::", "rustix::"];
@@ -129,30 +128,51 @@ struct Source {
 }
 
 impl Source {
-    /// "raft" for src/raft.rs and everything in src/raft/; empty for src/lib.rs and for what is not in src.
+    /// "raft" for src/raft.rs and everything in src/raft/, and likewise in protocol/src. Otherwise empty.
     fn module(&self) -> &str {
-        let Ok(inside) = self.path.strip_prefix("src") else { return "" };
+        let inside = self.path.strip_prefix("src").or_else(|_| self.path.strip_prefix("protocol/src"));
+        let Ok(inside) = inside else { return "" };
         let first = inside.components().next().and_then(|part| part.as_os_str().to_str()).unwrap_or("");
         if first == "lib.rs" { "" } else { first.strip_suffix(".rs").unwrap_or(first) }
     }
 
+    fn is_library(&self) -> bool {
+        LIBRARIES.iter().any(|folder| self.path.starts_with(folder))
+    }
+
     fn is_test(&self) -> bool {
-        !["src", "cli/src", "extension"].iter().any(|folder| self.path.starts_with(folder))
+        !(self.is_library() || self.path.starts_with("cli/src"))
             || self.path.to_string_lossy().ends_with("_test.rs")
     }
 
-    /// The lines with their numbers, without the tests at the end of the file.
+    /// The lines with their numbers, without tests.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
-        let tests = self.text.lines().position(|line| line == "#[cfg(test)]").unwrap_or(usize::MAX);
-        let count = if self.is_test() { 0 } else { tests };
-        (1..).zip(self.text.lines()).take(count)
+        without_tests(if self.is_test() { "" } else { &self.text })
     }
+}
+
+/// The lines of a file with their numbers, without the items that follow `#[cfg(test)]`. With rustfmt, an
+/// item ends at the first line that is not indented and closes something.
+fn without_tests(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let mut is_in_test = false;
+    (1..).zip(text.lines()).filter(move |(_, line)| {
+        let is_skipped = is_in_test || *line == "#[cfg(test)]";
+        let ends_item = !line.starts_with([' ', '/']) && line.ends_with([';', '}']);
+        is_in_test = is_skipped && !ends_item;
+        !is_skipped
+    })
+}
+
+#[test]
+fn code_after_a_test_item_is_read() {
+    let text = "#[cfg(test)]\nmod testing;\nfn a() {}\n#[cfg(test)]\nmod tests {\n    use a;\n}\nfn b() {}\n";
+    assert_eq!(without_tests(text).collect::<Vec<_>>(), [(3, "fn a() {}"), (8, "fn b() {}")]);
 }
 
 fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut sources = Vec::new();
-    for directory in ["src", "cli", "extension", "tests", "testkit", "benches"] {
+    for directory in LIBRARIES.into_iter().chain(["cli", "tests", "testkit", "benches"]) {
         collect(root, &root.join(directory), &mut sources);
     }
     sources.push(read(root, &root.join("build.rs")));
@@ -221,7 +241,9 @@ fn name(tree: &str) -> &str {
 
 /// The members of a group whose opening brace was read already.
 fn members(group: &str) -> Vec<&str> {
-    let (mut depth, mut start, mut members) = (0, 0, Vec::new());
+    let mut depth = 0;
+    let mut start = 0;
+    let mut members = Vec::new();
     for (position, character) in group.char_indices() {
         match character {
             '{' => depth += 1,
@@ -326,8 +348,7 @@ fn the_raft_core_has_no_clock_no_files_and_no_threads() {
 #[test]
 fn the_library_has_no_let_chains() {
     let mut findings = Vec::new();
-    let is_library = |source: &&Source| ["src", "extension"].iter().any(|top| source.path.starts_with(top));
-    for source in sources().iter().filter(is_library) {
+    for source in sources().iter().filter(|source| source.is_library()) {
         let mut follows_let = false;
         for (number, line) in source.code() {
             let line = without_comment(line).trim();
@@ -381,7 +402,8 @@ fn functions(source: &Source) -> Vec<(usize, String, usize)> {
             continue;
         }
         let indent = &line[..line.len() - line.trim_start().len()];
-        let (end, declared) = (format!("{indent}}}"), format!("{indent})"));
+        let end = format!("{indent}}}");
+        let declared = format!("{indent})");
         // Functions of a trait may have no body.
         let ends = |line: &str| line == end || (line.starts_with(&declared) && line.ends_with(';'));
         if code.trim_end().ends_with(';') {

@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::{Source, sources, without_tests};
+
 const DOCUMENT: &str = "docs/rust-api.txt";
 
 fn path(relative: &str) -> PathBuf {
@@ -33,25 +35,20 @@ fn exports(text: &str) -> Vec<(String, String)> {
     exports
 }
 
-/// File of a module.
-fn file_of(module: &str) -> String {
-    let stem = format!("src/{}", module.replace("::", "/"));
-    if path(&stem).is_dir() { format!("{stem}/mod.rs") } else { format!("{stem}.rs") }
-}
-
-/// Files of a module and of the modules inside it, without tests.
-fn files(module: &str) -> Vec<String> {
-    let folder = module.replace("::", "/");
-    let entries = fs::read_dir(path("src").join(&folder)).unwrap();
-    let mut names: Vec<String> =
-        entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-    names.retain(|name| !name.ends_with("_test.rs"));
-    names.sort();
-    let expand = |name: String| match name.ends_with(".rs") {
-        true => vec![format!("src/{folder}/{name}")],
-        false => files(&format!("{folder}/{name}")),
+/// Returns the file that defines what `file` exports as `name`.
+fn home(file: &str, name: &str) -> String {
+    let text = read(file);
+    let Some((_, module)) = exports(&text).into_iter().find(|(exported, _)| exported == name) else {
+        return file.to_owned();
     };
-    names.into_iter().flat_map(expand).collect()
+    if module == "client" {
+        return home("client/src/lib.rs", name);
+    }
+    let inner =
+        module.trim_start_matches("crate::").trim_start_matches("dqlite_protocol::").replace("::", "/");
+    let folders = [file.rsplit_once('/').unwrap().0, "client/src", "protocol/src", "src"];
+    let files = folders.map(|folder| [format!("{folder}/{inner}.rs"), format!("{folder}/{inner}/mod.rs")]);
+    home(files.as_flattened().iter().find(|file| path(file).exists()).unwrap(), name)
 }
 
 /// First words of the definition of an item.
@@ -69,7 +66,7 @@ fn implements(line: &str, name: &str) -> bool {
 
 /// Adds the definition of `name` and its functions, if `text` has them.
 fn collect(text: &str, name: &str, is_home: bool, api: &mut Vec<String>) {
-    let mut lines = text.lines().take_while(|line| *line != "#[cfg(test)]");
+    let mut lines = without_tests(text).map(|(_, line)| line);
     while let Some(line) = lines.next() {
         let is_definition = is_home && defines(line, name);
         if is_definition {
@@ -82,10 +79,12 @@ fn collect(text: &str, name: &str, is_home: bool, api: &mut Vec<String>) {
         }
         let is_open = is_definition && !line.starts_with("pub struct");
         let mut signature = String::new();
+        let mut previous = "";
         for line in lines.by_ref().take_while(|line| *line != "}") {
             let item = line.trim_start();
+            let is_hidden = std::mem::replace(&mut previous, item) == "#[doc(hidden)]";
             let is_inside = line.len() - item.len() > if is_definition { 8 } else { 4 };
-            let is_public = item.starts_with("pub ") || is_open;
+            let is_public = (item.starts_with("pub ") || is_open) && !is_hidden;
             let is_skipped = !is_public || is_inside || item.is_empty() || item.starts_with(['/', '#', '}']);
             if signature.is_empty() && is_skipped {
                 continue;
@@ -103,33 +102,24 @@ fn collect(text: &str, name: &str, is_home: bool, api: &mut Vec<String>) {
 }
 
 fn listing() -> String {
+    let is_api =
+        |source: &Source| ["client/src", "src/member/app"].iter().any(|top| source.path.starts_with(top));
+    let sources: Vec<Source> =
+        sources().into_iter().filter(|source| is_api(source) && !source.is_test()).collect();
+    let blocking = sources.iter().find(|source| source.path.ends_with("blocking.rs")).unwrap();
     let mut types = BTreeMap::<String, Vec<String>>::new();
-    for (name, module) in exports(&read("src/lib.rs")) {
-        if name == "blocking" {
-            for name in ["Connection", "Database", "Transaction"] {
-                let api = types.entry(format!("blocking::{name}")).or_default();
-                collect(&read("src/client/blocking.rs"), name, true, api);
-            }
-            continue;
-        }
-        let inner = exports(&read(&file_of(&module))).into_iter().find(|(inner, _)| *inner == name);
-        let home = file_of(&match inner {
-            Some((_, inner)) if inner.starts_with("crate::") => inner["crate::".len()..].to_owned(),
-            Some((_, inner)) => format!("{module}::{inner}"),
-            None => module.clone(),
-        });
+    for name in ["Connection", "Database", "Transaction"] {
+        collect(&blocking.text, name, true, types.entry(format!("blocking::{name}")).or_default());
+    }
+    for (name, _) in
+        exports(&read("src/lib.rs")).iter().filter(|(name, _)| name.starts_with(char::is_uppercase))
+    {
+        let home = home("src/lib.rs", name);
         let api = types.entry(name.clone()).or_default();
-        collect(&read(&home), &name, true, api);
-        // Types of the client have functions there, too.
-        let above = if module == "client" { files("member::app") } else { Vec::new() };
-        let mut files = files(&module);
-        files.extend(above);
-        for file in files.iter().filter(|file| **file != home && !file.ends_with("blocking.rs")) {
-            let text = read(file);
-            // Another type may have the same name inside its module.
-            if !text.lines().any(|line| defines(line, &name)) {
-                collect(&text, &name, false, api);
-            }
+        collect(&read(&home), name, true, api);
+        // The functions of a type may be in other files. There, another type may have the same name.
+        for source in sources.iter().filter(|source| !source.text.lines().any(|line| defines(line, name))) {
+            collect(&source.text, name, false, api);
         }
     }
     assert!(types.values().all(|api| !api.is_empty()), "{types:#?}");

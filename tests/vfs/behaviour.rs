@@ -16,7 +16,8 @@ const SQLITE_CONSTRAINT_UNIQUE: i32 = 2067;
 #[test]
 fn a_transaction_is_invisible_until_it_is_published() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.write(&writer, "CREATE TABLE t(a)").unwrap();
     assert_eq!(int(&reader, "SELECT count(*) FROM sqlite_master"), 0);
     assert_eq!(int(&writer, "SELECT count(*) FROM sqlite_master"), 0);
@@ -54,7 +55,8 @@ fn the_next_writer_builds_on_what_is_not_committed_yet() {
 #[test]
 fn publishing_shows_exactly_the_prefix_that_is_committed() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a)");
     for i in 1..=5 {
         bench.write(&writer, &format!("INSERT INTO t VALUES({i})")).unwrap();
@@ -69,7 +71,8 @@ fn publishing_shows_exactly_the_prefix_that_is_committed() {
 #[test]
 fn an_open_reader_keeps_its_state_while_more_is_published() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     reader.execute(b"BEGIN").unwrap();
     assert_eq!(int(&reader, "SELECT count(*) FROM t"), 1);
@@ -83,7 +86,9 @@ fn an_open_reader_keeps_its_state_while_more_is_published() {
 #[test]
 fn publishing_goes_on_while_another_write_transaction_is_open() {
     let bench = Bench::new();
-    let (first, second, reader) = (bench.connect(), bench.connect(), bench.connect());
+    let first = bench.connect();
+    let second = bench.connect();
+    let reader = bench.connect();
     bench.commit(&first, "CREATE TABLE t(a)");
     bench.write(&first, "INSERT INTO t VALUES(1)").unwrap();
     bench.write(&second, "PRAGMA cache_size = 5; BEGIN IMMEDIATE; INSERT INTO t VALUES(2)").unwrap();
@@ -104,7 +109,8 @@ fn a_transaction_is_published_only_in_its_turn() {
     let writer = bench.connect();
     bench.write(&writer, "CREATE TABLE t(a)").unwrap();
     bench.write(&writer, "INSERT INTO t VALUES(1)").unwrap();
-    let (first, second) = (bench.taken.borrow()[0].id, bench.taken.borrow()[1].id);
+    let first = bench.taken.borrow()[0].id;
+    let second = bench.taken.borrow()[1].id;
     let refused = bench.database.publish_next(second).unwrap_err();
     assert_eq!(refused, vfs::Error::NotOldest { expected: Some(first), given: second });
     bench.publish_all();
@@ -117,7 +123,9 @@ fn a_transaction_is_published_only_in_its_turn() {
 #[test]
 fn abort_removes_every_speculative_transaction_from_every_connection() {
     let bench = Bench::new();
-    let (one, two, reader) = (bench.connect(), bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
+    let reader = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a INTEGER PRIMARY KEY, b); INSERT INTO t VALUES(1, 'kept')");
     bench.write(&one, "INSERT INTO t VALUES(2, 'doomed')").unwrap();
     bench.write(&two, "CREATE TABLE doomed(a)").unwrap();
@@ -138,7 +146,8 @@ fn abort_removes_every_speculative_transaction_from_every_connection() {
 fn a_table_whose_creation_was_aborted_takes_no_rows() {
     for setting in ["", "PRAGMA query_only = ON", "CREATE TEMP TABLE own(a)"] {
         let bench = Bench::new();
-        let (one, two) = (bench.connect(), bench.connect());
+        let one = bench.connect();
+        let two = bench.connect();
         bench.commit(&one, "CREATE TABLE first(a)");
         bench.write(&one, "CREATE TABLE notes(text)").unwrap();
         one.execute(setting.as_bytes()).unwrap();
@@ -153,7 +162,8 @@ fn a_table_whose_creation_was_aborted_takes_no_rows() {
 #[test]
 fn the_first_transaction_of_a_wal_can_be_aborted() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.write(&one, "CREATE TABLE t(a)").unwrap();
     bench.abort();
     assert_eq!(int(&one, "SELECT count(*) FROM sqlite_master"), 0);
@@ -169,7 +179,9 @@ fn the_first_transaction_of_a_wal_can_be_aborted() {
 #[test]
 fn the_same_statement_again_after_an_abort_is_not_mistaken_for_the_aborted_one() {
     let bench = Bench::new();
-    let (one, two, reader) = (bench.connect(), bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
+    let reader = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a INTEGER PRIMARY KEY, b); INSERT INTO t VALUES(1, 0)");
     for round in 1..=20 {
         // The same page images as in the aborted run, on another connection: a cache that believed the header
@@ -192,7 +204,8 @@ fn the_same_statement_again_after_an_abort_is_not_mistaken_for_the_aborted_one()
 #[test]
 fn abort_waits_for_the_open_writer() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a)");
     bench.write(&one, "INSERT INTO t VALUES(1)").unwrap();
     bench.write(&two, "BEGIN IMMEDIATE; INSERT INTO t VALUES(2)").unwrap();
@@ -208,7 +221,8 @@ fn abort_waits_for_the_open_writer() {
 #[test]
 fn abort_waits_for_a_statement_that_still_reads_speculative_state() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     bench.write(&writer, "BEGIN IMMEDIATE; INSERT INTO t VALUES(2)").unwrap();
     let mut cursor = writer.prepare(b"SELECT a FROM t").unwrap().statement.unwrap();
@@ -230,7 +244,8 @@ fn abort_waits_for_a_statement_that_still_reads_speculative_state() {
 #[test]
 fn a_commit_after_a_spilled_savepoint_rollback_keeps_what_it_committed() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "PRAGMA cache_size = 5; CREATE TABLE t(a)");
     bench.write(&writer, "BEGIN IMMEDIATE; INSERT INTO t VALUES('keep'); SAVEPOINT s").unwrap();
     bench.write(&writer, &create_big("big", 400)).unwrap();
@@ -248,7 +263,8 @@ fn a_commit_after_a_spilled_savepoint_rollback_keeps_what_it_committed() {
 #[test]
 fn a_rollback_after_a_spill_leaves_the_speculative_base_untouched() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a)");
     bench.write(&one, "INSERT INTO t VALUES('base')").unwrap();
     let frames = bench.database.frame_count();
@@ -265,7 +281,8 @@ fn a_rollback_after_a_spill_leaves_the_speculative_base_untouched() {
 
 #[test]
 fn of_two_images_of_a_page_in_one_transaction_the_later_one_counts_everywhere() {
-    let (leader, follower) = (Bench::new(), Bench::new());
+    let leader = Bench::new();
+    let follower = Bench::new();
     let writer = leader.connect();
     leader
         .write(&writer, "PRAGMA cache_size = 5; BEGIN IMMEDIATE; CREATE TABLE t(a INTEGER PRIMARY KEY, b)")
@@ -293,8 +310,10 @@ fn of_two_images_of_a_page_in_one_transaction_the_later_one_counts_everywhere() 
 
 #[test]
 fn vacuum_shrinks_the_database_on_leader_and_follower() {
-    let (leader, follower) = (Bench::new(), Bench::new());
-    let (writer, reader) = (leader.connect(), leader.connect());
+    let leader = Bench::new();
+    let follower = Bench::new();
+    let writer = leader.connect();
+    let reader = leader.connect();
     leader.write(&writer, &create_big("big", 300)).unwrap();
     leader.write(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)").unwrap();
     leader.write(&writer, "DROP TABLE big").unwrap();
@@ -364,7 +383,8 @@ fn no_checkpoint_of_sqlite_runs_and_none_of_ours_beside_a_transaction() {
 #[test]
 fn a_reader_holds_a_checkpoint_back_and_the_last_unlock_makes_up_for_it() {
     let bench = Bench::with_threshold(10);
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(0)");
     reader.execute(b"BEGIN").unwrap();
     assert_eq!(int(&reader, "SELECT count(*) FROM t"), 1);
@@ -384,7 +404,9 @@ fn a_reader_holds_a_checkpoint_back_and_the_last_unlock_makes_up_for_it() {
 #[test]
 fn a_long_reader_delays_new_readers_only_for_a_moment_when_a_checkpoint_is_overdue() {
     let bench = Bench::with_threshold(1);
-    let (writer, long, short) = (bench.connect(), bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let long = bench.connect();
+    let short = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(0)");
     long.execute(b"BEGIN").unwrap();
     assert_eq!(int(&long, "SELECT count(*) FROM t"), 1);
@@ -400,7 +422,9 @@ fn a_long_reader_delays_new_readers_only_for_a_moment_when_a_checkpoint_is_overd
 #[test]
 fn a_checkpoint_needs_no_empty_pipeline() {
     let bench = Bench::new();
-    let (one, two, reader) = (bench.connect(), bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
+    let reader = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)");
     for i in 0..10 {
         bench.commit(&one, &format!("INSERT INTO t VALUES({i}, 'committed')"));
@@ -428,7 +452,8 @@ fn a_checkpoint_needs_no_empty_pipeline() {
 #[test]
 fn a_checkpoint_carries_thousands_of_speculative_frames_over() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     bench.commit(&writer, &create_big("committed", 2000));
     bench.write(&writer, &create_big("speculative", 9000)).unwrap();
@@ -474,7 +499,8 @@ fn thousands_of_databases_take_no_descriptors_and_no_mappings() {
 #[test]
 fn a_long_wal_is_read_by_old_and_new_connections() {
     let bench = Bench::new();
-    let (writer, pinned) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let pinned = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     pinned.execute(b"BEGIN").unwrap();
     assert_eq!(int(&pinned, "SELECT count(*) FROM t"), 1);
@@ -496,7 +522,8 @@ fn a_long_wal_is_read_by_old_and_new_connections() {
 #[test]
 fn pages_around_the_pending_byte_keep_their_content() {
     const PENDING: u32 = 0x4000_0000 / PAGE_SIZE as u32 + 1;
-    let (leader, follower) = (Bench::new(), Bench::new());
+    let leader = Bench::new();
+    let follower = Bench::new();
     let writer = leader.connect();
     leader.commit(&writer, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)");
     // Pretend the database is large: SQLite allocates pages behind the declared size and never reads the
@@ -523,7 +550,8 @@ fn pages_around_the_pending_byte_keep_their_content() {
             int(&reader, &format!("SELECT count(*) FROM t WHERE a >= {base} AND length(b) = 4000")),
             6
         );
-        let (one, other) = (leader.database.capture(), follower.database.capture());
+        let one = leader.database.capture();
+        let other = follower.database.capture();
         assert_eq!(one.pages.len(), other.pages.len());
         assert!(
             one.pages
@@ -539,7 +567,8 @@ fn pages_around_the_pending_byte_keep_their_content() {
 
 #[test]
 fn a_size_that_no_transaction_can_reach_takes_no_memory() {
-    let (leader, follower) = (Bench::new(), Bench::new());
+    let leader = Bench::new();
+    let follower = Bench::new();
     leader.write(&leader.connect(), "CREATE TABLE t(a); INSERT INTO t VALUES(1)").unwrap();
     let mut pages = leader.last_taken().pages;
     for (_, page) in pages.iter_mut().filter(|(number, _)| *number == 1) {
@@ -558,7 +587,8 @@ fn a_size_that_no_transaction_can_reach_takes_no_memory() {
 #[test]
 fn a_read_transaction_may_start_to_write_while_nothing_is_speculative() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     one.execute(b"BEGIN").unwrap();
     assert_eq!(int(&one, "SELECT count(*) FROM t"), 1);
@@ -578,7 +608,8 @@ fn a_read_transaction_may_start_to_write_while_nothing_is_speculative() {
 #[test]
 fn a_read_transaction_cannot_start_to_write_on_a_speculative_base() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     one.execute(b"BEGIN").unwrap();
     assert_eq!(int(&one, "SELECT count(*) FROM t"), 1);
@@ -622,7 +653,8 @@ fn a_reader_whose_permit_was_revoked_cannot_write() {
 #[test]
 fn only_one_connection_writes_at_a_time() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a)");
     bench.write(&one, "BEGIN IMMEDIATE").unwrap();
     assert_eq!(bench.write(&two, "INSERT INTO t VALUES(1)").unwrap_err().code, SQLITE_BUSY);
@@ -647,7 +679,8 @@ fn the_view_does_not_change_inside_a_transaction() {
 #[test]
 fn closing_a_connection_rolls_its_transaction_back_and_frees_the_lock() {
     let bench = Bench::new();
-    let (one, two) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let two = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a)");
     bench.write(&one, "PRAGMA cache_size = 5; BEGIN IMMEDIATE; INSERT INTO t VALUES(1)").unwrap();
     bench.write(&one, &create_big("big", 100)).unwrap();
@@ -683,8 +716,10 @@ fn temporary_tables_and_databases_replicate_nothing() {
 
 #[test]
 fn delete_database_replicates_one_page_and_leaves_an_empty_database() {
-    let (leader, follower) = (Bench::new(), Bench::new());
-    let (writer, reader) = (leader.connect(), leader.connect());
+    let leader = Bench::new();
+    let follower = Bench::new();
+    let writer = leader.connect();
+    let reader = leader.connect();
     leader.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1); PRAGMA user_version = 7");
     assert!(!leader.database.is_deleted());
     leader.write(&writer, DELETE).unwrap();
@@ -717,7 +752,8 @@ fn delete_database_replicates_one_page_and_leaves_an_empty_database() {
 #[test]
 fn delete_database_deletes_nothing_if_its_transaction_writes() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a)");
     bench.write(&writer, "BEGIN IMMEDIATE; INSERT INTO t VALUES(1); PRAGMA delete_database").unwrap();
     bench.write(&writer, "INSERT INTO t VALUES(2); COMMIT").unwrap();
@@ -732,7 +768,8 @@ fn delete_database_deletes_nothing_if_its_transaction_writes() {
 #[test]
 fn delete_database_can_be_rolled_back_and_aborted() {
     let bench = Bench::new();
-    let (writer, other) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let other = bench.connect();
     bench.commit(&writer, "CREATE TABLE t(a); INSERT INTO t VALUES(1)");
     bench.write(&writer, "BEGIN IMMEDIATE; PRAGMA delete_database; ROLLBACK").unwrap();
     assert_eq!(bench.depth(), 0);
@@ -775,7 +812,8 @@ fn delete_database_refuses_the_wrong_moment_in_the_words_of_the_c_library() {
 #[test]
 fn delete_database_does_not_use_the_write_transaction_of_another_connection() {
     let bench = Bench::new();
-    let (writer, other) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let other = bench.connect();
     bench.write(&writer, "BEGIN IMMEDIATE").unwrap();
     let error = other.execute(b"PRAGMA delete_database").unwrap_err();
     assert!(error.message.contains("must be run in a write transaction"), "{error}");
@@ -787,7 +825,8 @@ fn delete_database_does_not_use_the_write_transaction_of_another_connection() {
 
 #[test]
 fn the_schema_version_changes_with_the_committed_schema_and_with_nothing_that_rows_do() {
-    let (leader, follower) = (Bench::new(), Bench::new());
+    let leader = Bench::new();
+    let follower = Bench::new();
     let writer = leader.connect();
     let versions = || [&leader, &follower].map(|bench| bench.database.schema_version());
     // A view changes only page 1, and the large row changes it too.
@@ -808,7 +847,8 @@ fn the_schema_version_changes_with_the_committed_schema_and_with_nothing_that_ro
 #[test]
 fn no_schema_version_comes_back_for_another_schema_after_a_restore() {
     let bench = Bench::new();
-    let (writer, empty) = (bench.connect(), bench.database.capture());
+    let writer = bench.connect();
+    let empty = bench.database.capture();
     let mut seen = std::collections::HashSet::new();
     for sql in ["CREATE TABLE t(a)", "CREATE TABLE u(b)"] {
         bench.commit(&writer, sql);
@@ -837,8 +877,10 @@ fn written_pages_are_those_of_committed_transactions_and_those_that_a_restore_re
 
 #[test]
 fn a_follower_has_the_leaders_bytes_and_can_take_over() {
-    let (leader, follower) = (Bench::with_threshold(40), Bench::with_threshold(70));
-    let (writer, reader) = (leader.connect(), follower.connect());
+    let leader = Bench::with_threshold(40);
+    let follower = Bench::with_threshold(70);
+    let writer = leader.connect();
+    let reader = follower.connect();
     let mut total = 0;
     leader.write(&writer, "CREATE TABLE t(a INTEGER PRIMARY KEY, b); CREATE INDEX i ON t(b)").unwrap();
     for round in 0..100 {
@@ -865,8 +907,10 @@ fn a_follower_has_the_leaders_bytes_and_can_take_over() {
 
 #[test]
 fn appending_after_an_abort_finds_no_leftovers() {
-    let (leader, follower) = (Bench::new(), Bench::new());
-    let (writer, doomed) = (leader.connect(), follower.connect());
+    let leader = Bench::new();
+    let follower = Bench::new();
+    let writer = leader.connect();
+    let doomed = follower.connect();
     leader.write(&writer, "CREATE TABLE t(a)").unwrap();
     leader.write(&writer, &create_big("big", 1500)).unwrap();
     leader.write(&writer, "INSERT INTO t VALUES(1)").unwrap();
@@ -916,9 +960,11 @@ fn an_image_is_the_committed_state_of_its_moment() {
 
 #[test]
 fn restoring_replaces_everything_under_open_connections() {
-    let (source, target) = (Bench::new(), Bench::new());
+    let source = Bench::new();
+    let target = Bench::new();
     source.commit(&source.connect(), "CREATE TABLE u(a); INSERT INTO u VALUES('restored')");
-    let (one, two) = (target.connect(), target.connect());
+    let one = target.connect();
+    let two = target.connect();
     target.commit(&one, "CREATE TABLE t(a, b); INSERT INTO t VALUES('old', 1)");
     target.write(&one, "INSERT INTO t VALUES('doomed', 1)").unwrap();
     one.execute(b"BEGIN").unwrap();

@@ -6,7 +6,8 @@ use crate::support::{Bench, DELETE};
 /// first ones are known.
 #[track_caller]
 fn assert_digests_agree(one: &Bench, other: &Bench, applied: u64) -> Vec<(u64, u64)> {
-    let (one, other) = (one.database.digests(applied), other.database.digests(applied));
+    let one = one.database.digests(applied);
+    let other = other.database.digests(applied);
     let mut common = 0;
     for a in &one {
         for b in &other {

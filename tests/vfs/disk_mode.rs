@@ -18,7 +18,8 @@ fn in_file(bench: &Bench) -> usize {
 
 #[test]
 fn an_image_keeps_the_pages_of_its_moment_in_the_file() {
-    let (bench, copy) = (Bench::on_disk(1), Bench::new());
+    let bench = Bench::on_disk(1);
+    let copy = Bench::new();
     let writer = bench.connect();
     bench.commit(&writer, PAGES_IN_FILE);
     bench.vfs.move_all_pages().unwrap();
@@ -38,7 +39,8 @@ fn an_image_keeps_the_pages_of_its_moment_in_the_file() {
 #[test]
 fn a_reader_that_delays_checkpoints_reads_its_view_from_the_file() {
     let bench = Bench::on_disk(1);
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     bench.commit(&writer, PAGES_IN_FILE);
     bench.commit(&writer, "UPDATE t SET b = a || zeroblob(400000)");
     reader.execute(b"PRAGMA cache_size = 1; BEGIN; SELECT count(*) FROM t").unwrap();
@@ -58,7 +60,8 @@ fn a_reader_that_delays_checkpoints_reads_its_view_from_the_file() {
 fn on_a_full_disk_pages_stay_in_memory_until_there_is_no_room_for_more() {
     let vfs = Vfs::register(1).unwrap();
     vfs.use_file(File::options().read(true).write(true).open("/dev/full").unwrap());
-    let (leader, follower) = (Bench::new(), Bench::create(vfs));
+    let leader = Bench::new();
+    let follower = Bench::create(vfs);
     let writer = leader.connect();
     leader.commit(&writer, "CREATE TABLE t(a)");
     let mut appended = 0;

@@ -256,8 +256,10 @@ fn random_sql_gives_what_plain_sqlite_gives() {
     for seed in seeds(10) {
         println!("seed {seed}");
         let mut sql = Sql { random: Random(seed), in_transaction: false };
-        let (leader, follower) = (Bench::with_threshold(100), Bench::with_threshold(40));
-        let (writer, reader) = (leader.connect(), leader.connect());
+        let leader = Bench::with_threshold(100);
+        let follower = Bench::with_threshold(40);
+        let writer = leader.connect();
+        let reader = leader.connect();
         writer.execute(b"PRAGMA cache_size = 10").unwrap();
         let plain = rusqlite::Connection::open_in_memory().unwrap();
         plain.pragma_update(None, "foreign_keys", true).unwrap();
@@ -266,7 +268,8 @@ fn random_sql_gives_what_plain_sqlite_gives() {
             if writer.autocommit() {
                 writer.set_view(View::Speculative).unwrap();
             }
-            let (ours, expected) = (run_on_vfs(&writer, &statement), run_on_plain(&plain, &statement));
+            let ours = run_on_vfs(&writer, &statement);
+            let expected = run_on_plain(&plain, &statement);
             assert_eq!(ours, expected, "statement {i}: {statement}");
             leader.take();
             assert_eq!(writer.autocommit(), plain.is_autocommit(), "statement {i}: {statement}");

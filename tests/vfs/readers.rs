@@ -133,7 +133,8 @@ fn a_transaction_that_lost_its_view_cannot_write() {
 #[test]
 fn a_reader_keeps_its_view_while_half_the_limit_is_written() {
     let (bench, writer) = bench();
-    let (old, young) = (reader(&bench), reader(&bench));
+    let old = reader(&bench);
+    let young = reader(&bench);
     old.execute(b"BEGIN").unwrap();
     int(&old, SUM);
     write_pages(&bench, &writer, LIMIT * 3 / 4);
@@ -194,7 +195,8 @@ fn read_slowly(connection: &VfsConnection, random: &mut Random) -> Result<(), Er
     let sql: &[u8] =
         if random.chance(50) { b"SELECT v FROM t" } else { b"SELECT v FROM t ORDER BY rowid DESC" };
     let mut query = connection.prepare(sql)?.statement.unwrap();
-    let (mut rows, mut first) = (0, None);
+    let mut rows = 0;
+    let mut first = None;
     while query.step()? == Step::Row {
         let Value::Integer(value) = query.value(0)? else { panic!("not a number") };
         assert_eq!(*first.get_or_insert(value), value, "two states in one view");
@@ -235,10 +237,12 @@ fn read_until(stop: &AtomicBool, connection: &VfsConnection, seed: u64, counts: 
 fn readers_under_full_load_see_one_state_or_are_told_that_theirs_is_gone() {
     let (bench, writer) = bench();
     let readers: Vec<_> = (0..4).map(|_| reader(&bench)).collect();
-    let (stop, counts) = (AtomicBool::new(false), [const { AtomicUsize::new(0) }; 2]);
+    let stop = AtomicBool::new(false);
+    let counts = [const { AtomicUsize::new(0) }; 2];
     std::thread::scope(|scope| {
         for (seed, connection) in readers.iter().enumerate() {
-            let (stop, counts) = (&stop, &counts);
+            let stop = &stop;
+            let counts = &counts;
             scope.spawn(move || read_until(stop, connection, seed as u64, counts));
         }
         let mut random = Random(42);

@@ -12,7 +12,8 @@ use crate::support::{Bench, assert_intact, create_big, int};
 #[test]
 fn a_query_borrows_its_pages_and_returns_them() {
     let bench = Bench::new();
-    let (writer, reader) = (bench.connect(), bench.connect());
+    let writer = bench.connect();
+    let reader = bench.connect();
     let mut borrowed = 0;
     for table in 0..40 {
         bench.commit(&writer, &format!("CREATE TABLE t{table}(a); INSERT INTO t{table} VALUES(1), (2)"));
@@ -32,7 +33,8 @@ fn a_query_borrows_its_pages_and_returns_them() {
 #[test]
 fn a_page_cache_is_dropped_for_a_commit_of_another_connection_and_for_nothing_else() {
     let bench = Bench::new();
-    let (one, other) = (bench.connect(), bench.connect());
+    let one = bench.connect();
+    let other = bench.connect();
     bench.commit(&one, "CREATE TABLE t(a)");
     let version = int(&one, "PRAGMA data_version");
     bench.commit(&one, "INSERT INTO t VALUES(1)");
@@ -65,8 +67,8 @@ fn a_query_that_stays_open_sees_the_commits_of_its_connection() {
 #[test]
 fn writers_that_take_turns_have_the_results_of_plain_sqlite() {
     let bench = Bench::with_threshold(1);
-    let (writers, plain) =
-        ([bench.connect(), bench.connect()], rusqlite::Connection::open_in_memory().unwrap());
+    let writers = [bench.connect(), bench.connect()];
+    let plain = rusqlite::Connection::open_in_memory().unwrap();
     writers.iter().for_each(|writer| writer.execute(b"PRAGMA cache_size = 1").unwrap());
     let execute = |writer: usize, sql: &str| {
         bench.commit(&writers[writer % 2], sql);

@@ -99,7 +99,8 @@ impl AppendFile {
 }
 
 fn run(file: &File, writes: &Receiver<Write>, gauge: &Gauge, blocks: Blocks) -> io::Result<()> {
-    let (mut bytes, mut size) = (Vec::new(), FILE_SIZE);
+    let mut bytes = Vec::new();
+    let mut size = FILE_SIZE;
     let mut offset = match blocks {
         Blocks::Reused => 0,
         Blocks::New => size,

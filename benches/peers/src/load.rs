@@ -52,7 +52,9 @@ pub async fn measure<C: Cluster>(
     let end = begin + load.measured;
     let mut tasks = JoinSet::new();
     for _ in 0..proposers {
-        let (cluster, load, acknowledged) = (cluster.clone(), load.clone(), acknowledged.clone());
+        let cluster = cluster.clone();
+        let load = load.clone();
+        let acknowledged = acknowledged.clone();
         tasks.spawn(async move { propose_until(&*cluster, load.payload, begin, end, &acknowledged).await });
     }
     tokio::time::sleep_until(begin.into()).await;

@@ -227,7 +227,8 @@ fn address(position: usize) -> String {
 
 impl Node {
     fn open(directory: &Path, wiring: Wiring, (kind, gauge): (LogKind, Arc<Gauge>)) -> Result<Node, String> {
-        let (position, servers) = (wiring.position, wiring.servers.len());
+        let position = wiring.position;
+        let servers = wiring.servers.len();
         let server = |position| Server { id: id(position), address: address(position), role: Role::Voter };
         let configuration = Configuration { servers: (0..servers).map(server).collect() };
         let path = directory.join(format!("node-{position}"));

@@ -198,7 +198,8 @@ impl Node {
         if ready.ss().is_some_and(|state| state.raft_state == StateRole::Leader) {
             self.leads.send_replace(Some(self.position));
         }
-        let (must_sync, messages) = (ready.must_sync(), ready.take_persisted_messages());
+        let must_sync = ready.must_sync();
+        let messages = ready.take_persisted_messages();
         self.unpersisted.push_back(Unpersisted { ready: number, must_sync, messages });
         self.raw.advance_append_async(ready);
         self.raw.advance_apply();

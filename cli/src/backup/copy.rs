@@ -35,12 +35,14 @@ struct Copied<'a> {
 
 /// Copies a database into a file, and prints the result.
 pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: bool) -> Result<(), String> {
-    let (database, partial) = (db.name(), Partial::create(file)?);
+    let database = db.name();
+    let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
     let position = copy(&db.with_read_mode(mode), &partial, !json, |_| ())?;
     let (size, verdict) = partial.complete(is_quick, !json)?;
     let unchecked = verdict.unchecked;
-    let (file, index) = (file.to_string_lossy().into_owned(), position.map(|position| position.index));
+    let file = file.to_string_lossy().into_owned();
+    let index = position.map(|position| position.index);
     if json {
         print_json(&Copied { database, file, size, index, unchecked });
         return Ok(());
@@ -81,7 +83,8 @@ pub fn copy(
             }
             // There is no such database.
             Err(Failure::Refused(error @ Error::Sql(_))) => {
-                let (problem, program) = (explain_read(&error), program_name());
+                let problem = explain_read(&error);
+                let program = program_name();
                 return Err(format!("{problem}. To list all: {program} status -s ADDRESS --table databases"));
             }
             Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explain_read(&error)),
@@ -117,8 +120,10 @@ async fn receive(
     partial.clear()?;
     let mut dump = db.dump().await.map_err(Failure::Refused)?;
     begun(dump.position());
-    let (mut main, mut wal) = (&partial.file, None);
-    let (mut received, mut unsynced) = (0, 0);
+    let mut main = &partial.file;
+    let mut wal = None;
+    let mut received = 0;
+    let mut unsynced = 0;
     while let Some(piece) = dump.next().await.map_err(Failure::Interrupted)? {
         let size = match piece {
             DumpPiece::Database(bytes) => {

@@ -180,8 +180,8 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         unchecked: None,
     };
     if let Depth::Verify { is_quick } = depth {
-        let (mut progress, mut done) =
-            (Progress::new(&format!("reading {}", archive.location()), shows_progress), 0);
+        let mut progress = Progress::new(&format!("reading {}", archive.location()), shows_progress);
+        let mut done = 0;
         report.problems = archive.verify(&contents, |name| {
             done += size_of(name);
             progress.update(done, report.size);
@@ -213,7 +213,8 @@ impl Report {
         let database = printable(&self.database);
         match self.location.as_ref().zip(self.format) {
             Some((location, format)) => {
-                let (size, pieces) = (megabytes(self.size), counted(self.pieces as u64, "piece"));
+                let size = megabytes(self.size);
+                let pieces = counted(self.pieces as u64, "piece");
                 let cluster =
                     self.cluster_id.as_ref().map(|id| format!(", cluster {id}")).unwrap_or_default();
                 println!("{database} in {location}: format {format}, {size} MB, {pieces}{cluster}");

@@ -107,7 +107,8 @@ impl Partial {
         for suffix in ["-wal", "-journal"] {
             let other = beside(&target, suffix);
             if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
-                let (other, target) = (other.display(), target.display());
+                let other = other.display();
+                let target = target.display();
                 return Err(format!(
                     "{other} belongs to the old {target}, which a program may use. It may have transactions, \
                      so keep it, and name another file"

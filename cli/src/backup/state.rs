@@ -79,7 +79,9 @@ fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -
     signals::remove_at_the_end(partial.path.clone())?;
     let Restored { index, time_ms, digest, known_ms } = archive.restore(&contents, target, &partial.file)?;
     let (size, Verdict { unchecked, .. }) = partial.complete(false, !consent.json)?;
-    let (file, time, known) = (file.display().to_string(), utc(time_ms), utc(known_ms));
+    let file = file.display().to_string();
+    let time = utc(time_ms);
+    let known = utc(known_ms);
     if consent.json {
         print_json(&Written { file, size, index, time, known, digest: format!("{digest:016x}"), unchecked });
         return Ok(Outcome::Good);

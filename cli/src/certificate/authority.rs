@@ -64,7 +64,8 @@ impl Authority {
         // The library has this provider anyway. See its `net::tls` for the reason.
         #[allow(deprecated)]
         let files = read(certificate, key, &ring::default_provider())?;
-        let (own, path) = (&*files.cert[0], certificate.display());
+        let own = &*files.cert[0];
+        let path = certificate.display();
         let end = facts(own)?.not_after;
         if end.unix_s <= now_s {
             return Err(format!("{path} has expired on {}: replace it first", end.text));

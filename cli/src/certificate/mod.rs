@@ -152,7 +152,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     match made {
         Ok(made) if json => print_json(&made),
         Ok(Made { certificate, key, expires, allow }) => {
-            let (certificate, key) = (printable(&certificate), printable(&key));
+            let certificate = printable(&certificate);
+            let key = printable(&key);
             println!("Wrote {certificate} and {key}, valid until {expires}.");
             match allow {
                 None => println!("Give both to every node, with --cert {certificate} --key {key}"),
@@ -202,7 +203,8 @@ fn parameters(owner: &str, names: Vec<String>, now_s: i64, end_s: i64) -> Result
     let mut params = CertificateParams::new(names).map_err(cannot_sign)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, owner.get(..COMMON_NAME_LEN_MAX).unwrap_or(owner));
-    (params.not_before, params.not_after) = (moment(now_s - BACKDATED_S), moment(end_s));
+    params.not_before = moment(now_s - BACKDATED_S);
+    params.not_after = moment(end_s);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
     Ok(params)

@@ -126,7 +126,8 @@ impl Change<'_> {
 
     /// Asks every server. Fails if there is no leader, because then nothing can be changed.
     pub async fn survey(&self) -> Result<(Survey, Server), String> {
-        let (begun, limit) = (Instant::now(), self.arguments.cluster.timeout().min(ELECTION_TIMEOUT));
+        let begun = Instant::now();
+        let limit = self.arguments.cluster.timeout().min(ELECTION_TIMEOUT);
         loop {
             let asked = Instant::now();
             let survey = self.survey_without_leader().await?;
@@ -200,7 +201,9 @@ impl Change<'_> {
 
     /// Waits until a server knows the newest list of servers, which follows all older data.
     async fn wait_for_data(&self, server: &Server) -> Result<(), String> {
-        let (begun, limit, mut is_told) = (Instant::now(), self.arguments.cluster.timeout(), false);
+        let begun = Instant::now();
+        let limit = self.arguments.cluster.timeout();
+        let mut is_told = false;
         while begun.elapsed() < limit {
             let servers = self.servers().await.map_err(|error| reason(&error))?;
             let view = self.client.view_of(&server.address).await.map_err(|error| reason(&error))?;

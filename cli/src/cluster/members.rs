@@ -196,7 +196,8 @@ impl Assign {
     async fn assign(&self, change: &mut Change<'_>) -> Result<(), String> {
         let (survey, leader) = change.survey().await?;
         let found = member(&survey, &self.server)?;
-        let (server, role) = (&found.server, self.role);
+        let server = &found.server;
+        let role = self.role;
         if server.role == role {
             change.tell(format!("{} is a {} already.", server.address, role_name(role)));
             return Ok(());

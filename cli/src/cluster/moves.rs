@@ -87,7 +87,9 @@ impl Move {
     /// Refuses the move unless the server runs at the new address, and no other node with its id at the old
     /// one.
     async fn check(&self, change: &Change<'_>, survey: &Survey, server: &Server) -> Result<(), String> {
-        let (client, address, id) = (&change.client, &self.address, server.id);
+        let client = &change.client;
+        let address = &self.address;
+        let id = server.id;
         let (view, _) = ask(client, address).await.map_err(|reason| {
             format!("no node answers at {address}, so nothing was changed: {reason}. Start it there first")
         })?;
@@ -117,7 +119,8 @@ impl Move {
 
     /// Has the leader change the configuration.
     async fn record(&self, change: &mut Change<'_>, server: &Server) -> Result<(), String> {
-        let (id, address) = (server.id, &self.address);
+        let id = server.id;
+        let address = &self.address;
         let is_done = |servers: &[Server]| servers.iter().any(|one| one.id == id && one.address == *address);
         if let Err(error) = change.settle(change.client.move_server(id, address), is_done).await {
             let leader = change.limited_client().leader().await.ok();
@@ -146,7 +149,9 @@ impl Move {
         nodes.extend(survey.unlisted.iter().chain([&self.address]));
         nodes.sort();
         nodes.dedup();
-        let (id, address, mut accepting) = (server.id, &self.address, Vec::new());
+        let id = server.id;
+        let address = &self.address;
+        let mut accepting = Vec::new();
         for node in nodes {
             if change.limited_client().admit(node, id, address).await.is_ok() {
                 accepting.push(node.as_str());

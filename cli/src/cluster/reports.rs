@@ -38,7 +38,9 @@ pub async fn collect(client: &Client, addresses: Vec<String>, table: &str) -> Ve
     let mut reports = Vec::new();
     for some in addresses.chunks(ASKED_AT_ONCE) {
         let ask = |address: &String| {
-            let (client, address, table) = (client.clone(), address.clone(), format!("dqlite_{table}"));
+            let client = client.clone();
+            let address = address.clone();
+            let table = format!("dqlite_{table}");
             tokio::spawn(async move { client.status_of(&address, &table).await })
         };
         for (address, asked) in some.iter().zip(some.iter().map(ask).collect::<Vec<_>>()) {

@@ -146,7 +146,8 @@ fn print(survey: &Survey, problems: &[String], details: &Details) {
 
 fn row(member: &Member, details: &Details) -> Vec<String> {
     let Server { id, address, role } = &member.server;
-    let (mut answer, mut leader) = ("none".to_owned(), "-");
+    let mut answer = "none".to_owned();
+    let mut leader = "-";
     if member.foreign.is_some() {
         answer = "foreign".into();
     } else if let Ok((view, time)) = &member.answer {

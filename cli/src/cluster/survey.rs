@@ -132,7 +132,8 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
         let reasons = reasons.collect::<Vec<_>>().join("; ");
         return Err(format!("{reasons}. Start a server of the cluster, or name another one after -s"));
     };
-    let (mut members, mut strangers) = (Vec::new(), Vec::new());
+    let mut members = Vec::new();
+    let mut strangers = Vec::new();
     for server in &list {
         let position = answers.iter().position(|(address, _)| *address == server.address);
         let answer = position.map(|position| answers.swap_remove(position).1);
@@ -213,7 +214,9 @@ async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answe
         }
     };
     learn(addresses, &mut waiting);
-    let (mut asked, mut answers, mut claims) = (JoinSet::new(), Vec::new(), Vec::new());
+    let mut asked = JoinSet::new();
+    let mut answers = Vec::new();
+    let mut claims = Vec::new();
     loop {
         while asked.len() < ASKED_AT_ONCE
             && let Some(address) = waiting.pop_front()

@@ -63,7 +63,8 @@ pub fn print_rejoin(directory: &Path, own: Option<&str>, others: &[String]) {
         "     cluster, which fails without a leader, and rename its directory. With TLS, add -c and -k."
     );
     if let Some(own) = own {
-        let (from, to) = (path_word(&real(directory)), path_word(&beside(directory, "damaged")));
+        let from = path_word(&real(directory));
+        let to = path_word(&beside(directory, "damaged"));
         print_command(&format!("{} remove -s {others} {} && mv -T {from} {to}", program_name(), word(own)));
     }
     println!("     Then let it join with a new directory;");

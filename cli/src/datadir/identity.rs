@@ -62,12 +62,14 @@ impl Identity {
             Err(fault) => identity.record_fault = Some(fault),
         }
         for form in Form::ALL {
-            let (own, list) = (form.read_identity(directory), form.read_list(directory));
+            let own = form.read_identity(directory);
+            let list = form.read_list(directory);
             if matches!((&own, &list), (Ok(None), Ok(None))) {
                 continue;
             }
             identity.forms.push(form);
-            let (own_file, list_file) = (form.identity_file(), form.list_file());
+            let own_file = form.identity_file();
+            let list_file = form.list_file();
             let mut fault = |is_list, text, stops_start| {
                 identity.faults.push(Fault { form, is_list, text, stops_start });
             };
@@ -122,7 +124,8 @@ impl Identity {
     /// Says how the identity differs from the configuration in the log.
     pub fn mismatch(&self, configuration: &Configuration) -> Option<String> {
         let (form, own) = self.own.as_ref()?;
-        let (file, Server { id, address, .. }) = (form.identity_file(), own);
+        let file = form.identity_file();
+        let Server { id, address, .. } = own;
         match configuration.get(ServerId(*id)) {
             Some(server) if server.address == *address => None,
             Some(server) => {

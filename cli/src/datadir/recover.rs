@@ -208,7 +208,8 @@ pub fn reconfigure(directory: &Path, list: &Path) -> Result<(), String> {
     servers::check_addresses(&configuration, kept.configuration()).map_err(in_list)?;
     write(&kept, &configuration, Purpose::Successor)?;
     if let Some(own) = kept.identity.server() {
-        let (id, address) = (own.id, harmless(&own.address));
+        let id = own.id;
+        let address = harmless(&own.address);
         match kept.heir(&configuration) {
             Some(heir) if heir.id.0 == id && heir.address == own.address => {}
             Some(heir) => eprintln!(
@@ -234,7 +235,8 @@ fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> R
         Purpose::Copy => locked.recover_copy(configuration, AutoRecovery::Off),
     };
     let written = recovered.map_err(failed).and_then(|recovered| {
-        let (listed, own) = (servers::listed(configuration), kept.heir(configuration).map(|heir| heir.id.0));
+        let listed = servers::listed(configuration);
+        let own = kept.heir(configuration).map(|heir| heir.id.0);
         mark_recovered(directory, &listed)
             .and_then(|()| {
                 kept.identity.forms.iter().try_for_each(|form| form.write(directory, own, &listed))
@@ -287,7 +289,8 @@ fn intact(directory: &Path, found: Inspection) -> Result<Contents, String> {
         Ok(contents) => contents.notes.join("; "),
         Err(error) => reason(&error),
     };
-    let (shown, program) = (directory.display(), program_name());
+    let shown = directory.display();
+    let program = program_name();
     Err(format!("{shown} is damaged: {damage}. First: {program} check {}", path_word(directory)))
 }
 
@@ -314,7 +317,8 @@ impl Plan<'_> {
             println!("Servers until now (log index {index}):");
             print_servers(old);
             // Every majority contains at least one of that many voters.
-            let (voters, enough) = (old.voters().count(), old.voters().count().div_ceil(2));
+            let voters = old.voters().count();
+            let enough = old.voters().count().div_ceil(2);
             let given = self.given_voters(old);
             if given >= enough {
                 println!(
@@ -360,7 +364,8 @@ impl Plan<'_> {
         };
         for other in self.candidates.iter().filter(|other| other.directory != self.kept.directory) {
             if !is_member(other, self.kept) || !is_member(self.kept, other) {
-                let (one, other) = (self.kept.directory.display(), other.directory.display());
+                let one = self.kept.directory.display();
+                let other = other.directory.display();
                 warnings.push(format!("{one} and {other} may belong to different clusters"));
             }
         }
@@ -381,7 +386,8 @@ impl Plan<'_> {
 
     /// Returns the directory that a server of the new list had, or the kept one if that becomes its own.
     fn old_directory(&self, server: &Server) -> Option<&Path> {
-        let (kept, new) = (self.kept, &self.configuration);
+        let kept = self.kept;
+        let new = &self.configuration;
         let owned = [kept].into_iter().chain(self.candidates).find(|other| other.owner(new) == Some(server));
         let inherited = (kept.heir(new) == Some(server)).then_some(kept);
         owned.or(inherited).map(|candidate| &*candidate.directory)

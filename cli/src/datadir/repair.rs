@@ -60,7 +60,8 @@ impl Arguments {
 
 /// Prints the plan, asks, executes it, and checks the directory again.
 pub fn run(arguments: &Arguments) -> Outcome {
-    let (directory, options) = (&arguments.directory, &arguments.consent);
+    let directory = &arguments.directory;
+    let options = &arguments.consent;
     let identity = Identity::of(directory);
     let plan = match RepairPlan::plan(directory) {
         Ok(plan) => plan,
@@ -87,7 +88,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
         }
         return Outcome::Good;
     }
-    let (steps, last_index) = (step_texts(&plan), plan.last_index.0);
+    let steps = step_texts(&plan);
+    let last_index = plan.last_index.0;
     if !options.json {
         println!("{}: the repair keeps everything up to index {last_index}:", directory.display());
         steps.iter().for_each(|step| println!("  {step}"));
@@ -101,7 +103,8 @@ pub fn run(arguments: &Arguments) -> Outcome {
     let removed_to = match plan.run() {
         Ok(aside) => aside.map(|aside| aside.display().to_string()),
         Err(error) => {
-            let (outcome, directory) = (arguments.fail("failed", &error), directory.display());
+            let outcome = arguments.fail("failed", &error);
+            let directory = directory.display();
             eprintln!(
                 "The files that were moved are in {directory}/removed-N. You can run the command again."
             );

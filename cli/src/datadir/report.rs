@@ -36,7 +36,8 @@ pub fn unreadable(directory: &Path, error: &Error, json: bool) -> Outcome {
         result: &'static str,
         error: String,
     }
-    let (directory, error) = (directory.display().to_string(), reason(error));
+    let directory = directory.display().to_string();
+    let error = reason(error);
     if json {
         print_json(&Unreadable { directory, result: "unreadable", error });
     } else {

@@ -28,11 +28,13 @@ impl Place {
     /// Returns the place of a server. `kept` is the recovered directory, `forms` are its files for the
     /// identity, and `old` is the directory that the server had, if it is known.
     pub fn of(server: &Server, kept: &Path, forms: &[Form], old: Option<&Path>) -> Place {
-        let (id, kept) = (server.id.0, real(kept));
+        let id = server.id.0;
+        let kept = real(kept);
         let directory = old.map_or_else(|| beside(&kept, &format!("server-{id}")), real);
         let mut commands = Vec::new();
         if directory != kept {
-            let (target, aside) = (path_word(&directory), beside(&directory, "before-recovery"));
+            let target = path_word(&directory);
+            let aside = beside(&directory, "before-recovery");
             commands.extend(old.map(|_| format!("mv -T {target} {}", path_word(&aside))));
             commands.push(format!("cp -aT {} {target}", path_word(&kept)));
             for name in OWN_FILES.iter().filter(|name| directory.join(name).exists()) {
@@ -58,7 +60,8 @@ pub fn print(places: &[Place], configuration: &Configuration, has_identity: bool
     println!("Now:");
     println!("  1. Give each server its directory, before any of them starts.");
     for Place { id, address, directory, command, .. } in places {
-        let (address, directory) = (harmless(address), harmless(directory));
+        let address = harmless(address);
+        let directory = harmless(directory);
         match command {
             None => println!("     Server {id} at {address} has {directory}, which is ready."),
             Some(command) => {

@@ -71,7 +71,8 @@ pub async fn rows(
         Ok(())
     })
     .await?;
-    let (wanted, name) = (source.fingerprint(table)?, &table.name);
+    let wanted = source.fingerprint(table)?;
+    let name = &table.name;
     Ok(if found.rows != wanted.rows {
         Some(format!("{name} has {} instead of {}", counted(found.rows, "row"), wanted.rows))
     } else {
@@ -131,8 +132,10 @@ fn stored_hashes(
     let prepare = |sql: &str| scratch.prepare(sql).map_err(unreadable);
     let mut insert =
         prepare(&format!("INSERT INTO converted VALUES ({})", vec!["?"; types.len()].join(",")))?;
-    let (mut select, mut delete) = (prepare("SELECT * FROM converted")?, prepare("DELETE FROM converted")?);
-    let (converts, mut hashes) = (types.iter().any(Option::is_some), Vec::new());
+    let mut select = prepare("SELECT * FROM converted")?;
+    let mut delete = prepare("DELETE FROM converted")?;
+    let converts = types.iter().any(Option::is_some);
+    let mut hashes = Vec::new();
     source.each_row(table, with_rowid, |row| {
         let hash = if converts {
             delete.execute([])?;

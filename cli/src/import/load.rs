@@ -183,7 +183,8 @@ struct Compared {
 
 impl Load {
     async fn run(&self, client: &Client, path: &Path, way: &Way) -> Result<Loaded, Failure> {
-        let (source, file) = (&self.source, path.display().to_string());
+        let source = &self.source;
+        let file = path.display().to_string();
         if plan::names(&source.objects).contains(plan::TABLE) {
             return Err(format!(
                 "{file} was copied during a load, and has its table dqlite_load: use restore"
@@ -322,7 +323,8 @@ impl Load {
         let mut overlaps = Vec::new();
         for table in plan::extended(reader, &self.source, &existing).await? {
             let presence = compare::presence(reader, &self.source, table).await?;
-            let (equal, all) = (count(&presence, true), presence.len() as u64);
+            let equal = count(&presence, true);
+            let all = presence.len() as u64;
             is_complete &= equal == all;
             overlaps.extend(
                 (equal > 0)
@@ -385,7 +387,8 @@ impl Load {
         }
         let mut statement = self.source.rows(table, *row_ids != RowIds::Omitted, step.rows)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
-        let (mut next, mut size) = (step.rows, BATCH_SIZES.0);
+        let mut next = step.rows;
+        let mut size = BATCH_SIZES.0;
         loop {
             let done = next;
             let is_wanted = || {
@@ -418,7 +421,8 @@ impl Load {
         may_be_done: bool,
     ) -> Result<Option<Duration>, Failure> {
         let mut transaction = begin(&self.db).await?;
-        let (begun, name) = (Instant::now(), &route.table.name);
+        let begun = Instant::now();
+        let name = &route.table.name;
         let sql = "UPDATE dqlite_load SET rows = ? WHERE file = ? AND name = ? AND rows = ?";
         let noted = transaction.execute(sql, params![rows.end, plan.file, name, rows.start]).await?;
         if noted.rows_affected == 0 {
@@ -449,7 +453,8 @@ impl Load {
 
     /// Compares the rows with those of the file, and lists what the existing schema has kept out.
     async fn compare(&self, reader: &mut Transaction, plan: &Plan) -> Result<Compared, Failure> {
-        let (source, mut compared) = (&self.source, Compared::default());
+        let source = &self.source;
+        let mut compared = Compared::default();
         for table in &source.tables {
             match plan.step(table) {
                 None => {}
@@ -470,7 +475,8 @@ impl Load {
                 },
             }
         }
-        let (found, method) = (reading::objects(reader).await?, plan.method(source));
+        let found = reading::objects(reader).await?;
+        let method = plan.method(source);
         let existing = plan::names(&found);
         let kept = method.objects(source).filter(|object| !plan.is_new(&object.table, &existing));
         let kept = compare::schema(kept, &found);
@@ -506,7 +512,8 @@ impl Load {
     /// Creates what needs no rows, compares the schema with that of the file, and removes the plan. Returns
     /// a sentence for each full-text index that cannot be brought up to date.
     async fn finish(&self, plan: &Plan, may_be_done: bool) -> Result<Vec<String>, Failure> {
-        let (source, method) = (&self.source, plan.method(&self.source));
+        let source = &self.source;
+        let method = plan.method(&self.source);
         let mut transaction = begin(&self.db).await?;
         let existing = plan::names(&reading::objects(&mut transaction).await?);
         if may_be_done && !existing.contains(plan::TABLE) {

@@ -26,7 +26,8 @@ pub async fn query<T: DeserializeOwned>(
     sql: &str,
     params: &[Value],
 ) -> Result<Vec<T>, Error> {
-    let (mut rows, mut all) = (reader.rows(sql, params).await?, Vec::new());
+    let mut rows = reader.rows(sql, params).await?;
+    let mut all = Vec::new();
     while let Some(row) = rows.next().await? {
         all.push(row.to()?);
     }

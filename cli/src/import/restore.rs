@@ -126,7 +126,8 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     let notes = destination.fill(&source, file, way, existing, !json)?.ok_or_else(|| {
         format!("{database} was not restored: another client has created tables in it meanwhile")
     })?;
-    let (file, tables) = (file.display().to_string(), source.user_tables().count() as u64);
+    let file = file.display().to_string();
+    let tables = source.user_tables().count() as u64;
     Ok(Some(Restored { database, file, tables, size: source.size, notes }))
 }
 
@@ -222,7 +223,9 @@ async fn content_of(db: &Database) -> Result<Option<String>, String> {
 
 /// Returns the refusal of a file that is too large for SQL, which is needed for this `reason`.
 fn too_large(source: &Source, file: &Path, reason: &str) -> String {
-    let (size, most, program) = (megabytes(source.size), megabytes(SIZE_MAX), crate::output::program_name());
+    let size = megabytes(source.size);
+    let most = megabytes(SIZE_MAX);
+    let program = crate::output::program_name();
     format!(
         "{} has {size} MB, and one transaction can have {most}. Its pages are not copied, because {reason}. \
          Load it into a new database: {program} load --help",
@@ -236,7 +239,8 @@ async fn replace_through_sql(
     source: &Source,
     progress: impl Fn() -> Progress,
 ) -> Result<Vec<String>, String> {
-    let (database, mut attempt) = (db.name(), 1);
+    let database = db.name();
+    let mut attempt = 1;
     loop {
         let mut progress = progress();
         let error = match replace(db, source, &mut progress).await {

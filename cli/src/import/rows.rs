@@ -137,7 +137,8 @@ impl Inserter {
     /// Returns a writer that leaves out the rows whose row id is taken. FTS5 of SQLite 3.40 fails for them in
     /// spite of OR IGNORE.
     pub fn of_free_row_ids(table: &Table) -> Inserter {
-        let (names, name) = (table.column_names(true), identifier(&table.name));
+        let names = table.column_names(true);
+        let name = identifier(&table.name);
         let head = format!("INSERT OR IGNORE INTO {name}({}) SELECT * FROM (VALUES", names.join(","));
         let tail =
             format!(") AS v WHERE NOT EXISTS (SELECT 1 FROM {name} AS t WHERE t.{} = v.column1)", names[0]);
@@ -146,7 +147,8 @@ impl Inserter {
 
     /// Inserts all rows.
     pub async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
-        let (rows_max, mut next) = (self.rows_max(transaction).await?, 0);
+        let rows_max = self.rows_max(transaction).await?;
+        let mut next = 0;
         while next < batch.count {
             let rows = self.together(batch, next, rows_max);
             next = rows.end;

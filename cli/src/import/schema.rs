@@ -78,7 +78,8 @@ impl Object {
     /// other connections that the schema has changed.
     pub fn adoption(&self) -> [String; 2] {
         let view = format!("CREATE VIEW {} AS SELECT NULL", identifier(&self.name));
-        let (sql, placeholder) = (text(&self.sql), text(&view));
+        let sql = text(&self.sql);
+        let placeholder = text(&view);
         [view, format!("UPDATE sqlite_master SET type = 'table', sql = {sql} WHERE sql = {placeholder}")]
     }
 }

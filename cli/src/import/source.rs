@@ -113,7 +113,8 @@ impl Source {
         tables.sort_by_key(|table| (table.kind == Kind::Internal, table.is_virtual()));
         let pragma = |name: &str| db.query_row(&format!("PRAGMA {name}"), [], |row| row.get::<_, i64>(0));
         let header = [pragma(HEADER[0])?, pragma(HEADER[1])?];
-        let (page_size, page_count) = (pragma("page_size")? as u32, pragma("page_count")? as u32);
+        let page_size = pragma("page_size")? as u32;
+        let page_count = pragma("page_count")? as u32;
         let size = (u64::from(page_count) - pragma("freelist_count")? as u64) * u64::from(page_size);
         Ok(Source { db, objects, tables, header, size, page_size, page_count, verdict })
     }
@@ -158,7 +159,8 @@ impl Source {
     /// Returns a query for the rows of a table behind the first `skipped` ones. With `with_rowid`, the first
     /// column is the row id.
     pub fn rows(&self, table: &Table, with_rowid: bool, skipped: u64) -> Result<Statement<'_>, Failure> {
-        let (columns, name) = (table.column_names(with_rowid).join(","), identifier(&table.name));
+        let columns = table.column_names(with_rowid).join(",");
+        let name = identifier(&table.name);
         // An index could have another order.
         let sql = format!("SELECT {columns} FROM {name} NOT INDEXED LIMIT -1 OFFSET {skipped}");
         self.db.prepare(&sql).map_err(unreadable)

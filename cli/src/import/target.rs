@@ -108,7 +108,8 @@ pub async fn create(transaction: &mut Transaction, source: &Source, table: &Tabl
     }
     transaction.execute(sql, params![]).await.map_err(|error| about("table", name, error))?;
     // FTS5 has its settings in its storage.
-    let (owner, config) = (Kind::Storage(key(name)), key(name) + "_config");
+    let owner = Kind::Storage(key(name));
+    let config = key(name) + "_config";
     if let Some(config) = source.tables.iter().find(|other| other.kind == owner && key(&other.name) == config)
     {
         let sql = format!("INSERT INTO {0}({0}, rank) VALUES (?, ?)", identifier(name));
@@ -157,7 +158,8 @@ pub async fn fill_internal_tables(
 ) -> Result<(), Failure> {
     let existing = reading::objects(transaction).await?;
     for table in source.tables.iter().filter(|table| table.kind == Kind::Internal) {
-        let (name, columns) = (&table.name, table.column_names(false));
+        let name = &table.name;
+        let columns = table.column_names(false);
         if !existing.iter().any(|object| object.name == *name) {
             transaction
                 .execute_batch(if name == SEQUENCES { CREATE_SEQUENCES } else { CREATE_STATISTICS })

@@ -171,7 +171,9 @@ async fn serve(arguments: &Arguments, stops: &mut watch::Receiver<()>) -> Result
 /// Prints the events of the node until it stops working. Returns the reason.
 async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
     let mut events = node.events();
-    let (mut leader, mut role, mut told) = (None, "no member yet", String::new());
+    let mut leader = None;
+    let mut role = "no member yet";
+    let mut told = String::new();
     while let Some(event) = events.next().await {
         match event {
             Event::LeaderChanged(address) => leader = address,
@@ -197,7 +199,9 @@ async fn watch_events(node: &Node, arguments: &Arguments) -> Option<String> {
 /// Says when the node is ready, and later if the cluster has removed this server, which only the others know.
 async fn watch_membership(node: &Node, arguments: &Arguments) -> ! {
     let remark = readiness::wait(node, arguments).await.map_or(String::new(), |text| format!(" {text}"));
-    let (id, address, directory) = (node.id(), node.address(), node.directory().display());
+    let id = node.id();
+    let address = node.address();
+    let directory = node.directory().display();
     let text = format!("Server {id} is ready at {address}. Its directory is {directory}.{remark}");
     announce(arguments.json, "ready", &text, &Ready { address, id, id_text: id.to_string() });
     notify("READY=1");

@@ -52,7 +52,8 @@ fn float(number: f64) -> String {
 /// Returns the moment that is this number of seconds after the beginning of 1970.
 fn moment(seconds: i64) -> String {
     // The years of jiff end with 9999, and those of Go do not. The calendar repeats itself every 400 years.
-    let (cycles, seconds) = (seconds.div_euclid(CALENDAR_CYCLE_S), seconds.rem_euclid(CALENDAR_CYCLE_S));
+    let cycles = seconds.div_euclid(CALENDAR_CYCLE_S);
+    let seconds = seconds.rem_euclid(CALENDAR_CYCLE_S);
     let time = TimeZone::UTC.to_datetime(Timestamp::UNIX_EPOCH + SignedDuration::from_secs(seconds));
     let year = 400 * cycles + i64::from(time.year());
     let sign = if year < 0 { "-" } else { "" };
@@ -71,7 +72,8 @@ fn date(text: &str) -> Option<String> {
     let time = pieces.date().to_datetime(pieces.time().unwrap_or_default());
     let zone = match pieces.to_numeric_offset().filter(|offset| !offset.is_zero()) {
         Some(offset) => {
-            let (sign, minutes) = (if offset.is_negative() { '-' } else { '+' }, offset.seconds().abs() / 60);
+            let sign = if offset.is_negative() { '-' } else { '+' };
+            let minutes = offset.seconds().abs() / 60;
             // Go prints the offset again in place of the name of the zone.
             format!("{0} {0}", format_args!("{sign}{:02}{:02}", minutes / 60, minutes % 60))
         }

@@ -121,13 +121,14 @@ impl Shell {
             [".mode", name] | [".mode", name @ "insert", _] => {
                 let mode = Mode::parse(name, words.get(2).copied());
                 self.format.mode = mode.ok_or_else(|| format!("there is no mode {name}: use {MODES}"))?;
-                (self.format.separator, self.format.row_separator) = (None, None);
+                self.format.separator = None;
+                self.format.row_separator = None;
             }
             [".headers", setting] => self.format.has_header = Some(on_or_off(setting)?),
             [".separator", column] => self.format.separator = Some(unescaped(column)),
             [".separator", column, row] => {
-                (self.format.separator, self.format.row_separator) =
-                    (Some(unescaped(column)), Some(unescaped(row)));
+                self.format.separator = Some(unescaped(column));
+                self.format.row_separator = Some(unescaped(row));
             }
             [".nullvalue", text] => self.format.null = Some(unescaped(text)),
             [".timer", setting] => self.shows_time = on_or_off(setting)?,
@@ -139,7 +140,8 @@ impl Shell {
                 return Err(Failure::Text("the shell starts no programs: pipe its own output".into()));
             }
             [name @ (".output" | ".once"), path] if !path.starts_with('-') => {
-                (self.out, self.is_output_once) = (Destination::file(path)?, name == ".once");
+                self.out = Destination::file(path)?;
+                self.is_output_once = name == ".once";
             }
             _ => return Ok(false),
         }

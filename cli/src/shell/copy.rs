@@ -22,7 +22,8 @@ impl Shell {
         let mut dump = self.client.database(&database).with_read_mode(self.read_mode).dump().await?;
         let partial = Partial(beside(Path::new(&database), ".partial"));
         remove(&partial.0);
-        let (paths, mut files) = ([partial.0.clone(), beside(&partial.0, "-wal")], [None, None]);
+        let paths = [partial.0.clone(), beside(&partial.0, "-wal")];
+        let mut files = [None, None];
         while let Some(piece) = dump.next().await? {
             let (file, bytes) = match piece {
                 DumpPiece::Database(bytes) => (0, bytes),

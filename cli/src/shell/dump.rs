@@ -139,7 +139,8 @@ async fn write_rows(
     let head = |names: &[String]| format!("INSERT INTO {}({}) VALUES(", identifier(table), names.join(","));
     let heads = [head(&names), head(&names[1..])];
     let order = rowid.map(|rowid| format!(" ORDER BY t.{rowid}")).unwrap_or_default();
-    let (encoding, mut last_rowid) = (Encoding::of(reader).await?, 0_i64);
+    let encoding = Encoding::of(reader).await?;
+    let mut last_rowid = 0_i64;
     each_row(reader, table, &names, &format!("{condition}{order}"), |row| {
         let mut left_out = 0;
         if let (Some(_), ValueRef::Integer(id)) = (rowid, row[0]) {

@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn a_long_table_is_written_before_its_end() {
-        let (mut out, mut grid) = (Vec::new(), Grid::new(Style::Table, vec!["a".into()], true));
+        let mut out = Vec::new();
+        let mut grid = Grid::new(Style::Table, vec!["a".into()], true);
         for number in 0..MEASURED_ROWS {
             grid.row(&mut out, vec![number.to_string().into()]).unwrap();
         }

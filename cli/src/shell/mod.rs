@@ -196,7 +196,8 @@ impl Session<'_> {
         let count = database.query_as("SELECT count(*) FROM sqlite_master", params![]);
         match self.runtime.block_on(count).as_deref() {
             Ok([0]) => {
-                let (name, command) = (database.name(), self.cluster.command("status", "--table databases"));
+                let name = database.name();
+                let command = self.cluster.command("status", "--table databases");
                 Failure::Text(format!(
                     "{failure}. The database {name} is empty. To list all databases: {command}"
                 ))

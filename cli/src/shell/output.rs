@@ -192,7 +192,8 @@ impl<'a, W: Write> Printer<'a, W> {
     }
 
     fn fields(&mut self, fields: &[Field]) -> io::Result<()> {
-        let (format, is_first) = (self.format, self.is_empty());
+        let format = self.format;
+        let is_first = self.is_empty();
         self.printed += 1;
         match &format.mode {
             Mode::Tabular | Mode::Tabs | Mode::Csv | Mode::Quote => self.separated(fields),

@@ -32,7 +32,8 @@ impl Input {
     }
 
     fn new(place: Option<&str>, is_verbatim: bool) -> Input {
-        let (place, splitter) = (place.map(str::to_owned), Splitter::new(is_verbatim));
+        let place = place.map(str::to_owned);
+        let splitter = Splitter::new(is_verbatim);
         Input { place, splitter, line: 0, line_size: 0, has_raw_text: false }
     }
 
@@ -73,7 +74,8 @@ impl Input {
 fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
     let unreadable = |error: std::io::Error| Problem { line: 1, text: error.to_string() };
     let start = file.stream_position().map_err(unreadable)?;
-    let (mut text, mut input) = (Text::new(file, encoding)?, Input::typed());
+    let mut text = Text::new(file, encoding)?;
+    let mut input = Input::typed();
     while !text.is_verbatim()
         && let Some(piece) = text.next()?
     {
@@ -156,7 +158,8 @@ impl Session<'_> {
 
     fn execute_at(&mut self, input: &mut Input, statement: &Statement) -> Result<(), Failure> {
         if statement.has_raw_text && !std::mem::replace(&mut input.has_raw_text, true) {
-            let (place, line) = (input.place.as_deref().unwrap_or_default(), input.line);
+            let place = input.place.as_deref().unwrap_or_default();
+            let line = input.line;
             warn(&format!("{place}{line}: a text is not UTF-8. Such texts are stored with their bytes"));
         }
         // sqlite3's dumps write virtual tables into the schema. RESET also lets this connection see them.

@@ -68,7 +68,8 @@ impl Shell {
 
     async fn describe(&mut self, address: &str) -> Result<(), Failure> {
         let found = self.client.describe(address).await?;
-        let (domain, weight) = (found.failure_domain, found.weight);
+        let domain = found.failure_domain;
+        let weight = found.weight;
         if self.format.mode == Mode::Json {
             writeln!(self.out, "{{\n\t\"FailureDomain\": {domain},\n\t\"Weight\": {weight}\n}}")?;
         } else {
@@ -87,7 +88,8 @@ fn as_lines(servers: &[Server]) -> String {
 fn as_json(servers: &[Server]) -> String {
     let object = |server: &Server| {
         let address = json_text(&server.address);
-        let (id, role) = (server.id, server.role as u64);
+        let id = server.id;
+        let role = server.role as u64;
         format!("\t{{\n\t\t\"ID\": {id},\n\t\t\"Address\": {address},\n\t\t\"Role\": {role}\n\t}}")
     };
     format!("[\n{}\n]\n", servers.iter().map(object).collect::<Vec<_>>().join(",\n"))

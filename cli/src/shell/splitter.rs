@@ -123,7 +123,8 @@ impl Splitter {
                 let found = memchr::memchr(end, bytes);
                 let (quoted, rest) = bytes.split_at(found.map_or(bytes.len(), |end| end + 1));
                 self.text.extend_from_slice(quoted);
-                (*bytes, self.token) = (rest, found.map_or(self.token, |_| Token::Other));
+                *bytes = rest;
+                self.token = found.map_or(self.token, |_| Token::Other);
             } else if self.is_empty() && bytes.starts_with(BYTE_ORDER_MARK) {
                 // Files that were joined have one each. `sqlite3_complete` would take it for a letter.
                 *bytes = &bytes[BYTE_ORDER_MARK.len()..];
@@ -173,7 +174,8 @@ impl Splitter {
 
     /// Adds a byte outside of quotes. Returns whether it ends a statement.
     fn add(&mut self, byte: u8, line: u64) -> bool {
-        let (before, token) = (self.token, self.token.next(byte));
+        let before = self.token;
+        let token = self.token.next(byte);
         self.token = token;
         if matches!((before, token), (_, Token::Quoted(_)) | (Token::Slash, Token::BlockComment)) {
             self.token_line = line;
@@ -211,7 +213,9 @@ impl Splitter {
     fn take(&mut self, rest: &[u8], line: u64) -> Result<Statement, Problem> {
         let mut text = std::mem::take(&mut self.text);
         text.shrink_to_fit();
-        (self.token, self.has_statement, self.checked) = (Token::Other, false, 0);
+        self.token = Token::Other;
+        self.has_statement = false;
+        self.checked = 0;
         if !self.is_verbatim {
             let has_crlf = self.line_ends.has_crlf || rest.ends_with(b"\r\n");
             let has_cr = self.line_ends.has_cr || rest.ends_with(b"\r");
@@ -252,15 +256,18 @@ fn convert_line_ends(text: &mut Vec<u8>, ends: LineEnds) {
 /// Replaces the texts that are not UTF-8, which sqlite3 writes into its dumps as they are, by expressions
 /// with the same value. Returns `None` if such bytes are elsewhere, or if SQLite would store the expression.
 fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
-    let (mut sql, mut token) = (Vec::new(), Token::Other);
+    let mut sql = Vec::new();
+    let mut token = Token::Other;
     while let [byte, rest @ ..] = text {
         let next = token.next(*byte);
         if next != Token::Quoted(b'\'') {
             sql.push(*byte);
-            (text, token) = (rest, next);
+            text = rest;
+            token = next;
             continue;
         }
-        let (mut value, mut rest) = (Vec::new(), text);
+        let mut value = Vec::new();
+        let mut rest = text;
         while let [b'\'', inside @ ..] = rest {
             let end = memchr::memchr(b'\'', inside)?;
             value.extend_from_slice(&inside[..=end]);
@@ -272,7 +279,8 @@ fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
             // Unlike a CAST, this has no affinity.
             Err(_) => sql.extend_from_slice(format!("(X'{}'||'')", hex(&value)).as_bytes()),
         }
-        (text, token) = (rest, Token::Other);
+        text = rest;
+        token = Token::Other;
     }
     String::from_utf8(sql).ok().filter(|sql| !["CREATE", "ALTER"].contains(&&*first_words(sql)[0]))
 }
@@ -285,7 +293,8 @@ mod tests {
     use super::*;
 
     fn split(script: &[u8], is_verbatim: bool) -> (Vec<String>, Splitter) {
-        let (mut splitter, mut found) = (Splitter::new(is_verbatim), Vec::new());
+        let mut splitter = Splitter::new(is_verbatim);
+        let mut found = Vec::new();
         for (line, mut bytes) in (1..).zip(script.split_inclusive(|byte| *byte == b'\n')) {
             while let Some(statement) = splitter.push(&mut bytes, line).unwrap() {
                 found.push(statement.sql);
@@ -307,7 +316,8 @@ mod tests {
             };
             let script: String = (0..20).map(next).collect();
             let complete = |text: String| is_complete(&CString::new(text).unwrap());
-            let (mut start, mut expected) = (0, Vec::new());
+            let mut start = 0;
+            let mut expected = Vec::new();
             for (end, _) in script.match_indices(';') {
                 // Within a comment behind a complete text, one more word changes nothing.
                 if complete(script[start..=end].into()) && !complete(format!("{}a", &script[start..=end])) {
@@ -325,7 +335,8 @@ mod tests {
 
     #[test]
     fn many_semicolons_take_linear_time_wherever_they_are() {
-        let (begun, count) = (Instant::now(), 200_000);
+        let begun = Instant::now();
+        let count = 200_000;
         for (script, expected) in [
             (format!("SELECT '{}';", "a;\n".repeat(count)), 1),
             (format!("SELECT /*{}*/ 1;", "a;".repeat(count)), 1),

@@ -101,10 +101,11 @@ fn converse(
         let _ = editor.load_history(path);
     }
     // The lines of a statement are one entry of the history.
-    let (mut input, mut entry) = (Input::typed(), String::new());
+    let mut input = Input::typed();
+    let mut entry = String::new();
     loop {
-        let (runtime, database) =
-            (session.runtime.handle().clone(), session.shell.connection.database().clone());
+        let runtime = session.runtime.handle().clone();
+        let database = session.shell.connection.database().clone();
         editor.set_helper(Some(Keys(Words { runtime, database })));
         let prompt = if input.is_empty() { prompt(session, &mut leader) } else { CONTINUATION.into() };
         // While the editor reads, Ctrl-C is a key. Afterwards it is for the statement that was typed.

@@ -86,8 +86,10 @@ pub struct Text<'a> {
 impl<'a> Text<'a> {
     /// Reads the first bytes, which tell the encoding.
     pub fn new(input: impl Read + 'a, encoding: Encoding) -> Result<Text<'a>, Problem> {
-        let (input, buffer) = (Box::new(input), Vec::new());
-        let (is_ended, is_malformed) = (false, false);
+        let input = Box::new(input);
+        let buffer = Vec::new();
+        let is_ended = false;
+        let is_malformed = false;
         let mut text =
             Text { input, decoder: None, buffer, start: 0, line: 1, position: 0, is_ended, is_malformed };
         // Only an undecided beginning waits for more: the writer of a pipe may wait for an answer.
@@ -144,7 +146,8 @@ impl<'a> Text<'a> {
             }
             self.fill()?;
         };
-        let (start, line) = (self.start, self.line);
+        let start = self.start;
+        let line = self.line;
         self.start += size;
         self.line += u64::from(ends_line);
         Ok(Some(Piece { bytes: &self.buffer[start..self.start], line, ends_line }))
@@ -176,7 +179,8 @@ impl<'a> Text<'a> {
             decoder.decode_to_utf8_without_replacement(bytes, &mut self.buffer[end..], self.is_ended);
         self.buffer.truncate(end + written);
         if result != DecoderResult::InputEmpty {
-            (self.is_malformed, self.is_ended) = (true, true);
+            self.is_malformed = true;
+            self.is_ended = true;
         }
     }
 
@@ -220,7 +224,8 @@ mod tests {
     }
 
     fn lines(input: impl Read) -> Result<Vec<String>, Problem> {
-        let (mut text, mut lines) = (Text::new(input, Encoding::Detected)?, Vec::new());
+        let mut text = Text::new(input, Encoding::Detected)?;
+        let mut lines = Vec::new();
         while let Some(piece) = text.next()? {
             assert_eq!(piece.line, lines.len() as u64 + 1);
             lines.push(String::from_utf8(piece.bytes.to_vec()).unwrap());

@@ -22,7 +22,9 @@ impl Shell {
             let text = "a transaction sees no later commits: end it with COMMIT or ROLLBACK before .watch";
             return Err(Failure::Text(text.into()));
         }
-        let (database, mut watch, mut shown) = (self.connection.database().clone(), Watch::new(), None);
+        let database = self.connection.database().clone();
+        let mut watch = Watch::new();
+        let mut shown = None;
         loop {
             database.changed(&mut watch).await?;
             let mut text = Vec::new();

@@ -2,7 +2,8 @@
 
 /// Returns the words of a command. One in quotes can have spaces, and its own quote if that is doubled.
 pub fn words(line: &str) -> Result<Vec<String>, String> {
-    let (mut words, mut rest) = (Vec::new(), line.trim_start());
+    let mut words = Vec::new();
+    let mut rest = line.trim_start();
     while let Some(first) = rest.chars().next() {
         let mut word = String::new();
         if first == '"' || first == '\'' {
@@ -16,7 +17,8 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
             word.pop();
         } else {
             let (part, behind) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
-            (word, rest) = (part.to_owned(), behind);
+            word = part.to_owned();
+            rest = behind;
         }
         words.push(word);
         rest = rest.trim_start();
@@ -26,7 +28,8 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
 
 /// Replaces `\t`, `\n`, `\r`, `\\` and octal escapes such as `\037` by their characters.
 pub fn unescaped(word: &str) -> String {
-    let (mut text, mut rest) = (String::new(), word);
+    let mut text = String::new();
+    let mut rest = word;
     while let Some((before, escape)) = rest.split_once('\\') {
         let digits = escape.bytes().take(3).take_while(|byte| matches!(byte, b'0'..=b'7')).count();
         let (character, size) = match (escape.bytes().next(), u8::from_str_radix(&escape[..digits], 8)) {

@@ -7,7 +7,8 @@ const TABLE: &str = ".headers on\nSELECT * FROM t";
 
 #[test]
 fn a_file_has_the_same_rows_however_it_was_saved() {
-    let (site, expected) = (Site::new(), "name|price\nZoë|2,5\na;b|\n");
+    let site = Site::new();
+    let expected = "name|price\nZoë|2,5\na;b|\n";
     let mut forms = Vec::new();
     for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r"), ("|", "\n")] {
         let file = "name_price\nZoë_\"2,5\"\n\n\"a;b\"_\n".replace('_', separator).replace('\n', end);

@@ -42,8 +42,8 @@ fn options_come_from_the_environment_and_the_command_line_wins() {
 fn serve_calls_every_setting_of_the_builder() {
     // `tls` is `tls_files` with fixed names. The other two need code in the process of the node.
     const WITHOUT_OPTION: [&str; 4] = ["tls", "connect_with", "setup", "start_blocking"];
-    let (builder, serve) =
-        (include_str!("../../../src/member/app/builder.rs"), include_str!("../../src/serve/arguments.rs"));
+    let builder = include_str!("../../../src/member/app/builder.rs");
+    let serve = include_str!("../../src/serve/arguments.rs");
     let methods =
         builder.lines().filter_map(|line| line.strip_prefix("    pub fn ")?.split(['(', '<']).next());
     let (called, missing): (Vec<_>, Vec<_>) = methods.partition(|name| serve.contains(&format!(".{name}(")));

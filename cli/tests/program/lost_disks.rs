@@ -99,7 +99,8 @@ impl Writes {
 
     async fn go_on(&self) {
         let count = || self.acknowledged.lock().unwrap().len();
-        let (before, begin) = (count(), Instant::now());
+        let before = count();
+        let begin = Instant::now();
         while count() < before + 10 {
             assert!(begin.elapsed() < PATIENCE, "no writes are acknowledged");
             sleep(Duration::from_millis(10)).await;
@@ -137,7 +138,8 @@ async fn whole(machines: &[Machine], client: &Client) -> BTreeSet<u64> {
 }
 
 async fn round(seed: u64) {
-    let (mut random, folder) = (Random(seed), tempfile::tempdir().unwrap());
+    let mut random = Random(seed);
+    let folder = tempfile::tempdir().unwrap();
     // Four rounds in a row have all combinations.
     let (count, others_are_down) = [(5, true), (3, true), (5, false), (3, false)][seed as usize % 4];
     let addresses: Vec<String> = (0..count).map(|_| free_address().to_string()).collect();

@@ -470,9 +470,13 @@ fn repair_leaves_a_sound_directory_alone() {
 
 #[test]
 fn recover_chooses_the_directory_that_knows_most_and_changes_no_other() {
-    let (stale, fresh, empty) = (directory(2), directory(4), tempfile::tempdir().unwrap());
+    let stale = directory(2);
+    let fresh = directory(4);
+    let empty = tempfile::tempdir().unwrap();
     let before = [image(stale.path()), image(fresh.path())];
-    let (stale_path, fresh_path, empty_path) = (shown(&stale), shown(&fresh), shown(&empty));
+    let stale_path = shown(&stale);
+    let fresh_path = shown(&fresh);
+    let empty_path = shown(&empty);
     let arguments = [
         &["recover", "--from", &stale_path, "--from", &fresh_path, "--from", &empty_path][..],
         &["--server", "5@[::1]:9:voter", "--server", "6@host:9:stand-by", "--server", "7@host:10:spare"],
@@ -515,9 +519,11 @@ fn recover_works_as_the_manual_shows_it() {
 
 #[test]
 fn recover_refuses_to_lose_what_another_directory_has() {
-    let (stale, fresh) = (directory(2), directory(3));
+    let stale = directory(2);
+    let fresh = directory(3);
     let before = [image(stale.path()), image(fresh.path())];
-    let (stale_path, fresh_path) = (shown(&stale), shown(&fresh));
+    let stale_path = shown(&stale);
+    let fresh_path = shown(&fresh);
     let damaged = unpack("variant-open-middle-batch-corrupt");
     let damaged_path = shown(&damaged);
     let nothing = tempfile::tempdir().unwrap();
@@ -539,8 +545,10 @@ fn recover_refuses_to_lose_what_another_directory_has() {
 
 #[test]
 fn recover_says_whether_acknowledged_transactions_may_be_missing() {
-    let (one, two) = (directory(2), directory(2));
-    let (one_path, two_path) = (shown(&one), shown(&two));
+    let one = directory(2);
+    let two = directory(2);
+    let one_path = shown(&one);
+    let two_path = shown(&two);
     let arguments = ["recover", "--server", "1@a:1", "--from", &one_path];
     assert!(text(&run(&arguments)).contains("LOSS IS POSSIBLE: 1 of 3 voters are given, 2 are needed"));
     let both = [&arguments[..], &["--from", &two_path]].concat();
@@ -550,8 +558,10 @@ fn recover_says_whether_acknowledged_transactions_may_be_missing() {
 #[test]
 fn a_log_that_the_c_library_forced_a_configuration_upon_is_not_taken_for_older() {
     // It ends with an entry of term 1; its copy from before ends with one of term 2.
-    let (before, after) = (unpack("v1_11_1-truncate-newleader"), unpack("v1_11_1-recovered"));
-    let (before, after) = (shown(&before), shown(&after));
+    let before = unpack("v1_11_1-truncate-newleader");
+    let after = unpack("v1_11_1-recovered");
+    let before = shown(&before);
+    let after = shown(&after);
     let (_, planned) = json(&["recover", "--from", &before, "--from", &after, "--server", "1@a:1"]);
     assert_eq!(planned["keep"], after);
 }
@@ -559,7 +569,8 @@ fn a_log_that_the_c_library_forced_a_configuration_upon_is_not_taken_for_older()
 /// MicroK8s documents this command for clusters that have lost their majority. No server answers then.
 #[test]
 fn the_shell_writes_a_cluster_yaml_into_the_directory_of_a_stopped_node() {
-    let (dir, folder) = (directory(2), TempDir::new().unwrap());
+    let dir = directory(2);
+    let folder = TempDir::new().unwrap();
     let list = folder.path().join("cluster.yaml");
     fs::write(&list, "- Address: 10.0.0.7:1\n  ID: 7\n  Role: 0\n").unwrap();
     let reconfigure = |directory: &TempDir| {

@@ -84,7 +84,9 @@ pub fn create(path: &Path, seed: u64) {
         Maker { db: Connection::open(path).unwrap(), state: seed, is_utf8: seed % 3 != 2, names: 0 };
     let page_size = 512 << maker.below(8);
     let encoding = if maker.is_utf8 { "UTF-8" } else { maker.pick(&["UTF-16le", "UTF-16be"]) };
-    let (vacuum, version, id) = (maker.below(3), maker.below(3), maker.next() as i32);
+    let vacuum = maker.below(3);
+    let version = maker.below(3);
+    let id = maker.next() as i32;
     maker.execute(&format!(
         "PRAGMA page_size = {page_size}; PRAGMA encoding = '{encoding}'; PRAGMA auto_vacuum = {vacuum};
          PRAGMA synchronous = OFF; PRAGMA user_version = {version}; PRAGMA application_id = {id}; BEGIN"
@@ -93,7 +95,8 @@ pub fn create(path: &Path, seed: u64) {
         maker.table(shape);
     }
     for (schema, row) in VIRTUAL_TABLES.iter().cycle().skip((seed % 3 * 3) as usize).take(4) {
-        let (name, mut id) = (maker.name(), 0);
+        let name = maker.name();
+        let mut id = 0;
         maker.execute(&schema.replace('@', &name));
         for _ in 0..maker.below(120) {
             id += 1 + maker.below(3);
@@ -164,11 +167,14 @@ impl Maker {
         let mut number = self.below(4) as i64 - 3;
         for _ in 0..self.below(4) * self.below(40) {
             number += 1 + self.below(5) as i64 / 4;
-            let (one, other, real) = (self.value(), self.value(), f64::from_bits(self.next()));
+            let one = self.value();
+            let other = self.value();
+            let real = f64::from_bits(self.next());
             let sql = format!("INSERT INTO {table} ({id}, {a}, {b}) VALUES (?2, {one}, {other})");
             self.db.execute(&sql, (real, number)).unwrap();
         }
-        let (other_case, comment) = (table.to_ascii_uppercase(), self.pick(&["", "-- why;\n", "/* why */"]));
+        let other_case = table.to_ascii_uppercase();
+        let comment = self.pick(&["", "-- why;\n", "/* why */"]);
         self.execute(&format!(
             "DELETE FROM {table} WHERE {id} = {number};
              CREATE INDEX {index} ON {other_case} ({a} DESC, {b} IS NULL) WHERE {b} <> ';' {comment};
@@ -235,13 +241,15 @@ fn content(path: &Path) -> BTreeMap<String, Vec<String>> {
 
 /// Returns a line for each part in which two files differ.
 pub fn differences(wanted: &Path, found: &Path) -> Vec<String> {
-    let (wanted, mut found) = (content(wanted), content(found));
+    let wanted = content(wanted);
+    let mut found = content(found);
     let first_other = |rows: &[String], others: &[String]| {
         rows.iter().find(|row| !others.contains(row)).map(|row| row.chars().take(400).collect::<String>())
     };
     let different = wanted.into_iter().filter_map(|(part, rows)| {
         let others = found.remove(&part).unwrap_or_default();
-        let (lost, added) = (first_other(&rows, &others), first_other(&others, &rows));
+        let lost = first_other(&rows, &others);
+        let added = first_other(&others, &rows);
         (rows != others).then(|| format!("{part}: lost {lost:?}, added {added:?}"))
     });
     different.collect()

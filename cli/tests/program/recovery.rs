@@ -145,8 +145,8 @@ fn servers_of_the_c_api_move_with_the_printed_steps_or_with_plain_copies() {
     for is_plain in [false, true] {
         let folder = TempDir::new().unwrap();
         let directories = ["one", "two"].map(|name| folder.path().join(name));
-        let (old, new) =
-            ([(); 2].map(|()| free_address().to_string()), [(); 2].map(|()| free_address().to_string()));
+        let old = [(); 2].map(|()| free_address().to_string());
+        let new = [(); 2].map(|()| free_address().to_string());
         let servers = [0, 1].map(|number| {
             fs::create_dir(&directories[number]).unwrap();
             let server = Server::new(&directories[number]);
@@ -230,8 +230,10 @@ fn the_only_copy_gets_no_command_that_takes_it_away() {
 
 #[test]
 fn a_list_with_a_mistake_changes_nothing() {
-    let (dir, folder) = (directory(2), TempDir::new().unwrap());
-    let (path, list) = (shown(&dir), folder.path().join("cluster.yaml"));
+    let dir = directory(2);
+    let folder = TempDir::new().unwrap();
+    let path = shown(&dir);
+    let list = folder.path().join("cluster.yaml");
     let before = image(dir.path());
     let reconfigure = || run(&["-s", "127.0.0.1:1", "app", &format!(".reconfigure {path} {}", shown(&list))]);
     assert!(text(&reconfigure()).contains("No such file"));
@@ -256,7 +258,8 @@ fn a_list_with_a_mistake_changes_nothing() {
 
 #[test]
 fn directories_of_two_clusters_are_refused_whichever_has_the_newer_log() {
-    let (ours, theirs) = (directory(2), tempfile::tempdir().unwrap());
+    let ours = directory(2);
+    let theirs = tempfile::tempdir().unwrap();
     let mut locked = dqlite::internals::store::Directory::open(theirs.path()).unwrap().lock().unwrap();
     locked.bootstrap(&crate::configuration(&[7])).unwrap();
     for _ in 0..3 {
@@ -295,9 +298,11 @@ fn the_plan_counts_each_voter_once_and_warns_of_voters_without_a_directory() {
 
 #[test]
 fn the_directory_of_a_second_cluster_is_recovered_only_by_itself() {
-    let (second, other) = (directory(1), directory(2));
+    let second = directory(1);
+    let other = directory(2);
     fs::write(second.path().join("other-cluster"), "two clusters\n").unwrap();
-    let (second, other) = (shown(&second), shown(&other));
+    let second = shown(&second);
+    let other = shown(&other);
     let (code, found) = json(&["check", &second]);
     assert_eq!((code, &found["error"]), (1, &"two clusters".into()));
     let alone = ["recover", "--yes", "--server", "1@a:1", "--from", &second];

@@ -43,7 +43,8 @@ impl Site {
 
     /// Runs the shell with a shell command in front of it, which ends with a pipe or with `exec`.
     pub fn shell_behind(&self, before: &str, database: &str, argument: Option<&str>) -> Output {
-        let (line, address) = (format!("{before} \"$@\""), self.node.address.to_string());
+        let line = format!("{before} \"$@\"");
+        let address = self.node.address.to_string();
         let arguments = ["-c", &line, "sh", env!("CARGO_BIN_EXE_dqlite"), "-s", &address, database];
         self.feed("sh", &[&arguments[..], argument.as_slice()].concat(), b"")
     }
@@ -64,7 +65,8 @@ impl Site {
     /// Checks that a script has the exit code and the output that it has in sqlite3.
     #[track_caller]
     pub fn assert_as_in_sqlite3(&self, database: &str, script: &str) {
-        let (ours, theirs) = (self.shell(database, script), self.sqlite3(database, script));
+        let ours = self.shell(database, script);
+        let theirs = self.sqlite3(database, script);
         let result = |output: &Output| (code(output), String::from_utf8_lossy(&output.stdout).into_owned());
         assert_eq!(result(&ours), result(&theirs), "{script}\n{}", text(&ours));
     }
@@ -127,7 +129,8 @@ fn a_script_has_the_same_result_however_it_was_saved() {
     let site = Site::new();
     let script = ".mode tabs\n-- a remark\nCREATE TABLE t (\na);\nINSERT INTO t VALUES ('é\nz');\n\
                   SELECT hex(a), hex(sql) FROM t, sqlite_master;\n";
-    let (expected, windows) = (site.rows("clean", script), script.replace('\n', "\r\n"));
+    let expected = site.rows("clean", script);
+    let windows = script.replace('\n', "\r\n");
     let forms = [
         format!("\u{feff}{windows}").into_bytes(),
         script.replace('\n', "\r").into_bytes(),
@@ -241,7 +244,8 @@ fn dump_replaces_no_file_of_the_user() {
 #[test]
 fn names_and_values_stay_text_in_a_terminal() {
     let site = Site::new();
-    let (name, address) = ("x\x1b[2J\nforged", site.node.address.to_string());
+    let name = "x\x1b[2J\nforged";
+    let address = site.node.address.to_string();
     site.rows(name, "CREATE TABLE t (a)");
     let schema = format!(
         "CREATE TABLE \"{name}\" (\"{name}\"); INSERT INTO \"{name}\" VALUES ('\x1b[2J\u{9b}');

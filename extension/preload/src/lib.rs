@@ -7,18 +7,18 @@
 
 mod arrivals;
 #[allow(dead_code, reason = "the extension uses the rest")]
-#[path = "../../../src/extension/c_types.rs"]
+#[path = "../../vfs/src/c_types.rs"]
 mod c_types;
-#[path = "../../../src/extension/file_name.rs"]
+#[path = "../../vfs/src/file_name.rs"]
 mod file_name;
 #[allow(dead_code, reason = "the extension uses the rest")]
-#[path = "../../../src/link_file.rs"]
+#[path = "../../../client/src/link_file.rs"]
 mod link_file;
 mod linker;
-#[path = "../../../src/extension/overlay.rs"]
+#[path = "../../vfs/src/overlay.rs"]
 mod overlay;
 mod stand_in;
-#[path = "../../../src/extension/standard_error.rs"]
+#[path = "../../vfs/src/standard_error.rs"]
 mod standard_error;
 
 use std::ffi::{CStr, c_char, c_int, c_void};

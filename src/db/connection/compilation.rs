@@ -64,7 +64,8 @@ impl DatabaseConnection {
     /// statement was prepared. SQLite then compiles it again in its first step. The budget keeps the place
     /// until the statement executes or waits.
     pub(super) async fn wait_to_compile_again(&mut self, id: u32) -> Result<(), Failure> {
-        let (number, version) = (id as usize, self.database.vfs.schema_version());
+        let number = id as usize;
+        let version = self.database.vfs.schema_version();
         let Some(text) = self.texts.get_mut(number) else { return Ok(()) };
         if std::mem::replace(&mut text.schema_version, version) == version {
             return Ok(());

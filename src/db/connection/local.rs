@@ -30,7 +30,8 @@ impl DatabaseConnection {
         database.ok_or(failure::NO_SUCH_DATABASE)?.vfs.let_readers_yield();
         // Statements end with the leadership that they are given, and this one never ends.
         let mut connection = DatabaseConnection::open_in(resources, Arc::default(), name, watch)?;
-        (connection.local, connection.is_read_only) = (Some(Local { freshness, is_lowered: false }), true);
+        connection.local = Some(Local { freshness, is_lowered: false });
+        connection.is_read_only = true;
         Ok(connection)
     }
 

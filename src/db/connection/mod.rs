@@ -559,7 +559,8 @@ impl DatabaseConnection {
             return Err(Refused::NotLeader.into());
         }
         lane.resume();
-        (self.lane, self.lane_since) = (Some(lane), Instant::now());
+        self.lane = Some(lane);
+        self.lane_since = Instant::now();
         self.progress.enter(Stage::Execution);
         self.budget.restart();
         self.budget.set_urgent(true);
@@ -603,7 +604,9 @@ impl DatabaseConnection {
     }
 
     fn restart(&mut self, now: Instant) {
-        (self.confirmed, self.committed, self.has_released_lane) = (false, false, false);
+        self.confirmed = false;
+        self.committed = false;
+        self.has_released_lane = false;
         self.budget.restart_at(now);
         self.budget.set_takes_long(false);
     }

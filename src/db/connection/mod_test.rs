@@ -58,9 +58,11 @@ async fn rows(connection: &mut DatabaseConnection, sql: &str) -> BytesMut {
 #[tokio::test]
 async fn who_has_just_written_reads_nothing_that_others_have_not_committed() {
     let mut world = World::new();
-    let (mut one, mut other) = (world.open(), world.open());
+    let mut one = world.open();
+    let mut other = world.open();
     world.exec(&mut one, "CREATE TABLE t (n INTEGER)").await;
-    let (before, schema) = (rows(&mut one, COUNT).await, rows(&mut one, TABLES).await);
+    let before = rows(&mut one, COUNT).await;
+    let schema = rows(&mut one, TABLES).await;
     world.exec(&mut one, "INSERT INTO t VALUES (1)").await;
     let counted = rows(&mut one, COUNT).await;
     assert_ne!(before, counted, "it reads its own");
@@ -75,7 +77,8 @@ async fn who_has_just_written_reads_nothing_that_others_have_not_committed() {
     let refused = one.prepare(b"SELECT * FROM more", false).await;
     assert!(refused.is_err(), "a table that may never be is in the schema");
 
-    let ((), ()) = (world.commit().await, world.commit().await);
+    let () = world.commit().await;
+    let () = world.commit().await;
     insert.await.unwrap();
     assert_ne!(rows(&mut one, COUNT).await, counted);
     one.prepare(b"SELECT * FROM more", false).await.unwrap();
@@ -84,7 +87,8 @@ async fn who_has_just_written_reads_nothing_that_others_have_not_committed() {
 #[tokio::test]
 async fn a_prepared_query_has_the_columns_of_the_current_schema() {
     let mut world = World::new();
-    let (mut one, mut other) = (world.open(), world.open());
+    let mut one = world.open();
+    let mut other = world.open();
     world.exec(&mut one, "CREATE TABLE t (n INTEGER)").await;
     world.exec(&mut one, "INSERT INTO t VALUES (1)").await;
     let prepared = other.prepare(b"SELECT * FROM t", false).await.unwrap();
@@ -92,7 +96,8 @@ async fn a_prepared_query_has_the_columns_of_the_current_schema() {
         ["INSERT INTO t VALUES (2)", "ALTER TABLE t RENAME n TO m", "ALTER TABLE t ADD done BOOLEAN"]
     {
         world.exec(&mut one, change).await;
-        let (mut query, mut out) = (other.query(prepared.id, Params::none()).await.unwrap(), BytesMut::new());
+        let mut query = other.query(prepared.id, Params::none()).await.unwrap();
+        let mut out = BytesMut::new();
         assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
         other.end_query(query).await.unwrap();
         assert_eq!(out, rows(&mut one, "SELECT * FROM t").await, "{change}");
@@ -102,7 +107,8 @@ async fn a_prepared_query_has_the_columns_of_the_current_schema() {
 #[tokio::test]
 async fn a_statement_that_takes_long_to_compile_waits_for_its_place_and_delays_no_other() {
     let mut world = World::new();
-    let (mut one, mut other) = (world.open(), world.open());
+    let mut one = world.open();
+    let mut other = world.open();
     world.exec(&mut one, "CREATE TABLE t (n INTEGER)").await;
     world.exec(&mut one, "CREATE VIEW v0 AS SELECT 1 AS x").await;
     let prepared = other.prepare(b"SELECT x FROM v0", false).await.unwrap();
@@ -167,7 +173,8 @@ async fn a_statement_that_was_compiled_again_frees_its_place_when_it_executes() 
 #[tokio::test]
 async fn a_transaction_after_a_change_of_the_schema_reads_nothing_that_is_not_committed() {
     let mut world = World::new();
-    let (mut reader, mut writer) = (world.open(), world.open());
+    let mut reader = world.open();
+    let mut writer = world.open();
     world.exec(&mut writer, "CREATE TABLE t (n)").await;
     let count = reader.prepare(COUNT.as_bytes(), false).await.unwrap();
     let insert = writer.prepare(b"INSERT INTO t VALUES (1)", false).await.unwrap();
@@ -177,7 +184,8 @@ async fn a_transaction_after_a_change_of_the_schema_reads_nothing_that_is_not_co
     assert!(waits(begin.as_mut()).await && waits(insert.as_mut()).await);
     world.commit().await;
     begin.await.unwrap();
-    let (mut query, mut out) = (reader.query(count.id, Params::none()).await.unwrap(), BytesMut::new());
+    let mut query = reader.query(count.id, Params::none()).await.unwrap();
+    let mut out = BytesMut::new();
     assert!(matches!(query.fill(&mut out, &mut |_| true), Fill::Done));
     assert_eq!(out, committed);
 }
@@ -185,7 +193,8 @@ async fn a_transaction_after_a_change_of_the_schema_reads_nothing_that_is_not_co
 #[tokio::test]
 async fn a_change_of_the_schema_does_not_fix_the_state_of_a_deferred_transaction() {
     let mut world = World::new();
-    let (mut one, mut other) = (world.open(), world.open());
+    let mut one = world.open();
+    let mut other = world.open();
     one.exec_sql("BEGIN".into(), Params::none()).await.unwrap();
     world.exec(&mut other, "CREATE TABLE t (n)").await;
     one.prepare(b"SELECT 1", false).await.unwrap();
@@ -322,7 +331,8 @@ fn a_transaction_that_is_dropped_before_it_is_proposed_is_not_acknowledged() {
 #[test]
 fn an_error_on_a_base_that_is_dropped_is_not_what_the_client_is_told() {
     let mut leader = Leader::with_table();
-    let (mut first, mut second) = (leader.session(), leader.session());
+    let mut first = leader.session();
+    let mut second = leader.session();
     let mut inserted = pin!(exec(&mut first, "INSERT INTO t VALUES (1)"));
     assert!(poll(inserted.as_mut()).is_pending());
     let mut again = pin!(exec(&mut second, "INSERT INTO t VALUES (1)"));
@@ -341,7 +351,8 @@ fn an_error_on_a_base_that_is_dropped_is_not_what_the_client_is_told() {
 #[test]
 fn an_error_is_told_once_its_base_is_committed() {
     let mut leader = Leader::with_table();
-    let (mut first, mut second) = (leader.session(), leader.session());
+    let mut first = leader.session();
+    let mut second = leader.session();
     let mut inserted = pin!(exec(&mut first, "INSERT INTO t VALUES (1)"));
     assert!(poll(inserted.as_mut()).is_pending());
     let mut again = pin!(exec(&mut second, "INSERT INTO t VALUES (1)"));
@@ -355,7 +366,8 @@ fn an_error_is_told_once_its_base_is_committed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_was_committed_in_part_is_not_refused_as_a_whole() {
     let mut leader = Leader::with_table();
-    let (database, leadership) = (leader.database(), leader.resources.leadership.clone());
+    let database = leader.database();
+    let leadership = leader.resources.leadership.clone();
     let mut session = leader.session();
     let request = tokio::spawn(async move {
         let sql = "INSERT INTO t VALUES (NULL);".repeat(100_000);
@@ -491,7 +503,8 @@ fn a_transaction_that_has_changed_nothing_yet_may_write() {
 fn a_transaction_that_saw_what_was_never_committed_cannot_go_on() {
     for leaves in [false, true] {
         let leader = Leader::with_table();
-        let (mut writer, mut session) = (leader.session(), leader.session());
+        let mut writer = leader.session();
+        let mut session = leader.session();
         let mut lost = pin!(exec(&mut writer, "INSERT INTO t VALUES (1)"));
         assert!(poll(lost.as_mut()).is_pending());
         let mut begun = Box::pin(exec(&mut session, "BEGIN; CREATE TABLE IF NOT EXISTS t(a)"));
@@ -514,13 +527,15 @@ fn a_transaction_that_saw_what_was_never_committed_cannot_go_on() {
 #[tokio::test(start_paused = true)]
 async fn a_write_waits_for_the_commit_of_a_large_transaction_as_long_as_for_a_statement() {
     let mut world = World::new();
-    let (mut one, mut other) = (world.open(), world.open());
+    let mut one = world.open();
+    let mut other = world.open();
     world.exec(&mut one, "CREATE TABLE t (n)").await;
     let sql = format!("INSERT INTO t VALUES (zeroblob({PIPELINE_BYTES_MAX}))");
     let mut large = pin!(other.exec_sql(sql.into(), Params::none()));
     assert!(poll(large.as_mut()).is_pending());
 
-    let (small, begin) = ("INSERT INTO t VALUES (1)", tokio::time::Instant::now());
+    let small = "INSERT INTO t VALUES (1)";
+    let begin = tokio::time::Instant::now();
     let refused = tokio::time::timeout(Duration::from_secs(60), one.exec_sql(small.into(), Params::none()));
     assert_eq!(refused.await.unwrap().unwrap_err(), failure::LOCKED_BY_BACKLOG.into());
     assert_eq!(begin.elapsed().as_millis(), crate::db::lane::STALL_MS.into());

@@ -205,7 +205,8 @@ impl Progress {
     /// Returns the current request. Its parts may be of different moments, since nobody waits for the reader.
     pub fn running(&self) -> Option<RunningRequest> {
         let stage = *Stage::ALL.get(self.stage.load(Relaxed))?;
-        let (now, sql) = (self.now_ns(), self.sql.lock().clone());
+        let now = self.now_ns();
+        let sql = self.sql.lock().clone();
         let since = |begin: &AtomicU64| Duration::from_nanos(now.saturating_sub(begin.load(Relaxed)));
         let mut spent = self.spent_ns.each_ref().map(|spent| Duration::from_nanos(spent.load(Relaxed)));
         spent[stage as usize] += since(&self.entered_ns);
@@ -245,7 +246,8 @@ mod tests {
 
     #[test]
     fn only_requests_that_reach_the_threshold_without_their_client_are_slow() {
-        let (latency, timeouts) = (Arc::new(Latency::default()), Arc::new(Timeouts::default()));
+        let latency = Arc::new(Latency::default());
+        let timeouts = Arc::new(Timeouts::default());
         let progress = Progress::new(&"test.db".into(), latency.clone(), timeouts.clone());
         let slow = |slow_ms, stage| {
             timeouts.set_slow_ms(slow_ms);

@@ -80,7 +80,8 @@ impl DatabaseConnection {
     }
 
     fn send_proposal(&mut self, transaction: Transaction, mark: Option<Mark>) {
-        let (Transaction { id, pages, room }, name) = (transaction, &self.database.name);
+        let Transaction { id, pages, room } = transaction;
+        let name = &self.database.name;
         let additions = Additions {
             id: mark.map_or(0, |mark| mark.id),
             receipt: mark.map(|mark| mark.receipt),

@@ -244,7 +244,8 @@ fn encode_row(
     frame: &mut RowsFrame,
     fits: &mut Fits<'_>,
 ) -> Result<(), sqlite::Error> {
-    let (mut outcome, mut size) = (Ok(()), 0_usize);
+    let mut outcome = Ok(());
+    let mut size = 0_usize;
     // Many columns may share one value in SQLite, so the limit of its heap is none for the row.
     let mut admit = |value| {
         if let sqlite::Value::Text(bytes) | sqlite::Value::Blob(bytes) = value {

@@ -50,7 +50,8 @@ impl UndoPoint {
 
     /// Begins the savepoint. Must be called before the first step of the statement.
     pub fn begin(connection: &Connection, statement: &Statement) -> Result<UndoPoint, sqlite::Error> {
-        let (commits, changes) = (connection.autocommit(), connection.total_changes());
+        let commits = connection.autocommit();
+        let changes = connection.total_changes();
         connection.execute(b"SAVEPOINT dqlite_rows")?;
         Ok(UndoPoint { commits, changes, checks_schema: statement.deepens_schema() })
     }

@@ -122,7 +122,8 @@ impl Budget {
     pub fn new(leadership: Arc<Leadership>, turns: Turns, watch: ClientWatch) -> Budget {
         let period = leadership.current_period();
         let state = Mutex::new(BudgetState::starting(Instant::now()));
-        let (urgent, takes_long) = (AtomicBool::new(false), AtomicBool::new(false));
+        let urgent = AtomicBool::new(false);
+        let takes_long = AtomicBool::new(false);
         Budget { state, leadership, turns, urgent, takes_long, period, watch }
     }
 
@@ -139,7 +140,9 @@ impl Budget {
     /// Releases turn and places, when a request has ended or starts to wait.
     pub fn suspend(&self) {
         let mut state = self.state.lock();
-        (state.turn, state.place, state.compilation) = (None, None, None);
+        state.turn = None;
+        state.place = None;
+        state.compilation = None;
     }
 
     /// Whether the budget is used up.
@@ -162,7 +165,8 @@ impl Budget {
         };
         let mut state = self.state.lock();
         state.next_hand_over = Instant::now() + Duration::from_micros(STATEMENT_BUDGET_US);
-        (state.turn, state.place) = (turn, None);
+        state.turn = turn;
+        state.place = None;
         Ok(())
     }
 
@@ -372,7 +376,8 @@ mod tests {
         let turns = Turns::of(1, 1);
         let budget =
             |turns: &Turns| Budget::new(Arc::default(), turns.clone(), Arc::new(|| Verdict::Waiting));
-        let (first, second) = (budget(&turns), budget(&turns));
+        let first = budget(&turns);
+        let second = budget(&turns);
         while first.state.lock().place.is_none() {
             assert!(!first.check());
         }

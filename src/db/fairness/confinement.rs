@@ -41,7 +41,8 @@ impl Drop for WatchedCall<'_> {
 impl Confinement {
     /// Watches the call that the current thread begins.
     pub fn watch_call(&self) -> WatchedCall<'_> {
-        let (thread, since) = (gettid(), Instant::now());
+        let thread = gettid();
+        let since = Instant::now();
         self.0.lock().entry(thread).or_insert(CallState::Free { since });
         WatchedCall(self)
     }
@@ -94,7 +95,9 @@ mod tests {
     #[test]
     fn a_stuck_thread_loses_one_processor_until_its_call_ends() {
         let processors = || sched_getaffinity(None).unwrap().count();
-        let (confinement, all, begin) = (Confinement::default(), processors(), Instant::now());
+        let confinement = Confinement::default();
+        let all = processors();
+        let begin = Instant::now();
         let call = confinement.watch_call();
         confinement.confine_stuck(begin);
         assert_eq!(processors(), all);

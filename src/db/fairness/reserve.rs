@@ -166,7 +166,9 @@ impl Reserve {
     /// Blocks until the other threads serve no sessions, or the node stops.
     fn occupy_worker(&self) -> Finding {
         *self.watcher.lock() = Some(thread::current());
-        let (mut seen, mut answered, mut idle_checks) = (self.progress(), None, 0);
+        let mut seen = self.progress();
+        let mut answered = None;
+        let mut idle_checks = 0;
         while !self.is_over.load(Ordering::SeqCst) {
             let now = self.progress();
             // A thread that has begun a call since the last check was not blocked. After one successful
@@ -289,7 +291,8 @@ mod tests {
         let gone = Arc::new(Mutex::new(gone));
         let stuck: Vec<_> = (0..8)
             .map(|_| {
-                let (reserve, gone) = (reserve.clone(), gone.clone());
+                let reserve = reserve.clone();
+                let gone = gone.clone();
                 runtime.spawn(async move { reserve.call(false, || gone.lock().recv().is_err()) })
             })
             .collect();
@@ -314,7 +317,9 @@ mod tests {
         let (began, has_begun) = mpsc::channel();
         let _ends: Vec<_> = (0..3)
             .map(|_| {
-                let (reserve, began, (end, ended)) = (reserve.clone(), began.clone(), mpsc::channel::<()>());
+                let reserve = reserve.clone();
+                let began = began.clone();
+                let (end, ended) = mpsc::channel::<()>();
                 runtime.spawn(async move { reserve.call(false, || (began.send(()), ended.recv())) });
                 has_begun.recv_timeout(Duration::from_secs(60)).map(|()| end).expect("a thread is free")
             })
@@ -326,7 +331,8 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let reserve = Arc::<Reserve>::default();
-        let (watched, (done, is_done)) = (reserve.clone(), mpsc::channel());
+        let watched = reserve.clone();
+        let (done, is_done) = mpsc::channel();
         runtime.spawn(async move {
             // The thread runs a task that it has spawned next.
             tokio::spawn(watched.watch());

@@ -69,9 +69,12 @@ impl Default for Turns {
 impl Turns {
     pub fn of(count: usize, places: usize) -> Turns {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        let (free, places) = (semaphore(count), semaphore(places));
-        let (compilations, compilation_began) = (semaphore(count), Arc::default());
-        let (waiting, reserve) = (Arc::default(), Arc::default());
+        let free = semaphore(count);
+        let places = semaphore(places);
+        let compilations = semaphore(count);
+        let compilation_began = Arc::default();
+        let waiting = Arc::default();
+        let reserve = Arc::default();
         Turns { free, waiting, places, compilations, compilation_began, reserve }
     }
 
@@ -144,7 +147,8 @@ impl Turns {
             if stop() {
                 return Err(Stopped);
             }
-            let (mut began, now) = (self.compilation_began.lock(), tokio::time::Instant::now());
+            let mut began = self.compilation_began.lock();
+            let now = tokio::time::Instant::now();
             let is_late = |began| now - began >= Duration::from_millis(LONG_COMPILATION_MS);
             if place.is_ok() || began.is_none_or(is_late) {
                 *began = Some(now);
@@ -224,10 +228,14 @@ mod tests {
 
     #[test]
     fn no_more_statements_compute_than_there_are_turns_and_each_gets_on() {
-        let (runtime, turns) = (runtime(), Turns::of(2, 8));
-        let (computing, most) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+        let runtime = runtime();
+        let turns = Turns::of(2, 8);
+        let computing = Arc::new(AtomicUsize::new(0));
+        let most = Arc::new(AtomicUsize::new(0));
         let statement = |_| {
-            let (turns, computing, most) = (turns.clone(), computing.clone(), most.clone());
+            let turns = turns.clone();
+            let computing = computing.clone();
+            let most = most.clone();
             runtime.spawn(async move {
                 for _ in 0..20 {
                     let turn = turns.take(None, || false).unwrap();
@@ -245,7 +253,8 @@ mod tests {
 
     #[test]
     fn a_turn_lasts_until_its_end_and_then_the_next_in_line_has_it() {
-        let (runtime, turns) = (runtime(), Turns::of(1, 8));
+        let runtime = runtime();
+        let turns = Turns::of(1, 8);
         let first = turns.take(None, || false).unwrap();
         let waiting = {
             let turns = turns.clone();
@@ -265,12 +274,14 @@ mod tests {
     /// The only client thread drives the timers, and it is blocked.
     #[test]
     fn who_waits_for_a_turn_needs_no_worker_to_get_it_or_to_be_stopped() {
-        let (runtime, turns) = (runtime(), Turns::of(1, 8));
+        let runtime = runtime();
+        let turns = Turns::of(1, 8);
         let held = turns.take(None, || false).unwrap();
         let (go, gone) = std::sync::mpsc::channel::<()>();
         let (waits, ends) = std::sync::mpsc::channel();
         let statement = |stop: bool| {
-            let (turns, waits) = (turns.clone(), waits.clone());
+            let turns = turns.clone();
+            let waits = waits.clone();
             runtime.spawn_blocking(move || waits.send(turns.take(None, || stop).is_ok()).unwrap());
         };
         runtime.spawn(async move { gone.recv() });
@@ -285,7 +296,8 @@ mod tests {
     #[test]
     fn there_are_so_many_places_for_long_statements_and_they_are_given_back() {
         let turns = Turns::of(1, 2);
-        let (first, second) = (turns.place(), turns.place());
+        let first = turns.place();
+        let second = turns.place();
         assert!(first.is_some() && second.is_some() && turns.place().is_none());
         drop(first);
         assert!(turns.place().is_some());
@@ -301,17 +313,20 @@ mod tests {
         let second = turns.begin_compilation(|| false).await.unwrap();
         assert!(second.is_none() && begin.elapsed() >= Duration::from_millis(LONG_COMPILATION_MS));
         drop(first);
-        let (begin, third) = (tokio::time::Instant::now(), turns.begin_compilation(|| false).await.unwrap());
+        let begin = tokio::time::Instant::now();
+        let third = turns.begin_compilation(|| false).await.unwrap();
         assert!(third.is_some() && begin.elapsed() < Duration::from_millis(LONG_COMPILATION_MS));
     }
 
     #[test]
     fn a_statement_that_waits_can_be_stopped() {
-        let (runtime, turns) = (runtime(), Turns::of(1, 8));
+        let runtime = runtime();
+        let turns = Turns::of(1, 8);
         let _held = turns.take(None, || false).unwrap();
         let stop = Arc::new(AtomicBool::new(false));
         let waiting = {
-            let (turns, stop) = (turns.clone(), stop.clone());
+            let turns = turns.clone();
+            let stop = stop.clone();
             runtime.spawn(async move { turns.take(None, || stop.load(Ordering::Relaxed)).err() })
         };
         stop.store(true, Ordering::Relaxed);

@@ -256,7 +256,9 @@ impl PageConnection {
 
     /// Executes COMMIT. Releases the lane, whatever the outcome.
     pub async fn commit(&mut self, commit: Commit) -> Result<Committed, Failure> {
-        let (held, base, id) = (self.take_writing(), commit.base, commit.id);
+        let held = self.take_writing();
+        let base = commit.base;
+        let id = commit.id;
         checks::check_form(&commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
         // The outcome of a repetition must not wait for the transaction of another client.
         let head = self.database.vfs.head();
@@ -289,7 +291,8 @@ impl PageConnection {
 
     /// Whether a transaction that has read `base` may follow the committed state.
     fn accepts(&self, head: Head, base: Version, id: u64) -> bool {
-        let (vfs, registry) = (&self.database.vfs, &self.resources.registry);
+        let vfs = &self.database.vfs;
+        let registry = &self.resources.registry;
         let is_repeated = || matches!(registry.ids().find(id, base.index), Found::At(_));
         let is_current =
             head.digest == base.digest && (head.last_change..=registry.vfs().index()).contains(&base.index);
@@ -315,7 +318,8 @@ impl PageConnection {
     }
 
     fn committed_at(&self, index: u64) -> Committed {
-        let (vfs, head) = (&self.database.vfs, self.database.vfs.head());
+        let vfs = &self.database.vfs;
+        let head = self.database.vfs.head();
         let is_newest = head.exists && head.last_change == index;
         Committed { index, digest: if is_newest { Some(head.digest) } else { vfs.past_digest(index) } }
     }
@@ -328,7 +332,8 @@ impl PageConnection {
         head: Head,
         writing: &Writing,
     ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
-        let (vfs, count) = (&self.database.vfs, commit.numbers.len());
+        let vfs = &self.database.vfs;
+        let count = commit.numbers.len();
         let checked = checks::check_growth(&commit, head).and_then(|()| schema::check(&commit, vfs));
         checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
         if self.resources.disk_space.is_low() {
@@ -337,18 +342,22 @@ impl PageConnection {
         if count > SMALL_COMMIT_PAGES_MAX && !fits_in_file(count) {
             return Err(failure::FILE_TOO_LARGE.into());
         }
-        let (size, mut charge) = (command::frames_size(&self.database.name, count), None);
+        let size = command::frames_size(&self.database.name, count);
+        let mut charge = None;
         let budget = self.resources.registry.vfs().memory_budget();
         if count > SMALL_COMMIT_PAGES_MAX && !budget.charge(&mut charge, 2 * size) {
             return Err(failure::OVER_BUDGET.into());
         }
         // The allocation of a page cannot fail, so the memory for all of them is tried first.
-        let (mut room, mut trial) = (Vec::new(), Vec::<u8>::new());
+        let mut room = Vec::new();
+        let mut trial = Vec::<u8>::new();
         let reserved = room.try_reserve_exact(size).and_then(|()| trial.try_reserve_exact(size));
         reserved.map_err(|_| failure::NO_MEMORY)?;
         drop(std::hint::black_box(trial));
         let copy = |(number, image)| (number, Page::new(page_from(image).expect("a commit has whole pages")));
-        let (pages, new_size, id) = (commit.pages().map(copy).collect(), commit.size, commit.id);
+        let pages = commit.pages().map(copy).collect();
+        let new_size = commit.size;
+        let id = commit.id;
         drop(commit);
         let transaction = vfs.add_transaction(pages, new_size, charge).map_err(|_| Refused::NotLeader)?;
         let additions = Additions { id, receipt: None, has_page_clients: true };
@@ -377,7 +386,8 @@ impl PageConnection {
     /// Waits for the lane for this long, or without a limit as a SQL writer does, and then until the pipeline
     /// is empty. The holder counts as executing, so that SQL writers wait for it.
     async fn take_lane(&self, wait: Option<Duration>) -> Result<Writing, Failure> {
-        let (database, leadership) = (&self.database, &self.resources.leadership);
+        let database = &self.database;
+        let leadership = &self.resources.leadership;
         self.progress.enter(Stage::Lane);
         database.wait_for_memory().await?;
         let lane = self.wait_for_lane(wait).await?;

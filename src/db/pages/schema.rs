@@ -53,7 +53,8 @@ struct SchemaTable<R> {
 
 impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
     fn new(header: &[u8; PAGE_SIZE], read: R) -> SchemaTable<R> {
-        let (usable, encoding) = (PAGE_SIZE - usize::from(header[20]), header[59]);
+        let usable = PAGE_SIZE - usize::from(header[20]);
+        let encoding = header[59];
         SchemaTable {
             read,
             usable,
@@ -93,13 +94,15 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         let mut cell = self.leaf.0.get(offset..)?;
         let size = usize::try_from(varint(&mut cell)?).ok()?;
         varint(&mut cell)?;
-        let (local_max, local_min) = (self.usable - 35, (self.usable - 12) * 32 / 255 - 23);
+        let local_max = self.usable - 35;
+        let local_min = (self.usable - 12) * 32 / 255 - 23;
         if size <= local_max {
             return cell.get(..size).map(<[u8]>::to_vec);
         }
         let local = local_min + (size - local_min) % (self.usable - 4);
         let (local, rest) = cell.split_at_checked(if local <= local_max { local } else { local_min })?;
-        let (mut record, mut next) = (local.to_vec(), page_number(rest)?);
+        let mut record = local.to_vec();
+        let mut next = page_number(rest)?;
         while record.len() < size {
             let page = self.read_once(next)?;
             let part = (size - record.len()).min(self.usable - 4);

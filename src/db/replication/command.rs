@@ -262,8 +262,8 @@ mod tests {
     #[test]
     fn a_mark_is_found_in_its_command_and_changes_no_page() {
         let counters = crate::wire::response::ExecResult { last_insert_id: -2, rows_affected: 3 };
-        let (marked, pages) =
-            (Mark { id: 7, receipt: Receipt::new(counters, Receipt::DONE) }, [(2, page(1))]);
+        let marked = Mark { id: 7, receipt: Receipt::new(counters, Receipt::DONE) };
+        let pages = [(2, page(1))];
         let plain = encode_frames(b"eight.db", &pages, Vec::new());
         let additions = Additions { id: marked.id, receipt: Some(marked.receipt), has_page_clients: false };
         let bytes = encode(b"eight.db", additions, &pages, Vec::new());

@@ -91,7 +91,8 @@ mod tests {
 
     #[test]
     fn the_answer_is_no_only_where_the_list_is_complete() {
-        let (ids, mark) = (CommitIds::default(), |id| Some(Mark { id, receipt: Receipt::NONE }));
+        let ids = CommitIds::default();
+        let mark = |id| Some(Mark { id, receipt: Receipt::NONE });
         assert_eq!(ids.find(7, 0), Found::No);
         ids.restart(10);
         ids.add(11, None);

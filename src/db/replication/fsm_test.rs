@@ -160,7 +160,8 @@ fn sessions_that_are_open_find_the_new_content() {
 fn a_session_on_a_database_that_is_not_in_the_snapshot_finds_it_empty_and_the_last_one_removes_it() {
     let node = Node::new();
     node.with_number("other", 30);
-    let (first, second) = (node.open("other"), node.open("other"));
+    let first = node.open("other");
+    let second = node.open("other");
     assert_eq!(first.sum(), 30);
     restore(&node.fsm, snapshot()).unwrap();
     assert_eq!(first.value("SELECT count(*) FROM sqlite_schema"), 0);
@@ -230,7 +231,8 @@ fn what_was_speculative_is_void_after_a_restore() {
     let waited = runtime.block_on(session.database.wait_published(void_count, |_| true));
     assert_eq!(waited, Err(crate::db::Refused::NotLeader));
     // The next session must not wait for a transaction that will never be published.
-    let (now, proposed) = (session.database.void_count(), session.database.proposed());
+    let now = session.database.void_count();
+    let proposed = session.database.proposed();
     let waited = runtime.block_on(session.database.wait_published(now, |published| published >= proposed));
     assert_eq!(waited, Ok(()));
     assert_eq!(session.sum(), 2);
@@ -240,7 +242,8 @@ fn what_was_speculative_is_void_after_a_restore() {
 fn an_image_captured_before_keeps_its_pages() {
     let node = Node::new();
     node.with_number("two", 20);
-    let (captured, before) = (node.fsm.capture(), node.content());
+    let captured = node.fsm.capture();
+    let before = node.content();
     restore(&node.fsm, snapshot()).unwrap();
     let mut written = Vec::new();
     captured.write_to(&mut written).unwrap();

@@ -355,7 +355,8 @@ mod tests {
     async fn a_read_ends_the_group_and_stays_behind_it() {
         let mut leader = Leader::new();
         leader.write_before(&[WRITE; GROUP_WRITERS_MIN]).await;
-        let (done, place) = (oneshot::channel().0, leader.resources.read_place().await);
+        let done = oneshot::channel().0;
+        let place = leader.resources.read_place().await;
         leader.resources.send(SessionRequest::Read { done, place });
         assert!(matches!(leader.requests.try_next(), Some(SessionRequest::Propose(_))));
         assert!(matches!(leader.requests.try_next(), Some(SessionRequest::Read { .. })));

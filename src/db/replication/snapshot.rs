@@ -229,13 +229,15 @@ impl Content<'_> {
         let wal_size = self.u64()?;
         let database = || String::from_utf8_lossy(&name).into_owned();
         if main_size % PAGE_SIZE as u64 != 0 {
-            let (part, unit) = ("a main part", "pages");
+            let part = "a main part";
+            let unit = "pages";
             return Err(SnapshotError::Size { database: database(), part, size: main_size, unit });
         }
         let frame_size = (FRAME_HEADER_SIZE + PAGE_SIZE) as u64;
         let frames = wal_size.saturating_sub(WAL_HEADER_SIZE as u64);
         if wal_size != 0 && (wal_size < WAL_HEADER_SIZE as u64 || frames % frame_size != 0) {
-            let (part, unit) = ("a WAL", "frames");
+            let part = "a WAL";
+            let unit = "frames";
             return Err(SnapshotError::Size { database: database(), part, size: wal_size, unit });
         }
         let count = main_size / PAGE_SIZE as u64;

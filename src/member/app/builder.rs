@@ -43,7 +43,8 @@ impl Drop for Canceller {
 impl NodeBuilder {
     pub(super) fn new(directory: &Path, address: String) -> NodeBuilder {
         let mut member = Setup::new(Connect::TcpWithNames);
-        (member.live.manages_roles, member.live.standbys) = (true, NODE_STANDBYS);
+        member.live.manages_roles = true;
+        member.live.standbys = NODE_STANDBYS;
         member.live.busy_timeout_ms = whole_ms(Duration::from_millis(NODE_BUSY_TIMEOUT_MS));
         NodeBuilder {
             directory: directory.to_owned(),
@@ -123,7 +124,8 @@ impl NodeBuilder {
     /// Programs in Go do the same with `WithTLS` and `SimpleTLSConfig`. The command
     /// `dqlite certificate cluster` makes both files.
     pub fn tls(self) -> NodeBuilder {
-        let (certificate, key) = (self.directory.join("cluster.crt"), self.directory.join("cluster.key"));
+        let certificate = self.directory.join("cluster.crt");
+        let key = self.directory.join("cluster.key");
         self.tls_files(certificate, key)
     }
 
@@ -145,7 +147,8 @@ impl NodeBuilder {
     /// All others are spares without data. The default is 3 and 3, as in go-dqlite. The number of voters
     /// should be odd. All servers of a cluster must have the same setting.
     pub fn roles(mut self, voters: u32, standbys: u32) -> NodeBuilder {
-        (self.member.live.manages_roles, self.member.voters) = (true, Some(voters));
+        self.member.live.manages_roles = true;
+        self.member.voters = Some(voters);
         self.standbys(standbys)
     }
 

@@ -108,7 +108,8 @@ impl NodeBuilder {
             let latency_ms = u64::try_from(latency.as_millis()).unwrap_or(u64::MAX);
             self.member.settings.set_network_latency_ms(latency_ms)?;
         }
-        let (bind_address, has_open_port) = (self.bind_address.as_deref(), self.address.ends_with(":0"));
+        let bind_address = self.bind_address.as_deref();
+        let has_open_port = self.address.ends_with(":0");
         let home = AppHome { files: &files, bind_address, has_open_port, others: &others };
         let started = self.member.start(&home, identity, is_cancelled)?;
         let Identity { known, is_new, must_join, .. } = &started.identity;
@@ -152,7 +153,8 @@ impl NodeBuilder {
 
     /// Returns a client that asks this node first, which knows the leader as a rule.
     fn client(&self, started: &Started, others: &[String], servers: &ServerList) -> Client {
-        let (node, own) = (&started.node, started.node.address());
+        let node = &started.node;
+        let own = started.node.address();
         let listening = started.listening.map(|address| address.to_string()).or_else(|| node.bind_address());
         let dialer = Dialer::of_node(node.connect(), own.to_owned(), listening, Ok);
         let addresses = iter::once(own).chain(others.iter().map(String::as_str));

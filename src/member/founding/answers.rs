@@ -20,7 +20,8 @@ use tokio::time::timeout;
 
 use crate::client::{Role, Server};
 use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
-use crate::net::listen::{Handshakes, Listener};
+use crate::net::handshakes::Handshakes;
+use crate::net::listen::Listener;
 use crate::net::stream::Stream;
 use crate::net::tls::Tls;
 use crate::wire::failure::CODE_NOT_LEADER;
@@ -51,14 +52,16 @@ pub struct Waiting {
 
 /// Answers all connections.
 pub async fn serve(listener: Listener, tls: Option<Arc<Tls>>, own: watch::Receiver<Waiting>) -> Infallible {
-    let (mut connections, mut handshakes) = (JoinSet::new(), Handshakes::default());
+    let mut connections = JoinSet::new();
+    let mut handshakes = Handshakes::default();
     loop {
         while connections.try_join_next().is_some() || connections.len() >= CONNECTIONS_MAX {
             if connections.len() >= CONNECTIONS_MAX {
                 connections.join_next().await;
             }
         }
-        let (stream, own) = (listener.accept().await, own.clone());
+        let stream = listener.accept().await;
+        let own = own.clone();
         match &tls {
             None => connections.spawn(timeout(CONNECTION_TIMEOUT, converse(stream, own))),
             Some(tls) => {

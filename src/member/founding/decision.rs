@@ -206,7 +206,8 @@ impl Locator<'_> {
                         Start the servers of that cluster";
             return Step::Wait(text.into());
         }
-        let (mut others, mut missing) = (Vec::new(), Vec::new());
+        let mut others = Vec::new();
+        let mut missing = Vec::new();
         for address in self.listed.iter().filter(|address| **address != self.own.address) {
             match self.answers.get(address) {
                 Some(Answer::Waits(other)) if other.nonce == self.own.nonce => {}

@@ -117,7 +117,8 @@ fn only_a_server_that_has_kept_its_plan_is_a_founding_member_of_a_running_cluste
 
 #[test]
 fn the_leader_says_which_id_the_address_has() {
-    let (own, old) = (waiting("a", &[]), runs(&[(5, "a"), (8, "b"), (9, "c")], Some("c")));
+    let own = waiting("a", &[]);
+    let old = runs(&[(5, "a"), (8, "b"), (9, "c")], Some("c"));
     let with = |leader: &[(u64, &str)]| step(&own, &[("b", old.clone()), ("c", runs(leader, Some("c")))]);
     assert_eq!(joined_id(with(&[(7, "a"), (8, "b"), (9, "c")])), (7, true));
     assert!(!joined_id(with(&[(8, "b"), (9, "c")])).1);
@@ -126,7 +127,8 @@ fn the_leader_says_which_id_the_address_has() {
 #[test]
 fn a_server_does_not_join_a_founder_that_has_lost_its_cluster() {
     let [_, founder] = BOOTSTRAP_IDS;
-    let (alone, real) = (runs(&[(founder, "b")], Some("b")), [(founder, "b"), (7, "a"), (9, "c")]);
+    let alone = runs(&[(founder, "b")], Some("b"));
+    let real = [(founder, "b"), (7, "a"), (9, "c")];
     let with = |leader| step(&waiting("a", &[]), &[("b", alone.clone()), ("c", runs(&real, leader))]);
     assert_waits(with(None), "b and c belong to two clusters");
     assert_eq!(joined_id(with(Some("c"))), (7, true));

@@ -139,7 +139,8 @@ pub fn note_started(directory: &Path) -> Result<(), FileError> {
 
 /// Returns a listed server that belongs to a cluster without the server of `node`, if one answers.
 pub fn find_other_cluster(node: &RawNode, listed: &[String]) -> Result<Option<String>, Error> {
-    let (connect, own) = (node.connect().one_at_a_time(), node.address());
+    let connect = node.connect().one_at_a_time();
+    let own = node.address();
     let answers = block_on(|| async { Ok(survey(&connect, listed).await) })?;
     let is_foreign = |servers: &[Server]| !servers.is_empty() && servers.iter().all(|s| s.address != own);
     let other = answers.into_iter().find(|(_, answer)| match answer {
@@ -161,7 +162,8 @@ impl Founding<'_> {
         if has_log && self.earlier_id.is_none() {
             return Err(Error::NoIdentity(self.directory.display().to_string()));
         }
-        let (connect, address) = (node.connect().one_at_a_time(), node.address().to_owned());
+        let connect = node.connect().one_at_a_time();
+        let address = node.address().to_owned();
         let place = node.before_start_with_socket(|socket, tls| {
             let nonce = generate_node_id(format!("{address} {}", std::process::id()).as_bytes());
             let own = watch::Sender::new(Waiting { nonce, address, plan: read_plan(self.directory)? });
@@ -187,7 +189,8 @@ impl Founding<'_> {
         has_log: bool,
     ) -> Result<Place, Error> {
         let begin = Instant::now();
-        let (mut report_at, mut earlier_plans) = (begin + FIRST_REPORT, Vec::new());
+        let mut report_at = begin + FIRST_REPORT;
+        let mut earlier_plans = Vec::new();
         let mut alias_since = None;
         loop {
             let address = own.borrow().address.clone();
@@ -209,7 +212,8 @@ impl Founding<'_> {
             let is_open = listed != self.listed || alias_since.is_some_and(may_grow);
             let voters = self.voters.or(is_open.then_some(NODE_VOTERS));
             let servers_min = voters.filter(|_| is_open).unwrap_or(1) as usize;
-            let (listed, earlier_id) = (&listed, self.earlier_id);
+            let listed = &listed;
+            let earlier_id = self.earlier_id;
             let knowledge =
                 Locator { own: &waiting, listed, voters, servers_min, earlier_id, has_log, answers };
             let reason = match knowledge.decide() {

@@ -90,7 +90,9 @@ fn only_server<'a>(
 
 /// Asks the servers at these addresses, and those that they name: the leader, or without one all members.
 pub async fn survey(connect: &Connect, addresses: &[String]) -> BTreeMap<String, Answer> {
-    let (mut asked, mut questions, mut answers) = (BTreeSet::new(), JoinSet::new(), BTreeMap::new());
+    let mut asked = BTreeSet::new();
+    let mut questions = JoinSet::new();
+    let mut answers = BTreeMap::new();
     let mut next = addresses.to_vec();
     loop {
         for address in next.drain(..) {

@@ -152,7 +152,9 @@ fn parse_server_info(lines: &mut Lines<'_>) -> Result<ServerInfo, &'static str> 
 fn parse_node_store(lines: &mut Lines<'_>) -> Result<Vec<Server>, &'static str> {
     let mut servers = Vec::new();
     while !lines.rest.is_empty() {
-        let (address, id, role) = (lines.address()?, lines.id()?, lines.role()?);
+        let address = lines.address()?;
+        let id = lines.id()?;
+        let role = lines.role()?;
         servers.push(Server { id, address, role });
     }
     Ok(servers)

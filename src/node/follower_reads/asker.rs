@@ -38,7 +38,8 @@ pub struct Asker {
 impl Asker {
     /// Runs until the node stops.
     pub async fn run(self) {
-        let (copy, mut view) = (&self.resources.copy, self.membership.subscribe());
+        let copy = &self.resources.copy;
+        let mut view = self.membership.subscribe();
         loop {
             copy.due().await;
             if let Some(recovered) = copy.recovered() {
@@ -96,7 +97,8 @@ impl Asker {
             Request::Reads(ReadRequest::Index { asker: self.membership.own_id().0, leader: leader.id.0 });
         let mut unanswered = VecDeque::<Question>::new();
         loop {
-            let (is_idle, may_ask) = (unanswered.is_empty(), copy.may_ask(unanswered.len()));
+            let is_idle = unanswered.is_empty();
+            let may_ask = copy.may_ask(unanswered.len());
             tokio::select! {
                 biased;
                 answer = caller.receive(), if !is_idle => {

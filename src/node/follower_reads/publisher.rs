@@ -43,7 +43,8 @@ impl Publisher {
 
     /// Must be called after each event of the replica.
     pub fn publish(&mut self, replica: &Replica<Applier>) {
-        let (core, applied) = (replica.core(), replica.applied());
+        let core = replica.core();
+        let applied = replica.applied();
         let own = core.status().configuration.get(core.id());
         let current = (applied, own.is_some_and(|own| own.role != Role::Spare));
         if std::mem::replace(&mut self.published, current) != current {

@@ -106,7 +106,8 @@ impl FounderCheck {
         runtime: Handle,
         membership: Arc<Membership>,
     ) -> FounderCheck {
-        let (directory, questions) = (directory.to_owned(), JoinSet::new());
+        let directory = directory.to_owned();
+        let questions = JoinSet::new();
         FounderCheck { own, directory, connect, runtime, membership, probation_end: None, questions }
     }
 
@@ -199,7 +200,8 @@ impl FounderCheck {
     /// Writes the file that refuses further starts, and returns its text. Waits for the disk, so the node
     /// must have stopped serving.
     fn record(&self, claim: &Claim) -> String {
-        let (directory, mark) = (self.directory.display(), self.directory.join(CLAIM_MARK));
+        let directory = self.directory.display();
+        let mark = self.directory.join(CLAIM_MARK);
         let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
         let addresses: Vec<String> = addresses.map(|address| address.escape_debug().to_string()).collect();
         let mut text = format!(

@@ -113,7 +113,8 @@ impl Lookout {
 
     /// Asks the last leader, and then all known servers. Returns `None` unless this server is a spare.
     async fn look(&self) -> Option<Sighting> {
-        let (own, last) = (self.membership.own_id(), self.records.sighting());
+        let own = self.membership.own_id();
+        let last = self.records.sighting();
         let node = Identity::of(&self.membership, &self.records);
         let mut found = match last.as_ref().and_then(|last| last.leader.as_ref()) {
             Some(leader) => find_leader(self.connect.clone(), leader.address.clone(), node.clone()).await,

@@ -180,7 +180,8 @@ impl Membership {
 
     /// Returns the newest list of servers. That of a spare is the program's, if it has one.
     pub fn last_known(&self) -> Configuration {
-        let (configuration, known) = (self.configuration(), self.hints.known().borrow().clone());
+        let configuration = self.configuration();
+        let known = self.hints.known().borrow().clone();
         let is_informed = configuration.get(self.own.id).is_some_and(|own| own.role != Role::Spare);
         if is_informed || !known.contains(self.own.id) { configuration } else { known }
     }
@@ -188,7 +189,8 @@ impl Membership {
     /// Returns the other addresses that this server has in its lists, that of the newest list first. The
     /// address of a server that is alone concerns nobody.
     pub fn former_addresses(&self) -> Vec<String> {
-        let (newest, own) = (self.last_known(), &self.own);
+        let newest = self.last_known();
+        let own = &self.own;
         if newest.servers.len() < 2 || is_placeholder(&own.address) {
             return Vec::new();
         }
@@ -289,7 +291,8 @@ impl Membership {
 
     /// Notes that a server is said to run at an address, which is checked unless it is known.
     pub fn note_sighting(&self, server: Peer) {
-        let (decisions, view) = (self.admissions.decisions(), self.view.borrow());
+        let decisions = self.admissions.decisions();
+        let view = self.view.borrow();
         let Some(current) = decisions.address_of(server.id, &view.configuration) else { return };
         let is_alias =
             decisions.admitted.iter().any(|one| one.server == server && one.ground == Ground::Alias);

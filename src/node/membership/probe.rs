@@ -60,10 +60,13 @@ pub type Answers = BTreeMap<String, Answer>;
 
 /// Asks at all addresses, and tells each node about the server `sighted`.
 pub async fn probe_all(connect: &Connect, addresses: BTreeSet<String>, sighted: Option<&Peer>) -> Answers {
-    let (mut waiting, mut probes, mut answers) = (addresses.into_iter(), JoinSet::new(), Answers::new());
+    let mut waiting = addresses.into_iter();
+    let mut probes = JoinSet::new();
+    let mut answers = Answers::new();
     loop {
         for address in waiting.by_ref().take(PROBES_MAX - probes.len()) {
-            let (connect, sighted) = (connect.clone(), sighted.cloned());
+            let connect = connect.clone();
+            let sighted = sighted.cloned();
             probes.spawn(async move { (probe(&connect, &address, sighted.as_ref()).await, address) });
         }
         let Some(ended) = probes.join_next().await else { return answers };

@@ -37,7 +37,8 @@ impl Applier {
     /// Creates the state machine for databases to which no entry was applied.
     pub fn new(resources: &Resources) -> Applier {
         let registry = resources.registry.clone();
-        let (leadership, disk_space) = (resources.leadership.clone(), resources.disk_space.clone());
+        let leadership = resources.leadership.clone();
+        let disk_space = resources.disk_space.clone();
         let latency = resources.latency.clone();
         Applier { fsm: Fsm::new(registry.clone()), registry, leadership, disk_space, latency }
     }
@@ -213,7 +214,8 @@ mod tests {
         let (mut applier, mut session, mut proposed) = leader();
         let write = session.exec_sql("CREATE TABLE t (n); INSERT INTO t VALUES (1)".into(), Params::none());
         let end = async {
-            let (first, second) = (next(&mut proposed).await, next(&mut proposed).await);
+            let first = next(&mut proposed).await;
+            let second = next(&mut proposed).await;
             applier.publish(first).unwrap();
             applier.end_leading([second].into_iter());
         };

@@ -185,7 +185,8 @@ impl Receivers {
 
     /// Begins to report changes of the admissions. Must be called within a runtime.
     pub fn follow_admissions(&mut self) {
-        let (mut decisions, received_by) = (self.membership.admissions.subscribe(), self.received.0.clone());
+        let mut decisions = self.membership.admissions.subscribe();
+        let received_by = self.received.0.clone();
         self.tasks.spawn(async move {
             while received_by.send(Received::Admissions).await.is_ok() && decisions.changed().await.is_ok() {}
         });
@@ -367,7 +368,8 @@ mod tests {
     ) -> UnixStream {
         let (ours, theirs) = UnixStream::pair().unwrap();
         ours.set_nonblocking(true).unwrap();
-        let (stream, received) = (Detached::Unix(ours), received.into());
+        let stream = Detached::Unix(ours);
+        let received = received.into();
         receivers.add(Inbound { peer: peer(id), record: None, stream, received, spools });
         theirs
     }

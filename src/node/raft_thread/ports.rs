@@ -192,7 +192,9 @@ impl Ports<Applier> for NodePorts {
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
         let content = data.downcast::<Spooled>();
         let content = content.ok_or_else(|| Fault("a snapshot came from nowhere".into()))?;
-        let (reads, stopped, pages) = (self.reads.clone(), self.stopped.clone(), self.pages.clone());
+        let reads = self.reads.clone();
+        let stopped = self.stopped.clone();
+        let pages = self.pages.clone();
         tokio::task::spawn_blocking(move || {
             let read = || {
                 let inner = content.open().map_err(|e| e.to_string())?;
@@ -287,7 +289,9 @@ mod tests {
         spool.write(content).unwrap();
         let data = SnapshotData::new(spool.finish().unwrap());
         let configuration = configuration(&[Role::Voter]);
-        let (index, term, configuration_index) = (Index(1), Term(1), Index(1));
+        let index = Index(1);
+        let term = Term(1);
+        let configuration_index = Index(1);
         let point = SnapshotPoint { index, term, configuration, configuration_index };
         ports.read_snapshot(point, data).unwrap();
         let Some(Event::SnapshotRead(read)) = reads.recv().await else { panic!("another event") };

@@ -154,7 +154,8 @@ mod tests {
 
     /// Returns messages that wait for the given requests, and the list of those that were sent.
     fn held(requests: &[u64]) -> (HeldMessages<Note>, Rc<RefCell<Vec<u64>>>) {
-        let (held, left) = (HeldMessages::default(), Rc::default());
+        let held = HeldMessages::default();
+        let left = Rc::default();
         requests.iter().for_each(|after| held.keep(Seq(*after), Note(*after, Some(Rc::clone(&left))), send));
         (held, left)
     }

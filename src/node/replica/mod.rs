@@ -325,7 +325,8 @@ impl<M: StateMachine> Replica<M> {
             }
         }
         if let Some(commands) = self.proposals.commands::<M>() {
-            let (token, commands) = (self.tokens.next(), self.commands_to_propose(commands));
+            let token = self.tokens.next();
+            let commands = self.commands_to_propose(commands);
             self.step(ports, now, Input::Propose { token, commands })?;
             self.proposals.refuse_rest(&mut self.machine);
         }
@@ -509,7 +510,8 @@ impl<M: StateMachine> Replica<M> {
         self.machine.set_index(index);
         let restored = self.machine.restore(snapshot);
         if restored.map_err(|Fault(fault)| Fault(format!("restore snapshot {index}: {fault}")))? {
-            (self.applied, self.committed) = (index, index.max(self.committed));
+            self.applied = index;
+            self.committed = index.max(self.committed);
             self.read_back.forget_through(index);
             self.read_back.forget_failures();
             return Ok(true);

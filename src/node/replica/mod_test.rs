@@ -394,7 +394,8 @@ fn sessions_are_told_that_a_full_disk_took_nothing() {
 
 #[test]
 fn a_refusal_reaches_proposals_behind_others_that_wait_to_be_applied() {
-    let (mut proposals, mut machine) = (Proposals::default(), List::default());
+    let mut proposals = Proposals::default();
+    let mut machine = List::default();
     for number in 1..=3 {
         proposals.gather(number, &mut machine);
         proposals.accept(Token(number), Index(number), Term(1));
@@ -455,7 +456,8 @@ fn a_snapshot_is_in_memory_then_on_disk_then_in_the_state_machine() {
     scene.handle(Event::Received { from: Peer { id: ServerId(2), address: "s2".into() }, message });
     scene.disk_is_done();
     assert!(scene.asked().contains(&Asked::Read(point.clone())));
-    let (content, snapshot) = ((), Ok(vec![1, 2]));
+    let content = ();
+    let snapshot = Ok(vec![1, 2]);
     scene.handle(Event::SnapshotRead(SnapshotRead { point: point.clone(), content, snapshot }));
     assert_eq!(scene.asked(), [Asked::Install(point.clone())]);
     assert!(scene.replica.machine().values.is_empty(), "the snapshot is stored on disk first");

@@ -35,7 +35,8 @@ impl ReadBack {
 
     /// Forgets failed reads, because a snapshot has replaced their entries.
     pub(super) fn forget_failures(&mut self) {
-        (self.failures, self.next_attempt) = (0, Time(0));
+        self.failures = 0;
+        self.next_attempt = Time(0);
     }
 
     /// Whether a read has failed and must be repeated.

@@ -97,7 +97,8 @@ impl Facts<'_> {
 
     /// Returns whom this server believes to be the leader, and whether there is one.
     fn belief(&self) -> (String, bool) {
-        let (view, term) = (self.view, self.view.term);
+        let view = self.view;
+        let term = self.view.term;
         if let Some(fault) = &self.fault {
             return (format!("This node has stopped working: {fault}."), false);
         }
@@ -126,7 +127,8 @@ impl Facts<'_> {
         }
         if let Some(leader) = view.leader {
             // A stand-by has no timer for elections, and follows its leader until there is another one.
-            let (name, heard) = (sentence(self.name(leader)), view.heard.get(&leader));
+            let name = sentence(self.name(leader));
+            let heard = view.heard.get(&leader);
             let silence = heard.map(|heard| format!(" for {}", self.seconds_since(*heard)));
             let silence = silence.unwrap_or_default();
             return (format!("{name} led in term {term}, but has sent nothing{silence}."), false);
@@ -249,7 +251,8 @@ impl Facts<'_> {
                     campaign.asked.values().flatten().filter(|answer| answer.is_granted).count()
                 });
                 let configuration = &self.view.configuration;
-                let (needed, voters) = (configuration.quorum(), configuration.voters().count());
+                let needed = configuration.quorum();
+                let voters = configuration.voters().count();
                 let wait_ms = next.0.saturating_sub(self.now.0);
                 format!(
                     "It needs {needed} of {voters} votes, has {} with its own, and asks again in {}.{} s.",

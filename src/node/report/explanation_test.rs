@@ -119,7 +119,8 @@ fn refusals_have_their_reason_as_far_as_it_is_known() {
         (VoteObstacle::HasLeader, "it still had a leader"),
         (VoteObstacle::Amnesia, "its directory is new, damaged or replaced"),
     ] {
-        let (at, candidate) = (Time(99_000), ServerId(3));
+        let at = Time(99_000);
+        let candidate = ServerId(3);
         view.elections.refused = Some(Refused { at, candidate, why: Some(why) });
         assert_says(&view, None, &["It refused its own vote to server 3 1.0 s ago", expected]);
     }
@@ -169,7 +170,8 @@ fn a_server_with_an_active_leader_says_only_that() {
     assert!(explain(&view).text().starts_with("Server 2 at "), "{:?}", explain(&view));
     view.heard.insert(ServerId(2), Time(90_000));
     assert_says(&view, None, &["led in term 4, but has sent nothing for 10.0 s."]);
-    (view.state, view.is_transferring) = (ServerState::Leader, true);
+    view.state = ServerState::Leader;
+    view.is_transferring = true;
     assert_eq!(explain(&view).text(), "This server leads in term 4 and hands the leadership over.");
     let spare = explain(&leaderless(&[Role::Spare, Role::Voter]));
     assert_eq!(spare.text(), "This server is a spare, which leaders do not contact.");

@@ -77,7 +77,8 @@ impl Journal {
     /// again, such as a connection that fails, would displace everything else. Returns the number of its
     /// repetitions.
     fn add(&self, level: &'static str, text: String) -> u32 {
-        let (time, at) = (trace::timestamp(), Instant::now());
+        let time = trace::timestamp();
+        let at = Instant::now();
         let mut events = self.0.lock();
         let number = events.back().map_or(1, |last| last.number + 1);
         let is_new = |event: &&Arc<Event>| at - event.at < Duration::from_millis(REPEATED_EVENT_MS);

@@ -63,8 +63,10 @@ mod tests {
         let mut view = View::default();
         let now = Time(100_000);
         assert!(obstacle(&view, None, now).unwrap().contains("no leader"));
-        (view.leader, view.leader_commit) = (Some(ServerId(2)), Index(READY_LAG_MAX + 5));
-        (view.commit_index, view.applied_index) = (Index(4), Index(4));
+        view.leader = Some(ServerId(2));
+        view.leader_commit = Index(READY_LAG_MAX + 5);
+        view.commit_index = Index(4);
+        view.applied_index = Index(4);
         view.heard.insert(ServerId(2), now);
         assert_eq!(
             obstacle(&view, None, now),
@@ -89,7 +91,8 @@ mod tests {
 
     #[test]
     fn a_spare_is_ready_while_it_finds_a_leader() {
-        let (view, at) = (View::default(), Time(100_000));
+        let view = View::default();
+        let at = Time(100_000);
         let leader = Some(crate::raft::Peer { id: ServerId(2), address: "b".into() });
         let mut sighting = Sighting { leader, servers: Vec::new(), at };
         assert_eq!(obstacle(&view, Some(&sighting), at), None);

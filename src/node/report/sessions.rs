@@ -163,7 +163,8 @@ mod tests {
     #[test]
     fn a_session_is_listed_until_it_ends() {
         let sessions = Arc::<Sessions>::default();
-        let (first, second) = (sessions.begin("a".into()), sessions.begin("b".into()));
+        let first = sessions.begin("a".into());
+        let second = sessions.begin("b".into());
         assert_eq!(first.state().last_request, None);
         first.begin_request(Instant::now());
         let SessionState { requests, is_busy, last_request, .. } = first.state();

@@ -91,7 +91,8 @@ mod tests {
     #[test]
     fn slow_requests_are_told_with_their_stages_and_not_too_often() {
         let records = Arc::<Records>::default();
-        let (reporter, now) = (SlowRequests::new(records.clone()), Instant::now());
+        let reporter = SlowRequests::new(records.clone());
+        let now = Instant::now();
         let later = now + Duration::from_millis(SLOW_REQUEST_REPORT_MS);
         for (sql, at) in [("SELECT\n1\u{1b}[2J", now), ("", now), ("", now), ("", later)] {
             reporter.report(&request(sql), at);

@@ -194,7 +194,8 @@ fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
 }
 
 fn status(sources: &Sources) -> Rows {
-    let (own, view) = (&sources.own, sources.records.view());
+    let own = &sources.own;
+    let view = sources.records.view();
     let (servers, leader) = cluster(sources);
     let role = servers.iter().find(|server| server.id == own.id).map(|server| server.role.name());
     let leader_id = leader.as_ref().map(|leader| leader.id);
@@ -210,7 +211,8 @@ fn status(sources: &Sources) -> Rows {
         Some(_) if fault.is_none() => Explanation::of_spare(),
         _ => facts.explain(),
     };
-    let ((ids, ids_after), commits) = (sources.registry.ids().extent(), &sources.page_commits);
+    let (ids, ids_after) = sources.registry.ids().extent();
+    let commits = &sources.page_commits;
     let record = sources.membership.record();
     vec![vec![
         id_cell(own.id),
@@ -258,7 +260,8 @@ fn status(sources: &Sources) -> Rows {
 }
 
 fn servers(sources: &Sources) -> Rows {
-    let (view, now) = (sources.records.view(), clock_ms());
+    let view = sources.records.view();
+    let now = clock_ms();
     let (servers, leader) = cluster(sources);
     let leader = leader.map(|leader| leader.id);
     let row = |Server { id, address, role }: Server| {
@@ -320,7 +323,8 @@ fn databases(sources: &Sources) -> Rows {
         .filter(|database| !database.is_new() && !database.is_deleted())
         .map(|database| {
             let (pages, frames) = database.committed_pages();
-            let (pipeline, (page_clients, history_size)) = (database.pipeline(), database.history_usage());
+            let pipeline = database.pipeline();
+            let (page_clients, history_size) = database.history_usage();
             vec![
                 Cell::Text(database.name().into()),
                 bytes(pages),

@@ -99,7 +99,8 @@ impl Watcher {
 
     /// Notes a message of another server before the core handles it.
     pub fn received(&mut self, from: ServerId, message: &Message, now: Time) {
-        let (heard, members) = (&mut self.view.heard, &self.view.configuration);
+        let heard = &mut self.view.heard;
+        let members = &self.view.configuration;
         // Strangers can use any number of ids.
         if members.contains(from) || heard.contains_key(&from) || heard.len() < PEERS_MAX {
             heard.insert(from, now);
@@ -134,9 +135,11 @@ impl Watcher {
             Output::RoleChanged { leader, .. } => {
                 let leader = leader.as_ref().map(|leader| leader.id);
                 if leader.is_none() && self.view.leader.is_some() {
-                    (self.view.leaderless_since, self.is_explained) = (self.now, false);
+                    self.view.leaderless_since = self.now;
+                    self.is_explained = false;
                 }
-                (self.view.leader, self.is_urgent) = (leader, true);
+                self.view.leader = leader;
+                self.is_urgent = true;
             }
             Output::ConfigurationChanged { configuration } => {
                 self.view.heard.retain(|id, _| configuration.contains(*id));
@@ -188,18 +191,24 @@ impl Watcher {
                 self.explain_once(now);
             }
             self.records.publish(self.view.clone());
-            (self.published_at, self.is_urgent) = (now, false);
+            self.published_at = now;
+            self.is_urgent = false;
         } else if self.timer.is_none() {
             self.timer = Some(Box::pin(tokio::time::sleep(Duration::from_millis(VIEW_DELAY_MS))));
         }
     }
 
     fn update_view(&mut self, core: &Raft, log: &LogSource) {
-        let (view, status) = (&mut self.view, core.status());
-        (view.own, view.election_timeout_ms) = (core.id(), core.election_timeout_ms());
-        (view.state, view.term) = (status.state, status.term);
-        (view.last_index, view.stored_index) = (status.last_index, status.persisted_index);
-        (view.commit_index, view.applied_index) = (status.commit_index, status.applied_index);
+        let view = &mut self.view;
+        let status = core.status();
+        view.own = core.id();
+        view.election_timeout_ms = core.election_timeout_ms();
+        view.state = status.state;
+        view.term = status.term;
+        view.last_index = status.last_index;
+        view.stored_index = status.persisted_index;
+        view.commit_index = status.commit_index;
+        view.applied_index = status.applied_index;
         view.snapshot_index = status.snapshot_index;
         view.is_transferring = core.is_transferring();
         view.replication = core.replication();
@@ -266,8 +275,12 @@ mod tests {
         let mut watcher = Watcher::default();
         watcher.view.leader = Some(ServerId(1));
         for (from, leader_commit) in [(1, 70), (2, 90)] {
-            let (prev_index, prev_term, term) = (Index(1), Term(1), Term(1));
-            let (leader_commit, entries, stamp) = (Index(leader_commit), Vec::new(), Default::default());
+            let prev_index = Index(1);
+            let prev_term = Term(1);
+            let term = Term(1);
+            let leader_commit = Index(leader_commit);
+            let entries = Vec::new();
+            let stamp = Default::default();
             let append = AppendEntries { term, prev_index, prev_term, leader_commit, entries, stamp };
             watcher.received(ServerId(from), &Message::AppendEntries(append), Time(5));
         }

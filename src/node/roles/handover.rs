@@ -186,7 +186,8 @@ impl Handover {
         let soon = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
         let Ok(Ok(members)) = timeout(soon, self.poller.poll(servers)).await else { return Ok(()) };
         let voters = members.iter().filter(|member| member.role == Role::Voter);
-        let (online, all) = (voters.clone().filter(|voter| voter.online.is_some()).count(), voters.count());
+        let online = voters.clone().filter(|voter| voter.online.is_some()).count();
+        let all = voters.count();
         if online > all / 2 {
             return Ok(());
         }

@@ -60,7 +60,9 @@ impl Poller {
         loop {
             while checks.len() < POLLED_SERVERS_MAX {
                 let Some(server) = waiting.next() else { break };
-                let (id, address, connect) = (server.id, server.address.clone(), self.connect.clone());
+                let id = server.id;
+                let address = server.address.clone();
+                let connect = self.connect.clone();
                 let cluster = self.membership.as_ref().and_then(|membership| membership.lineage());
                 checks.spawn(async move { (id, describe(cluster, &connect, &address).await) });
             }

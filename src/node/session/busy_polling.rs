@@ -223,7 +223,8 @@ mod tests {
     #[test]
     fn single_writes_among_reads_do_not_end_polling() {
         let mut polling = BusyPolling::new(RequestCounter::default());
-        let (mut reads, mut writes) = (machine(140, 80), machine(900, 840));
+        let mut reads = machine(140, 80);
+        let mut writes = machine(900, 840);
         let mut polled = 0;
         for _ in 0..1_000 {
             polled += reads.run(&mut polling, 9);
@@ -250,8 +251,10 @@ mod tests {
     #[test]
     fn no_session_polls_while_another_one_is_active() {
         let served = RequestCounter::default();
-        let (mut one, mut other) = (BusyPolling::new(served.clone()), BusyPolling::new(served));
-        let (mut its, mut others) = (machine(140, 80), machine(140, 80));
+        let mut one = BusyPolling::new(served.clone());
+        let mut other = BusyPolling::new(served);
+        let mut its = machine(140, 80);
+        let mut others = machine(140, 80);
         its.run(&mut one, 1_000);
         let mut polled = 0;
         for _ in 0..1_000 {

@@ -100,7 +100,8 @@ impl LogReader {
     /// Creates the access for sessions, and its counterpart for the Raft thread.
     pub fn new() -> (LogReader, LogSource) {
         let (questions, asked) = mpsc::channel(ORDERS_MAX);
-        let (news, places) = (Arc::new(watch::Sender::new(())), Arc::new(Semaphore::new(LOG_READERS_MAX)));
+        let news = Arc::new(watch::Sender::new(()));
+        let places = Arc::new(Semaphore::new(LOG_READERS_MAX));
         let source = LogSource {
             questions: asked,
             news: news.clone(),
@@ -205,7 +206,8 @@ impl LogSource {
                 self.answer_entries(after, answer, replica, store);
             }
             Question::Copy { database, mut next_copy, answer } if !answer.is_closed() => {
-                let (begin, applied) = (Instant::now(), replica.applied());
+                let begin = Instant::now();
+                let applied = replica.applied();
                 let term = replica.core().term_at(applied).unwrap_or(Term(0));
                 let (image, written_max) = database.vfs.capture_for_client();
                 *next_copy = Instant::now() + begin.elapsed() * COPY_PAUSE_FACTOR;
@@ -224,8 +226,10 @@ impl LogSource {
         replica: &Replica<Applier>,
         store: &Store,
     ) {
-        let (core, applied) = (replica.core(), replica.applied());
-        let (index, status) = (Index(after.index), core.status());
+        let core = replica.core();
+        let applied = replica.applied();
+        let index = Index(after.index);
+        let status = core.status();
         // Another server may have more entries than this one. But a leader has all that were ever committed.
         let may_follow = index > applied && !(core.is_ready_to_execute() && index > status.last_index);
         let first = Index(after.index.saturating_add(1));
@@ -305,7 +309,8 @@ mod tests {
         let registry = crate::db::Registry::new(Arc::new(vfs));
         let (reader, mut source) = LogReader::new();
         for _ in 0..2 {
-            let (reader, database) = (reader.clone(), registry.open(&"test.db".into()).unwrap());
+            let reader = reader.clone();
+            let database = registry.open(&"test.db".into()).unwrap();
             tokio::spawn(async move { reader.copy(database).await.is_some() });
         }
         let Some(Question::Copy { mut next_copy, .. }) = source.next().await else { panic!("no copy") };

@@ -202,7 +202,8 @@ impl Input {
         let size = self.buffer.size();
         let (since, size_then) = self.last_piece.get_or_insert_with(|| (Instant::now(), size));
         if size >= *size_then + SLOW_PIECE_SIZE {
-            (*since, *size_then) = (Instant::now(), size);
+            *since = Instant::now();
+            *size_then = size;
         }
         Missing::Rest { end: *since + Duration::from_millis(CLIENT_DEAD_AFTER_MS) }
     }
@@ -227,9 +228,13 @@ impl Client {
     /// Creates the client of an accepted connection, with all rights.
     pub fn new(stream: Stream, memory: RequestMemory) -> Client {
         let address = stream.peer_address();
-        let (socket, input) = (ClientSocket::new(stream), Mutex::default());
-        let (urgent, pieces_sent) = (AtomicBool::new(false), AtomicU64::new(0));
-        let (access, is_dismissed, dismissal) = (Access::Admin, AtomicBool::new(false), Notify::new());
+        let socket = ClientSocket::new(stream);
+        let input = Mutex::default();
+        let urgent = AtomicBool::new(false);
+        let pieces_sent = AtomicU64::new(0);
+        let access = Access::Admin;
+        let is_dismissed = AtomicBool::new(false);
+        let dismissal = Notify::new();
         Client { address, access, memory, socket, input, urgent, pieces_sent, is_dismissed, dismissal }
     }
 
@@ -565,7 +570,8 @@ mod tests {
             tokio::time::timeout(Duration::from_millis(100), client.next_frame()).await.is_ok()
         };
         let serve = async |client: &Client| client.next_frame().await.unwrap();
-        let (mut first, mut second) = (connect(), connect());
+        let mut first = connect();
+        let mut second = connect();
         for (client, other) in [&mut first, &mut second] {
             other.write_all(&header(crate::config::REQUEST_SIZE_MAX as usize)).unwrap();
             assert!(!is_served(client).await, "the request is not complete");

@@ -44,8 +44,11 @@ impl Cluster {
     pub fn new(roles: &[Role], leader: u64, offline: u64, refused: u64) -> Arc<Cluster> {
         let NodeWithoutRaft { gateway, orders, .. } = NodeWithoutRaft::new(roles);
         set_leader(&gateway, leader);
-        let (steps, changed, runtime) = (Mutex::default(), Notify::new(), Handle::current());
-        let (offline, offline_next) = (AtomicU64::new(offline), AtomicU64::new(0));
+        let steps = Mutex::default();
+        let changed = Notify::new();
+        let runtime = Handle::current();
+        let offline = AtomicU64::new(offline);
+        let offline_next = AtomicU64::new(0);
         let cluster = Cluster { gateway, offline, offline_next, refused, steps, changed, runtime };
         let cluster = Arc::new(cluster);
         tokio::spawn(cluster.clone().carry_out(orders));

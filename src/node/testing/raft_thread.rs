@@ -55,7 +55,8 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
     let loaded = directory.load(AutoRecovery::On).unwrap();
     let held = Arc::new(HeldMessages::default());
     let (store_events, store_events_in) = mpsc::unbounded_channel();
-    let (reports, sender) = (held.clone(), store_events.clone());
+    let reports = held.clone();
+    let sender = store_events.clone();
     let report = move |event| {
         if reports.report(&event, Held::send) {
             drop(sender.send(event));

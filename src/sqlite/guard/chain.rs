@@ -57,7 +57,8 @@ struct Node {
 /// view. A chain contains each definition at most once, so the nodes that lead to each other count with their
 /// sum. They are found by Tarjan's algorithm, without recursion.
 fn depth(nodes: &mut [Node], start: usize) -> usize {
-    let (mut path, mut open) = (vec![start], Vec::new());
+    let mut path = vec![start];
+    let mut open = Vec::new();
     while let Some(&current) = path.last() {
         if nodes[current].depth.is_some() {
             path.pop();
@@ -71,7 +72,8 @@ fn depth(nodes: &mut [Node], start: usize) -> usize {
         match nodes[current].unseen.last().copied() {
             Some(used) if nodes[used].position.is_none() => path.push(used),
             Some(used) => {
-                let (depth, lowest) = (nodes[used].depth, nodes[used].lowest);
+                let depth = nodes[used].depth;
+                let lowest = nodes[used].lowest;
                 let node = &mut nodes[current];
                 node.unseen.pop();
                 match depth {

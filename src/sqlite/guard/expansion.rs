@@ -61,11 +61,14 @@ impl Definitions {
     /// Reads the definitions of the main database.
     pub fn read(connection: &Connection) -> Result<Definitions, Error> {
         let mut definitions = Definitions::default();
-        let (mut views, mut triggers) = (Vec::new(), Vec::new());
+        let mut views = Vec::new();
+        let mut triggers = Vec::new();
         let Some(mut rows) = connection.prepare(SCHEMA)?.statement else { return Ok(definitions) };
         let mut run = rows.run();
         while run.step()? == Step::Row {
-            let (kind, table, sql) = (run.value(0)?, run.value(1)?, run.value(2)?);
+            let kind = run.value(0)?;
+            let table = run.value(1)?;
+            let sql = run.value(2)?;
             let (Value::Text(kind), Value::Text(table), Value::Text(sql)) = (kind, table, sql) else {
                 continue;
             };
@@ -99,7 +102,8 @@ impl Definitions {
         for _ in 0..EXPANSION_PASSES {
             let mut is_complete = true;
             for parts in triggers {
-                let (name, size) = (parts[0].name, self.size_of(parts));
+                let name = parts[0].name;
+                let size = self.size_of(parts);
                 if size > LONG_COMPILATION_SIZE && self.sizes[&name] <= LONG_COMPILATION_SIZE {
                     self.sizes.insert(name, size);
                     is_complete = false;
@@ -133,7 +137,9 @@ impl Definitions {
     fn parts(sql: &[u8], extent: Extent) -> Vec<Part> {
         let mut parts = vec![Part::default()];
         let mut levels = vec![Level { part: 0, first: None }];
-        let (mut last, mut len, mut tokens) = (Token::Other, 0, Tokens::of(sql));
+        let mut last = Token::Other;
+        let mut len = 0;
+        let mut tokens = Tokens::of(sql);
         while let Some(token) = tokens.next() {
             if extent == Extent::Statement {
                 match token {
@@ -196,7 +202,8 @@ fn expand(parts: &[Part], sizes: &mut Sizes) {
     for pass in 0..=EXPANSION_PASSES {
         let mut is_complete = true;
         for part in parts {
-            let (size, known) = (part.size(sizes), sizes.entry(part.name).or_default());
+            let size = part.size(sizes);
+            let known = sizes.entry(part.name).or_default();
             if size > *known {
                 // Definitions that still grow in the last pass form a circle or a very long chain.
                 *known = if pass < EXPANSION_PASSES { size } else { SIZE_MAX };
@@ -212,7 +219,8 @@ fn expand(parts: &[Part], sizes: &mut Sizes) {
 /// Whether the first statement of a text is short and contains no definitions. Looks only for what rules this
 /// out, so it may return false for such a statement, too.
 fn is_short_without_definitions(sql: &[u8]) -> bool {
-    let (mut before, mut may_hide_end) = (b';', false);
+    let mut before = b';';
+    let mut may_hide_end = false;
     for byte in sql.iter().take(LONG_COMPILATION_SIZE) {
         match byte {
             b';' | b' ' | b'\t' | b'\n' | b'\r' if before == b';' => continue,

@@ -95,7 +95,9 @@ impl Level<'_> {
         let stack = operators.saturating_mul(OPERATOR_STACK);
         let stack = stack.saturating_add(self.collations.saturating_mul(TERM_STACK));
         self.item_stack = self.item_stack.max(stack);
-        (self.operators, self.collations, self.name) = (0, 0, None);
+        self.operators = 0;
+        self.collations = 0;
+        self.name = None;
         if self.kind == Kind::Using {
             self.join_stack = self.join_stack.saturating_add(TERM_STACK);
         }
@@ -139,8 +141,11 @@ impl<'a> Nesting<'a> {
             is_named: false,
             expects_columns: false,
         };
-        let (mut tokens, mut words, mut is_trigger) = (Tokens::of(sql), 0, false);
-        let (mut before, mut last) = (Token::Other, Token::Other);
+        let mut tokens = Tokens::of(sql);
+        let mut words = 0;
+        let mut is_trigger = false;
+        let mut before = Token::Other;
+        let mut last = Token::Other;
         while let Some(token) = tokens.next() {
             if token == Token::Semicolon {
                 nesting.close_cases();
@@ -159,7 +164,9 @@ impl<'a> Nesting<'a> {
                 nesting.level.item_stack = usize::MAX;
                 break;
             }
-            (before, last, words) = (last, token, words + 1);
+            before = last;
+            last = token;
+            words = words + 1;
         }
         while nesting.close() {}
         nesting.parts[0].stack = nesting.level.stack();
@@ -173,7 +180,8 @@ impl<'a> Nesting<'a> {
 
     fn add(&mut self, token: Token, last: Token, name: Option<&'a [u8]>) {
         if !self.is_named && matches!(token, Token::As | Token::Open | Token::Using) {
-            (self.parts[0].name, self.is_named) = (name_hash(self.level.name.unwrap_or_default()), true);
+            self.parts[0].name = name_hash(self.level.name.unwrap_or_default());
+            self.is_named = true;
         }
         let is_after_as = self.level.is_after_as;
         self.level.is_after_as =
@@ -236,7 +244,8 @@ impl<'a> Nesting<'a> {
     fn close(&mut self) -> bool {
         let Some(outer) = self.outer.pop() else { return false };
         let mut closed = std::mem::replace(&mut self.level, outer);
-        let (stack, inner) = (closed.stack(), self.level.inner);
+        let stack = closed.stack();
+        let inner = self.level.inner;
         match closed.kind {
             Kind::Definition => self.parts[closed.part].stack = stack,
             Kind::Using => self.level.join_stack = self.level.join_stack.saturating_add(closed.join_stack),

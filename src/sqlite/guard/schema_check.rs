@@ -49,7 +49,8 @@ impl Connection {
     pub fn check_schemas(&self) -> Result<(), Error> {
         let _guard = self.enter();
         let Checked { seed, definitions, stack } = &mut *self.checked.lock();
-        let (mut present, mut new) = (Vec::new(), HashMap::new());
+        let mut present = Vec::new();
+        let mut new = HashMap::new();
         for schema in self.written_schemas()? {
             let query = [b"SELECT CAST(sql AS TEXT) FROM \"", &*schema, b"\".sqlite_master"].concat();
             self.for_each_text(&query, 0, |sql| {

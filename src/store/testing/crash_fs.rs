@@ -282,7 +282,8 @@ impl Model {
     pub(in crate::store) fn crashes(&self, random: &mut Random, is_brief: bool) -> Vec<Vec<Fate>> {
         let writes = self.writes();
         let count = writes.len();
-        let (lost, kept) = (vec![Fate::Lost; count], vec![Fate::Kept; count]);
+        let lost = vec![Fate::Lost; count];
+        let kept = vec![Fate::Kept; count];
         let mut all = vec![lost.clone(), kept.clone()];
         for at in if is_brief { 0..0 } else { 0..count } {
             let mut one = |all_others: &[Fate], fate| {
@@ -603,7 +604,8 @@ impl Fs for CrashFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (name(from), name(to));
+        let from = name(from);
+        let to = name(to);
         let action = |model: &mut Model| {
             let file = model.inode(&from)?;
             model.change(NameChange::Rename(from.clone(), to.clone(), file));

@@ -119,7 +119,9 @@ impl Expected {
 
     /// Expects exactly the state that was loaded.
     fn of(loaded: &Loaded) -> Expected {
-        let (term, voted_for, first) = (loaded.term, loaded.voted_for, loaded.first_index.0);
+        let term = loaded.term;
+        let voted_for = loaded.voted_for;
+        let first = loaded.first_index.0;
         let state = State { term, voted_for, first, entries: loaded.entries.clone() };
         let snapshots: Vec<_> = loaded
             .snapshot
@@ -184,7 +186,8 @@ impl Expected {
 
 /// Whether the log, term and vote are those of `state`, with the end of the log between these indexes.
 fn is_log(loaded: &Loaded, state: &State, last: [u64; 2]) -> bool {
-    let (first, end) = (loaded.first_index.0, loaded.next_index().0);
+    let first = loaded.first_index.0;
+    let end = loaded.next_index().0;
     let needed = match &loaded.snapshot {
         Some(snapshot) => state.first.max((snapshot.point.index.0 + 1).saturating_sub(TRAILING)),
         None => state.first,
@@ -231,9 +234,12 @@ impl Life {
         seed: u64,
         points: &Arc<Mutex<Vec<Point>>>,
     ) -> Result<Life, String> {
-        let (known, taken) = (Arc::clone(&expected), Arc::clone(points));
+        let known = Arc::clone(&expected);
+        let taken = Arc::clone(points);
         fs.before_each(move |operation, model| {
-            let (operation, model, expected) = (operation.into(), model.clone(), known.lock().clone());
+            let operation = operation.into();
+            let model = model.clone();
+            let expected = known.lock().clone();
             taken.lock().push(Point { operation, model, expected });
         });
         let load = || -> Result<_, Error> {
@@ -246,7 +252,8 @@ impl Life {
         expected.lock().check(&loaded)?;
         *expected.lock() = Expected::of(&loaded);
         let (sender, events) = channel();
-        let (sender, known) = (Mutex::new(sender), Arc::clone(&expected));
+        let sender = Mutex::new(sender);
+        let known = Arc::clone(&expected);
         let on_event = Box::new(move |event: Event| {
             note(&mut known.lock(), &event);
             // After the end of the life, nothing receives the events.
@@ -319,7 +326,8 @@ impl Life {
         let mut state = self.now();
         state.term = state.term.next();
         state.voted_for = Some(ServerId(self.random.below(4))).filter(|id| id.0 > 0);
-        let (term, voted_for) = (state.term, state.voted_for);
+        let term = state.term;
+        let voted_for = state.voted_for;
         let seq = self.expect(Request::Vote, state);
         self.store.persist_vote(term, voted_for, seq);
     }
@@ -392,7 +400,8 @@ impl Life {
         // A snapshot that cannot be received is not installed.
         let Ok(received) = receive(&self.store, &content, compression) else { return };
         self.committed = index;
-        (state.first, state.entries) = (index + 1, Vec::new());
+        state.first = index + 1;
+        state.entries = Vec::new();
         let point = self.expect_snapshot(index, state.term, content);
         self.expect(Request::Install, state);
         let content = Arc::new(received);
@@ -440,15 +449,18 @@ impl Life {
                 }
             }
         }
-        let (is_stopped, fs) = (self.random.below(2) == 0, self.fs.clone());
-        let (expected, points) = (Arc::clone(&self.expected), Arc::clone(&self.points));
+        let is_stopped = self.random.below(2) == 0;
+        let fs = self.fs.clone();
+        let expected = Arc::clone(&self.expected);
+        let points = Arc::clone(&self.points);
         if is_stopped {
             self.wait()?;
             self.store.stop().map_err(|e| e.to_string())?;
         } else {
             drop(self.store);
         }
-        let (model, expected) = (fs.model(), expected.lock().clone());
+        let model = fs.model();
+        let expected = expected.lock().clone();
         if let Some(wrong) = expected.history.lock().wrong.first() {
             return Err(format!("committed entries {wrong}"));
         }
@@ -499,7 +511,8 @@ struct Search {
 impl Search {
     fn new(lie: Option<&'static str>, limit: usize) -> Search {
         let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
-        let (random, seen) = (Random(0), HashSet::new());
+        let random = Random(0);
+        let seen = HashSet::new();
         Search { random, dirs, seen, lie, points: 0, images: 0, lives: 0, reads: 0, limit }
     }
 

@@ -58,7 +58,8 @@ fn explore(before: &Files, dir: &Path, damage: &str) -> (usize, usize) {
     fs.before_each(move |operation, model| taken.lock().push((operation.to_owned(), model.clone())));
     plan.run().unwrap();
     points.lock().push(("the end".into(), fs.model()));
-    let (mut random, mut count) = (Random(1), 0);
+    let mut random = Random(1);
+    let mut count = 0;
     let points = points.lock();
     for (operation, model) in &*points {
         for fates in model.crashes(&mut random, false) {
@@ -87,7 +88,9 @@ fn explore(before: &Files, dir: &Path, damage: &str) -> (usize, usize) {
 #[test]
 fn a_repair_that_is_cut_off_anywhere_is_finished_by_the_next_one_and_loses_nothing() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut repairs, mut points, mut directories) = (0, 0, 0);
+    let mut repairs = 0;
+    let mut points = 0;
+    let mut directories = 0;
     let seeds = setting("REPAIR_SEEDS", SEEDS_DEFAULT);
     for seed in 1..=seeds + SEEDS_ADDED_MAX {
         // The threads of the store decide how many files a directory has when it is copied. So a busy
@@ -102,7 +105,9 @@ fn a_repair_that_is_cut_off_anywhere_is_finished_by_the_next_one_and_loses_nothi
                 continue;
             }
             let (tried, found) = explore(&before, dir.path(), &format!("seed {seed}, {damage}"));
-            (repairs, points, directories) = (repairs + 1, points + tried, directories + found);
+            repairs = repairs + 1;
+            points = points + tried;
+            directories = directories + found;
         }
     }
     let text =

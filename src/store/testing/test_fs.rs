@@ -136,7 +136,8 @@ impl TestFs {
         }
         let failing = state.failing.is_some_and(|failing| operation.starts_with(failing));
         if let Some((_, failing)) = state.failing_after.filter(|(done, _)| operation.starts_with(done)) {
-            (state.failing, state.failing_after) = (Some(failing), None);
+            state.failing = Some(failing);
+            state.failing_after = None;
         }
         if state.short_after.as_ref().is_some_and(|(done, _)| operation.starts_with(done)) {
             state.full = state.short_after.take().map(|(_, shortage)| shortage);

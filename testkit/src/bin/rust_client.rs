@@ -138,7 +138,8 @@ impl Load {
 
     /// Work of one task: the kind depends on its number.
     async fn work(self: Arc<Load>, task: u64, cancelled_min: u64, seed: u64) {
-        let (mut random, mut last) = (Random(seed.wrapping_add(task)), 0);
+        let mut random = Random(seed.wrapping_add(task));
+        let mut last = 0;
         while !self.is_over.load(Ordering::Relaxed) || self.cancelled.load(Ordering::Relaxed) < cancelled_min
         {
             let number = self.number();
@@ -184,7 +185,8 @@ async fn load(cancelled_min: u64, seed: u64, addresses: &[String]) {
     for name in ["single", "first", "second"] {
         db.execute(&format!("CREATE TABLE IF NOT EXISTS {name} (n)"), params![]).await.unwrap();
     }
-    let (known, is_over) = (Mutex::default(), AtomicBool::default());
+    let known = Mutex::default();
+    let is_over = AtomicBool::default();
     let (next, cancelled, reads, slowest_read_ms) = Default::default();
     let load = Arc::new(Load { db, next, known, cancelled, reads, slowest_read_ms, is_over });
     let mut tasks = JoinSet::new();
@@ -204,7 +206,8 @@ async fn load(cancelled_min: u64, seed: u64, addresses: &[String]) {
     let begin = Instant::now();
     load.db.with_timeout(LOCKED_MAX).begin().await.expect("no transaction is open").rollback().await;
     let locked_ms = begin.elapsed().as_millis();
-    let (reads, slowest) = (load.reads.load(Ordering::Relaxed), load.slowest_read_ms.load(Ordering::Relaxed));
+    let reads = load.reads.load(Ordering::Relaxed);
+    let slowest = load.slowest_read_ms.load(Ordering::Relaxed);
     let cancelled = load.cancelled.load(Ordering::Relaxed);
     println!(
         "{reads} reads without an error, the slowest took {slowest} ms; {cancelled} calls were cancelled"
@@ -218,7 +221,8 @@ async fn load(cancelled_min: u64, seed: u64, addresses: &[String]) {
 /// Increments the counters of a writer until the end, and returns how often. Neighbours have different
 /// numbers of counters, so that the result of another writer would be noticed.
 async fn increment(db: Database, writer: i64, is_over: Arc<AtomicBool>) -> i64 {
-    let (counters, mut acknowledged) = (1 + writer as usize % 3, 0);
+    let counters = 1 + writer as usize % 3;
+    let mut acknowledged = 0;
     for _ in 0..counters {
         db.execute("INSERT INTO counters VALUES (?, 0)", params![writer]).await.unwrap();
     }
@@ -234,7 +238,8 @@ async fn increment(db: Database, writer: i64, is_over: Arc<AtomicBool>) -> i64 {
 }
 
 async fn count(addresses: &[String]) {
-    let (db, is_over) = (Client::new(addresses).database("test.db"), Arc::new(AtomicBool::default()));
+    let db = Client::new(addresses).database("test.db");
+    let is_over = Arc::new(AtomicBool::default());
     db.execute("CREATE TABLE counters (writer, n)", params![]).await.unwrap();
     let writers: JoinSet<i64> =
         (0..WRITERS).map(|writer| increment(db.clone(), writer, is_over.clone())).collect();
@@ -252,7 +257,8 @@ async fn stream(megabytes: u64, address: &str) {
     let db = Client::new([address]).database("test.db");
     let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < ?) \
                SELECT i, zeroblob(100000) FROM n";
-    let (begin, mut size) = (Instant::now(), 0);
+    let begin = Instant::now();
+    let mut size = 0;
     let mut rows = db.stream(sql, params![megabytes as i64 * 10]).await.unwrap();
     while let Some(row) = rows.next().await.unwrap() {
         size += row.blob(1).unwrap().len() as u64;

@@ -82,7 +82,8 @@ pub fn pages(bytes: &[u8]) {
     static TARGET: OnceLock<Target> = OnceLock::new();
     let [size, count, rest @ ..] = bytes else { return };
     let Some((numbers, images)) = rest.split_at_checked(usize::from(count % 8)) else { return };
-    let (size, numbers) = (u32::from(size % 8), numbers.iter().map(|n| u32::from(n % 8)).collect::<Vec<_>>());
+    let size = u32::from(size % 8);
+    let numbers = numbers.iter().map(|n| u32::from(n % 8)).collect::<Vec<_>>();
     let mut images = images.to_vec();
     images.resize(numbers.len() * PAGE_SIZE, 0);
     if numbers.first() == Some(&1) {
@@ -114,7 +115,8 @@ pub fn pages(bytes: &[u8]) {
 }
 
 fn call(stream: &mut TcpStream, request: Request) -> Response {
-    let (mut out, mut header) = (BytesMut::new(), [0; 8]);
+    let mut out = BytesMut::new();
+    let mut header = [0; 8];
     request.encode(&mut out).unwrap();
     stream.write_all(&out).and_then(|()| stream.read_exact(&mut header)).expect("the node answers");
     let header = Header::decode(header);

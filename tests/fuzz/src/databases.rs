@@ -41,9 +41,11 @@ struct Pair {
 
 impl Pair {
     fn new(path: &Path, threshold: u32) -> Pair {
-        let (leader, follower) = (Bench::with_threshold(threshold), Bench::with_threshold(40));
+        let leader = Bench::with_threshold(threshold);
+        let follower = Bench::with_threshold(40);
         let connect = || (leader.connect(), open_plain(path));
-        let (writers, readers) = (connect(), (0..READERS).map(|_| connect()).collect());
+        let writers = connect();
+        let readers = (0..READERS).map(|_| connect()).collect();
         writers.0.execute(b"PRAGMA cache_size = 10").unwrap();
         Pair { leader, follower, writers, readers }
     }

@@ -50,12 +50,14 @@ fn word(bytes: &[u8], at: usize) -> Option<usize> {
 fn correct_segment(content: &mut [u8]) -> Option<()> {
     let mut begin = 8;
     loop {
-        let (headers, count) = (begin + 16, word(content, begin + 8)?);
+        let headers = begin + 16;
+        let count = word(content, begin + 8)?;
         let data =
             headers.checked_add(count.checked_mul(16)?).filter(|data| count > 0 && *data <= content.len())?;
         let sizes = (0..count).map(|entry| word(content, headers + entry * 16 + 12).unwrap_or_default());
         let end = data + sizes.sum::<usize>();
-        let (head, data) = (crc(content.get(begin + 8..data)?), crc(content.get(data..end)?));
+        let head = crc(content.get(begin + 8..data)?);
+        let data = crc(content.get(data..end)?);
         content[begin..begin + 4].copy_from_slice(&head);
         content[begin + 4..begin + 8].copy_from_slice(&data);
         begin = end;
@@ -70,7 +72,8 @@ fn load(directory: &Path) -> Option<Loaded> {
 /// repair is possible.
 fn repair(directory: &Path) {
     let Ok(plan) = RepairPlan::plan(directory) else { return };
-    let (announced, steps) = (plan.last_index, plan.steps.clone());
+    let announced = plan.last_index;
+    let steps = plan.steps.clone();
     plan.run().unwrap_or_else(|error| panic!("{error} in {steps:?}"));
     match Inspection::of(directory).unwrap().contents {
         Ok(contents) => {
@@ -85,7 +88,8 @@ fn repair(directory: &Path) {
 /// before the start.
 pub fn data_directory(bytes: &[u8]) {
     let Some((options, bytes)) = bytes.split_first() else { return };
-    let (corrects, repairs) = (options & 1 != 0, options & 2 != 0);
+    let corrects = options & 1 != 0;
+    let repairs = options & 2 != 0;
     let directory = directory();
     for (name, mut content) in unpack(bytes) {
         if corrects && name.ends_with(".meta") && content.len() > 16 {

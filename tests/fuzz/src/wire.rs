@@ -39,7 +39,8 @@ pub fn requests(bytes: &[u8]) {
 
 /// Checks that another encoding changes no request. Parameters that a client may not send cannot be encoded.
 fn assert_lasts(request: &Request) {
-    let (mut first, mut second) = (BytesMut::new(), BytesMut::new());
+    let mut first = BytesMut::new();
+    let mut second = BytesMut::new();
     if request.encode(&mut first).is_err() {
         return;
     }

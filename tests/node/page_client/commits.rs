@@ -11,7 +11,8 @@ use crate::cluster::Cluster;
 #[test]
 fn a_commit_happens_once_wherever_its_connection_is_cut() {
     let served = Proxied::start();
-    let (mut writer, mut reader) = (served.session(""), served.session("max_age=0"));
+    let mut writer = served.session("");
+    let mut reader = served.session("max_age=0");
     let cuts = [Cut::BeforeRequest, Cut::InRequest, Cut::AfterRequest, Cut::BeforeAnswer, Cut::InAnswer];
     let pairs = cuts.iter().flat_map(|first| cuts.map(|second| vec![*first, second]));
     for (count, cuts) in (1..).zip(cuts.map(|cut| vec![cut]).into_iter().chain(pairs)) {
@@ -35,7 +36,8 @@ fn a_commit_that_is_damaged_on_its_way_is_sent_again() {
 #[test]
 fn a_repeated_commit_tells_the_truth_if_another_writer_came_between() {
     let served = Proxied::start();
-    let (mut writer, node) = (served.session(""), served.node.address);
+    let mut writer = served.session("");
+    let node = served.node.address;
     for (cut, code, count) in [(Cut::InRequest, Some(778), 0), (Cut::BeforeAnswer, None, 1)] {
         served.proxy.state().cuts.push_back(cut);
         served.proxy.state().meanwhile = Some(Box::new(move || write(node)));
@@ -74,7 +76,8 @@ fn a_commit_is_unknown_only_if_a_copy_has_no_answer_at_the_time_limit() {
 #[test]
 fn the_write_lock_is_refused_as_for_a_file_and_can_be_waited_for() {
     let served = Proxied::start();
-    let (mut first, mut second) = (served.session(""), served.session(""));
+    let mut first = served.session("");
+    let mut second = served.session("");
     let written = begin_write(&mut first);
     second.begin_read().unwrap();
     assert_fails(second.lock(), 5, "locked");
@@ -109,7 +112,8 @@ fn of_equal_pages_the_last_counts_and_a_writer_keeps_its_view() {
 #[test]
 fn an_invalid_or_too_large_transaction_is_refused_and_frees_the_lock() {
     let served = Proxied::start();
-    let (mut writer, junk) = (served.session(""), [7; PAGE_SIZE]);
+    let mut writer = served.session("");
+    let junk = [7; PAGE_SIZE];
     let (size, _) = begin_write(&mut writer);
     assert_fails(writer.commit(size, &[(1, &junk)]), 778, "nothing was committed");
     writer.end();

@@ -24,7 +24,8 @@ fn a_leader_without_pages_is_named_at_once_and_later_waited_for() {
 #[test]
 fn without_a_leader_each_step_has_its_code_and_a_busy_handler_does_not_multiply_the_wait() {
     let served = Proxied::start();
-    let (mut reader, mut writer) = (served.session("lease=0&timeout=2"), served.session("lease=0&timeout=2"));
+    let mut reader = served.session("lease=0&timeout=2");
+    let mut writer = served.session("lease=0&timeout=2");
     reader.begin_read().unwrap();
     let written = begin_write(&mut writer);
     served.node.node.stop().unwrap();
@@ -47,7 +48,8 @@ fn a_silent_connection_to_a_leader_that_works_is_replaced() {
 
 #[test]
 fn servers_of_two_clusters_and_reserved_names_are_refused_at_once() {
-    let (one, other) = (Proxied::start(), Proxied::start());
+    let one = Proxied::start();
+    let other = Proxied::start();
     assert_fails(session(&[one.proxy.address, other.proxy.address], "").begin_read(), 14, "two clusters");
     let options = Options::parse("app-wal", [("servers", &*one.proxy.address.to_string())]).unwrap();
     assert_fails(Session::open(&options).unwrap().begin_read(), 14, "reserved");
@@ -55,7 +57,8 @@ fn servers_of_two_clusters_and_reserved_names_are_refused_at_once() {
 
 #[test]
 fn a_certificate_decides_what_a_client_may_do() {
-    let (directory, own) = (TempDir::new().unwrap(), TempDir::new().unwrap());
+    let directory = TempDir::new().unwrap();
+    let own = TempDir::new().unwrap();
     let file = |name: &str| std::path::Path::new(CERTIFICATES).join(name);
     let chain = ["client.crt", "cluster.crt"].map(|name| std::fs::read(file(name)).unwrap()).concat();
     std::fs::write(own.path().join("client.crt"), chain).unwrap();

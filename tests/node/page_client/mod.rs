@@ -30,7 +30,8 @@ struct Proxied {
 
 impl Proxied {
     fn start() -> Proxied {
-        let (directory, address) = (TempDir::new().unwrap(), free_address());
+        let directory = TempDir::new().unwrap();
+        let address = free_address();
         let proxy = Proxy::to(address);
         let node = RawNode::create(1, &proxy.address.to_string(), directory.path()).unwrap();
         node.set_bind_address(&address.to_string()).unwrap();

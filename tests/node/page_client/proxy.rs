@@ -64,7 +64,8 @@ impl Proxy {
         let address = free_address();
         let listener = TcpListener::bind(address).unwrap();
         let proxy = Proxy { address, state: Arc::default(), is_dropped: Arc::default() };
-        let (state, is_dropped) = (proxy.state.clone(), proxy.is_dropped.clone());
+        let state = proxy.state.clone();
+        let is_dropped = proxy.is_dropped.clone();
         std::thread::spawn(move || {
             for client in listener.incoming().flatten().take_while(|_| !is_dropped.load(Ordering::SeqCst)) {
                 let state = state.clone();
@@ -121,7 +122,9 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Mutex<State>) -
     client.read_exact(&mut protocol)?;
     node.write_all(&protocol)?;
     let answer_cut = Arc::new(Mutex::new(None));
-    let (from, to, cut) = (node.try_clone()?, client.try_clone()?, answer_cut.clone());
+    let from = node.try_clone()?;
+    let to = client.try_clone()?;
+    let cut = answer_cut.clone();
     let answering = std::thread::spawn(move || answer(&from, &to, &cut));
     let (cut, request) = loop {
         let (header, mut request) = frame(client)?;
@@ -133,7 +136,8 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Mutex<State>) -
         if let Ok(Request::Pages(PageRequest { mut operation, .. })) = Request::decode(header, body) {
             let mut cut = None;
             if let Operation::Commit(commit) = &mut operation {
-                (commit.images, cut) = (Bytes::new(), state.cuts.pop_front());
+                commit.images = Bytes::new();
+                cut = state.cuts.pop_front();
                 if let Some(left) = state.stray_lines.checked_sub(1) {
                     state.stray_lines = left;
                     let position = request.len() - 4100;

@@ -57,7 +57,8 @@ fn a_scan_reads_ahead_without_a_cache_too() {
 #[test]
 fn a_transaction_keeps_its_version_while_another_one_moves_the_cache() {
     let served = Proxied::start();
-    let (mut reader, mut writer) = (served.session(""), served.session(""));
+    let mut reader = served.session("");
+    let mut writer = served.session("");
     let old = reader.begin_read().unwrap();
     increment(&mut writer).unwrap();
     assert_eq!(page(&mut reader, old.size).unwrap()[COUNTER], 0);
@@ -85,7 +86,8 @@ fn a_database_that_was_deleted_and_created_again_is_another_generation() {
 #[test]
 fn a_reader_with_a_lease_sends_nothing_and_still_sees_every_commit() {
     let served = Proxied::start();
-    let (mut reader, mut without) = (served.session(""), served.session("lease=0"));
+    let mut reader = served.session("");
+    let mut without = served.session("lease=0");
     for _ in 0..5 {
         await_lease(&served, &mut reader);
         let before = (reader.begin_read().unwrap().serial, served.proxy.count(is_version));

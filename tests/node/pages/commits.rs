@@ -20,7 +20,8 @@ fn outcome(cluster: &Cluster, commit: &Commit) -> Result<Committed, Failure> {
 fn a_commit_on_an_old_version_is_refused_even_if_the_pages_are_the_same_again() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     client.write(COUNTER).unwrap();
     let late = client.transaction("UPDATE t SET x = 1");
     sql.exec("UPDATE t SET x = 1; UPDATE t SET x = 0").unwrap();
@@ -42,7 +43,8 @@ fn a_commit_on_an_old_version_is_refused_even_if_the_pages_are_the_same_again() 
 fn a_repeated_commit_is_not_executed_again_whatever_has_happened_since() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     let mut done = vec![client.write(COUNTER).unwrap(), client.write(INCREMENT).unwrap()];
     sql.exec("UPDATE t SET x = 0").unwrap();
     let unchanged = client.transaction("");
@@ -105,7 +107,8 @@ fn the_next_leader_knows_the_outcome_and_accepts_a_commit_that_was_prepared_befo
             leader.transaction_on(base, sql)
         })
     };
-    let (winner, loser) = (prepare(INCREMENT), prepare("UPDATE t SET x = 7"));
+    let winner = prepare(INCREMENT);
+    let loser = prepare("UPDATE t SET x = 7");
     let committed = outcome(&cluster, &winner).unwrap();
     let next = prepare(INCREMENT);
     let leader = cluster.leader_index();
@@ -129,7 +132,8 @@ fn page_writers_and_sql_writers_lose_no_increment() {
         // Two copies at the same time.
         let mut other = node.connect();
         other.send(request(Operation::Commit(commit.clone()))).unwrap();
-        let (one, two) = (client.commit(&commit), other.receive());
+        let one = client.commit(&commit);
+        let two = other.receive();
         assert_eq!(one.is_ok(), two.is_ok(), "{one:?} {two:?}");
         if one.map_err(|refused| assert_eq!(refused.code, 517)).is_ok() {
             break;

@@ -11,7 +11,9 @@ const HOLDERS: &str = "SELECT count(*) FROM dqlite_connections WHERE page_client
 fn a_lock_that_may_not_wait_is_refused_by_a_writer_and_for_an_old_version() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client, mut other) = (node.open(NAME), node.connect(), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
+    let mut other = node.connect();
     let held = client.write("CREATE TABLE t (x)").unwrap().1.version().unwrap();
     other.lock(held, 0).unwrap();
     other.lock(held, 0).unwrap();
@@ -35,7 +37,9 @@ fn a_lock_that_may_not_wait_is_refused_by_a_writer_and_for_an_old_version() {
 fn a_sql_writer_without_a_busy_timeout_waits_for_a_page_client_until_that_disconnects() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut writer, mut watcher, mut client) = (node.open(NAME), node.open(NAME), node.connect());
+    let mut writer = node.open(NAME);
+    let mut watcher = node.open(NAME);
+    let mut client = node.connect();
     client.lock(Version::NONE, LONG_WAIT_US).unwrap();
     writer.send(Request::ExecSql(crate::support::text("CREATE TABLE t (x)", &[]))).unwrap();
     watcher.wait_for("SELECT count(*) FROM dqlite_statements WHERE waits_for = 'lane' AND lane_ms > 20", 1);
@@ -47,7 +51,8 @@ fn a_sql_writer_without_a_busy_timeout_waits_for_a_page_client_until_that_discon
 fn a_silent_holder_loses_the_lane_at_the_transaction_timeout_and_its_commit_is_still_checked() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start_with(directory.path(), |node| node.set_transaction_timeout(20).unwrap());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     sql.exec("CREATE TABLE t (x)").unwrap();
     let overtaken = client.transaction("INSERT INTO t VALUES (1)");
     client.lock(overtaken.base, 0).unwrap();
@@ -64,7 +69,9 @@ fn a_silent_holder_loses_the_lane_at_the_transaction_timeout_and_its_commit_is_s
 fn the_end_of_the_leadership_releases_the_lane_and_ends_the_wait_for_it() {
     let cluster = Cluster::with_latency(2, 1000);
     let connect = |position: usize| Client::connect(cluster.members[position].address).unwrap();
-    let (mut holder, mut waiter, mut watcher) = (connect(0), connect(0), connect(0));
+    let mut holder = connect(0);
+    let mut waiter = connect(0);
+    let mut watcher = connect(0);
     watcher.open(NAME).unwrap();
     let held = holder.lock(Version::NONE, LONG_WAIT_US).unwrap().version;
     waiter.send(request(Operation::Lock { held, wait_us: LONG_WAIT_US })).unwrap();

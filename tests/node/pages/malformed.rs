@@ -27,7 +27,8 @@ fn with_numbers(commit: &Commit, numbers: &[u32]) -> Commit {
 fn each_malformed_commit_is_refused_with_its_reason_and_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     let good = client.transaction("CREATE TABLE t (x); CREATE TABLE u (x)");
     assert_eq!((&good.numbers[..], good.size), (&[1, 2, 3][..], 3));
     let cases = [
@@ -69,7 +70,8 @@ fn each_malformed_commit_is_refused_with_its_reason_and_changes_nothing() {
 fn a_schema_that_would_exhaust_the_stack_of_the_node_is_refused() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     // CREATE VIEW would take longer with each view.
     let chain = |length: u32| {
         format!(

@@ -65,14 +65,16 @@ impl Client {
         static IDS: AtomicU64 = AtomicU64::new(1);
         let before = self.file(base)?;
         let after = execute(&before, sql);
-        let (mut numbers, mut images) = (Vec::new(), Vec::new());
+        let mut numbers = Vec::new();
+        let mut images = Vec::new();
         for (position, page) in after.chunks(PAGE_SIZE).enumerate() {
             if before.chunks(PAGE_SIZE).nth(position) != Some(page) {
                 numbers.push(position as u32 + 1);
                 images.extend_from_slice(page);
             }
         }
-        let (id, size) = (IDS.fetch_add(1, Ordering::Relaxed), (after.len() / PAGE_SIZE) as u32);
+        let id = IDS.fetch_add(1, Ordering::Relaxed);
+        let size = (after.len() / PAGE_SIZE) as u32;
         Ok(Commit { base, id, size, numbers, images: images.into() })
     }
 

@@ -10,8 +10,10 @@ use std::path::Path;
 #[test]
 fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
     let tls = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/node/tls");
-    let (own, runtime) = (tempfile::tempdir().unwrap(), tokio::runtime::Runtime::new().unwrap());
-    let (certificate, key) = (own.path().join("client.crt"), tls.join("client.key"));
+    let own = tempfile::tempdir().unwrap();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let certificate = own.path().join("client.crt");
+    let key = tls.join("client.key");
     std::fs::write(
         &certificate,
         [include_str!("../tls/client.crt"), include_str!("../tls/cluster.crt")].concat(),

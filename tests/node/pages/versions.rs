@@ -8,10 +8,12 @@ use dqlite::internals::wire::pages::{Changed, READ_PAGES_MAX};
 /// Writes in turns as a SQL client and as a page client. Every earlier version must keep its pages, and a
 /// cache that drops only the listed pages must be right.
 fn check_history(node: &TestNode) {
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     let absent = client.version(Version::NONE).version;
     let mut states = vec![(absent, client.file(absent).unwrap())];
-    let (few, many) = (insert_pages(30), insert_pages(1100));
+    let few = insert_pages(30);
+    let many = insert_pages(1100);
     let round =
         [&*few, "UPDATE t SET x = 1 WHERE rowid % 7 = 0", "DELETE FROM t WHERE rowid > 9", "VACUUM", &few];
     let statements =
@@ -21,7 +23,8 @@ fn check_history(node: &TestNode) {
             0 => sql.exec(statement).map(|_| None).unwrap(),
             _ => Some(client.write(statement).unwrap().1.version().unwrap()),
         };
-        let (current, file) = (client.version(Version::NONE), sql.dump().to_vec());
+        let current = client.version(Version::NONE);
+        let file = sql.dump().to_vec();
         assert!(expected.is_none_or(|expected| expected == current.version), "{statement}");
         assert_eq!((current.size as usize * PAGE_SIZE, current.exists), (file.len(), true));
         assert_eq!(sql.text("PRAGMA integrity_check"), "ok");
@@ -69,7 +72,8 @@ fn the_history_works_in_disk_mode() {
 fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_is_lost() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     sql.exec(&format!("CREATE TABLE t (x); {}", insert_pages(1000))).unwrap();
     assert_eq!(sql.integer("SELECT history_size + commit_ids FROM dqlite_status"), 0);
     let old = client.version(Version::NONE);
@@ -99,7 +103,8 @@ fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_i
 fn a_database_that_is_new_or_deleted_is_one_empty_page_and_is_not_created_by_reading() {
     let directory = tempfile::tempdir().unwrap();
     let node = TestNode::start(directory.path());
-    let (mut sql, mut client) = (node.open(NAME), node.connect());
+    let mut sql = node.open(NAME);
+    let mut client = node.connect();
     let new = client.version(Version::NONE);
     assert_eq!((new.size, new.exists, new.may_write), (1, false, true));
     assert_eq!(sql.integer("SELECT count(*) FROM dqlite_databases"), 0);

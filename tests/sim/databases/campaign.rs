@@ -55,7 +55,8 @@ fn no_seed_breaks_a_promise_of_the_databases() {
         assert!(result.is_ok(), "seed {seed}: {result:?}");
         return;
     }
-    let (first, runs) = (number("SIM_DB_FIRST", 1), number("SIM_DB_RUNS", 4));
+    let first = number("SIM_DB_FIRST", 1);
+    let runs = number("SIM_DB_RUNS", 4);
     let begin = Instant::now();
     let state = Mutex::new((Summary::default(), Vec::new(), 0, Instant::now()));
     in_parallel(first..first + runs, |seed| {

@@ -270,7 +270,8 @@ impl World {
     }
 
     pub(super) fn insert_sql(&mut self, value: u64) -> String {
-        let (debtor, creditor) = (self.random.between(1, ACCOUNTS), self.random.between(1, ACCOUNTS));
+        let debtor = self.random.between(1, ACCOUNTS);
+        let creditor = self.random.between(1, ACCOUNTS);
         let note = if self.random.permille(20) { self.random.between(1000, 40_000) } else { 20 };
         format!("INSERT INTO log VALUES ({value}, {debtor}, {creditor}, zeroblob({note}))")
     }

@@ -69,7 +69,8 @@ impl World {
         let mut publisher = Publisher::new(resources.copy.clone());
         publisher.start(replica, self.followers.stored.get(&node).copied());
         self.followers.publishers.insert(node, publisher);
-        let (sim, seen) = (self.sim(), self.followers.seen.clone());
+        let sim = self.sim();
+        let seen = self.followers.seen.clone();
         self.spawn_on(node, |resources| ask(sim.clone(), node, resources));
         for max_age_ms in AGES_MS {
             let seen = if max_age_ms == ANY_AGE { seen.clone() } else { Rc::default() };
@@ -123,7 +124,8 @@ impl World {
 
 /// Sends the questions of a server, like the task of a node.
 async fn ask(sim: Sim, node: usize, resources: Arc<Resources>) {
-    let (copy, unanswered) = (&resources.copy, Rc::new(()));
+    let copy = &resources.copy;
+    let unanswered = Rc::new(());
     loop {
         copy.due().await;
         while !copy.may_ask(Rc::strong_count(&unanswered) - 1) {
@@ -132,7 +134,9 @@ async fn ask(sim: Sim, node: usize, resources: Arc<Resources>) {
         if let Some(recovered) = copy.recovered() {
             sim.with(move |world| world.announce(node, recovered)).await;
         }
-        let (question, place, carrier) = (copy.ask(), unanswered.clone(), sim.clone());
+        let question = copy.ask();
+        let place = unanswered.clone();
+        let carrier = sim.clone();
         sim.tell(move |world| world.spawn_on(node, |own| carry(carrier, node, own, question, place)));
     }
 }
@@ -153,7 +157,8 @@ async fn carry(sim: Sim, node: usize, resources: Arc<Resources>, question: Quest
         Some(())
     };
     let asking = async {
-        let (leader, (reply, answer)) = (leader?, oneshot::channel::<Option<ReadIndex>>());
+        let leader = leader?;
+        let (reply, answer) = oneshot::channel::<Option<ReadIndex>>();
         travel(node, leader).await?;
         let answering = |theirs: Arc<Resources>| async move {
             let _ = reply.send(theirs.read_index().await.ok());
@@ -173,10 +178,12 @@ async fn carry(sim: Sim, node: usize, resources: Arc<Resources>, question: Quest
 
 /// Reads the first database again and again. `seen` is what the client knows.
 async fn read(sim: Sim, node: usize, resources: Arc<Resources>, max_age_ms: u64, seen: Rc<Cell<(u64, i64)>>) {
-    let (name, mut open) = (Bytes::from_static(NAMES[0].as_bytes()), None);
+    let name = Bytes::from_static(NAMES[0].as_bytes());
+    let mut open = None;
     loop {
         sim.sleep(sim.between((200, 20_000))).await;
-        let ((index, floor), begin_us) = (seen.get(), sim.now());
+        let (index, floor) = seen.get();
+        let begin_us = sim.now();
         let freshness = Freshness { max_age_ms, seen: index };
         let reading = async {
             if open.is_none() {

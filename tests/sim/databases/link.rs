@@ -73,7 +73,8 @@ impl World {
     where
         F: Future<Output = ()> + 'static,
     {
-        let ((outbox, requests), (answers, inbox)) = (unbounded_channel(), unbounded_channel());
+        let (outbox, requests) = unbounded_channel();
+        let (answers, inbox) = unbounded_channel();
         let other =
             Link { sim: self.sim(), route: route.clone(), outbox: answers, inbox: requests, next: None };
         self.spawn_on(node, |resources| session(resources, other));

@@ -71,10 +71,12 @@ impl World {
     }
 
     fn send_write(&mut self) -> Option<()> {
-        let (node, sim) = (self.answering_leader()?, self.sim());
+        let node = self.answering_leader()?;
+        let sim = self.sim();
         let resources = self.servers[node].running.as_ref()?.resources.clone();
-        let (socket, value, mut period) =
-            (Arc::new(Socket::default()), self.number(), resources.leadership.period());
+        let socket = Arc::new(Socket::default());
+        let value = self.number();
+        let mut period = resources.leadership.period();
         let name = Bytes::from_static(NAMES[DATABASE].as_bytes());
         let mut connection = DatabaseConnection::open(&resources, &name, socket.clone()).ok()?;
         let ticket =

@@ -391,7 +391,8 @@ impl World {
         if running.queue.is_empty() || std::mem::replace(&mut running.taking, true) {
             return;
         }
-        let (must_wait, slow) = (!running.replica().awaits(true).requests, self.random.permille(20));
+        let must_wait = !running.replica().awaits(true).requests;
+        let slow = self.random.permille(20);
         let delay = if must_wait || slow { (100, 5000) } else { self.settings.take_us };
         let delay = self.delay(delay);
         self.schedule(delay, Event::Requests { node, life });
@@ -409,7 +410,8 @@ impl World {
             return;
         }
         disk.syncing = disk.queue.len();
-        let (delay, life) = (self.delay(self.settings.sync_us), self.servers[node].life);
+        let delay = self.delay(self.settings.sync_us);
+        let life = self.servers[node].life;
         let delay = delay.max(self.servers[node].stuck_until.saturating_sub(self.now));
         self.schedule(delay, Event::Synced { node, life });
     }
@@ -511,7 +513,8 @@ impl World {
             // A lost message means that the connection has failed. The sender may notice this, and always
             // does if it sends a snapshot.
             if matches!(message, Message::InstallSnapshot(_)) || self.random.permille(500) {
-                let (delay, life) = (self.delay((100, 20_000)), self.servers[from].life);
+                let delay = self.delay((100, 20_000));
+                let life = self.servers[from].life;
                 self.schedule(delay, Event::Unreachable { node: from, life, peer: to });
             }
             return;
@@ -575,7 +578,8 @@ impl World {
     /// Ensures that the server gets a tick at its deadline. A tick that comes too early schedules the next
     /// one.
     fn schedule_tick(&mut self, node: usize) {
-        let (now, life) = (self.now, self.servers[node].life);
+        let now = self.now;
+        let life = self.servers[node].life;
         let Some(running) = &mut self.servers[node].running else { return };
         let Some(Time(deadline)) = running.replica().core().deadline() else { return };
         let time = (deadline * 1000).max(now + 1);
@@ -605,7 +609,8 @@ impl World {
         let Some(running) = &self.servers[node].running else { return };
         let mut done = 0;
         for database in running.resources.registry.all() {
-            let (before, deep) = (database.vfs.checkpoints(), !database.vfs.drained());
+            let before = database.vfs.checkpoints();
+            let deep = !database.vfs.drained();
             database.vfs.checkpoint();
             if database.vfs.checkpoints() > before {
                 done += 1 + u64::from(deep);
@@ -678,7 +683,8 @@ impl Ports<Applier> for Hands<'_> {
     }
 
     fn read_entries(&mut self, to: ServerId, first: Index, last: Index) {
-        let (node, (delay, life)) = (self.node, self.soon((20, 5000)));
+        let node = self.node;
+        let (delay, life) = self.soon((20, 5000));
         self.world.schedule(delay, Event::EntriesRead { node, life, to, range: (first, last) });
     }
 
@@ -707,25 +713,29 @@ impl Ports<Applier> for Hands<'_> {
     fn store_snapshot(&mut self, point: SnapshotPoint, captured: Snapshot) {
         let mut content = Vec::new();
         captured.write_to(&mut content).expect("memory takes everything");
-        let (node, (delay, life)) = (self.node, self.soon((500, 30_000)));
+        let node = self.node;
+        let (delay, life) = self.soon((500, 30_000));
         self.world.schedule(delay, Event::SnapshotWritten { node, life, point, content: content.into() });
     }
 
     fn open_snapshot(&mut self, to: ServerId, _: String, term: Term, index: Index) {
-        let (node, (delay, life)) = (self.node, self.soon((10, 5000)));
+        let node = self.node;
+        let (delay, life) = self.soon((10, 5000));
         self.world.schedule(delay, Event::SnapshotOpened { node, life, to, term, index });
     }
 
     fn send_snapshot(&mut self, to: ServerId, _: &str, message: InstallSnapshot) {
         self.world.send(self.node, node_of(to), Message::InstallSnapshot(message));
-        let (node, (delay, life)) = (self.node, self.soon((10, 1000)));
+        let node = self.node;
+        let (delay, life) = self.soon((10, 1000));
         self.world.schedule(delay, Event::SnapshotSent { node, life, to, ok: true });
     }
 
     fn read_snapshot(&mut self, point: SnapshotPoint, data: SnapshotData) -> Result<(), Fault> {
         let mut content = Vec::new();
         data.open().and_then(|mut data| data.read_to_end(&mut content)).expect("it is in memory");
-        let (node, (delay, life)) = (self.node, self.soon((20, 5000)));
+        let node = self.node;
+        let (delay, life) = self.soon((20, 5000));
         self.world.schedule(delay, Event::SnapshotRead { node, life, point, content: content.into() });
         Ok(())
     }
@@ -741,7 +751,8 @@ impl Ports<Applier> for Hands<'_> {
     /// Checks each output of the Raft core before it is carried out.
     fn observe(&mut self, replica: &Replica<Applier>, output: &Output) {
         let core = replica.core();
-        let (world, node) = (&mut *self.world, self.node);
+        let world = &mut *self.world;
+        let node = self.node;
         if world.trace.is_some()
             && let Some(line) = describe(output)
         {

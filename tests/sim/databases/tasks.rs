@@ -98,7 +98,8 @@ impl Sim {
 
     /// Sleeps for a number of microseconds, and until the task is polled.
     pub async fn sleep(&self, duration_us: u64) {
-        let (end, mut has_alarm) = (self.now() + duration_us, false);
+        let end = self.now() + duration_us;
+        let mut has_alarm = false;
         let wait = |context: &mut Context<'_>| {
             if self.now() >= end {
                 return Poll::Ready(());
@@ -167,7 +168,8 @@ impl World {
     /// Polls a task, and again after its errands.
     pub(super) fn poll_task(&mut self, number: u64) {
         let Some(mut task) = self.tasks.all.remove(&number) else { return };
-        let (sim, waker) = (self.sim(), Waker::from(task.woken.clone()));
+        let sim = self.sim();
+        let waker = Waker::from(task.woken.clone());
         sim.0.now.set(self.now);
         task.is_scheduled = false;
         loop {

@@ -65,7 +65,8 @@ impl World {
         }
         let (least, most) = self.settings.log_bytes;
         let cost = server.disk.snapshot_bytes.max(least).min(most);
-        let (log, entries) = (self.checker.size_between(begin, index), index.0 - begin.0);
+        let log = self.checker.size_between(begin, index);
+        let entries = index.0 - begin.0;
         if entries < self.settings.threshold {
             return self.fail(format!("server {} takes a snapshot after only {entries} entries", node + 1));
         }

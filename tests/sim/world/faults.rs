@@ -48,7 +48,8 @@ impl World {
             }
             12 | 13 => {
                 let lag = self.random.between(election_us / 4, 4 * election_us);
-                let (all, other) = (self.nodes.len(), any + (any == node) as usize);
+                let all = self.nodes.len();
+                let other = any + (any == node) as usize;
                 let other = other % all;
                 trace!(
                     self,
@@ -98,7 +99,8 @@ impl World {
         let kind = self.random.between(0, 5);
         let side: Vec<bool> = (0..all).map(|_| self.random.permille(500)).collect();
         let leads = self.nodes[node].state == ServerState::Leader;
-        let (what, until) = (self.random.permille(400), self.now + length);
+        let what = self.random.permille(400);
+        let until = self.now + length;
         self.count(match kind {
             0 if leads => "leader cut off",
             0 => "follower cut off",
@@ -158,7 +160,8 @@ impl World {
         let election_us = self.settings.election_ms * 1000;
         let length = self.random.between(election_us / 4, 3 * election_us);
         let longer = self.random.between(length, length + 4 * election_us);
-        let (deaf, all) = (self.random.permille(500), self.nodes.len());
+        let deaf = self.random.permille(500);
+        let all = self.nodes.len();
         let one = (candidate + self.random.between(1, all as u64 - 1) as usize) % all;
         trace!(
             self,
@@ -188,7 +191,8 @@ impl World {
     /// Ends the connections of followers to the leader, with or without a network failure, and restarts a
     /// server while the lease may still be valid.
     fn coup(&mut self) {
-        let (leader, length) = (self.leader_hint, self.random.between(10_000, 600_000));
+        let leader = self.leader_hint;
+        let length = self.random.between(10_000, 600_000);
         let other = (leader + self.random.between(1, 2) as usize) % self.nodes.len();
         if self.random.permille(self.settings.transfers) && self.is_running(leader) {
             self.summary.transfers += 1;

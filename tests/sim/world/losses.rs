@@ -176,7 +176,8 @@ impl World {
         let most = (kept_max as u64).max(least).min(disk.entries.len() as u64);
         disk.entries.truncate(self.random.between(least.min(most), most) as usize);
         // The store can often read the last configuration in a damaged segment; otherwise it does not start.
-        let (left, lost) = (newest_configuration(&disk), newest_configuration(&self.nodes[node].disk));
+        let left = newest_configuration(&disk);
+        let lost = newest_configuration(&self.nodes[node].disk);
         let voters = |known: &Option<Configuration>| known.iter().flat_map(Configuration::voters).count();
         if voters(&left) == 0 || voters(&left).max(voters(&lost)) < 2 {
             return;
@@ -295,7 +296,8 @@ impl World {
     /// with amnesia rely on this. If the sender has dropped some of the entries, the message is sent as it is
     /// if it will be refused, and otherwise not at all.
     pub(super) fn as_whole(&self, from: usize, to: usize, message: Message) -> Option<Message> {
-        let (sender, receiver) = (self.nodes[from].raft(), self.nodes[to].raft());
+        let sender = self.nodes[from].raft();
+        let receiver = self.nodes[to].raft();
         let relies = receiver.is_none_or(Raft::has_amnesia);
         let Message::AppendEntries(mut append) = message else { return Some(message) };
         let Some(raft) = sender.filter(|_| relies) else { return Some(Message::AppendEntries(append)) };

@@ -270,7 +270,9 @@ impl Ports<List> for Hands<'_> {
 
     /// Checks each output of the Raft core before it is carried out.
     fn observe(&mut self, replica: &Replica<List>, output: &Output) {
-        let (world, node, raft) = (&mut *self.world, self.node, replica.core());
+        let world = &mut *self.world;
+        let node = self.node;
+        let raft = replica.core();
         if world.trace.is_some()
             && let Some(line) = describe(output)
         {

@@ -106,7 +106,8 @@ impl World {
 
     /// Checks that no order waits for more than one lease.
     pub(super) fn check_wait_for_leases(&mut self, node: usize) {
-        let (now, server) = (self.local_time(node), &mut self.nodes[node]);
+        let now = self.local_time(node);
+        let server = &mut self.nodes[node];
         let end = server.raft().filter(|raft| raft.awaits_read_leases()).map(Raft::read_leases_end);
         let since = server.granted.awaited_since;
         server.granted.awaited_since = end.map(|_| since.unwrap_or(now));
@@ -145,7 +146,8 @@ impl World {
     /// Makes a leader step down, by a write to another database for which its disk has no space.
     pub(super) fn abdicate(&mut self, node: usize) {
         let Some(replica) = self.nodes[node].replica.as_ref().filter(|_| !self.recovering) else { return };
-        let (command, void_count) = (Bytes::from_static(&[0; 16]), replica.machine().void_count);
+        let command = Bytes::from_static(&[0; 16]);
+        let void_count = replica.machine().void_count;
         let server = &mut self.nodes[node];
         server.requests.push_back(ReplicaRequest::Propose(Proposal { command, number: None, void_count }));
         server.full_until = self.now + self.settings.sync_us.1 + 1;

@@ -40,7 +40,8 @@ impl World {
                 let which = |lost: fn(&Node) -> bool| -> Vec<usize> {
                     (0..branch.nodes.len()).filter(|n| lost(&branch.nodes[*n])).map(|n| n + 1).collect()
                 };
-                let (gone, deaf) = (which(|node| node.gone), which(|node| node.deaf));
+                let gone = which(|node| node.gone);
+                let deaf = which(|node| node.deaf);
                 self.failure.get_or_insert(format!("if {gone:?} were gone and {deaf:?} deaf: {why}"));
             }
         }
@@ -60,7 +61,8 @@ impl World {
             }
             self.nodes[node].gone = true;
             let left = |id| {
-                let (node, server) = (node_of(id), &self.nodes[node_of(id)]);
+                let node = node_of(id);
+                let server = &self.nodes[node_of(id)];
                 !server.is_lost() && !server.lacks_disk() && !self.may_learn_of_loss(node)
             };
             let majority = |known: &Configuration| {

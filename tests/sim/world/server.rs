@@ -54,7 +54,8 @@ impl World {
         server.retrying = false;
         server.is_failing = false;
         let list = server.disk.snapshot.as_ref().map(|(_, list)| list.clone());
-        let (start, now) = (server.disk.start(self.settings.log_memory), self.local_time(node));
+        let start = server.disk.start(self.settings.log_memory);
+        let now = self.local_time(node);
         let mut hands = Hands::of(self, node);
         let result = replica.start(&mut hands, now, start, list);
         let (sent, _) = hands.sent();
@@ -66,7 +67,8 @@ impl World {
         if self.failure.is_some() {
             return;
         }
-        let (now, is_busy) = (self.local_time(node), self.nodes[node].busy_until > self.now);
+        let now = self.local_time(node);
+        let is_busy = self.nodes[node].busy_until > self.now;
         let Some(mut replica) = self.nodes[node].replica.take() else { return };
         replica.machine_mut().is_busy = is_busy;
         let returned = self.nodes[node].returned.take();
@@ -155,11 +157,13 @@ impl World {
     /// Ensures that the server gets a tick at its deadline. Deadlines move with every message, so a tick that
     /// comes too early schedules the next one.
     fn schedule_tick(&mut self, node: usize) {
-        let (now, server) = (self.now, &mut self.nodes[node]);
+        let now = self.now;
+        let server = &mut self.nodes[node];
         let deadline = server.raft().and_then(Raft::deadline);
         server.due = deadline.map_or(u64::MAX, |deadline| server.true_time(deadline).max(now + 1));
         if server.due < server.tick.unwrap_or(u64::MAX) {
-            let (life, time) = (server.life, server.due);
+            let life = server.life;
+            let time = server.due;
             server.tick = Some(time);
             self.schedule_at(time, Event::Tick { node, life, time });
         }

@@ -110,7 +110,8 @@ impl World {
         }
         self.nodes[node].reports.push_back(event);
         if self.nodes[node].reports.len() > 1 || self.random.permille(50) {
-            let (delay, life) = (self.random.between(0, 3000), self.nodes[node].life);
+            let delay = self.random.between(0, 3000);
+            let life = self.nodes[node].life;
             return self.schedule(delay, Event::Reported { node, life });
         }
         self.reported(node);

@@ -127,9 +127,10 @@ def test_oldest_rust_builds_the_libraries(run, oldest, work, free_address):
 
 def test_cargo_package(run):
     """cargo builds each crate from its archive."""
-    packages = ["--package=dqlite", "--package=dqlite-cli"]
+    crates = ["dqlite-protocol", "dqlite-client", "dqlite", "dqlite-cli"]
+    packages = [f"--package={crate}" for crate in crates]
     run("cargo", "package", "--locked", "--allow-dirty", *packages, env=CURRENT)
-    for crate in "dqlite", "dqlite-cli":
+    for crate in crates:
         name = f"{crate}-{MANIFEST['workspace']['package']['version']}"
         path = CURRENT["CARGO_TARGET_DIR"] / f"package/{name}.crate"
         assert path.stat().st_size < 10 << 20, "the limit of the registry"

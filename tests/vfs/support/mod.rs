@@ -111,9 +111,11 @@ impl Drop for Bench {
 /// Two databases hold the same bytes, and have the digest of these.
 pub fn assert_same_content(one: &VfsDatabase, other: &VfsDatabase) {
     let digests = (one.digest(), other.digest());
-    let (one, other) = (one.capture(), other.capture());
+    let one = one.capture();
+    let other = other.capture();
     assert_eq!(digests, (one.digest(), other.digest()));
-    let (one, other) = (one.pages, other.pages);
+    let one = one.pages;
+    let other = other.pages;
     assert_eq!(one.len(), other.len());
     for (i, (a, b)) in one.iter().zip(other.iter()).enumerate() {
         assert_eq!(a.load(), b.load(), "page {} differs", i + 1);

@@ -44,8 +44,10 @@ impl<R: Choose> Sql<R> {
     }
 
     pub fn statement(&mut self) -> String {
-        let (table, other) = (self.table(), self.table());
-        let (one, two) = (self.value(), self.value());
+        let table = self.table();
+        let other = self.table();
+        let one = self.value();
+        let two = self.value();
         match self.random.below(100) {
             0..6 => {
                 let rest = self.pick(&["y", "y UNIQUE", "y DEFAULT 3, z", "y CHECK(y <> 7)"]);

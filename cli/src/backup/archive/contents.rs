@@ -226,7 +226,8 @@ impl Contents {
 
     /// Follows the pieces from a copy towards a state, as far as they have no gap.
     pub fn follow(&self, copy: Point, target: Target) -> Plan {
-        let (mut pieces, mut end) = (Vec::new(), copy);
+        let mut pieces = Vec::new();
+        let mut end = copy;
         for piece in &self.pieces {
             if piece.after > end.index() {
                 break;

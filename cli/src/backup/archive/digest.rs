@@ -51,7 +51,8 @@ impl Step {
             self.least_size = Some(self.least_size.map_or(size, |least| least.min(size)));
             self.parts.split_off(&size.max(1).saturating_add(1));
         }
-        (self.index, self.size) = (next.index, next.size.or(self.size));
+        self.index = next.index;
+        self.size = next.size.or(self.size);
         self.parts.extend(next.parts);
     }
 }
@@ -113,7 +114,8 @@ mod tests {
 
     /// Returns a transaction that sets the size, unless that is `None`, and fills these pages.
     fn step(index: u8, size: Option<u32>, numbers: &[u32]) -> Step {
-        let (mut step, mut page) = (Step::new(index.into()), [index; PAGE_SIZE]);
+        let mut step = Step::new(index.into());
+        let mut page = [index; PAGE_SIZE];
         numbers.iter().for_each(|number| step.write(*number, &page));
         if let Some(size) = size {
             page[28..32].copy_from_slice(&size.to_be_bytes());
@@ -130,8 +132,9 @@ mod tests {
         };
         for begin in 0..6 {
             for end in begin + 1..=6 {
-                let (mut single, mut joined, mut sum) =
-                    (Digest::default(), Digest::default(), Step::default());
+                let mut single = Digest::default();
+                let mut joined = Digest::default();
+                let mut sum = Step::default();
                 all().take(end).for_each(|step| single.apply(&step));
                 all().take(begin).for_each(|step| joined.apply(&step));
                 all().take(end).skip(begin).for_each(|step| sum.append(step));

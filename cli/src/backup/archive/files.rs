@@ -141,8 +141,9 @@ impl Archive {
             encoder.finish()?.flush()
         };
         let read_back = |file| {
-            let (mut reader, mut digest, mut page) =
-                (CopyReader::new(file), Digest::default(), [0; PAGE_SIZE]);
+            let mut reader = CopyReader::new(file);
+            let mut digest = Digest::default();
+            let mut page = [0; PAGE_SIZE];
             while reader.page(&mut page)? {
                 digest.push(&page);
             }

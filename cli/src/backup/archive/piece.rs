@@ -112,7 +112,8 @@ impl PieceReader {
         if index == 0 {
             return Ok(None);
         }
-        let (time_ms, count) = (self.word()?, self.word()?);
+        let time_ms = self.word()?;
+        let count = self.word()?;
         if index <= self.last || index > self.end || count > PAGES_MAX {
             return Err(io::Error::other(format!("it has change {index} behind {}", self.last)));
         }
@@ -133,7 +134,9 @@ impl PieceReader {
     pub fn finish(mut self) -> io::Result<Option<u64>> {
         // The checksum is behind the last byte.
         let is_whole = self.from.fill_buf()?.is_empty();
-        let (file, mut flags, mut rest) = (self.from.into_inner().into_inner().0, [0], Vec::new());
+        let file = self.from.into_inner().into_inner().0;
+        let mut flags = [0];
+        let mut rest = Vec::new();
         file.read_exact_at(&mut flags, FLAGS_OFFSET)?;
         file.take(17).read_to_end(&mut rest)?;
         match rest.strip_prefix(&TRAILER).map(<[u8; 8]>::try_from) {

@@ -81,7 +81,8 @@ impl Archive {
             let pieces = self.contents().map_err(Unreadable::Failed)?.pieces;
             let covers = |other: &Piece| other.after == piece.after && other.end.order() > piece.end.order();
             let Some(longer) = pieces.into_iter().find(covers) else { break };
-            (piece, opened) = (longer, self.open_file(&longer.name()));
+            piece = longer;
+            opened = self.open_file(&longer.name());
         }
         Ok((piece, PieceReader::new(opened?, piece)))
     }
@@ -94,7 +95,8 @@ impl Archive {
     /// Writes the database into a file as it was. If the nearest copy is damaged, begins with an older one.
     pub fn restore(&self, contents: &Contents, target: Target, file: &File) -> Result<Restored, String> {
         let mut plan = contents.plan(target)?;
-        let (nearest, end) = (plan.copy, plan.end);
+        let nearest = plan.copy;
+        let end = plan.end;
         let older = contents.copies.iter().rev().filter(|copy| copy.order() < nearest.order());
         let plans = older.take(FALLBACKS_MAX).map(|copy| contents.follow(*copy, target));
         let mut fallbacks = plans.filter(|plan| plan.end.index() >= end.index());
@@ -126,19 +128,22 @@ impl<'a> Replay<'a> {
         out: Option<(&'a File, Target)>,
     ) -> Result<Self, Unreadable> {
         let name = copy.copy_name();
-        let (mut reader, damaged) = (CopyReader::new(archive.open_file(&name)?), archive.damaged(&name));
+        let mut reader = CopyReader::new(archive.open_file(&name)?);
+        let damaged = archive.damaged(&name);
         let mut writer = None;
         if let Some((mut file, _)) = out {
             file.set_len(0).and_then(|()| file.rewind()).map_err(unwritable)?;
             writer = Some(BufWriter::with_capacity(64 * PAGE_SIZE, file));
         }
-        let (mut digest, mut page) = (Digest::default(), [0; PAGE_SIZE]);
+        let mut digest = Digest::default();
+        let mut page = [0; PAGE_SIZE];
         while reader.page(&mut page).map_err(&damaged)? {
             digest.push(&page);
             writer.iter_mut().try_for_each(|writer| writer.write_all(&page)).map_err(unwritable)?;
         }
         writer.iter_mut().try_for_each(Write::flush).map_err(unwritable)?;
-        let (index, time_ms) = (copy.index(), copy.time_ms);
+        let index = copy.index();
+        let time_ms = copy.time_ms;
         let written = Restored { index, time_ms, digest: digest.sum(), known_ms: time_ms };
         Ok(Replay { archive, reached: index, digest, out, written, copies: BTreeMap::new() })
     }
@@ -147,7 +152,8 @@ impl<'a> Replay<'a> {
     /// gets all its changes, also those behind the wanted state, because only the end can be checked.
     pub fn apply(&mut self, piece: Piece) -> Result<(), Unreadable> {
         let (piece, mut reader) = self.archive.open_piece(piece)?;
-        let (damaged, mut page) = (self.archive.damaged(&piece.name()), [0; PAGE_SIZE]);
+        let damaged = self.archive.damaged(&piece.name());
+        let mut page = [0; PAGE_SIZE];
         while let Some(head) = reader.change().map_err(&damaged)? {
             if head.index <= self.reached {
                 head.numbers.iter().try_for_each(|_| reader.page(&mut page)).map_err(&damaged)?;
@@ -155,7 +161,8 @@ impl<'a> Replay<'a> {
             }
             self.reach(head.index - 1)?;
             self.out = self.out.filter(|(_, target)| target.includes(head.index, head.time_ms));
-            let (mut step, mut size) = (Step::new(head.index), self.digest.size());
+            let mut step = Step::new(head.index);
+            let mut size = self.digest.size();
             for number in head.numbers {
                 reader.page(&mut page).map_err(&damaged)?;
                 step.write(number, &page);
@@ -171,7 +178,8 @@ impl<'a> Replay<'a> {
                 if size != self.digest.size() {
                     file.set_len(self.digest.size()).map_err(unwritable)?;
                 }
-                let (index, time_ms) = (head.index, head.time_ms);
+                let index = head.index;
+                let time_ms = head.time_ms;
                 self.written = Restored { index, time_ms, digest: self.digest.sum(), known_ms: time_ms };
             }
         }

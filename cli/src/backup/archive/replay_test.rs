@@ -47,7 +47,8 @@ fn add_piece(
     end: u64,
     pages: &[[u8; PAGE_SIZE]],
 ) -> Piece {
-    let (mut piece, mut digest) = (archive.begin_piece(after).unwrap(), Digest::default());
+    let mut piece = archive.begin_piece(after).unwrap();
+    let mut digest = Digest::default();
     changes.iter().for_each(|change| piece.add(change, at_index(change.position.index).time_ms).unwrap());
     pages.iter().for_each(|page| digest.push(page));
     archive.add_piece(piece, at_index(end), digest.sum()).unwrap()

@@ -17,7 +17,8 @@ impl Archive {
             }
             Unreadable::Failed(problem) => Err(problem),
         };
-        let (mut sound, mut digests) = (Vec::new(), BTreeMap::new());
+        let mut sound = Vec::new();
+        let mut digests = BTreeMap::new();
         for copy in &contents.copies {
             match Replay::begin(self, *copy, None) {
                 Ok(replay) => {

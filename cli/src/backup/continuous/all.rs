@@ -151,8 +151,11 @@ impl All<'_> {
     }
 
     fn begin(&mut self, name: &str) -> Result<Task, String> {
-        let (location, name) = (self.set.add(name)?, name.to_owned());
-        let (client, runtime, settings) = (self.client.clone(), self.runtime.clone(), self.settings);
+        let location = self.set.add(name)?;
+        let name = name.to_owned();
+        let client = self.client.clone();
+        let runtime = self.runtime.clone();
+        let settings = self.settings;
         let follow = move || follower::run(&client, &runtime, &name, &location, settings);
         let thread = std::thread::Builder::new().spawn(follow);
         thread.map(Task::Running).map_err(|error| format!("cannot start a thread: {error}"))

@@ -56,7 +56,9 @@ pub fn begin(
     is_approved: impl Fn(Point) -> bool + Send + 'static,
 ) -> Result<Receiver<Report>, String> {
     let (sender, reports) = channel();
-    let (db, archive, keep) = (context.db.clone(), Arc::clone(&context.archive), context.settings.keep);
+    let db = context.db.clone();
+    let archive = Arc::clone(&context.archive);
+    let keep = context.settings.keep;
     let work = move || {
         let _turn = TURN.lock();
         let report = match receive(&db, &archive, &sender, is_approved) {
@@ -75,7 +77,8 @@ fn receive(
     reports: &Sender<Report>,
     is_approved: impl Fn(Point) -> bool,
 ) -> Result<Received, String> {
-    let (partial, latest) = (Partial::create(&archive.path("copy.db"))?, Cell::new(None));
+    let partial = Partial::create(&archive.path("copy.db"))?;
+    let latest = Cell::new(None);
     let begun = |position: Option<Position>| {
         latest.set(position.map(|position| Point { position, time_ms: milliseconds(SystemTime::now()) }));
         latest.get().into_iter().for_each(|point| drop(reports.send(Report::Begun(point))));

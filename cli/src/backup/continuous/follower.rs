@@ -69,7 +69,8 @@ pub fn run(
     let archive =
         Archive::write(location, database, Access { part_size: settings.part_size, waiting: &waiting })?;
     let archive = Arc::new(archive);
-    let (db, client) = (client.database(database), client.with_timeout(settings.answer_timeout));
+    let db = client.database(database);
+    let client = client.with_timeout(settings.answer_timeout);
     let context = Context { settings, archive: Arc::clone(&archive), client, db, runtime: runtime.clone() };
     let ended = Follower::new(context).and_then(Follower::run).map_err(|fault| match fault {
         Fault::Failed(problem) => problem,
@@ -115,11 +116,13 @@ impl Follower {
                 let copied_at = SystemTime::UNIX_EPOCH + Duration::from_millis(plan.copy.time_ms);
                 follower.next_copy_at =
                     copied_at.min(SystemTime::now()) + follower.context.settings.copy_every;
-                let ((sender, digest), archive) = (channel(), Arc::clone(&follower.context.archive));
+                let (sender, digest) = channel();
+                let archive = Arc::clone(&follower.context.archive);
                 let reader = std::thread::Builder::new().spawn(move || sender.send(archive.digest(&plan)));
                 reader.map_err(|error| format!("cannot start a thread: {error}"))?;
                 follower.stream = Some(Stream::new(&follower.context, newest));
-                (follower.reading, follower.is_continuing) = (Some(digest), true);
+                follower.reading = Some(digest);
+                follower.is_continuing = true;
             }
             Err(_) => follower.begin_again("damaged", "A file is missing that the newest state needs")?,
         }
@@ -201,7 +204,9 @@ impl Follower {
         }
         self.tell(event, &format!("{reason}. The backup continues with a copy"));
         self.newest = self.stored();
-        (self.stream, self.is_continuing, self.next_copy_at) = (None, false, SystemTime::UNIX_EPOCH);
+        self.stream = None;
+        self.is_continuing = false;
+        self.next_copy_at = SystemTime::UNIX_EPOCH;
         Ok(())
     }
 
@@ -339,7 +344,8 @@ impl Follower {
                     "copy_failed",
                     &format!("A copy has failed and is tried again in a minute: {problem}"),
                 );
-                (self.copy, self.next_copy_at) = (None, SystemTime::now() + COPY_RETRY);
+                self.copy = None;
+                self.next_copy_at = SystemTime::now() + COPY_RETRY;
                 self.stream.take_if(|_| needs_copy);
             }
             Err(RecvTimeoutError::Timeout) => {}
@@ -393,7 +399,8 @@ impl Follower {
 /// Fails if a copy cannot be a later state of the history that has led to the point `earliest`.
 fn check_order(earliest: Option<Point>, copy: Point) -> Result<(), Fault> {
     let Some(Point { position: earliest, .. }) = earliest else { return Ok(()) };
-    let (index, term) = (copy.index(), copy.position.term);
+    let index = copy.index();
+    let term = copy.position.term;
     if copy.position == earliest || index > earliest.index && term >= earliest.term {
         return Ok(());
     }

@@ -110,8 +110,10 @@ impl Leader {
         let address = client.leader().await?.address;
         let rows = client.status_of(&address, "dqlite_status").await?;
         let index = |name| rows.first().map_or(Ok(0), |row| row.get(name));
-        let (applied_index, last_index) = (index("applied_index")?, index("last_index")?);
-        let (term, snapshot_index) = (index("term")?, index("snapshot_index")?);
+        let applied_index = index("applied_index")?;
+        let last_index = index("last_index")?;
+        let term = index("term")?;
+        let snapshot_index = index("snapshot_index")?;
         let asked_ms = milliseconds(SystemTime::now());
         let started_ms = asked_ms.saturating_sub(index("uptime_ms")?);
         Ok(Leader { address, term, started_ms, asked_ms, applied_index, last_index, snapshot_index })
@@ -120,7 +122,8 @@ impl Leader {
     /// Whether the time that the leader tells for a transaction is that of the commit, which is known to be
     /// behind `earliest_ms`. The log has no times: a server tells when it has applied an entry.
     pub fn knows_time(&self, transaction: Point, earliest_ms: u64) -> bool {
-        let (index, time_ms) = (transaction.index(), transaction.time_ms);
+        let index = transaction.index();
+        let time_ms = transaction.time_ms;
         // It may have applied the entry of another leader while it caught up.
         let is_inherited = transaction.position.term < self.term;
         // A server that was always alone keeps its term when it restarts.
@@ -142,7 +145,8 @@ impl Leader {
         let index = changes.position().index;
         let mut claim = self.claim(client, database, index).await?;
         while claim.is_some_and(|claim| claim.digest.is_none()) {
-            let (change, reached) = (changes.next().await?, changes.position().index);
+            let change = changes.next().await?;
+            let reached = changes.position().index;
             match change {
                 Some(change) if is_deletion(&change) => {
                     return Ok(Some(Claim { index: change.position.index, digest: None }));

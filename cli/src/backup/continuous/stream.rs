@@ -115,7 +115,8 @@ impl Stream {
         if self.connection != self.changes.connections()
             && let Some(news) = self.meet_leader(context)?
         {
-            (self.changes, self.connection) = (changes_behind(context, self.end), 0);
+            self.changes = changes_behind(context, self.end);
+            self.connection = 0;
             std::thread::sleep(PAUSE);
             return Ok(news);
         }
@@ -157,7 +158,8 @@ impl Stream {
         if self.piece.is_some() {
             self.store(context)?;
         }
-        let (client, index) = (&context.client, self.end.index());
+        let client = &context.client;
+        let index = self.end.index();
         let asking = async {
             let leader = Leader::ask(client).await?;
             let claim =
@@ -192,7 +194,8 @@ impl Stream {
     /// history is not proven.
     pub fn store(&mut self, context: &Context) -> Result<(), String> {
         let Some(digest) = self.history.proven().map(|digest| digest.sum()) else { return Ok(()) };
-        let (archive, replaced) = (&context.archive, self.quiet);
+        let archive = &context.archive;
+        let replaced = self.quiet;
         match self.piece.take() {
             Some((piece, _)) => {
                 self.untimed_in_piece.drain(..).try_for_each(|span| archive.add_untimed(span))?;
@@ -207,19 +210,22 @@ impl Stream {
                 if let Some(Err(problem)) = replaced.map(|quiet| archive.remove_piece(quiet))
                     && !std::mem::replace(&mut self.keeps_files, true)
                 {
-                    let (name, text) = (context.db.name(), format!("Old files cannot be removed: {problem}"));
+                    let name = context.db.name();
+                    let text = format!("Old files cannot be removed: {problem}");
                     context.settings.tell(Some(name), self.end.index(), "prune_failed", &text);
                 }
             }
         }
-        (self.stored, self.stored_at) = (self.end, Instant::now());
+        self.stored = self.end;
+        self.stored_at = Instant::now();
         Ok(())
     }
 
     /// Finds out why the log does not have the position. Returns `None` if the stream should ask again, and
     /// otherwise whether the leader has proven that it had the same state there.
     pub fn explain_loss(&mut self, context: &Context) -> Result<Option<bool>, Fault> {
-        let (client, index) = (&context.client, self.end.index());
+        let client = &context.client;
+        let index = self.end.index();
         let asking = async {
             let leader = Leader::ask(client).await?;
             let claim = leader.claim(client, context.db.name(), index).await?;

@@ -29,7 +29,8 @@ pub struct Image {
 impl Image {
     /// Opens the pages of `source`, which is the file at `path`. An error says why there are none.
     pub fn open(source: &Source, path: &Path) -> Result<Image, String> {
-        let (page_size, page_count) = (source.page_size, Some(source.page_count));
+        let page_size = source.page_size;
+        let page_count = Some(source.page_count);
         // While a transaction reads a file whose write-ahead log is empty, nobody writes to the file itself.
         let mut log = path.canonicalize().map_err(|error| error.to_string())?.into_os_string();
         log.push("-wal");
@@ -45,7 +46,8 @@ impl Image {
             format!("the file cannot be copied to {}, which TMPDIR can change ({error})", place.display())
         };
         let directory = tempfile::tempdir().map_err(|error| no_copy(&error))?;
-        let (copy, converted) = (directory.path().join("copy"), directory.path().join("converted"));
+        let copy = directory.path().join("copy");
+        let converted = directory.path().join("converted");
         back_up(&source.db, &copy).map_err(|error| no_copy(&error))?;
         if page_size as usize == PAGE_SIZE {
             return Image::read(&copy, page_count, None).map_err(|error| no_copy(&error));
@@ -63,7 +65,8 @@ impl Image {
     }
 
     fn read(path: &Path, size: Option<u32>, note: Option<String>) -> io::Result<Image> {
-        let (file, mut header) = (ManuallyDrop::new(File::open(path)?), Header([0; PAGE_SIZE]));
+        let file = ManuallyDrop::new(File::open(path)?);
+        let mut header = Header([0; PAGE_SIZE]);
         file.read_exact_at(&mut header.0, 0)?;
         Ok(Image { file, size: size.unwrap_or(header.size()), header, note })
     }

@@ -171,14 +171,17 @@ async fn lock(link: &mut PageCopy) -> Result<Option<Target>, String> {
 
 impl Transfer<'_> {
     async fn run(&mut self) -> Result<Copied, String> {
-        let (name, mut attempts, mut doubt) = (self.copy.db.name(), 0, None);
+        let name = self.copy.db.name();
+        let mut attempts = 0;
+        let mut doubt = None;
         // Reading the whole file takes long, so it is not done under the lock either.
         let body = self.digest(self.image.size, |number, page| self.image.page(number, page))?;
         while attempts < ATTEMPTS_MAX {
             let Some(target) = lock(&mut self.link).await? else {
                 return Ok(Copied::NeedsSql(NO_PAGES.into()));
             };
-            let (step, appended) = (self.next_step(&target, body).await?, self.appended);
+            let step = self.next_step(&target, body).await?;
+            let appended = self.appended;
             let outcome = match (step, doubt.take()) {
                 (Step::None, doubt) => return Ok(self.done(doubt.is_none() && appended == 0)),
                 // Another client may have written since, to the new content.
@@ -216,7 +219,8 @@ impl Transfer<'_> {
     }
 
     async fn next_step(&self, target: &Target, body: u64) -> Result<Step, String> {
-        let (Target { current, header }, image) = (target, self.image);
+        let Target { current, header } = target;
+        let image = self.image;
         let has = |body: u64| current.version.digest == body.wrapping_add(digest_part(1, &header.0));
         if current.size == image.size && *header == image.header.following(header, 0, image.size) && has(body)
         {
@@ -252,9 +256,11 @@ impl Transfer<'_> {
 
     /// Commits the pieces behind the first `count` ones, and then the rest. See [`Transfer::finish`].
     async fn append(&mut self, target: &Target, count: u32, body: u64) -> Result<bool, CommitError> {
-        let (mut base, pieces) = (target.current.version, &self.pieces);
+        let mut base = target.current.version;
+        let pieces = &self.pieces;
         for count in count..pieces.count() {
-            let (header, size) = (pieces.header_with(count + 1, &target.header), pieces.size_with(count + 1));
+            let header = pieces.header_with(count + 1, &target.header);
+            let size = pieces.size_with(count + 1);
             let read = |number, page: &mut Page| {
                 *page = header.0;
                 if number == 1 { Ok(()) } else { pieces.page(number, page) }
@@ -275,7 +281,8 @@ impl Transfer<'_> {
         numbers: Vec<u32>,
         body: u64,
     ) -> Result<bool, CommitError> {
-        let (image, header) = (self.image, self.image.header.following(before, 1, self.image.size));
+        let image = self.image;
+        let header = self.image.header.following(before, 1, self.image.size);
         let shows_all = self.appended == 0;
         let read = |number, page: &mut Page| {
             if shows_all {

@@ -98,7 +98,8 @@ mod tests {
         // It follows the last page of a piece of 63 pages, and is inside one of 900.
         for (length, beyond) in [(63, 1), (63, 200), (PIECE_PAGES, 1), (PIECE_PAGES, 5000)] {
             let image = Image::of_size(LOCK_BYTE_PAGE + beyond);
-            let (pieces, mut sent) = (Pieces::new(&image, length), vec![1]);
+            let pieces = Pieces::new(&image, length);
+            let mut sent = vec![1];
             for count in 0..pieces.count() {
                 sent.extend(&pieces.numbers_after(count)[1..]);
                 let size = pieces.size_with(count + 1);

@@ -72,7 +72,8 @@ fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Opt
     let rank = |sample: &Sample| sample.rank(columns, likely);
     let Some(best) = samples.iter().filter_map(rank).max().filter(|_| columns != 1) else { return Ok(None) };
     let mut equal = samples.into_iter().filter(|sample| rank(sample) == Some(best));
-    let (chosen, other) = (equal.next(), equal.next());
+    let chosen = equal.next();
+    let other = equal.next();
     let (Some(one), Some(other)) = (&chosen, &other) else { return Ok(chosen) };
     let describe = |sample: &Sample| SEPARATORS.into_iter().find(|known| known.0 == sample.separator);
     let [(_, name, option), (_, other_name, other_option)] =
@@ -168,7 +169,8 @@ impl Sample {
         if rows.iter().any(|(_, row)| row.has_space_before_quote) {
             return Ok(());
         }
-        let (count, filled) = (first.fields.len(), first.filled());
+        let count = first.fields.len();
+        let filled = first.filled();
         let usual = most_frequent(below.iter().map(|(_, row)| row.fields.len()));
         let width = most_frequent(below.iter().map(|(_, row)| row.width()));
         let stands_apart = count != usual && self.records.get(position + 1).is_some_and(Record::is_blank);

@@ -54,7 +54,8 @@ struct Options {
 impl Options {
     /// Adds the arguments to the settings of the shell.
     fn parse(mut self, words: &[&str]) -> Result<Options, String> {
-        let (mut words, mut names) = (words.iter().copied(), Vec::new());
+        let mut words = words.iter().copied();
+        let mut names = Vec::new();
         while let Some(word) = words.next() {
             let mut value = || words.next().ok_or(USAGE);
             match word.strip_prefix('-').map(|option| option.trim_start_matches('-')) {
@@ -153,7 +154,8 @@ impl<'a> Source<'a> {
     /// Reads all rows. Returns the number of columns up to the last one that has a name or a value.
     async fn check(mut self, size: u64) -> Result<usize, Problem> {
         let mut progress = Progress::new(&format!("checking {}", self.options.path), true);
-        let (mut width, mut position) = (self.header.width(), 0);
+        let mut width = self.header.width();
+        let mut position = 0;
         while let Some(record) = self.next()? {
             width = width.max(record.width());
             if position != self.records.text.position {
@@ -189,7 +191,9 @@ impl<'a> Source<'a> {
             && size < SIZE_MAX
             && let Some(record) = self.next()?
         {
-            let (line, found, columns) = (record.line, record.fields.len(), self.columns);
+            let line = record.line;
+            let found = record.fields.len();
+            let columns = self.columns;
             if found < columns || record.width() > columns {
                 let reaction = if found < columns { "the others are NULL" } else { "the last are ignored" };
                 warn(&format!(
@@ -282,7 +286,8 @@ impl Shell {
     }
 
     async fn copy_rows(&mut self, mut source: Source<'_>, table: &str, size: u64) -> Result<(), Failure> {
-        let (options, is_nested) = (source.options, self.connection.is_in_transaction());
+        let options = source.options;
+        let is_nested = self.connection.is_in_transaction();
         let path = &options.path;
         let mut progress = Progress::new(&format!("importing {path}"), true);
         let mut writer = Writer::new(&mut self.connection, path, table, source.columns);

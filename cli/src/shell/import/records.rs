@@ -76,8 +76,11 @@ impl<'a> Records<'a> {
 
     /// Returns the next record, or `None` at the end of the file.
     pub fn next(&mut self) -> Result<Option<Record>, Problem> {
-        let (mut raw, mut values) = (Vec::new(), Vec::new());
-        let (mut record, mut count, mut parsed) = (Record::default(), 0, 0);
+        let mut raw = Vec::new();
+        let mut values = Vec::new();
+        let mut record = Record::default();
+        let mut count = 0;
+        let mut parsed = 0;
         loop {
             let Some(piece) = self.text.next()? else {
                 if raw.is_empty() {

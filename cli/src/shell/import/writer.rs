@@ -73,7 +73,9 @@ pub struct Writer<'a> {
 impl<'a> Writer<'a> {
     pub fn new(connection: &'a mut Connection, file: &'a str, table: &'a str, columns: usize) -> Writer<'a> {
         let is_nested = connection.is_in_transaction();
-        let (open_line, refused, stored_with_error) = (1, 0, 0);
+        let open_line = 1;
+        let refused = 0;
+        let stored_with_error = 0;
         Writer {
             connection,
             file,
@@ -89,7 +91,8 @@ impl<'a> Writer<'a> {
 
     /// Inserts rows, commits them unless the user has opened a transaction, and reports the refused ones.
     pub async fn write(&mut self, rows: &Rows) -> Result<(), Failure> {
-        let (mut pending, mut repetitions) = (Vec::new(), 0);
+        let mut pending = Vec::new();
+        let mut repetitions = 0;
         pending.push(0..rows.lines.len());
         while let Some(range) = pending.pop() {
             let is_own = !self.is_nested && self.deferred.is_none();
@@ -159,7 +162,9 @@ impl<'a> Writer<'a> {
 
     /// Inserts rows into the open transaction, and commits it unless it is the user's.
     async fn attempt(&mut self, rows: &Rows, range: Range<usize>) -> Result<Vec<Refused>, Stop> {
-        let (rows_max, mut refused, mut next) = (self.rows_max().await?, Vec::new(), range.start);
+        let rows_max = self.rows_max().await?;
+        let mut refused = Vec::new();
+        let mut next = range.start;
         while next < range.end {
             // Few different numbers of rows mean few statements to prepare.
             let together = next..next + (1 << rows_max.min(range.end - next).ilog2());

@@ -93,7 +93,8 @@ fn a_large_copy_is_sent_in_parts_and_a_refusal_in_the_middle_of_one_is_shown() {
 #[test]
 fn writers_on_two_machines_exclude_each_other_and_one_that_was_replaced_stores_nothing() {
     let mock = Mock::start(None);
-    let (first, second) = (machine(&mock), machine(&mock));
+    let first = machine(&mock);
+    let second = machine(&mock);
     let node = node_of(&first, "a");
     drop(first.follow(&node, PLACE, &[]).after("copied"));
     let backup = first.follow(&node, PLACE, &[]).after("continued");
@@ -165,7 +166,8 @@ fn the_region_that_the_server_names_is_used() {
 
 #[test]
 fn only_the_proxy_of_the_scheme_is_used_and_it_gets_virtual_hosted_addresses() {
-    let (mock, proxy) = (Mock::start(None), Mock::start(None));
+    let mock = Mock::start(None);
+    let proxy = Mock::start(None);
     let connects = || proxy.count(|request| request.method == "CONNECT");
     let mut scene = machine(&mock);
     scene.variables.push(("HTTPS_PROXY", proxy.url.clone()));
@@ -192,7 +194,8 @@ fn assumed_role(key: &str) -> Answer {
 
 /// Returns a mock that is also the services with credentials. Each names its key after itself and a counter.
 fn with_services() -> Mock {
-    let (mock, mut count) = (Mock::start(None), 0);
+    let mock = Mock::start(None);
+    let mut count = 0;
     mock.hook(move |request, _| {
         let is_allowed = request.header("x-aws-ec2-metadata-token") == "ticket";
         let mut key = |name| {

@@ -157,7 +157,8 @@ fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
 
 #[test]
 fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewritten_every_page() {
-    let (scene, address) = (Scene::new(), free_address());
+    let scene = Scene::new();
+    let address = free_address();
     let node = with_value(&scene, "right", address, "right");
     // Only a copy of the directory has the same id.
     let has_id = || node.open("app").integer("SELECT count(cluster_id) FROM dqlite_status") == 1;
@@ -277,7 +278,8 @@ fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
 
 #[test]
 fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused() {
-    let (scene, address) = (Scene::new(), free_address());
+    let scene = Scene::new();
+    let address = free_address();
     let now = || jiff::Timestamp::now().to_string();
     let node = with_value(&scene, "node", address, "a");
     scene.follow(&node, "backup", &[]).after("copied").stop();
@@ -361,7 +363,8 @@ fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
     assert!(!scene.path("s3:").exists());
     let (code, text) = scene.run(&["restore", "-s", &address, "app", "old", "--at", "now"]);
     assert!(code == 1 && text.contains("restore PLACE --at TIME FILE"), "{text}");
-    let (partial, database) = (scene.path("z.db.partial"), "SQLite format 3\0 and more");
+    let partial = scene.path("z.db.partial");
+    let database = "SQLite format 3\0 and more";
     let files = [("a text that is precious", 0o600, true), (database, 0o644, true), (database, 0o600, false)];
     for (content, mode, is_kept) in files {
         fs::write(&partial, content).unwrap();

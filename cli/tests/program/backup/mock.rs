@@ -74,10 +74,12 @@ impl Mock {
         let url =
             format!("http{}://{}", if tls.is_some() { "s" } else { "" }, listener.local_addr().unwrap());
         let mock = Mock { url, state: Arc::default() };
-        let (state, tls) = (Arc::clone(&mock.state), tls.map(Arc::new));
+        let state = Arc::clone(&mock.state);
+        let tls = tls.map(Arc::new);
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
-                let (state, tls) = (Arc::clone(&state), tls.clone());
+                let state = Arc::clone(&state);
+                let tls = tls.clone();
                 std::thread::spawn(move || match tls {
                     Some(tls) => serve(StreamOwned::new(ServerConnection::new(tls).unwrap(), socket), &state),
                     None => serve(socket, &state),
@@ -152,10 +154,12 @@ impl State {
             true => request.path.strip_prefix('/'),
             false => request.path.strip_prefix("/b/"),
         };
-        let (key, query) = (key.unwrap_or_default().to_owned(), &request.query);
+        let key = key.unwrap_or_default().to_owned();
+        let query = &request.query;
         let checksum = || reqsign_core::hash::base64_encode(&md5::compute(&content).0);
         let old = self.objects.get(&key).map(|old| tag(old));
-        let (wanted, is_new) = (request.header("if-match"), request.header("if-none-match") == "*");
+        let wanted = request.header("if-match");
+        let is_new = request.header("if-none-match") == "*";
         match &*request.method {
             "CONNECT" => Answer::new(200, ""),
             _ if !request.header("authorization").contains("Signature=") => {
@@ -200,10 +204,12 @@ impl State {
 
     /// Lists two objects at a time. The token for the next page is the last key, as in Ceph.
     fn list(&self, request: &Request) -> Answer {
-        let (prefix, after) = (&request.query["prefix"], request.query.get("continuation-token"));
+        let prefix = &request.query["prefix"];
+        let after = request.query.get("continuation-token");
         let is_listed = |key: &String| key.strip_prefix(prefix).is_some_and(|name| !name.contains('/'));
         let mut objects = self.objects.iter().filter(|(key, _)| is_listed(key) && Some(*key) > after);
-        let (mut list, mut last) = (String::new(), String::new());
+        let mut list = String::new();
+        let mut last = String::new();
         for (key, content) in objects.by_ref().take(2) {
             last = key.replace('&', "&amp;").replace('<', "&lt;");
             list += &format!("<Contents><Key>{last}</Key><Size>{}</Size></Contents>", content.len());

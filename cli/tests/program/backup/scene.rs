@@ -150,7 +150,8 @@ impl Backup {
 
     /// Waits until it fails with this text.
     pub fn fails(mut self, text: &str) {
-        let (code, output) = (self.wait().code(), self.output());
+        let code = self.wait().code();
+        let output = self.output();
         assert!(code == Some(1) && output.contains(text), "{code:?}: {output}");
     }
 }

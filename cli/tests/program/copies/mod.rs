@@ -78,7 +78,8 @@ impl Site {
 
     /// Lets this shell and sqlite3 read the output of a `.dump`. Returns the files with the results.
     fn read_back(&self, database: &str, dump: &str) -> [PathBuf; 2] {
-        let (name, script) = (format!("{database}-dumped"), self.path("dump.sql"));
+        let name = format!("{database}-dumped");
+        let script = self.path("dump.sql");
         fs::write(&script, self.shell(database, dump)).unwrap();
         let plain = self.path(&name);
         let mut sqlite3 = Command::new("sqlite3");
@@ -131,7 +132,8 @@ fn assert_says(output: &str, expected: &str) {
 fn random_databases_are_the_same_after_each_kind_of_copy() {
     let seeds = std::env::var("COPIES_SEEDS").map_or(3, |seeds| seeds.parse().unwrap());
     for seed in 0..seeds {
-        let (site, name) = (Site::new(), format!("seed-{seed}"));
+        let site = Site::new();
+        let name = format!("seed-{seed}");
         let file = site.path(&name);
         random_database::create(&file, seed);
         // The restore replaces another random database. SQL keeps that in UTF-8, which can store any text.
@@ -383,7 +385,8 @@ fn a_load_into_an_existing_schema_keeps_row_ids() {
 #[test]
 fn an_index_of_another_table_finds_the_right_rows_after_a_load() {
     let site = Site::new();
-    let (table, other) = ("CREATE TABLE docs (x);", "INSERT INTO docs VALUES ('pear');");
+    let table = "CREATE TABLE docs (x);";
+    let other = "INSERT INTO docs VALUES ('pear');";
     let trigger = "CREATE TRIGGER r AFTER INSERT ON docs
                    BEGIN INSERT INTO f (rowid, x) VALUES (new.rowid, new.x); END;";
     for module in ["fts4", "fts5"] {

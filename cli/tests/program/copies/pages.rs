@@ -47,8 +47,9 @@ impl Site {
     fn stop_halfway(&self, verb: &str, file: &str) -> (Child, Client) {
         let request = |operation| Request::Pages(PageRequest { name: "app".into(), operation });
         let lock = || request(Operation::Lock { held: Version::NONE, wait_us: 60_000_000 });
-        let (mut holder, mut next, mut watcher) =
-            (self.connect("app"), self.connect("app"), self.connect("app"));
+        let mut holder = self.connect("app");
+        let mut next = self.connect("app");
+        let mut watcher = self.connect("app");
         let mut wait_for_waiters = |count| {
             let begin = Instant::now();
             while watcher.integer("SELECT count(*) FROM dqlite_statements WHERE waits_for = 'lane'") != count

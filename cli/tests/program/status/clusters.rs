@@ -9,10 +9,12 @@ use tempfile::TempDir;
 
 #[test]
 fn two_clusters_are_named_in_the_first_line_and_the_one_with_most_servers_is_used() {
-    let (large, lone) = (Cluster::with_latency(2, 300), Cluster::with_latency(1, 300));
+    let large = Cluster::with_latency(2, 300);
+    let lone = Cluster::with_latency(1, 300);
     let [first, second, other] =
         [&large.members[0], &large.members[1], &lone.members[0]].map(|member| member.address.to_string());
-    let (most, tie) = (format!("{other},{first},{second}"), format!("{other},{first}"));
+    let most = format!("{other},{first},{second}");
+    let tie = format!("{other},{first}");
     for servers in [&most, &tie] {
         let output = run(&["status", "-s", servers]);
         let shown = text(&output);
@@ -35,9 +37,11 @@ fn two_clusters_are_named_in_the_first_line_and_the_one_with_most_servers_is_use
 
 #[test]
 fn an_id_with_all_64_bits_is_the_same_number_everywhere() {
-    let (id, mut cluster) = (u64::MAX - 4, Cluster::with_latency(1, 300));
+    let id = u64::MAX - 4;
+    let mut cluster = Cluster::with_latency(1, 300);
     cluster.join_as(id, VOTER);
-    let (address, digits) = (cluster.members[0].address.to_string(), id.to_string());
+    let address = cluster.members[0].address.to_string();
+    let digits = id.to_string();
     assert_eq!(code(&run(&["transfer", "-s", &address, &digits])), 0);
     for sql in [
         "SELECT id FROM dqlite_status".into(),
@@ -62,7 +66,8 @@ fn names_and_addresses_that_clients_chose_stay_text() {
     use dqlite::internals::wire::request::{Request, Server};
     let directory = TempDir::new().unwrap();
     let node = TestNode::start(directory.path());
-    let (address, odd) = (node.address.to_string(), "x\x1b[2J\u{9b}\nforged");
+    let address = node.address.to_string();
+    let odd = "x\x1b[2J\u{9b}\nforged";
     let mut client = node.open(odd);
     client.exec("CREATE TABLE t (n)").unwrap();
     // Nothing listens at this abstract socket.

@@ -11,7 +11,8 @@ use crate::store::COPY_MARK;
 
 /// Marks a directory, and returns the reason. Waits for the disk.
 pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
-    let (mark, original) = (directory.join(COPY_MARK), original.escape_debug());
+    let mark = directory.join(COPY_MARK);
+    let original = original.escape_debug();
     let text = format!(
         "a copy: server {id} runs at {original} with another directory, so the one in {} takes no part in \
          the cluster. To add a server, start it with a new directory. To use the data as a cluster of its \

@@ -106,7 +106,9 @@ async fn look_up(connect: &Connect, names: &[String]) -> Vec<String> {
 
 /// Returns the refusal of the only server. `dqlite move` cannot help, because the node does not run.
 fn occupied_at_start(directory: &Path, own: &Peer, former: &str) -> String {
-    let (id, directory, former) = (own.id, directory.display(), former.escape_debug());
+    let id = own.id;
+    let directory = directory.display();
+    let former = former.escape_debug();
     format!(
         "server {id} cannot move: a process at {former} may be this server with another directory. If it is, \
          stop one of the two; if not, stop it or run 'dqlite recover --from {directory} --server {id}@{}'",
@@ -159,8 +161,11 @@ struct Progress {
 impl Moves {
     /// Runs until the node stops, or turns out to be a copy.
     pub async fn run(self) {
-        let (admissions, mut changes) = (&self.membership.admissions, self.membership.changes());
-        let (learned, warned, mut busy_since) = (BTreeSet::new(), BTreeSet::new(), Instant::now());
+        let admissions = &self.membership.admissions;
+        let mut changes = self.membership.changes();
+        let learned = BTreeSet::new();
+        let warned = BTreeSet::new();
+        let mut busy_since = Instant::now();
         let mut progress = Progress { settled: Vec::new(), doubted_at: Instant::now(), learned, warned };
         while !matches!(admissions.decisions().standing, Standing::Copy(_)) {
             let former = self.membership.former_addresses();
@@ -224,8 +229,8 @@ impl Moves {
         }
         let announces = !former.is_empty() && admissions.decisions().standing == Standing::Cleared;
         let answers = probe_all(&self.connect, addresses, announces.then(|| self.own())).await;
-        let (node, configuration) =
-            (Identity::of(&self.membership, &self.records), self.membership.configuration());
+        let node = Identity::of(&self.membership, &self.records);
+        let configuration = self.membership.configuration();
         let decisions = admissions.decisions().clone();
         let round =
             Round { node: &node, configuration: &configuration, decisions: &decisions, answers: &answers };
@@ -247,7 +252,8 @@ impl Moves {
 
     /// Returns the addresses to ask in a round, beside those that the application has named.
     fn addresses(&self, former: &[String], claims: &[Claim], progress: &Progress) -> BTreeSet<String> {
-        let (configuration, known) = (self.membership.configuration(), self.membership.last_known());
+        let configuration = self.membership.configuration();
+        let known = self.membership.last_known();
         let mut addresses: BTreeSet<String> = claims.iter().map(|one| one.server.address.clone()).collect();
         let is_claimed = |id| claims.iter().any(|claim| claim.server.id == id);
         let is_about_strangers = configuration.servers.iter().all(|server| !is_claimed(server.id));
@@ -274,7 +280,8 @@ impl Moves {
         list: &[String],
         progress: &mut Progress,
     ) {
-        let (admissions, own) = (&self.membership.admissions, self.own());
+        let admissions = &self.membership.admissions;
+        let own = self.own();
         if round.runs_outside(list).is_none() {
             admissions.decide(|decisions| decisions.may_be_outside = false);
         }
@@ -284,7 +291,8 @@ impl Moves {
                 progress.settled = former;
             }
             Finding::Original(original) => {
-                let (directory, id) = (self.directory.clone(), own.id);
+                let directory = self.directory.clone();
+                let id = own.id;
                 let recorded = tokio::task::spawn_blocking(move || mark::record(&directory, id, &original));
                 let text = recorded.await.unwrap_or_else(|_| "a copy: another node is this server".into());
                 // Most programs of the C API keep no log, and would learn the reason only when they stop.
@@ -317,8 +325,10 @@ impl Moves {
 
     /// Acts on the verdict about a claim. Returns the server if it has moved.
     async fn judge(&self, round: &Round<'_>, claim: &Claim, progress: &mut Progress) -> Option<Peer> {
-        let (admissions, server) = (&self.membership.admissions, &claim.server);
-        let (id, address) = (server.id, server.address.escape_debug());
+        let admissions = &self.membership.admissions;
+        let server = &claim.server;
+        let id = server.id;
+        let address = server.address.escape_debug();
         let old = round.decisions.address_of(id, round.configuration);
         if old == Some(&server.address) {
             admissions.settle(server);
@@ -357,7 +367,8 @@ impl Moves {
 
     /// Accepts the servers that have `moved`. A leader records all new addresses that it knows.
     async fn accept_moves(&self, round: &Round<'_>, moved: Vec<Peer>, progress: &mut Progress) {
-        let (admissions, configuration) = (&self.membership.admissions, round.configuration);
+        let admissions = &self.membership.admissions;
+        let configuration = round.configuration;
         let recorded = if round.node.leads { round.feasible(round.unrecorded(&moved)) } else { Vec::new() };
         let must_wait = |server: &Peer| configuration.is_voter(server.id) && recorded.contains(server);
         let (barred, accepted): (Vec<Peer>, Vec<Peer>) =
@@ -368,7 +379,8 @@ impl Moves {
         });
         for server in &accepted {
             admissions.settle(server);
-            let (id, address) = (server.id, server.address.escape_debug());
+            let id = server.id;
+            let address = server.address.escape_debug();
             self.records.journal.info(format!("server {id} has moved to {address}"));
         }
         if !recorded.is_empty() {

@@ -21,7 +21,8 @@ fn voters(addresses: &[&str]) -> Configuration {
 }
 
 fn node(id: u64, address: &str) -> Identity {
-    let (own, cluster) = (peer(id, address), voters(&["a:1", "b:1", "c:1"]));
+    let own = peer(id, address);
+    let cluster = voters(&["a:1", "b:1", "c:1"]);
     Identity {
         term: Term(5),
         is_cleared: true,
@@ -64,7 +65,8 @@ fn judge(own: &Identity, new: Answer, old: Answer, third: Answer) -> Verdict {
 
 #[test]
 fn a_server_moves_only_if_it_is_not_at_its_old_address() {
-    let (new, third) = (Answer::Node(node(2, "new:1")), Answer::Node(node(3, "c:1")));
+    let new = Answer::Node(node(2, "new:1"));
+    let third = Answer::Node(node(3, "c:1"));
     for (old, expected) in [
         (Answer::Vacant, MOVED),
         (Answer::Silent, MOVED),
@@ -120,7 +122,8 @@ fn a_minority_that_is_cut_off_gets_no_majority_from_a_copy() {
 #[test]
 fn a_node_at_a_new_address_yields_to_its_original_and_to_no_other_node() {
     let check = |own: Identity, old| in_round(&own, vec![("a:1", old)], |round| round.check_self("a:1", &[]));
-    let (original, doubt) = (Finding::Original("a:1".into()), Finding::Doubt("a:1".into()));
+    let original = Finding::Original("a:1".into());
+    let doubt = Finding::Doubt("a:1".into());
     assert_eq!(check(held(1, "new:1"), Answer::Node(node(1, "a:1"))), original);
     assert_eq!(check(held(1, "new:1"), Answer::Stalled), doubt);
     assert_eq!(check(held(1, "new:1"), Answer::Node(held(1, "a:1"))), doubt);
@@ -219,7 +222,8 @@ fn a_change_has_only_moves_to_addresses_that_become_free() {
 
 #[test]
 fn each_id_is_admitted_at_one_address_until_the_configuration_changes() {
-    let (mut decisions, mut cluster) = (Decisions::default(), node(1, "a:1").cluster);
+    let mut decisions = Decisions::default();
+    let mut cluster = node(1, "a:1").cluster;
     let admitted = |decisions: &Decisions, cluster: &Configuration| {
         ["b:1", "new:1", "new:2"].map(|address| decisions.admit(&peer(2, address), cluster, true))
     };

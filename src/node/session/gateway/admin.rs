@@ -45,7 +45,8 @@ impl Session {
         let is_valid =
             |address: &String| address.len() <= SERVER_ADDRESS_MAX && (server.id == 0 || !address.is_empty());
         let address = address.filter(is_valid).ok_or(failure::INVALID_PARAMETER)?;
-        let (server, membership) = (Peer { id: ServerId(server.id), address }, &self.gateway.membership);
+        let server = Peer { id: ServerId(server.id), address };
+        let membership = &self.gateway.membership;
         match action {
             MoveAction::Identify => {
                 if server.id != ServerId(0) {

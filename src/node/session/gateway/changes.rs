@@ -69,7 +69,8 @@ impl Session {
     ) -> Result<Result<(), Failure>, Closed> {
         let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
         let log = self.gateway.log.clone();
-        let (mut position, mut news) = (after, log.subscribe());
+        let mut position = after;
+        let mut news = log.subscribe();
         loop {
             let Some(permit) = log.permit().await else { return Ok(Err(failure::SHUTTING_DOWN.into())) };
             let mut is_waiting = false;
@@ -146,7 +147,8 @@ async fn overdue(log: &LogReader, size: usize) {
 
 /// Returns the transactions of a database.
 fn transactions(entries: &CommittedEntries, database: &Bytes) -> Result<Vec<Transaction>, Closed> {
-    let (now, now_ms) = (SystemTime::now(), clock_ms());
+    let now = SystemTime::now();
+    let now_ms = clock_ms();
     let mut found = Vec::new();
     for (position, Time(applied_ms), entry) in entries.iter() {
         if entry.kind != EntryKind::Command {
@@ -173,7 +175,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_client_keeps_its_permit_only_while_others_can_get_one() {
-        let ((log, _source), minute) = (LogReader::new(), Duration::from_secs(60));
+        let (log, _source) = LogReader::new();
+        let minute = Duration::from_secs(60);
         let mut permits = Vec::new();
         for _ in 0..LOG_READERS_MAX {
             assert!(timeout(minute, overdue(&log, 1 << 20)).await.is_err());

@@ -82,7 +82,8 @@ impl Session {
 
     /// Opens the database of this session.
     pub(super) fn open_connection(&self, name: &Bytes) -> Result<DatabaseConnection, Failure> {
-        let (resources, client) = (&self.gateway.resources, self.client.clone());
+        let resources = &self.gateway.resources;
+        let client = self.client.clone();
         match self.local {
             Some(freshness) => DatabaseConnection::open_local(resources, name, client, freshness),
             None => DatabaseConnection::open(resources, name, client),

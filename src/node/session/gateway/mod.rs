@@ -127,7 +127,9 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
     let period = gateway.resources.leadership.period();
     let polling = BusyPolling::new(gateway.served.clone());
     let activity = gateway.records.sessions.begin(client.address.clone());
-    let (connection, known_roles, out) = (None, Vec::new(), BytesMut::new());
+    let connection = None;
+    let known_roles = Vec::new();
+    let out = BytesMut::new();
     let mut session = Session {
         client,
         gateway,
@@ -250,7 +252,8 @@ impl Session {
         let outcome = match request {
             Ok(mut request) => {
                 if let Some(params) = request.params_mut() {
-                    (params.is_exact, executes_sql) = (self.options.exact_values, true);
+                    params.is_exact = self.options.exact_values;
+                    executes_sql = true;
                 }
                 self.answer(request).await?
             }
@@ -317,7 +320,8 @@ impl Session {
     ) -> Result<Result<Option<Query>, Failure>, Closed> {
         self.suspend();
         let blocks_writers = self.connection.is_some() && query.as_ref().is_some_and(Query::blocks_writers);
-        let (begin, limit) = (blocks_writers.then(Instant::now), *patience);
+        let begin = blocks_writers.then(Instant::now);
+        let limit = *patience;
         let transaction_timeout = if blocks_writers { None } else { self.transaction_timeout() };
         let refusal =
             self.connection.as_ref().filter(|_| blocks_writers).map(|own| own.writer_refused(limit));
@@ -332,12 +336,14 @@ impl Session {
             }
             Ok(()) = self.period.changed() => {
                 drop(query);
-                (self.connection, self.pages) = (None, None);
+                self.connection = None;
+                self.pages = None;
                 failure::NOT_LEADER.into()
             }
             () = self.client.stalled(transaction_timeout) => {
                 drop(query);
-                (self.connection, self.pages) = (None, None);
+                self.connection = None;
+                self.pages = None;
                 self.has_timed_out = true;
                 failure::TRANSACTION_ENDED.into()
             }
@@ -377,7 +383,8 @@ impl Session {
                 biased;
                 frame = self.client.next_frame() => break frame,
                 Ok(()) = self.period.changed() => {
-                    (self.connection, self.pages) = (None, None);
+                    self.connection = None;
+                    self.pages = None;
                     self.note_waiting();
                 }
                 () = sleep_until(deadline) => {
@@ -432,7 +439,8 @@ impl Session {
     async fn answer(&mut self, request: Request) -> Result<Result<(), Failure>, Closed> {
         if self.period.has_changed().unwrap_or(false) {
             self.period.mark_unchanged();
-            (self.connection, self.pages) = (None, None);
+            self.connection = None;
+            self.pages = None;
         }
         if let Some(wait) = self.wait_in(&request) {
             return Box::pin(self.wait(wait)).await;
@@ -465,7 +473,8 @@ impl Session {
             Request::Prepare { db, sql, schema } => {
                 let allow_tail = schema == Schema::V1;
                 let stmt = self.require_sql()?.connection(db)?.prepare(&sql, allow_tail).await?;
-                let (parameters, tail_offset) = (stmt.parameters, stmt.tail_offset as u64);
+                let parameters = stmt.parameters;
+                let tail_offset = stmt.tail_offset as u64;
                 let stmt = Stmt { db: 0, id: stmt.id, params: parameters, tail_offset };
                 response::stmt(&mut self.out, schema, stmt);
             }
@@ -528,7 +537,8 @@ impl Session {
     async fn await_transfer(&mut self) {
         if self.period.has_changed().unwrap_or(false) {
             // Locks of this session must not prevent the node from following the new leader meanwhile.
-            (self.connection, self.pages) = (None, None);
+            self.connection = None;
+            self.pages = None;
         }
         self.gateway.resources.leadership.transfer_ended().await;
     }

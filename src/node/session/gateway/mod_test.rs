@@ -263,7 +263,8 @@ async fn a_client_that_asks_during_a_transfer_is_answered_when_the_next_leader_i
 async fn the_end_of_leadership_ends_an_open_transaction_and_closes_its_database() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let (mut client, mut other) = (node.open().await, node.open().await);
+    let mut client = node.open().await;
+    let mut other = node.open().await;
     client.exec("CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     node.set_leader(2);
     node.set_leader(1);
@@ -278,7 +279,8 @@ async fn a_transaction_of_a_silent_client_is_rolled_back_and_its_next_request_re
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
     node.gateway.resources.timeouts.set_transaction_ms(60_000);
-    let (mut silent, mut other) = (node.open().await, node.open().await);
+    let mut silent = node.open().await;
+    let mut other = node.open().await;
     silent.exec("CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     pass(Duration::from_secs(40)).await;
     assert_eq!(other.exec("INSERT INTO t VALUES (2)").await.unwrap_err(), failure::DATABASE_LOCKED.into());
@@ -324,7 +326,8 @@ async fn a_client_that_closes_its_sending_side_gets_all_responses_in_order() {
 async fn a_client_that_reads_nothing_leaves_the_only_thread_to_others() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let (mut slow, mut other) = (node.open().await, node.open().await);
+    let mut slow = node.open().await;
+    let mut other = node.open().await;
     let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n";
     slow.send([Request::QuerySql(text(endless))]).await;
     assert!(matches!(slow.receive().await, Some(Ok(Response::Rows(_)))));
@@ -361,7 +364,8 @@ async fn receive_rows(client: &mut TestClient) -> usize {
 async fn an_update_whose_rows_nobody_reads_is_undone_only_after_a_writer_has_waited_in_vain() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let (mut lazy, mut other) = (node.open().await, node.open().await);
+    let mut lazy = node.open().await;
+    let mut other = node.open().await;
     let rows = "WITH s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 20) \
                 INSERT INTO t SELECT 0, zeroblob(1000000) FROM s";
     other.exec("CREATE TABLE t (n, x)").await.unwrap();
@@ -394,7 +398,8 @@ async fn an_update_whose_rows_nobody_reads_is_undone_only_after_a_writer_has_wai
 async fn a_write_that_has_ended_is_committed_once_whether_its_rows_are_read_or_not() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let (mut lazy, mut other) = (node.open().await, node.open().await);
+    let mut lazy = node.open().await;
+    let mut other = node.open().await;
     let rows = "WITH s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 17) \
                 INSERT INTO t SELECT 0, zeroblob(1000000) FROM s";
     other.exec("CREATE TABLE t (n, x)").await.unwrap();
@@ -410,7 +415,8 @@ async fn a_write_that_has_ended_is_committed_once_whether_its_rows_are_read_or_n
 async fn the_beginning_of_an_interrupt_ends_no_query_and_its_rest_must_come_soon() {
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
-    let (mut slow, mut other) = (node.open().await, node.open().await);
+    let mut slow = node.open().await;
+    let mut other = node.open().await;
     slow.exec("CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     let rows = "WITH s(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM s WHERE i < 100) \
                 SELECT zeroblob(100000) FROM s";
@@ -434,7 +440,8 @@ async fn a_transaction_whose_client_reads_no_response_is_rolled_back_like_that_o
     let node = NodeWithoutRaft::new(&VOTERS);
     node.set_leader(1);
     node.gateway.resources.timeouts.set_transaction_ms(60_000);
-    let (mut lazy, mut other) = (node.open().await, node.open().await);
+    let mut lazy = node.open().await;
+    let mut other = node.open().await;
     lazy.exec("CREATE TABLE t (n); BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n";
     lazy.send([Request::QuerySql(text(endless)), Request::ExecSql(text("COMMIT"))]).await;

@@ -30,7 +30,8 @@ impl Session {
             tracking.encode(&mut self.out);
         }
         let options = Options { tracks_commits: tracking.is_some(), ..options };
-        (self.options, self.reported.state) = (options, ConnectionState::initial(last_insert_id));
+        self.options = options;
+        self.reported.state = ConnectionState::initial(last_insert_id);
         options.encode(&mut self.out);
         Ok(())
     }

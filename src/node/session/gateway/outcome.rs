@@ -13,7 +13,8 @@ use crate::wire::outcome::{Outcome, Ticket, Tracking};
 impl Session {
     /// Gives the requests of the database connection ids. Returns `None` if that is not possible.
     pub(super) fn track_commits(&mut self) -> Option<Tracking> {
-        let (mut random, access) = ([0; 8], self.client.access);
+        let mut random = [0; 8];
+        let access = self.client.access;
         // The kernel delivers a few bytes completely or not at all.
         getrandom(&mut random, GetRandomFlags::empty()).ok()?;
         // No id of the connection is 0, which means none.
@@ -43,7 +44,9 @@ impl Session {
     /// Searches the log from the index of the ticket on, until the ids in memory cover the rest. Returns
     /// `None` if the log does not reach back, either.
     async fn search_log(&mut self, ticket: Ticket) -> Option<Outcome> {
-        let (log, mut after, mut outcome) = (&self.gateway.log, ticket.index, Outcome::NotCommitted);
+        let log = &self.gateway.log;
+        let mut after = ticket.index;
+        let mut outcome = Outcome::NotCommitted;
         loop {
             let _permit = log.permit().await?;
             let Found::Entries(found) = log.entries_behind(after).await? else { return None };

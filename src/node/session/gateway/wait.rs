@@ -86,7 +86,8 @@ impl Session {
         if connection.is_in_transaction() {
             return Err(failure::WAIT_IN_TRANSACTION.into());
         }
-        let (database, deadline) = (connection.waited_for(), Instant::now() + aligned(limit, db::clock_ms()));
+        let database = connection.waited_for();
+        let deadline = Instant::now() + aligned(limit, db::clock_ms());
         let resources = self.gateway.resources.clone();
         // The session must also see the end of the leadership, at which it closes its database.
         let mut period = self.period.clone();

@@ -71,7 +71,8 @@ impl World {
     /// Cuts a follower off from its leader until it campaigns. When it gets through again, the leader steps
     /// down, because its disk has no space for a write to the other database.
     fn prepare_abdication(&mut self, leader: usize) {
-        let (other, sim) = ((leader + 1) % self.servers.len(), self.sim());
+        let other = (leader + 1) % self.servers.len();
+        let sim = self.sim();
         let window_us = self.settings.options(leader).vote_window_ms() * 1000;
         let length = self.random.between(window_us, 3 * window_us);
         trace!(self, "server {} gets nothing from {} for {length} us", other + 1, leader + 1);
@@ -109,7 +110,8 @@ impl World {
         let sql = self.insert_sql(value);
         self.fates[database].insert(value, Fate::Unknown);
         self.spawn_on(node, |resources| async move {
-            let (name, watch) = (NAMES[database].into(), Arc::new(|| Verdict::Waiting));
+            let name = NAMES[database].into();
+            let watch = Arc::new(|| Verdict::Waiting);
             if resources.leadership.is_leading() {
                 let mut connection = DatabaseConnection::open(&resources, &name, watch).expect("it opens");
                 let _ = connection.exec_sql(sql.into(), Params::none()).await;

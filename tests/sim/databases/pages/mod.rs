@@ -115,7 +115,8 @@ impl World {
 
     /// Checks the snapshot of a transaction that began when `since` was the newest committed entry.
     fn check_snapshot(&mut self, database: usize, since: Index, snapshot: &Snapshot) {
-        let (index, last) = (Index(snapshot.version.index), self.reference.last());
+        let index = Index(snapshot.version.index);
+        let last = self.reference.last();
         if index > last {
             return self.fail(format!("a page client has version {index}, which is not committed"));
         }
@@ -148,7 +149,8 @@ impl World {
     /// Checks what a client has been told about its commit.
     fn check_outcome(&mut self, id: u64, told: Told) {
         let sent = self.pages.commits.get_mut(&id).expect("it was sent");
-        let (database, value) = (sent.database, sent.value);
+        let database = sent.database;
+        let value = sent.value;
         let fate = match (told, sent.index) {
             (Told::Committed(told), Some(index)) if told == index.0 => {
                 let rows = self.reference.at(index, database).seen.map_or(0, |seen| seen.rows);

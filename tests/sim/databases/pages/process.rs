@@ -48,7 +48,8 @@ struct Connection {
 
 impl Process {
     pub fn new(world: &mut World, scratch: Arc<Vfs>) -> Process {
-        let (random, settings) = (&mut world.random, &world.settings);
+        let random = &mut world.random;
+        let settings = &world.settings;
         let election_us = settings.election_ms * 1000;
         #[allow(unused_mut)]
         let mut cache = Cache::new(random.one_of(&[4, 30, 1000, 1000]));
@@ -96,7 +97,8 @@ impl Process {
 
     /// Runs transactions until one is committed after the last fault.
     pub async fn run_connection(self: Rc<Process>) {
-        let (sim, mut connection) = (&self.sim, Connection { process: self.clone(), link: None });
+        let sim = &self.sim;
+        let mut connection = Connection { process: self.clone(), link: None };
         loop {
             sim.sleep(sim.between(self.think_us)).await;
             let is_last = sim.with(|world| world.recovering).await;
@@ -123,8 +125,9 @@ impl Process {
 impl Connection {
     /// Sends a request to a server that regards itself as the leader. Sometimes the connection breaks.
     async fn call(&mut self, operation: Operation) -> Result<Answer, Attempt> {
-        let (sim, route, name) =
-            (&self.process.sim, self.process.route.clone(), NAMES[self.process.database]);
+        let sim = &self.process.sim;
+        let route = self.process.route.clone();
+        let name = NAMES[self.process.database];
         let mut link = match self.link.take() {
             Some(link) => link,
             None => {
@@ -163,12 +166,14 @@ impl Connection {
     /// Asks for a lease and holds it until it is due. The next request returns it.
     async fn hold_lease(&mut self) -> Option<()> {
         let process = self.process.clone();
-        let (sim, cache) = (&process.sim, &process.cache);
+        let sim = &process.sim;
+        let cache = &process.cache;
         if self.link.is_none() {
             // The lease counts from the sending, which the time for a new connection would hide.
             self.current(Operation::Version { held: Version::NONE, max_age_ms: 0 }).await?;
         }
-        let (held, sent) = (cache.borrow().snapshot(), process.clock());
+        let held = cache.borrow().snapshot();
+        let sent = process.clock();
         let current = self.current(Operation::Watch { held: held.version }).await?;
         let lease = Duration::from_micros(current.lease_us);
         if cache.borrow_mut().apply(&held, &current).is_some() {
@@ -186,7 +191,9 @@ impl Connection {
     /// Begins a transaction: under the lease, with VERSION, or with LOCK if it `waits_for_lock`.
     async fn begin(&mut self, waits_for_lock: bool) -> Option<Snapshot> {
         let process = self.process.clone();
-        let (sim, cache, database) = (&process.sim, &process.cache, process.database);
+        let sim = &process.sim;
+        let cache = &process.cache;
+        let database = process.database;
         let since = sim.with(|world| world.reference.last()).await;
         let mut snapshot = cache.borrow().leased(process.clock()).filter(|_| !waits_for_lock);
         snapshot.iter().for_each(|_| process.count("page client begins under its lease"));
@@ -213,7 +220,9 @@ impl Connection {
     /// Returns consecutive pages of a snapshot, from the cache or from the leader.
     async fn pages(&mut self, snapshot: &Snapshot, first: u32, last: u32) -> Option<Vec<(u32, Page)>> {
         let process = self.process.clone();
-        let (version, database, mut pages) = (snapshot.version, process.database, Vec::new());
+        let version = snapshot.version;
+        let database = process.database;
+        let mut pages = Vec::new();
         while let Some(next) = Some(first + pages.len() as u32).filter(|next| *next <= last) {
             if let Some(page) = process.cache.borrow().get(snapshot, next) {
                 pages.push((next, *page));
@@ -243,7 +252,8 @@ impl Connection {
 
     /// Reads some pages in one transaction, with pauses in which the database may change.
     async fn read(&mut self) -> Option<()> {
-        let (sim, snapshot) = (self.process.sim.clone(), self.begin(false).await?);
+        let sim = self.process.sim.clone();
+        let snapshot = self.begin(false).await?;
         loop {
             let first = sim.between((1, snapshot.size.into())) as u32;
             self.pages(&snapshot, first, (first + 1).min(snapshot.size)).await?;
@@ -258,7 +268,8 @@ impl Connection {
     /// Inserts a value. Returns `None` unless that is known to be committed.
     async fn write(&mut self) -> Option<()> {
         let process = self.process.clone();
-        let (sim, database) = (&process.sim, process.database);
+        let sim = &process.sim;
+        let database = process.database;
         let is_immediate = sim.permille(600);
         let mut snapshot = self.begin(is_immediate).await?;
         let pages = self.pages(&snapshot, 1, snapshot.size).await?;
@@ -290,7 +301,8 @@ impl Connection {
 
     /// Sends a commit until its outcome is known. Returns `None` if it stays unknown.
     async fn commit(&mut self, snapshot: &Snapshot, commit: Commit) -> Option<Told> {
-        let (process, mut repetition) = (self.process.clone(), Repetition::default());
+        let process = self.process.clone();
+        let mut repetition = Repetition::default();
         for _ in 0..COPIES_MAX {
             let attempt = match self.call(Operation::Commit(commit.clone())).await {
                 Ok(Answer::Committed(committed)) => {

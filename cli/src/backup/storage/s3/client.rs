@@ -88,7 +88,9 @@ pub struct Content<'a> {
 impl<'a> Content<'a> {
     /// Computes the checksums.
     pub fn new(source: Source<'a>) -> io::Result<Content<'a>> {
-        let (mut sha256, mut md5, mut size) = (digest::Context::new(&digest::SHA256), md5::Context::new(), 0);
+        let mut sha256 = digest::Context::new(&digest::SHA256);
+        let mut md5 = md5::Context::new();
+        let mut size = 0;
         let mut reader = BufReader::with_capacity(1 << 16, source.reader()?);
         while let bytes @ [_, ..] = reader.fill_buf()? {
             sha256.update(bytes);
@@ -122,7 +124,8 @@ impl Client {
     /// Sends a request, and returns the answer if it is a success. Sends it again at once if the server names
     /// another region, or if there may be newer credentials.
     pub fn send(&self, request: &Request) -> Result<Response<Body>, Failure> {
-        let (mut may_move, mut may_renew) = (true, true);
+        let mut may_move = true;
+        let mut may_renew = true;
         loop {
             let region = self.region.lock().clone();
             let answer = self.exchange(request, &region)?;
@@ -155,7 +158,8 @@ impl Client {
     /// the status 200, too.
     pub fn put(&self, request: &Request) -> Result<String, Failure> {
         let answer = self.send(request)?;
-        let (tag, kind) = (header(&answer, "etag"), header(&answer, "content-type").unwrap_or_default());
+        let tag = header(&answer, "etag");
+        let kind = header(&answer, "content-type").unwrap_or_default();
         let page = text(answer)?;
         tag.filter(|_| page.is_empty() || !kind.starts_with("text/html")).ok_or_else(|| {
             let page = super::answers::shown(&page);

@@ -170,7 +170,8 @@ impl Credentials {
 
     /// Adds the signature to the headers of a request.
     pub fn sign(&self, request: &mut Parts, region: &str) -> Result<(), Failure> {
-        let (signer, credential) = (RequestSigner::new("s3", region), self.get()?);
+        let signer = RequestSigner::new("s3", region);
+        let credential = self.get()?;
         let signed = block_on(signer.sign_request(&self.context, request, Some(&credential), None));
         signed.map_err(|error| io::Error::other(format!("cannot sign a request: {}", explain(&error))).into())
     }
@@ -279,7 +280,8 @@ mod tests {
 
     #[test]
     fn the_role_of_the_instance_is_the_last_choice_and_only_for_aws() {
-        let (id, secret) = (("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b"));
+        let id = ("AWS_ACCESS_KEY_ID", "a");
+        let secret = ("AWS_SECRET_ACCESS_KEY", "b");
         assert_eq!(selected(&[], true), Ok(Source::Instance));
         assert_eq!(selected(&[], false), Err(NONE.into()));
         assert_eq!(selected(&[("AWS_EC2_METADATA_DISABLED", "True")], true), Err(NONE.into()));

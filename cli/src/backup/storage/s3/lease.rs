@@ -77,9 +77,11 @@ pub fn acquire(client: Arc<Client>, work: &File, waiting: &dyn Fn(&str)) -> io::
     let writer = hex::encode(random.map_err(|_| io::Error::other("there are no random numbers"))?.expose());
     let read =
         |name| fs::read_to_string(format!("/proc/sys/kernel/{name}")).map(|text| text.trim().to_owned());
-    let (boot, work) = (read("random/boot_id").unwrap_or_else(|_| writer.clone()), work.metadata()?);
+    let boot = read("random/boot_id").unwrap_or_else(|_| writer.clone());
+    let work = work.metadata()?;
     let work = format!("{boot}-{}-{}", work.dev(), work.ino());
-    let (host, pid) = (read("hostname").unwrap_or_default(), std::process::id());
+    let host = read("hostname").unwrap_or_default();
+    let pid = std::process::id();
     let record = Record { writer, host, pid, work, renewals: 0, released: false };
     let mut holder = Holder { client, record, renewed_at: Instant::now(), has_conditions: true };
     holder.take(waiting)?;
@@ -117,7 +119,8 @@ impl Holder {
             let is_free = match (&other, &watched) {
                 (None, _) => true,
                 (Some(other), None) => {
-                    let (other, seconds) = (describe(other), EXPIRY.as_secs());
+                    let other = describe(other);
+                    let seconds = EXPIRY.as_secs();
                     waiting(&format!("Waiting up to {seconds} s for a sign of the last writer, {other}"));
                     false
                 }

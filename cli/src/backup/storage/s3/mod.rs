@@ -93,7 +93,8 @@ impl Storage for Bucket {
     }
 
     fn list(&self) -> io::Result<Vec<Entry>> {
-        let (mut entries, mut token) = (Vec::new(), None);
+        let mut entries = Vec::new();
+        let mut token = None;
         for _ in 0..LIST_PAGES_MAX {
             let mut request = Request::new(Method::GET, "");
             let prefix = self.client.settings.prefix.clone();

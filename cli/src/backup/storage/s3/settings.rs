@@ -88,7 +88,8 @@ impl Settings {
 
     /// Returns the URL of an object, or of the bucket if the name is empty.
     pub fn url(&self, region: &str, name: &str, query: &[(&str, String)]) -> String {
-        let ((scheme, server), bucket) = (self.server(region), utf8_percent_encode(&self.bucket, IN_QUERY));
+        let (scheme, server) = self.server(region);
+        let bucket = utf8_percent_encode(&self.bucket, IN_QUERY);
         let mut url = match self.is_virtual_hosted {
             true => format!("{scheme}://{bucket}.{server}/"),
             false => format!("{scheme}://{server}/{bucket}/"),
@@ -133,8 +134,8 @@ mod tests {
 
     #[test]
     fn aws_gets_virtual_hosted_addresses_and_other_servers_get_paths() {
-        let (endpoint, style) =
-            (("AWS_ENDPOINT_URL", "http://h:9/s3/"), ("AWS_S3_ADDRESSING_STYLE", "virtual"));
+        let endpoint = ("AWS_ENDPOINT_URL", "http://h:9/s3/");
+        let style = ("AWS_S3_ADDRESSING_STYLE", "virtual");
         let cases: [(_, &[_], _); 5] = [
             ("b/a b/ü+~/", &[], "https://b.s3.us-east-1.amazonaws.com/a%20b/%C3%BC%2B~/x"),
             ("b.c", &[("AWS_REGION", "eu-west-1")], "https://s3.eu-west-1.amazonaws.com/b.c/x"),

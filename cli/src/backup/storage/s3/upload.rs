@@ -49,7 +49,8 @@ pub fn upload(client: &Client, file: &File, name: &str, part_size: u64) -> io::R
     }
     let nothing = Content::new(Source::Memory(&[]))?;
     let mut request = Request::new(Method::POST, name);
-    (request.query, request.content) = (vec![("uploads", String::new())], Some(&nothing));
+    request.query = vec![("uploads", String::new())];
+    request.content = Some(&nothing);
     let Begun { id } = persist(|| document("InitiateMultipartUploadResult", &text(client.send(&request)?)?))?;
     let upload = Upload { client, name, id };
     let stored = upload.send_parts(file, size, part_size).and_then(|parts| upload.complete(parts, size));

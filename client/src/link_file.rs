@@ -1,0 +1,212 @@
+//! Link files: one line with the URI of a database of a cluster, which stands where a program expects its
+//! database file.
+//!
+//! ```text
+//! file:app?vfs=dqlite&servers=10.0.0.1:9001,10.0.0.2:9001
+//! ```
+//!
+//! Plain SQLite refuses such a file as "not a database". It takes only files of 0 bytes or 1 byte for empty
+//! databases.
+//!
+//! Programs remove, empty, rename and copy their file. So `dqlite link` names the link's own path in it
+//! ([`ORIGINAL`]), and writes the line once more into a hidden *record* beside it, with the inode of the
+//! directory ([`DIRECTORY`]). Every release passes over parameters that begin with `_`.
+//!
+//! The preloaded library compiles this file too, so it uses nothing else of the crate.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+/// Name of the VFS, as in `vfs=dqlite`.
+pub const VFS_NAME: &str = "dqlite";
+/// Largest link file. It has room for some hundred servers, and for the longest paths of two files.
+pub const LINK_BYTES_MAX: usize = 32 * 1024;
+/// Bytes at the start of a file that tell whether it is a link file.
+pub const START_BYTES: usize = 64;
+/// Parameter with the path at which the link was written. A link at another path is a copy.
+pub const ORIGINAL: &str = "_original";
+/// Parameter of a record with the inode of its directory, which stays when that is moved or mounted
+/// elsewhere.
+pub const DIRECTORY: &str = "_directory";
+/// Parameter that says whether a copy of the link may be used: `warn` or `refuse`.
+pub const COPIES: &str = "copies";
+
+const SCHEME: &str = "file:";
+const BYTE_ORDER_MARK: &str = "\u{feff}";
+
+/// Whether a file with this start is meant as a link file. No database starts like this.
+pub fn is_link(start: &[u8]) -> bool {
+    let start = start.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(start);
+    start.trim_ascii_start().starts_with(SCHEME.as_bytes())
+}
+
+/// Returns the path of the record of a link. It is hidden, so that `rm app.db*` spares it.
+pub fn record_path(link: &Path) -> PathBuf {
+    let mut name = OsString::from(".");
+    name.push(link.file_name().unwrap_or_default());
+    name.push(".dqlite");
+    link.with_file_name(name)
+}
+
+/// Whether a file name is a URI for this VFS. A SQLite with URIs turned off passes it on as a path.
+pub fn is_uri(name: &[u8]) -> bool {
+    let query =
+        name.strip_prefix(SCHEME.as_bytes()).and_then(|rest| rest.splitn(2, |&byte| byte == b'?').nth(1));
+    query.is_some_and(|query| {
+        query.split(|&byte| byte == b'&').any(|pair| pair.strip_prefix(b"vfs=") == Some(VFS_NAME.as_bytes()))
+    })
+}
+
+/// Returns the URI that a file name is, or that ends it as in the path which SQLite reports for a URI.
+pub fn uri_in(name: &[u8]) -> Option<&[u8]> {
+    let last_part = name.rsplit(|&byte| byte == b'/').next().unwrap_or(name);
+    [name, last_part].into_iter().find(|text| is_uri(text))
+}
+
+/// URI of a database, with its escapes decoded.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Uri {
+    /// Name of the database in its cluster.
+    pub name: String,
+    /// Names and values of the parameters.
+    pub parameters: Vec<(String, String)>,
+}
+
+impl Uri {
+    /// Reads a link file. Editors may add a byte order mark, carriage returns and empty lines.
+    pub fn from_link(content: &[u8]) -> Result<Uri, String> {
+        if content.len() > LINK_BYTES_MAX {
+            return Err(format!("a link file has at most {LINK_BYTES_MAX} bytes"));
+        }
+        let text = std::str::from_utf8(content).map_err(|_| "a link file must be UTF-8")?;
+        let line = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).trim_ascii();
+        if line.contains(char::is_control) {
+            return Err("a link file has one line, without control characters".into());
+        }
+        let uri = Uri::parse(line)?;
+        match uri.parameter("vfs") {
+            Some(VFS_NAME) => Ok(uri),
+            _ => Err(format!("the URI in a link file needs vfs={VFS_NAME}")),
+        }
+    }
+
+    /// Parses a URI by the rules of SQLite.
+    pub fn parse(text: &str) -> Result<Uri, String> {
+        let rest = text.strip_prefix(SCHEME).ok_or("a URI begins with file:")?;
+        let rest = rest.split('#').next().unwrap_or(rest);
+        let (mut path, query) = rest.split_once('?').unwrap_or((rest, ""));
+        if let Some(behind) = path.strip_prefix("//") {
+            let (host, absolute) = behind.split_at(behind.find('/').unwrap_or(behind.len()));
+            if !matches!(host, "" | "localhost") {
+                return Err(
+                    "servers belong into the parameters: file:NAME?vfs=dqlite&servers=HOST:PORT".into()
+                );
+            }
+            path = absolute;
+        }
+        let pairs = query.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let parameters = pairs
+            .filter(|(name, _)| !name.is_empty())
+            .map(|(name, value)| Ok((decode(name)?, decode(value)?)))
+            .collect::<Result<_, String>>()?;
+        Ok(Uri { name: decode(path)?, parameters })
+    }
+
+    /// Returns the value of a parameter.
+    pub fn parameter(&self, name: &str) -> Option<&str> {
+        self.pairs().find(|(other, _)| *other == name).map(|(_, value)| value)
+    }
+
+    /// Adds a parameter, or replaces its value.
+    pub fn set(&mut self, name: &str, value: &str) {
+        match self.parameters.iter_mut().find(|(other, _)| other == name) {
+            Some((_, old)) => *old = value.into(),
+            None => self.parameters.push((name.into(), value.into())),
+        }
+    }
+
+    /// Returns the names and values of the parameters.
+    pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.parameters.iter().map(|(name, value)| (name.as_str(), value.as_str()))
+    }
+}
+
+impl fmt::Display for Uri {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // Two slashes at the start of the name would introduce a host.
+        write!(f, "{SCHEME}{}", encode(&self.name).replace('/', "%2F"))?;
+        for (position, (name, value)) in self.pairs().enumerate() {
+            write!(f, "{}{}={}", if position == 0 { '?' } else { '&' }, encode(name), encode(value))?;
+        }
+        Ok(())
+    }
+}
+
+fn encode(text: &str) -> String {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~/:,@[]".contains(&byte);
+    text.bytes()
+        .map(|byte| if is_plain(byte) { char::from(byte).into() } else { format!("%{byte:02X}") })
+        .collect()
+}
+
+/// Replaces the escapes. As in SQLite, a percent sign without two hexadecimal digits stands for itself.
+fn decode(text: &str) -> Result<String, String> {
+    let mut rest = text.as_bytes();
+    let mut bytes = Vec::new();
+    while let Some((&first, behind)) = rest.split_first() {
+        let digit = |position: usize| char::from(*behind.get(position)?).to_digit(16);
+        match (first, digit(0), digit(1)) {
+            (b'%', Some(high), Some(low)) => {
+                bytes.push((high * 16 + low) as u8);
+                rest = &behind[2..];
+            }
+            _ => {
+                bytes.push(first);
+                rest = behind;
+            }
+        }
+    }
+    let decoded = String::from_utf8(bytes).ok().filter(|decoded| !decoded.contains('\0'));
+    decoded.ok_or_else(|| format!("{text} is not UTF-8, or contains %00"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LINE: &str = "file:app?vfs=dqlite&servers=a:1,[::1]:2";
+
+    #[test]
+    fn a_link_file_may_be_saved_by_any_editor() {
+        for (before, behind) in [("", ""), ("", "\n"), ("\u{feff}", "\r\n"), ("\n ", " \n\n")] {
+            let content = format!("{before}{LINE}{behind}");
+            assert!(is_link(content.as_bytes()));
+            assert_eq!(Uri::from_link(content.as_bytes()).unwrap().to_string(), LINE);
+        }
+        assert!(!is_link(b"SQLite format 3\0") && !is_link(b""));
+    }
+
+    #[test]
+    fn a_wrong_link_file_is_refused() {
+        let two_lines = format!("{LINE}\n{LINE}");
+        let long = format!("{LINE}{}", ",a:1".repeat(LINK_BYTES_MAX));
+        for content in
+            [&two_lines, &long, "file:app?servers=a:1", "file://a:1/app?vfs=dqlite", "file:%00?vfs=dqlite"]
+        {
+            assert!(Uri::from_link(content.as_bytes()).is_err(), "{content}");
+        }
+    }
+
+    #[test]
+    fn any_text_survives_a_link_file() {
+        for text in ["//a b", "a?b#c&d=e", "100%", "%41", "ä\n"] {
+            let parameters = vec![("vfs".into(), "dqlite".into()), ("cert".into(), text.into())];
+            let uri = Uri { name: text.into(), parameters };
+            assert_eq!(Uri::from_link(uri.to_string().as_bytes()).as_ref(), Ok(&uri));
+            assert!(is_uri(uri.to_string().as_bytes()));
+        }
+        assert_eq!(Uri::parse("file:///a%2%41#b").unwrap().name, "/a%2A");
+        assert!(!is_uri(b"file:app?vfs=dqlite2") && !is_uri(b"app?vfs=dqlite"));
+    }
+}

@@ -1,0 +1,245 @@
+//! Request of a page client on its way to whichever server leads, until its time limit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use rustix::event::PollFlags;
+
+use super::database::Database;
+use super::link::{Link, Wait, until};
+use super::now;
+use super::route::cause;
+use super::socket::Socket;
+use crate::connection::unexpected;
+use crate::error::{CallError, Cause};
+use crate::leader::census::Listing;
+use crate::leader::search::{ANSWER_TIMEOUT, listing};
+use crate::wire::failure::TOO_MANY_CLIENTS;
+use crate::wire::request::Request;
+use crate::wire::response::Response;
+
+/// Silence of the leader after which a client looks for another one. A server that is stopped or cut off
+/// never answers.
+const DOUBT: Duration = Duration::from_millis(500);
+/// Age of the list of servers at which a client asks for it before a request.
+const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
+/// Longest search for the leader by a reader that accepts an old state, and its wait for each other server.
+const STAND_IN_DELAY: Duration = Duration::from_secs(1);
+/// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
+const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
+/// First pause between two attempts. It doubles up to [`PAUSE_MAX`].
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+const PAUSE_MAX: Duration = Duration::from_millis(100);
+/// End of the text for an attempt that the time limit has cut off.
+pub(super) const TOO_LATE: &str = "has not answered within the time limit";
+
+/// Attempts of one request.
+pub(super) struct Call<'a> {
+    database: &'a Database,
+    deadline: Duration,
+    /// Time at which a link that is still silent is replaced, although its server leads and can be reached.
+    /// After a network has lost packets for long, TCP waits as long again before it repeats them.
+    renewal: Duration,
+    /// Link of the last attempt, if it can take another request.
+    link: Option<Link>,
+    pause: Duration,
+    /// Number of servers that were tried in place of the leader.
+    stand_ins: usize,
+    /// Time at which the last attempt has begun to send.
+    pub(super) sent: Duration,
+    /// Whether the last attempt has searched for the leader.
+    pub(super) has_searched: bool,
+}
+
+impl<'a> Call<'a> {
+    /// Prepares a request. `link` is the one that holds the write lock, if any does.
+    pub(super) fn new(database: &'a Database, link: Option<Link>, limit: Duration) -> Call<'a> {
+        let sent = now();
+        let link = link.filter(|link| !link.socket.is_inherited());
+        Call {
+            database,
+            deadline: sent + limit,
+            renewal: sent + limit / 4,
+            link,
+            pause: Duration::ZERO,
+            stand_ins: 0,
+            sent,
+            has_searched: false,
+        }
+    }
+
+    /// Sends the request once with `send`, and returns the answer. [`CallError::Misuse`] means that the
+    /// server does not know the requests of page clients, and has done nothing.
+    pub(super) fn attempt(
+        &mut self,
+        send: impl FnOnce(&mut Link, Wait<'_>) -> Result<(), CallError>,
+    ) -> Result<Response, CallError> {
+        let mut link = self.link().map_err(CallError::NotSent)?;
+        self.sent = now();
+        let address = link.address.clone();
+        let mut wait = self.supervision(&address);
+        let answer = match send(&mut link, &mut wait).and_then(|()| link.receive(&mut wait)) {
+            Ok(Response::Servers(_)) => Err(unsupported(&address)),
+            Err(CallError::Refused(error)) if error.is_unknown_format() => Err(unsupported(&address)),
+            Ok(response @ (Response::Version(_) | Response::Pages(_) | Response::Committed(_))) => {
+                Ok(response)
+            }
+            Ok(other) => Err(unexpected(&other)),
+            // The node has done nothing, and has room again when other clients leave.
+            Err(CallError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
+                Err(CallError::NotSent(Cause::Refused(error)))
+            }
+            Err(error) => Err(error),
+        };
+        match &answer {
+            Ok(_) => self.link = Some(link),
+            Err(CallError::Refused(error)) if !error.ends_connection() => self.link = Some(link),
+            Err(_) => self.database.with_entry(|entry| entry.forget_leader(&address)),
+        }
+        answer
+    }
+
+    /// Pauses before the next attempt. Returns `false` at the time limit.
+    pub(super) fn may_repeat(&mut self) -> bool {
+        std::thread::sleep(self.pause.min(self.deadline.saturating_sub(now())));
+        self.pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
+        now() < self.deadline
+    }
+
+    /// Whether the last attempt was answered by a server in place of the leader.
+    pub(super) fn has_stand_in(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.stands_in_until.is_some())
+    }
+
+    /// Takes the link of the last attempt, which the process otherwise keeps for any request.
+    pub(super) fn take_link(&mut self) -> Option<Link> {
+        self.link.take()
+    }
+
+    /// Returns a link to the server that is believed to lead.
+    fn link(&mut self) -> Result<Link, Cause> {
+        self.has_searched = false;
+        if let Some(link) = self.link.take() {
+            return Ok(link);
+        }
+        let (idle, needs_list) = self.database.with_entry(|entry| {
+            let needs_list = self.sent >= entry.listed_at + LIST_REFRESH_PERIOD;
+            if needs_list {
+                // Other threads need not ask meanwhile.
+                entry.listed_at = self.sent;
+            }
+            entry.idle.retain(|link| link.stands_in_until.is_none_or(|until| self.sent < until));
+            (entry.idle.pop(), needs_list)
+        });
+        let (link, listed) = match idle {
+            Some(link) if !needs_list || link.stands_in_until.is_some() => return Ok(link),
+            Some(mut link) => {
+                let address = link.address.clone();
+                let listed = link.call(&Request::Members, &mut self.supervision(&address));
+                let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&address));
+                (link, listed.and_then(listing).inspect_err(forget).map_err(cause)?)
+            }
+            None if self.database.identity.max_age.is_none() => self.connect(self.deadline, needs_list)?,
+            None => {
+                let half = now() + self.deadline.saturating_sub(now()) / 2;
+                match self.connect(half.min(now() + STAND_IN_DELAY), needs_list) {
+                    Ok(connected) => connected,
+                    Err(cause) if cause.is_wrong_cluster() => return Err(cause),
+                    Err(cause) => return self.stand_in().ok_or(cause),
+                }
+            }
+        };
+        self.meet(&link, &listed)?;
+        self.database.with_entry(|entry| {
+            entry.idle.retain(|idle| idle.address == link.address);
+            entry.known.leader = Some(link.address.clone());
+            // A new cluster is about to get its id.
+            entry.listed_at = if listed.is_new { Duration::ZERO } else { now() };
+            if !listed.servers.is_empty() {
+                entry.known.servers = listed.servers;
+            }
+        });
+        Ok(link)
+    }
+
+    /// Takes the id that a server has told. Gives the server up if it belongs to another cluster.
+    fn meet(&self, link: &Link, listed: &Listing) -> Result<(), Cause> {
+        let refusal = self.database.with_entry(|entry| {
+            let refusal = entry.known.meet(&link.address, listed).err()?;
+            entry.forget_leader(&link.address);
+            Some(refusal)
+        });
+        refusal.map_or(Ok(()), Err)
+    }
+
+    /// Connects to the leader. If the list `is_old`, a recovery may have left out the known one since, which
+    /// only a search finds out.
+    fn connect(&mut self, deadline: Duration, is_old: bool) -> Result<(Link, Listing), Cause> {
+        let mut known = self.database.with_entry(|entry| entry.known.clone());
+        let leader = known.leader.clone().unwrap_or_default();
+        if is_old && known.cluster.is_some() && known.servers.len() > 1 {
+            known.leader = None;
+        }
+        self.has_searched = known.leader.is_none();
+        let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&leader));
+        self.database.route.connect(&known, deadline).inspect_err(forget)
+    }
+
+    /// Connects to the next server that can be reached.
+    fn stand_in(&mut self) -> Option<Link> {
+        let route = &self.database.route;
+        let known = self.database.with_entry(|entry| entry.known.clone());
+        let addresses = route.addresses(&known);
+        let (mut link, listed) = (0..addresses.len()).find_map(|_| {
+            let address = &addresses[self.stand_ins % addresses.len()];
+            self.stand_ins += 1;
+            route.stand_in(address, &known, self.deadline.min(now() + STAND_IN_DELAY))
+        })?;
+        self.meet(&link, &listed).ok()?;
+        link.stands_in_until = Some(now() + STAND_IN_PERIOD);
+        Some(link)
+    }
+
+    /// Returns the wait for the server with this address. It ends at the deadline, and as soon as the cluster
+    /// has another leader.
+    fn supervision<'b>(
+        &self,
+        address: &'b Arc<str>,
+    ) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
+        let database = self.database;
+        let deadline = self.deadline;
+        // Only once, because the request may just be slow.
+        let renewal = if now() < self.renewal { self.renewal } else { Duration::MAX };
+        // The answer is not noticed during a search, so the first ones are short.
+        let mut search_limit = DOUBT / 2;
+        move |socket, events| loop {
+            match until(deadline.min(now() + DOUBT))(socket, events) {
+                Err(Cause::Timeout) if now() < deadline => {}
+                Err(Cause::Timeout) => return Err(Cause::Connection(format!("{address} {TOO_LATE}"))),
+                ready => return ready,
+            }
+            let known = database.with_entry(|entry| entry.known.clone());
+            let leader = database.route.search(&known, deadline.min(now() + search_limit));
+            search_limit = (search_limit + DOUBT / 2).min(2 * ANSWER_TIMEOUT);
+            let leader = leader.ok().filter(|leader| leader != address || now() >= renewal);
+            if let Some(leader) = leader.filter(|_| until(Duration::ZERO)(socket, events).is_err()) {
+                return Err(Cause::Connection(format!("{address} does not answer, and {leader} leads")));
+            }
+        }
+    }
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        if let Some(link) = self.link.take() {
+            self.database.with_entry(|entry| entry.keep(link));
+        }
+    }
+}
+
+fn unsupported(address: &str) -> CallError {
+    CallError::Misuse(format!(
+        "the leader {address} runs C dqlite or an older release of this library, and serves no pages: \
+         upgrade it, or transfer the leadership to a server that is upgraded"
+    ))
+}

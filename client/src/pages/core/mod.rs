@@ -1,0 +1,38 @@
+//! Decisions of a page client, without sockets, threads and clocks, so that the simulator can run them. A
+//! time is the [`Duration`](std::time::Duration) since any origin.
+//!
+//! ```text
+//! begin    Cache::leased, or else: held = Cache::snapshot; VERSION; Cache::apply
+//! read     Cache::get, or else: READ; Cache::insert
+//! write    LOCK; COMMIT for as long as Repetition::decide says so; Cache::committed
+//! lease    Demand::note_read; WATCH; Cache::apply; Cache::take_lease; EMPTY; Cache::end_lease; any request
+//! ```
+
+mod cache;
+mod demand;
+mod repetition;
+
+pub use cache::{Cache, Snapshot, set_memory_low};
+pub use demand::Demand;
+pub use repetition::{Attempt, Decision, Repetition};
+
+/// Known defect that the simulator switches on, to prove that it finds it.
+#[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClientDefect {
+    /// The cache keeps the last of the pages that have changed.
+    CacheKeepsChangedPage,
+    /// A lease counts from the arrival of the answer instead of the sending of the request.
+    LeaseCountsFromAnswer,
+    /// A lease is used after it was returned.
+    LeaseOutlivesReturn,
+}
+
+impl ClientDefect {
+    /// All defects.
+    pub const ALL: &[ClientDefect] = &[
+        ClientDefect::CacheKeepsChangedPage,
+        ClientDefect::LeaseCountsFromAnswer,
+        ClientDefect::LeaseOutlivesReturn,
+    ];
+}

@@ -1,0 +1,273 @@
+//! Connection of a page client to a server: frames over a [`Socket`], with or without TLS.
+
+use std::io::{self, ErrorKind, Write};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use rustix::event::PollFlags;
+#[cfg(feature = "tls")]
+use tokio_rustls::rustls::ClientConnection;
+
+use super::socket::Socket;
+use super::{Page, now};
+use crate::error::{CallError, Cause, SqlError};
+use crate::net::addr::BindAddress;
+use crate::net::resolver;
+#[cfg(feature = "tls")]
+use crate::net::tls::{Tls, explained};
+use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::wire::handshake::{self, Protocol};
+use crate::wire::request::Request;
+use crate::wire::response::{ClusterFormat, Response};
+
+/// Size of the buffer for answers in bytes: enough for one page.
+const RECEIVE_SIZE: usize = 8 << 10;
+/// Size of the pieces in which the pages of a transaction are sent, in bytes.
+const SEND_SIZE: usize = 64 << 10;
+/// Largest answer in bytes: the numbers of 16 million changed pages.
+const ANSWER_SIZE_MAX: u64 = 64 << 20;
+/// Time for which a thread polls for an answer if the last one took less. A node on the same machine answers
+/// sooner than a sleeping processor wakes up.
+const ANSWER_POLLING: Duration = Duration::from_micros(60);
+
+/// Function that waits until a socket is ready, or says why the caller gives up.
+pub(super) type Wait<'a> = &'a mut dyn FnMut(&Socket, PollFlags) -> Result<(), Cause>;
+
+/// Returns the [`Wait`] that gives up at a deadline.
+pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> {
+    move |socket, events| match socket.wait(events, deadline) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(Cause::Timeout),
+        Err(error) => Err(Cause::Connection(format!("cannot wait for a server: {error}"))),
+    }
+}
+
+/// Connection with at most one request under way.
+pub(super) struct Link {
+    pub(super) socket: Socket,
+    pub(super) address: Arc<str>,
+    /// Time until which the server is asked instead of a leader that was not found, by readers that accept
+    /// an old state.
+    pub(super) stands_in_until: Option<Duration>,
+    #[cfg(feature = "tls")]
+    tls: Option<Box<ClientConnection>>,
+    received: Vec<u8>,
+    /// Bytes that are sent next.
+    pub(super) out: BytesMut,
+    /// Whether the last answer has come within [`ANSWER_POLLING`].
+    was_quick: bool,
+}
+
+impl Link {
+    /// Connects to a server. The version of the protocol is sent with the first request.
+    pub(super) fn dial(address: &Arc<str>, deadline: Duration) -> Result<Link, Cause> {
+        let socket = connect(address, deadline)
+            .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
+        Ok(Link {
+            socket,
+            address: address.clone(),
+            stands_in_until: None,
+            #[cfg(feature = "tls")]
+            tls: None,
+            received: Vec::new(),
+            out: BytesMut::from(&Protocol::Current.encode()[..]),
+            was_quick: false,
+        })
+    }
+
+    /// Performs the handshake of TLS.
+    #[cfg(feature = "tls")]
+    pub(super) fn encrypt(&mut self, tls: &Tls, wait: Wait<'_>) -> Result<(), Cause> {
+        let failed = |error| failed(&self.address, &explained(error));
+        let begun = {
+            let _certificates = super::process::certificates();
+            tls.begin(&self.address)
+        };
+        let mut connection = Box::new(begun.map_err(failed)?);
+        while connection.is_handshaking() {
+            let progress = {
+                let _certificates = super::process::certificates();
+                connection.complete_io(&mut &self.socket)
+            };
+            match progress {
+                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(failed(error)),
+                Err(_) if connection.wants_write() => wait(&self.socket, PollFlags::OUT)?,
+                Err(_) => wait(&self.socket, PollFlags::IN)?,
+                Ok(_) => {}
+            }
+        }
+        self.tls = Some(connection);
+        Ok(())
+    }
+
+    /// Whether the idle connection can take a request, as far as this host knows.
+    pub(super) fn is_open(&mut self) -> bool {
+        !self.socket.is_inherited() && matches!(self.try_receive(), Ok(None)) && self.received.is_empty()
+    }
+
+    /// Sends a request and returns its answer.
+    pub(super) fn call(&mut self, request: &Request, wait: Wait<'_>) -> Result<Response, CallError> {
+        self.send(request, wait)?;
+        self.receive(wait)
+    }
+
+    /// Sends a request.
+    pub(super) fn send(&mut self, request: &Request, wait: Wait<'_>) -> Result<(), CallError> {
+        request.encode(&mut self.out).expect("the name is checked, and the rest is small");
+        self.send_pages(&[], &[], wait)
+    }
+
+    /// Sends [`Link::out`], pages and `tail`. After an error the server lacks at least the last byte.
+    pub(super) fn send_pages(
+        &mut self,
+        pages: &[(u32, &Page)],
+        tail: &[u8],
+        wait: Wait<'_>,
+    ) -> Result<(), CallError> {
+        let mut out = std::mem::take(&mut self.out);
+        for (_, page) in pages {
+            if out.len() >= SEND_SIZE {
+                self.write_all(&out, wait).map_err(CallError::NotSent)?;
+                out.clear();
+            }
+            out.extend_from_slice(&page[..]);
+        }
+        out.extend_from_slice(tail);
+        self.write_all(&out, wait).map_err(CallError::NotSent)?;
+        if out.capacity() <= SEND_SIZE {
+            out.clear();
+            self.out = out;
+        }
+        Ok(())
+    }
+
+    fn write_all(&mut self, mut bytes: &[u8], wait: Wait<'_>) -> Result<(), Cause> {
+        loop {
+            match self.write(&mut bytes) {
+                Ok(()) => return Ok(()),
+                Err(error) if error.kind() == ErrorKind::WouldBlock => wait(&self.socket, PollFlags::OUT)?,
+                Err(error) => return Err(failed(&self.address, &error)),
+            }
+        }
+    }
+
+    /// Gives bytes to the kernel until none are left, or it takes no more.
+    fn write(&mut self, bytes: &mut &[u8]) -> io::Result<()> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &mut self.tls {
+            while !bytes.is_empty() || tls.wants_write() {
+                *bytes = &bytes[tls.writer().write(bytes)?..];
+                tls.write_tls(&mut &self.socket)?;
+            }
+        }
+        while !bytes.is_empty() {
+            *bytes = &bytes[(&self.socket).write(bytes)?..];
+        }
+        Ok(())
+    }
+
+    /// Waits for the next answer.
+    pub(super) fn receive(&mut self, wait: Wait<'_>) -> Result<Response, CallError> {
+        let polling_end = now() + ANSWER_POLLING;
+        loop {
+            if self.was_quick && now() < polling_end {
+                // The node may need this processor.
+                std::thread::yield_now();
+            } else if self.received.is_empty() || self.missing()? > 0 {
+                wait(&self.socket, PollFlags::IN).map_err(CallError::Lost)?;
+            }
+            if let Some(response) = self.try_receive()? {
+                self.was_quick = now() < polling_end;
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Returns the next answer if it has arrived. FAILURE is an error.
+    pub(super) fn try_receive(&mut self) -> Result<Option<Response>, CallError> {
+        while let missing @ 1.. = self.missing()? {
+            self.received.reserve(missing.max(RECEIVE_SIZE.saturating_sub(self.received.len())));
+            let error = match self.read() {
+                Ok(0) if handshake::is_tls_alert(&self.received) => io::Error::other(handshake::NEEDS_TLS),
+                Ok(0) => ErrorKind::UnexpectedEof.into(),
+                Ok(_) => continue,
+                Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
+                Err(error) => error,
+            };
+            return Err(CallError::Lost(failed(&self.address, &error)));
+        }
+        let header = Header::decode(*self.received.first_chunk().expect("nothing is missing"));
+        let size = HEADER_SIZE + header.body_size() as usize;
+        let body = if size > RECEIVE_SIZE {
+            let rest = self.received.split_off(size);
+            Bytes::from(std::mem::replace(&mut self.received, rest)).slice(HEADER_SIZE..)
+        } else {
+            let body = Bytes::copy_from_slice(&self.received[HEADER_SIZE..size]);
+            self.received.drain(..size);
+            body
+        };
+        match Response::decode(header, body, ClusterFormat::V1).map_err(|error| self.invalid(error))? {
+            Response::Failure { code, message } => Err(CallError::Refused(SqlError::new(code, &message))),
+            response => Ok(Some(response)),
+        }
+    }
+
+    /// Returns the number of bytes that the next header or its frame lacks.
+    fn missing(&self) -> Result<usize, CallError> {
+        let size = self.received.first_chunk().map_or(0, |header| Header::decode(*header).body_size());
+        if size > ANSWER_SIZE_MAX {
+            return Err(self.invalid(format_args!("it has {size} bytes")));
+        }
+        Ok((HEADER_SIZE + size as usize).saturating_sub(self.received.len()))
+    }
+
+    /// Appends bytes to those received. Returns 0 at the end of the stream.
+    fn read(&mut self) -> io::Result<usize> {
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &mut self.tls {
+            loop {
+                // All that is decrypted is taken, because the socket gives no further sign of it.
+                let state = tls.process_new_packets().map_err(|error| explained(io::Error::other(error)))?;
+                let start = self.received.len();
+                let size = state.plaintext_bytes_to_read();
+                if size > 0 {
+                    self.received.resize(start + size, 0);
+                    return io::Read::read_exact(&mut tls.reader(), &mut self.received[start..])
+                        .map(|()| size);
+                }
+                if tls.read_tls(&mut &self.socket)? == 0 {
+                    return Ok(0);
+                }
+            }
+        }
+        self.socket.receive(&mut self.received)
+    }
+
+    /// Returns the error for an answer that breaks the protocol.
+    pub(super) fn invalid(&self, problem: impl std::fmt::Display) -> CallError {
+        CallError::Lost(Cause::Connection(format!("the answer of {} is invalid: {problem}", self.address)))
+    }
+}
+
+fn failed(address: &str, error: &io::Error) -> Cause {
+    Cause::Connection(match error.kind() {
+        ErrorKind::UnexpectedEof => format!("{address} has closed the connection"),
+        _ => format!("the connection to {address} has failed: {error}"),
+    })
+}
+
+fn connect(address: &str, deadline: Duration) -> io::Result<Socket> {
+    let targets: Vec<_> = match address.parse() {
+        Ok(BindAddress::Abstract(name)) => return Socket::connect_abstract(&name),
+        Ok(BindAddress::Tcp(target)) => vec![target],
+        _ => resolver::look_up_blocking(address, deadline.saturating_sub(now()))?,
+    };
+    let mut connected = Err(io::Error::other("the name has no address"));
+    for (tried, target) in targets.iter().enumerate() {
+        // An address that swallows packets must leave time for the others.
+        let share = deadline.saturating_sub(now()) / (targets.len() - tried) as u32;
+        connected = connected.or_else(|_| Socket::connect(*target, now() + share));
+    }
+    connected
+}

@@ -1,0 +1,302 @@
+//! Parameters of the URI of a database.
+//!
+//! | parameter | value | default |
+//! |---|---|---|
+//! | `servers` | addresses with commas between them, or `file://PATH` of a `cluster.yaml` | |
+//! | `cert`, `key` | PEM files, for a cluster that encrypts its connections | none |
+//! | `timeout` | seconds, or as in `500ms`, `30s`, `2m` | `20s` |
+//! | `cache_size` | bytes with a unit, as in `500kB`, `64MiB` | `64MiB` |
+//! | `lease` | `0` or `1` | `1` |
+//! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
+//! | `copies` | `warn` or `refuse`: what a copy of a link file does | `warn` |
+//! | `cluster` | id of the cluster | the first one that is met |
+//! | `_cluster` | the same, as `dqlite link` records it. Earlier releases pass over it | |
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use super::PAGE_SIZE;
+use super::error::{CANTOPEN, Error};
+use crate::cluster_id::{ClusterId, InvalidClusterId};
+use crate::config::{CALL_TIMEOUT_MS, DATABASE_NAME_MAX};
+
+const CACHE_SIZE: u64 = 64 << 20;
+/// Memory of a cached page with the entries that find it, in bytes.
+const CACHED_PAGE_SIZE: u64 = PAGE_SIZE as u64 + 96;
+/// Longest duration. Adding it to the time of a clock cannot overflow.
+const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+
+const OWN: [&str; 9] =
+    ["servers", "cert", "key", "timeout", "cache_size", "lease", "max_age", "copies", "cluster"];
+/// Parameters that SQLite documents or that its VFS for files reads, and that change nothing here.
+const OF_SQLITE: [&str; 5] = ["vfs", "psow", "modeof", "8_3_names", "exclusive"];
+
+/// Age of the state that a read transaction accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MaxAge {
+    Limit(Duration),
+    Any,
+}
+
+impl MaxAge {
+    /// Returns the value for the request VERSION.
+    pub(super) fn milliseconds(self) -> u64 {
+        match self {
+            MaxAge::Limit(age) => age.as_millis() as u64,
+            MaxAge::Any => u64::MAX,
+        }
+    }
+}
+
+/// Options that sessions must have in common to share a cache.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Identity {
+    pub(super) name: String,
+    /// Addresses and files, sorted.
+    pub(super) servers: Vec<Source>,
+    /// Certificate and key.
+    pub(super) tls: Option<(PathBuf, PathBuf)>,
+    pub(super) max_age: Option<MaxAge>,
+    pub(super) cluster: Option<ClusterId>,
+}
+
+/// Item of the parameter `servers`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    Address(String),
+    File(PathBuf),
+}
+
+/// Name of a database, and the parameters of its URI.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Options {
+    pub(super) identity: Identity,
+    pub(super) timeout: Duration,
+    pub(super) cache_pages: usize,
+    pub(super) uses_leases: bool,
+    has_read_only_mode: bool,
+    wants_no_locks: bool,
+}
+
+impl Options {
+    /// Checks the name and the decoded parameters. Of two with the same name the first counts, as in SQLite.
+    /// Names that begin with `_` belong to drivers.
+    pub fn parse<'a>(
+        name: &str,
+        parameters: impl IntoIterator<Item = (&'a str, &'a str)>,
+    ) -> Result<Options, Error> {
+        let fail = |message: String| Error::new(CANTOPEN, name, message);
+        if name.is_empty() || name.len() > DATABASE_NAME_MAX || name.contains('\0') {
+            return Err(fail(format!("a name has 1 to {DATABASE_NAME_MAX} bytes, and no NUL")));
+        }
+        let mut options = Options {
+            identity: Identity {
+                name: name.to_owned(),
+                servers: Vec::new(),
+                tls: None,
+                max_age: None,
+                cluster: None,
+            },
+            timeout: Duration::from_millis(CALL_TIMEOUT_MS),
+            cache_pages: pages_in(CACHE_SIZE),
+            uses_leases: true,
+            has_read_only_mode: false,
+            wants_no_locks: false,
+        };
+        let mut certificate = None;
+        let mut key = None;
+        let parameters: Vec<_> = parameters.into_iter().collect();
+        for (parameter, value) in parameters.into_iter().rev() {
+            let parsed = match parameter {
+                "cert" => path(value).map(|path| certificate = Some(path)),
+                "key" => path(value).map(|path| key = Some(path)),
+                _ => options.set(parameter, value),
+            };
+            // The value of an unknown parameter may be a password.
+            let shown =
+                if OWN.contains(&parameter) { format!(" has the value {value:?}") } else { "".into() };
+            parsed.map_err(|problem| fail(format!("the URI parameter {parameter:?}{shown}: {problem}")))?;
+        }
+        if options.identity.servers.is_empty() {
+            return Err(fail("the URI names no server: add servers=HOST:PORT,HOST:PORT".into()));
+        }
+        if certificate.is_some() != key.is_some() {
+            return Err(fail("the URI has only one of cert=FILE and key=FILE: TLS needs both".into()));
+        }
+        if options.wants_no_locks && !options.is_read_only() {
+            return Err(fail("writing needs locks: remove nolock from the URI, or add mode=ro".into()));
+        }
+        options.identity.tls = certificate.zip(key);
+        Ok(options)
+    }
+
+    fn set(&mut self, parameter: &str, value: &str) -> Result<(), String> {
+        match parameter {
+            "servers" => {
+                let mut servers = value.split(',').map(source).collect::<Result<Vec<_>, _>>()?;
+                servers.sort();
+                servers.dedup();
+                self.identity.servers = servers;
+            }
+            "timeout" => {
+                let timeout = duration(value, Duration::from_secs(1)).filter(|timeout| !timeout.is_zero());
+                self.timeout = timeout.ok_or("expected a duration above 0, as in 500ms, 30s or 2m")?;
+            }
+            "cache_size" => {
+                let size = size(value).ok_or("expected a size with a unit, as in 500kB, 64MiB or 2GB")?;
+                self.cache_pages = pages_in(size);
+            }
+            "lease" => self.uses_leases = boolean(value).ok_or("expected 0 or 1")?,
+            "max_age" if value == "any" => self.identity.max_age = Some(MaxAge::Any),
+            "max_age" => {
+                let age = duration(value, Duration::from_millis(1));
+                let age = age.ok_or("expected milliseconds, a duration such as 2s, or `any`")?;
+                self.identity.max_age = Some(MaxAge::Limit(age));
+            }
+            "copies" if matches!(value, "warn" | "refuse") => {}
+            "copies" => return Err("expected `warn` or `refuse`".into()),
+            "cluster" => {
+                let id = value.parse().map_err(|error: InvalidClusterId| error.to_string())?;
+                self.identity.cluster = Some(id);
+            }
+            // With another value it is a parameter of a driver.
+            "_cluster" => self.identity.cluster = self.identity.cluster.or(value.parse().ok()),
+            "mode" if matches!(value, "ro" | "rw" | "rwc") => self.has_read_only_mode |= value == "ro",
+            "mode" => return Err("expected ro, rw or rwc".into()),
+            "cache" if matches!(value, "shared" | "private") => {}
+            "cache" => return Err("expected shared or private".into()),
+            "immutable" | "readonly_shm" => self.has_read_only_mode |= is_true(value),
+            "nolock" => self.wants_no_locks = is_true(value),
+            _ if OF_SQLITE.contains(&parameter) || parameter.starts_with('_') => {}
+            _ => return Err(format!("it is unknown: beside those of SQLite there are {}", OWN.join(", "))),
+        }
+        Ok(())
+    }
+
+    /// Returns the id of the cluster that the URI names.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.identity.cluster
+    }
+
+    /// Whether the URI forbids writing.
+    pub fn is_read_only(&self) -> bool {
+        self.has_read_only_mode || self.identity.max_age.is_some()
+    }
+}
+
+fn pages_in(size: u64) -> usize {
+    usize::try_from(size / CACHED_PAGE_SIZE).unwrap_or(usize::MAX)
+}
+
+/// Parses a path. The result is absolute, because the file is read again when it changes.
+fn path(text: &str) -> Result<PathBuf, String> {
+    std::path::absolute(text).map_err(|error| format!("expected the path of a file ({error})"))
+}
+
+fn source(text: &str) -> Result<Source, String> {
+    let text = text.trim();
+    if let Some(file) = text.strip_prefix("file://") {
+        return path(file).map(Source::File);
+    }
+    let is_host = |host: &str| !host.is_empty() && !host.contains(|c: char| c.is_whitespace() || c == '/');
+    let is_port = |port: &str| port.parse::<u16>().is_ok_and(|port| port != 0);
+    let has_port = text.rsplit_once(':').is_some_and(|(host, port)| is_host(host) && is_port(port));
+    if has_port || text.len() > 1 && text.starts_with('@') {
+        Ok(Source::Address(text.to_owned()))
+    } else {
+        Err("expected HOST:PORT with commas between them, or file://PATH of a cluster.yaml".into())
+    }
+}
+
+/// Parses the words that SQLite accepts for a boolean parameter.
+fn boolean(text: &str) -> Option<bool> {
+    match &*text.to_ascii_lowercase() {
+        "1" | "on" | "yes" | "true" => Some(true),
+        "0" | "off" | "no" | "false" => Some(false),
+        _ => None,
+    }
+}
+
+/// Whether SQLite takes the value of one of its own boolean parameters for true.
+fn is_true(text: &str) -> bool {
+    let digits = text.split(|c: char| !c.is_ascii_digit()).next().unwrap_or_default();
+    boolean(text).unwrap_or(digits.contains(|digit| digit != '0'))
+}
+
+/// Splits a quantity into its number and its unit in lower case.
+fn quantity(text: &str) -> Option<(f64, String)> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+    let number = number.trim().parse::<f64>().ok().filter(|number| *number >= 0.0)?;
+    Some((number, unit.to_ascii_lowercase()))
+}
+
+/// Parses a duration. A number alone counts in `plain`.
+fn duration(text: &str, plain: Duration) -> Option<Duration> {
+    let (number, unit) = quantity(text)?;
+    let unit_s = match &*unit {
+        "" => plain.as_secs_f64(),
+        "ms" => 0.001,
+        "s" => 1.0,
+        "m" => 60.0,
+        "h" => 3600.0,
+        _ => return None,
+    };
+    Some(Duration::try_from_secs_f64(number * unit_s).unwrap_or(DURATION_MAX).min(DURATION_MAX))
+}
+
+/// Parses a size, and returns bytes. A number alone could be meant as pages, like SQLite's pragma.
+fn size(text: &str) -> Option<u64> {
+    let (number, unit) = quantity(text)?;
+    let factor: u64 = match &*unit {
+        "" if number == 0.0 => 0,
+        "b" => 1,
+        "kb" => 1000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "k" | "ki" | "kib" => 1 << 10,
+        "m" | "mi" | "mib" => 1 << 20,
+        "g" | "gi" | "gib" => 1 << 30,
+        _ => return None,
+    };
+    Some((number * factor as f64) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(query: &str) -> Result<Options, Error> {
+        Options::parse("app", query.split('&').filter_map(|pair| pair.split_once('=')))
+    }
+
+    #[test]
+    fn values_have_units_and_the_first_of_two_counts() {
+        let options = parsed("servers=b:2,a:1&timeout=1.5&timeout=9&cache_size=1MiB&lease=off").unwrap();
+        assert_eq!(options.identity, parsed("servers=a:1, b:2,a:1").unwrap().identity);
+        assert_eq!((options.timeout.as_millis(), options.cache_pages), (1500, 250));
+        assert!(!options.uses_leases && !options.is_read_only());
+        let aged = parsed("servers=[::1]:1&max_age=250").unwrap();
+        assert_eq!(aged.identity.max_age, Some(MaxAge::Limit(Duration::from_millis(250))));
+        assert!(aged.is_read_only() && parsed("servers=@a&mode=ro").unwrap().is_read_only());
+    }
+
+    #[test]
+    fn parameters_of_sqlite_and_of_drivers_pass() {
+        let query = "servers=a:1&vfs=dqlite&mode=rwc&cache=private&psow=1&nolock=0&_busy_timeout=5";
+        assert_eq!(parsed(query), parsed("servers=a:1"));
+    }
+
+    #[test]
+    fn a_wrong_parameter_is_named_in_the_error() {
+        let wrong = "servers= servers=a servers=a:0 servers=a:1, servers=http://a:1 server=a:1 timeout=0 \
+            timeout=-1 timeout=nan timeout=1y cache_size=2000 cache_size=-1M lease=2 max_age=all cert= \
+            cert=a key=a mode=memory mode=r cache=1 copies=no cluster=7 nolock=yes";
+        for pair in wrong.split(' ') {
+            let error = parsed(&format!("{pair}&servers=a:1")).unwrap_err();
+            assert_eq!(error.code, CANTOPEN);
+            assert!(error.message.contains(pair.split('=').next().unwrap()), "{pair}: {error}");
+        }
+        assert!(parsed("").unwrap_err().message.contains("servers="));
+        assert!(Options::parse("", [("servers", "a:1")]).is_err());
+    }
+}

@@ -1,0 +1,192 @@
+//! Way from a page client to the leader: what it knows about the servers, the search, and new links.
+//!
+//! The search is that of the SQL clients, on a thread and a runtime that live as long as it does. So neither
+//! exists between calls, which would not survive `fork`.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio::time::{Instant, timeout_at};
+
+use super::link::{Link, until};
+use super::now;
+use super::options::{Identity, Source};
+use crate::cluster_id::{ClusterId, compare};
+use crate::error::{CallError, Cause};
+use crate::host;
+use crate::leader::census::{Listing, has};
+use crate::leader::search::{ANSWER_TIMEOUT, Search, listing};
+#[cfg(feature = "tls")]
+use crate::net::tls::Tls;
+use crate::wire::request::Request;
+use crate::{Dialer, Role, Server, ServerStore, YamlStore};
+
+/// Knowledge about a cluster that changes.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Known {
+    pub(super) leader: Option<Arc<str>>,
+    /// Servers of the last list.
+    pub(super) servers: Vec<Server>,
+    /// Id that the URI names or that the process has met first, or the one that a recovery has made of it.
+    pub(super) cluster: Option<ClusterId>,
+}
+
+impl Known {
+    /// Takes the id that a server has told. Fails if it is that of another cluster.
+    pub(super) fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), Cause> {
+        listing.check(self.cluster).map_err(|problem| Cause::Connection(format!("{address} {problem}")))?;
+        self.cluster = listing.cluster().or(self.cluster);
+        Ok(())
+    }
+}
+
+/// Addresses that the URI names, and the method of connecting.
+pub(super) struct Route {
+    named: Vec<String>,
+    dialer: Dialer,
+    /// Whether the last search has met two clusters.
+    is_contested: AtomicBool,
+    #[cfg(feature = "tls")]
+    tls: Option<Arc<Tls>>,
+}
+
+impl Route {
+    /// Reads the files that the URI names. The error names the one that cannot be used.
+    pub(super) fn new(identity: &Identity) -> Result<Route, String> {
+        let mut named = Vec::new();
+        for source in &identity.servers {
+            match source {
+                Source::Address(address) => named.push(address.clone()),
+                Source::File(path) => {
+                    path.metadata().map_err(|error| format!("{}: {error}", path.display()))?;
+                    let servers = YamlStore::new(path).load().map_err(|error| error.to_string())?;
+                    if servers.is_empty() {
+                        return Err(format!("{} has no servers", path.display()));
+                    }
+                    named.extend(servers.into_iter().map(|server| server.address));
+                }
+            }
+        }
+        named.sort();
+        named.dedup();
+        match &identity.tls {
+            None => Ok(Route {
+                named,
+                dialer: Dialer::tcp(),
+                is_contested: false.into(),
+                #[cfg(feature = "tls")]
+                tls: None,
+            }),
+            #[cfg(feature = "tls")]
+            Some((certificate, key)) => {
+                let _certificates = super::process::certificates();
+                let tls = Arc::new(Tls::load(certificate, key)?);
+                Ok(Route {
+                    named,
+                    dialer: encrypting(tls.clone()),
+                    is_contested: false.into(),
+                    tls: Some(tls),
+                })
+            }
+            #[cfg(not(feature = "tls"))]
+            Some(_) => Err("this library was built without TLS: see the feature `tls`".into()),
+        }
+    }
+
+    /// Connects to the leader, and returns its list of servers too. Searches if the leader is unknown, cannot
+    /// be reached, or has another id or lacks a known server: then another cluster may have its address.
+    pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Listing), Cause> {
+        if let Some(leader) = &known.leader {
+            // A silent server must leave time for the search.
+            let half = now() + deadline.saturating_sub(now()) / 2;
+            let is_unchanged =
+                |(_, listing): &(Link, Listing)| listing.is_unchanged(known.cluster, &known.servers);
+            if let Some(found) = self.dial(leader, half).ok().filter(is_unchanged) {
+                return Ok(found);
+            }
+        }
+        self.dial(&self.search(known, deadline)?, deadline)
+    }
+
+    /// Returns the addresses of all servers that may have data, first those that the URI names.
+    pub(super) fn addresses(&self, known: &Known) -> Vec<Arc<str>> {
+        let learned = known.servers.iter().filter(|server| server.role != Role::Spare);
+        let learned = learned.map(|server| &server.address).filter(|address| !self.named.contains(address));
+        self.named.iter().chain(learned).map(|address| Arc::from(&**address)).collect()
+    }
+
+    /// Connects to a server in place of the leader. Another cluster may have its address by now.
+    pub(super) fn stand_in(
+        &self,
+        address: &Arc<str>,
+        known: &Known,
+        deadline: Duration,
+    ) -> Option<(Link, Listing)> {
+        let (link, listing) = self.dial(address, deadline).ok()?;
+        let shared = known.servers.iter().filter(|server| has(&listing.servers, server)).count();
+        let kinship = compare(known.cluster, listing.lineage.as_ref());
+        kinship.is_same_or(|| shared >= known.servers.len().min(2)).then_some((link, listing))
+    }
+
+    fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Listing), Cause> {
+        let deadline = deadline.min(now() + ANSWER_TIMEOUT);
+        let mut link = Link::dial(address, deadline)?;
+        #[cfg(feature = "tls")]
+        if let Some(tls) = &self.tls {
+            link.encrypt(tls, &mut until(deadline))?;
+        }
+        let listed = link.call(&Request::Members, &mut until(deadline)).and_then(listing);
+        Ok((link, listed.map_err(cause)?))
+    }
+
+    /// Asks the servers, and returns the address of the leader.
+    pub(super) fn search(&self, known: &Known, deadline: Duration) -> Result<Arc<str>, Cause> {
+        let failed = |error| Cause::Connection(format!("cannot search for the leader: {error}"));
+        let search = || {
+            host::occupy_standard_descriptors();
+            let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
+            runtime.block_on(async {
+                let deadline = Instant::now() + deadline.saturating_sub(now());
+                let search =
+                    Search::among(&self.dialer, &self.named, known.servers.clone(), true, known.cluster);
+                let running = search.run(deadline, &self.is_contested);
+                let found = timeout_at(deadline, running).await.map_err(|_| Cause::Timeout)?;
+                Ok(found.map_err(cause)?.connection.address.clone())
+            })
+        };
+        // The stack of the caller may be small, and a thread cannot run two runtimes.
+        match host::run_on_own_thread("dqlite/search", search) {
+            Ok(found) => found,
+            Err(_) if Handle::try_current().is_err() => search(),
+            Err(error) => Err(failed(error)),
+        }
+    }
+}
+
+/// Returns the event behind a failed request.
+pub(super) fn cause(error: CallError) -> Cause {
+    match error {
+        CallError::NotSent(cause) | CallError::Lost(cause) => cause,
+        CallError::Refused(error) => Cause::Refused(error),
+        other => Cause::Connection(other.to_string()),
+    }
+}
+
+/// Returns a dialer whose handshakes hold no lock of the certificates across a `fork`.
+#[cfg(feature = "tls")]
+fn encrypting(tls: Arc<Tls>) -> Dialer {
+    Dialer::new(move |address: String| {
+        let tls = tls.clone();
+        async move {
+            let stream = crate::net::connect::open_tcp(&address).await?;
+            let mut handshake = std::pin::pin!(tls.connect(stream, &address));
+            std::future::poll_fn(|context| {
+                let _certificates = super::process::certificates();
+                handshake.as_mut().poll(context)
+            })
+            .await
+        }
+    })
+}

@@ -1,0 +1,153 @@
+//! Errors of the requests that change no data: which of them are final, and their codes and texts.
+
+use std::time::Duration;
+
+use super::Session;
+use crate::error::{CallError, Cause, SqlError};
+use crate::pages::call::TOO_LATE;
+use crate::pages::error::{
+    AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Error, FULL, IOERR_READ, NOMEM, READONLY,
+};
+use crate::pages::now;
+
+/// Longest pause between two calls of one busy handler. That of SQLite sleeps for at most 100 ms.
+const RETRY_GAP: Duration = Duration::from_millis(250);
+/// Time between the attempts of a session in an outage, and their time limit.
+const PROBE_PERIOD: Duration = Duration::from_secs(1);
+
+const VERSION_LOST: &str = "the transaction has failed, because the leader does not have the state that it \
+    reads any more: repeat it from its beginning";
+
+/// Step of a transaction.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Stage {
+    Begin,
+    Read,
+    Lock,
+}
+
+/// Time limit that a session has just reached. A busy handler repeats the call dozens of times, and counts
+/// only its own sleeps, so these calls must not each wait as long.
+pub(super) struct Outage {
+    message: String,
+    /// Time at which the last attempt has ended.
+    tried_at: Duration,
+    /// Time at which the last call has returned.
+    failed_at: Duration,
+}
+
+/// Returns the later of two errors, unless it only says that the time was over in the middle of an attempt.
+pub(super) fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
+    match (earlier, later) {
+        (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
+        (
+            Some(earlier @ CallError::Misuse(_)),
+            CallError::NotSent(Cause::Connection(text)) | CallError::Lost(Cause::Connection(text)),
+        ) if text.ends_with(TOO_LATE) => earlier,
+        (_, later) => later,
+    }
+}
+
+/// Whether the process has reached its limit of descriptors. A cause keeps only the text of that error.
+fn lacks_descriptors(cause: &Cause) -> bool {
+    cause.to_string().contains(&std::io::Error::from(rustix::io::Errno::MFILE).to_string())
+}
+
+impl Session {
+    /// Returns the time limit of a request, or the error of the outage if it is too early for an attempt.
+    pub(super) fn limit_in_outage(&mut self, stage: Stage, limit: Duration) -> Result<Duration, Error> {
+        let Some(outage) = self.outage.as_mut().filter(|_| stage != Stage::Read) else { return Ok(limit) };
+        let now = now();
+        if now > outage.failed_at + RETRY_GAP {
+            return Ok(limit);
+        }
+        if now > outage.tried_at + PROBE_PERIOD {
+            return Ok(limit.min(PROBE_PERIOD));
+        }
+        outage.failed_at = now;
+        Err(Error { code: BUSY_RECOVERY, message: outage.message.clone() })
+    }
+
+    /// Returns the error at the time limit.
+    pub(super) fn give_up(&mut self, stage: Stage, last: &CallError) -> Error {
+        let code = if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY };
+        let error = self.error(code, self.unavailable(last));
+        if stage != Stage::Read {
+            self.outage = Some(Outage { message: error.message.clone(), tried_at: now(), failed_at: now() });
+        }
+        error
+    }
+
+    /// Describes the last failure before the time limit.
+    pub(super) fn unavailable(&self, last: &CallError) -> String {
+        let limit = self.options.timeout;
+        match last {
+            CallError::Misuse(problem) => problem.clone(),
+            CallError::Refused(error) if !error.ends_connection() => {
+                format!("the leader has refused for {limit:?}: {}", error.message)
+            }
+            _ => format!(
+                "no leader has answered within {limit:?}: {last}. Check the parameter servers= and that most \
+                 voters run, then try again"
+            ),
+        }
+    }
+
+    /// Returns the error for a failure that another attempt would not change.
+    pub(super) fn final_error(&self, stage: Stage, error: &CallError, has_searched: bool) -> Option<Error> {
+        let at_first = CANTOPEN;
+        let later = if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY };
+        let code = if self.was_served { later } else { at_first };
+        match error {
+            // A file could not be opened either.
+            CallError::NotSent(cause) if !self.was_served && lacks_descriptors(cause) => {
+                Some(self.error(code, format_args!("{cause}. Close files, or raise the limit (ulimit -n)")))
+            }
+            // Later, such a leader is mostly a step of a rolling upgrade.
+            CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
+            CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
+            CallError::NotSent(Cause::NoLeader(problems)) if !self.was_served => {
+                let is_about_tls = problems.split("; ").all(|problem| problem.contains("certificate"));
+                let remedy = "Check the parameters cert= and key=";
+                is_about_tls.then(|| self.error(code, format_args!("{problems}. {remedy}")))
+            }
+            CallError::Refused(error) if !error.ends_connection() => self.refusal(stage, error),
+            _ => None,
+        }
+    }
+
+    fn refusal(&self, stage: Stage, refusal: &SqlError) -> Option<Error> {
+        let message = &refusal.message;
+        Some(match (stage, refusal.code) {
+            (Stage::Lock, AUTH) => self.missing_right(),
+            (Stage::Lock, code @ (BUSY | BUSY_SNAPSHOT | FULL | READONLY)) => self.error(code, message),
+            (_, BUSY | NOMEM) | (Stage::Begin, BUSY_SNAPSHOT) => return None,
+            // Programs look for the words "database is locked" too, with which the node's text begins.
+            (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
+            (Stage::Read, _) => self.error(IOERR_READ, message),
+            (_, AUTH) => self.error(CANTOPEN, format_args!("{message}: reading needs the right read-only")),
+            _ => self.error(CANTOPEN, message),
+        })
+    }
+
+    pub(super) fn missing_right(&self) -> Error {
+        let problem = "the certificate of this client may not write pages, which bypass the checks of SQL: \
+            give it the right admin, or write with a SQL client";
+        self.error(READONLY, problem)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_that_the_time_limit_cuts_off_does_not_hide_an_old_leader() {
+        let hides = |text: &str| {
+            let later = CallError::Lost(Cause::Connection(format!("127.0.0.1:1 {text}")));
+            matches!(more_telling(Some(CallError::Misuse("old".into())), later), CallError::Lost(_))
+        };
+        assert!(!hides(TOO_LATE));
+        assert!(hides("has closed the connection"));
+    }
+}

@@ -1,0 +1,323 @@
+//! Transactions of one SQLite connection.
+//!
+//! ```text
+//! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
+//! ```
+//!
+//! Programs repeat a call that has failed with a code of the BUSY family, and SQLite then keeps their
+//! transaction. So only a begin and a lock return such a code, as with a file; a read and a commit never do.
+
+mod failure;
+mod write;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::call::Call;
+use super::core::{Cache, Snapshot};
+use super::database::Database;
+use super::error::{BUSY_RECOVERY, Error, IOERR_READ};
+use super::link::Link;
+use super::options::{MaxAge, Options};
+use super::{PAGE_SIZE, lease_thread, now};
+use crate::cluster_id::ClusterId;
+use crate::connection::unexpected;
+use crate::error::CallError;
+use crate::wire::pages::{Current, Operation, Version};
+use crate::wire::response::Response;
+use failure::{Outage, Stage};
+
+/// Largest number of pages that one miss fetches.
+const READ_AHEAD_MAX: u32 = 64;
+/// Age at which a cache with `max_age=any` asks for a newer state, and the time limit for that.
+const ANY_AGE_REFRESH: Duration = Duration::from_secs(1);
+/// Time after a failure of that request for which the cache answers alone.
+const ANY_AGE_PAUSE: Duration = Duration::from_secs(5);
+
+/// State of the database that a transaction sees.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct View {
+    /// Number that differs from that of the session's previous view if the content may differ. Never 0.
+    pub serial: u64,
+    /// Number that changes when the database may have another history, in which its schema cookie repeats.
+    pub generation: u64,
+    /// Size in pages, at least 1.
+    pub size: u32,
+    /// Whether something was committed to the database, and it was not deleted since.
+    pub exists: bool,
+}
+
+/// Write lock that the leader has granted. It may have ended since, which only makes the commit fail.
+struct Lane {
+    link: Link,
+    version: Version,
+}
+
+/// Pages of the last READ. The cache may be too small for them, or have a newer version.
+#[derive(Default)]
+struct ReadAhead {
+    first: u32,
+    count: u32,
+    images: Bytes,
+}
+
+/// Page client of one SQLite connection.
+pub struct Session {
+    database: Arc<Database>,
+    options: Options,
+    snapshot: Snapshot,
+    view: View,
+    /// Whether a commit has led from the snapshot to a version that is not known.
+    is_overtaken: bool,
+    ahead: ReadAhead,
+    lane: Option<Lane>,
+    /// State that a wait for the write lock has returned, and the time of that.
+    granted: Option<(Snapshot, Duration)>,
+    /// Number of forks of the process in which the open write transaction has begun.
+    writer: Option<u64>,
+    /// Whether the write lock stays between transactions.
+    keeps_lock: bool,
+    /// Whether a leader has served this session.
+    was_served: bool,
+    outage: Option<Outage>,
+}
+
+impl Session {
+    /// Returns a session. Reads the files that the options name, and connects later.
+    pub fn open(options: &Options) -> Result<Session, Error> {
+        Ok(Session {
+            database: Database::open(options)?,
+            options: options.clone(),
+            snapshot: Snapshot::default(),
+            view: View::default(),
+            is_overtaken: false,
+            ahead: ReadAhead::default(),
+            lane: None,
+            granted: None,
+            writer: None,
+            keeps_lock: false,
+            was_served: false,
+            outage: None,
+        })
+    }
+
+    /// Returns the id of the cluster, once it is known.
+    pub fn cluster(&self) -> Option<ClusterId> {
+        self.database.with_entry(|entry| entry.known.cluster)
+    }
+
+    /// Begins a transaction on a state with every commit that was acknowledged before this call, or before
+    /// the greatest age of the options.
+    pub fn begin_read(&mut self) -> Result<View, Error> {
+        let has_lease = self.options.uses_leases || self.options.identity.max_age.is_some();
+        let known =
+            self.take_granted().or_else(|| has_lease.then(|| self.database.leased(&self.snapshot))?);
+        let snapshot = match known {
+            Some(snapshot) => snapshot,
+            None if self.options.identity.max_age == Some(MaxAge::Any) => self.any_snapshot()?,
+            None => self.fresh_snapshot(self.options.timeout)?,
+        };
+        self.was_served = true;
+        Ok(self.show(snapshot))
+    }
+
+    /// Moves the session to a state.
+    fn show(&mut self, snapshot: Snapshot) -> View {
+        let Snapshot { version, generation, size, exists, .. } = snapshot;
+        let is_same = version.digest == self.snapshot.version.digest && generation == self.view.generation;
+        if !is_same || self.is_overtaken {
+            self.view = View { serial: self.view.serial + 1, generation, size, exists };
+            self.ahead.images.clear();
+        }
+        self.snapshot = snapshot;
+        self.is_overtaken = false;
+        self.view
+    }
+
+    /// Asks the leader for the current state.
+    fn fresh_snapshot(&mut self, limit: Duration) -> Result<Snapshot, Error> {
+        let max_age = self.options.identity.max_age;
+        let deadline = now() + limit;
+        // A cache with a greatest age is like one with a lease that nobody recalls.
+        let lease = max_age.map(|max_age| match max_age {
+            MaxAge::Limit(age) => age,
+            MaxAge::Any => ANY_AGE_REFRESH,
+        });
+        loop {
+            let held = self.database.with_cache(Cache::snapshot);
+            let operation = |is_stand_in| {
+                let max_age_ms = max_age.filter(|_| is_stand_in).map_or(0, MaxAge::milliseconds);
+                Operation::Version { held: held.version, max_age_ms }
+            };
+            let (current, sent) =
+                self.ask(Stage::Begin, deadline.saturating_sub(now()), operation, current)?;
+            let applied = self.database.change_cache(|cache| {
+                let snapshot = match sent {
+                    Some(_) => cache.apply(&held, &current)?,
+                    None => cache.apply_unless_older(&held, &current)?,
+                };
+                // A stand-in does not say how much of the age its state has used up.
+                let sent = sent.or((max_age == Some(MaxAge::Any)).then(now));
+                if let Some((lease, sent)) = lease.zip(sent) {
+                    cache.take_lease(snapshot.version, lease, sent, now());
+                }
+                Some(snapshot)
+            });
+            if let Some(snapshot) = applied {
+                if self.options.uses_leases && max_age.is_none() {
+                    lease_thread::note_read(&self.database, snapshot.stamp != held.stamp);
+                }
+                return Ok(snapshot);
+            }
+            if now() >= deadline {
+                return Err(self.error(BUSY_RECOVERY, "it was replaced again and again: try again"));
+            }
+        }
+    }
+
+    /// Returns the current state if a leader answers soon, and otherwise that of the cache.
+    fn any_snapshot(&mut self) -> Result<Snapshot, Error> {
+        if !self.database.with_cache(Cache::has_version) {
+            return self.fresh_snapshot(self.options.timeout);
+        }
+        self.fresh_snapshot(self.options.timeout.min(ANY_AGE_REFRESH)).or_else(|_| {
+            self.outage = None;
+            Ok(self.database.change_cache(|cache| {
+                cache.take_lease(cache.snapshot().version, ANY_AGE_PAUSE, now(), now());
+                cache.snapshot()
+            }))
+        })
+    }
+
+    /// Copies the part of a page that begins at `offset`.
+    ///
+    /// # Panics
+    /// If the part ends behind the page.
+    pub fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
+        let part = offset..offset + buffer.len();
+        let copy = |cache: &Cache| {
+            cache.get(&self.snapshot, number).map(|page| buffer.copy_from_slice(&page[part.clone()]))
+        };
+        if self.database.with_cache(copy).is_some() {
+            return Ok(());
+        }
+        if self.ahead.page(number).is_none() {
+            self.fetch(number)?;
+        }
+        buffer.copy_from_slice(&self.ahead.page(number).expect("the page was fetched")[part]);
+        Ok(())
+    }
+
+    /// Fetches a page, and those behind it if the misses follow each other.
+    fn fetch(&mut self, first: u32) -> Result<(), Error> {
+        let Snapshot { version, size, .. } = self.snapshot;
+        if first == 0 || first > size {
+            let problem = format!("there is no page {first} among its {size}: run PRAGMA integrity_check");
+            return Err(self.error(IOERR_READ, problem));
+        }
+        let count = self.ahead.next_count(first).min(size - first + 1);
+        let images = |response| match response {
+            Response::Pages(images) if (1..=count as usize).contains(&(images.len() / PAGE_SIZE)) => {
+                Ok(images)
+            }
+            other => Err(unexpected(&other)),
+        };
+        let operation = |_| Operation::Read { version, first, count };
+        let (images, _) =
+            self.ask(Stage::Read, self.options.timeout, operation, images).inspect_err(|_| {
+                // Otherwise the next transaction would begin on the same version, which may be lost.
+                if self.options.identity.max_age.is_some() {
+                    self.database.end_lease();
+                }
+            })?;
+        self.database.change_cache(|cache| {
+            let pages = images.chunks(PAGE_SIZE).filter_map(<[u8]>::first_chunk);
+            (first..).zip(pages).for_each(|(at, page)| cache.insert(&self.snapshot, at, page));
+        });
+        self.ahead = ReadAhead { first, count, images };
+        Ok(())
+    }
+
+    /// Ends the transaction.
+    pub fn end(&mut self) {
+        self.unlock();
+        if !self.ahead.images.is_empty() {
+            self.ahead.images = Bytes::new();
+        }
+    }
+
+    /// Sends a request that changes no data until a leader answers it. `operation` is told whether it goes to
+    /// a stand-in. Returns the answer, and the time at which its request was sent if that went to the leader.
+    fn ask<T>(
+        &mut self,
+        stage: Stage,
+        limit: Duration,
+        operation: impl Fn(bool) -> Operation,
+        decode: impl Fn(Response) -> Result<T, CallError>,
+    ) -> Result<(T, Option<Duration>), Error> {
+        let database = self.database.clone();
+        let limit = self.limit_in_outage(stage, limit)?;
+        let (link, mut locked) = self.lane.take().map(|lane| (lane.link, lane.version)).unzip();
+        locked.take_if(|_| link.as_ref().is_some_and(|link| link.socket.is_inherited()));
+        let mut call = Call::new(&database, link, limit);
+        let mut last = None;
+        let outcome = loop {
+            let request = |link: &Link| database.request(operation(link.stands_in_until.is_some()));
+            let answer = call.attempt(|link, wait| link.send(&request(link), wait));
+            if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
+                locked = Some(current.version);
+            }
+            let error = match answer.and_then(&decode) {
+                Ok(answer) => break Ok((answer, (!call.has_stand_in()).then_some(call.sent))),
+                Err(error) => error,
+            };
+            if let Some(error) = self.final_error(stage, &error, call.has_searched) {
+                break Err(error);
+            }
+            let error = failure::more_telling(last.take(), error);
+            if !call.may_repeat() {
+                break Err(self.give_up(stage, &error));
+            }
+            last = Some(error);
+        };
+        // A lock that was lost with its link is only asked for again by the commit.
+        self.lane = locked.and_then(|version| Some(Lane { link: call.take_link()?, version }));
+        if outcome.is_ok() {
+            self.outage = None;
+        }
+        outcome
+    }
+
+    fn error(&self, code: i32, message: impl std::fmt::Display) -> Error {
+        Error::new(code, &self.options.identity.name, message)
+    }
+}
+
+impl Drop for Session {
+    fn drop(&mut self) {
+        self.release_lock();
+        self.database.close();
+    }
+}
+
+fn current(response: Response) -> Result<Current, CallError> {
+    match response {
+        Response::Version(current) if current.size > 0 => Ok(current),
+        other => Err(unexpected(&other)),
+    }
+}
+
+impl ReadAhead {
+    fn page(&self, number: u32) -> Option<&[u8; PAGE_SIZE]> {
+        self.images.chunks(PAGE_SIZE).nth(number.checked_sub(self.first)? as usize)?.first_chunk()
+    }
+
+    /// Returns how many pages a miss fetches. A scan skips the pages of other trees and those in the cache,
+    /// so a miss continues the last one if it is not far behind its end.
+    fn next_count(&self, number: u32) -> u32 {
+        let gap = number.checked_sub(self.first.saturating_add(self.count));
+        if gap.is_some_and(|gap| gap <= self.count) { (2 * self.count).clamp(1, READ_AHEAD_MAX) } else { 1 }
+    }
+}

@@ -1,0 +1,248 @@
+//! Write lock and commit of a session.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use rustix::rand::{GetRandomFlags, getrandom};
+
+use super::failure::{Stage, more_telling};
+use super::{Lane, Session, View, current};
+use crate::config::TRANSACTION_PAGES_MAX;
+use crate::connection::unexpected;
+use crate::error::CallError;
+use crate::pages::call::Call;
+use crate::pages::core::{Attempt, Cache, Decision, Repetition, Snapshot};
+use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN};
+use crate::pages::link::until;
+use crate::pages::{Page, now, process};
+use crate::wire::pages::{Commit, Committed, Operation};
+use crate::wire::response::Response;
+
+/// Time for which the answer to a wait for the write lock counts as fresh. SQLite begins again at once.
+const GRANT_FRESHNESS: Duration = Duration::from_millis(50);
+/// Longest wait for the answer to UNLOCK. Closing the link has the same effect a moment later.
+const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Longest wait after a commit for the lock that the session keeps.
+const RELOCK_WAIT: Duration = Duration::from_secs(1);
+/// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
+const TIME_PER_PAGE: Duration = Duration::from_micros(500);
+
+impl Session {
+    /// Takes the write lock for the open transaction. Fails at once if another client has it, or if the
+    /// database has changed since the transaction began.
+    pub fn lock(&mut self) -> Result<(), Error> {
+        self.check_writable()?;
+        if self.is_overtaken {
+            return Err(self.error(BUSY_SNAPSHOT, "finish the open statements before the next write"));
+        }
+        let held = self.snapshot.version;
+        let lane = self.lane.as_ref().filter(|lane| !lane.link.socket.is_inherited());
+        self.snapshot.version = match lane.filter(|lane| lane.version.digest == held.digest) {
+            Some(lane) => lane.version,
+            None => {
+                let operation = |_| Operation::Lock { held, wait_us: 0 };
+                let answer = self.ask(Stage::Lock, self.options.timeout, operation, current);
+                match answer.inspect_err(|_| self.release_lock())?.0.version {
+                    version if version.digest == held.digest => version,
+                    _ => {
+                        self.release_lock();
+                        return Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction"));
+                    }
+                }
+            }
+        };
+        self.writer = Some(process::forks());
+        Ok(())
+    }
+
+    /// Waits for the write lock outside a transaction. Returns `false` when `limit` has passed.
+    pub fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error> {
+        self.check_writable()?;
+        let held = self.database.with_cache(Cache::snapshot);
+        let end = now() + limit;
+        let wait_us = || end.saturating_sub(now()).as_micros().clamp(1, u64::MAX.into()) as u64;
+        let operation = |_| Operation::Lock { held: held.version, wait_us: wait_us() };
+        match self.ask(Stage::Lock, limit + self.options.timeout, operation, current) {
+            Ok((current, _)) => {
+                let snapshot = self.database.change_cache(|cache| cache.apply(&held, &current));
+                self.granted = snapshot.map(|snapshot| (snapshot, now()));
+                Ok(true)
+            }
+            Err(error) if error.code == BUSY => {
+                std::thread::sleep(end.saturating_sub(now()));
+                Ok(false)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the state that the last wait for the write lock has just brought.
+    #[inline]
+    pub(super) fn take_granted(&mut self) -> Option<Snapshot> {
+        let (snapshot, at) = self.granted.take()?;
+        (now() < at + GRANT_FRESHNESS).then_some(snapshot)
+    }
+
+    fn check_writable(&self) -> Result<(), Error> {
+        match self.options.is_read_only() {
+            true => Err(self.error(READONLY, "max_age and mode=ro only read: write with another connection")),
+            false => Ok(()),
+        }
+    }
+
+    /// Says whether the write lock stays between transactions. A commit releases it on the leader, so another
+    /// client that is waiting just then still gets it.
+    pub fn keep_lock(&mut self, keeps: bool) {
+        self.keeps_lock = keeps;
+        if !keeps && self.writer.is_none() {
+            self.release_lock();
+        }
+    }
+
+    /// Ends the write transaction, and releases the write lock unless the session keeps it.
+    pub fn unlock(&mut self) {
+        self.writer = None;
+        self.granted = None;
+        if !self.keeps_lock {
+            self.release_lock();
+        }
+    }
+
+    pub(super) fn release_lock(&mut self) {
+        self.writer = None;
+        self.granted = None;
+        let Some(Lane { mut link, .. }) = self.lane.take() else { return };
+        if link.socket.is_inherited() {
+            return;
+        }
+        // Without the answer, the next writer of this program could still find the lock taken.
+        let mut wait = until(now() + UNLOCK_TIMEOUT.min(self.options.timeout));
+        if let Ok(Response::Empty) = link.call(&self.database.request(Operation::Unlock), &mut wait) {
+            self.database.with_entry(|entry| entry.keep(link));
+        }
+    }
+
+    /// Commits pages, and releases the write lock. Of pages with the same number the last one counts, and
+    /// those behind `size` are dropped. Only the code 10506 leaves open whether they are committed.
+    pub fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
+        let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
+        pages.sort_by_key(|(number, _)| *number);
+        pages.dedup_by_key(|(number, _)| *number);
+        let committed = self.prepare(size, &pages).and_then(|commit| self.send(&commit, &pages));
+        self.release_lock();
+        self.database.with_entry(|entry| entry.demand.note_write());
+        let view = self.continue_after(&committed?, size, pages);
+        if self.keeps_lock {
+            // The commit stands either way, and the next write asks for the lock again.
+            let _ = self.wait_for_lock(RELOCK_WAIT);
+            self.granted = None;
+        }
+        Ok(view)
+    }
+
+    /// Moves the session to the state after its commit.
+    fn continue_after(&mut self, committed: &Committed, size: u32, pages: Vec<(u32, &Page)>) -> View {
+        match committed.version() {
+            Some(version) => {
+                let note = |cache: &mut Cache| cache.committed(&self.snapshot, version, size, pages);
+                let snapshot = self.database.change_cache(note);
+                self.show(snapshot)
+            }
+            // Open statements read the new pages from their WAL, and the others are those of the snapshot.
+            None => {
+                self.is_overtaken = true;
+                self.view = View { serial: self.view.serial + 1, size, exists: true, ..self.view };
+                self.view
+            }
+        }
+    }
+
+    fn prepare(&self, size: u32, pages: &[(u32, &Page)]) -> Result<Commit, Error> {
+        self.check_writable()?;
+        match self.writer {
+            Some(forks) if forks == process::forks() => {}
+            Some(_) => {
+                let problem = "the transaction began before fork() and belongs to the parent: repeat it";
+                return Err(self.error(IOERR_WRITE, problem));
+            }
+            None => return Err(self.error(IOERR_WRITE, "a commit needs the write lock")),
+        }
+        if pages.len() > TRANSACTION_PAGES_MAX as usize {
+            let count = pages.len();
+            let most = TRANSACTION_PAGES_MAX;
+            let problem =
+                format!("the transaction has {count} pages, and at most {most} are possible: split it");
+            return Err(self.error(FULL, problem));
+        }
+        // The kernel gives a parent and its child different ids.
+        let mut id = [0; 8];
+        rustix::io::retry_on_intr(|| getrandom(&mut id, GetRandomFlags::empty())).map_err(|error| {
+            self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}"))
+        })?;
+        let id = u64::from_le_bytes(id).max(1);
+        let numbers = pages.iter().map(|(number, _)| *number).collect();
+        Ok(Commit { base: self.snapshot.version, id, size, numbers, images: Bytes::new() })
+    }
+
+    /// Sends a COMMIT until its outcome is known or the time is over.
+    fn send(&mut self, commit: &Commit, pages: &[(u32, &Page)]) -> Result<Committed, Error> {
+        // A copy on a link that is known to be broken would raise a needless doubt.
+        let link = self.lane.take().and_then(|mut lane| lane.link.is_open().then_some(lane.link));
+        let limit = self.options.timeout + TIME_PER_PAGE * pages.len() as u32;
+        let mut call = Call::new(&self.database, link, limit);
+        let mut repetition = Repetition::default();
+        let mut last = None;
+        loop {
+            let answer = call.attempt(|link, wait| {
+                let mut checksum =
+                    commit.encode_head(self.database.name(), &mut link.out).expect("the size is checked");
+                pages.iter().for_each(|(_, page)| checksum.add(page));
+                link.send_pages(pages, &checksum.finish(), wait)
+            });
+            let error = match answer {
+                Ok(Response::Committed(committed)) => return Ok(committed),
+                Ok(other) => unexpected(&other),
+                Err(error) => error,
+            };
+            let decision = repetition.decide(match &error {
+                CallError::NotSent(_) | CallError::Misuse(_) => Attempt::NotSent,
+                CallError::Refused(refusal) if !refusal.is_ambiguous() => {
+                    Attempt::Failed(refusal.code as u64)
+                }
+                _ => Attempt::Lost,
+            });
+            let error = more_telling(last.take(), error);
+            if decision != Decision::Repeat || !call.may_repeat() {
+                return Err(self.commit_error(decision, repetition.is_in_doubt(), &error));
+            }
+            last = Some(error);
+        }
+    }
+
+    fn commit_error(&self, decision: Decision, is_in_doubt: bool, last: &CallError) -> Error {
+        const LOOK: &str =
+            "the transaction may or may not be committed, look at the data before you repeat it";
+        let (code, problem) = match (decision, last) {
+            (Decision::Conflict, _) => {
+                let problem = "nothing was committed, because the write lock was lost and the database has \
+                    changed: repeat the transaction";
+                (IOERR_WRITE, problem.into())
+            }
+            (Decision::Unknown, _) => {
+                (UNKNOWN, format!("{LOOK}: the answer was lost, and the leader does not remember that far"))
+            }
+            (Decision::Refused, CallError::Refused(refusal)) => {
+                // Refused pages are no damage of the database, which a program might discard.
+                let code = match refusal.code {
+                    AUTH => return self.missing_right(),
+                    code @ (FULL | NOMEM | READONLY) => code,
+                    _ => IOERR_WRITE,
+                };
+                (code, format!("nothing was committed: {}", refusal.message))
+            }
+            _ if is_in_doubt => (UNKNOWN, format!("{LOOK}: {}", self.unavailable(last))),
+            _ => (IOERR_WRITE, format!("nothing was committed: {}", self.unavailable(last))),
+        };
+        self.error(code, problem)
+    }
+}

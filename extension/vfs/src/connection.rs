@@ -1,0 +1,328 @@
+//! One SQLite connection to a database of a cluster. SQLite sees a database in WAL mode, whose WAL and
+//! WAL-index are private memory, and whose main file is the state at the start of the read transaction.
+//!
+//! * The first read lock gets the newest state. If that is another one, the header of the index changes, so
+//!   that SQLite drops its cache and locks again.
+//! * The write lock takes the write lane, without waiting.
+//! * The write that completes a commit frame commits. An error makes SQLite roll back.
+//! * The guard fails the commit if SQLite reports it with frames that were not sent.
+//! * A read that fails ends the transaction for good: all its later reads and its commit fail too. SQLite
+//!   and its extensions sometimes go on after such an error.
+//! * Releasing the last lock marks the WAL as checkpointed.
+//!
+//! It runs on the threads of the program, one at a time.
+
+use std::path::PathBuf;
+use std::time::Instant;
+
+use super::busy::Writer;
+use super::c_types::{BUSY, BUSY_SNAPSHOT, CANTOPEN, IOERR_LOCK, IOERR_READ, IOERR_WRITE};
+use super::first_page::{self, Cookie, PLACEHOLDER_PAGES};
+use super::link::check_not_moved_back;
+use super::memory;
+use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
+use super::wal::{Commit, Wal};
+use dqlite_protocol::wal_index::WalIndex;
+
+/// Memory that the lists of a commit take for each page.
+const COMMIT_BYTES_PER_PAGE: usize = 96;
+
+/// State of a connection.
+pub struct Connection {
+    source: Box<dyn Source>,
+    /// The state for which SQLite has its cache and the header of the index.
+    view: Option<View>,
+    /// Generation of the latest view, also if that is not valid any more.
+    generation: Option<u64>,
+    /// The memory that SQLite maps.
+    pub index: WalIndex,
+    wal: Wal,
+    cookie: Cookie,
+    /// Whether the source has an open read transaction.
+    is_reading: bool,
+    has_read_lock: bool,
+    has_write_lock: bool,
+    /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
+    is_relocking: bool,
+    writer: Writer,
+    /// Reason for which the transaction has failed for good.
+    failure: Option<Error>,
+    /// Whether SQLite has taken the exclusive lock to close the WAL, and still has a lock.
+    pub is_leaving_wal: bool,
+    /// Name of the database, while the program must not create it and it has not been seen to exist.
+    pub must_exist: Option<String>,
+    /// Warning that the first write prints.
+    pub write_warning: Option<String>,
+    /// Path of the link file through which it was opened.
+    pub link_path: Option<PathBuf>,
+}
+
+impl Connection {
+    /// Returns a connection without a transaction.
+    pub fn new(source: Box<dyn Source>) -> Connection {
+        Connection {
+            source,
+            view: None,
+            generation: None,
+            index: WalIndex::default(),
+            wal: Wal::default(),
+            cookie: Cookie::default(),
+            is_reading: false,
+            has_read_lock: false,
+            has_write_lock: false,
+            is_relocking: false,
+            writer: Writer::new(),
+            failure: None,
+            is_leaving_wal: false,
+            must_exist: None,
+            write_warning: None,
+            link_path: None,
+        }
+    }
+
+    /// Takes a read lock. A writer also changes its lock for another one before its first frame.
+    pub fn lock_for_reading(&mut self) -> Result<(), Error> {
+        self.is_relocking = false;
+        if !self.is_reading {
+            self.begin_read()?;
+        }
+        self.has_read_lock = true;
+        Ok(())
+    }
+
+    fn begin_read(&mut self) -> Result<(), Error> {
+        memory::check(0)?;
+        if let Some(limit) = self.writer.begin() {
+            let start = Instant::now();
+            // SQLite counts the time as slept. Whatever has gone wrong comes up again below.
+            if !matches!(self.source.wait_for_lock(limit), Ok(true)) {
+                std::thread::sleep(limit.saturating_sub(start.elapsed()));
+            }
+        }
+        let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
+        if let (Some(name), false) = (&self.must_exist, view.exists) {
+            self.source.end();
+            let problem = format!(
+                "the cluster has no database {name:?}, and the program opens it without the right to create \
+                 it, as with mode=ro or mode=rw: check the name"
+            );
+            return Err(error(CANTOPEN, problem));
+        }
+        self.must_exist = None;
+        self.failure = None;
+        self.is_reading = true;
+        if self.view != Some(view) {
+            self.adopt(view);
+            self.index.restart(view.size);
+            self.wal = Wal::default();
+            self.is_relocking = true;
+        }
+        Ok(())
+    }
+
+    fn adopt(&mut self, view: View) {
+        if self.generation.replace(view.generation) != Some(view.generation) {
+            self.cookie.note_gap();
+        }
+        self.view = Some(view);
+    }
+
+    /// Releases the read lock.
+    pub fn unlock_for_reading(&mut self) {
+        self.has_read_lock = false;
+        self.end_if_unlocked();
+    }
+
+    /// Takes the write lock. Without a read lock it is for a checkpoint, which has nothing to do.
+    pub fn lock_for_writing(&mut self) -> Result<(), Error> {
+        if !self.has_read_lock {
+            return Ok(());
+        }
+        self.view()?;
+        if let Err(error) = self.source.lock() {
+            if matches!(error.code, BUSY | BUSY_SNAPSHOT) {
+                self.writer.refuse();
+            }
+            return Err(error);
+        }
+        if let Some(path) = &self.link_path {
+            check_not_moved_back(path).inspect_err(|_| self.source.unlock())?;
+        }
+        // A checkpoint may have restarted the WAL.
+        if self.index.frames() == 0 {
+            self.wal = Wal::default();
+        }
+        self.has_write_lock = true;
+        Ok(())
+    }
+
+    /// Releases the write lock, after a commit or a rollback.
+    pub fn unlock_for_writing(&mut self) {
+        if !std::mem::take(&mut self.has_write_lock) {
+            return;
+        }
+        self.source.unlock();
+        self.wal.end_write();
+        if self.index.frames() as usize != self.wal.committed_frames() {
+            self.invalidate();
+        }
+        self.end_if_unlocked();
+    }
+
+    /// Takes a lock on the main file above the shared one. Between transactions SQLite asks for it to close
+    /// the WAL, which is harmless: the next transaction opens it again. Any other use would bypass the locks
+    /// of the index, by which transactions are recognised.
+    pub fn lock_main_file(&mut self, may_close_wal: bool) -> Result<(), Error> {
+        if may_close_wal && !self.is_reading {
+            self.is_leaving_wal = true;
+            return Ok(());
+        }
+        let problem = "a database of a cluster has no exclusive locking mode and no rollback journal. Beside \
+            an attached link, name the file that is meant, as in PRAGMA main.locking_mode";
+        Err(error(IOERR_LOCK, problem))
+    }
+
+    /// Whether a write transaction is open.
+    pub fn is_writing(&self) -> bool {
+        self.has_write_lock
+    }
+
+    /// Says whether the write lock stays between transactions, from the next write on.
+    pub fn keep_write_lock(&mut self, keeps: bool) {
+        self.source.keep_lock(keeps);
+    }
+
+    fn end_if_unlocked(&mut self) {
+        if self.is_reading && !(self.has_read_lock || self.has_write_lock || self.is_relocking) {
+            self.is_reading = false;
+            self.index.mark_checkpointed();
+            self.wal.end_read();
+            self.source.end();
+        }
+    }
+
+    /// Makes the rest of the transaction fail, and the next one begin with empty caches. This is for a SQLite
+    /// whose idea of the database differs from that of the cluster.
+    pub fn invalidate(&mut self) {
+        self.view = None;
+        self.cookie.note_gap();
+    }
+
+    fn view(&self) -> Result<View, Error> {
+        let unexplained = || error(IOERR_READ, "the transaction has failed: end it, and begin another");
+        self.view.ok_or_else(|| self.failure.clone().unwrap_or_else(unexplained))
+    }
+
+    /// Checks that the commit which SQLite is about to report was sent. The order of SQLite's calls is no
+    /// documented interface, so a new release could commit in a way that is not recognised.
+    pub fn confirm_commit(&self) -> Result<(), Error> {
+        if self.index.frames() as usize > self.wal.committed_frames() {
+            return Err(error(
+                IOERR_WRITE,
+                "nothing is committed: this SQLite writes its WAL in an unknown way",
+            ));
+        }
+        Ok(())
+    }
+
+    /// Frees the index, which SQLite does not use any more.
+    pub fn unmap_index(&mut self) {
+        self.index = WalIndex::default();
+        self.view = None;
+    }
+
+    /// Returns the size of the main file.
+    pub fn database_bytes(&self) -> u64 {
+        u64::from(self.view.map_or(PLACEHOLDER_PAGES, |view| view.size)) * PAGE_SIZE as u64
+    }
+
+    /// Reads from the main file. Returns false if it ends before the buffer is full.
+    pub fn read_database(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        if !self.is_reading {
+            return self.read_placeholder(offset, buffer);
+        }
+        self.read_pages(offset, buffer).inspect_err(|error| {
+            self.invalidate();
+            self.failure = Some(error.clone());
+        })
+    }
+
+    fn read_placeholder(&self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        let page = first_page::placeholder(!self.is_leaving_wal);
+        let part = usize::try_from(offset).ok().and_then(|start| page.get(start..)?.get(..buffer.len()));
+        let problem = "this connection reads without locks, and would miss what others commit: open it \
+            again without immutable, nolock and locking_mode=EXCLUSIVE";
+        buffer.copy_from_slice(part.ok_or_else(|| error(IOERR_READ, problem))?);
+        Ok(true)
+    }
+
+    fn read_pages(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {
+        memory::check(0)?;
+        while !buffer.is_empty() {
+            let start = (offset % PAGE_SIZE as u64) as usize;
+            let number = u32::try_from(offset / PAGE_SIZE as u64 + 1).unwrap_or(u32::MAX);
+            if number > self.view()?.size {
+                buffer.fill(0);
+                return Ok(false);
+            }
+            let (part, rest) = buffer.split_at_mut(buffer.len().min(PAGE_SIZE - start));
+            if number == 1 {
+                part.copy_from_slice(&self.first_page()?[start..start + part.len()]);
+            } else {
+                self.source.read(number, start, part)?;
+            }
+            offset += part.len() as u64;
+            buffer = rest;
+        }
+        Ok(true)
+    }
+
+    fn first_page(&mut self) -> Result<Page, Error> {
+        let mut page = [0; PAGE_SIZE];
+        self.source.read(1, 0, &mut page)?;
+        self.cookie.show(&mut page);
+        Ok(page)
+    }
+
+    /// Returns the size of the WAL.
+    pub fn wal_bytes(&self) -> u64 {
+        self.wal.bytes()
+    }
+
+    /// Reads from the WAL. Returns false if the page of a frame is behind the end of the database.
+    pub fn read_wal(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        match self.wal.read(offset, buffer)? {
+            Some(number) => {
+                self.read_database(u64::from(number.saturating_sub(1)) * PAGE_SIZE as u64, buffer)
+            }
+            None => Ok(true),
+        }
+    }
+
+    /// Writes to the WAL, and commits if that completes a transaction.
+    pub fn write_wal(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        if !self.has_write_lock {
+            return Err(error(IOERR_WRITE, "SQLite writes without the write lock"));
+        }
+        let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
+        self.view()?;
+        memory::check(COMMIT_BYTES_PER_PAGE * (self.wal.frames() - self.wal.committed_frames()))?;
+        self.index.reserve(self.wal.frames());
+        let view = self.send(&commit)?;
+        self.wal.mark_sent(&commit);
+        // SQLite keeps its cache and its schema, which are those of this state.
+        self.view = Some(view);
+        Ok(())
+    }
+
+    fn send(&mut self, commit: &Commit) -> Result<View, Error> {
+        let mut first_page;
+        let mut pages = self.wal.pages(commit);
+        if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
+            first_page = *pages[position].1;
+            self.cookie.store(&mut first_page);
+            pages[position].1 = &first_page;
+        }
+        self.source.commit(commit.size, &pages)
+    }
+}

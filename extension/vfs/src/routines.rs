@@ -1,0 +1,271 @@
+//! The functions of one copy of SQLite, from the table that it gives to extensions.
+//!
+//! A process may have several copies, so nothing here is global.
+
+use std::ffi::{CStr, CString, c_char, c_int, c_void};
+use std::ptr;
+
+use super::c_types::{OK, OPEN_CREATE, OPEN_PRIVATECACHE, OPEN_READWRITE, Vfs};
+
+/// Oldest SQLite that the extension is tested with.
+const VERSION_MIN: c_int = 3_034_000;
+/// First SQLite with `sqlite3_db_name`.
+const VERSION_WITH_DB_NAME: c_int = 3_039_000;
+
+type RowCallback = unsafe extern "C" fn(*mut c_void, c_int, *mut *mut c_char, *mut *mut c_char) -> c_int;
+
+/// Functions of SQLite. They stay valid as long as SQLite can call the extension.
+#[derive(Clone, Copy)]
+pub struct Routines {
+    close: unsafe extern "C" fn(*mut c_void) -> c_int,
+    exec:
+        unsafe extern "C" fn(*mut c_void, *const c_char, RowCallback, *mut c_void, *mut *mut c_char) -> c_int,
+    open_v2: unsafe extern "C" fn(*const c_char, *mut *mut c_void, c_int, *const c_char) -> c_int,
+    vfs_find: unsafe extern "C" fn(*const c_char) -> *mut Vfs,
+    vfs_register: unsafe extern "C" fn(*mut Vfs, c_int) -> c_int,
+    vfs_unregister: unsafe extern "C" fn(*mut Vfs) -> c_int,
+    log: unsafe extern "C" fn(c_int, *const c_char, ...),
+    uri_parameter: unsafe extern "C" fn(*const c_char, *const c_char) -> *const c_char,
+    uri_key: unsafe extern "C" fn(*const c_char, c_int) -> *const c_char,
+    interrupt: unsafe extern "C" fn(*mut c_void),
+    next_stmt: unsafe extern "C" fn(*mut c_void, *mut c_void) -> *mut c_void,
+    stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
+    stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
+    sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
+    db_name: Option<unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char>,
+    /// The function that allocates texts.
+    pub texts: Texts,
+}
+
+/// Statement that SQLite is executing.
+pub struct Running {
+    /// Whether it may change pages in SQLite's cache, so that an error leaves them half changed.
+    pub changes_pages: bool,
+    /// Whether it is `integrity_check` or `quick_check`.
+    pub is_check: bool,
+}
+
+/// `sqlite3_mprintf`, which every SQLite has.
+#[derive(Clone, Copy)]
+pub struct Texts(unsafe extern "C" fn(*const c_char, ...) -> *mut c_char);
+
+/// `sqlite3_api_routines`: an array of functions, to which releases only append.
+#[derive(Clone, Copy)]
+pub struct Table(*const *const c_void);
+
+impl Table {
+    /// # Safety
+    ///
+    /// `table` is null, or the table that SQLite passes to an extension.
+    pub unsafe fn new(table: *const c_void) -> Option<Table> {
+        (!table.is_null()).then_some(Table(table.cast()))
+    }
+
+    /// # Safety
+    ///
+    /// This SQLite has the position, and `F` is the type of the function there.
+    unsafe fn function<F: Copy>(self, position: usize) -> Result<F, String> {
+        // SAFETY: the caller promises position and type. An omitted function is null, which is `None`.
+        let function = unsafe { self.0.add(position).cast::<Option<F>>().read() };
+        function.ok_or_else(|| "this SQLite was built without functions that a VFS needs".into())
+    }
+
+    /// Returns the function that allocates texts.
+    pub fn texts(self) -> Result<Texts, String> {
+        // SAFETY: sqlite3ext.h has had it there from its first release.
+        unsafe { self.function(69) }.map(Texts)
+    }
+
+    /// Returns all functions, if this SQLite is new enough.
+    pub fn routines(self) -> Result<Routines, String> {
+        // SAFETY: sqlite3ext.h has had it there from its first release.
+        let version: extern "C" fn() -> c_int = unsafe { self.function(67) }?;
+        let version = version();
+        if version < VERSION_MIN {
+            let major = version / 1_000_000;
+            let minor = version / 1000 % 1000;
+            return Err(format!("SQLite 3.34 or newer is needed, and this is {major}.{minor}"));
+        }
+        // SAFETY: positions and types are those of sqlite3ext.h in 3.34, and in 3.39 for `db_name`.
+        unsafe {
+            Ok(Routines {
+                close: self.function(16)?,
+                exec: self.function(55)?,
+                open_v2: self.function(135)?,
+                vfs_find: self.function(141)?,
+                vfs_register: self.function(142)?,
+                vfs_unregister: self.function(143)?,
+                log: self.function(167)?,
+                uri_parameter: self.function(189)?,
+                uri_key: self.function(245)?,
+                interrupt: self.function(64)?,
+                next_stmt: self.function(152)?,
+                stmt_busy: self.function(184)?,
+                stmt_readonly: self.function(185)?,
+                sql: self.function(153)?,
+                db_name: if version >= VERSION_WITH_DB_NAME { self.function(264).ok() } else { None },
+                texts: self.texts()?,
+            })
+        }
+    }
+}
+
+fn c_string(text: &str) -> CString {
+    CString::new(text.replace('\0', " ")).unwrap_or_default()
+}
+
+impl Texts {
+    /// Returns a copy that SQLite will free, or null without memory.
+    pub fn allocate(self, text: &str) -> *mut c_char {
+        // SAFETY: the format takes one string.
+        unsafe { (self.0)(c"%s".as_ptr(), c_string(text).as_ptr()) }
+    }
+}
+
+impl Routines {
+    /// Writes to SQLite's error log.
+    pub fn log(&self, code: c_int, text: &str) {
+        // SAFETY: the format takes one string.
+        unsafe { (self.log)(code, c"%s".as_ptr(), c_string(text).as_ptr()) }
+    }
+
+    /// Returns the VFS with this name, or the default one.
+    pub fn find(&self, name: Option<&CStr>) -> Option<*mut Vfs> {
+        // SAFETY: the name is a string or null.
+        let vfs = unsafe { (self.vfs_find)(name.map_or(ptr::null(), CStr::as_ptr)) };
+        (!vfs.is_null()).then_some(vfs)
+    }
+
+    /// # Safety
+    ///
+    /// `vfs` is complete, and lives until it is unregistered and its files are closed.
+    pub unsafe fn register(&self, vfs: *mut Vfs) -> Result<(), String> {
+        // SAFETY: promised by the caller.
+        match unsafe { (self.vfs_register)(vfs, 0) } {
+            OK => Ok(()),
+            code => Err(format!("SQLite refuses the VFS with code {code}")),
+        }
+    }
+
+    /// # Safety
+    ///
+    /// `vfs` is registered.
+    pub unsafe fn unregister(&self, vfs: *mut Vfs) {
+        // SAFETY: promised by the caller.
+        unsafe { (self.vfs_unregister)(vfs) };
+    }
+
+    /// Returns the parameters of the URI with which a database is opened.
+    ///
+    /// # Safety
+    ///
+    /// `path` is what SQLite has passed to `open` for a database.
+    pub unsafe fn parameters(&self, path: *const c_char) -> Vec<(String, String)> {
+        // SAFETY: both functions return null or a string behind the path.
+        let text = |text: *const c_char| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned();
+        // SAFETY: promised by the caller.
+        let keys = (0..).map(|position| unsafe { (self.uri_key)(path, position) });
+        // SAFETY: promised by the caller. A key that exists has a value.
+        let value = |key| unsafe { (self.uri_parameter)(path, key) };
+        keys.take_while(|key| !key.is_null()).map(|key| (text(key), text(value(key)))).collect()
+    }
+
+    /// Sets a boolean parameter of the URI to false, if the URI has it.
+    ///
+    /// # Safety
+    ///
+    /// `path` is what SQLite has passed to a running call of `open` for a database.
+    pub unsafe fn turn_off(&self, path: *const c_char, name: &CStr) {
+        // SAFETY: promised by the caller.
+        let value = unsafe { (self.uri_parameter)(path, name.as_ptr()) };
+        if !value.is_null() {
+            // SAFETY: SQLite returns a string.
+            let length = unsafe { CStr::from_ptr(value) }.count_bytes();
+            // SAFETY: the string is in memory that SQLite has allocated for this file, and keeps its length.
+            unsafe { value.cast_mut().write_bytes(b'0', length) };
+        }
+    }
+
+    /// Whether a connection has attached databases. An old SQLite does not tell.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS.
+    pub unsafe fn has_attached(&self, connection: *mut c_void) -> bool {
+        // SAFETY: promised by the caller. The first two databases are `main` and `temp`.
+        self.db_name.is_some_and(|name| !unsafe { name(connection, 2) }.is_null())
+    }
+
+    /// Returns the statements that a connection is executing, also those that SQLite runs for itself.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS.
+    pub unsafe fn running(&self, connection: *mut c_void) -> Vec<Running> {
+        let mut running = Vec::new();
+        let mut statement = ptr::null_mut();
+        loop {
+            // SAFETY: promised by the caller. The statement is null or one of this connection.
+            statement = unsafe { (self.next_stmt)(connection, statement) };
+            if statement.is_null() {
+                return running;
+            }
+            // SAFETY: SQLite has just returned the statement.
+            if unsafe { (self.stmt_busy)(statement) } == 0 {
+                continue;
+            }
+            // SAFETY: SQLite has just returned the statement.
+            let is_read_only = unsafe { (self.stmt_readonly)(statement) } != 0;
+            // SAFETY: the text of a statement is a string or null.
+            let sql = unsafe { (self.sql)(statement).as_ref().map(|sql| CStr::from_ptr(sql)) };
+            let sql = sql.unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+            running.push(Running {
+                changes_pages: !is_read_only || sql.contains("rollback"),
+                is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
+            });
+        }
+    }
+
+    /// Makes the running statements of a connection fail.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open.
+    pub unsafe fn interrupt(&self, connection: *mut c_void) {
+        // SAFETY: promised by the caller.
+        unsafe { (self.interrupt)(connection) };
+    }
+
+    /// Opens a connection, executes statements and closes it. Returns the first column of the last row, or
+    /// SQLite's code.
+    pub fn execute(&self, vfs: &CStr, path: &CStr, sql: &CStr) -> Result<String, c_int> {
+        unsafe extern "C" fn keep(
+            last: *mut c_void,
+            _: c_int,
+            row: *mut *mut c_char,
+            _: *mut *mut c_char,
+        ) -> c_int {
+            // SAFETY: a row has at least one column.
+            let text = unsafe { *row };
+            if !text.is_null() {
+                // SAFETY: `last` is the string of `execute`, and SQLite passes columns as strings.
+                unsafe { *last.cast::<String>() = CStr::from_ptr(text).to_string_lossy().into_owned() };
+            }
+            OK
+        }
+        let mut connection = ptr::null_mut();
+        let mut last = String::new();
+        let flags = OPEN_READWRITE | OPEN_CREATE | OPEN_PRIVATECACHE;
+        // SAFETY: the arguments are strings, and a place for the connection.
+        let mut code = unsafe { (self.open_v2)(path.as_ptr(), &raw mut connection, flags, vfs.as_ptr()) };
+        if code == OK {
+            // SAFETY: the connection is open, and `keep` gets the string that it expects.
+            code = unsafe {
+                (self.exec)(connection, sql.as_ptr(), keep, (&raw mut last).cast(), ptr::null_mut())
+            };
+        }
+        // SAFETY: a connection must be closed also if it failed to open. Null is allowed.
+        unsafe { (self.close)(connection) };
+        if code == OK { Ok(last) } else { Err(code) }
+    }
+}

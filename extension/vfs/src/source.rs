@@ -1,0 +1,65 @@
+//! Where the pages of a connection come from and go to: a cluster, or the memory of the trial.
+
+use std::time::Duration;
+
+use dqlite_client::pages::Session;
+pub use dqlite_client::pages::{Error, PAGE_SIZE, Page, View};
+
+/// Transactions of one connection on the pages of a database. [`Session`] describes each method.
+pub trait Source: Send {
+    /// Begins a read transaction on the newest state.
+    fn begin_read(&mut self) -> Result<View, Error>;
+    /// Copies a part of a page.
+    fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error>;
+    /// Takes the write lock for the state that is being read, without waiting.
+    fn lock(&mut self) -> Result<(), Error>;
+    /// Waits for the write lock before a transaction. Returns whether it is held.
+    fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error>;
+    /// Stores pages and the new size, and releases the write lock. Reading continues on the new state.
+    fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error>;
+    /// Releases the write lock if it is held.
+    fn unlock(&mut self);
+    /// Says whether the write lock stays between transactions.
+    fn keep_lock(&mut self, keeps: bool);
+    /// Ends the read transaction, and releases the write lock if it is held.
+    fn end(&mut self);
+}
+
+impl Source for Session {
+    fn begin_read(&mut self) -> Result<View, Error> {
+        Session::begin_read(self)
+    }
+
+    fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
+        Session::read(self, number, offset, buffer)
+    }
+
+    fn lock(&mut self) -> Result<(), Error> {
+        Session::lock(self)
+    }
+
+    fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error> {
+        Session::wait_for_lock(self, limit)
+    }
+
+    fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
+        Session::commit(self, size, pages)
+    }
+
+    fn unlock(&mut self) {
+        Session::unlock(self);
+    }
+
+    fn keep_lock(&mut self, keeps: bool) {
+        Session::keep_lock(self, keeps);
+    }
+
+    fn end(&mut self) {
+        Session::end(self);
+    }
+}
+
+/// Returns an error with one of SQLite's codes.
+pub fn error(code: i32, message: impl Into<String>) -> Error {
+    Error { code, message: message.into() }
+}

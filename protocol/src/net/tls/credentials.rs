@@ -1,0 +1,225 @@
+//! Certificates and key of this side, from files as people's tools write them: PEM in any encoding and with
+//! any text around it, or DER. An error names the file, the cause, and how to get a file that works.
+
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+
+use tokio_rustls::rustls::crypto::CryptoProvider;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::sign::CertifiedKey;
+
+use super::x509::{Certificate, INTEGER, OCTETS, OID, SEQUENCE, elements};
+use crate::net::text;
+
+/// Largest file. The bundle of all public authorities has a fifth of this size.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+const SUPPORTED_KEYS: &str = "use the curve P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
+
+/// Thing that a file contains.
+enum Item {
+    Certificate(CertificateDer<'static>),
+    Key(PrivateKeyDer<'static>),
+    /// Description of something that cannot be used, and of the remedy. FILE stands for the path.
+    Other(&'static str),
+}
+
+const ENCRYPTED: Item = Item::Other(
+    "the key is encrypted with a passphrase, for which a node cannot ask: decrypt it with 'openssl pkey -in \
+     FILE -out plain.key'",
+);
+const PKCS12: Item = Item::Other(
+    "this is a PKCS#12 archive: convert it with 'openssl pkcs12 -in FILE -nodes -out both.pem', which then \
+     is both certificate and key",
+);
+const PKCS7: Item = Item::Other(
+    "this is a PKCS#7 bundle: convert it with 'openssl pkcs7 -print_certs -in FILE -out cluster.crt', and \
+     -inform DER if it is binary",
+);
+const REQUEST: Item = Item::Other("this is a certificate request, which an authority has yet to sign");
+const PUBLIC_KEY: Item = Item::Other("this is a public key");
+const DAMAGED: Item =
+    Item::Other("the PEM is damaged or cut off: copy it again, from its BEGIN line to its END line");
+
+/// Reads both files. The certificate of the key comes first in the result, wherever it is in its file.
+pub fn read(certificate: &Path, key: &Path, provider: &CryptoProvider) -> Result<Arc<CertifiedKey>, String> {
+    let in_certificate = items(certificate)?;
+    let in_key = items(key)?;
+    let mut chain = certificates(&in_certificate);
+    if chain.is_empty() && first_key(&in_certificate).is_some() && !certificates(&in_key).is_empty() {
+        let certificate = certificate.display();
+        let key = key.display();
+        return Err(format!(
+            "certificate and key are swapped: {certificate} is the key, {key} the certificate"
+        ));
+    }
+    if chain.is_empty() {
+        return Err(missing(certificate, "certificate", &in_certificate));
+    }
+    let private = first_key(&in_key).ok_or_else(|| missing(key, "private key", &in_key))?;
+    let facts: Option<Vec<_>> = chain.iter().map(|der| Certificate::parse(der)).collect();
+    let facts = facts.ok_or_else(|| about(certificate, "a certificate in this file is damaged"))?;
+    let signer = provider.key_provider.load_private_key(private.clone_key()).map_err(|_| {
+        about(
+            key,
+            &match facts[0].unsupported_key() {
+                Some(kind) => {
+                    format!("the key of the certificate is {kind}, which is not supported: {SUPPORTED_KEYS}")
+                }
+                None => format!(
+                    "the key is damaged, lacks its public part, or is not supported: {SUPPORTED_KEYS}"
+                ),
+            },
+        )
+    })?;
+    let public = signer.public_key();
+    let own =
+        facts.iter().position(|facts| public.as_ref().is_none_or(|public| **public == *facts.key.whole));
+    let own =
+        own.ok_or_else(|| about(key, &format!("not the key of a certificate in {}", certificate.display())))?;
+    if !facts[own].is_version_3 {
+        let cause = "the certificate has X.509 version 1, and version 3 is needed: make it again with a \
+                     DNS name (openssl req -addext subjectAltName=DNS:NAME, or openssl x509 -extfile)";
+        return Err(about(certificate, cause));
+    }
+    chain[..=own].rotate_right(1);
+    Ok(Arc::new(CertifiedKey::new(chain, signer)))
+}
+
+fn about(path: &Path, cause: &str) -> String {
+    format!("{}: {cause}", path.display())
+}
+
+fn certificates(items: &[Item]) -> Vec<CertificateDer<'static>> {
+    let certificate = |item: &Item| match item {
+        Item::Certificate(certificate) => Some(certificate.clone()),
+        _ => None,
+    };
+    items.iter().filter_map(certificate).collect()
+}
+
+fn first_key(items: &[Item]) -> Option<&PrivateKeyDer<'static>> {
+    items.iter().find_map(|item| match item {
+        Item::Key(key) => Some(key),
+        _ => None,
+    })
+}
+
+/// Returns the error for a file without the wanted thing, which says what it has instead.
+fn missing(path: &Path, wanted: &str, items: &[Item]) -> String {
+    let other = items.iter().find(|item| matches!(item, Item::Other(_)));
+    let instead = match other.or(items.first()) {
+        Some(Item::Other(text)) => text.replace("FILE", &path.display().to_string()),
+        Some(Item::Certificate(_)) => "it has only a certificate".into(),
+        Some(Item::Key(_)) => "it has only a private key".into(),
+        None => "expected PEM, which has a line that begins with -----BEGIN, or DER".into(),
+    };
+    about(path, &format!("no {wanted} in this file: {instead}"))
+}
+
+fn items(path: &Path) -> Result<Vec<Item>, String> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
+    match read.map_err(|error| about(path, &error.to_string()))? as u64 {
+        0 => return Err(about(path, "the file is empty")),
+        1..=FILE_BYTES_MAX => {}
+        _ => return Err(about(path, "the file is larger than 1 MiB, so it is no certificate or key")),
+    }
+    // The text around PEM may have any encoding.
+    let text = text::decode(&bytes).unwrap_or_else(|| String::from_utf8_lossy(&bytes).into_owned());
+    if text.starts_with("LS0tLS1CRUdJTi") {
+        let path = path.display();
+        return Err(format!(
+            "{path}: the PEM is encoded in base64 once more: decode it with 'base64 -d {path}'"
+        ));
+    }
+    let mut items = Vec::new();
+    for section in text.split("-----BEGIN ").skip(1) {
+        // A certificate that is dropped in silence would lock its owner out.
+        items.extend(pem_item(section).map_err(|()| missing(path, "complete content", &[DAMAGED]))?);
+    }
+    if items.is_empty() {
+        let sequences = elements(&bytes).take_while(|element| element.tag == SEQUENCE);
+        items.extend(sequences.filter_map(|element| der_item(element.whole)));
+    }
+    Ok(items)
+}
+
+/// Converts the text after "-----BEGIN ". Returns `None` for what has no use here, such as EC PARAMETERS.
+fn pem_item(section: &str) -> Result<Option<Item>, ()> {
+    let (label, rest) = section.split_once("-----").ok_or(())?;
+    let (body, _) = rest.split_once("-----END ").ok_or(())?;
+    Ok(Some(match label {
+        _ if label == "ENCRYPTED PRIVATE KEY" || body.contains("Proc-Type:") => ENCRYPTED,
+        // OpenSSL's settings of trust follow a trusted certificate.
+        "CERTIFICATE" | "X509 CERTIFICATE" | "TRUSTED CERTIFICATE" => {
+            Item::Certificate(elements(&base64(body)?).next().ok_or(())?.whole.to_vec().into())
+        }
+        "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY" | "DSA PRIVATE KEY" => {
+            Item::Key(PrivateKeyDer::try_from(base64(body)?).map_err(drop)?)
+        }
+        "OPENSSH PRIVATE KEY" => Item::Other("this is a key for SSH, and not that of a certificate"),
+        "CERTIFICATE REQUEST" | "NEW CERTIFICATE REQUEST" => REQUEST,
+        "PUBLIC KEY" | "RSA PUBLIC KEY" => PUBLIC_KEY,
+        "PKCS7" => PKCS7,
+        _ => return Ok(None),
+    }))
+}
+
+/// Decodes the body of a section. YAML indents it, and JSON and variables of the environment escape its line
+/// ends.
+fn base64(body: &str) -> Result<Vec<u8>, ()> {
+    let digits: String = body.replace("\\n", "").replace("\\r", "").split_whitespace().collect();
+    let plain = format!("-----BEGIN CERTIFICATE-----\n{digits}\n-----END CERTIFICATE-----\n");
+    CertificateDer::from_pem_slice(plain.as_bytes()).map(|bytes| bytes.to_vec()).map_err(drop)
+}
+
+/// Recognises a sequence of DER by the types of its first parts.
+fn der_item(bytes: &[u8]) -> Option<Item> {
+    if Certificate::parse(bytes).is_some() {
+        return Some(Item::Certificate(bytes.to_vec().into()));
+    }
+    let parts = elements(bytes).next()?.parts();
+    Some(match parts.iter().map(|part| part.tag).collect::<Vec<_>>()[..] {
+        [INTEGER, ..] if parts[0].content == [3] => PKCS12,
+        [INTEGER, ..] => Item::Key(PrivateKeyDer::try_from(bytes.to_vec()).ok()?),
+        [OID, ..] => PKCS7,
+        [SEQUENCE, OCTETS] => ENCRYPTED,
+        [SEQUENCE, _] => PUBLIC_KEY,
+        [SEQUENCE, SEQUENCE, _] => REQUEST,
+        _ => return None,
+    })
+}
+
+/// Returns a warning if the own certificate, or one that has signed it, is not valid at the time `now_s` or
+/// expires within `notice_s`.
+pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64) -> Option<String> {
+    const DAY_S: i64 = 86_400;
+    let all: Vec<_> = chain.iter().filter_map(|der| Certificate::parse(der)).collect();
+    // During a renewal the file has two authorities of one name.
+    let issuer = |signed: &&Certificate<'_>| {
+        let named =
+            all.iter().filter(|other| signed.issuer != signed.subject && other.subject == signed.issuer);
+        named.max_by_key(|other| other.not_after.unix_s)
+    };
+    let used = std::iter::successors(all.first(), issuer).take(all.len());
+    let (position, first) = used.enumerate().min_by_key(|(_, certificate)| certificate.not_after.unix_s)?;
+    let which = if position == 0 { "the certificate" } else { "the certificate of the authority" };
+    let begin = &all.first()?.not_before;
+    let Certificate { not_after: end, .. } = first;
+    let remedy = "replace the files on all servers and clients; a running node reads them again";
+    match end.unix_s - now_s {
+        ..0 => Some(format!("{which} has expired on {}, so new connections fail: {remedy}", end.text)),
+        _ if now_s < begin.unix_s => {
+            Some(format!("the certificate is not valid before {}: compare the clocks", begin.text))
+        }
+        0..DAY_S => Some(format!("{which} expires on {}, within a day: {remedy}", end.text)),
+        left_s if left_s < notice_s => {
+            Some(format!("{which} expires on {}, within {} days: {remedy}", end.text, left_s / DAY_S + 1))
+        }
+        _ => None,
+    }
+}

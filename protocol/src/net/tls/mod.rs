@@ -1,0 +1,293 @@
+//! Encrypted connections, between servers and to clients, with the two files of go-dqlite's programs. Both
+//! sides show a certificate. TLS 1.3 is preferred, and TLS 1.2 is accepted as in go-dqlite.
+//!
+//! ```text
+//! cluster.crt   certificates: the own one and those that are trusted, see `trust`
+//! cluster.key   key of the own certificate; `credentials` has the formats of both
+//! ```
+//!
+//! The files are read again when they have changed. To replace the certificate of a cluster, its servers
+//! first accept both certificates, then show the new one, and then accept only this one.
+//!
+//! The certificate is checked for each connection, because sessions are never resumed.
+
+pub mod credentials;
+mod trust;
+pub mod x509;
+
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::Mutex;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::rustls::client::Resumption;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::server::NoServerSessionStorage;
+use tokio_rustls::rustls::sign::SingleCertAndKey;
+use tokio_rustls::rustls::{
+    AlertDescription, CertificateError, ClientConfig, ClientConnection, Connection, Error, ServerConfig,
+};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+use tracing::{info, warn};
+
+use super::encrypted::Encrypted;
+use super::stream::Stream;
+use crate::config::{PEER_CONNECT_TIMEOUT_MS, TLS_FILES_CHECK_MS};
+use crate::wire::access::Access;
+use trust::{Dialed, Rights, Trust};
+
+/// Name of this part in log lines. Those of all our crates begin with `dqlite::`.
+const LOG_TARGET: &str = "dqlite::net::tls";
+
+/// Longest time for the beginning of an encrypted connection, in milliseconds.
+const TLS_HANDSHAKE_MS: u64 = 5000;
+
+/// Time before the expiry of a certificate from which a node warns: enough to get a new one over holidays.
+const EXPIRY_NOTICE_S: i64 = 14 * 86_400;
+
+/// Paths of the certificates and of the key.
+struct Files {
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+impl Files {
+    /// Returns the state of both files on disk, which is another one after every change.
+    fn stamp(&self) -> Stamp {
+        [&self.certificate, &self.key].map(|path| {
+            let metadata = std::fs::metadata(path).ok()?;
+            Some((metadata.ino(), metadata.size(), metadata.mtime(), metadata.mtime_nsec()))
+        })
+    }
+}
+
+/// Inode, size and time of modification of both files.
+type Stamp = [Option<(u64, u64, i64, i64)>; 2];
+
+/// Certificate of this side, and the rules for the other.
+pub struct Tls {
+    files: Files,
+    rights: Rights,
+    state: Mutex<TlsState>,
+}
+
+struct TlsState {
+    loaded: Loaded,
+    /// Files from which `loaded` was read.
+    stamp: Stamp,
+    /// Changed files that cannot be used.
+    refused: Option<Stamp>,
+    checked: Instant,
+}
+
+/// Content of the files.
+#[derive(Clone)]
+struct Loaded {
+    acceptor: TlsAcceptor,
+    /// Settings for connections to servers. Each one gets a copy with the rules for its address.
+    client: Arc<ClientConfig>,
+    trust: Arc<Trust>,
+}
+
+impl Tls {
+    /// Reads the files. The error names the one that cannot be used.
+    pub fn load(certificate: &Path, key: &Path) -> Result<Tls, String> {
+        let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
+        let rights = Rights::default();
+        let stamp = files.stamp();
+        let loaded = Loaded::read(&files, &rights)?;
+        // The host may change its working directory before the files are read again.
+        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        let files = Files { certificate: absolute(certificate), key: absolute(key) };
+        let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
+        Ok(Tls { files, rights, state: Mutex::new(state) })
+    }
+
+    /// Gives rights to certificates that contain this DNS name and are signed by one of the file. Applies to
+    /// new connections.
+    pub fn grant(&self, name: &str, access: Access) {
+        self.rights.lock().insert(name.to_lowercase(), access);
+    }
+
+    /// Returns a warning if the own certificate is not valid at this time, or expires soon.
+    pub fn warning(&self, now: SystemTime) -> Option<String> {
+        let now_s = now.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs().try_into().ok()?;
+        let warning =
+            credentials::validity_warning(&self.current().trust.certificates, now_s, EXPIRY_NOTICE_S)?;
+        Some(format!("{}: {warning}", self.files.certificate.display()))
+    }
+
+    /// Returns the content of the files, which are read again if they have changed. If the new ones cannot be
+    /// used, the old ones stay in force: somebody may be replacing one after the other.
+    fn current(&self) -> Loaded {
+        let mut state = self.state.lock();
+        if state.checked.elapsed() >= Duration::from_millis(TLS_FILES_CHECK_MS) {
+            state.checked = Instant::now();
+            let stamp = self.files.stamp();
+            if stamp != state.stamp {
+                match Loaded::read(&self.files, &self.rights) {
+                    Ok(loaded) => {
+                        let file = self.files.certificate.display();
+                        info!(target: LOG_TARGET, %file, "new certificate in use");
+                        state.loaded = loaded;
+                        state.stamp = stamp;
+                        state.refused = None;
+                    }
+                    Err(error) if state.refused != Some(stamp) => {
+                        let text = "cannot use the new certificate, the old one stays in use";
+                        warn!(target: LOG_TARGET, %error, "{text}");
+                        state.refused = Some(stamp);
+                    }
+                    Err(_) => {}
+                }
+            }
+        }
+        state.loaded.clone()
+    }
+
+    /// Performs the handshake with a client or server that has connected. Returns the encrypted connection
+    /// and the rights of the other side. A connection within this process needs no encryption.
+    pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, Access)> {
+        let Stream::Tcp(socket) = stream else { return Ok((stream, Access::Admin)) };
+        let Loaded { acceptor, trust, .. } = self.current();
+        let limit = Duration::from_millis(TLS_HANDSHAKE_MS);
+        let accepted = timeout(limit, acceptor.accept(Stream::Tcp(socket))).await;
+        let accepted = accepted.map_err(|_| io::Error::other("it was silent"))?.map_err(explained)?;
+        let (socket, connection) = accepted.into_inner();
+        let shown = connection.peer_certificates().and_then(<[_]>::split_first);
+        let access = shown.and_then(|(certificate, others)| trust.access(certificate, others));
+        let access = access.ok_or_else(|| io::Error::other(NO_RIGHTS))?;
+        Ok((encrypted(socket, connection.into()), access))
+    }
+
+    /// Performs the handshake with the server at `address`, to which this side has connected.
+    pub async fn connect(&self, socket: TcpStream, address: &str) -> io::Result<Stream> {
+        let (client, server_name) = self.client(address);
+        let limit = Duration::from_millis(PEER_CONNECT_TIMEOUT_MS);
+        let connected = TlsConnector::from(client).connect(server_name, Stream::Tcp(socket));
+        let connected = timeout(limit, connected).await;
+        let connected = connected.map_err(|_| io::ErrorKind::TimedOut)?.map_err(explained)?;
+        let (socket, connection) = connected.into_inner();
+        Ok(encrypted(socket, connection.into()))
+    }
+
+    /// Begins a connection to the server at `address`, for a caller that moves the bytes itself.
+    pub fn begin(&self, address: &str) -> io::Result<ClientConnection> {
+        let (client, server_name) = self.client(address);
+        ClientConnection::new(client, server_name).map_err(io::Error::other)
+    }
+
+    /// Returns the settings for a connection to the server at `address`, and the name to ask it for.
+    fn client(&self, address: &str) -> (Arc<ClientConfig>, ServerName<'static>) {
+        let Loaded { client, trust, .. } = self.current();
+        let mut client = ClientConfig::clone(&client);
+        client.dangerous().set_certificate_verifier(Arc::new(Dialed::new(trust.clone(), address)));
+        (Arc::new(client), trust.server_name.clone())
+    }
+}
+
+impl Loaded {
+    fn read(files: &Files, rights: &Rights) -> Result<Loaded, String> {
+        // The alternative, aws-lc-rs, has post-quantum key exchange, but takes minutes to compile, and does
+        // not support all processors of Debian.
+        #[allow(deprecated)]
+        let provider = Arc::new(ring::default_provider());
+        let own = credentials::read(&files.certificate, &files.key, &provider)?;
+        let trust = Trust::new(own.cert.clone(), rights.clone(), provider.clone());
+        let trust = Arc::new(trust.map_err(|cause| format!("{}: {cause}", files.certificate.display()))?);
+        let own = Arc::new(SingleCertAndKey::from(own));
+        let server =
+            ServerConfig::builder_with_provider(provider.clone()).with_safe_default_protocol_versions();
+        let server = server.map_err(|error| error.to_string())?;
+        let mut server = server.with_client_cert_verifier(trust.clone()).with_cert_resolver(own.clone());
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        let client = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+        let client = client.map_err(|error| error.to_string())?.dangerous();
+        let client = client.with_custom_certificate_verifier(Arc::new(Dialed::new(trust.clone(), "")));
+        let mut client = client.with_client_cert_resolver(own);
+        client.resumption = Resumption::disabled();
+        Ok(Loaded { acceptor: Arc::new(server).into(), client: Arc::new(client), trust })
+    }
+}
+
+/// Returns the connection after its handshake. That runs over a [`Stream`], because the socket of the runtime
+/// writes with `writev`, which raises SIGPIPE.
+fn encrypted(stream: Stream, connection: Connection) -> Stream {
+    let Stream::Tcp(socket) = stream else { unreachable!("handshakes begin with a TCP socket") };
+    Stream::Tls(Encrypted::new(socket, connection))
+}
+
+const NO_RIGHTS: &str = "no name in its certificate has rights here";
+
+/// Returns an error with a text for operators. "It" is the other side.
+pub fn explained(error: io::Error) -> io::Error {
+    let text = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+        Some(Error::InvalidMessage(_)) => "it does not encrypt: it needs a certificate of this cluster",
+        Some(Error::NoCertificatesPresented) => "it has no certificate",
+        Some(Error::InvalidCertificate(wrong)) => match wrong {
+            CertificateError::Expired => "its certificate has expired",
+            CertificateError::NotValidYet => "its certificate is not valid yet: compare the clocks",
+            CertificateError::UnknownIssuer => {
+                "its certificate does not belong to this cluster: the file of certificates on this side has \
+                 neither that one nor the one of its authority"
+            }
+            CertificateError::NotValidForName => {
+                "its certificate is that of a client, or of another host: it has neither the first DNS \
+                 name of the certificate of this side, nor the host of its address, nor a name with the \
+                 rights admin"
+            }
+            CertificateError::InvalidPurpose => {
+                "the extended key usage of its certificate forbids this: a node needs serverAuth and \
+                 clientAuth"
+            }
+            CertificateError::Other(cause) => return io::Error::other(cause.to_string()),
+            CertificateError::ApplicationVerificationFailure => NO_RIGHTS,
+            _ => return error,
+        },
+        Some(Error::AlertReceived(alert)) => match alert {
+            AlertDescription::CertificateExpired => {
+                "it refuses the certificate of this side, which has expired"
+            }
+            AlertDescription::UnknownCA => "it refuses the certificate of this side, which it does not know",
+            AlertDescription::AccessDenied => {
+                "it gives no rights to the certificate of this side: a client needs --allow NAME=RIGHTS \
+                 there, for a DNS name in its certificate. A server needs the certificate of the cluster, \
+                 one with the same first DNS name, or the rights admin. Start no server with a client's"
+            }
+            AlertDescription::UnsupportedCertificate => {
+                "it refuses the extended key usage of the certificate of this side: a node needs \
+                 serverAuth and clientAuth, a client clientAuth"
+            }
+            AlertDescription::BadCertificate | AlertDescription::CertificateUnknown => {
+                "it refuses the certificate of this side, and says why in its own errors or log"
+            }
+            AlertDescription::ProtocolVersion => "it supports neither TLS 1.2 nor TLS 1.3",
+            _ => return error,
+        },
+        Some(Error::PeerIncompatible(cause)) => {
+            let text =
+                format!("it has no TLS 1.2 or 1.3 with ciphers and keys that this side has ({cause:?})");
+            return io::Error::other(text);
+        }
+        Some(_) => return error,
+        None if error.kind() == io::ErrorKind::UnexpectedEof => {
+            "it closed the connection instead of encrypting: it has probably no certificate"
+        }
+        None => return error,
+    };
+    io::Error::other(text)
+}
+
+#[cfg(test)]
+#[path = "mod_test.rs"]
+mod tests;
+
+#[cfg(test)]
+#[path = "kinds_test.rs"]
+mod kinds_tests;

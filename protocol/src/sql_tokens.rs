@@ -1,0 +1,137 @@
+//! Tokens of SQL. Texts, comments and parameters end where SQLite ends them, so that nothing can hide a part
+//! of a statement from the client or from the guards of a node.
+
+/// Token of SQL. Blanks and comments are no tokens.
+#[derive(Clone, Copy)]
+pub enum Token<'a> {
+    /// Keyword, name without quotes, or digits.
+    Word(&'a [u8]),
+    /// End of a statement.
+    Semicolon,
+    /// Quoted text with its quotes, a parameter, or an operator.
+    Other(&'a [u8]),
+}
+
+impl<'a> Token<'a> {
+    /// Returns the token as it stands in the text.
+    pub fn text(self) -> &'a [u8] {
+        match self {
+            Token::Word(text) | Token::Other(text) => text,
+            Token::Semicolon => b";",
+        }
+    }
+
+    /// Returns the token as a name, without the quotes around it.
+    pub fn name(self) -> &'a [u8] {
+        match self {
+            Token::Word(name) | Token::Other([b'\'' | b'"' | b'`' | b'[', name @ .., _]) => name,
+            _ => &[],
+        }
+    }
+}
+
+/// Removes the next token from the text. Returns `None` at its end or at a NUL.
+pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
+    while let Some(len) = blank_length(text) {
+        *text = &text[len..];
+    }
+    let len = match *text {
+        [] | [0, ..] => return None,
+        [b'[', ..] => length_until(text, 1, b"]"),
+        [b'\'' | b'"' | b'`', ..] => quoted_length(text),
+        [b'?', ..] => length_while(text, 1, |byte| byte.is_ascii_digit()),
+        [b'$' | b'@' | b':' | b'#', ..] => parameter_length(text),
+        [b'0', b'x' | b'X', ..] => length_while(text, 2, |byte| byte.is_ascii_hexdigit()),
+        [first, ..] if is_part_of_word(*first) => length_while(text, 1, is_part_of_word),
+        [b'|', b'|', ..] | [b'<' | b'>' | b'=' | b'!' | b'-', b'=' | b'>', ..] => 2,
+        _ => 1,
+    };
+    let (token, rest) = text.split_at(len);
+    *text = rest;
+    Some(match token[0] {
+        b';' => Token::Semicolon,
+        first if first != b'$' && is_part_of_word(first) => Token::Word(token),
+        _ => Token::Other(token),
+    })
+}
+
+/// Returns the length of the blanks or the comment with which a text begins.
+fn blank_length(text: &[u8]) -> Option<usize> {
+    match text {
+        // A vertical tab is a blank only behind another one.
+        [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => Some(length_while(text, 1, is_blank)),
+        // SQLite takes a byte order mark for a blank wherever a token can begin.
+        [0xef, 0xbb, 0xbf, ..] => Some(3),
+        // The end of the line is not a part of the comment.
+        [b'-', b'-', ..] => Some(length_while(text, 2, |byte| byte != b'\n')),
+        [b'/', b'*', ..] => Some(length_until(text, 2, b"*/")),
+        _ => None,
+    }
+}
+
+/// Returns the length of `text` up to the first `end` at or after `start`, including `end`. Returns the whole
+/// length if there is none.
+fn length_until(text: &[u8], start: usize, end: &[u8]) -> usize {
+    let found = text[start..].windows(end.len()).position(|window| window == end);
+    found.map_or(text.len(), |position| start + position + end.len())
+}
+
+/// Returns the length of `text` up to the first byte at or after `start` that does not belong to it.
+fn length_while(text: &[u8], start: usize, belongs: impl Fn(u8) -> bool) -> usize {
+    text[start..].iter().position(|byte| !belongs(*byte)).map_or(text.len(), |position| start + position)
+}
+
+/// Returns the length of a text or name in quotes, in which a doubled quote stands for one.
+fn quoted_length(text: &[u8]) -> usize {
+    let mut len = 0;
+    while text.get(len) == Some(&text[0]) {
+        len = text.len().min(length_while(text, len + 1, |byte| byte != text[0]) + 1);
+    }
+    len
+}
+
+/// Returns the length of a named parameter, such as `:name` or `$name::part(index)`. Between the parentheses,
+/// quotes and semicolons have no meaning.
+fn parameter_length(text: &[u8]) -> usize {
+    let mut len = 1;
+    let mut has_name = false;
+    loop {
+        let end = length_while(text, len, is_part_of_word);
+        has_name |= end > len;
+        len = match text[end..] {
+            [b':', b':', ..] => end + 2,
+            [b'(', ..] if has_name => {
+                return text.len().min(length_while(text, end, |byte| byte != b')' && !is_blank(byte)) + 1);
+            }
+            _ => return end,
+        };
+    }
+}
+
+fn is_blank(byte: u8) -> bool {
+    matches!(byte, b'\t'..=b'\r' | b' ')
+}
+
+fn is_part_of_word(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'$' || byte >= 0x80
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(sql: &str) -> Vec<&str> {
+        let mut text = sql.as_bytes();
+        std::iter::from_fn(|| next_token(&mut text))
+            .map(|token| std::str::from_utf8(token.text()).unwrap())
+            .collect()
+    }
+
+    #[test]
+    fn tokens_end_where_sqlite_ends_them() {
+        assert_eq!(texts("'it''s'\"a\"\"\"[b']`c`"), ["'it''s'", "\"a\"\"\"", "[b']", "`c`"]);
+        assert_eq!(texts("$a(') :b::c(\"/*) ?1COLLATE"), ["$a(')", ":b::c(\"/*)", "?1", "COLLATE"]);
+        assert_eq!(texts("a||b<=~c-- d\n\u{feff}e/* f */"), ["a", "||", "b", "<=", "~", "c", "e"]);
+        assert_eq!(texts("0x1isnull 'open"), ["0x1", "isnull", "'open"]);
+    }
+}

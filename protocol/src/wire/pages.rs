@@ -1,0 +1,492 @@
+//! Requests of page clients, which run their own SQLite on the pages of a database. All are formats of
+//! CLUSTER. C dqlite and earlier releases answer them with a failure or with the list of servers.
+//!
+//! ```text
+//! request 16     u64 format, text name, and then
+//!   "version\0"  version held, u64 greatest age in milliseconds
+//!   "watch\0.."  version held
+//!   "readpage"   version, u32 first page, u32 count
+//!   "lockpage"   version held, u64 microseconds to wait
+//!   "unlock\0."  nothing
+//!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page,
+//!                u64 checksum if the header says so
+//! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros
+//! 132 PAGES      u64 n, n x page
+//! 133 COMMITTED  version, u64 flags: 1 the digest is known
+//! version        u64 index, u64 digest
+//! ```
+//!
+//! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, and 4 if the database
+//! exists. Receivers ignore unknown flags and further words.
+//!
+//! A page client shares its process with a program that may write into its socket by mistake. So a COMMIT
+//! ends with the XXH3 of the body before it, and has [`HAS_CHECKSUM`] in the unused field of its header. A
+//! node that does not know this ignores both. Bytes that are inserted can push the checksum out of the frame,
+//! so only the header can say that there is one.
+
+use std::hash::Hasher;
+
+use bytes::{BufMut, Bytes, BytesMut};
+use twox_hash::XxHash3_64;
+
+use super::frame::{self, Header, TooLarge};
+use super::request::RequestType;
+use super::response::{self, ResponseType};
+use crate::codec::{Reader, Truncated, Writer, pad8};
+use crate::config::PAGE_SIZE;
+
+// C 1.11 looks at the low 32 bits of a format. If they are zero, its list of servers has another layout.
+const VERSION_FORMAT: u64 = u64::from_be_bytes(*b"version\0");
+const WATCH_FORMAT: u64 = u64::from_be_bytes(*b"watch\0\0\0");
+const READ_FORMAT: u64 = u64::from_be_bytes(*b"readpage");
+const LOCK_FORMAT: u64 = u64::from_be_bytes(*b"lockpage");
+const UNLOCK_FORMAT: u64 = u64::from_be_bytes(*b"unlock\0\0");
+const COMMIT_FORMAT: u64 = u64::from_be_bytes(*b"commit\0\0");
+
+/// Value of [`Header::extra`] in a COMMIT with a checksum.
+const HAS_CHECKSUM: u16 = u16::from_le_bytes(*b"ck");
+
+const ALL_CHANGED: u64 = 1;
+const MAY_WRITE: u64 = 2;
+const EXISTS: u64 = 4;
+const HAS_DIGEST: u64 = 1;
+
+/// Largest number of pages in the response to one READ: 1 MiB.
+pub const READ_PAGES_MAX: u32 = 256;
+/// Number of the page with the bytes that SQLite uses for file locks, at 1 GiB. It is never written.
+pub const LOCK_BYTE_PAGE: u32 = (1 << 30) / PAGE_SIZE as u32 + 1;
+
+/// State of a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
+pub struct Version {
+    /// Index of a log entry behind which the database had this state.
+    pub index: u64,
+    /// Digest of the content. Equal digests mean equal pages, but not that nothing was committed in between.
+    pub digest: u64,
+}
+
+impl Version {
+    /// Version of a client that has no pages.
+    pub const NONE: Version = Version { index: 0, digest: 0 };
+
+    fn encode(self, out: &mut BytesMut) {
+        out.put_u64_le(self.index);
+        out.put_u64_le(self.digest);
+    }
+
+    fn decode(body: &mut Reader) -> Result<Version, Truncated> {
+        Ok(Version { index: body.u64()?, digest: body.u64()? })
+    }
+}
+
+/// Request of a page client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PageRequest {
+    /// Name of the database.
+    pub name: Bytes,
+    /// Kind and fields of the request.
+    pub operation: Operation,
+}
+
+/// Kind and fields of a [`PageRequest`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Operation {
+    /// VERSION, which returns the [`Current`] version.
+    Version {
+        /// Version of the pages that the client has.
+        held: Version,
+        /// Greatest age of the answer that the client accepts, in milliseconds.
+        max_age_ms: u64,
+    },
+    /// WATCH, which is VERSION with a read lease.
+    Watch {
+        /// Version of the pages that the client has.
+        held: Version,
+    },
+    /// READ, which returns consecutive pages: fewer at the end of the database, and at most
+    /// [`READ_PAGES_MAX`].
+    Read {
+        /// Version of the pages.
+        version: Version,
+        /// Number of the first page.
+        first: u32,
+        /// Number of pages.
+        count: u32,
+    },
+    /// LOCK, which takes the write lane and returns the [`Current`] version.
+    Lock {
+        /// Version of the pages that the client has.
+        held: Version,
+        /// Longest wait for the lane in microseconds. With 0 the request also fails if `held` is old.
+        wait_us: u64,
+    },
+    /// UNLOCK, which releases the write lane and returns EMPTY.
+    Unlock,
+    /// COMMIT, which returns [`Committed`] and releases the write lane.
+    Commit(Commit),
+}
+
+/// Transaction of a page client.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Commit {
+    /// Version that the transaction has read.
+    pub base: Version,
+    /// Random number other than 0, by which the leader recognises a repetition.
+    pub id: u64,
+    /// Size of the database after the transaction, in pages.
+    pub size: u32,
+    /// Numbers of the written pages, in ascending order.
+    pub numbers: Vec<u32>,
+    /// Images of these pages, one after the other.
+    pub images: Bytes,
+}
+
+impl Commit {
+    /// Returns the numbers and images of the pages.
+    pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8])> {
+        self.numbers.iter().copied().zip(self.images.chunks_exact(PAGE_SIZE))
+    }
+
+    /// Appends the frame of this request up to its images, and ignores [`Commit::images`]. The caller sends
+    /// one image for each number behind it, and so need not copy them. It adds them to the checksum, which it
+    /// sends last.
+    pub fn encode_head(&self, name: &[u8], out: &mut BytesMut) -> Result<Checksum, TooLarge> {
+        let count = self.numbers.len();
+        let head = 8 + pad8(name.len() + 1) + 32 + pad8(4 * count);
+        let size = head as u64 + count as u64 * PAGE_SIZE as u64 + 8;
+        let header = frame::header(RequestType::Cluster as u8, 0, size)?;
+        out.put_slice(&Header { extra: HAS_CHECKSUM, ..header }.encode());
+        let start = out.len();
+        out.put_u64_le(COMMIT_FORMAT);
+        out.put_text(name);
+        self.encode_fields(out);
+        let mut hasher = XxHash3_64::new();
+        hasher.write(&out[start..]);
+        Ok(Checksum(hasher))
+    }
+
+    fn encode_fields(&self, out: &mut BytesMut) {
+        self.base.encode(out);
+        out.put_u64_le(self.id);
+        out.put_u32_le(self.size);
+        encode_numbers(&self.numbers, out);
+    }
+
+    fn decode(body: &mut Reader) -> Result<Commit, Truncated> {
+        let base = Version::decode(body)?;
+        let id = body.u64()?;
+        let size = body.u32()?;
+        let numbers = decode_numbers(4 + PAGE_SIZE, body)?;
+        let images = body.take(numbers.len() * PAGE_SIZE)?;
+        Ok(Commit { base, id, size, numbers, images })
+    }
+}
+
+/// Checksum of a COMMIT that is being sent.
+pub struct Checksum(XxHash3_64);
+
+impl Checksum {
+    /// Adds the next image.
+    pub fn add(&mut self, image: &[u8; PAGE_SIZE]) {
+        self.0.write(image);
+    }
+
+    /// Returns the last word of the request.
+    pub fn finish(&self) -> [u8; 8] {
+        self.0.finish().to_le_bytes()
+    }
+}
+
+/// Whether a frame is a COMMIT that does not have the checksum which its header announces.
+pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
+    let has_checksum = header.extra == HAS_CHECKSUM
+        && header.kind == RequestType::Cluster as u8
+        && body.starts_with(&COMMIT_FORMAT.to_le_bytes());
+    let is_intact = |(covered, checksum): (_, &_)| XxHash3_64::oneshot(covered).to_le_bytes() == *checksum;
+    has_checksum && !body.split_last_chunk::<8>().is_some_and(is_intact)
+}
+
+impl PageRequest {
+    /// Whether the request needs the right to write pages.
+    pub fn writes(&self) -> bool {
+        matches!(self.operation, Operation::Lock { .. } | Operation::Commit(_))
+    }
+
+    pub(super) fn encode_body(&self, out: &mut BytesMut) {
+        out.put_u64_le(match self.operation {
+            Operation::Version { .. } => VERSION_FORMAT,
+            Operation::Watch { .. } => WATCH_FORMAT,
+            Operation::Read { .. } => READ_FORMAT,
+            Operation::Lock { .. } => LOCK_FORMAT,
+            Operation::Unlock => UNLOCK_FORMAT,
+            Operation::Commit(_) => COMMIT_FORMAT,
+        });
+        out.put_text(&self.name);
+        match &self.operation {
+            Operation::Version { held, max_age_ms: time } | Operation::Lock { held, wait_us: time } => {
+                held.encode(out);
+                out.put_u64_le(*time);
+            }
+            Operation::Watch { held } => held.encode(out),
+            Operation::Read { version, first, count } => {
+                version.encode(out);
+                out.put_u32_le(*first);
+                out.put_u32_le(*count);
+            }
+            Operation::Unlock => {}
+            Operation::Commit(commit) => {
+                assert_eq!(
+                    commit.images.len(),
+                    commit.numbers.len() * PAGE_SIZE,
+                    "one image for each number"
+                );
+                commit.encode_fields(out);
+                out.put_slice(&commit.images);
+            }
+        }
+    }
+
+    /// Decodes the body behind the format of CLUSTER. Returns `None` if the format is none of a page client.
+    pub(super) fn decode(format: u64, body: &mut Reader) -> Result<Option<PageRequest>, Truncated> {
+        let operation: fn(&mut Reader) -> Result<Operation, Truncated> = match format {
+            VERSION_FORMAT => |b| Ok(Operation::Version { held: Version::decode(b)?, max_age_ms: b.u64()? }),
+            WATCH_FORMAT => |b| Ok(Operation::Watch { held: Version::decode(b)? }),
+            READ_FORMAT => {
+                |b| Ok(Operation::Read { version: Version::decode(b)?, first: b.u32()?, count: b.u32()? })
+            }
+            LOCK_FORMAT => |b| Ok(Operation::Lock { held: Version::decode(b)?, wait_us: b.u64()? }),
+            UNLOCK_FORMAT => |_| Ok(Operation::Unlock),
+            COMMIT_FORMAT => |b| Commit::decode(b).map(Operation::Commit),
+            _ => return Ok(None),
+        };
+        Ok(Some(PageRequest { name: body.text()?, operation: operation(body)? }))
+    }
+}
+
+/// Pages that differ between two versions.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Changed {
+    /// Any page may differ, and the two versions may belong to different histories.
+    All,
+    /// At most these pages differ, in ascending order, and those behind the end of the newer version.
+    Pages(Vec<u32>),
+}
+
+/// Response to VERSION, WATCH and LOCK.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Current {
+    /// Newest version of the database.
+    pub version: Version,
+    /// Size of the database in pages. A database that does not exist has one page, with an empty schema.
+    pub size: u32,
+    /// Pages that have changed since the version that the client holds.
+    pub changed: Changed,
+    /// Duration of the read lease in microseconds, or 0.
+    pub lease_us: u64,
+    /// Whether the client has the right to write pages.
+    pub may_write: bool,
+    /// Whether something was committed to the database, and it was not deleted since.
+    pub exists: bool,
+}
+
+impl Current {
+    /// Appends the response VERSION.
+    pub fn encode(&self, out: &mut BytesMut) {
+        let (all, numbers) = match &self.changed {
+            Changed::All => (ALL_CHANGED, &[][..]),
+            Changed::Pages(numbers) => (0, &numbers[..]),
+        };
+        response::put(out, ResponseType::Version, 0, |out| {
+            self.version.encode(out);
+            out.put_u64_le(all + u64::from(self.may_write) * MAY_WRITE + u64::from(self.exists) * EXISTS);
+            out.put_u64_le(self.lease_us);
+            out.put_u32_le(self.size);
+            encode_numbers(numbers, out);
+        });
+    }
+
+    pub(super) fn decode(body: &mut Reader) -> Result<Current, Truncated> {
+        let version = Version::decode(body)?;
+        let flags = body.u64()?;
+        let lease_us = body.u64()?;
+        let size = body.u32()?;
+        let numbers = decode_numbers(4, body)?;
+        let changed = if flags & ALL_CHANGED != 0 { Changed::All } else { Changed::Pages(numbers) };
+        let may_write = flags & MAY_WRITE != 0;
+        let exists = flags & EXISTS != 0;
+        Ok(Current { version, size, changed, lease_us, may_write, exists })
+    }
+}
+
+/// Response to COMMIT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Committed {
+    /// Index of the log entry with the transaction.
+    pub index: u64,
+    /// Digest of the database behind that entry. The leader may have forgotten it if the request is a
+    /// repetition.
+    pub digest: Option<u64>,
+}
+
+impl Committed {
+    /// Returns the version that the transaction has produced, if it is known.
+    pub fn version(self) -> Option<Version> {
+        self.digest.map(|digest| Version { index: self.index, digest })
+    }
+
+    /// Appends the response COMMITTED.
+    pub fn encode(self, out: &mut BytesMut) {
+        response::put(out, ResponseType::Committed, 0, |out| {
+            Version { index: self.index, digest: self.digest.unwrap_or(0) }.encode(out);
+            out.put_u64_le(u64::from(self.digest.is_some()) * HAS_DIGEST);
+        });
+    }
+
+    pub(super) fn decode(body: &mut Reader) -> Result<Committed, Truncated> {
+        let Version { index, digest } = Version::decode(body)?;
+        Ok(Committed { index, digest: (body.u64()? & HAS_DIGEST != 0).then_some(digest) })
+    }
+}
+
+/// Appends the response PAGES up to its images. The caller appends `count` of them.
+pub fn pages_head(count: usize, out: &mut BytesMut) {
+    let header = frame::header(ResponseType::Pages as u8, 0, (8 + count * PAGE_SIZE) as u64);
+    out.put_slice(&header.expect("a response has few pages").encode());
+    out.put_u64_le(count as u64);
+}
+
+/// Decodes the response PAGES, and returns its images one after the other.
+pub(super) fn decode_pages(body: &mut Reader) -> Result<Bytes, Truncated> {
+    let count = response::decode_count(PAGE_SIZE, body)?;
+    body.take(count * PAGE_SIZE)
+}
+
+fn encode_numbers(numbers: &[u32], out: &mut BytesMut) {
+    out.put_u32_le(numbers.len() as u32);
+    numbers.iter().for_each(|number| out.put_u32_le(*number));
+    out.put_bytes(0, numbers.len() % 2 * 4);
+}
+
+/// Decodes page numbers, for each of which the rest of the body must have `size` bytes.
+fn decode_numbers(size: usize, body: &mut Reader) -> Result<Vec<u32>, Truncated> {
+    let offset = body.offset();
+    let count = body.u32()? as usize;
+    if count > body.remaining() / size {
+        return Err(Truncated { offset });
+    }
+    let numbers = (0..count).map(|_| body.u32()).collect::<Result<_, _>>()?;
+    body.skip(count % 2 * 4)?;
+    Ok(numbers)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::frame::HEADER_SIZE;
+    use crate::wire::request::{DecodeError, Request};
+    use crate::wire::response::{ClusterFormat, Response};
+
+    const HELD: Version = Version { index: 7, digest: u64::MAX - 1 };
+
+    fn split(frame: BytesMut) -> (Header, Bytes) {
+        let header = Header::decode(*frame.first_chunk().unwrap());
+        assert_eq!(header.body_size() as usize, frame.len() - HEADER_SIZE);
+        (header, frame.freeze().slice(HEADER_SIZE..))
+    }
+
+    fn commit(numbers: &[u32]) -> Commit {
+        let images: Vec<u8> = numbers.iter().flat_map(|number| [*number as u8; PAGE_SIZE]).collect();
+        Commit { base: HELD, id: 9, size: 5, numbers: numbers.to_vec(), images: images.into() }
+    }
+
+    fn encoded(operation: Operation) -> BytesMut {
+        let mut out = BytesMut::new();
+        Request::Pages(PageRequest { name: "app".into(), operation }).encode(&mut out).unwrap();
+        out
+    }
+
+    #[test]
+    fn every_request_is_read_back_and_no_prefix_of_it_is_accepted() {
+        for operation in [
+            Operation::Version { held: HELD, max_age_ms: 3 },
+            Operation::Watch { held: HELD },
+            Operation::Read { version: HELD, first: 2, count: 64 },
+            Operation::Lock { held: HELD, wait_us: 1000 },
+            Operation::Unlock,
+            Operation::Commit(commit(&[4])),
+            Operation::Commit(commit(&[1, 5])),
+        ] {
+            let (header, body) = split(encoded(operation.clone()));
+            let Ok(Request::Pages(decoded)) = Request::decode(header, body.clone()) else { panic!() };
+            assert_eq!(decoded, PageRequest { name: "app".into(), operation });
+            assert!((0..body.len()).all(|len| Request::decode(header, body.slice(..len)).is_err()));
+        }
+    }
+
+    fn with_checksum(commit: &Commit) -> BytesMut {
+        let mut out = BytesMut::new();
+        let mut checksum = commit.encode_head(b"app", &mut out).unwrap();
+        commit.pages().for_each(|(_, image)| checksum.add(image.try_into().unwrap()));
+        out.put_slice(&commit.images);
+        out.put_slice(&checksum.finish());
+        out
+    }
+
+    #[test]
+    fn a_commit_with_a_checksum_is_one_without_it_and_a_further_word() {
+        for commit in [commit(&[4]), commit(&[1, 5])] {
+            let (header, body) = split(with_checksum(&commit));
+            let (_, plain) = split(encoded(Operation::Commit(commit.clone())));
+            assert_eq!(body[..body.len() - 8], plain);
+            let Ok(Request::Pages(decoded)) = Request::decode(header, body) else { panic!() };
+            assert_eq!(decoded.operation, Operation::Commit(commit));
+        }
+    }
+
+    #[test]
+    fn no_commit_is_accepted_in_which_bytes_are_changed_or_inserted() {
+        let frame = with_checksum(&commit(&[4]));
+        for position in 0..frame.len() {
+            let mut damaged = Vec::new();
+            for stray in [&b"\n"[..], b"8 bytes\n", b"still alive\n"] {
+                damaged.push([&frame[..position], stray, &frame[position..]].concat());
+            }
+            if position >= HEADER_SIZE {
+                damaged.push([&frame[..position], &[frame[position] ^ 1], &frame[position + 1..]].concat());
+            }
+            for bytes in damaged.into_iter().filter(|bytes| !bytes.starts_with(&frame)) {
+                let header = Header::decode(*bytes.first_chunk().unwrap());
+                let Some(body) = bytes[HEADER_SIZE..].get(..header.body_size() as usize) else { continue };
+                let decoded = Request::decode(header, Bytes::copy_from_slice(body));
+                assert!(!matches!(decoded, Ok(Request::Pages(_))), "{position}");
+                // Behind the format, the frame is still known to be a COMMIT.
+                assert!(position < 16 || matches!(decoded, Err(DecodeError::DamagedCommit)), "{position}");
+            }
+        }
+    }
+
+    #[test]
+    fn every_response_is_read_back() {
+        let decoded = |encode: &dyn Fn(&mut BytesMut)| {
+            let mut out = BytesMut::new();
+            encode(&mut out);
+            let (header, body) = split(out);
+            Response::decode(header, body, ClusterFormat::V1).unwrap()
+        };
+        for changed in [Changed::All, Changed::Pages(vec![]), Changed::Pages(vec![1, 2, 9])] {
+            let may_write = changed == Changed::All;
+            let sent =
+                Current { version: HELD, size: 9, changed, lease_us: 5, may_write, exists: !may_write };
+            assert!(matches!(decoded(&|out| sent.encode(out)), Response::Version(read) if read == sent));
+        }
+        for digest in [None, Some(0), Some(3)] {
+            let sent = Committed { index: 8, digest };
+            assert!(matches!(decoded(&|out| sent.encode(out)), Response::Committed(read) if read == sent));
+        }
+        let pages = decoded(&|out| {
+            pages_head(2, out);
+            out.put_bytes(6, 2 * PAGE_SIZE);
+        });
+        assert!(matches!(pages, Response::Pages(images) if images[..] == [6; 2 * PAGE_SIZE]));
+    }
+}

@@ -1,0 +1,652 @@
+//! Requests of clients.
+//!
+//! ```text
+//!  0 LEADER     u64 unused                       10 INTERRUPT  u64 db
+//!  1 CLIENT     u64 client id                    11 CONNECT    u64 server id, text address
+//!  2 HEARTBEAT  (unknown, see below)             12 ADD        u64 server id, text address
+//!  3 OPEN       text name, u64 flags, text vfs   13 ASSIGN     u64 server id [, u64 role]
+//!  4 PREPARE    u64 db, text sql                 14 REMOVE     u64 server id
+//!  5 EXEC       u32 db, u32 statement [, tuple]  15 DUMP       text name
+//!  6 QUERY      u32 db, u32 statement [, tuple]  16 CLUSTER    u64 format
+//!  7 FINALIZE   u32 db, u32 statement            17 TRANSFER   u64 server id
+//!  8 EXEC_SQL   u64 db, text sql [, tuple]       18 DESCRIBE   u64 format
+//!  9 QUERY_SQL  u64 db, text sql [, tuple]       19 WEIGHT     u64 weight
+//! ```
+//!
+//! CLUSTER also returns tables about the node: see [`STATUS_TABLES`]. With [`CHANGES_FORMAT`] it is another
+//! request, see [`super::changes`], and so it is with [`OPTIONS_FORMAT`], see [`super::options`], and with
+//! the formats of [`super::pages`], [`super::moves`] and [`super::outcome`]. With a second word it is
+//! [`super::members`].
+//!
+//! CONNECT may go on with the word [`CLUSTER_ID_WORD`] and a text: the record of the id of the cluster.
+//!
+//! Words after these fields are ignored. Requests 4, 5, 6, 8 and 9 exist in schemas 0 and 1, the others in
+//! schema 0 only. CONNECT is accepted with any schema. HEARTBEAT was removed before 1.18 and is an unknown
+//! type since then.
+//!
+//! The checks have the same order as in C: type, schema, body, header of the parameters. Checks that need
+//! state (leadership, database, statement, formats) are made in `node/session/gateway/mod.rs`.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::changes::Position;
+use super::failure::{self, Failure};
+use super::frame::{self, Header, TooLarge};
+use super::members::MEMBERS_WORD;
+use super::moves::MoveAction;
+use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
+use super::outcome::{OUTCOME_FORMAT, Ticket};
+use super::pages::{PageRequest, is_damaged_commit};
+use super::reads::{AGE_FORMAT, INDEX_FORMAT, LOCAL_FORMAT, ReadRequest};
+use super::tuple::{self, Params, Schema, TooManyParams, Value};
+use crate::cluster_id::record::IdRecord;
+use crate::codec::{Reader, Truncated, Writer};
+
+/// Tables about a node, which CLUSTER returns in the formats from [`STATUS_FORMAT`] on. These formats are an
+/// extension of this library. C answers them with a failure, and up to 1.11 with the list of servers.
+pub const STATUS_TABLES: [&str; 8] = [
+    "dqlite_status",
+    "dqlite_servers",
+    "dqlite_connections",
+    "dqlite_databases",
+    "dqlite_events",
+    "dqlite_statements",
+    "dqlite_latency",
+    "dqlite_digests",
+];
+
+/// Format of CLUSTER for the first of [`STATUS_TABLES`]: "status" in ASCII, and the number of the table in
+/// the low 16 bits. The response is ROWS.
+pub const STATUS_FORMAT: u64 = 0x7374_6174_7573_0000;
+
+/// Format of CLUSTER that makes it the request CHANGES: "changes" in ASCII. A type of its own would have no
+/// answer from C 1.11, and could get another meaning in later releases.
+pub const CHANGES_FORMAT: u64 = 0x6368_616e_6765_7300;
+
+/// Format of CLUSTER that makes it the request DIGEST: "digest" in ASCII. See [`super::changes`].
+pub const DIGEST_FORMAT: u64 = 0x6469_6765_7374_0000;
+
+/// Word after the fields of CONNECT that announces the id of the cluster: "cluster" in ASCII.
+const CLUSTER_ID_WORD: u64 = u64::from_be_bytes(*b"cluster\0");
+
+/// Returns which of [`STATUS_TABLES`] a format of CLUSTER means.
+pub fn status_table(format: u64) -> Option<usize> {
+    let number = usize::try_from(format.checked_sub(STATUS_FORMAT)?).ok()?;
+    (number < STATUS_TABLES.len()).then_some(number)
+}
+
+/// Type of a request, with its number in the frame header.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum RequestType {
+    /// Returns the leader.
+    Leader = 0,
+    /// Registers a client.
+    Client = 1,
+    /// Opens a database.
+    Open = 3,
+    /// Prepares a statement.
+    Prepare = 4,
+    /// Executes a prepared statement that returns no rows.
+    Exec = 5,
+    /// Executes a prepared statement and returns its rows.
+    Query = 6,
+    /// Finalizes a prepared statement.
+    Finalize = 7,
+    /// Executes SQL text that returns no rows.
+    ExecSql = 8,
+    /// Executes SQL text and returns its rows.
+    QuerySql = 9,
+    /// Interrupts the running query.
+    Interrupt = 10,
+    /// Turns this connection into a connection between servers.
+    Connect = 11,
+    /// Adds a server to the configuration, as a spare.
+    Add = 12,
+    /// Assigns a role to a server.
+    Assign = 13,
+    /// Removes a server from the configuration.
+    Remove = 14,
+    /// Returns the files of a database.
+    Dump = 15,
+    /// Returns the configuration.
+    Cluster = 16,
+    /// Transfers the leadership.
+    Transfer = 17,
+    /// Returns the failure domain and the weight of this node.
+    Describe = 18,
+    /// Sets the weight of this node.
+    Weight = 19,
+}
+
+impl RequestType {
+    /// Returns the type with this number, or `None` if it is unknown.
+    pub fn from_u8(kind: u8) -> Option<RequestType> {
+        use RequestType::*;
+        Some(match kind {
+            0 => Leader,
+            1 => Client,
+            3 => Open,
+            4 => Prepare,
+            5 => Exec,
+            6 => Query,
+            7 => Finalize,
+            8 => ExecSql,
+            9 => QuerySql,
+            10 => Interrupt,
+            11 => Connect,
+            12 => Add,
+            13 => Assign,
+            14 => Remove,
+            15 => Dump,
+            16 => Cluster,
+            17 => Transfer,
+            18 => Describe,
+            19 => Weight,
+            _ => return None,
+        })
+    }
+
+    /// Whether this request exists in schemas 0 and 1.
+    fn has_schemas(self) -> bool {
+        use RequestType::*;
+        matches!(self, Prepare | Exec | Query | ExecSql | QuerySql)
+    }
+}
+
+/// Decoded request. The numbers are those of the client and have not been checked against any state.
+#[derive(Debug, Clone)]
+pub enum Request {
+    /// LEADER.
+    Leader,
+    /// CLIENT.
+    Client {
+        /// Number that C stores and never uses.
+        id: u64,
+    },
+    /// OPEN.
+    Open {
+        /// Name of the database. Any bytes are valid.
+        name: Bytes,
+        /// Ignored.
+        flags: u64,
+        /// Ignored.
+        vfs: Bytes,
+    },
+    /// PREPARE.
+    Prepare {
+        /// Database id.
+        db: u64,
+        /// SQL text.
+        sql: Bytes,
+        /// Schema of the request and of the response. Schema 0 refuses a text with several statements, schema
+        /// 1 returns the offset of the second.
+        schema: Schema,
+    },
+    /// EXEC.
+    Exec(Statement),
+    /// QUERY.
+    Query(Statement),
+    /// FINALIZE.
+    Finalize {
+        /// Database id.
+        db: u32,
+        /// Statement id.
+        statement: u32,
+    },
+    /// EXEC_SQL.
+    ExecSql(Sql),
+    /// QUERY_SQL.
+    QuerySql(Sql),
+    /// INTERRUPT.
+    Interrupt {
+        /// Database id, ignored.
+        db: u64,
+    },
+    /// CONNECT. All bytes after this request belong to the Raft protocol.
+    Connect(Server),
+    /// CONNECT of a server whose cluster has an id.
+    ConnectWithId(Server, Box<IdRecord>),
+    /// ADD.
+    Add(Server),
+    /// PROMOTE or ASSIGN.
+    Assign {
+        /// Server id.
+        id: u64,
+        /// 0 voter, 1 stand-by, 2 spare; others are unknown. `None` (PROMOTE) means voter.
+        role: Option<u64>,
+    },
+    /// REMOVE.
+    Remove {
+        /// Server id.
+        id: u64,
+    },
+    /// DUMP.
+    Dump {
+        /// Name of the database.
+        name: Bytes,
+    },
+    /// CLUSTER.
+    Cluster {
+        /// 0 without roles, 1 with roles; others are unknown.
+        format: u64,
+    },
+    /// CLUSTER with roles that also asks for the id of the cluster. The response is MEMBERS or SERVERS.
+    Members,
+    /// TRANSFER.
+    Transfer {
+        /// Server id, or 0 for any voter that is up to date.
+        id: u64,
+    },
+    /// DESCRIBE.
+    Describe {
+        /// 0; others are unknown.
+        format: u64,
+    },
+    /// WEIGHT.
+    Weight {
+        /// New weight, which DESCRIBE returns.
+        weight: u64,
+    },
+    /// CLUSTER with [`DIGEST_FORMAT`].
+    Digest {
+        /// Entry of the log behind which the database had the digest.
+        index: u64,
+        /// Name of the database.
+        name: Bytes,
+    },
+    /// CLUSTER with [`CHANGES_FORMAT`].
+    Changes {
+        /// Position up to which the client has everything.
+        after: Position,
+        /// Time to wait for the first change, in milliseconds.
+        wait_ms: u64,
+        /// Name of the database.
+        name: Bytes,
+    },
+    /// CLUSTER with [`OPTIONS_FORMAT`].
+    Options {
+        /// Extensions that the client wants.
+        options: Options,
+        /// Row id of the client's last INSERT on an earlier connection, or 0.
+        last_insert_id: i64,
+    },
+    /// CLUSTER with [`PATIENCE_FORMAT`].
+    Patience {
+        /// Longest time for which a request may wait for other writers.
+        wait_ms: u32,
+    },
+    /// CLUSTER with [`OUTCOME_FORMAT`].
+    Outcome(Ticket),
+    /// CLUSTER with a format of a page client.
+    Pages(PageRequest),
+    /// CLUSTER with a format of [`super::reads`].
+    Reads(ReadRequest),
+    /// CLUSTER with a format of [`super::moves`].
+    Moves(MoveAction, Server),
+}
+
+/// Body of EXEC and QUERY.
+#[derive(Debug, Clone)]
+pub struct Statement {
+    /// Database id.
+    pub db: u32,
+    /// Statement id.
+    pub statement: u32,
+    /// Schema in which the parameters are encoded.
+    pub schema: Schema,
+    /// Values of the parameters.
+    pub params: Params,
+}
+
+/// Body of EXEC_SQL and QUERY_SQL.
+#[derive(Debug, Clone)]
+pub struct Sql {
+    /// Database id.
+    pub db: u64,
+    /// SQL text. That of a decoded EXEC_SQL ends with a NUL, because SQLite would copy it otherwise.
+    pub sql: Bytes,
+    /// Schema in which the parameters are encoded.
+    pub schema: Schema,
+    /// Values of the parameters.
+    pub params: Params,
+}
+
+/// Body of CONNECT, ADD and the requests about moves.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Server {
+    /// Server id.
+    pub id: u64,
+    /// Address of the server.
+    pub address: Bytes,
+}
+
+/// Reason why a request cannot be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum DecodeError {
+    /// Header of a request without a body.
+    #[error("request body is empty")]
+    EmptyBody,
+    /// Unknown request type.
+    #[error("unrecognized request type {kind}")]
+    UnknownType {
+        /// Number of the type.
+        kind: u8,
+    },
+    /// Schema that this request type does not have.
+    #[error("unrecognized schema version {schema} of request type {kind:?}")]
+    UnknownSchema {
+        /// Request type.
+        kind: RequestType,
+        /// Schema in the header.
+        schema: u8,
+    },
+    /// Body that ends before its last field, or text without an end.
+    #[error("malformed request body: {0}")]
+    Malformed(#[from] Truncated),
+    /// COMMIT of a page client with a wrong checksum. The bytes behind it may be no request.
+    #[error("the checksum of a commit is wrong")]
+    DamagedCommit,
+}
+
+impl DecodeError {
+    /// Returns the failure for the client. `None` means that the connection must be closed without a
+    /// response.
+    pub fn failure(&self) -> Option<Failure> {
+        match self {
+            DecodeError::EmptyBody => Some(failure::EMPTY_BODY),
+            DecodeError::UnknownType { .. } => Some(failure::UNKNOWN_TYPE),
+            DecodeError::UnknownSchema { kind, .. } if kind.has_schemas() => {
+                Some(failure::UNKNOWN_SQL_SCHEMA)
+            }
+            DecodeError::UnknownSchema { .. } => Some(failure::UNKNOWN_SCHEMA),
+            DecodeError::Malformed(_) => None,
+            DecodeError::DamagedCommit => Some(failure::COMMIT_DAMAGED),
+        }
+    }
+}
+
+/// Reason why a request cannot be encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EncodeError {
+    /// Request that is too large.
+    #[error(transparent)]
+    TooLarge(#[from] TooLarge),
+    /// More parameters than the schema allows.
+    #[error(transparent)]
+    TooManyParams(#[from] TooManyParams),
+}
+
+fn schema_of(kind: RequestType, schema: u8) -> Result<Schema, DecodeError> {
+    match schema {
+        _ if kind == RequestType::Connect => Ok(Schema::V0),
+        0 => Ok(Schema::V0),
+        1 if kind.has_schemas() => Ok(Schema::V1),
+        _ => Err(DecodeError::UnknownSchema { kind, schema }),
+    }
+}
+
+impl Request {
+    /// Decodes the request in a frame.
+    pub fn decode(header: Header, body: Bytes) -> Result<Request, DecodeError> {
+        if body.is_empty() {
+            return Err(DecodeError::EmptyBody);
+        }
+        let kind = RequestType::from_u8(header.kind).ok_or(DecodeError::UnknownType { kind: header.kind })?;
+        let schema = schema_of(kind, header.schema)?;
+        if is_damaged_commit(header, &body) {
+            return Err(DecodeError::DamagedCommit);
+        }
+        let mut body = Reader::new(body);
+        Ok(decode_body(kind, schema, &mut body)?)
+    }
+
+    /// Returns the type of the request.
+    pub fn kind(&self) -> RequestType {
+        match self {
+            Request::Leader => RequestType::Leader,
+            Request::Client { .. } => RequestType::Client,
+            Request::Open { .. } => RequestType::Open,
+            Request::Prepare { .. } => RequestType::Prepare,
+            Request::Exec(_) => RequestType::Exec,
+            Request::Query(_) => RequestType::Query,
+            Request::Finalize { .. } => RequestType::Finalize,
+            Request::ExecSql(_) => RequestType::ExecSql,
+            Request::QuerySql(_) => RequestType::QuerySql,
+            Request::Interrupt { .. } => RequestType::Interrupt,
+            Request::Connect(_) | Request::ConnectWithId(..) => RequestType::Connect,
+            Request::Add(_) => RequestType::Add,
+            Request::Assign { .. } => RequestType::Assign,
+            Request::Remove { .. } => RequestType::Remove,
+            Request::Dump { .. } => RequestType::Dump,
+            Request::Cluster { .. }
+            | Request::Members
+            | Request::Changes { .. }
+            | Request::Digest { .. }
+            | Request::Outcome(_)
+            | Request::Pages(_)
+            | Request::Reads(_)
+            | Request::Moves(..)
+            | Request::Patience { .. }
+            | Request::Options { .. } => RequestType::Cluster,
+            Request::Transfer { .. } => RequestType::Transfer,
+            Request::Describe { .. } => RequestType::Describe,
+            Request::Weight { .. } => RequestType::Weight,
+        }
+    }
+
+    /// Returns the parameters if this request executes SQL.
+    pub fn params_mut(&mut self) -> Option<&mut Params> {
+        match self {
+            Request::Exec(statement) | Request::Query(statement) => Some(&mut statement.params),
+            Request::ExecSql(sql) | Request::QuerySql(sql) => Some(&mut sql.params),
+            _ => None,
+        }
+    }
+
+    fn schema(&self) -> Schema {
+        match self {
+            Request::Prepare { schema, .. } => *schema,
+            Request::Exec(statement) | Request::Query(statement) => statement.schema,
+            Request::ExecSql(sql) | Request::QuerySql(sql) => sql.schema,
+            _ => Schema::V0,
+        }
+    }
+
+    /// Appends the frame to `out`. Leaves `out` unchanged if it returns an error.
+    pub fn encode(&self, out: &mut BytesMut) -> Result<(), EncodeError> {
+        encode(self.kind(), self.schema(), out, |out| self.encode_body(out))
+    }
+
+    fn encode_body(&self, out: &mut BytesMut) -> Result<(), TooManyParams> {
+        match self {
+            Request::Leader => out.put_u64_le(0),
+            Request::Client { id } | Request::Remove { id } | Request::Transfer { id } => out.put_u64_le(*id),
+            Request::Open { name, flags, vfs } => {
+                out.put_text(name);
+                out.put_u64_le(*flags);
+                out.put_text(vfs);
+            }
+            Request::Prepare { db, sql, schema: _ } => {
+                out.put_u64_le(*db);
+                out.put_text(sql);
+            }
+            Request::Exec(body) | Request::Query(body) => {
+                out.put_u32_le(body.db);
+                out.put_u32_le(body.statement);
+                body.params.encode(body.schema, out)?;
+            }
+            Request::Finalize { db, statement } => {
+                out.put_u32_le(*db);
+                out.put_u32_le(*statement);
+            }
+            Request::ExecSql(body) | Request::QuerySql(body) => {
+                out.put_u64_le(body.db);
+                out.put_text(&body.sql);
+                body.params.encode(body.schema, out)?;
+            }
+            Request::Interrupt { db } => out.put_u64_le(*db),
+            Request::Connect(server) | Request::Add(server) => {
+                out.put_u64_le(server.id);
+                out.put_text(&server.address);
+            }
+            Request::ConnectWithId(server, record) => encode_connect(server, record, out),
+            Request::Assign { id, role } => {
+                out.put_u64_le(*id);
+                role.iter().for_each(|role| out.put_u64_le(*role));
+            }
+            Request::Dump { name } => out.put_text(name),
+            Request::Cluster { format } | Request::Describe { format } => out.put_u64_le(*format),
+            Request::Members => [1, MEMBERS_WORD].into_iter().for_each(|word| out.put_u64_le(word)),
+            Request::Weight { weight } => out.put_u64_le(*weight),
+            Request::Digest { index, name } => {
+                out.put_u64_le(DIGEST_FORMAT);
+                out.put_u64_le(*index);
+                out.put_text(name);
+            }
+            Request::Changes { after, wait_ms, name } => {
+                out.put_u64_le(CHANGES_FORMAT);
+                after.encode(out);
+                out.put_u64_le(*wait_ms);
+                out.put_text(name);
+            }
+            Request::Outcome(ticket) => ticket.encode(out),
+            Request::Pages(request) => request.encode_body(out),
+            Request::Reads(request) => request.encode_body(out),
+            Request::Moves(action, server) => action.encode_body(server, out),
+            Request::Patience { wait_ms } => {
+                out.put_u64_le(PATIENCE_FORMAT);
+                out.put_u64_le((*wait_ms).into());
+            }
+            Request::Options { options, last_insert_id } => {
+                out.put_u64_le(OPTIONS_FORMAT);
+                out.put_u64_le(options.bits());
+                out.put_i64_le(*last_insert_id);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Appends the frame of a request. Leaves `out` unchanged if it returns an error.
+fn encode(
+    kind: RequestType,
+    schema: Schema,
+    out: &mut BytesMut,
+    body: impl FnOnce(&mut BytesMut) -> Result<(), TooManyParams>,
+) -> Result<(), EncodeError> {
+    let start = frame::begin(out);
+    let encoded = body(out)
+        .map_err(EncodeError::from)
+        .and_then(|()| Ok(frame::end(out, start, kind as u8, schema as u8)?));
+    if encoded.is_err() {
+        out.truncate(start);
+    }
+    encoded
+}
+
+/// Appends EXEC or QUERY for a statement of the first database of a connection. Leaves `out` unchanged if it
+/// returns an error.
+pub fn encode_execution<B: AsRef<[u8]>>(
+    kind: RequestType,
+    statement: u32,
+    params: impl ExactSizeIterator<Item = Value<B>> + Clone,
+    out: &mut BytesMut,
+) -> Result<(), EncodeError> {
+    let schema = if params.len() <= Schema::V0.params_max() { Schema::V0 } else { Schema::V1 };
+    encode(kind, schema, out, |out| {
+        out.put_u32_le(0);
+        out.put_u32_le(statement);
+        tuple::encode_params(schema, params, out)
+    })
+}
+
+fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<Request, Truncated> {
+    Ok(match kind {
+        RequestType::Leader => body.u64().map(|_| Request::Leader)?,
+        RequestType::Client => Request::Client { id: body.u64()? },
+        RequestType::Open => Request::Open { name: body.text()?, flags: body.u64()?, vfs: body.text()? },
+        RequestType::Prepare => Request::Prepare { db: body.u64()?, sql: body.text()?, schema },
+        RequestType::Exec => Request::Exec(decode_statement(schema, body)?),
+        RequestType::Query => Request::Query(decode_statement(schema, body)?),
+        RequestType::Finalize => Request::Finalize { db: body.u32()?, statement: body.u32()? },
+        RequestType::ExecSql => Request::ExecSql(decode_sql(schema, body, Reader::terminated_text)?),
+        RequestType::QuerySql => Request::QuerySql(decode_sql(schema, body, Reader::text)?),
+        RequestType::Interrupt => Request::Interrupt { db: body.u64()? },
+        RequestType::Connect => decode_connect(body)?,
+        RequestType::Add => Request::Add(decode_server(body)?),
+        RequestType::Assign => {
+            let id = body.u64()?;
+            let role = if body.remaining() > 0 { Some(body.u64()?) } else { None };
+            Request::Assign { id, role }
+        }
+        RequestType::Remove => Request::Remove { id: body.u64()? },
+        RequestType::Dump => Request::Dump { name: body.text()? },
+        RequestType::Cluster => match body.u64()? {
+            1 if body.u64().is_ok_and(|word| word == MEMBERS_WORD) => Request::Members,
+            CHANGES_FORMAT => {
+                Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
+            }
+            DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
+            PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
+            OPTIONS_FORMAT => Request::Options {
+                options: Options::from_bits(body.u64()?),
+                last_insert_id: body.u64()? as i64,
+            },
+            OUTCOME_FORMAT => Request::Outcome(Ticket::decode(body)?),
+            format @ (LOCAL_FORMAT | AGE_FORMAT | INDEX_FORMAT) => {
+                Request::Reads(ReadRequest::decode(format, body)?)
+            }
+            format => match MoveAction::from_format(format) {
+                Some(action) => Request::Moves(action, decode_server(body)?),
+                None => {
+                    PageRequest::decode(format, body)?.map_or(Request::Cluster { format }, Request::Pages)
+                }
+            },
+        },
+        RequestType::Transfer => Request::Transfer { id: body.u64()? },
+        RequestType::Describe => Request::Describe { format: body.u64()? },
+        RequestType::Weight => Request::Weight { weight: body.u64()? },
+    })
+}
+
+fn decode_statement(schema: Schema, body: &mut Reader) -> Result<Statement, Truncated> {
+    let db = body.u32()?;
+    let statement = body.u32()?;
+    Ok(Statement { db, statement, schema, params: Params::decode(schema, body)? })
+}
+
+fn decode_sql(
+    schema: Schema,
+    body: &mut Reader,
+    text: impl Fn(&mut Reader) -> Result<Bytes, Truncated>,
+) -> Result<Sql, Truncated> {
+    let db = body.u64()?;
+    let sql = text(body)?;
+    Ok(Sql { db, sql, schema, params: Params::decode(schema, body)? })
+}
+
+fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {
+    out.put_u64_le(server.id);
+    out.put_text(&server.address);
+    out.put_u64_le(CLUSTER_ID_WORD);
+    out.put_text(record.to_string().as_bytes());
+}
+
+fn decode_connect(body: &mut Reader) -> Result<Request, Truncated> {
+    let server = decode_server(body)?;
+    if !body.u64().is_ok_and(|word| word == CLUSTER_ID_WORD) {
+        return Ok(Request::Connect(server));
+    }
+    let offset = body.offset();
+    let record = IdRecord::parse(&body.text()?).ok_or(Truncated { offset })?;
+    Ok(Request::ConnectWithId(server, Box::new(record)))
+}
+
+fn decode_server(body: &mut Reader) -> Result<Server, Truncated> {
+    Ok(Server { id: body.u64()?, address: body.text()? })
+}
+
+#[cfg(test)]
+#[path = "request_test.rs"]
+mod tests;

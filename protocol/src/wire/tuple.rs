@@ -1,0 +1,372 @@
+//! Values, and the tuples of values in which parameters and rows are encoded.
+//!
+//! ```text
+//! parameters   schema 0: u8 count  |  schema 1: u32 count
+//!              count x u8 type code, zeros up to a whole word
+//!              count x value
+//! row          columns x 4-bit type code, even ones in the low half of a byte, zeros up to a word
+//!              columns x value
+//! value        INTEGER 1, UNIXTIME 9    i64
+//!              FLOAT 2                  f64
+//!              TEXT 3, ISO8601 10       text
+//!              BLOB 4                   blob
+//!              NULL 5                   one word
+//!              BOOLEAN 11               u64
+//!              SIZED_TEXT 12            blob
+//!              NULL_BOOLEAN 13          one word
+//! ```
+//!
+//! The last two exist only on connections with exact values, see [`super::options`].
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use crate::codec::{Reader, Truncated, Writer, pad8};
+use crate::config::ROW_SIZE_MAX;
+
+const INTEGER: u8 = 1;
+const FLOAT: u8 = 2;
+const TEXT: u8 = 3;
+const BLOB: u8 = 4;
+const NULL: u8 = 5;
+const UNIX_TIME: u8 = 9;
+const ISO8601: u8 = 10;
+const BOOLEAN: u8 = 11;
+const SIZED_TEXT: u8 = 12;
+const NULL_BOOLEAN: u8 = 13;
+
+/// Value of a parameter or of a column. `B` contains the bytes: a slice that SQLite owns when encoding,
+/// [`Bytes`] of the frame when decoding.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum Value<B> {
+    /// Integer.
+    Integer(i64),
+    /// Floating-point number. A NaN is a valid parameter here; SQLite converts it to NULL when it is bound.
+    Float(f64),
+    /// Text in the encoding of the database, which need not be valid UTF-8. Encoded up to its first NUL.
+    Text(B),
+    /// Blob. An empty one is a blob of length 0, not NULL.
+    Blob(B),
+    /// NULL.
+    Null,
+    /// Seconds since 1970, from an integer in a DATETIME, DATE or TIMESTAMP column. Never a parameter.
+    UnixTime(i64),
+    /// Date as text, from a DATETIME, DATE or TIMESTAMP column. "" represents NULL. As a parameter, it is
+    /// bound as text.
+    Iso8601(B),
+    /// Integer from a BOOLEAN column, not converted. As a parameter, it is 0 or 1.
+    Boolean(i64),
+    /// Text that may contain NULs. It is decoded as [`Value::Text`].
+    SizedText(B),
+    /// NULL from a BOOLEAN column. Never a parameter.
+    NullBoolean,
+}
+
+impl<B: AsRef<[u8]>> Value<B> {
+    /// Returns the form of a text that keeps all its bytes.
+    pub fn exact_text(text: B) -> Value<B> {
+        if text.as_ref().contains(&0) { Value::SizedText(text) } else { Value::Text(text) }
+    }
+
+    fn code(&self) -> u8 {
+        match self {
+            Value::Integer(_) => INTEGER,
+            Value::Float(_) => FLOAT,
+            Value::Text(_) => TEXT,
+            Value::Blob(_) => BLOB,
+            Value::Null => NULL,
+            Value::UnixTime(_) => UNIX_TIME,
+            Value::Iso8601(_) => ISO8601,
+            Value::Boolean(_) => BOOLEAN,
+            Value::SizedText(_) => SIZED_TEXT,
+            Value::NullBoolean => NULL_BOOLEAN,
+        }
+    }
+
+    /// Returns the length of a text or a blob in bytes, otherwise 0.
+    fn size(&self) -> usize {
+        match self {
+            Value::Text(bytes) | Value::SizedText(bytes) | Value::Iso8601(bytes) | Value::Blob(bytes) => {
+                bytes.as_ref().len()
+            }
+            _ => 0,
+        }
+    }
+
+    fn encode(&self, out: &mut impl Writer) {
+        match self {
+            Value::Integer(n) | Value::UnixTime(n) | Value::Boolean(n) => out.put_i64_le(*n),
+            Value::Float(x) => out.put_f64_le(*x),
+            Value::Text(text) | Value::Iso8601(text) => out.put_text(text.as_ref()),
+            Value::Blob(blob) | Value::SizedText(blob) => out.put_blob(blob.as_ref()),
+            Value::Null | Value::NullBoolean => out.put_u64_le(0),
+        }
+    }
+}
+
+/// Reason why a value cannot be decoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ValueError {
+    /// Unknown type, or type that this kind of tuple cannot contain.
+    #[error("unknown value type {code}")]
+    UnknownType {
+        /// Type code.
+        code: u8,
+    },
+    /// Body that ends before the value does.
+    #[error(transparent)]
+    Truncated(#[from] Truncated),
+}
+
+fn decode(code: u8, values: &mut Reader) -> Result<Value<Bytes>, ValueError> {
+    Ok(match code {
+        INTEGER => Value::Integer(values.u64()? as i64),
+        FLOAT => Value::Float(f64::from_bits(values.u64()?)),
+        TEXT => Value::Text(values.text()?),
+        BLOB => Value::Blob(values.blob()?),
+        NULL => values.u64().map(|_| Value::Null)?,
+        UNIX_TIME => Value::UnixTime(values.u64()? as i64),
+        ISO8601 => Value::Iso8601(values.text()?),
+        BOOLEAN => Value::Boolean(values.u64()? as i64),
+        SIZED_TEXT => Value::Text(values.blob()?),
+        NULL_BOOLEAN => values.u64().map(|_| Value::NullBoolean)?,
+        _ => return Err(ValueError::UnknownType { code }),
+    })
+}
+
+/// Layout of a request that contains SQL or parameters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Schema {
+    /// 8-bit parameter count. PREPARE refuses a text with several statements.
+    V0 = 0,
+    /// 32-bit parameter count. The response to PREPARE contains the offset of the text after the statement.
+    V1 = 1,
+}
+
+impl Schema {
+    /// Returns the highest number of parameters that a tuple of this schema can contain.
+    pub const fn params_max(self) -> usize {
+        match self {
+            Schema::V0 => u8::MAX as usize,
+            Schema::V1 => u32::MAX as usize,
+        }
+    }
+
+    fn count_size(self) -> usize {
+        match self {
+            Schema::V0 => 1,
+            Schema::V1 => 4,
+        }
+    }
+}
+
+/// Parameters of a request. They are decoded one at a time, because several statements can each take some of
+/// them, and because an invalid value after the last one used must not cause an error, as in C.
+///
+/// After an error, the iterator returns `None`.
+#[derive(Debug, Clone)]
+pub struct Params {
+    types: Reader,
+    values: Reader,
+    /// Whether the client has asked for exact values.
+    pub is_exact: bool,
+}
+
+impl Params {
+    /// Returns an empty list of parameters.
+    pub fn none() -> Params {
+        Params { types: Reader::new(Bytes::new()), values: Reader::new(Bytes::new()), is_exact: false }
+    }
+
+    /// Decodes the header of the tuple that fills the rest of `body`. An empty rest means no parameters.
+    pub fn decode(schema: Schema, body: &mut Reader) -> Result<Params, Truncated> {
+        if body.remaining() == 0 {
+            return Ok(Params::none());
+        }
+        let truncated = Truncated { offset: body.offset() };
+        let count = match schema {
+            Schema::V0 => usize::from(body.u8()?),
+            Schema::V1 => usize::try_from(body.u32()?).map_err(|_| truncated)?,
+        };
+        let types = body.take(count)?;
+        let header = schema.count_size() + count;
+        body.take(pad8(header) - header)?;
+        Ok(Params { types: Reader::new(types), values: Reader::new(body.take_all()), is_exact: false })
+    }
+
+    /// Returns a tuple with the given values, for [`Params::encode`].
+    pub fn from_values<B: AsRef<[u8]>>(values: impl Iterator<Item = Value<B>> + Clone) -> Params {
+        let mut types: Vec<u8> = values.clone().map(|value| value.code()).collect();
+        let count = types.len();
+        values.for_each(|value| value.encode(&mut types));
+        let values = types.split_off(count);
+        Params { types: Reader::new(types.into()), values: Reader::new(values.into()), is_exact: false }
+    }
+
+    /// Appends the tuple to `out`, without the values that were already taken. Appends nothing if no value is
+    /// left.
+    pub fn encode(&self, schema: Schema, out: &mut BytesMut) -> Result<(), TooManyParams> {
+        let types = self.types.rest();
+        let values = self.values.rest();
+        if types.is_empty() {
+            return Ok(());
+        }
+        put_count(schema, types.len(), out)?;
+        out.put_slice(types);
+        out.put_padding(schema.count_size() + types.len());
+        out.put_slice(values);
+        Ok(())
+    }
+}
+
+fn put_count(schema: Schema, count: usize, out: &mut BytesMut) -> Result<(), TooManyParams> {
+    let too_many = TooManyParams { count, limit: schema.params_max() };
+    match schema {
+        Schema::V0 => out.put_u8(u8::try_from(count).map_err(|_| too_many)?),
+        Schema::V1 => out.put_u32_le(u32::try_from(count).map_err(|_| too_many)?),
+    }
+    Ok(())
+}
+
+/// Appends the tuple of the given parameters to `out`, or nothing if there are none.
+pub(super) fn encode_params<B: AsRef<[u8]>>(
+    schema: Schema,
+    params: impl ExactSizeIterator<Item = Value<B>> + Clone,
+    out: &mut BytesMut,
+) -> Result<(), TooManyParams> {
+    let count = params.len();
+    if count > 0 {
+        put_count(schema, count, out)?;
+        params.clone().for_each(|value| out.put_u8(value.code()));
+        out.put_padding(schema.count_size() + count);
+        params.for_each(|value| value.encode(out));
+    }
+    Ok(())
+}
+
+/// More parameters than the schema allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("{count} parameters, at most {limit} can be sent")]
+pub struct TooManyParams {
+    /// Number of parameters.
+    pub count: usize,
+    /// Highest number allowed.
+    pub limit: usize,
+}
+
+impl Iterator for Params {
+    type Item = Result<Value<Bytes>, ValueError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let code = self.types.u8().ok()?;
+        let value = match code {
+            // C accepts UNIXTIME in rows only.
+            UNIX_TIME | NULL_BOOLEAN => Err(ValueError::UnknownType { code }),
+            SIZED_TEXT if !self.is_exact => Err(ValueError::UnknownType { code }),
+            _ => decode(code, &mut self.values),
+        };
+        Some(match value {
+            Ok(Value::Boolean(n)) => Ok(Value::Boolean(i64::from(n != 0))),
+            Err(error) => {
+                *self = Params::none();
+                Err(error)
+            }
+            other => other,
+        })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        (self.types.remaining(), Some(self.types.remaining()))
+    }
+}
+
+impl ExactSizeIterator for Params {}
+
+const fn row_header_size(columns: usize) -> usize {
+    pad8(columns.div_ceil(2))
+}
+
+/// Encoder that appends one row to a buffer. Each value also sets its type code in the row's header.
+#[derive(Debug)]
+pub struct RowEncoder<'a> {
+    out: &'a mut Vec<u8>,
+    header: usize,
+    columns: usize,
+    filled: usize,
+    unfit: Option<Unfit>,
+}
+
+/// Reason why a row or the column names did not fit into a frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unfit {
+    /// More than [`ROW_SIZE_MAX`] bytes.
+    #[error("the row is too large")]
+    TooLarge,
+    /// Not enough memory.
+    #[error("out of memory")]
+    NoMemory,
+}
+
+/// Reserves `more` bytes for a value, and in addition the space for its length, its padding and the end of
+/// the frame.
+#[inline]
+pub(super) fn reserve(out: &mut Vec<u8>, more: usize) -> Result<(), Unfit> {
+    const REST: usize = 64;
+    if out.capacity() - out.len() >= more + REST { Ok(()) } else { grow(out, more + REST) }
+}
+
+#[cold]
+fn grow(out: &mut Vec<u8>, more: usize) -> Result<(), Unfit> {
+    if out.len() + more > ROW_SIZE_MAX {
+        return Err(Unfit::TooLarge);
+    }
+    // `try_reserve` doubles the capacity, so that it is seldom needed. If this is too much, only the required
+    // size is reserved.
+    out.try_reserve(more).or_else(|_| out.try_reserve_exact(more)).map_err(|_| Unfit::NoMemory)
+}
+
+impl<'a> RowEncoder<'a> {
+    pub(super) fn new(out: &'a mut Vec<u8>, columns: usize) -> RowEncoder<'a> {
+        let header = out.len();
+        out.put_bytes(0, row_header_size(columns));
+        RowEncoder { out, header, columns, filled: 0, unfit: None }
+    }
+
+    /// Appends the value of the next column. If it does not fit, the frame of the row returns an error when
+    /// it is finished.
+    pub fn push(&mut self, value: Value<&[u8]>) {
+        assert!(self.filled < self.columns, "a row of {} columns got one more value", self.columns);
+        let shift = self.filled % 2 * 4;
+        self.out[self.header + self.filled / 2] |= value.code() << shift;
+        match reserve(self.out, value.size()) {
+            Ok(()) => value.encode(self.out),
+            Err(unfit) => self.unfit = Some(unfit),
+        }
+        self.filled += 1;
+    }
+
+    pub(super) fn finish(self) -> Result<(), Unfit> {
+        assert_eq!(self.filled, self.columns, "a row has fewer values than columns");
+        self.unfit.map_or(Ok(()), Err)
+    }
+}
+
+/// Decodes the row at the position of `body` into `row`.
+pub(super) fn decode_row(
+    columns: usize,
+    body: &mut Reader,
+    row: &mut Vec<Value<Bytes>>,
+) -> Result<(), ValueError> {
+    row.clear();
+    row.reserve_exact(columns);
+    let header = body.offset();
+    body.skip(row_header_size(columns))?;
+    for column in 0..columns {
+        let code = body.at(header + column / 2) >> (column % 2 * 4) & 0xf;
+        row.push(decode(code, body)?);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+#[path = "tuple_test.rs"]
+mod tests;
