@@ -48,7 +48,9 @@ pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: boo
         return Ok(());
     }
     println!("{database} was copied to {file}: {} MB", megabytes(size));
-    if let Some(index) = index.filter(|_| mode == ReadMode::AnyAge) {
+    if let Some(index) = index
+        && mode == ReadMode::AnyAge
+    {
         println!("It has the state of log entry {index}. The cluster may have committed later ones.");
     }
     if let Some(unchecked) = unchecked {

@@ -12,7 +12,7 @@ use crate::backup::time::utc;
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
-use crate::sqlite_file::{Verdict, unchecked_note};
+use crate::sqlite_file::{CheckedFile, unchecked_note};
 
 /// Depth to which a backup is examined.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -75,7 +75,7 @@ struct Range {
 #[derive(Serialize)]
 struct Missing {
     after: Moment,
-    /// First state behind the gap, if there is one.
+    /// First state after the gap, if there is one.
     before: Option<Moment>,
     text: String,
 }
@@ -197,7 +197,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
 }
 
 /// Restores the newest state into a temporary file, and lets SQLite check it.
-fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<Verdict, String> {
+fn check_newest(archive: &Archive, contents: &Contents, is_quick: bool) -> Result<CheckedFile, String> {
     let index = contents.stretches().last().map_or(u64::MAX, |stretch| stretch.last.index());
     let name = tempfile::Builder::new().prefix("dqlite-verify-").tempfile();
     let name = name.map_err(|error| format!("cannot write a temporary file: {error}"))?.path().to_owned();

@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
 use crate::files::{beside, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
-use crate::sqlite_file::{Verdict, check};
+use crate::sqlite_file::{CheckedFile, check};
 
 /// Number of symbolic links that are followed, as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -143,7 +143,7 @@ impl Partial {
 
     /// Merges the write-ahead log into the file, and lets SQLite check the result. An error continues a
     /// sentence about the file, as that of [`check`] does.
-    pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<Verdict, String> {
+    pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile, String> {
         let failed = |error: rusqlite::Error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => format!("is damaged: {error}"),
             _ => format!("cannot be checked: {error}"),
@@ -178,7 +178,7 @@ impl Partial {
     }
 
     /// Checks the complete content, and gives the file its name. Returns its size and what SQLite says.
-    pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, Verdict), String> {
+    pub fn complete(mut self, is_quick: bool, shows_progress: bool) -> Result<(u64, CheckedFile), String> {
         let progress = Progress::new(&format!("checking {}", self.path.display()), shows_progress);
         let verdict = self.check(JournalMode::Delete, is_quick);
         drop(progress);

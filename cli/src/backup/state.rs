@@ -11,7 +11,7 @@ use crate::backup::signals;
 use crate::backup::time::{self, utc};
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, failed, print_json, program_name};
-use crate::sqlite_file::{Verdict, unchecked_note};
+use crate::sqlite_file::{CheckedFile, unchecked_note};
 
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
@@ -21,7 +21,7 @@ pub struct Moment {
     /// an offset. `backup list` shows which times there are.
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
     at: Option<u64>,
-    /// Do the same for the state behind the transaction with this index.
+    /// Do the same for the state after the transaction with this index.
     #[arg(long, value_name = "INDEX")]
     index: Option<u64>,
 }
@@ -78,7 +78,7 @@ fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -
     let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
     let Restored { index, time_ms, digest, known_ms } = archive.restore(&contents, target, &partial.file)?;
-    let (size, Verdict { unchecked, .. }) = partial.complete(false, !consent.json)?;
+    let (size, CheckedFile { unchecked, .. }) = partial.complete(false, !consent.json)?;
     let file = file.display().to_string();
     let time = utc(time_ms);
     let known = utc(known_ms);

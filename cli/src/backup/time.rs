@@ -6,7 +6,7 @@ use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Timestamp, ZonedDateTime};
 
-/// Time behind every state, whatever the clocks of the servers say.
+/// Time after every state, whatever the clocks of the servers say.
 pub const NEWEST: u64 = u64::MAX;
 /// Julian day of the beginning of 1970, and of the end of 9999. SQLite takes such numbers for times.
 const JULIAN_DAYS: std::ops::Range<f64> = 2_440_587.5..5_373_484.5;
@@ -32,7 +32,8 @@ pub fn parse(text: &str) -> Result<u64, String> {
 }
 
 fn parse_at(text: &str, now: Timestamp) -> Result<u64, String> {
-    let (text, lower) = (text.trim(), text.trim().to_lowercase());
+    let text = text.trim();
+    let lower = text.to_lowercase();
     let time = if lower == "now" {
         return Ok(NEWEST);
     } else if let Some(day) = text.parse::<f64>().ok().filter(|day| JULIAN_DAYS.contains(day)) {

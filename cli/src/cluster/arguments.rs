@@ -171,9 +171,8 @@ fn read_addresses(path: &Path) -> Result<Vec<String>, String> {
 /// Parses the address of a server. Without a port, the library would take 8080, which nobody expects.
 pub fn address(text: &str) -> Result<String, String> {
     let text = text.trim();
-    let port =
-        text.rsplit_once(':').and_then(|(host, port)| port.parse::<u16>().ok().filter(|_| !host.is_empty()));
-    if port.is_some() || text.starts_with('@') {
+    let (host, port) = text.rsplit_once(':').unwrap_or_default();
+    if (!host.is_empty() && port.parse::<u16>().is_ok()) || text.starts_with('@') {
         Ok(text.to_owned())
     } else {
         Err("expected HOST:PORT, as in 10.0.0.1:9001".into())

@@ -118,9 +118,11 @@ impl Change<'_> {
     pub async fn survey_without_leader(&self) -> Result<Survey, String> {
         let survey = self.arguments.cluster.survey(&self.client).await;
         let survey = survey.inspect_err(|_| self.is_late.set(true))?;
-        match survey.split().filter(|_| survey.is_tie()) {
-            Some(split) => Err(format!("{split} Name the servers of only one of them after -s")),
-            None => Ok(survey),
+        match survey.split() {
+            Some(split) if survey.is_tie() => {
+                Err(format!("{split} Name the servers of only one of them after -s"))
+            }
+            _ => Ok(survey),
         }
     }
 

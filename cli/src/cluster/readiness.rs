@@ -12,7 +12,7 @@ use crate::cluster::survey::{Member, Survey};
 const LAG_MS_MAX: i64 = 2000;
 /// Time for which the servers are asked again. A voter is not ready for a moment after an election or its
 /// promotion, and the tables are up to half a second old.
-const PATIENCE: Duration = Duration::from_millis(1000);
+const MAX_WAIT: Duration = Duration::from_millis(1000);
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
 /// Voter that answers and is not ready.
@@ -33,7 +33,7 @@ pub async fn unready_voters(client: &Client, survey: &Survey) -> Vec<Unready> {
         let own = reports::collect(client, voters.clone(), "status").await;
         let servers = reports::collect(client, vec![leader.address.clone()], "servers").await;
         let unready: Vec<Unready> = own.iter().filter_map(|report| judge(report, &servers)).collect();
-        if unready.is_empty() || begun.elapsed() > PATIENCE {
+        if unready.is_empty() || begun.elapsed() > MAX_WAIT {
             return unready;
         }
         sleep(LOOK_PERIOD).await;

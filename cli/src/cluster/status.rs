@@ -57,9 +57,9 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let survey = arguments.cluster.survey(client).await?;
     let client = &arguments.cluster.hasty(client);
     // Without a leader, a server that has moved may know the cause.
-    let unlisted = survey.unlisted.iter().filter(|_| survey.leader.is_none());
+    let unlisted = if survey.leader.is_none() { &survey.unlisted[..] } else { &[] };
     let addresses = |members: &mut dyn Iterator<Item = &Member>| {
-        members.map(|member| member.server.address.clone()).chain(unlisted.clone().cloned()).collect()
+        members.map(|member| member.server.address.clone()).chain(unlisted.iter().cloned()).collect()
     };
     if let Some(table) = &arguments.table {
         let answering = addresses(&mut survey.members.iter().filter(|member| member.answer.is_ok()));
@@ -203,7 +203,7 @@ fn problems(survey: &Survey, lost_majority: Option<String>) -> Vec<String> {
         let own = view.servers.iter().find(|server| server.address == *address);
         let moved = own.and_then(|own| list.iter().find(|listed| listed.id == own.id));
         let is_related = view.servers.iter().any(is_member);
-        problems.push(if let Some(Server { id, address: old, .. }) = moved.filter(|_| is_related) {
+        problems.push(if let Some(Server { id, address: old, .. }) = moved && is_related {
             format!(
                 "{address} runs as server {id}, which the cluster has at {old}. It is moving or is a copy, \
                  and its log says which. See also: {} move --help",

@@ -98,7 +98,8 @@ impl Survey {
 impl Member {
     /// Returns what the server knows, if it answers for this cluster.
     pub fn view(&self) -> Option<&ServerView> {
-        self.answer.as_ref().ok().map(|(view, _)| view).filter(|_| self.foreign.is_none())
+        let (view, _) = self.answer.as_ref().ok()?;
+        self.foreign.is_none().then_some(view)
     }
 
     /// Whether the server votes.

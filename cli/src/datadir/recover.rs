@@ -75,7 +75,10 @@ impl Candidate {
 
     /// Returns the server of a new list that gets this directory if it is kept.
     fn heir<'a>(&self, new: &'a Configuration) -> Option<&'a Server> {
-        self.owner(new).or(new.servers.first().filter(|_| new.servers.len() == 1))
+        match &new.servers[..] {
+            [only] => Some(only),
+            _ => self.owner(new),
+        }
     }
 }
 

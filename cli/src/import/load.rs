@@ -18,7 +18,7 @@ use serde::Serialize;
 use super::existing::{self, RowIds};
 use super::full_text::{self, Changes};
 use super::pages::{Copied, Copy, Way, with_reason};
-use super::plan::{self, Plan, Step};
+use super::plan::{self, Plan, TableProgress};
 use super::rows::{Batch, CONSTRAINT, Inserter};
 use super::schema::{MISSING_PARENTS, VirtualRows, key};
 use super::source::{Kind, Source, Table, unreadable};
@@ -229,11 +229,11 @@ impl Load {
     async fn add_through_sql(&self, path: &Path, mut loaded: Loaded) -> Result<Loaded, Failure> {
         let source = &self.source;
         let identity = source.identity()?;
-        repeat(async |_| self.read(async |reader| self.check_nulls(reader).await).await).await?;
+        retry(async |_| self.read(async |reader| self.check_nulls(reader).await).await).await?;
         if self.conflicts == Conflicts::Stop && !self.duplicates {
-            repeat(async |_| self.read(async |reader| self.check_overlap(reader).await).await).await?;
+            retry(async |_| self.read(async |reader| self.check_overlap(reader).await).await).await?;
         }
-        let plan = repeat(async |_| self.prepare(&identity, path).await).await?;
+        let plan = retry(async |_| self.prepare(&identity, path).await).await?;
         let mut pace = Pace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
         for table in &source.tables {
             if let Some(step) = plan.step(table) {
@@ -249,11 +249,11 @@ impl Load {
         let _progress = self.progress("comparing");
         // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
         let compared =
-            repeat(async |_| self.read(async |reader| self.compare(reader, &plan).await).await).await?;
+            retry(async |_| self.read(async |reader| self.compare(reader, &plan).await).await).await?;
         let is_copy =
-            repeat(async |_| self.read(async |reader| self.is_copy(reader, &plan).await).await).await?;
+            retry(async |_| self.read(async |reader| self.is_copy(reader, &plan).await).await).await?;
         let checked = self.check_references(&plan).await;
-        let stale = repeat(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
+        let stale = retry(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
         if !compared.differences.is_empty() {
             let differences = compare::listed(&compared.differences);
             let text = "A trigger, a constraint or another client has changed rows. A repeated load \
@@ -281,7 +281,7 @@ impl Load {
         Ok(loaded)
     }
 
-    /// Whether the database is only a copy of the file: it was empty, or the load is a repetition.
+    /// Whether the database is only a copy of the file: it was empty, or the load is run again.
     async fn is_copy(&self, reader: &mut Transaction, plan: &Plan) -> Result<bool, Failure> {
         let known = plan::names(&self.source.objects);
         let is_known =
@@ -357,10 +357,9 @@ impl Load {
     }
 
     /// Decides how a table gets its rows.
-    async fn route<'a>(&self, table: &'a Table, step: Step) -> Result<Route<'a>, Failure> {
+    async fn route<'a>(&self, table: &'a Table, step: TableProgress) -> Result<Route<'a>, Failure> {
         let find = async |reader: &mut Transaction| existing::row_ids(reader, table).await;
-        let row_ids =
-            if step.is_new { RowIds::Key } else { repeat(async |_| self.read(&find).await).await? };
+        let row_ids = if step.is_new { RowIds::Key } else { retry(async |_| self.read(&find).await).await? };
         let inserter = match row_ids {
             RowIds::Kept | RowIds::Key if self.conflicts == Conflicts::Skip && !step.is_new => {
                 Inserter::of_free_row_ids(table)
@@ -376,14 +375,14 @@ impl Load {
         &self,
         plan: &Plan,
         route: &Route<'_>,
-        step: Step,
+        step: TableProgress,
         pace: &mut Pace,
     ) -> Result<u64, Failure> {
         let Route { table, inserter, row_ids, .. } = route;
         let mut presence = Vec::new();
         if !step.is_new && !plan.duplicates && !self.duplicates {
             let find = async |reader: &mut Transaction| compare::presence(reader, &self.source, table).await;
-            presence = repeat(async |_| self.read(&find).await).await?;
+            presence = retry(async |_| self.read(&find).await).await?;
         }
         let mut statement = self.source.rows(table, *row_ids != RowIds::Omitted, step.rows)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
@@ -401,7 +400,7 @@ impl Load {
             }
             let rows = done as i64..next as i64;
             let insert = async |may_be_done| self.insert(plan, route, &batch, &rows, may_be_done).await;
-            if let Some(held) = repeat(insert).await? {
+            if let Some(held) = retry(insert).await? {
                 pace.shortest = pace.shortest.min(held);
                 size = next_size(batch.size, held - pace.shortest);
             }
@@ -460,7 +459,7 @@ impl Load {
                 None => {}
                 // Its rows are those of its content, which is compared itself.
                 Some(_) if table.kind == Kind::Virtual(VirtualRows::Indexed) && !plan.was_empty => {}
-                Some(Step { is_new: true, .. }) => {
+                Some(TableProgress { is_new: true, .. }) => {
                     let difference = compare::rows(reader, source, table).await;
                     compared
                         .differences
@@ -487,10 +486,10 @@ impl Load {
         compared.notes.extend(kept.into_iter().map(note));
         if !plan.was_empty {
             let note = |difference| format!("The database was not empty, so its {difference}");
-            let is_set = source.header != [0, 0];
-            compared
-                .notes
-                .extend(compare::header(reader, source).await?.into_iter().filter(|_| is_set).map(note));
+            let differences = compare::header(reader, source).await?;
+            if source.header != [0, 0] {
+                compared.notes.extend(differences.into_iter().map(note));
+            }
         }
         Ok(compared)
     }
@@ -593,9 +592,9 @@ fn count(presence: &[bool], wanted: bool) -> u64 {
     presence.iter().filter(|is_present| **is_present == wanted).count() as u64
 }
 
-/// Repeats `work` while it ends with `Unknown` or `NotCommitted`, for at most [`ATTEMPTS_MAX`] attempts. The
+/// Retries `work` while it ends with `Unknown` or `NotCommitted`, for at most [`ATTEMPTS_MAX`] attempts. The
 /// argument of `work` says whether an earlier attempt may have been committed.
-async fn repeat<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, Failure> {
+async fn retry<T>(work: impl AsyncFn(bool) -> Result<T, Failure>) -> Result<T, Failure> {
     let mut may_be_done = false;
     for _ in 1..ATTEMPTS_MAX {
         match work(may_be_done).await {

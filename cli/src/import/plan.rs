@@ -44,12 +44,12 @@ pub struct Plan {
     /// Whether rows are added although equal ones exist.
     pub duplicates: bool,
     /// Tables that get rows, by [`key`].
-    steps: HashMap<String, Step>,
+    steps: HashMap<String, TableProgress>,
 }
 
 /// Progress of one table.
 #[derive(Clone, Copy)]
-pub struct Step {
+pub struct TableProgress {
     pub is_new: bool,
     pub rows: u64,
 }
@@ -103,8 +103,10 @@ impl Plan {
             file if file.len() == 16 && checksum(path).is_some_and(|checksum| checksum == *file) => "",
             _ => return Err(Failure::Text(OTHER_FILE.into())),
         };
-        let mut steps: HashMap<_, _> =
-            rows.into_iter().map(|(_, name, is_new, rows)| (key(&name), Step { is_new, rows })).collect();
+        let mut steps: HashMap<_, _> = rows
+            .into_iter()
+            .map(|(_, name, is_new, rows)| (key(&name), TableProgress { is_new, rows }))
+            .collect();
         let database = steps.remove(database).ok_or_else(|| OTHER_FILE.to_owned())?;
         Ok(Plan { file, was_empty: database.is_new, duplicates: database.rows == 1, steps })
     }
@@ -139,8 +141,10 @@ impl Plan {
                 check_is_writable(transaction, &table.name).await?;
             }
         }
-        let steps =
-            steps.into_iter().map(|(table, is_new)| (key(&table.name), Step { is_new, rows: 0 })).collect();
+        let steps = steps
+            .into_iter()
+            .map(|(table, is_new)| (key(&table.name), TableProgress { is_new, rows: 0 }))
+            .collect();
         let plan = Plan { file: identity.into(), was_empty: existing.is_empty(), duplicates, steps };
         let new = source.objects.iter().filter(|object| plan.is_new(&object.table, &existing));
         let is_trigger = |object: &&Object| object.kind == "trigger";
@@ -184,7 +188,7 @@ impl Plan {
             target::create_objects(transaction, indexes, method).await?;
             let sql = "UPDATE dqlite_load SET is_new = 1, rows = 0 WHERE name = ?";
             transaction.execute(sql, params![table.name]).await?;
-            *step = Step { is_new: true, rows: 0 };
+            *step = TableProgress { is_new: true, rows: 0 };
         }
         Ok(())
     }
@@ -197,11 +201,11 @@ impl Plan {
     }
 
     /// Returns the step of a table, if rows are inserted into it.
-    pub fn step(&self, table: &Table) -> Option<Step> {
-        self.steps
-            .get(&key(&table.name))
-            .copied()
-            .filter(|_| table.kind != Kind::Virtual(VirtualRows::Computed))
+    pub fn step(&self, table: &Table) -> Option<TableProgress> {
+        if table.kind == Kind::Virtual(VirtualRows::Computed) {
+            return None;
+        }
+        self.steps.get(&key(&table.name)).copied()
     }
 
     /// Whether a table or view is created for the file. Those that get no rows are created last, so they are

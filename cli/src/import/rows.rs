@@ -118,7 +118,7 @@ async fn parameters_max(transaction: &mut Transaction) -> Result<usize, Error> {
 pub struct Inserter {
     /// Statement up to the values.
     head: String,
-    /// Statement behind the values.
+    /// Statement after the values.
     tail: String,
     /// Number of values in each row.
     pub columns: usize,
@@ -172,8 +172,8 @@ impl Inserter {
     /// Returns the rows of the statement that begins with this one.
     fn together(&self, batch: &Batch, first: usize, rows_max: usize) -> Range<usize> {
         let begin = first * self.columns;
-        let behind = batch.texts.partition_point(|text| *text < begin);
-        let text = batch.texts.get(behind).copied().unwrap_or(batch.values.len());
+        let next = batch.texts.partition_point(|text| *text < begin);
+        let text = batch.texts.get(next).copied().unwrap_or(batch.values.len());
         let plain = (text - begin) / self.columns;
         // Few different numbers of rows mean few statements to prepare.
         first..first + plain.min(rows_max).checked_ilog2().map_or(1, |log| 1 << log)

@@ -107,7 +107,7 @@ impl From<(String, String, i64)> for Column {
 pub fn rowid_name(columns: &[Column]) -> Option<&'static str> {
     let is_free = |name: &&str| !columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
     let written = columns.iter().filter(|column| column.hidden == 0).count();
-    ROWID_NAMES.into_iter().find(is_free).filter(|_| written < COLUMNS_MAX)
+    if written < COLUMNS_MAX { ROWID_NAMES.into_iter().find(is_free) } else { None }
 }
 
 /// Virtual table, as the SQLite of this program knows it.

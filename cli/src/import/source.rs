@@ -18,7 +18,7 @@ use crate::failure::Failure;
 use crate::files::is_link_file;
 use crate::output::progress::Progress;
 use crate::quoting::identifier;
-use crate::sqlite_file::{Verdict, check};
+use crate::sqlite_file::{CheckedFile, check};
 
 /// Plain SQLite file. All reads see the same committed state, whatever other programs write.
 pub struct Source {
@@ -36,7 +36,7 @@ pub struct Source {
     /// Number of pages, the free ones included.
     pub page_count: u32,
     /// Parts of the file that SQLite cannot check or read.
-    pub verdict: Verdict,
+    pub verdict: CheckedFile,
 }
 
 /// Table with all that is needed to copy its rows.
@@ -76,7 +76,7 @@ impl Source {
         read.map_err(|problem| format!("{}: {problem}", path.display()))
     }
 
-    fn read(db: Connection, mut verdict: Verdict) -> rusqlite::Result<Source> {
+    fn read(db: Connection, mut verdict: CheckedFile) -> rusqlite::Result<Source> {
         let objects = all(&db, OBJECTS, [], |row| {
             let mut text = |column| -> rusqlite::Result<String> {
                 let text = String::from_utf8_lossy(row.get_ref(column)?.as_bytes()?);
@@ -156,7 +156,7 @@ impl Source {
         missing
     }
 
-    /// Returns a query for the rows of a table behind the first `skipped` ones. With `with_rowid`, the first
+    /// Returns a query for the rows of a table after the first `skipped` ones. With `with_rowid`, the first
     /// column is the row id.
     pub fn rows(&self, table: &Table, with_rowid: bool, skipped: u64) -> Result<Statement<'_>, Failure> {
         let columns = table.column_names(with_rowid).join(",");
@@ -225,7 +225,7 @@ impl Table {
             Kind::Virtual(_) => !is_tree,
             _ => db.query_row(HAS_SEPARATE_ROWID, [name], |row| row.get(0))?,
         };
-        let rowid = schema::rowid_name(&columns).filter(|_| has_rowid);
+        let rowid = if has_rowid { schema::rowid_name(&columns) } else { None };
         // The only hidden column with data is the one that FTS4 names in its option `languageid`.
         let has_data =
             |column: &Column| ![name.as_str(), "rank", "docid", "__langid"].contains(&&*column.name);
@@ -252,13 +252,13 @@ impl Table {
 
     /// Returns the columns as SQL, with the row id as the first one if it is wanted.
     pub fn column_names(&self, with_rowid: bool) -> Vec<String> {
-        let rowid = self.rowid.filter(|_| with_rowid).map(str::to_owned);
+        let rowid = if with_rowid { self.rowid.map(str::to_owned) } else { None };
         rowid.into_iter().chain(self.columns.iter().map(|column| identifier(&column.name))).collect()
     }
 }
 
 /// Opens a file for reading, begins a transaction, and checks the file.
-fn connect(path: &Path) -> Result<(Connection, Verdict), String> {
+fn connect(path: &Path) -> Result<(Connection, CheckedFile), String> {
     const NO_STREAM: &str = "SQLite cannot read a pipe, a device or standard input. Save it as a file first";
     match std::fs::metadata(path) {
         Err(_) if path == Path::new("-") => return Err(NO_STREAM.into()),

@@ -1,6 +1,6 @@
 //! Output of the program for people and for scripts, and its exit codes.
 
-// First, because its macros take the place of those of Rust in all modules behind it.
+// First, because its macros take the place of those of Rust in all modules after it.
 #[macro_use]
 pub mod printing;
 

@@ -30,7 +30,9 @@ impl Progress {
         if self.is_visible && self.shown.is_none_or(|shown| shown.elapsed() >= PERIOD) {
             self.shown = Some(Instant::now());
             let speed = done as f64 / self.begun.elapsed().as_secs_f64().max(0.001);
-            let (done, total, speed) = (megabytes(done), megabytes(total.max(done)), megabytes(speed as u64));
+            let total = megabytes(total.max(done));
+            let done = megabytes(done);
+            let speed = megabytes(speed as u64);
             eprint!("\r{}: {done} of {total} MB, {speed} MB/s\x1b[K", self.what);
             let _ = stderr().flush();
         }

@@ -48,7 +48,8 @@ pub async fn dump(reader: &mut impl Reader, out: &mut impl Write, tables: &[Stri
         let is_whole = chosen.as_ref().is_none_or(|names| names.contains(table));
         write_internal_table(reader, out, table, &objects, is_whole).await?;
     }
-    for name in HEADER.into_iter().filter(|_| chosen.is_none()) {
+    let header: &[&str] = if chosen.is_none() { &HEADER } else { &[] };
+    for name in header {
         match one::<i64>(reader, &format!("PRAGMA main.{name}"), &[]).await? {
             0 => {}
             number => writeln!(out, "PRAGMA {name}={number};")?,
@@ -132,7 +133,7 @@ async fn write_rows(
     let columns = reading::columns(reader, table).await?;
     let has_rowid =
         ![SEQUENCES, STATISTICS].contains(&table) && one(reader, HAS_SEPARATE_ROWID, &params![table]).await?;
-    let rowid = schema::rowid_name(&columns).filter(|_| has_rowid);
+    let rowid = if has_rowid { schema::rowid_name(&columns) } else { None };
     // Generated columns cannot be inserted.
     let names = columns.iter().filter(|column| column.hidden == 0).map(|column| identifier(&column.name));
     let names: Vec<String> = rowid.map(str::to_owned).into_iter().chain(names).collect();
@@ -155,7 +156,7 @@ async fn write_rows(
 
 /// Returns a value of a database with this encoding as SQL.
 fn literal(value: ValueRef<'_>, encoding: Encoding) -> String {
-    // SQLite reads no text behind a NUL, sqlite3 removes carriage returns, and terminals execute the others.
+    // SQLite reads no text after a NUL, sqlite3 removes carriage returns, and terminals execute the others.
     let is_awkward = |character: char| character.is_control() && !['\n', '\t'].contains(&character);
     match value {
         ValueRef::Null => "NULL".into(),

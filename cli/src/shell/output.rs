@@ -162,7 +162,7 @@ impl<'a, W: Write> Printer<'a, W> {
         self.fields(&(0..row.len()).map(|column| Field::of(row, column)).collect::<Vec<_>>())
     }
 
-    /// Writes what belongs behind the last row.
+    /// Writes what belongs after the last row.
     pub fn end(self) -> io::Result<()> {
         match (self.grid, &self.format.mode) {
             (Some(grid), _) => grid.end(self.out),
@@ -311,7 +311,7 @@ fn literal(value: &Value) -> String {
 /// Returns a text as SQL.
 fn text_literal(text: &[u8]) -> String {
     match std::str::from_utf8(text) {
-        // SQLite reads no text behind a NUL, and sqlite3 removes carriage returns at the ends of lines.
+        // SQLite reads no text after a NUL, and sqlite3 removes carriage returns at the ends of lines.
         Ok(text) if !text.contains('\0') && !text.contains("\r\n") => {
             format!("'{}'", text.replace('\'', "''"))
         }

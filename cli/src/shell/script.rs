@@ -86,7 +86,7 @@ fn check(mut file: &File, encoding: Encoding) -> Result<(), Problem> {
 
 impl Session<'_> {
     /// Executes a script. Stops at the first statement that fails, and adds the number of its last line to
-    /// the error, behind `place`.
+    /// the error, after `place`.
     pub fn read(&mut self, file: &File, encoding: Encoding, place: &str) -> Result<(), Failure> {
         let refuse = |problem: Problem, state: &str| {
             Failure::Text(format!("{}. {state}", problem.text)).at(place, problem.line)

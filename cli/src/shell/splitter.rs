@@ -13,7 +13,7 @@ use super::text::{BYTE_ORDER_MARK, Problem};
 
 /// Largest size of a statement in bytes. With the client's copy, it fits into 1 GB of memory.
 pub const STATEMENT_SIZE_MAX: usize = 256 << 20;
-/// Text after which `sqlite3_complete` is in the state that it has behind any semicolon within a trigger.
+/// Text after which `sqlite3_complete` is in the state that it has after any semicolon within a trigger.
 const OPEN_TRIGGER: &[u8] = b"CREATE TRIGGER t;";
 
 /// Kind of token in which a text ends.
@@ -89,7 +89,7 @@ pub struct Splitter {
     token: Token,
     /// Whether `text` has more than blanks, semicolons and comments.
     has_statement: bool,
-    /// Position behind the last semicolon within a trigger, or 0.
+    /// Position after the last semicolon within a trigger, or 0.
     checked: usize,
     /// Lines in which the statement and its last quote or comment begin.
     first_line: u64,
@@ -319,7 +319,7 @@ mod tests {
             let mut start = 0;
             let mut expected = Vec::new();
             for (end, _) in script.match_indices(';') {
-                // Within a comment behind a complete text, one more word changes nothing.
+                // Within a comment after a complete text, one more word changes nothing.
                 if complete(script[start..=end].into()) && !complete(format!("{}a", &script[start..=end])) {
                     // A semicolon in front makes blanks and comments complete.
                     let is_blank = complete(format!(";{}", &script[start..end]));

@@ -116,7 +116,7 @@ fn converse(
         match editor.readline(&prompt) {
             Ok(line) => {
                 entry += &format!("{line}\n");
-                let line = with_dot(&line).filter(|_| input.is_empty()).unwrap_or(&line);
+                let line = if input.is_empty() { with_dot(&line).unwrap_or(&line) } else { &line };
                 goes_on = session.feed_lines(&mut input, &format!("{line}\n")).unwrap_or_else(|failure| {
                     input = Input::typed();
                     report(&failure);

@@ -8,17 +8,17 @@ pub fn words(line: &str) -> Result<Vec<String>, String> {
         let mut word = String::new();
         if first == '"' || first == '\'' {
             while let Some(inside) = rest.strip_prefix(first) {
-                let (part, behind) =
+                let (part, after) =
                     inside.split_once(first).ok_or(format!("a quote is never closed: {line}"))?;
                 word += part;
                 word.push(first);
-                rest = behind;
+                rest = after;
             }
             word.pop();
         } else {
-            let (part, behind) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
+            let (part, after) = rest.split_once(char::is_whitespace).unwrap_or((rest, ""));
             word = part.to_owned();
-            rest = behind;
+            rest = after;
         }
         words.push(word);
         rest = rest.trim_start();

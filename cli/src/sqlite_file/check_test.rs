@@ -54,7 +54,7 @@ fn create(path: &Path, settings: &str) -> Vec<usize> {
 }
 
 /// Checks a file as `backup` and as `restore` do. Neither may change it.
-fn verdicts(path: &Path) -> [Result<Verdict, String>; 2] {
+fn verdicts(path: &Path) -> [Result<CheckedFile, String>; 2] {
     let before = fs::read(path).unwrap();
     let verdicts = [OpenFlags::SQLITE_OPEN_READ_WRITE, OpenFlags::SQLITE_OPEN_READ_ONLY]
         .map(|flags| check(&Connection::open_with_flags(path, flags).unwrap(), false));

@@ -20,7 +20,7 @@ const UNCHECKED_SHOWN: usize = 5;
 
 /// Result of the check of a file that is not damaged.
 #[derive(Default)]
-pub struct Verdict {
+pub struct CheckedFile {
     /// Objects that were not checked completely, each with the reason.
     pub unchecked: Option<String>,
     /// Reason why SQL cannot read all of the file.
@@ -46,7 +46,7 @@ impl From<rusqlite::Error> for Fault {
     }
 }
 
-/// Returns the sentence for the user about [`Verdict::unchecked`]. `subject` begins it.
+/// Returns the sentence for the user about [`CheckedFile::unchecked`]. `subject` begins it.
 pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
     let version = rusqlite::version();
     format!(
@@ -60,14 +60,14 @@ pub fn unchecked_note(subject: &str, unchecked: &str) -> String {
 /// damage: SQLite stores it on request.
 ///
 /// An error continues a sentence about the file: "is damaged: ..." or "cannot be checked: ...".
-pub fn check(db: &Connection, is_quick: bool) -> Result<Verdict, String> {
+pub fn check(db: &Connection, is_quick: bool) -> Result<CheckedFile, String> {
     examine(db, if is_quick { "quick_check" } else { "integrity_check" }).map_err(|fault| match fault {
         Fault::Damaged(problem) => format!("is damaged: {problem}"),
         Fault::Failed(problem) => format!("cannot be checked: {problem}"),
     })
 }
 
-fn examine(db: &Connection, pragma: &str) -> Result<Verdict, Fault> {
+fn examine(db: &Connection, pragma: &str) -> Result<CheckedFile, Fault> {
     db.execute_batch("PRAGMA ignore_check_constraints = ON")?;
     let refusal = read_schema(db)?;
     let definitions = definitions::read(db)?;
@@ -103,7 +103,7 @@ fn examine(db: &Connection, pragma: &str) -> Result<Verdict, Fault> {
         let opened = db.prepare(&format!("SELECT * FROM main.{}", identifier(&table.name)));
         unchecked.extend(opened.err().map(|error| table.with_reason(&error.to_string())));
     }
-    Ok(Verdict { unchecked: listed(unchecked), unreadable })
+    Ok(CheckedFile { unchecked: listed(unchecked), unreadable })
 }
 
 /// Lets SQLite read the schema. If it refuses a definition, returns its words, and lets it skip all such.

@@ -18,7 +18,7 @@ pub struct Point {
 /// File with changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Piece {
-    /// Index behind which it begins.
+    /// Index after which it begins.
     pub after: u64,
     pub end: Point,
 }
@@ -26,7 +26,7 @@ pub struct Piece {
 /// State of a database that somebody wants back.
 #[derive(Debug, Clone, Copy)]
 pub enum Target {
-    /// State behind the transaction with this index.
+    /// State after the transaction with this index.
     Index(u64),
     /// State at this time, in milliseconds since 1970.
     Time(u64),
@@ -44,7 +44,7 @@ pub struct Stretch {
 pub struct Gap {
     /// Last state before it.
     pub after: Point,
-    /// First state behind it. Without one, the newest point of the changes that no copy leads to.
+    /// First state after it. Without one, the newest point of the changes that no copy leads to.
     pub before: Point,
     /// Whether no state follows.
     pub is_open: bool,
@@ -171,8 +171,8 @@ impl Target {
         }
     }
 
-    /// Whether the state may have transactions behind a point.
-    fn is_behind(self, point: Point) -> bool {
+    /// Whether the state may have transactions after a point.
+    fn is_after(self, point: Point) -> bool {
         self.includes(point.index().saturating_add(1), point.time_ms)
     }
 }
@@ -236,7 +236,7 @@ impl Contents {
                 // It knows how long nothing followed.
                 end.time_ms = end.time_ms.max(piece.end.time_ms);
             } else if piece.end.index() > end.index() {
-                if !target.is_behind(end) {
+                if !target.is_after(end) {
                     break;
                 }
                 pieces.push(*piece);
@@ -269,7 +269,7 @@ impl Contents {
         stretches.windows(2).map(between).chain(open).collect()
     }
 
-    /// Returns the files that lead to a state, beginning with the newest copy before it. A time behind the
+    /// Returns the files that lead to a state, beginning with the newest copy before it. A time after the
     /// end of the backup gets the newest state. A state in a gap is an error, and so is a time in a span
     /// without known times.
     pub fn plan(&self, target: Target) -> Result<Plan, String> {

@@ -1,5 +1,5 @@
 //! Digest of a database, as the servers have it in their table `dqlite_digests`, computed from a copy and the
-//! changes behind it. Needs 8 bytes of memory for each page.
+//! changes after it. Needs 8 bytes of memory for each page.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,26 @@ pub type Page = [u8; PAGE_SIZE];
 
 /// Effect of one or more transactions on a digest.
 #[derive(Debug, Default)]
-pub struct Step {
+pub struct DigestChange {
     /// Index of the last of them.
     pub index: u64,
     /// Number of pages afterwards, if they have written it. A deleted database declares 0.
     size: Option<u32>,
-    /// Smallest number of pages between them. Pages behind it that were not written again are zeros.
+    /// Smallest number of pages between them. Pages after it that were not written again are zeros.
     least_size: Option<u32>,
     /// Parts of the written pages in the digest, by their numbers.
     parts: BTreeMap<u32, u64>,
 }
 
-impl Step {
+impl DigestChange {
     /// Returns the effect of the transaction with this index before it has written a page.
-    pub fn new(index: u64) -> Step {
-        Step { index, ..Step::default() }
+    pub fn new(index: u64) -> DigestChange {
+        DigestChange { index, ..DigestChange::default() }
     }
 
     /// Returns the effect of a transaction.
-    pub fn of(change: &Change) -> Step {
-        let mut step = Step::new(change.position.index);
+    pub fn of(change: &Change) -> DigestChange {
+        let mut step = DigestChange::new(change.position.index);
         for (number, content) in &change.pages {
             step.write(*number, content.first_chunk().expect("the client returns whole pages"));
         }
@@ -46,7 +46,7 @@ impl Step {
     }
 
     /// Adds the effect of the next transaction.
-    pub fn append(&mut self, next: Step) {
+    pub fn append(&mut self, next: DigestChange) {
         if let Some(size) = self.size {
             self.least_size = Some(self.least_size.map_or(size, |least| least.min(size)));
             self.parts.split_off(&size.max(1).saturating_add(1));
@@ -90,7 +90,7 @@ impl Digest {
     }
 
     /// Applies the effect of transactions.
-    pub fn apply(&mut self, step: &Step) {
+    pub fn apply(&mut self, step: &DigestChange) {
         for size in [step.least_size, step.size].into_iter().flatten() {
             let count = size.max(1) as usize;
             let removed = self.parts.drain(count.min(self.parts.len())..);
@@ -113,8 +113,8 @@ mod tests {
     use super::*;
 
     /// Returns a transaction that sets the size, unless that is `None`, and fills these pages.
-    fn step(index: u8, size: Option<u32>, numbers: &[u32]) -> Step {
-        let mut step = Step::new(index.into());
+    fn step(index: u8, size: Option<u32>, numbers: &[u32]) -> DigestChange {
+        let mut step = DigestChange::new(index.into());
         let mut page = [index; PAGE_SIZE];
         numbers.iter().for_each(|number| step.write(*number, &page));
         if let Some(size) = size {
@@ -134,7 +134,7 @@ mod tests {
             for end in begin + 1..=6 {
                 let mut single = Digest::default();
                 let mut joined = Digest::default();
-                let mut sum = Step::default();
+                let mut sum = DigestChange::default();
                 all().take(end).for_each(|step| single.apply(&step));
                 all().take(begin).for_each(|step| joined.apply(&step));
                 all().take(end).skip(begin).for_each(|step| sum.append(step));

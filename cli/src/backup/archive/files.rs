@@ -154,7 +154,7 @@ impl Archive {
         added.inspect_err(|_| remove(&partial))
     }
 
-    /// Begins a piece behind this index.
+    /// Begins a piece after this index.
     pub fn begin_piece(&self, after: u64) -> Result<PieceWriter, String> {
         let path = self.path("changes.partial");
         PieceWriter::create(path.clone(), after).map_err(at(path.display()))

@@ -1,4 +1,4 @@
-//! Files of a continuous backup: copies of one database, and the changes behind them. docs/backup.md has the
+//! Files of a continuous backup: copies of one database, and the changes after them. docs/backup.md has the
 //! format for users.
 //!
 //! ```text
@@ -9,7 +9,7 @@
 //! diverged                                   exists while the last cluster seen had another history
 //! closed                                     version 1: reason why the backup must not be continued
 //! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
-//! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed behind AFTER, up to INDEX
+//! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed after AFTER, up to INDEX
 //! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME    the times of the transactions between two points are not known
 //! *.partial                                  what is being written; on this machine, of no use after a crash
 //! ```
@@ -33,7 +33,7 @@ mod set;
 mod verify;
 
 pub use contents::{Contents, Gap, Piece, Point, Stretch, Target, Untimed};
-pub use digest::{Digest, Step};
+pub use digest::{Digest, DigestChange};
 pub use files::Archive;
 pub use piece::PieceWriter;
 pub use place::Access;

@@ -132,7 +132,7 @@ impl PieceReader {
 
     /// Checks what follows the last change. Returns the digest in the trailer, if there is one.
     pub fn finish(mut self) -> io::Result<Option<u64>> {
-        // The checksum is behind the last byte.
+        // The checksum is after the last byte.
         let is_whole = self.from.fill_buf()?.is_empty();
         let file = self.from.into_inner().into_inner().0;
         let mut flags = [0];
@@ -165,7 +165,7 @@ pub struct PieceWriter {
 }
 
 impl PieceWriter {
-    /// Begins a piece behind this index.
+    /// Begins a piece after this index.
     pub fn create(path: PathBuf, after: u64) -> io::Result<PieceWriter> {
         remove(&path);
         Ok(PieceWriter { out: encoder(create(&path)?, BlockMode::Linked), path, after, size: 0 })

@@ -1,4 +1,4 @@
-//! States of a continuous backup, computed from a copy and the pieces behind it. The digest is computed on
+//! States of a continuous backup, computed from a copy and the pieces after it. The digest is computed on
 //! the way, and must be the one that each piece has recorded.
 
 use std::collections::BTreeMap;
@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, ErrorKind, Seek, Write};
 use std::os::unix::fs::FileExt;
 
 use super::contents::{Contents, Piece, Plan, Point, Target};
-use super::digest::{Digest, PAGE_SIZE, Step};
+use super::digest::{Digest, DigestChange, PAGE_SIZE};
 use super::files::Archive;
 use super::piece::{CopyReader, PieceReader};
 
@@ -39,7 +39,7 @@ fn unwritable(error: io::Error) -> Unreadable {
 /// State that was written into a file.
 #[derive(Debug, Clone, Copy)]
 pub struct Restored {
-    /// Index of the last transaction in it, or of the copy if there was none behind it.
+    /// Index of the last transaction in it, or of the copy if there was none after it.
     pub index: u64,
     /// Time by which that was committed.
     pub time_ms: u64,
@@ -56,7 +56,7 @@ pub(super) struct Replay<'a> {
     /// Index up to which the digest has all changes.
     pub reached: u64,
     pub digest: Digest,
-    /// File that gets the wanted state, until a change behind that state is met.
+    /// File that gets the wanted state, until a change after that state is met.
     out: Option<(&'a File, Target)>,
     /// State in the file.
     written: Restored,
@@ -148,8 +148,8 @@ impl<'a> Replay<'a> {
         Ok(Replay { archive, reached: index, digest, out, written, copies: BTreeMap::new() })
     }
 
-    /// Applies a piece that begins at the reached index or before it, and ends there or behind it. The digest
-    /// gets all its changes, also those behind the wanted state, because only the end can be checked.
+    /// Applies a piece that begins at the reached index or before it, and ends there or after it. The digest
+    /// gets all its changes, also those after the wanted state, because only the end can be checked.
     pub fn apply(&mut self, piece: Piece) -> Result<(), Unreadable> {
         let (piece, mut reader) = self.archive.open_piece(piece)?;
         let damaged = self.archive.damaged(&piece.name());
@@ -161,7 +161,7 @@ impl<'a> Replay<'a> {
             }
             self.reach(head.index - 1)?;
             self.out = self.out.filter(|(_, target)| target.includes(head.index, head.time_ms));
-            let mut step = Step::new(head.index);
+            let mut step = DigestChange::new(head.index);
             let mut size = self.digest.size();
             for number in head.numbers {
                 reader.page(&mut page).map_err(&damaged)?;

@@ -257,8 +257,8 @@ fn a_new_place_may_have_what_file_systems_and_failed_starts_leave() {
 fn only_what_no_kept_state_needs_is_removed() {
     let (_directory, archive) = example();
     assert_eq!(archive.prune(at_index(9).time_ms), Ok(0), "there is no older copy");
-    assert_eq!(archive.prune(at_index(15).time_ms), Ok(0), "the changes behind the first copy are needed");
-    assert_eq!(archive.prune(at_index(16).time_ms + DAY_MS), Ok(1), "the piece has a change behind the copy");
+    assert_eq!(archive.prune(at_index(15).time_ms), Ok(0), "the changes after the first copy are needed");
+    assert_eq!(archive.prune(at_index(16).time_ms + DAY_MS), Ok(1), "the piece has a change after the copy");
     for (index, pages) in [(16, vec![6, 4, 5]), (18, vec![7])] {
         assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages);
     }

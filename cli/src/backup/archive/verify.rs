@@ -32,7 +32,7 @@ impl Archive {
         let mut replay: Option<Replay> = None;
         for piece in &contents.pieces {
             if replay.as_ref().is_none_or(|replay| replay.reached < piece.after) {
-                // At the beginning, and behind a gap or damage, only a copy leads on.
+                // At the beginning, and after a gap or damage, only a copy leads on.
                 let copy =
                     sound.iter().find(|copy| (piece.after..=piece.end.index()).contains(&copy.index()));
                 replay = copy.map(|copy| Replay::begin(self, *copy, None)).transpose()?;

@@ -40,9 +40,9 @@ impl Settings {
             stored_index: u64,
             database: Option<&'a str>,
         }
-        let text = match database.filter(|_| self.is_all) {
-            Some(database) => format!("{}: {text}", printable(database)),
-            None => text.into(),
+        let text = match database {
+            Some(database) if self.is_all => format!("{}: {text}", printable(database)),
+            _ => text.into(),
         };
         announce(self.json, event, &text, &Details { stored_index, database });
     }

@@ -268,9 +268,12 @@ impl Follower {
     /// Decides what follows when the log does not have the position of the stream.
     fn note_loss(&mut self) -> Result<(), Fault> {
         let lacks_beginning = self.lacks_beginning();
-        let Some(stream) = self.stream.as_mut().filter(|_| !lacks_beginning) else {
-            std::thread::sleep(PAUSE);
-            return Ok(());
+        let stream = match &mut self.stream {
+            Some(stream) if !lacks_beginning => stream,
+            _ => {
+                std::thread::sleep(PAUSE);
+                return Ok(());
+            }
         };
         stream.store(&self.context)?;
         let Some(is_same) = stream.explain_loss(&self.context)? else { return Ok(()) };
@@ -304,7 +307,7 @@ impl Follower {
 
     /// Begins a copy if it is time, and notices what a running one does. Without a stream, waits for that.
     fn attend_copy(&mut self) -> Result<(), Fault> {
-        let patience = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
+        let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
         let needs_copy = self.stream.is_none() || self.lacks_beginning();
         let Some(copy) = &mut self.copy else {
             let may_copy =
@@ -318,14 +321,14 @@ impl Follower {
                     received: None,
                 });
             } else {
-                std::thread::sleep(patience);
+                std::thread::sleep(max_wait);
             }
             return Ok(());
         };
         if let Some((_, approval)) = copy.received.take_if(|_| needs_copy) {
             let _ = approval.send(());
         }
-        match copy.reports.recv_timeout(patience) {
+        match copy.reports.recv_timeout(max_wait) {
             Ok(Report::Begun(point)) => {
                 check_order(copy.earliest, point)?;
                 if needs_copy && self.newest.is_none_or(|newest| newest.index() <= point.index()) {

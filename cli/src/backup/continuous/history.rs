@@ -9,7 +9,7 @@ use std::time::SystemTime;
 
 use dqlite::{Change, Changes, Client, Error, Row};
 
-use crate::backup::archive::{Digest, Point, Step};
+use crate::backup::archive::{Digest, DigestChange, Point};
 use crate::backup::time::milliseconds;
 
 /// Time after its start within which a server is taken to have applied its log again.
@@ -19,25 +19,25 @@ const REPLAY_MS: u64 = 60_000;
 const TIMED_ENTRIES: u64 = 4000;
 const TIMED_MS: u64 = 2_000_000;
 
-/// Digest that a leader had behind a log entry; `None` if it did not have the database.
+/// Digest that a leader had after a log entry; `None` if it did not have the database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Claim {
+pub struct LeaderDigest {
     pub index: u64,
     pub digest: Option<u64>,
 }
 
-/// Finding that the cluster had another digest behind the entry with this index.
+/// Finding that the cluster had another digest after the entry with this index.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Mismatch(pub u64);
 
 /// Digest of what a backup has received, and the claims that it has not reached.
 #[derive(Default)]
 pub struct History {
-    /// Digest behind the last change; `None` while the copy is received or the backup is read.
+    /// Digest after the last change; `None` while the copy is received or the backup is read.
     digest: Option<Digest>,
     /// Changes that were received meanwhile, joined between two claims, each with the index of its first one.
-    pending: Vec<(u64, Step)>,
-    claims: Vec<Claim>,
+    pending: Vec<(u64, DigestChange)>,
+    claims: Vec<LeaderDigest>,
     /// Index up to which all changes were added.
     reached: u64,
 }
@@ -45,7 +45,7 @@ pub struct History {
 impl History {
     /// Returns the digest if the cluster is known to have this history.
     pub fn proven(&self) -> Option<&Digest> {
-        self.digest().filter(|_| self.claims.is_empty())
+        if self.claims.is_empty() { self.digest() } else { None }
     }
 
     /// Returns the digest, once that of the beginning is known.
@@ -54,7 +54,7 @@ impl History {
     }
 
     /// Adds a claim, which must not be about an index before the reached one.
-    pub fn expect(&mut self, claim: Claim) {
+    pub fn expect(&mut self, claim: LeaderDigest) {
         self.claims.push(claim);
     }
 
@@ -70,10 +70,11 @@ impl History {
     }
 
     /// Adds the next change.
-    pub fn add(&mut self, step: Step) -> Result<(), Mismatch> {
+    pub fn add(&mut self, step: DigestChange) -> Result<(), Mismatch> {
         self.reach(step.index - 1)?;
-        let is_between =
-            |last: &Step| self.claims.iter().any(|claim| (last.index..step.index).contains(&claim.index));
+        let is_between = |last: &DigestChange| {
+            self.claims.iter().any(|claim| (last.index..step.index).contains(&claim.index))
+        };
         match (&mut self.digest, self.pending.last_mut()) {
             (Some(digest), _) => digest.apply(&step),
             (None, Some((_, last))) if !is_between(last) => last.append(step),
@@ -100,7 +101,7 @@ pub struct Leader {
     asked_ms: u64,
     pub applied_index: u64,
     pub last_index: u64,
-    /// Index behind which its log is complete.
+    /// Index after which its log is complete.
     pub snapshot_index: u64,
 }
 
@@ -120,7 +121,7 @@ impl Leader {
     }
 
     /// Whether the time that the leader tells for a transaction is that of the commit, which is known to be
-    /// behind `earliest_ms`. The log has no times: a server tells when it has applied an entry.
+    /// after `earliest_ms`. The log has no times: a server tells when it has applied an entry.
     pub fn knows_time(&self, transaction: Point, earliest_ms: u64) -> bool {
         let index = transaction.index();
         let time_ms = transaction.time_ms;
@@ -141,7 +142,7 @@ impl Leader {
         client: &Client,
         database: &str,
         mut changes: Changes,
-    ) -> Result<Option<Claim>, Error> {
+    ) -> Result<Option<LeaderDigest>, Error> {
         let index = changes.position().index;
         let mut claim = self.claim(client, database, index).await?;
         while claim.is_some_and(|claim| claim.digest.is_none()) {
@@ -149,14 +150,14 @@ impl Leader {
             let reached = changes.position().index;
             match change {
                 Some(change) if is_deletion(&change) => {
-                    return Ok(Some(Claim { index: change.position.index, digest: None }));
+                    return Ok(Some(LeaderDigest { index: change.position.index, digest: None }));
                 }
                 // The database may have been created meanwhile.
                 Some(_) if reached > self.applied_index => {
                     claim = self.claim(client, database, index).await?
                 }
                 None if reached >= self.applied_index => {
-                    return Ok(Some(Claim { index: reached, digest: None }));
+                    return Ok(Some(LeaderDigest { index: reached, digest: None }));
                 }
                 _ => {}
             }
@@ -167,7 +168,12 @@ impl Leader {
     /// Returns the leader's digest of a database at this index, or else at the first later one that it knows.
     /// Returns `None` if it has not applied this index yet. The index of a claim without a digest may be too
     /// early.
-    pub async fn claim(&self, client: &Client, database: &str, index: u64) -> Result<Option<Claim>, Error> {
+    pub async fn claim(
+        &self,
+        client: &Client,
+        database: &str,
+        index: u64,
+    ) -> Result<Option<LeaderDigest>, Error> {
         if self.applied_index < index {
             return Ok(None);
         }
@@ -175,17 +181,17 @@ impl Leader {
             let (first, last): (u64, u64) = (row.get("first_index").ok()?, row.get("last_index").ok()?);
             let digest = u64::from_str_radix(&row.get::<String>("digest").ok()?, 16).ok()?;
             let is_wanted = row.get::<String>("database").ok()? == database && last >= index;
-            is_wanted.then_some(Claim { index: first.max(index), digest: Some(digest) })
+            is_wanted.then_some(LeaderDigest { index: first.max(index), digest: Some(digest) })
         };
         let rows = client.status_of(&self.address, "dqlite_digests").await?;
         let Some(first) = rows.iter().filter_map(period).min_by_key(|claim| claim.index) else {
             // The database is deleted, or was never there.
-            return Ok(Some(Claim { index: self.applied_index, digest: None }));
+            return Ok(Some(LeaderDigest { index: self.applied_index, digest: None }));
         };
         if first.index > index
             && let Some(digest) = client.past_digest(&self.address, database, index).await?
         {
-            return Ok(Some(Claim { index, digest: Some(digest) }));
+            return Ok(Some(LeaderDigest { index, digest: Some(digest) }));
         }
         Ok(Some(first))
     }
@@ -209,14 +215,14 @@ mod tests {
     }
 
     /// Follows transactions 12, 15 and 18, which fill the second page with their index, from the state 10.
-    fn follow(claim: Claim, is_late: bool) -> Result<bool, Mismatch> {
+    fn follow(claim: LeaderDigest, is_late: bool) -> Result<bool, Mismatch> {
         let mut history = History::default();
         if !is_late {
             history.begin_with(state(10))?;
         }
         history.expect(claim);
         for index in [12, 15, 18] {
-            let mut step = Step::new(index.into());
+            let mut step = DigestChange::new(index.into());
             step.write(2, &[index; 4096]);
             history.add(step)?;
         }
@@ -243,8 +249,8 @@ mod tests {
             ("its own", (8000, 3, 2_000_000), 500, true),
             ("of an earlier leader", (8000, 2, 2_000_000), 1_500_000, false),
             ("at its start", (8000, 3, 1_000_900), 500, false),
-            ("behind a point since its start", (8000, 3, 1_000_900), 1_000_100, true),
-            ("behind the status", (9001, 3, 1_000_900), 500, true),
+            ("after a point since its start", (8000, 3, 1_000_900), 1_000_100, true),
+            ("after the status", (9001, 3, 1_000_900), 500, true),
             ("old and far back", (100, 3, 2_000_000), 1_500_000, false),
             ("recent and far back", (100, 3, 8_900_000), 1_500_000, true),
         ];
@@ -259,11 +265,15 @@ mod tests {
             for (index, right) in [(10, 10), (11, 10), (12, 12), (14, 12), (15, 15), (17, 15), (20, 18)] {
                 for fill in [10, 12, 15, 18] {
                     let expected = if fill == right { Ok(true) } else { Err(Mismatch(index)) };
-                    let claim = Claim { index, digest: state(fill).reported() };
+                    let claim = LeaderDigest { index, digest: state(fill).reported() };
                     assert_eq!(follow(claim, is_late), expected, "{index} {fill} {is_late}");
                 }
             }
-            assert_eq!(follow(Claim { index: 21, digest: None }, is_late), Ok(false), "it is not reached");
+            assert_eq!(
+                follow(LeaderDigest { index: 21, digest: None }, is_late),
+                Ok(false),
+                "it is not reached"
+            );
         }
     }
 }

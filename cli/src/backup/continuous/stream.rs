@@ -6,7 +6,7 @@ use dqlite::{Cause, Change, Changes, Error};
 
 use super::context::Context;
 use super::history::{History, Leader, Mismatch};
-use crate::backup::archive::{Piece, PieceWriter, Point, Step, Untimed};
+use crate::backup::archive::{DigestChange, Piece, PieceWriter, Point, Untimed};
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 
@@ -77,7 +77,7 @@ pub struct Stream {
     keeps_files: bool,
 }
 
-fn changes_behind(context: &Context, point: Point) -> Changes {
+fn changes_after(context: &Context, point: Point) -> Changes {
     context.db.with_timeout(context.settings.answer_timeout).changes(point.position)
 }
 
@@ -85,7 +85,7 @@ impl Stream {
     /// Follows the database from a point. Nothing is stored until the history gets the digest at that point.
     pub fn new(context: &Context, point: Point) -> Stream {
         Stream {
-            changes: changes_behind(context, point),
+            changes: changes_after(context, point),
             connection: 0,
             leader: None,
             untimed: None,
@@ -115,7 +115,7 @@ impl Stream {
         if self.connection != self.changes.connections()
             && let Some(news) = self.meet_leader(context)?
         {
-            self.changes = changes_behind(context, self.end);
+            self.changes = changes_after(context, self.end);
             self.connection = 0;
             std::thread::sleep(PAUSE);
             return Ok(news);
@@ -125,7 +125,7 @@ impl Stream {
         let time_ms = milliseconds(seen_at).max(self.end.time_ms);
         self.note_timing(change.as_ref(), time_ms);
         if let Some(change) = &change {
-            self.history.add(Step::of(change))?;
+            self.history.add(DigestChange::of(change))?;
             let (piece, _) = match &mut self.piece {
                 Some(piece) => piece,
                 none => none.insert((context.archive.begin_piece(self.stored.index())?, Instant::now())),
@@ -163,7 +163,7 @@ impl Stream {
         let asking = async {
             let leader = Leader::ask(client).await?;
             let claim =
-                leader.exact_claim(client, context.db.name(), changes_behind(context, self.end)).await?;
+                leader.exact_claim(client, context.db.name(), changes_after(context, self.end)).await?;
             Ok::<_, Error>(claim.map(|claim| (leader, claim)))
         };
         match context.runtime.block_on(asking) {
@@ -230,7 +230,7 @@ impl Stream {
             let leader = Leader::ask(client).await?;
             let claim = leader.claim(client, context.db.name(), index).await?;
             // The first answer may have come from an earlier leader, with a shorter log.
-            let again = changes_behind(context, self.end).next().await;
+            let again = changes_after(context, self.end).next().await;
             Ok((leader, claim, again.is_err_and(|error| error.is_position_unknown())))
         };
         let (leader, claim) = match context.runtime.block_on(asking) {

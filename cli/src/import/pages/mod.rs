@@ -48,7 +48,7 @@ pub struct Way {
 }
 
 impl Way {
-    /// Returns the usual way, for a command whose repetition must recognise what it has copied.
+    /// Returns the usual way, for a command whose second run must recognise what it has copied.
     pub fn repeatable() -> Way {
         Way { sql: false, piece_pages: None, finds_converted: true }
     }
@@ -90,7 +90,7 @@ struct Target {
 }
 
 /// Next step of a copy.
-enum Step {
+enum NextCommit {
     /// The database equals the file.
     None,
     /// One commit replaces the database.
@@ -183,18 +183,18 @@ impl Transfer<'_> {
             let step = self.next_step(&target, body).await?;
             let appended = self.appended;
             let outcome = match (step, doubt.take()) {
-                (Step::None, doubt) => return Ok(self.done(doubt.is_none() && appended == 0)),
+                (NextCommit::None, doubt) => return Ok(self.done(doubt.is_none() && appended == 0)),
                 // Another client may have written since, to the new content.
-                (Step::Replace | Step::Sql(_), Some(cause)) => {
+                (NextCommit::Replace | NextCommit::Sql(_), Some(cause)) => {
                     let text = "has either all of the old content or all of the new one. Run it again";
                     return Err(format!("{name} {text}: {cause}"));
                 }
-                (Step::Sql(reason), None) => return Ok(Copied::NeedsSql(reason)),
-                (Step::Replace, None) => {
+                (NextCommit::Sql(reason), None) => return Ok(Copied::NeedsSql(reason)),
+                (NextCommit::Replace, None) => {
                     let numbers = used(1, self.image.size).collect();
                     self.finish(target.current.version, &target.header, numbers, body).await
                 }
-                (Step::Append(count), _) => self.append(&target, count, body).await,
+                (NextCommit::Append(count), _) => self.append(&target, count, body).await,
             };
             match outcome {
                 Ok(true) => return Ok(self.done(false)),
@@ -218,43 +218,47 @@ impl Transfer<'_> {
         })
     }
 
-    async fn next_step(&self, target: &Target, body: u64) -> Result<Step, String> {
+    async fn next_step(&self, target: &Target, body: u64) -> Result<NextCommit, String> {
         let Target { current, header } = target;
         let image = self.image;
         let has = |body: u64| current.version.digest == body.wrapping_add(digest_part(1, &header.0));
         if current.size == image.size && *header == image.header.following(header, 0, image.size) && has(body)
         {
-            return Ok(Step::None);
+            return Ok(NextCommit::None);
         }
         if !header.is_empty() && !self.copy.replaces {
-            return Ok(Step::Sql(NOT_EMPTY.into()));
+            return Ok(NextCommit::Sql(NOT_EMPTY.into()));
         }
         if !header.allows_encoding_of(&image.header) {
-            return Ok(Step::Sql("the database has another text encoding, unlike a new one".into()));
+            return Ok(NextCommit::Sql("the database has another text encoding, unlike a new one".into()));
         }
         let found = self.pieces.count_in(current.size).filter(|count| *count > 0 && header.is_empty());
         let is_intact =
             |_: &u32| self.digest(current.size, |n, page| self.pieces.page(n, page)).is_ok_and(has);
         let (step, next_size) = match found.filter(is_intact) {
-            Some(count) => (Step::Append(count), current.size),
+            Some(count) => (NextCommit::Append(count), current.size),
             None if header.is_empty() && self.pieces.count() > 0 => {
-                (Step::Append(0), self.pieces.size_with(1))
+                (NextCommit::Append(0), self.pieces.size_with(1))
             }
-            None => (Step::Replace, image.size),
+            None => (NextCommit::Replace, image.size),
         };
         let fits = image.size <= self.copy.way.replacing_pages_max();
         let shrinks = |size| size < current.size || image.header.has_auto_vacuum();
         if shrinks(next_size) && self.copy.may_have_c_server().await {
             let reason = "the database would shrink, which is not safe while a server may run C dqlite";
-            return Ok(if fits && !shrinks(image.size) { Step::Replace } else { Step::Sql(reason.into()) });
+            return Ok(if fits && !shrinks(image.size) {
+                NextCommit::Replace
+            } else {
+                NextCommit::Sql(reason.into())
+            });
         }
         Ok(match step {
-            Step::Replace if !fits && !header.is_empty() => Step::Sql(NOT_EMPTY.into()),
+            NextCommit::Replace if !fits && !header.is_empty() => NextCommit::Sql(NOT_EMPTY.into()),
             step => step,
         })
     }
 
-    /// Commits the pieces behind the first `count` ones, and then the rest. See [`Transfer::finish`].
+    /// Commits the pieces after the first `count` ones, and then the rest. See [`Transfer::finish`].
     async fn append(&mut self, target: &Target, count: u32, body: u64) -> Result<bool, CommitError> {
         let mut base = target.current.version;
         let pieces = &self.pieces;

@@ -14,7 +14,7 @@ use super::image::Image;
 /// Number of pages in a piece. A trunk can name that many, however many bytes of a page are reserved.
 pub const PIECE_PAGES: u32 = 900;
 
-/// Pieces of the pages behind page 1.
+/// Pieces of the pages after page 1.
 pub struct Pieces<'a> {
     image: &'a Image,
     /// Number of pages in a piece.
@@ -31,7 +31,7 @@ fn number_at(position: u32) -> u32 {
     position + 2 + u32::from(position + 2 >= LOCK_BYTE_PAGE)
 }
 
-/// Returns the number of used pages behind page 1, up to the page `last`.
+/// Returns the number of used pages after page 1, up to the page `last`.
 fn used_up_to(last: u32) -> u32 {
     last - 1 - u32::from(last >= LOCK_BYTE_PAGE)
 }
@@ -71,7 +71,7 @@ impl<'a> Pieces<'a> {
         empty.with_free_pages(self.size_with(count), count * self.length, self.trunk(count - 1))
     }
 
-    /// Reads a page behind page 1 as it is in the database before the last commit.
+    /// Reads a page after page 1 as it is in the database before the last commit.
     pub fn page(&self, number: u32, page: &mut Page) -> io::Result<()> {
         let piece = used_up_to(number - 1) / self.length;
         if number != self.trunk(piece) {

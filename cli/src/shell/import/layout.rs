@@ -68,9 +68,12 @@ fn declared_separator(head: &[u8]) -> Option<u8> {
 
 /// Returns the sample whose separator divides the rows most evenly, or `None` if there is only one column.
 fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Option<Sample>, Problem> {
+    if columns == 1 {
+        return Ok(None);
+    }
     let likely = options.likely_separator;
     let rank = |sample: &Sample| sample.rank(columns, likely);
-    let Some(best) = samples.iter().filter_map(rank).max().filter(|_| columns != 1) else { return Ok(None) };
+    let Some(best) = samples.iter().filter_map(rank).max() else { return Ok(None) };
     let mut equal = samples.into_iter().filter(|sample| rank(sample) == Some(best));
     let chosen = equal.next();
     let other = equal.next();
@@ -123,7 +126,7 @@ impl Sample {
         Sample { separator, records, skipped }
     }
 
-    /// Returns the records behind the skipped ones that are not blank, with their positions.
+    /// Returns the records after the skipped ones that are not blank, with their positions.
     fn rows(&self) -> impl Iterator<Item = (usize, &Record)> {
         self.records.iter().enumerate().skip(self.skipped).filter(|(_, record)| !record.is_blank())
     }
@@ -176,17 +179,19 @@ impl Sample {
         let stands_apart = count != usual && self.records.get(position + 1).is_some_and(Record::is_blank);
         let is_full = |(_, row): &&(usize, &Record)| row.width() >= width && 2 * row.filled() > width;
         let names = below.iter().find(|(_, row)| has_names(row, columns).is_some());
-        let beginning = if columns.is_empty() {
+        let (beginning, is_title) = if columns.is_empty() {
             // Spreadsheets fill the line of a title with separators. pandas leaves the first name out.
             let is_sparse = 2 * filled <= count && filled < width && (count, first.width()) != (2, 2);
-            below.iter().find(is_full).filter(|_| count < width || stands_apart || is_sparse)
+            (below.iter().find(is_full), count < width || stands_apart || is_sparse)
         } else if names.is_some() && (filled != columns.len() || count != columns.len()) {
-            names
-                .filter(|_| !self.records.iter().take(*position).any(|row| has_names(row, columns).is_some()))
+            (names, !self.records.iter().take(*position).any(|row| has_names(row, columns).is_some()))
         } else {
-            below.iter().find(is_full).filter(|_| stands_apart && count != columns.len() && usual > 1)
+            (below.iter().find(is_full), stands_apart && count != columns.len() && usual > 1)
         };
-        let Some((above, row)) = beginning.filter(|_| first.flaw.is_none()) else { return Ok(()) };
+        if !is_title || first.flaw.is_some() {
+            return Ok(());
+        }
+        let Some((above, row)) = beginning else { return Ok(()) };
         let remedy = match columns {
             [] => format!("If that is the header, use --skip {above}"),
             _ => format!("If that is the header, use --skip {}; if it is a row, --skip {above}", above + 1),

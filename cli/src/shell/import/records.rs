@@ -186,7 +186,7 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// Whether `rest` begins with spaces and a value in quotes that has a separator. Behind a space, quotes
+    /// Whether `rest` begins with spaces and a value in quotes that has a separator. After a space, quotes
     /// do not keep a value together.
     fn splits_quoted_value(&self, rest: &[u8]) -> bool {
         let is_space = |byte: &&u8| matches!(byte, b' ' | b'\t') && **byte != self.separator;
@@ -216,7 +216,7 @@ fn too_long(record: &Record) -> Problem {
     Problem { line: record.line, text }
 }
 
-/// Describes a quote behind `before` that neither is doubled nor ends its value.
+/// Describes a quote after `before` that neither is doubled nor ends its value.
 fn stray_quote(before: &[u8], opened_line: u64, line: u64) -> String {
     if before.ends_with(b"\\") {
         "a quote follows a backslash. If the file escapes quotes in this way, use --quotes backslash".into()

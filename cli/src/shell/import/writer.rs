@@ -2,7 +2,7 @@
 //!
 //! sqlite3 inserts row by row in one transaction. Here a statement has many rows, to save round trips, and
 //! the rows are committed in many short transactions, so that a file can have any size and other writers
-//! never wait for long. A statement that the table refuses is undone and repeated row by row.
+//! never wait for long. A statement that the table refuses is undone and retried row by row.
 
 use std::ops::Range;
 
@@ -15,8 +15,8 @@ use crate::shell::screen::warn;
 const PARAMETERS: usize = 255;
 /// Number for servers that accept more. The client keeps statements of this length prepared.
 const MANY_PARAMETERS: usize = 4096;
-/// Number of times in a row that a transaction is repeated after it was lost with its leader.
-const REPETITIONS_MAX: usize = 10;
+/// Number of times in a row that a transaction is retried after it was lost with its leader.
+const RETRIES_MAX: usize = 10;
 /// Codes of SQLite for a row that the table refuses.
 const CONSTRAINT: i32 = 19;
 const MISMATCH: i32 = 20;
@@ -92,7 +92,7 @@ impl<'a> Writer<'a> {
     /// Inserts rows, commits them unless the user has opened a transaction, and reports the refused ones.
     pub async fn write(&mut self, rows: &Rows) -> Result<(), Failure> {
         let mut pending = Vec::new();
-        let mut repetitions = 0;
+        let mut retries = 0;
         pending.push(0..rows.lines.len());
         while let Some(range) = pending.pop() {
             let is_own = !self.is_nested && self.deferred.is_none();
@@ -104,7 +104,7 @@ impl<'a> Writer<'a> {
             }
             match self.attempt(rows, range.clone()).await {
                 Ok(refused) => {
-                    repetitions = 0;
+                    retries = 0;
                     refused.into_iter().for_each(|refused| self.report(rows, refused));
                 }
                 Err(Stop::RolledBack(_, refusal)) if is_own && range.len() == 1 => {
@@ -121,10 +121,10 @@ impl<'a> Writer<'a> {
                 }
                 Err(Stop::RolledBack(_, refusal)) => return Err(Error::Sql(refusal).into()),
                 Err(Stop::Failed(Failure::Client(Error::NotCommitted(_))))
-                    if is_own && repetitions < REPETITIONS_MAX =>
+                    if is_own && retries < RETRIES_MAX =>
                 {
                     self.abandon().await;
-                    repetitions += 1;
+                    retries += 1;
                     pending.push(range);
                 }
                 Err(Stop::Failed(failure)) => return Err(failure),

@@ -161,10 +161,14 @@ impl Client {
         let tag = header(&answer, "etag");
         let kind = header(&answer, "content-type").unwrap_or_default();
         let page = text(answer)?;
-        tag.filter(|_| page.is_empty() || !kind.starts_with("text/html")).ok_or_else(|| {
-            let page = super::answers::shown(&page);
-            Failure::Transient(format!("the answer does not confirm that {} is stored: {page}", request.name))
-        })
+        if let Some(tag) = tag
+            && (page.is_empty() || !kind.starts_with("text/html"))
+        {
+            return Ok(tag);
+        }
+        let page = super::answers::shown(&page);
+        let text = format!("the answer does not confirm that {} is stored: {page}", request.name);
+        Err(Failure::Transient(text))
     }
 
     fn exchange(&self, request: &Request, region: &str) -> Result<Response<Body>, Failure> {
@@ -205,7 +209,7 @@ pub fn text(answer: Response<Body>) -> Result<String, Failure> {
     Ok(String::from_utf8_lossy(&content).into_owned())
 }
 
-/// Repeats an action that fails for a reason that may pass.
+/// Retries an action that fails for a reason that may pass.
 pub fn persist<T>(mut action: impl FnMut() -> Result<T, Failure>) -> io::Result<T> {
     let mut pause = FIRST_PAUSE;
     for _ in 1..ATTEMPTS_MAX {

@@ -60,7 +60,7 @@ impl Found {
 }
 
 /// Lease that this process holds.
-pub struct Lease(Arc<Mutex<Holder>>);
+pub struct WriterLease(Arc<Mutex<Holder>>);
 
 struct Holder {
     client: Arc<Client>,
@@ -72,7 +72,7 @@ struct Holder {
 }
 
 /// Takes the lease, and renews it in a thread until it is dropped.
-pub fn acquire(client: Arc<Client>, work: &File, waiting: &dyn Fn(&str)) -> io::Result<Lease> {
+pub fn acquire(client: Arc<Client>, work: &File, waiting: &dyn Fn(&str)) -> io::Result<WriterLease> {
     let random = generate::<[u8; 16]>(&SystemRandom::new());
     let writer = hex::encode(random.map_err(|_| io::Error::other("there are no random numbers"))?.expose());
     let read =
@@ -88,7 +88,7 @@ pub fn acquire(client: Arc<Client>, work: &File, waiting: &dyn Fn(&str)) -> io::
     let holder = Arc::new(Mutex::new(holder));
     let renewed = Arc::downgrade(&holder);
     std::thread::Builder::new().spawn(move || keep_renewing(&renewed))?;
-    Ok(Lease(holder))
+    Ok(WriterLease(holder))
 }
 
 fn keep_renewing(holder: &Weak<Mutex<Holder>>) {
@@ -97,7 +97,7 @@ fn keep_renewing(holder: &Weak<Mutex<Holder>>) {
         std::thread::sleep(pause);
         let Some(holder) = holder.upgrade() else { return };
         let mut holder = holder.lock();
-        // The next write to the backup repeats a renewal that has failed, and reports the error.
+        // The next write to the backup retries a renewal that has failed, and reports the error.
         let has_failed = holder.renewed_at.elapsed() >= RENEWAL && holder.renew().is_err();
         pause = if has_failed { RENEWAL / 2 } else { PAUSE };
     }
@@ -189,7 +189,9 @@ impl Holder {
             None => Some(("if-none-match", "*".to_owned())),
             Some(found) => found.tag.clone().map(|tag| ("if-match", tag)),
         };
-        request.headers.extend(condition.filter(|_| self.has_conditions));
+        if self.has_conditions {
+            request.headers.extend(condition);
+        }
         let error = match self.client.put(&request) {
             Ok(_) => {
                 self.renewed_at = begun;
@@ -213,7 +215,7 @@ impl Holder {
     }
 }
 
-impl Lock for Lease {
+impl Lock for WriterLease {
     fn confirm(&self) -> io::Result<()> {
         let mut holder = self.0.lock();
         let is_fresh = holder.renewed_at.elapsed() < TRUSTED && !holder.record.released;

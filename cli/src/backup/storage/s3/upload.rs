@@ -1,4 +1,4 @@
-//! Upload of a file to S3: in one request, or as a multipart upload, which has no limit of 5 GB and repeats
+//! Upload of a file to S3: in one request, or as a multipart upload, which has no limit of 5 GB and retries
 //! only a part after a failure.
 
 use std::fs::File;
