@@ -31,7 +31,8 @@ miri)
     # rustix must call the C library, whose functions Miri knows.
     RUST_BACKTRACE=0 RUSTFLAGS="--cfg rustix_use_libc" \
         MIRIFLAGS="-Zmiri-disable-isolation -Zmiri-permissive-provenance" \
-        rustup run nightly cargo miri test --lib -- codec:: ffi::tests vfs::locks vfs::pages vfs::wal \
+        rustup run nightly cargo miri test -p dqlite -p dqlite-protocol --lib -- \
+        codec:: ffi::tests vfs::locks vfs::pages vfs::wal \
         --skip sqlite:: --skip a_start_with --skip a_new_database --skip in_every_shape
     ;;
 *)

@@ -156,7 +156,7 @@ try_architecture() {
     say "$1: compiling"
     # The shared library is the one that is built for the tests, so each crate is compiled once.
     # shellcheck disable=SC2086
-    if ! cross test -p dqlite --no-run --lib $RECORDINGS > "$log" 2>&1; then
+    if ! cross test -p dqlite -p dqlite-protocol --no-run --lib $RECORDINGS > "$log" 2>&1; then
         say "$1: the library cannot be compiled, see $log"
         echo "| $1 | $ABOUT | 1 | 0 | |" >> "$TABLE"
         return
@@ -168,9 +168,9 @@ try_architecture() {
     export PROPTEST_CASES=8 CRASH_IMAGES=100
     status=0
     # shellcheck disable=SC2086
-    cross test -p dqlite --lib -- $MODULES $SKIPPED > "$log" 2>&1 || status=1
+    cross test -p dqlite -p dqlite-protocol --lib -- $MODULES $SKIPPED > "$log" 2>&1 || status=1
     # shellcheck disable=SC2086
-    cross test -p dqlite --no-fail-fast $RECORDINGS -- $SKIPPED $NO_RECORDINGS >> "$log" 2>&1 || status=1
+    cross test -p dqlite -p dqlite-protocol --no-fail-fast $RECORDINGS -- $SKIPPED $NO_RECORDINGS >> "$log" 2>&1 || status=1
     failed=$(count failed "$log")
     # A program that crashes has no result.
     [ "$status" -eq 0 ] || [ "$failed" -gt 0 ] || failed=1

@@ -39,7 +39,9 @@ def test_dependencies_keep_the_rules(run, downloads):
 
 
 @pytest.mark.parametrize(
-    ("package", "folder"), [("dqlite", "."), ("dqlite-cli", "cli")], ids=["library", "program"]
+    ("package", "folder"),
+    [("dqlite", "."), ("dqlite-cli", "cli"), ("dqlite-client", "client"), ("dqlite-protocol", "protocol")],
+    ids=["library", "program", "client", "protocol"],
 )
 def test_a_crate_has_no_fixtures_and_no_private_keys(run, work, package, folder):
     with open(work / "files", "w") as listed:
