@@ -27,9 +27,29 @@ install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 
 	-e 's|@VERSION@|$(API_VERSION)|' -e "s|@POINTER_SIZE@|$(POINTER_SIZE)|" $(2)/$(notdir $(1)).in \
 	> $(DESTDIR)$(LIBDIR)/$(1) && chmod 644 $(DESTDIR)$(LIBDIR)/$(1)
 # Runs the system tests of a file at their full size, with new seeds.
-CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
+FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip cowsql install-cowsql install-systemd stage book demo demo-django demo-c deb dist deb-swap lxd incus test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
+# Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
+# measurements are chosen by name, and the line of another target mentions each variant.
+CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
+	mutants mixed go deb-swap lxd incus architectures
+MEASUREMENTS := failover read-times waiters copies compare compare-store peers
+VARIANTS     := install-strip install-cowsql static-library deps-build
+DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
+TARGETS      := $(shell $(DESCRIPTIONS) | cut -f 1)
+# $(call describe,TARGETS): prints their descriptions.
+describe = $(DESCRIPTIONS) | grep $(1:%=-e '^%\s') | expand -t 16
+
+# Only the command line chooses, because some systems have the name of the machine in the variable NAME. The scripts
+# of the tests must not get it either: they would take it for their own name.
+HAS_NAME := $(filter command,$(origin NAME))
+unexport NAME
+# $(call chosen,NAMES): NAME if it is one of them, and otherwise nothing.
+chosen = $(if $(HAS_NAME),$(if $(word 2,$(NAME)),,$(filter $(1),$(NAME))))
+# $(call demand_name,NAMES): the recipe that lists them and fails, unless one is chosen.
+demand_name = $(if $(call chosen,$(1)),,@$(call describe,$(1)); echo "Choose one of these: make $@ NAME=..." >&2; exit 2)
+
+.PHONY: $(TARGETS)
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised (LIBRARIES_ONLY=1)
 	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
@@ -40,10 +60,10 @@ ifneq ($(WITH_PROGRAM),)
 endif
 
 help: ## List the targets
-	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' Makefile | expand -t 16
+	@$(call describe,$(filter-out help $(CAMPAIGNS) $(MEASUREMENTS) $(VARIANTS),$(TARGETS)))
 
 # Builds nothing, so that it can be run with rights and a PATH of its own.
-install: ## Install what `make` has built: libraries, headers, files for pkg-config and CMake, program, manual pages (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1)
+install: ## Install what `make` has built; `make install-strip` leaves out the debug information (DESTDIR=, PREFIX=, LIBDIR=, LIBRARIES_ONLY=1)
 	@test -f $(BUILT)/libdqlite.so || { echo "There is nothing to install yet: run make first." >&2; exit 1; }
 ifneq ($(WITH_PROGRAM),)
 	@test -f $(BUILT)/dqlite.1 || { echo "The program is not built: run make, or add LIBRARIES_ONLY=1 here too." >&2; exit 1; }
@@ -71,12 +91,12 @@ endif
 	$(call install_template,cmake/dqlite/dqlite-config.cmake,packaging/cmake)
 	$(call install_template,cmake/dqlite/dqlite-config-version.cmake,packaging/cmake)
 
-install-strip: install ## Do the same without debug information, which is most of the size
+install-strip: install ## Install without debug information, which is most of the size
 	strip --strip-unneeded $(DESTDIR)$(LIBDIR)/$(LIBRARY_FILE) $(if $(WITH_PROGRAM),$(DESTDIR)$(BINDIR)/dqlite) \
 		$(DESTDIR)$(LIBDIR)/dqlite/vfs.so $(DESTDIR)$(LIBDIR)/dqlite/preload.so
 	strip --strip-debug $(DESTDIR)$(LIBDIR)/libdqlite.a
 
-cowsql: all ## Also build libcowsql.so.0, which is this library with the interface of cowsql, for Incus
+cowsql: all ## Also build libcowsql.so.0, which is this library with the interface of cowsql, for Incus; `make install-cowsql` installs it
 	@$(MAKE) -s --no-print-directory $(BUILT)/libcowsql.so
 
 $(BUILT)/libcowsql.so: packaging/cowsql/cowsql.c packaging/cowsql/cowsql.h $(BUILT)/libdqlite.a
@@ -107,7 +127,6 @@ stage: cowsql ## Build, and install into build/stage, for the tests and the demo
 	@$(MAKE) -s --no-print-directory install install-cowsql DESTDIR= PREFIX=$(STAGE) LIBDIR=$(STAGE)/lib \
 		BINDIR=$(STAGE)/bin INCLUDEDIR=$(STAGE)/include MANDIR=$(STAGE)/share/man
 
-.PHONY: static-library static-program
 static-library: ## Build libdqlite.a for static programs with musl, with headers and dqlite.pc, into build/static (STATIC=)
 	@CARGO='$(CARGO)' sh packaging/musl/build.sh library $(STATIC)
 	install -d $(STATIC)/include $(STATIC)/lib/pkgconfig
@@ -116,7 +135,7 @@ static-library: ## Build libdqlite.a for static programs with musl, with headers
 		-e 's|@VERSION@|$(API_VERSION)|' -e '/\.private:/d' -e '/^Libs:/s/$$/ -lsqlite3/' pkgconfig/dqlite.pc.in \
 		> $(STATIC)/lib/pkgconfig/dqlite.pc
 
-static-program: ## Build the program as one static file with musl and SQLite, build/static/bin/dqlite (STATIC=)
+static-program: ## Build the program as one static file with musl and SQLite; `make static-library` builds libdqlite.a for musl (STATIC=)
 	@CARGO='$(CARGO)' sh packaging/musl/build.sh program $(STATIC)
 
 book: ## Make one searchable book of the documentation in build/book/html; needs mdbook (cargo install mdbook --locked)
@@ -133,9 +152,11 @@ demo-django: deps-build stage ## Run an unchanged Django site under gunicorn, an
 demo-c: deps-build stage ## Run a small C program with a database inside, kill it, and show that the data is still there
 	@sh examples/c/demo.sh
 
-test: ## Run unit tests, format check and clippy: after each change, about a minute
+# One run of cargo for all tests, so that they share one build of each library. Tests open the inside of the library,
+# so only the second run of clippy finds unused code.
+test: ## Check format and rules of the source, and run the unit tests of all crates and clippy: after each change
 	$(CARGO) fmt --all --check
-	$(CARGO) test --quiet --lib
+	$(CARGO) test --quiet --workspace --lib --bin dqlite --test tidy
 	$(CARGO) clippy --quiet --workspace --lib --bins --tests --examples -- -D warnings
 	$(CARGO) clippy --quiet -- -D warnings
 
@@ -143,14 +164,17 @@ check: ## Run the gate: a short form of most tests, within 20 minutes. ALL=1: th
 	@sh tests/deps.sh runner
 	@CARGO='$(CARGO)' $(PYTEST) tests/system --build --numprocesses=auto $(if $(filter-out 0,$(ALL)),--long)
 
-torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)
+campaign: $(call chosen,$(CAMPAIGNS)) ## Run the long test with this NAME=, such as chaos or fuzz. Without a name, list them
+	$(call demand_name,$(CAMPAIGNS))
+
+torture: deps stage ## Call all API functions with random arguments from several threads: 10 minutes; tsan needs nightly Rust with rust-src (TORTURE_TOOL=valgrind|tsan|none, TORTURE_SECONDS=, TORTURE_SEED=)
 	@sh c-tests/torture.sh
 
 sim-long: ## Simulate 200,000 seeds of the Raft core, a minute each (SIM_RUNS=, SIM_FIRST=, SIM_SECONDS=, SIM_ONCE=, SIM_THREADS=)
 	@SIM_RUNS=$${SIM_RUNS:-200000} SIM_SECONDS=$${SIM_SECONDS:-60} $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test sim -- --nocapture --exact no_seed_breaks_a_promise
 
-sim-databases: ## Simulate 20,000 seeds with real databases in each server (SIM_DB_RUNS=, SIM_DB_FIRST=, SIM_DB_TENTHS=, SIM_ONCE=, SIM_THREADS=)
+sim-databases: ## Simulate 20,000 seeds with real databases in each server (SIM_DB_RUNS=, SIM_DB_FIRST=, SIM_DB_TENTHS=, SIM_DB_SEED= to trace one, SIM_ONCE=, SIM_THREADS=)
 	@SIM_DB_RUNS=$${SIM_DB_RUNS:-20000} $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test sim -- --nocapture no_seed_breaks_a_promise_of_the_databases
 
@@ -161,34 +185,39 @@ mutants: deps-build ## Plant thousands of defects in Raft, the store and the VFS
 	@CARGO='$(CARGO)' sh tests/mutants/run.sh
 
 # The seeds depend on the day, so that each night tries new ones.
-nightly: ## Look for new faults: 10,000 and 2,000 seeds of the simulators, ten minutes for each fuzz target, and an hour of chaos
+nightly: ## Look for new faults for four hours: 10,000 and 2,000 seeds of the simulators, ten minutes for each fuzz target, and an hour of chaos
 	@SIM_RUNS=10000 SIM_FIRST=$$(date -u +%y%j)0000 $(MAKE) --no-print-directory sim-long
 	@SIM_DB_RUNS=2000 SIM_DB_FIRST=$$(date -u +%y%j)0000 $(MAKE) --no-print-directory sim-databases
 	@$(MAKE) --no-print-directory fuzz SECONDS=600
 	@$(MAKE) --no-print-directory chaos MINUTES=60
 
-sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node and on plain SQLite, and compare (DIR=, NODES=)
+sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node and on plain SQLite, and compare (DIR=, NODES=, SQLLOGICTEST_SEEDS=)
 	@SQLLOGICTEST_DIR='$(abspath $(DIR))' SQLLOGICTEST_NODES='$(NODES)' $(CARGO) test -q \
 		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture every_statement_has_the_result_of_plain_sqlite
 
 sqlite-suites: deps stage ## Run random SQL and the tests of CPython, SQLAlchemy and APSW through the extension and on a WAL file, and compare (DIR= adds sqllogictest, MODEL_ROUNDS=, MODEL_SEED=)
-	@SQLLOGICTEST_DIR='$(abspath $(DIR))' $(CAMPAIGN) tests/system/sqlite/test_suites.py tests/system/sqlite/test_extension.py
+	@SQLLOGICTEST_DIR='$(abspath $(DIR))' $(FULL_SIZE) tests/system/sqlite/test_suites.py tests/system/sqlite/test_extension.py
 
-client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=)
-	@$(CAMPAIGN) tests/system/clients/test_our_clients.py
+client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=, CLIENT_SEED=)
+	@$(FULL_SIZE) tests/system/clients/test_our_clients.py
 
 waiters: deps stage ## Measure what 1000 waiters for commits cost, and how soon one of go-dqlite wakes: two minutes (WAITERS=, WAIT_NODES=)
-	@$(CAMPAIGN) tests/system/clients/test_waiting.py -k "go_dqlite or no_thread"
+	@$(FULL_SIZE) tests/system/clients/test_waiting.py -k "go_dqlite or no_thread"
 
 kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)
-	@$(CAMPAIGN) tests/system/faults/test_kill9.py
+	@$(FULL_SIZE) tests/system/faults/test_kill9.py
 
-bench: deps stage ## Measure the table of docs/performance.md beside the C library and plain SQLite: ten minutes (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
+ifneq ($(HAS_NAME),)
+bench: $(call chosen,$(MEASUREMENTS))
+	$(call demand_name,$(MEASUREMENTS))
+else
+bench: deps stage ## Measure the table of docs/performance.md in ten minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
 	@[ '$(BENCH_LONG)' != 1 ] || python3 benches/pages/pages.py
 	@sh benches/load/bench.sh
+endif
 
 copies: deps stage ## Measure how long writers wait while a file of 1 GB is loaded into their database, and while it is copied (COPIES_MB=)
-	@$(CAMPAIGN) tests/system/cli/test_copies.py::test_large_copies
+	@$(FULL_SIZE) tests/system/cli/test_copies.py::test_large_copies
 
 peers: deps stage ## Measure other Raft libraries and hiqlite beside this one: 20 minutes after a long build (PEERS_ONLY=, PEERS_ROUNDS=)
 	@CARGO='$(CARGO)' sh benches/peers/peers.sh
@@ -200,13 +229,13 @@ compare-store: deps stage ## Measure start, snapshots and memory beside Debian's
 	@sh c-tests/compare/store.sh
 
 faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, FAULT_SEED=)
-	@$(CAMPAIGN) tests/system/faults/test_chaos.py -k 'counted_faults or stalled'
+	@$(FULL_SIZE) tests/system/faults/test_chaos.py -k 'counted_faults or stalled'
 
-chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=)
-	@CHAOS_MINUTES='$(MINUTES)' $(CAMPAIGN) tests/system/faults/test_chaos.py -k 'random_faults or stalled'
+chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=, CHAOS_LIBRARIES=)
+	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py -k 'random_faults or stalled'
 
 mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)
-	@$(CAMPAIGN) tests/system/compat/test_mixed.py
+	@$(FULL_SIZE) tests/system/compat/test_mixed.py
 
 architectures: stage ## Run unit tests, recordings, a C program and a cluster for other processors (ARCHITECTURES=)
 	@sh tests/deps.sh architectures || true # the script says what is missing
@@ -216,10 +245,10 @@ go: deps stage ## Run the tests of go-dqlite 3, and those of 2 and 1 that pass w
 	@GO_SUITES="$${GO_SUITES:-3 2 1}" sh tests/system/compat/go.sh
 
 read-times: deps stage ## Measure reads on a follower, with 20 ms between the nodes and on one machine: a minute (READS_SECONDS=)
-	@$(CAMPAIGN) tests/system/faults/test_read_times.py
+	@$(FULL_SIZE) tests/system/faults/test_read_times.py
 
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
-	@$(CAMPAIGN) tests/system/faults/test_load.py::test_failover
+	@$(FULL_SIZE) tests/system/faults/test_load.py::test_failover
 
 deb: ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev
 	@sh tests/deps.sh deb
@@ -228,7 +257,7 @@ deb: ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-
 dist: ## Make a Debian source package of the last commit with all crates, in build/deb
 	@sh debian/dist.sh
 
-deb-swap: deps deb ## Move a running cluster from Debian's C packages to ours and back, in a temporary Debian system
+deb-swap: deps deb ## Move a running cluster from Debian's C packages to ours and back, in a temporary Debian system (SWAP_SUITES=)
 	@sh tests/packaging/swap.sh
 
 lxd: deps stage ## Run clusters of LXD with this library and with C, and change each to the other library (LXD_SUITES=)
@@ -241,7 +270,7 @@ fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all
 	UPDATE_HEADER=1 $(CARGO) test --test tidy header
 
-deps: ## Install what is missing for the build and the tests
+deps: ## Install what is missing for the build and the tests; `make deps-build` only for the build
 	@sh tests/deps.sh
 
 deps-build: ## Install what is missing for the build and the demo: a C compiler, SQLite's header, Rust

@@ -1,0 +1,131 @@
+"""The targets of the Makefile, judged by the commands that `make --dry-run` prints."""
+
+import os
+import re
+import subprocess
+
+import pytest
+
+from harness import ROOT
+
+# What releases have offered, with the settings that their descriptions named. None may go away.
+RELEASED_CAMPAIGNS = {
+    "architectures": "ARCHITECTURES",
+    "chaos": "MINUTES CHAOS_SEED CHAOS_ONLY",
+    "client-faults": "CLIENT_ROUNDS CLIENT_CANCELLED CLIENT_MEGABYTES",
+    "deb-swap": "",
+    "faults": "FAULT_ROUNDS FAULT_SEED",
+    "fuzz": "SECONDS FUZZ_TOTAL_S FUZZ_TARGETS",
+    "go": "GO_SUITES GO_RACE GO_PREFIX",
+    "incus": "",
+    "kill9": "KILL9_ROUNDS KILL9_SMALL KILL9_SEED",
+    "lxd": "LXD_SUITES",
+    "mixed": "MIXED_ROUNDS MIXED_SECONDS PEER_LIBRARY",
+    "mutants": "MUTANTS_ONLY MUTANTS_CONTINUE",
+    "nightly": "",
+    "sim-databases": "SIM_DB_RUNS SIM_DB_FIRST SIM_DB_TENTHS SIM_ONCE SIM_THREADS",
+    "sim-long": "SIM_RUNS SIM_FIRST SIM_SECONDS SIM_ONCE SIM_THREADS",
+    "sqlite-suites": "DIR MODEL_ROUNDS MODEL_SEED",
+    "sqllogictest": "DIR NODES",
+    "torture": "TORTURE_TOOL TORTURE_SECONDS TORTURE_SEED",
+}
+RELEASED_MEASUREMENTS = {
+    "compare": "",
+    "compare-store": "STORE_PARTS STORE_MB",
+    "copies": "COPIES_MB",
+    "failover": "FAILOVER_ROUNDS FAILOVER_CASES",
+    "peers": "PEERS_ONLY PEERS_ROUNDS",
+    "read-times": "READS_SECONDS",
+    "waiters": "WAITERS WAIT_NODES",
+}
+RELEASED_OTHERS = """all bench book check clean cowsql deb demo demo-c demo-django deps deps-build dist fix install
+    install-cowsql install-strip install-systemd stage static-library static-program test"""
+BY_NAME = [("campaign", RELEASED_CAMPAIGNS), ("bench", RELEASED_MEASUREMENTS)]
+# The settings that the Makefile itself puts into commands. Scripts read the others from their environment.
+SUBSTITUTED = {
+    "all": "CARGO LIBRARIES_ONLY",
+    "architectures": "ARCHITECTURES",
+    "bench": "BENCH_LONG",
+    "chaos": "MINUTES PYTEST",
+    "check": "ALL",
+    "fuzz": "SECONDS",
+    "install": "DESTDIR PREFIX LIBDIR BINDIR INCLUDEDIR MANDIR BASHDIR ZSHDIR FISHDIR LIBRARIES_ONLY",
+    "install-cowsql": "DESTDIR PREFIX LIBDIR",
+    "install-systemd": "DESTDIR PREFIX SYSCONFDIR",
+    "sqlite-suites": "DIR",
+    "sqllogictest": "DIR NODES",
+    "static-library": "STATIC",
+    "static-program": "STATIC",
+}
+
+
+def make(*arguments, **environment):
+    """Without the settings of the make that runs the tests."""
+    environment["PATH"] = os.environ["PATH"]
+    return subprocess.run(["make", *arguments], cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+
+
+def commands(*arguments, **environment):
+    # Even a dry run executes the lines that call make.
+    done = make("--dry-run", "MAKE=true", *arguments, **environment)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+def descriptions(output):
+    return dict(line.split(maxsplit=1) for line in output.splitlines())
+
+
+def test_released_targets_run_files_that_exist():
+    for target in [*RELEASED_CAMPAIGNS, *RELEASED_MEASUREMENTS, *RELEASED_OTHERS.split()]:
+        printed = commands(target)
+        assert "Nothing to be done" not in printed and "up to date" not in printed, target
+        for path in re.findall(r"(?<= )[\w/-]+\.(?:sh|py|toml)\b", printed):
+            assert (ROOT / path).exists(), target
+
+
+def test_released_settings_change_the_commands():
+    for target, settings in SUBSTITUTED.items():
+        for setting in settings.split():
+            assert commands(target, f"{setting}=1") != commands(target), f"{target} {setting}"
+
+
+@pytest.mark.parametrize(("chooser", "released"), BY_NAME)
+def test_a_name_runs_the_commands_of_its_target(chooser, released):
+    for name in released:
+        settings = [f"{setting}=1" for setting in released[name].split()]
+        assert commands(chooser, f"NAME={name}", *settings) == commands(name, *settings)
+
+
+@pytest.mark.parametrize(("chooser", "released"), BY_NAME)
+@pytest.mark.parametrize("name", ["", "nothing", "%", "help", "fuzz peers"])
+def test_a_wrong_name_fails_with_the_names_and_their_settings(chooser, released, name):
+    # A mistake in the choice must not start a campaign.
+    assert commands(chooser, f"NAME={name}").count("\n") == 1
+    done = make(chooser, f"NAME={name}")
+    assert done.returncode == 2 and f"make {chooser} NAME=" in done.stderr
+    listed = descriptions(done.stdout)
+    for target, settings in released.items():
+        assert set(settings.split()) <= set(re.findall(r"(\w+)=", listed[target])), target
+
+
+def test_a_name_in_the_environment_chooses_nothing():
+    assert "bench.sh" in commands("bench")
+    for name in "DESKTOP-1", "peers", "fuzz":
+        assert commands("bench", NAME=name) == commands("bench")
+        assert commands("campaign", NAME=name) == commands("campaign", "NAME=")
+
+
+def test_scripts_get_the_settings_but_not_the_name():
+    done = make("--eval=environment: ; @env", "environment", "NAME=fuzz", "FUZZ_TARGETS=wire")
+    variables = done.stdout.splitlines()
+    assert "FUZZ_TARGETS=wire" in variables and "NAME=fuzz" not in variables
+
+
+def test_help_is_short_and_leads_to_every_target():
+    shown = make("help").stdout
+    assert len(descriptions(shown)) <= 24
+    found = {"help", *descriptions(shown), *re.findall(r"`make ([\w-]+)`", shown)}
+    for chooser, _ in BY_NAME:
+        found |= set(descriptions(make(chooser, "NAME=").stdout))
+    assert found == set(re.findall(r"(?m)^([a-z0-9-]+):", (ROOT / "Makefile").read_text()))
