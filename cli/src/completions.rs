@@ -90,3 +90,7 @@ fn command_sections(parent: &Command, parent_name: &str, page: &mut Vec<u8>) -> 
     }
     Ok(())
 }
+
+#[cfg(test)]
+#[path = "completions_test.rs"]
+mod tests;

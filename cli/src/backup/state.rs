@@ -21,7 +21,7 @@ pub struct Moment {
     /// an offset. `backup list` shows which times there are.
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
     at: Option<u64>,
-    /// Do the same for the state behind the transaction with this index.
+    /// Do the same for the state after the transaction with this index.
     #[arg(long, value_name = "INDEX")]
     index: Option<u64>,
 }

@@ -1,6 +1,7 @@
 #!/bin/sh
-# The commands of docs/backup.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied database and directory,
-# a continuous backup, the database back in the cluster, a server that joins again, and a new cluster from the copy.
+# The commands of docs/backup.md and docs/importing.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied
+# database and directory, a continuous backup, the database back in the cluster, a server that joins again, and a new cluster
+# from the copy.
 set -eu
 cd "$(dirname "$0")/../../.."
 . tests/system/support/setup.sh
@@ -17,13 +18,14 @@ SERVERS=$(servers)
 DATABASE=demo
 export SERVERS DATABASE DIR ID ADDRESS BACKUP
 
-# run_page HEADING: the commands under a heading of the page.
+# run_page HEADING [PAGE]: the commands under a heading.
 run_page() {
-    snippets docs/backup.md sh "$1" > "$WORK/block.sh"
-    [ -s "$WORK/block.sh" ] || fail "docs/backup.md has no commands under \"$1\""
+    page=${2:-docs/backup.md}
+    snippets "$page" sh "$1" > "$WORK/block.sh"
+    [ -s "$WORK/block.sh" ] || fail "$page has no commands under \"$1\""
     say "$1"
     (cd "$WORK" && LD_LIBRARY_PATH=$LIBRARY_PATH sh -eux ./block.sh) > "$WORK/block.log" 2> "$WORK/commands.log" \
-        || fail "docs/backup.md: $1"
+        || fail "$page: $1"
 }
 
 use_node() {
@@ -55,7 +57,8 @@ run_page "A database of any moment"
 stop "$continuous" TERM 143
 expect "the rows of that moment" "$(sqlite3 "$WORK/backup/demo-now" "$ROWS")" "$rows"
 
-run_page "A database back into a cluster"
+run_page Restore docs/importing.md
+run_page Load docs/importing.md
 expect "the rows" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "$ROWS")" "$rows"
 expect "the index" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "SELECT count(*) FROM sqlite_schema WHERE name = 'i'")" 1
 expect "a key" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "SELECT value FROM model WHERE key = 'key'")" value

@@ -1,6 +1,10 @@
 """The commands and programs of the manual, as they stand there, and the demos."""
 
+import re
+
 import pytest
+
+from harness import ROOT
 
 
 @pytest.fixture
@@ -26,6 +30,16 @@ def test_operating(script):
 
 def test_backup(script):
     script("tests/system/docs/backup.sh")
+
+
+def test_the_results_in_the_readme_are_those_of_the_table():
+    """`make bench` rewrites the table, but not the sentences."""
+    results = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("<!--")[0]
+    table = (ROOT / "docs/performance.md").read_text().split("<!--")[1]
+    # Shorter numbers are conditions, such as that of the clients.
+    figure = r"\d[\d,]+\d"
+    quoted = set(re.findall(figure, results))
+    assert quoted and quoted <= set(re.findall(figure, table))
 
 
 def test_upgrading(script):

@@ -1,4 +1,4 @@
-"""The commands of README.md, as they stand there, in a bare Debian that does not see this checkout."""
+"""The commands of README.md and docs/packaging.md, as they stand there, in a bare Debian that does not see this checkout."""
 
 import os
 import re
@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.long, pytest.mark.busy, pytest.mark.timeout(1500), pyt
 # Its Rust is the oldest that the library allows.
 SUITE = "trixie"
 README = (ROOT / "README.md").read_text()
+INSTALLING = (ROOT / "docs/packaging.md").read_text()
 # Ends the leader, which may be any node, and asks the others.
 WITHOUT_THE_LEADER = r"""
 until dqlite status -s $ALL > status; do sleep 0.2; done
@@ -34,6 +35,12 @@ def block(text):
 def line(text):
     """The one line of code that has this text."""
     (found,) = [each for each in block(text).splitlines() if text in each]
+    return found
+
+
+def way_to_install(pattern):
+    """The one command of the page on installing that matches."""
+    (found,) = re.findall(pattern, INSTALLING)
     return found
 
 
@@ -115,7 +122,7 @@ def test_packages(packages, debian):
     (folder := debian.root / "root/build/deb").mkdir(parents=True)
     for package in packages.glob("*.deb"):
         shutil.copy(package, folder)
-    debian.install(line("make deb &&").removeprefix("make deb &&"))
+    debian.install(way_to_install(r"sudo apt-get install \./build/deb/\S+") + " sqlite3")
     output = debian.shell(first_table() + WITHOUT_THE_LEADER).splitlines()
     assert output.count("hello") == 2 and "replicated: hello" in output
 
@@ -126,7 +133,8 @@ def test_cargo(run, debian):
     debian.install(line("libsqlite3-dev"))
     sysroot = Path(run("rustc", "--print", "sysroot").strip())
     run("cp", "--archive", "--no-preserve=ownership", sysroot / "bin", sysroot / "lib", debian.root / "opt")
-    debian.shell(f"PATH=/opt/bin:$PATH\n{line('cargo install')}")
+    install = way_to_install(r"cargo install [^`]* URL [^`]*").replace("URL", "$URL")
+    debian.shell(f"PATH=/opt/bin:$PATH\n{install}")
     debian.install("apt-get install --no-install-recommends cargo")
     (debian.root / "root/main.rs").write_text(block("fn main"))
     crate = block("cargo new").replace("\ncargo run", "\ncp ../main.rs src\ncargo run")
