@@ -507,7 +507,7 @@ impl Raft {
     }
 
     /// Tells a server that it has lost entries, until its answers show that it knows. A server that does not
-    /// understand the notice, as one of an earlier release, counts again after some attempts: without it
+    /// understand the notice, as one of early 0.1.0, counts again after some attempts: without it
     /// there may be no quorum.
     pub(super) fn notify_log_lost(&mut self, to: &Peer, out: &mut Outputs) {
         let now = self.now;

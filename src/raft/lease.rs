@@ -48,7 +48,7 @@
 //! [`Features`](super::message::Features)). Rounds do not depend on the rule, so C servers count in them
 //! ([`round_marker`](super::round_marker)).
 //!
-//! *Earlier releases* observe the rule with the window of their own setting, which they do not tell. So their
+//! *Servers of 0.1.0* observe the rule with the window of their own setting, which they do not tell. So their
 //! promise is 0, and a leader that needs them for its quorum confirms reads by rounds. As leaders they read
 //! no promise and take up to M. Their stamps lack the [mark](Stamp::marked), and a voter keeps W(M) after a
 //! message with such a stamp.

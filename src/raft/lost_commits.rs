@@ -14,7 +14,7 @@
 //!
 //! **Snapshots** do not tell which entries they contain. So a leader remembers where each term began, and
 //! sends these positions as heartbeats before a snapshot. A term that began within the committed entries of
-//! the receiver, and is not theirs, proves the loss. This needs no new message. C and earlier releases send
+//! the receiver, and is not theirs, proves the loss. This needs no new message. C and 0.1.0 send
 //! no such heartbeats, and a server knows nothing of the terms in a snapshot that it has received.
 
 use super::Raft;

@@ -116,7 +116,7 @@ impl Stamp {
     const MARK: u64 = 0xd91e << 48;
     const IS_PARTIAL: u64 = 1 << 48;
 
-    /// Adds the mark of a leader whose lease rests on the promises of its voters, which earlier releases do
+    /// Adds the mark of a leader whose lease rests on the promises of its voters, which 0.1.0 does
     /// not send. `is_partial` says that it has committed entries behind those of the message.
     pub fn marked(self, is_partial: bool) -> Stamp {
         Stamp(self.0 | Stamp::MARK | if is_partial { Stamp::IS_PARTIAL } else { 0 })
@@ -176,7 +176,7 @@ impl Features {
         Features(self.0 | lease_ms.min(u8::MAX.into()) << Features::PROMISE_SHIFT)
     }
 
-    /// Returns that lease in milliseconds; 0 from C and earlier releases, which do not tell it.
+    /// Returns that lease in milliseconds; 0 from C and 0.1.0, which do not tell it.
     pub fn promise_ms(self) -> u64 {
         self.stamp().map_or(0, |_| ((self.0 >> Features::PROMISE_SHIFT) as u8).into())
     }

@@ -155,7 +155,7 @@ defects! {
     LeaseByOwnSetting,
     /// After a restart, a voter waits as long as its new setting demands, whatever it has promised before.
     RestartShortensPromise,
-    /// A voter keeps only its own promise to a leader of an earlier release, which does not read it.
+    /// A voter keeps only its own promise to a leader of 0.1.0, which does not read it.
     EarlierReleaseUnprotected,
     /// The lease continues during a transfer of leadership.
     LeaseAfterTransfer,

@@ -1,6 +1,6 @@
 //! Directories `dropped-INDEX-TERM`, which keep snapshot and log of a server whose leader
 //! [lacks committed entries](crate::raft::lost_commits). The name has the last entry that was known as
-//! committed. The disk thread makes them; C and earlier releases ignore them, and only an operator removes
+//! committed. The disk thread makes them; C and 0.1.0 ignore them, and only an operator removes
 //! them.
 //!
 //! Each is a data directory without an identity. Its snapshot and its segments are hard links, so they need

@@ -1,4 +1,4 @@
-//! File with the [id of the cluster](crate::cluster_id::record). The C library and earlier releases ignore
+//! File with the [id of the cluster](crate::cluster_id::record). The C library and 0.1.0 ignore
 //! it, so it outlasts a time under them; their snapshots would drop an id in the log.
 
 use super::directory::{Lock, LockedDirectory};

@@ -1,6 +1,6 @@
 //! File that marks a server whose clients may hold [read leases](crate::raft::read_leases). It is durable
 //! before the first one is granted, and removed by a stop that has waited for the last one. So only a start
-//! after a crash finds it. The C library and older releases ignore it.
+//! after a crash finds it. The C library and early 0.1.0 ignore it.
 
 use super::directory::LockedDirectory;
 use super::error::Error;

@@ -113,7 +113,7 @@ fn either_of_two_voters_stops_while_the_other_writes_and_gets_its_vote_back() {
     assert_eq!(rows.unwrap(), [4]);
 }
 
-/// Connects like a client whose node is of an earlier release, and does not limit waits for it.
+/// Connects like a client whose node is of early 0.1.0, and does not limit waits for it.
 async fn dial_without_patience(address: String) -> std::io::Result<tokio::io::DuplexStream> {
     let stream = tokio::net::TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;

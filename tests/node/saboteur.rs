@@ -43,7 +43,7 @@ struct State {
 #[derive(Clone, Default)]
 pub struct Saboteur {
     state: Arc<Mutex<State>>,
-    /// Whether the nodes seem not to know OUTCOME, like C dqlite and earlier releases.
+    /// Whether the nodes seem not to know OUTCOME, like C dqlite and early 0.1.0.
     pub hides_outcomes: Arc<AtomicBool>,
     /// Whether OUTCOME never reaches a node, as if there were no leader.
     pub drops_questions: Arc<AtomicBool>,

@@ -29,7 +29,7 @@ pub fn as_plain(message: Message, commit_index: Index, entries_max: usize) -> Me
     }
 }
 
-/// Converts a message to the one that an earlier release would send: without a mark and without a promise.
+/// Converts a message to the one that 0.1.0 would send: without a mark and without a promise.
 pub fn as_earlier_release(message: Message) -> Message {
     match message {
         Message::AppendEntries(append) => {

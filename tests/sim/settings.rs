@@ -53,7 +53,7 @@ pub struct Settings {
     pub read_leases: bool,
     /// Whether each start of a server draws another network latency.
     pub unequal_latencies: bool,
-    /// Server that has an earlier release, which knows nothing of promises. Two would endanger each other.
+    /// Server that has 0.1.0, which knows nothing of promises. Two would endanger each other.
     pub earlier_release: Option<usize>,
 }
 
@@ -150,7 +150,7 @@ impl Settings {
     pub fn draw_options(&self, node: usize, random: &mut Random) -> Options {
         let mut options = self.options(node);
         if self.unequal_latencies && self.coups {
-            // An earlier release is in danger when it has the longest lease.
+            // A server of 0.1.0 is in danger when it has the longest lease.
             let is_earlier = self.earlier_release == Some(node);
             let divisor = if is_earlier { 1 } else { random.one_of(&[1, 1, 1, 1, 4, 8, 8, 8]) };
             options.election_timeout_ms /= divisor;

@@ -14,7 +14,7 @@ struct Told {
 }
 
 impl ClusterIds {
-    /// Collects the ids. Servers of C and of earlier releases tell none.
+    /// Collects the ids. Servers of C and of 0.1.0 tell none.
     pub fn of(reports: &[Report]) -> ClusterIds {
         let told = |Report { address, rows }: &Report| {
             let row = rows.as_ref().ok()?.first()?;

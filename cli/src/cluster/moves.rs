@@ -11,7 +11,7 @@ use crate::output::Outcome;
 /// Gives a server another address
 ///
 /// A node of this library that returns with its directory at another address tells its cluster by itself.
-/// This command is for nodes of C dqlite or an earlier release, for spares that know no other server, for
+/// This command is for nodes of C dqlite or early 0.1.0, for spares that know no other server, for
 /// another name of a running node, and for cases in which the cluster cannot tell whether the server still
 /// runs at its old address. Start the node at the new address first.
 #[derive(clap::Args)]

@@ -41,7 +41,7 @@ pub async fn unready_voters(client: &Client, survey: &Survey) -> Vec<Unready> {
 }
 
 /// Judges a voter by its table `status`, and by the table `servers` of the leader. Only the latter shows a
-/// slow link, and servers of C and of earlier releases.
+/// slow link, and servers of C and of 0.1.0.
 fn judge(status: &Report, servers: &[Report]) -> Option<Unready> {
     let address = &status.address;
     let is_own = |row: &&Row| row.get::<String>("address").is_ok_and(|listed| listed == *address);

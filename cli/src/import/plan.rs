@@ -11,7 +11,7 @@
 //! ```
 //!
 //! One more row has the name `sqlite_master`. Its `is_new` says whether the database was empty, and its
-//! `rows` is 1 if rows are added although equal ones exist. The first release has a checksum of the file as
+//! `rows` is 1 if rows are added although equal ones exist. Early 0.1.0 has a checksum of the file as
 //! its identity, and an empty name in this row.
 
 use std::collections::{HashMap, HashSet};
@@ -231,7 +231,7 @@ async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result
     }
 }
 
-/// Returns the checksum by which the first release recognises a file, unless a write-ahead log has a part of
+/// Returns the checksum by which early 0.1.0 recognises a file, unless a write-ahead log has a part of
 /// the content.
 fn checksum(path: &Path) -> Option<String> {
     let mut log = path.canonicalize().ok()?.into_os_string();

@@ -1,7 +1,7 @@
 //! Id of a cluster, and the answer to "is this my cluster?" for clients and nodes. Nothing here has a clock,
 //! files or sockets.
 //!
-//! [`compare`] decides by ids. C and earlier releases tell none, and a new cluster has none for a moment. The
+//! [`compare`] decides by ids. C and 0.1.0 tell none, and a new cluster has none for a moment. The
 //! answer is then [`Kinship::Unknown`], and only then may a caller guess with [`lists_agree`].
 
 pub mod record;

@@ -5,7 +5,7 @@
 //! response   MEMBERS: the body of SERVERS with roles, u64 n, n x u128 id: the current one, then former ones
 //! ```
 //!
-//! C and earlier releases ignore the second word and answer SERVERS, so asking costs no round trip. A node
+//! C and 0.1.0 ignore the second word and answer SERVERS, so asking costs no round trip. A node
 //! that knows no id yet answers SERVERS, too. Only the leader of a new cluster answers with n = 0: its
 //! cluster is none of those whose id a client knows.
 

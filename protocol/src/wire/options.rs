@@ -1,6 +1,6 @@
 //! OPTIONS, with which a client asks for extensions of the protocol on its connection, and the response
-//! STATE, which is one of them. OPTIONS follows OPEN and is a format of CLUSTER. C dqlite and earlier
-//! releases answer it with a failure or with the list of servers.
+//! STATE, which is one of them. OPTIONS follows OPEN and is a format of CLUSTER. C dqlite and early
+//! 0.1.0 answer it with a failure or with the list of servers.
 //!
 //! ```text
 //! request 16     u64 "options\0", u64 flags, i64 last insert id

@@ -1,5 +1,5 @@
 //! Requests of page clients, which run their own SQLite on the pages of a database. All are formats of
-//! CLUSTER. C dqlite and earlier releases answer them with a failure or with the list of servers.
+//! CLUSTER. C dqlite and early 0.1.0 answer them with a failure or with the list of servers.
 //!
 //! ```text
 //! request 16     u64 format, text name, and then

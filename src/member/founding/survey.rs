@@ -27,7 +27,7 @@ pub enum Answer {
         servers: Vec<Server>,
         /// Address of the leader that it knows.
         leader: Option<String>,
-        /// Its description of itself, unless it runs C or one of the first releases.
+        /// Its description of itself, unless it runs C or early 0.1.0.
         identity: Option<Box<Identity>>,
     },
     /// The server gives no answer, for this reason.

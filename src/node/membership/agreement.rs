@@ -5,7 +5,7 @@
 //! none ──▶ proposed in term T ──a majority has stored it, and the leader still leads in T──▶ settled
 //! ```
 //!
-//! The id is not in the log, because a snapshot of C or of an earlier release would drop it there. Each
+//! The id is not in the log, because a snapshot of C or of 0.1.0 would drop it there. Each
 //! server has it in a file, and copies it from its leader.
 //!
 //! **No crash or election gives a cluster two ids.** This is Paxos for one value, with terms as its ballots.
@@ -13,12 +13,12 @@
 //! it hears of one, else the proposal of the highest term, and draws only if there is neither. It settles
 //! when a majority has its proposal on disk, and a read has confirmed afterwards that it still leads. So
 //! every later leader is elected after that majority had the id, hears of it from one of them, and proposes
-//! no other. A server of C or of an earlier release is never counted: it may have a file that it does not
-//! read. Until most voters run this release, the leader only has a proposal of term 0, which any other
+//! no other. A server of C or of 0.1.0 is never counted: it may have a file that it does not
+//! read. Until most voters run 0.1.1 or later, the leader only has a proposal of term 0, which any other
 //! replaces.
 //!
 //! **No server is refused by its own cluster.** The argument needs majorities that overlap. They need not, if
-//! servers are replaced under an earlier release, which passes no id on. A majority may then settle a second
+//! servers are replaced under 0.1.0, which passes no id on. A majority may then settle a second
 //! id while all holders of the first are down or still run that release. So a settled id lists the servers
 //! that were not seen with it as *unheard*. For these, an older id counts as unknown, and they take the newer
 //! one when they meet it. A recovery does the same for its survivors. The list only shrinks, and is empty

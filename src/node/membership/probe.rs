@@ -35,7 +35,7 @@ const PROBES_MAX: usize = 32;
 pub enum Answer {
     /// A node of this library runs there.
     Node(Identity),
-    /// A node of C or of an earlier release runs there, which has these servers and does not tell its id.
+    /// A node of C or of early 0.1.0 runs there, which has these servers and does not tell its id.
     Anonymous(Configuration),
     /// A process has accepted the connection and does not answer. It may be a node that is paused or starts.
     Stalled,
@@ -152,7 +152,7 @@ impl Probe {
         Caller::connect(connect, address, deadline).await.map(Probe)
     }
 
-    /// Returns who the node is; `None` from C and the first releases. Tells it about the server `sighted`.
+    /// Returns who the node is; `None` from C and early 0.1.0. Tells it about the server `sighted`.
     pub async fn identity(&mut self, sighted: Option<&Peer>) -> Result<Option<Identity>, CallError> {
         let (id, address) = sighted.map_or((0, ""), |server| (server.id.0, &server.address));
         let sighted = Server { id, address: Bytes::copy_from_slice(address.as_bytes()) };

@@ -228,7 +228,7 @@ impl Driver {
     }
 
     /// Keeps the directory locked until the last read lease has ended. The next program in it may be the C
-    /// library or an older release, which would write at once.
+    /// library or early 0.1.0, which would write at once.
     async fn outlast_read_leases(&mut self) {
         let left_ms = self.replica.core().read_leases_end().0.saturating_sub(clock_ms());
         if left_ms > 0 {

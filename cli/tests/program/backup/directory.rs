@@ -228,7 +228,7 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     let other = forgetful(&scene, "other");
     exec(&other, "app", "UPDATE t SET v = 1000");
     scene.follow(&other, "backup", &[]).fails("belongs to another cluster");
-    // Earlier releases record no id.
+    // 0.1.0 records no id.
     for name in ["cluster", "diverged"] {
         fs::remove_file(scene.path("backup").join(name)).unwrap();
     }

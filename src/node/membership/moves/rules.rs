@@ -179,7 +179,7 @@ impl Round<'_> {
         let is_before_id = settled.is_some_and(|record| stranger.term.0 < record.term);
         let lacks_id =
             settled.is_some() && stranger.knows_ids && self.node.kinship(stranger) != Kinship::Same;
-        // A recovery by an earlier release keeps the id, and shows only in the term.
+        // A recovery by 0.1.0 keeps the id, and shows only in the term.
         let is_before_recovery = self.node.term.0.saturating_sub(stranger.term.0) > FORCED_TERM_STEP / 2;
         let is_led = self.node.hears_leader || self.configuration.is_sole_voter(self.node.own.id);
         is_before_id || is_led && (lacks_id || is_before_recovery)
