@@ -21,8 +21,7 @@ pub mod data_directory {
 
 /// Sorting of servers into clusters.
 pub mod census {
-    pub use crate::client::leader::census::{Claim, Cluster, Electorate, clusters, weight};
-    pub use crate::client::leader::search::server_in;
+    pub use crate::client::census::{Cluster, Electorate, ServerClaim, clusters, server_in, weight};
     pub use crate::cluster_id::ClusterId;
 }
 

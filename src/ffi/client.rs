@@ -1,4 +1,4 @@
-//! `dqlite_client`: C API of the client, a thin layer above [`Session`]. The functions for statements are in
+//! `dqlite_client`: C API of the client, a thin layer above [`CSession`]. The functions for statements are in
 //! [`super::statement`].
 //!
 //! Handles are numbers, see [`super::objects`], so these functions accept every pointer as a handle.
@@ -10,7 +10,7 @@ use super::node::NodeHandle;
 use super::objects::{self, Problem, add_client, no_object, open};
 use super::tls::files;
 use super::{Failure, OK, catch, guarded, object, process, text};
-use crate::client::session::{Interruption, Session};
+use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Client, ClientBuilder, Database, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
 
@@ -25,7 +25,7 @@ pub struct ClientHandle {
 /// Calls a function with the session of a client, and stores the error if it fails.
 pub(super) fn call(
     client: *const ClientHandle,
-    body: impl FnOnce(&mut Session, Interruption<'_>) -> Result<(), Problem>,
+    body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<(), Problem>,
 ) -> c_int {
     let Some(client) = objects::client(client) else { return no_object("client").code };
     let interruption = client.interrupter.next();
@@ -40,9 +40,9 @@ pub(super) fn call(
 }
 
 /// Creates the session of a client, whose threads take no signals.
-fn new_session(database: Database) -> std::io::Result<Session> {
+fn new_session(database: Database) -> std::io::Result<CSession> {
     process::prepare();
-    Session::new(database, || _ = process::block_signals())
+    CSession::new(database, || _ = process::block_signals())
 }
 
 /// Opens the client and stores its handle.
@@ -124,7 +124,7 @@ pub unsafe extern "C" fn dqlite_client_open_tls(
         let builder = unsafe { client_of(addresses) }?;
         // SAFETY: the module's contract for texts.
         let (certificate, key) = unsafe { files(certificate, key) }?;
-        let dialer = Dialer::waiting_tls(certificate, key).map_err(Failure::error)?;
+        let dialer = Dialer::encrypted(certificate, key, WaitingStream::new).map_err(Failure::error)?;
         Ok(builder.dialer(dialer).build())
     };
     // SAFETY: the module's contract for texts and output pointers.

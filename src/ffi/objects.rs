@@ -15,7 +15,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use parking_lot::{Mutex, MutexGuard};
 
 use super::{ERROR, Failure, MISUSE, ShownText};
-use crate::client::session::{Interrupter, Session, Statement};
+use crate::client::c_session::{CSession, Interrupter, PreparedStatement};
 use crate::client::{Error, Row};
 
 /// Values of the codes in `dqlite_client.h`.
@@ -27,7 +27,7 @@ const UNKNOWN: c_int = 103;
 /// Object behind a `dqlite_client`.
 pub(super) struct Connected {
     /// Session, which one thread uses at a time. `None` after the client was closed.
-    pub session: Mutex<Option<Session>>,
+    pub session: Mutex<Option<CSession>>,
     pub interrupter: Interrupter,
     pub failure: Mutex<Problem>,
     pub shown_failure: ShownText,
@@ -41,7 +41,7 @@ pub(super) struct Prepared {
 
 /// Statement with its current row.
 pub(super) struct Execution {
-    pub statement: Statement,
+    pub statement: PreparedStatement,
     pub row: Option<Row>,
     /// All names of each column that C has seen, with a NUL at the end.
     pub names: Vec<Vec<Box<[u8]>>>,
@@ -133,7 +133,7 @@ fn add<T>(object: Object) -> *mut T {
 }
 
 /// Adds a client with its session and returns its handle.
-pub(super) fn add_client<T>(session: Session) -> *mut T {
+pub(super) fn add_client<T>(session: CSession) -> *mut T {
     add(Object::Client(Arc::new(Connected {
         session: Mutex::new(Some(session)),
         interrupter: Interrupter::default(),
@@ -143,7 +143,7 @@ pub(super) fn add_client<T>(session: Session) -> *mut T {
 }
 
 /// Adds a statement and returns its handle.
-pub(super) fn add_statement<T>(client: Arc<Connected>, statement: Statement) -> *mut T {
+pub(super) fn add_statement<T>(client: Arc<Connected>, statement: PreparedStatement) -> *mut T {
     let execution = Execution { statement, row: None, names: Vec::new(), texts: Vec::new() };
     add(Object::Statement(Arc::new(Prepared { client, execution: Mutex::new(execution) })))
 }
@@ -173,7 +173,7 @@ pub(super) fn remove<T>(handle: *const T) {
 
 impl Connected {
     /// Locks the session for a call. Refuses it if another thread is inside of one.
-    pub fn lock(&self) -> Result<MutexGuard<'_, Option<Session>>, Problem> {
+    pub fn lock(&self) -> Result<MutexGuard<'_, Option<CSession>>, Problem> {
         if tokio::runtime::Handle::try_current().is_ok() {
             return Err(Problem::misuse("a task of an async runtime must not wait for the client"));
         }
@@ -190,7 +190,7 @@ impl Connected {
 }
 
 /// Returns the session of a client, or an error if the client was closed.
-pub(super) fn open(session: &mut Option<Session>) -> Result<&mut Session, Problem> {
+pub(super) fn open(session: &mut Option<CSession>) -> Result<&mut CSession, Problem> {
     session.as_mut().ok_or_else(|| Problem::misuse("the client of the statement was closed"))
 }
 

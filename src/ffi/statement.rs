@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::client::{ClientHandle, call};
 use super::objects::{self, DONE, Execution, Problem, ROW, add_statement, no_object, open};
 use super::{OK, catch, guarded, text};
-use crate::client::session::{Interruption, Session};
+use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Cell, Value};
 
 /// A prepared statement of a client.
@@ -26,7 +26,7 @@ const NULL: c_int = 5;
 /// lock of the session also guards the statement.
 fn with<T>(
     statement: *const StatementHandle,
-    body: impl FnOnce(&mut Session, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
+    body: impl FnOnce(&mut CSession, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
 ) -> Result<T, c_int> {
     let Some(prepared) = objects::statement(statement) else { return Err(no_object("stmt").code) };
     let client = &prepared.client;

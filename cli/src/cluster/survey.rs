@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::census::{self, Claim, ClusterId, Electorate, server_in};
+use dqlite::tooling::census::{self, ClusterId, Electorate, ServerClaim, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
@@ -159,7 +159,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
 }
 
 /// Returns [`Survey::clusters`], and the servers that answer for another cluster than the first.
-fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<Foreign>) {
+fn sort_into_clusters(claims: &[ServerClaim], named: &[String]) -> (Vec<Cluster>, Vec<Foreign>) {
     let all = census::clusters(claims);
     let chosen = Electorate { all: named.to_vec(), ..Electorate::default() }.choose(&all);
     let mut shown: Vec<usize> =
@@ -169,7 +169,7 @@ fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<
     let Some(first) = shown.first().map(|at| &all[*at]) else { return Default::default() };
     let mut foreign = Vec::new();
     for (at, cluster) in all.iter().enumerate() {
-        let is_foreign = |claim: &&&Claim| shown[1..].contains(&at) || first.excludes(claim);
+        let is_foreign = |claim: &&&ServerClaim| shown[1..].contains(&at) || first.excludes(claim);
         foreign.extend(cluster.claims.iter().filter(is_foreign).map(|claim| Foreign {
             address: claim.address.clone(),
             cluster: cluster.id(),
@@ -191,7 +191,7 @@ fn sort_into_clusters(claims: &[Claim], named: &[String]) -> (Vec<Cluster>, Vec<
 
 /// Returns what a server says about its cluster. The leader sends nothing to a spare, whose table has what it
 /// has found out by itself.
-async fn claim(client: &Client, address: &str, view: &ServerView) -> Claim {
+async fn claim(client: &Client, address: &str, view: &ServerView) -> ServerClaim {
     let leader = view.leader.as_ref().map(|leader| leader.address.clone());
     let rows = match leader {
         Some(_) => Vec::new(),
@@ -199,10 +199,10 @@ async fn claim(client: &Client, address: &str, view: &ServerView) -> Claim {
     };
     let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
     let servers = if learned.is_empty() { view.servers.clone() } else { learned };
-    Claim { address: address.into(), leader, servers, lineage: client.lineage_of(address).await }
+    ServerClaim { address: address.into(), leader, servers, lineage: client.lineage_of(address).await }
 }
 
-async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<Claim>) {
+async fn ask_all(client: &Client, addresses: Vec<String>) -> (Vec<(String, Answer)>, Vec<ServerClaim>) {
     let mut known = Vec::new();
     let mut waiting: VecDeque<String> = VecDeque::new();
     let mut learn = |addresses: Vec<String>, waiting: &mut VecDeque<String>| {
@@ -265,10 +265,10 @@ mod tests {
     use super::*;
 
     /// Returns the claim of a voter. Each digit of `ids` is an id of its cluster, the current one first.
-    fn claim(address: &str, leader: Option<&str>, voters: &str, ids: &str) -> Claim {
+    fn claim(address: &str, leader: Option<&str>, voters: &str, ids: &str) -> ServerClaim {
         let server = |name: char| Server { id: name.into(), address: name.into(), role: Role::Voter };
         let ids: Vec<ClusterId> = ids.bytes().filter_map(|digit| ClusterId::new(digit.into())).collect();
-        let mut claim = Claim {
+        let mut claim = ServerClaim {
             address: address.into(),
             leader: leader.map(String::from),
             servers: voters.chars().map(server).collect(),
@@ -279,7 +279,7 @@ mod tests {
     }
 
     /// Returns the leaders of the clusters, and the foreign addresses. Those that were left out have a "!".
-    fn sorted(claims: &[Claim], named: &str) -> [String; 2] {
+    fn sorted(claims: &[ServerClaim], named: &str) -> [String; 2] {
         let named: Vec<String> = named.chars().map(String::from).collect();
         let (clusters, foreign) = sort_into_clusters(claims, &named);
         let leaders = clusters.iter().map(|cluster| cluster.leader.as_deref().unwrap_or("-"));

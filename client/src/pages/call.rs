@@ -10,28 +10,26 @@ use super::link::{Link, Wait, until};
 use super::now;
 use super::route::cause;
 use super::socket::Socket;
-use crate::connection::unexpected;
-use crate::error::{CallError, Cause};
-use crate::leader::census::Listing;
-use crate::leader::search::{ANSWER_TIMEOUT, listing};
+use crate::routing::census::Listing;
+use crate::routing::search::{ANSWER_TIMEOUT, listing};
+use crate::rules::retry::Backoff;
+use crate::rules::silence::Silence;
+use crate::values::error::{CallError, Cause};
 use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
 /// Silence of the leader after which a client looks for another one. A server that is stopped or cut off
 /// never answers.
-const DOUBT: Duration = Duration::from_millis(500);
+const LEADER_CHECK_AFTER: Duration = Duration::from_millis(500);
 /// Age of the list of servers at which a client asks for it before a request.
 const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 /// Longest search for the leader by a reader that accepts an old state, and its wait for each other server.
 const STAND_IN_DELAY: Duration = Duration::from_secs(1);
 /// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
 const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
-/// First pause between two attempts. It doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// End of the text for an attempt that the time limit has cut off.
-pub(super) const TOO_LATE: &str = "has not answered within the time limit";
+const TOO_LATE: &str = "has not answered within the time limit";
 
 /// Attempts of one request.
 pub(super) struct Call<'a> {
@@ -42,7 +40,9 @@ pub(super) struct Call<'a> {
     renewal: Duration,
     /// Link of the last attempt, if it can take another request.
     link: Option<Link>,
-    pause: Duration,
+    backoff: Backoff,
+    /// Error of the previous attempt.
+    previous: Option<CallError>,
     /// Number of servers that were tried in place of the leader.
     stand_ins: usize,
     /// Time at which the last attempt has begun to send.
@@ -52,16 +52,16 @@ pub(super) struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// Prepares a request. `link` is the one that holds the write lock, if any does.
+    /// Prepares a request. `link` is the one of this process that holds the write lock, if any does.
     pub(super) fn new(database: &'a Database, link: Option<Link>, limit: Duration) -> Call<'a> {
         let sent = now();
-        let link = link.filter(|link| !link.socket.is_inherited());
         Call {
             database,
             deadline: sent + limit,
             renewal: sent + limit / 4,
             link,
-            pause: Duration::ZERO,
+            backoff: Backoff::PAGES,
+            previous: None,
             stand_ins: 0,
             sent,
             has_searched: false,
@@ -80,11 +80,11 @@ impl<'a> Call<'a> {
         let mut wait = self.supervision(&address);
         let answer = match send(&mut link, &mut wait).and_then(|()| link.receive(&mut wait)) {
             Ok(Response::Servers(_)) => Err(unsupported(&address)),
-            Err(CallError::Refused(error)) if error.is_unknown_format() => Err(unsupported(&address)),
+            Err(error) if error.is_unknown_format() => Err(unsupported(&address)),
             Ok(response @ (Response::Version(_) | Response::Pages(_) | Response::Committed(_))) => {
                 Ok(response)
             }
-            Ok(other) => Err(unexpected(&other)),
+            Ok(other) => Err(CallError::unexpected(&other)),
             // The node has done nothing, and has room again when other clients leave.
             Err(CallError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
                 Err(CallError::NotSent(Cause::Refused(error)))
@@ -99,11 +99,15 @@ impl<'a> Call<'a> {
         answer
     }
 
-    /// Pauses before the next attempt. Returns `false` at the time limit.
-    pub(super) fn may_repeat(&mut self) -> bool {
-        std::thread::sleep(self.pause.min(self.deadline.saturating_sub(now())));
-        self.pause = (2 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX);
-        now() < self.deadline
+    /// Pauses before the next attempt. At the time limit, returns the error that tells most.
+    pub(super) fn retry_after(&mut self, error: CallError) -> Result<(), CallError> {
+        let error = more_telling(self.previous.take(), error);
+        std::thread::sleep(self.backoff.take().min(self.deadline.saturating_sub(now())));
+        if now() >= self.deadline {
+            return Err(error);
+        }
+        self.previous = Some(error);
+        Ok(())
     }
 
     /// Whether the last attempt was answered by a server in place of the leader.
@@ -210,19 +214,17 @@ impl<'a> Call<'a> {
         let deadline = self.deadline;
         // Only once, because the request may just be slow.
         let renewal = if now() < self.renewal { self.renewal } else { Duration::MAX };
-        // The answer is not noticed during a search, so the first ones are short.
-        let mut search_limit = DOUBT / 2;
+        let mut silence = Silence::new(deadline, LEADER_CHECK_AFTER);
         move |socket, events| loop {
-            match until(deadline.min(now() + DOUBT))(socket, events) {
+            match until(silence.wait_end(now()))(socket, events) {
                 Err(Cause::Timeout) if now() < deadline => {}
                 Err(Cause::Timeout) => return Err(Cause::Connection(format!("{address} {TOO_LATE}"))),
                 ready => return ready,
             }
             let known = database.with_entry(|entry| entry.known.clone());
-            let leader = database.route.search(&known, deadline.min(now() + search_limit));
-            search_limit = (search_limit + DOUBT / 2).min(2 * ANSWER_TIMEOUT);
-            let leader = leader.ok().filter(|leader| leader != address || now() >= renewal);
-            if let Some(leader) = leader.filter(|_| until(Duration::ZERO)(socket, events).is_err()) {
+            let leader = database.route.search(&known, silence.blind_check_end(now(), 2 * ANSWER_TIMEOUT));
+            let Ok(leader) = leader else { continue };
+            if (leader != *address || now() >= renewal) && until(Duration::ZERO)(socket, events).is_err() {
                 return Err(Cause::Connection(format!("{address} does not answer, and {leader} leads")));
             }
         }
@@ -237,9 +239,36 @@ impl Drop for Call<'_> {
     }
 }
 
+/// Returns the later of two errors, unless it only says that the time was over in the middle of an attempt.
+fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
+    match (earlier, later) {
+        (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
+        (
+            Some(earlier @ CallError::Misuse(_)),
+            CallError::NotSent(Cause::Connection(text)) | CallError::Lost(Cause::Connection(text)),
+        ) if text.ends_with(TOO_LATE) => earlier,
+        (_, later) => later,
+    }
+}
+
 fn unsupported(address: &str) -> CallError {
     CallError::Misuse(format!(
         "the leader {address} runs C dqlite or an older release of this library, and serves no pages: \
          upgrade it, or transfer the leadership to a server that is upgraded"
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_that_the_time_limit_cuts_off_does_not_hide_an_old_leader() {
+        let hides = |text: &str| {
+            let later = CallError::lost(format!("127.0.0.1:1 {text}"));
+            matches!(more_telling(Some(CallError::Misuse("old".into())), later), CallError::Lost(_))
+        };
+        assert!(!hides(TOO_LATE));
+        assert!(hides("has closed the connection"));
+    }
 }

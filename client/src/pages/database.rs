@@ -6,24 +6,32 @@
 //! A [`Database`] has what needs no lock. The rest is in the [`Registry`] and in the [`Caches`].
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::core::{Cache, Demand, Snapshot};
 use super::error::{CANTOPEN, Error};
-use super::lease_thread::{Mailbox, return_leases};
 use super::link::Link;
+use super::now;
 use super::options::{Identity, Options};
 use super::route::{Known, Route};
-use super::{now, process};
+use super::socket::Socket;
 use crate::wire::pages::{Operation, PageRequest};
 use crate::wire::request::Request;
 
 /// Number of databases without a session whose caches a process keeps.
 const CLOSED_DATABASES_MAX: usize = 8;
+/// Longest wait of a process that closes a database or ends, until its leases are returned.
+const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
+
+// `fork` has the order of all locks.
+static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
+static CACHES: RwLock<Caches> = RwLock::new(Caches::new());
 
 /// Database of a cluster, as a process knows it.
 pub(super) struct Database {
@@ -68,21 +76,42 @@ pub(super) struct Caches {
     shares: BTreeMap<u64, Share>,
 }
 
+/// Way to the lease thread.
+pub(super) struct Mailbox {
+    /// Socket that wakes the thread, and whose end ends it.
+    pub(super) bell: Socket,
+    pub(super) thread: JoinHandle<()>,
+    /// Links on which the thread is to ask for leases.
+    pub(super) handed: Vec<(Arc<Database>, Link)>,
+}
+
 struct Share {
     cache: Cache,
     capacity: usize,
     is_open: bool,
 }
 
+pub(super) fn registry() -> MutexGuard<'static, Registry> {
+    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn caches() -> RwLockReadGuard<'static, Caches> {
+    CACHES.read().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn caches_mut() -> RwLockWriteGuard<'static, Caches> {
+    CACHES.write().unwrap_or_else(PoisonError::into_inner)
+}
+
 impl Database {
     /// Returns the database for a new session, which must call [`Database::close`].
     pub(super) fn open(options: &Options) -> Result<Arc<Database>, Error> {
         let identity = &options.identity;
-        if let Some(database) = process::registry().join(options) {
+        if let Some(database) = registry().join(options) {
             return Ok(database);
         }
         let route = Route::new(identity).map_err(|problem| Error::new(CANTOPEN, &identity.name, problem))?;
-        let mut registry = process::registry();
+        let mut registry = registry();
         if registry.entries.values().all(|entry| entry.database.identity != *identity) {
             registry.add(identity, route);
         }
@@ -91,7 +120,7 @@ impl Database {
 
     /// Notes the end of a session.
     pub(super) fn close(&self) {
-        let mut registry = process::registry();
+        let mut registry = registry();
         let Some(entry) = registry.entry(self) else { return };
         entry.sessions -= 1;
         entry.idle.truncate(entry.sessions + 2);
@@ -102,7 +131,7 @@ impl Database {
         entry.idle.clear();
         entry.demand = Demand::default();
         let is_watched = entry.is_watched;
-        let mut caches = process::caches_mut();
+        let mut caches = caches_mut();
         caches.shares.entry(self.id).and_modify(|share| share.is_open = false);
         let closed = registry.entries.iter().filter(|(_, entry)| entry.sessions == 0);
         let mut closed: Vec<_> = closed.map(|(id, entry)| (entry.closed_at, *id)).collect();
@@ -115,7 +144,7 @@ impl Database {
         if is_watched {
             return_leases(|database| database.id == self.id);
         }
-        let mut registry = process::registry();
+        let mut registry = self::registry();
         let is_last = registry.entries.values().all(|entry| entry.sessions == 0);
         let mailbox = if is_last { registry.mailbox.take() } else { None };
         drop(registry);
@@ -134,17 +163,17 @@ impl Database {
 
     /// Runs a function on the connections. Does nothing if the process has dropped the closed database.
     pub(super) fn with_entry<T: Default>(&self, use_entry: impl FnOnce(&mut Entry) -> T) -> T {
-        process::registry().entry(self).map(use_entry).unwrap_or_default()
+        registry().entry(self).map(use_entry).unwrap_or_default()
     }
 
     /// Runs a function that reads the cache.
     pub(super) fn with_cache<T: Default>(&self, read: impl FnOnce(&Cache) -> T) -> T {
-        process::caches().shares.get(&self.id).map(|share| read(&share.cache)).unwrap_or_default()
+        caches().shares.get(&self.id).map(|share| read(&share.cache)).unwrap_or_default()
     }
 
     /// Runs a function that changes the cache.
     pub(super) fn change_cache<T: Default>(&self, change: impl FnOnce(&mut Cache) -> T) -> T {
-        process::caches_mut().change(self, change)
+        caches_mut().change(self, change)
     }
 
     /// Returns the state for a transaction that begins under the lease. Takes no lock if that is `last`.
@@ -169,15 +198,70 @@ impl Database {
         self.change_cache(Cache::end_lease);
         self.is_lease_used.swap(false, Ordering::Relaxed)
     }
+
+    /// Stops using the lease when the lease thread gives its link up. An intact one takes other requests.
+    pub(super) fn end_watch(&self, intact: Option<Link>) {
+        self.end_lease();
+        self.with_entry(|entry| {
+            entry.is_watched = false;
+            match intact {
+                Some(link) => entry.keep(link),
+                None => entry.demand.note_answer(false, now()),
+            }
+        });
+    }
+}
+
+/// Returns all leases. The leader cannot tell a process that has ended from one that is cut off, so the next
+/// writer would wait for them. The handler for `atexit`.
+pub fn before_exit() {
+    return_leases(|_| true);
+}
+
+/// Makes the lease thread return the leases of some databases, and waits for that.
+fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
+    let deadline = now() + RETURN_TIMEOUT;
+    while now() < deadline {
+        {
+            // A program may call `exit` from a signal handler, while its thread has the lock.
+            let Ok(registry) = REGISTRY.try_lock() else {
+                std::thread::yield_now();
+                continue;
+            };
+            let mut watched = registry.watched().filter(|database| is_chosen(database)).peekable();
+            if watched.peek().is_none() {
+                return;
+            }
+            watched.for_each(|database| database.is_lease_wanted.store(false, Ordering::SeqCst));
+            registry.mailbox.as_ref().inspect(|mailbox| mailbox.ring());
+        }
+        std::thread::sleep(Duration::from_micros(100));
+    }
 }
 
 /// Frees the pages of all caches, for a process that has no memory left.
 pub fn empty_caches() {
-    process::caches_mut().shares.values_mut().for_each(|share| share.cache.shrink_to(0));
+    caches_mut().shares.values_mut().for_each(|share| share.cache.shrink_to(0));
 }
 
 fn nanoseconds(time: Duration) -> u64 {
     time.as_nanos().try_into().unwrap_or(u64::MAX)
+}
+
+impl Mailbox {
+    /// Ends the thread, and waits until its sockets are closed. It never waits for a server.
+    fn end_thread(self) {
+        self.handed.into_iter().for_each(|(database, _)| database.end_watch(None));
+        self.bell.shut_down();
+        let _ = self.thread.join();
+    }
+
+    pub(super) fn ring(&self) {
+        // If the socket is full, the thread has enough reasons to wake up.
+        if self.bell.is_ours() {
+            let _ = (&self.bell).write(&[0]);
+        }
+    }
 }
 
 impl Entry {
@@ -206,7 +290,7 @@ impl Registry {
     }
 
     /// Returns the databases of which the lease thread has a link.
-    pub(super) fn watched(&self) -> impl Iterator<Item = &Database> {
+    fn watched(&self) -> impl Iterator<Item = &Database> {
         self.entries.values().filter(|entry| entry.is_watched).map(|entry| &*entry.database)
     }
 
@@ -239,7 +323,7 @@ impl Registry {
     fn join(&mut self, options: &Options) -> Option<Arc<Database>> {
         let entry = self.entries.values_mut().find(|entry| entry.database.identity == options.identity)?;
         entry.sessions += 1;
-        let mut caches = process::caches_mut();
+        let mut caches = caches_mut();
         let new = || Share { cache: Cache::new(0), capacity: 0, is_open: false };
         let share = caches.shares.entry(entry.database.id).or_insert_with(new);
         share.capacity = options.cache_pages.max(if share.is_open { share.capacity } else { 0 });
@@ -252,14 +336,15 @@ impl Registry {
     /// Drops what belongs to the parent, in a child of `fork`.
     pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
         if let Some(mailbox) = self.mailbox.take() {
-            mailbox.forget_thread();
+            // The child does not have the thread.
+            std::mem::forget(mailbox.thread);
         }
         for entry in self.entries.values_mut() {
             entry.idle.clear();
             entry.is_watched = false;
             entry.demand = Demand::default();
             entry.closed_at = Duration::ZERO;
-            // A greatest age is no promise of the leader, and holds in the child too.
+            // A maximum staleness is no promise of the leader, and holds in the child too.
             if entry.database.identity.max_age.is_none() {
                 caches.change(&entry.database, Cache::end_lease);
             }

@@ -9,40 +9,29 @@
 //! The thread never connects and never waits for one server, which would delay the recalls of other
 //! databases. A reader hands it a link that has just worked.
 
-use std::io::{Read, Write};
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
 
 use super::core::{Cache, Snapshot};
-use super::database::Database;
+use super::database::{Database, Mailbox, registry};
 use super::link::{Link, until};
+use super::now;
 use super::socket::{Socket, wait_for_any};
-use super::{now, process};
-use crate::error::CallError;
-use crate::leader::search::ANSWER_TIMEOUT;
+use crate::routing::search::ANSWER_TIMEOUT;
+use crate::values::error::CallError;
 use crate::wire::pages::{Current, Operation};
 use crate::wire::response::Response;
 
 /// Longest sleep of the thread.
 const TICK: Duration = Duration::from_millis(500);
-/// Longest wait of a process that closes a database or ends, until its leases are returned.
-const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
 const STACK_SIZE: usize = 512 << 10;
 
-/// Way to the thread.
-pub(super) struct Mailbox {
-    /// Socket that wakes the thread, and whose end ends it.
-    bell: Socket,
-    thread: JoinHandle<()>,
-    handed: Vec<Watch>,
-}
-
 /// Link on which the thread holds the lease of one database.
-struct Watch {
+struct LeaseWatch {
     database: Arc<Database>,
     link: Link,
     awaited: Awaited,
@@ -64,46 +53,23 @@ enum Awaited {
     Receipt,
 }
 
-impl Mailbox {
-    /// Returns the mailbox of the thread, which it starts if necessary. Without a thread there are no leases.
-    fn of(mailbox: &mut Option<Mailbox>) -> Option<&mut Mailbox> {
-        if mailbox.is_none() {
-            let [bell, ear] = Socket::pair().ok()?;
-            let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
-            let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear))).ok();
-            *mailbox = thread.map(|thread| Mailbox { bell, thread, handed: Vec::new() });
-        }
-        mailbox.as_mut()
-    }
-
-    /// Ends the thread, and waits until its sockets are closed. It never waits for a server.
-    pub(super) fn end_thread(self) {
-        self.handed.into_iter().for_each(|watch| watch.end(false));
-        self.bell.shut_down();
-        let _ = self.thread.join();
-    }
-
-    /// Drops the mailbox in a child of `fork`, which does not have the thread.
-    pub(super) fn forget_thread(self) {
-        std::mem::forget(self.thread);
-    }
-
-    fn ring(&self) {
-        // If the socket is full, the thread has enough reasons to wake up.
-        if self.bell.is_ours() {
-            let _ = (&self.bell).write(&[0]);
-        }
-    }
+/// Starts the thread. Without one there are no leases.
+fn start() -> Option<Mailbox> {
+    let [bell, ear] = Socket::pair().ok()?;
+    let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
+    let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear))).ok()?;
+    Some(Mailbox { bell, thread, handed: Vec::new() })
 }
 
 /// Notes a read that had to ask the leader, and asks for a lease if it is time.
 pub(super) fn note_read(database: &Arc<Database>, found_change: bool) {
-    let mut registry = process::registry();
+    let mut registry = registry();
     let Some(entry) = registry.entry(database) else { return };
     if !entry.demand.note_read(found_change, now()) || entry.is_watched {
         return;
     }
-    let has_thread = Mailbox::of(&mut registry.mailbox).is_some();
+    registry.mailbox = registry.mailbox.take().or_else(start);
+    let has_thread = registry.mailbox.is_some();
     let Some(entry) = registry.entry(database) else { return };
     if !has_thread {
         return entry.demand.note_answer(false, now());
@@ -112,78 +78,40 @@ pub(super) fn note_read(database: &Arc<Database>, found_change: bool) {
     entry.is_watched = true;
     database.is_lease_wanted.store(true, Ordering::SeqCst);
     let mailbox = registry.mailbox.as_mut().expect("the thread ends only under this lock");
-    mailbox.handed.push(Watch { database: database.clone(), link, awaited: Awaited::Nothing, sent: now() });
+    mailbox.handed.push((database.clone(), link));
     mailbox.ring();
 }
 
-/// Returns all leases. The leader cannot tell a process that has ended from one that is cut off, so the next
-/// writer would wait for them. The handler for `atexit`.
-pub fn before_exit() {
-    return_leases(|_| true);
-}
-
-/// Makes the thread return the leases of some databases, and waits for that.
-pub(super) fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
-    let deadline = now() + RETURN_TIMEOUT;
-    while now() < deadline {
-        {
-            // A program may call `exit` from a signal handler, while its thread has the lock.
-            let Some(registry) = process::try_registry() else {
-                std::thread::yield_now();
-                continue;
-            };
-            let mut watched = registry.watched().filter(|database| is_chosen(database)).peekable();
-            if watched.peek().is_none() {
-                return;
-            }
-            watched.for_each(|database| database.is_lease_wanted.store(false, Ordering::SeqCst));
-            registry.mailbox.as_ref().inspect(|mailbox| mailbox.ring());
-        }
-        std::thread::sleep(Duration::from_micros(100));
-    }
-}
-
 fn run(mut ear: &Socket) {
-    let mut watches = Vec::<Watch>::new();
+    let mut watches = Vec::<LeaseWatch>::new();
     loop {
-        if let Some(mailbox) = &mut process::registry().mailbox {
-            watches.append(&mut mailbox.handed);
+        if let Some(mailbox) = &mut registry().mailbox {
+            let watch =
+                |(database, link)| LeaseWatch { database, link, awaited: Awaited::Nothing, sent: now() };
+            watches.extend(mailbox.handed.drain(..).map(watch));
         }
-        watches = watches.into_iter().filter_map(Watch::proceed).collect();
+        watches = watches.into_iter().filter_map(LeaseWatch::proceed).collect();
         let sockets = [ear].into_iter().chain(watches.iter().map(|watch| &watch.link.socket));
         let mut sockets: Vec<_> = sockets.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let is_ready = wait_for_any(&mut sockets, now() + TICK);
         let has_rung = !sockets[0].revents().is_empty();
         // A program may also have closed these descriptors beside an open connection.
         if !ear.is_ours() || is_ready.is_err() || has_rung && !matches!(ear.read(&mut [0; 64]), Ok(1..)) {
-            return watches.into_iter().for_each(|watch| watch.end(false));
+            return watches.into_iter().for_each(|watch| watch.database.end_watch(None));
         }
     }
 }
 
-impl Watch {
+impl LeaseWatch {
     /// Handles what has arrived. Returns the watch unless it has ended.
-    fn proceed(mut self) -> Option<Watch> {
+    fn proceed(mut self) -> Option<LeaseWatch> {
         let is_intact = match self.exchange() {
             Ok(true) if now() < self.sent + ANSWER_TIMEOUT => return Some(self),
             Ok(is_waiting) => !is_waiting,
             Err(_) => false,
         };
-        self.end(is_intact);
+        self.database.end_watch(is_intact.then_some(self.link));
         None
-    }
-
-    /// Stops using the lease. A link that is intact takes other requests.
-    fn end(self, is_intact: bool) {
-        self.database.end_lease();
-        self.database.with_entry(|entry| {
-            entry.is_watched = false;
-            if is_intact {
-                entry.keep(self.link);
-            } else {
-                entry.demand.note_answer(false, now());
-            }
-        });
     }
 
     /// Answers the frames that have arrived. Returns whether another one is due.

@@ -11,13 +11,14 @@ use tokio_rustls::rustls::ClientConnection;
 
 use super::socket::Socket;
 use super::{Page, now};
-use crate::error::{CallError, Cause, SqlError};
 use crate::net::addr::BindAddress;
 use crate::net::resolver;
 #[cfg(feature = "tls")]
 use crate::net::tls::{Tls, explained};
-use crate::wire::frame::{HEADER_SIZE, Header};
-use crate::wire::handshake::{self, Protocol};
+use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
+use crate::values::error::{CallError, Cause};
+use crate::wire::frame::HEADER_SIZE;
+use crate::wire::handshake::Protocol;
 use crate::wire::request::Request;
 use crate::wire::response::{ClusterFormat, Response};
 
@@ -174,7 +175,7 @@ impl Link {
             if self.was_quick && now() < polling_end {
                 // The node may need this processor.
                 std::thread::yield_now();
-            } else if self.received.is_empty() || self.missing()? > 0 {
+            } else if matches!(self.first_frame()?, Frame::Missing(_)) {
                 wait(&self.socket, PollFlags::IN).map_err(CallError::Lost)?;
             }
             if let Some(response) = self.try_receive()? {
@@ -186,19 +187,20 @@ impl Link {
 
     /// Returns the next answer if it has arrived. FAILURE is an error.
     pub(super) fn try_receive(&mut self) -> Result<Option<Response>, CallError> {
-        while let missing @ 1.. = self.missing()? {
+        let (header, size) = loop {
+            let missing = match self.first_frame()? {
+                Frame::Complete(header, size) => break (header, HEADER_SIZE + size),
+                Frame::Missing(size) => size,
+            };
             self.received.reserve(missing.max(RECEIVE_SIZE.saturating_sub(self.received.len())));
             let error = match self.read() {
-                Ok(0) if handshake::is_tls_alert(&self.received) => io::Error::other(handshake::NEEDS_TLS),
-                Ok(0) => ErrorKind::UnexpectedEof.into(),
+                Ok(0) => end_of_stream(&self.received),
                 Ok(_) => continue,
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(None),
                 Err(error) => error,
             };
             return Err(CallError::Lost(failed(&self.address, &error)));
-        }
-        let header = Header::decode(*self.received.first_chunk().expect("nothing is missing"));
-        let size = HEADER_SIZE + header.body_size() as usize;
+        };
         let body = if size > RECEIVE_SIZE {
             let rest = self.received.split_off(size);
             Bytes::from(std::mem::replace(&mut self.received, rest)).slice(HEADER_SIZE..)
@@ -207,19 +209,14 @@ impl Link {
             self.received.drain(..size);
             body
         };
-        match Response::decode(header, body, ClusterFormat::V1).map_err(|error| self.invalid(error))? {
-            Response::Failure { code, message } => Err(CallError::Refused(SqlError::new(code, &message))),
-            response => Ok(Some(response)),
-        }
+        let response =
+            Response::decode(header, body, ClusterFormat::V1).map_err(|error| self.invalid(error))?;
+        refusal_as_error(response).map(Some)
     }
 
-    /// Returns the number of bytes that the next header or its frame lacks.
-    fn missing(&self) -> Result<usize, CallError> {
-        let size = self.received.first_chunk().map_or(0, |header| Header::decode(*header).body_size());
-        if size > ANSWER_SIZE_MAX {
-            return Err(self.invalid(format_args!("it has {size} bytes")));
-        }
-        Ok((HEADER_SIZE + size as usize).saturating_sub(self.received.len()))
+    fn first_frame(&self) -> Result<Frame, CallError> {
+        first_frame(&self.received, ANSWER_SIZE_MAX)
+            .map_err(|error| self.invalid(format_args!("it has {} bytes", error.size)))
     }
 
     /// Appends bytes to those received. Returns 0 at the end of the stream.
@@ -246,7 +243,7 @@ impl Link {
 
     /// Returns the error for an answer that breaks the protocol.
     pub(super) fn invalid(&self, problem: impl std::fmt::Display) -> CallError {
-        CallError::Lost(Cause::Connection(format!("the answer of {} is invalid: {problem}", self.address)))
+        CallError::lost(format!("the answer of {} is invalid: {problem}", self.address))
     }
 }
 

@@ -3,18 +3,19 @@
 //!
 //! ```text
 //! Session             transactions of one SQLite connection
-//!   Call              one request until its time limit: leader, repetitions
+//!   Call              one request until its time limit: leader, retries
 //!     Link, Socket    frames and TLS on one connection
 //!   Database          what the sessions of a process share: cache, idle links, servers
-//!     core            cache, lease and repetition of a COMMIT, without input and output
-//!     lease_thread    WATCH, and the return of leases
-//! process             all locks, and `fork`
+//!     core            cache and lease, without input and output
+//!   lease_thread      WATCH, and the return of leases
+//! fork                takes all locks of the process
 //! ```
 
 mod call;
 pub mod core;
 mod database;
 mod error;
+mod fork;
 mod lease_thread;
 mod link;
 mod options;
@@ -26,13 +27,12 @@ mod socket;
 use std::time::Duration;
 
 pub use self::core::set_memory_low;
-pub use database::empty_caches;
+pub use database::{before_exit, empty_caches};
 pub use error::Error;
-pub use lease_thread::before_exit;
+pub use fork::{after_fork_in_child, after_fork_in_parent, before_fork};
 pub use options::Options;
-pub use process::{after_fork_in_child, after_fork_in_parent, before_fork};
+pub use process::Inode;
 pub use session::{Session, View};
-pub use socket::Inode;
 
 pub use crate::config::PAGE_SIZE;
 pub use crate::host::set_signal_blocker;

@@ -14,14 +14,17 @@ use super::link::{Link, until};
 use super::now;
 use super::options::{Identity, Source};
 use crate::cluster_id::{ClusterId, compare};
-use crate::error::{CallError, Cause};
 use crate::host;
-use crate::leader::census::{Listing, has};
-use crate::leader::search::{ANSWER_TIMEOUT, Search, listing};
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
+use crate::routing::census::{Listing, has};
+use crate::routing::search::{ANSWER_TIMEOUT, Search, listing};
+use crate::routing::server_list::store::{ServerStore, YamlStore};
+use crate::transport::dial::Dialer;
+use crate::values::error::{CallError, Cause};
+use crate::values::server::Server;
 use crate::wire::request::Request;
-use crate::{Dialer, Role, Server, ServerStore, YamlStore};
+use crate::wire::role::Role;
 
 /// Knowledge about a cluster that changes.
 #[derive(Debug, Clone, Default)]
@@ -71,24 +74,20 @@ impl Route {
         }
         named.sort();
         named.dedup();
+        let route = Route {
+            named,
+            dialer: Dialer::tcp(),
+            is_contested: false.into(),
+            #[cfg(feature = "tls")]
+            tls: None,
+        };
         match &identity.tls {
-            None => Ok(Route {
-                named,
-                dialer: Dialer::tcp(),
-                is_contested: false.into(),
-                #[cfg(feature = "tls")]
-                tls: None,
-            }),
+            None => Ok(route),
             #[cfg(feature = "tls")]
             Some((certificate, key)) => {
                 let _certificates = super::process::certificates();
                 let tls = Arc::new(Tls::load(certificate, key)?);
-                Ok(Route {
-                    named,
-                    dialer: encrypting(tls.clone()),
-                    is_contested: false.into(),
-                    tls: Some(tls),
-                })
+                Ok(Route { dialer: encrypting(tls.clone()), tls: Some(tls), ..route })
             }
             #[cfg(not(feature = "tls"))]
             Some(_) => Err("this library was built without TLS: see the feature `tls`".into()),

@@ -13,7 +13,8 @@ use rustix::event::{PollFd, PollFlags, Timespec};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
-use super::{now, process};
+use super::now;
+use super::process::{self, Inode};
 
 const FLAGS: SocketFlags = SocketFlags::CLOEXEC.union(SocketFlags::NONBLOCK);
 /// Lowest descriptor after those of the standard streams.
@@ -26,19 +27,6 @@ pub(super) struct Socket {
     descriptor: Option<OwnedFd>,
     inode: Inode,
     forks: u64,
-}
-
-/// Device and number of an inode, which tell a socket from whatever gets its descriptor later.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct Inode(u64, u64);
-
-impl Inode {
-    /// Returns the inode of an open file.
-    #[allow(clippy::unnecessary_cast, reason = "the types depend on the processor")]
-    pub fn of(descriptor: impl AsFd) -> io::Result<Inode> {
-        let status = rustix::fs::fstat(descriptor)?;
-        Ok(Inode(status.st_dev as u64, status.st_ino as u64))
-    }
 }
 
 impl Socket {

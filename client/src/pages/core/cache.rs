@@ -146,7 +146,7 @@ impl Cache {
         self.apply(held, answer)
     }
 
-    /// Notes a commit of this process on `base`. Returns the state behind it.
+    /// Notes a commit of this process on `base`. Returns the state after it.
     pub fn committed<'a>(
         &mut self,
         base: &Snapshot,
@@ -239,7 +239,8 @@ impl Cache {
     /// Evicts pages until at most this number is left.
     pub fn shrink_to(&mut self, pages: usize) {
         if pages == 0 {
-            (self.slots, self.positions) = Default::default();
+            self.slots = Vec::new();
+            self.positions = HashMap::new();
         }
         while self.slots.len() > pages {
             let victim = self.victim();

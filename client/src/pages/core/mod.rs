@@ -4,17 +4,17 @@
 //! ```text
 //! begin    Cache::leased, or else: held = Cache::snapshot; VERSION; Cache::apply
 //! read     Cache::get, or else: READ; Cache::insert
-//! write    LOCK; COMMIT for as long as Repetition::decide says so; Cache::committed
+//! write    LOCK; COMMIT for as long as CommitRetry::decide says so; Cache::committed
 //! lease    Demand::note_read; WATCH; Cache::apply; Cache::take_lease; EMPTY; Cache::end_lease; any request
 //! ```
 
 mod cache;
 mod demand;
-mod repetition;
 
 pub use cache::{Cache, Snapshot, set_memory_low};
 pub use demand::Demand;
-pub use repetition::{Attempt, Decision, Repetition};
+
+pub use crate::rules::page_commit::{Attempt, CommitRetry, Decision};
 
 /// Known defect that the simulator switches on, to prove that it finds it.
 #[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]

@@ -2,13 +2,11 @@
 
 use std::time::Duration;
 
-use super::Session;
-use crate::error::{CallError, Cause, SqlError};
-use crate::pages::call::TOO_LATE;
 use crate::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Error, FULL, IOERR_READ, NOMEM, READONLY,
 };
 use crate::pages::now;
+use crate::values::error::{CallError, Cause, SqlError};
 
 /// Longest pause between two calls of one busy handler. That of SQLite sleeps for at most 100 ms.
 const RETRY_GAP: Duration = Duration::from_millis(250);
@@ -18,7 +16,7 @@ const PROBE_PERIOD: Duration = Duration::from_secs(1);
 const VERSION_LOST: &str = "the transaction has failed, because the leader does not have the state that it \
     reads any more: repeat it from its beginning";
 
-/// Step of a transaction.
+/// Stage of a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Stage {
     Begin,
@@ -26,9 +24,9 @@ pub(super) enum Stage {
     Lock,
 }
 
-/// Time limit that a session has just reached. A busy handler repeats the call dozens of times, and counts
+/// Time limit that a session has just reached. A busy handler retries the call dozens of times, and counts
 /// only its own sleeps, so these calls must not each wait as long.
-pub(super) struct Outage {
+struct Outage {
     message: String,
     /// Time at which the last attempt has ended.
     tried_at: Duration,
@@ -36,29 +34,38 @@ pub(super) struct Outage {
     failed_at: Duration,
 }
 
-/// Returns the later of two errors, unless it only says that the time was over in the middle of an attempt.
-pub(super) fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
-    match (earlier, later) {
-        (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
-        (
-            Some(earlier @ CallError::Misuse(_)),
-            CallError::NotSent(Cause::Connection(text)) | CallError::Lost(Cause::Connection(text)),
-        ) if text.ends_with(TOO_LATE) => earlier,
-        (_, later) => later,
-    }
-}
-
 /// Whether the process has reached its limit of descriptors. A cause keeps only the text of that error.
 fn lacks_descriptors(cause: &Cause) -> bool {
     cause.to_string().contains(&std::io::Error::from(rustix::io::Errno::MFILE).to_string())
 }
 
-impl Session {
+/// Maker of the errors of one session, with what it remembers of earlier requests.
+pub(super) struct Failures {
+    database: String,
+    timeout: Duration,
+    /// Whether a leader has served the session.
+    pub(super) was_served: bool,
+    outage: Option<Outage>,
+}
+
+impl Failures {
+    pub(super) fn new(database: &str, timeout: Duration) -> Failures {
+        Failures { database: database.into(), timeout, was_served: false, outage: None }
+    }
+
+    pub(super) fn error(&self, code: i32, message: impl std::fmt::Display) -> Error {
+        Error::new(code, &self.database, message)
+    }
+
+    pub(super) fn end_outage(&mut self) {
+        self.outage = None;
+    }
+
     /// Returns the time limit of a request, or the error of the outage if it is too early for an attempt.
     pub(super) fn limit_in_outage(&mut self, stage: Stage, limit: Duration) -> Result<Duration, Error> {
-        let Some(outage) = self.outage.as_mut().filter(|_| stage != Stage::Read) else { return Ok(limit) };
+        let Some(outage) = &mut self.outage else { return Ok(limit) };
         let now = now();
-        if now > outage.failed_at + RETRY_GAP {
+        if stage == Stage::Read || now > outage.failed_at + RETRY_GAP {
             return Ok(limit);
         }
         if now > outage.tried_at + PROBE_PERIOD {
@@ -80,7 +87,7 @@ impl Session {
 
     /// Describes the last failure before the time limit.
     pub(super) fn unavailable(&self, last: &CallError) -> String {
-        let limit = self.options.timeout;
+        let limit = self.timeout;
         match last {
             CallError::Misuse(problem) => problem.clone(),
             CallError::Refused(error) if !error.ends_connection() => {
@@ -95,9 +102,8 @@ impl Session {
 
     /// Returns the error for a failure that another attempt would not change.
     pub(super) fn final_error(&self, stage: Stage, error: &CallError, has_searched: bool) -> Option<Error> {
-        let at_first = CANTOPEN;
         let later = if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY };
-        let code = if self.was_served { later } else { at_first };
+        let code = if self.was_served { later } else { CANTOPEN };
         match error {
             // A file could not be opened either.
             CallError::NotSent(cause) if !self.was_served && lacks_descriptors(cause) => {
@@ -134,20 +140,5 @@ impl Session {
         let problem = "the certificate of this client may not write pages, which bypass the checks of SQL: \
             give it the right admin, or write with a SQL client";
         self.error(READONLY, problem)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_attempt_that_the_time_limit_cuts_off_does_not_hide_an_old_leader() {
-        let hides = |text: &str| {
-            let later = CallError::Lost(Cause::Connection(format!("127.0.0.1:1 {text}")));
-            matches!(more_telling(Some(CallError::Misuse("old".into())), later), CallError::Lost(_))
-        };
-        assert!(!hides(TOO_LATE));
-        assert!(hides("has closed the connection"));
     }
 }

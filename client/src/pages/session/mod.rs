@@ -4,7 +4,7 @@
 //! [wait_for_lock]  begin_read  read...  [lock  read...  commit or unlock]...  end
 //! ```
 //!
-//! Programs repeat a call that has failed with a code of the BUSY family, and SQLite then keeps their
+//! Programs retry a call that has failed with a code of the BUSY family, and SQLite then keeps their
 //! transaction. So only a begin and a lock return such a code, as with a file; a read and a commit never do.
 
 mod failure;
@@ -23,11 +23,10 @@ use super::link::Link;
 use super::options::{MaxAge, Options};
 use super::{PAGE_SIZE, lease_thread, now};
 use crate::cluster_id::ClusterId;
-use crate::connection::unexpected;
-use crate::error::CallError;
+use crate::values::error::CallError;
 use crate::wire::pages::{Current, Operation, Version};
 use crate::wire::response::Response;
-use failure::{Outage, Stage};
+use failure::{Failures, Stage};
 
 /// Largest number of pages that one miss fetches.
 const READ_AHEAD_MAX: u32 = 64;
@@ -79,9 +78,7 @@ pub struct Session {
     writer: Option<u64>,
     /// Whether the write lock stays between transactions.
     keeps_lock: bool,
-    /// Whether a leader has served this session.
-    was_served: bool,
-    outage: Option<Outage>,
+    failures: Failures,
 }
 
 impl Session {
@@ -98,8 +95,7 @@ impl Session {
             granted: None,
             writer: None,
             keeps_lock: false,
-            was_served: false,
-            outage: None,
+            failures: Failures::new(&options.identity.name, options.timeout),
         })
     }
 
@@ -109,7 +105,7 @@ impl Session {
     }
 
     /// Begins a transaction on a state with every commit that was acknowledged before this call, or before
-    /// the greatest age of the options.
+    /// the maximum staleness of the options.
     pub fn begin_read(&mut self) -> Result<View, Error> {
         let has_lease = self.options.uses_leases || self.options.identity.max_age.is_some();
         let known =
@@ -119,7 +115,7 @@ impl Session {
             None if self.options.identity.max_age == Some(MaxAge::Any) => self.any_snapshot()?,
             None => self.fresh_snapshot(self.options.timeout)?,
         };
-        self.was_served = true;
+        self.failures.was_served = true;
         Ok(self.show(snapshot))
     }
 
@@ -140,7 +136,7 @@ impl Session {
     fn fresh_snapshot(&mut self, limit: Duration) -> Result<Snapshot, Error> {
         let max_age = self.options.identity.max_age;
         let deadline = now() + limit;
-        // A cache with a greatest age is like one with a lease that nobody recalls.
+        // A cache with a maximum staleness is like one with a lease that nobody recalls.
         let lease = max_age.map(|max_age| match max_age {
             MaxAge::Limit(age) => age,
             MaxAge::Any => ANY_AGE_REFRESH,
@@ -148,7 +144,7 @@ impl Session {
         loop {
             let held = self.database.with_cache(Cache::snapshot);
             let operation = |is_stand_in| {
-                let max_age_ms = max_age.filter(|_| is_stand_in).map_or(0, MaxAge::milliseconds);
+                let max_age_ms = if is_stand_in { max_age.map_or(0, MaxAge::milliseconds) } else { 0 };
                 Operation::Version { held: held.version, max_age_ms }
             };
             let (current, sent) =
@@ -183,7 +179,7 @@ impl Session {
             return self.fresh_snapshot(self.options.timeout);
         }
         self.fresh_snapshot(self.options.timeout.min(ANY_AGE_REFRESH)).or_else(|_| {
-            self.outage = None;
+            self.failures.end_outage();
             Ok(self.database.change_cache(|cache| {
                 cache.take_lease(cache.snapshot().version, ANY_AGE_PAUSE, now(), now());
                 cache.snapshot()
@@ -194,7 +190,7 @@ impl Session {
     /// Copies the part of a page that begins at `offset`.
     ///
     /// # Panics
-    /// If the part ends behind the page.
+    /// If the part ends after the page.
     pub fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
         let part = offset..offset + buffer.len();
         let copy = |cache: &Cache| {
@@ -210,7 +206,7 @@ impl Session {
         Ok(())
     }
 
-    /// Fetches a page, and those behind it if the misses follow each other.
+    /// Fetches a page, and those after it if the misses follow each other.
     fn fetch(&mut self, first: u32) -> Result<(), Error> {
         let Snapshot { version, size, .. } = self.snapshot;
         if first == 0 || first > size {
@@ -222,7 +218,7 @@ impl Session {
             Response::Pages(images) if (1..=count as usize).contains(&(images.len() / PAGE_SIZE)) => {
                 Ok(images)
             }
-            other => Err(unexpected(&other)),
+            other => Err(CallError::unexpected(&other)),
         };
         let operation = |_| Operation::Read { version, first, count };
         let (images, _) =
@@ -258,11 +254,10 @@ impl Session {
         decode: impl Fn(Response) -> Result<T, CallError>,
     ) -> Result<(T, Option<Duration>), Error> {
         let database = self.database.clone();
-        let limit = self.limit_in_outage(stage, limit)?;
-        let (link, mut locked) = self.lane.take().map(|lane| (lane.link, lane.version)).unzip();
-        locked.take_if(|_| link.as_ref().is_some_and(|link| link.socket.is_inherited()));
-        let mut call = Call::new(&database, link, limit);
-        let mut last = None;
+        let limit = self.failures.limit_in_outage(stage, limit)?;
+        let lane = self.lane.take().filter(|lane| !lane.link.socket.is_inherited());
+        let mut locked = lane.as_ref().map(|lane| lane.version);
+        let mut call = Call::new(&database, lane.map(|lane| lane.link), limit);
         let outcome = loop {
             let request = |link: &Link| database.request(operation(link.stands_in_until.is_some()));
             let answer = call.attempt(|link, wait| link.send(&request(link), wait));
@@ -273,25 +268,23 @@ impl Session {
                 Ok(answer) => break Ok((answer, (!call.has_stand_in()).then_some(call.sent))),
                 Err(error) => error,
             };
-            if let Some(error) = self.final_error(stage, &error, call.has_searched) {
+            if let Some(error) = self.failures.final_error(stage, &error, call.has_searched) {
                 break Err(error);
             }
-            let error = failure::more_telling(last.take(), error);
-            if !call.may_repeat() {
-                break Err(self.give_up(stage, &error));
+            if let Err(error) = call.retry_after(error) {
+                break Err(self.failures.give_up(stage, &error));
             }
-            last = Some(error);
         };
         // A lock that was lost with its link is only asked for again by the commit.
         self.lane = locked.and_then(|version| Some(Lane { link: call.take_link()?, version }));
         if outcome.is_ok() {
-            self.outage = None;
+            self.failures.end_outage();
         }
         outcome
     }
 
     fn error(&self, code: i32, message: impl std::fmt::Display) -> Error {
-        Error::new(code, &self.options.identity.name, message)
+        self.failures.error(code, message)
     }
 }
 
@@ -305,7 +298,7 @@ impl Drop for Session {
 fn current(response: Response) -> Result<Current, CallError> {
     match response {
         Response::Version(current) if current.size > 0 => Ok(current),
-        other => Err(unexpected(&other)),
+        other => Err(CallError::unexpected(&other)),
     }
 }
 
@@ -315,7 +308,7 @@ impl ReadAhead {
     }
 
     /// Returns how many pages a miss fetches. A scan skips the pages of other trees and those in the cache,
-    /// so a miss continues the last one if it is not far behind its end.
+    /// so a miss continues the last one if it is not far after its end.
     fn next_count(&self, number: u32) -> u32 {
         let gap = number.checked_sub(self.first.saturating_add(self.count));
         if gap.is_some_and(|gap| gap <= self.count) { (2 * self.count).clamp(1, READ_AHEAD_MAX) } else { 1 }

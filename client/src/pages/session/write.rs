@@ -2,19 +2,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use rustix::rand::{GetRandomFlags, getrandom};
-
-use super::failure::{Stage, more_telling};
+use super::failure::Stage;
 use super::{Lane, Session, View, current};
 use crate::config::TRANSACTION_PAGES_MAX;
-use crate::connection::unexpected;
-use crate::error::CallError;
 use crate::pages::call::Call;
-use crate::pages::core::{Attempt, Cache, Decision, Repetition, Snapshot};
+use crate::pages::core::{Cache, Snapshot};
 use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN};
 use crate::pages::link::until;
 use crate::pages::{Page, now, process};
+use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
+use crate::values::error::CallError;
 use crate::wire::pages::{Commit, Committed, Operation};
 use crate::wire::response::Response;
 
@@ -123,7 +120,7 @@ impl Session {
     }
 
     /// Commits pages, and releases the write lock. Of pages with the same number the last one counts, and
-    /// those behind `size` are dropped. Only the code 10506 leaves open whether they are committed.
+    /// those after `size` are dropped. Only the code 10506 leaves open whether they are committed.
     pub fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
         let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
         pages.sort_by_key(|(number, _)| *number);
@@ -174,14 +171,8 @@ impl Session {
                 format!("the transaction has {count} pages, and at most {most} are possible: split it");
             return Err(self.error(FULL, problem));
         }
-        // The kernel gives a parent and its child different ids.
-        let mut id = [0; 8];
-        rustix::io::retry_on_intr(|| getrandom(&mut id, GetRandomFlags::empty())).map_err(|error| {
-            self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}"))
-        })?;
-        let id = u64::from_le_bytes(id).max(1);
-        let numbers = pages.iter().map(|(number, _)| *number).collect();
-        Ok(Commit { base: self.snapshot.version, id, size, numbers, images: Bytes::new() })
+        new_commit(self.snapshot.version, size, pages.iter().map(|(number, _)| *number).collect())
+            .map_err(|error| self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}")))
     }
 
     /// Sends a COMMIT until its outcome is known or the time is over.
@@ -190,8 +181,7 @@ impl Session {
         let link = self.lane.take().and_then(|mut lane| lane.link.is_open().then_some(lane.link));
         let limit = self.options.timeout + TIME_PER_PAGE * pages.len() as u32;
         let mut call = Call::new(&self.database, link, limit);
-        let mut repetition = Repetition::default();
-        let mut last = None;
+        let mut copies = CommitRetry::default();
         loop {
             let answer = call.attempt(|link, wait| {
                 let mut checksum =
@@ -201,21 +191,12 @@ impl Session {
             });
             let error = match answer {
                 Ok(Response::Committed(committed)) => return Ok(committed),
-                Ok(other) => unexpected(&other),
+                Ok(other) => CallError::unexpected(&other),
                 Err(error) => error,
             };
-            let decision = repetition.decide(match &error {
-                CallError::NotSent(_) | CallError::Misuse(_) => Attempt::NotSent,
-                CallError::Refused(refusal) if !refusal.is_ambiguous() => {
-                    Attempt::Failed(refusal.code as u64)
-                }
-                _ => Attempt::Lost,
-            });
-            let error = more_telling(last.take(), error);
-            if decision != Decision::Repeat || !call.may_repeat() {
-                return Err(self.commit_error(decision, repetition.is_in_doubt(), &error));
-            }
-            last = Some(error);
+            let decision = copies.decide(Attempt::from(&error));
+            let retried = if decision == Decision::Retry { call.retry_after(error) } else { Err(error) };
+            retried.map_err(|error| self.commit_error(decision, copies.is_in_doubt(), &error))?;
         }
     }
 
@@ -234,14 +215,14 @@ impl Session {
             (Decision::Refused, CallError::Refused(refusal)) => {
                 // Refused pages are no damage of the database, which a program might discard.
                 let code = match refusal.code {
-                    AUTH => return self.missing_right(),
+                    AUTH => return self.failures.missing_right(),
                     code @ (FULL | NOMEM | READONLY) => code,
                     _ => IOERR_WRITE,
                 };
                 (code, format!("nothing was committed: {}", refusal.message))
             }
-            _ if is_in_doubt => (UNKNOWN, format!("{LOOK}: {}", self.unavailable(last))),
-            _ => (IOERR_WRITE, format!("nothing was committed: {}", self.unavailable(last))),
+            _ if is_in_doubt => (UNKNOWN, format!("{LOOK}: {}", self.failures.unavailable(last))),
+            _ => (IOERR_WRITE, format!("nothing was committed: {}", self.failures.unavailable(last))),
         };
         self.error(code, problem)
     }

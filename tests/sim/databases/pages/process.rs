@@ -6,7 +6,7 @@ use crate::databases::World;
 use crate::databases::link::{Link, Route};
 use crate::databases::reference::{NAMES, execute_on};
 use crate::databases::tasks::Sim;
-use dqlite::internals::pages::core::{Attempt, Cache, Decision, Demand, Repetition, Snapshot};
+use dqlite::internals::pages::core::{Attempt, Cache, CommitRetry, Decision, Demand, Snapshot};
 use dqlite::internals::pages::{PAGE_SIZE, Page};
 use dqlite::internals::vfs::Vfs;
 use dqlite::internals::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
@@ -302,7 +302,7 @@ impl Connection {
     /// Sends a commit until its outcome is known. Returns `None` if it stays unknown.
     async fn commit(&mut self, snapshot: &Snapshot, commit: Commit) -> Option<Told> {
         let process = self.process.clone();
-        let mut repetition = Repetition::default();
+        let mut copies = CommitRetry::default();
         for _ in 0..COPIES_MAX {
             let attempt = match self.call(Operation::Commit(commit.clone())).await {
                 Ok(Answer::Committed(committed)) => {
@@ -310,18 +310,14 @@ impl Connection {
                     if let Some(version) = committed.version() {
                         process.cache.borrow_mut().committed(snapshot, version, commit.size, pages);
                     }
-                    process.count(if repetition.is_in_doubt() {
-                        "page commit repeated"
-                    } else {
-                        "page commit"
-                    });
+                    process.count(if copies.is_in_doubt() { "page commit repeated" } else { "page commit" });
                     return Some(Told::Committed(committed.index));
                 }
                 Ok(other) => panic!("{other:?} in the place of the outcome of a commit"),
                 Err(attempt) => attempt,
             };
-            match repetition.decide(attempt) {
-                Decision::Repeat => {
+            match copies.decide(attempt) {
+                Decision::Retry => {
                     process.sim.sleep(process.sim.between((0, process.patience_us / 10))).await
                 }
                 Decision::Conflict | Decision::Refused => {
@@ -332,7 +328,7 @@ impl Connection {
             }
         }
         process.count("page commit given up");
-        (!repetition.is_in_doubt()).then_some(Told::Refused)
+        (!copies.is_in_doubt()).then_some(Told::Refused)
     }
 }
 

@@ -1,0 +1,293 @@
+//! SQL on a [`Database`]: each call takes a connection of the pool, and is a transaction of its own.
+
+use serde::de::DeserializeOwned;
+
+use super::stream::{Holder, RowStream};
+use super::transaction::{Owner, Transaction};
+use crate::execution::call::Call;
+use crate::execution::session::Session;
+use crate::execution::user::User;
+use crate::routing::handle::Database;
+use crate::rules::retry::Retry;
+use crate::values::error::{CallError, Error};
+use crate::values::params::Params;
+use crate::values::row::{Executed, Row, RowBatch, at_most_one};
+use crate::values::sql::{Control, Kind, Outline, Pragma, statements};
+use crate::values::statement::{BEGIN, Statement, Want};
+use crate::values::value::Value;
+
+impl Database {
+    /// Executes one statement that returns no rows, and commits it.
+    ///
+    /// ```
+    /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+    /// let done = db.execute("UPDATE account SET name = ? WHERE id = ?", dqlite::params!["Ada", 1]).await?;
+    /// println!("{} rows", done.rows_affected);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Error`]. Statements that begin or end a transaction are refused: use [`Database::begin`].
+    pub async fn execute(&self, sql: &str, params: impl Params) -> Result<Executed, Error> {
+        let values = params.values(sql)?;
+        let statement = alone(sql, &values, Want::Nothing)?;
+        let counted = statement.for_counters()?;
+        if statement.outline.kind == Kind::Setting {
+            return self
+                .confirm_settings(&[statement])
+                .await
+                .map(|_| Executed { rows_affected: 0, last_insert_id: 0 });
+        }
+        let mut session = Session::new(User::Statement);
+        Call::new(self, &mut session).statement(&counted).await?;
+        Ok(session.last_result.into())
+    }
+
+    /// Executes PRAGMA statements, and refuses one that changes a setting. Many programs begin by setting
+    /// values that every connection has already. Returns the rows of the last one.
+    async fn confirm_settings(&self, statements: &[Statement<'_>]) -> Result<RowBatch, Error> {
+        let confirming = async {
+            let mut session = Session::new(User::Batch);
+            let mut call = Call::new(self, &mut session);
+            let mut last = RowBatch::default();
+            for statement in statements {
+                let pragma = match Pragma::parse(statement.sql) {
+                    Some(pragma) if statement.outline.kind == Kind::Setting => pragma,
+                    _ => {
+                        call.statement(statement).await?;
+                        continue;
+                    }
+                };
+                let sql = pragma.value_query();
+                let query = Statement::implicit(&sql, Want::Everything);
+                let value = |mut rows: RowBatch| rows.next().ok().flatten().and_then(|row| row.get(0).ok());
+                let before: Option<Value> = value(call.statement(&query).await?);
+                last = call.statement(statement).await?;
+                // This mode is stored in the database at once if it can be. Otherwise it waits for a VACUUM.
+                let expected = pragma.auto_vacuum().map(Value::Integer).or(before);
+                if value(call.statement(&query).await?) != expected {
+                    return Err(would_be_forgotten(&format!("the setting {}", pragma.setting())));
+                }
+            }
+            Ok(last)
+        };
+        Box::pin(confirming).await
+    }
+
+    /// Executes one statement and returns all its rows. It may write, as with `INSERT … RETURNING`, for which
+    /// the client begins and commits a transaction.
+    ///
+    /// # Errors
+    /// See [`Error`]. A statement that only reads never fails because the leader changes, unless no leader
+    /// responds within the time limit.
+    pub async fn query(&self, sql: &str, params: impl Params) -> Result<Vec<Row>, Error> {
+        let values = params.values(sql)?;
+        let statement = alone(sql, &values, Want::Everything)?;
+        let Outline { kind, returning, only_reads, .. } = statement.outline;
+        let rows = if kind == Kind::Setting {
+            self.confirm_settings(&[statement]).await?
+        } else {
+            let user = if returning && !only_reads { User::Batch } else { User::Statement };
+            Call::new(self, &mut Session::new(user)).statement(&statement).await?
+        };
+        rows.into_rows().map_err(if only_reads { CallError::for_read } else { CallError::for_write })
+    }
+
+    /// Executes one statement and converts its rows into structs, tuples or single values, see [`Row::to`].
+    ///
+    /// ```
+    /// #[derive(serde::Deserialize)]
+    /// struct Visit {
+    ///     at: String,
+    ///     who: Option<String>,
+    /// }
+    /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+    /// let visits: Vec<Visit> = db.query_as("SELECT at, who FROM visits", dqlite::params![]).await?;
+    /// let count: Vec<i64> = db.query_as("SELECT count(*) FROM visits", dqlite::params![]).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn query_as<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Vec<T>, Error> {
+        self.query(sql, params).await?.iter().map(Row::to).collect()
+    }
+
+    /// Executes one statement and converts its only row, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::NoRows`] if there is none; otherwise as for [`Self::query_optional`].
+    pub async fn query_one<T: DeserializeOwned>(&self, sql: &str, params: impl Params) -> Result<T, Error> {
+        self.query_optional(sql, params).await?.ok_or(Error::NoRows)
+    }
+
+    /// Executes one statement and converts its row if it has one, see [`Row::to`].
+    ///
+    /// # Errors
+    /// [`Error::Decode`] if there are several rows; otherwise as for [`Self::query`].
+    pub async fn query_optional<T: DeserializeOwned>(
+        &self,
+        sql: &str,
+        params: impl Params,
+    ) -> Result<Option<T>, Error> {
+        at_most_one(&self.query(sql, params).await?)
+    }
+
+    /// Executes one statement and returns its rows as a stream, for results of any size.
+    ///
+    /// ```
+    /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+    /// let mut rows = db.stream("SELECT name FROM people", dqlite::params![]).await?;
+    /// while let Some(row) = rows.next().await? {
+    ///     println!("{}", row.get::<String>(0)?);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Error`]. The call is retried only until the first rows have arrived.
+    pub async fn stream(&self, sql: &str, params: impl Params) -> Result<RowStream<'static>, Error> {
+        let values = params.values(sql)?;
+        let statement = alone(sql, &values, Want::FirstFrame)?;
+        if !statement.outline.only_reads {
+            // A statement that writes commits at its end, which a stream may never reach.
+            return Err(Error::Misuse("a stream cannot write: use `query`, or a transaction".into()));
+        }
+        let mut session = Session::new(User::Statement);
+        let rows = Call::new(self, &mut session).statement(&statement).await?;
+        Ok(RowStream::new(
+            session.socket.take().map(|socket| Holder::Own(Box::new(socket))),
+            rows,
+            self.timeout,
+        ))
+    }
+
+    /// Executes a text of any number of statements on one connection, for instance a schema, and drops their
+    /// rows. A PRAGMA acts as in a script of sqlite3, until the end of the text.
+    ///
+    /// The text is one transaction, with two exceptions. If it has its own BEGIN and COMMIT, it runs exactly
+    /// as written. And statements that cannot act in a transaction, such as `PRAGMA foreign_keys` and VACUUM,
+    /// run outside: in the middle of the text, they commit what is before them.
+    ///
+    /// # Errors
+    /// See [`Error`]. If a statement fails, nothing of its transaction has an effect.
+    pub async fn execute_batch(&self, sql: &str) -> Result<(), Error> {
+        let is_idle = |kind| matches!(kind, Kind::Setting | Kind::Read);
+        if statements(sql).all(|(sql, outline)| is_idle(outline.kind) && Pragma::parse(sql).is_some()) {
+            let pieces: Vec<Statement> = statements(sql).map(Statement::piece).collect();
+            return self.confirm_settings(&pieces).await.map(drop);
+        }
+        if statements(sql).all(|(_, outline)| matches!(outline.kind, Kind::CreateTemporary | Kind::Attach)) {
+            return Err(would_be_forgotten(TEMPORARY));
+        }
+        Call::new(self, &mut Session::new(User::Batch)).batch(sql).await
+    }
+
+    /// Runs a function as a transaction that may write, and commits it if the function succeeds. If the
+    /// transaction is lost without being committed, because the leader changes, it runs the function again,
+    /// until the time limit. The function must therefore have no other effects that cannot be retried.
+    ///
+    /// ```
+    /// # async fn example(db: dqlite::Database, id: i64) -> Result<(), dqlite::Error> {
+    /// use dqlite::params;
+    ///
+    /// let balance: Vec<i64> = db
+    ///     .transaction(|mut tx| async move {
+    ///         tx.execute("UPDATE account SET balance = balance - 5 WHERE id = ?", params![id]).await?;
+    ///         tx.query_as("SELECT balance FROM account WHERE id = ?", params![id]).await
+    ///     })
+    ///     .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// The error of the function, after which the transaction is rolled back. [`Error::Unknown`] if no
+    /// leader can tell the outcome of the commit: the transaction is not retried then.
+    pub async fn transaction<T, E, F>(&self, mut body: impl FnMut(Transaction) -> F) -> Result<T, E>
+    where
+        E: From<Error>,
+        F: Future<Output = Result<T, E>>,
+    {
+        let mut retry = Retry::new(self.timeout);
+        let owner = Owner::default();
+        loop {
+            let outcome = body(Transaction::begin(self, BEGIN, &mut retry).await?.lend(&owner)).await;
+            let returned = owner.lock().take();
+            // The function has ended the transaction itself.
+            let Some(tx) = returned else { return outcome };
+            let problem = match outcome {
+                Ok(value) => match tx.commit().await {
+                    Ok(()) => return Ok(value),
+                    Err(error) => retry.after(error).await.err().map(E::from),
+                },
+                Err(error) if tx.is_lost() => (!retry.pause().await).then_some(error),
+                Err(error) => {
+                    tx.rollback().await;
+                    Some(error)
+                }
+            };
+            if let Some(problem) = problem {
+                return Err(problem);
+            }
+        }
+    }
+
+    /// Begins a transaction that may write. It holds the write lock of the database: other writers wait until
+    /// it ends, or fail.
+    ///
+    /// ```
+    /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+    /// use dqlite::params;
+    ///
+    /// let mut tx = db.begin().await?;
+    /// tx.execute("UPDATE account SET balance = balance - ? WHERE id = ?", params![5, 1]).await?;
+    /// tx.execute("UPDATE account SET balance = balance + ? WHERE id = ?", params![5, 2]).await?;
+    /// tx.commit().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::NotCommitted`] if no leader responds or the database stays locked until the time limit.
+    pub async fn begin(&self) -> Result<Transaction, Error> {
+        Transaction::begin(self, BEGIN, &mut Retry::new(self.timeout)).await
+    }
+
+    /// Begins a transaction that only reads. All its statements see the same state of the database, and it
+    /// delays no writer.
+    ///
+    /// # Errors
+    /// [`Error::NotCommitted`] if no leader responds until the time limit.
+    pub async fn begin_read(&self) -> Result<Transaction, Error> {
+        Transaction::begin(self, "BEGIN", &mut Retry::new(self.timeout)).await
+    }
+}
+
+const TEMPORARY: &str = "a temporary object or an attached database";
+
+fn would_be_forgotten(what: &str) -> Error {
+    Error::Misuse(format!(
+        "{what} would be forgotten, because each call may use another connection: use `connection()`, or \
+         `setup` for all connections"
+    ))
+}
+
+/// Returns a text that must be one statement, and make sense without others on its connection.
+fn alone<'a>(sql: &'a str, params: &'a [Value], want: Want) -> Result<Statement<'a>, Error> {
+    let statement = Statement::new(sql, params, want).single()?;
+    if statement.outline.control != Control::None {
+        let text = "use `begin` or `connection()` for a transaction: each call may use another connection";
+        return Err(Error::Misuse(text.into()));
+    }
+    match statement.outline.kind {
+        Kind::CreateTemporary | Kind::Attach | Kind::Detach => Err(would_be_forgotten(TEMPORARY)),
+        _ => Ok(statement),
+    }
+}

@@ -1,0 +1,195 @@
+//! Numbered migrations of a schema. A table of the database has those that are applied. Each migration is
+//! one transaction, which takes the write lock, reads that table, and adds its row. So any number of programs
+//! may start at once, and an attempt with an unknown outcome can be retried.
+
+use super::connection::Connection;
+use crate::routing::handle::Database;
+use crate::sql_tokens::next_token;
+use crate::values::error::{Cause, Error, MigrationError, SqlError};
+use crate::values::sql::{Kind, Pragma, statements};
+use crate::values::statement::BEGIN;
+use crate::values::value::ToValue;
+
+const CREATE: &str = "CREATE TABLE IF NOT EXISTS main._dqlite_migrations \
+    (version INTEGER PRIMARY KEY, sql TEXT NOT NULL, applied_at TEXT NOT NULL)";
+/// Number of attempts for one migration. Each may wait for the write lock for the time limit of a call.
+const ATTEMPTS_MAX: u32 = 5;
+/// Extended result code of SQLite.
+const CONSTRAINT_FOREIGNKEY: i32 = 787;
+
+/// Migration that is ready to run.
+struct Migration<'a> {
+    version: i64,
+    text: &'a str,
+    /// Statements without those that the transaction of the migration replaces.
+    body: String,
+    /// Whether foreign keys are checked at the end instead of being enforced.
+    suspends_foreign_keys: bool,
+    /// Whether the text asks for foreign keys, which the setup of the client may have turned off.
+    wants_foreign_keys: bool,
+}
+
+impl<'a> Migration<'a> {
+    fn new(version: i64, text: &'a str) -> Result<Migration<'a>, Error> {
+        let mut migration = Migration {
+            version,
+            text,
+            body: String::new(),
+            suspends_foreign_keys: false,
+            wants_foreign_keys: false,
+        };
+        let refuse = |what: &str| Err(Error::Misuse(format!("migration {version} {what}")));
+        if text.contains('\0') {
+            return refuse("contains a NUL");
+        }
+        for (sql, outline) in statements(text) {
+            let pragma = Pragma::parse(sql).filter(|pragma| pragma.is("foreign_keys"));
+            if let Some(pragma) = pragma {
+                migration.suspends_foreign_keys |= pragma.turns_off();
+                migration.wants_foreign_keys |= pragma.turns_on();
+            } else if outline.needs_autocommit || outline.kind == Kind::Rollback {
+                let sql = sql.trim();
+                return refuse(&format!("is one transaction, so this must be executed by itself: {sql}"));
+            } else if !matches!(outline.kind, Kind::Begin | Kind::Commit) {
+                // With foreign keys, DROP TABLE first deletes all rows, and with them those that cascade.
+                migration.suspends_foreign_keys |= outline.kind == Kind::Drop && is_about_table(sql);
+                migration.body += sql;
+            }
+        }
+        Ok(migration)
+    }
+
+    /// Executes the migration in the open transaction, and records it.
+    async fn apply(&self, connection: &mut Connection, checks_foreign_keys: bool) -> Result<(), Error> {
+        connection.execute(CREATE, []).await?;
+        connection.execute_batch(&self.body).await?;
+        if checks_foreign_keys {
+            let sql = "SELECT \"table\", parent FROM pragma_foreign_key_check LIMIT 1";
+            if let Some((child, parent)) = connection.query_optional::<(String, String)>(sql, []).await? {
+                let message = format!(
+                    "FOREIGN KEY constraint failed: rows of {child} would have no row in {parent}. Actions \
+                     such as ON DELETE CASCADE are off in this migration, so it must correct these rows"
+                );
+                return Err(Error::Sql(SqlError { code: CONSTRAINT_FOREIGNKEY, message }));
+            }
+        }
+        let sql = "INSERT INTO main._dqlite_migrations VALUES (?, ?, datetime())";
+        connection.execute(sql, [self.version.to_value(), self.text.to_value()]).await?;
+        connection.execute("COMMIT", []).await.map(drop)
+    }
+
+    fn named_in(&self, error: Error) -> Error {
+        match error {
+            Error::Sql(SqlError { code, message }) => {
+                Error::Sql(SqlError { code, message: format!("migration {}: {message}", self.version) })
+            }
+            Error::Misuse(text) => Error::Misuse(format!("migration {}: {text}", self.version)),
+            error => error,
+        }
+    }
+}
+
+/// Whether the second word of a statement is TABLE.
+fn is_about_table(sql: &str) -> bool {
+    let mut text = sql.as_bytes();
+    let mut words = std::iter::from_fn(|| next_token(&mut text)).filter(|token| token.text() != b";");
+    words.nth(1).is_some_and(|word| word.text().eq_ignore_ascii_case(b"TABLE"))
+}
+
+/// Returns how many of the migrations are applied.
+async fn count_applied(connection: &mut Connection, all: &[Migration<'_>]) -> Result<usize, Error> {
+    let sql = "SELECT count(*) FROM main.sqlite_master WHERE name = '_dqlite_migrations'";
+    if connection.query_one::<i64>(sql, []).await? == 0 {
+        return Ok(0);
+    }
+    let sql = "SELECT version, sql FROM main._dqlite_migrations ORDER BY version";
+    let applied: Vec<(i64, String)> = connection.query_as(sql, []).await?;
+    for (position, (version, text)) in applied.iter().enumerate() {
+        let error = match all.get(position) {
+            None => MigrationError::Newer(*version),
+            Some(own) if own.version > *version => MigrationError::Unknown(*version),
+            Some(own) if own.version < *version => MigrationError::Skipped(own.version),
+            // Line ends depend on the system on which the program was built.
+            Some(own) if !own.text.lines().eq(text.lines()) => MigrationError::Changed(*version),
+            Some(_) => continue,
+        };
+        return Err(Error::Migration(error));
+    }
+    Ok(applied.len())
+}
+
+impl Database {
+    /// Applies those migrations that the database lacks, and returns how many this call has applied. Each has
+    /// a number and SQL text; the numbers must ascend. Several programs may call this at the same time: each
+    /// migration is applied exactly once, as one transaction.
+    ///
+    /// ```
+    /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+    /// db.migrate(&[
+    ///     (1, "CREATE TABLE people (id INTEGER PRIMARY KEY, name TEXT)"),
+    ///     (2, "ALTER TABLE people ADD age INTEGER; CREATE INDEX by_age ON people (age)"),
+    /// ])
+    /// .await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// The table `_dqlite_migrations` records them. BEGIN and COMMIT in a text are ignored. A migration with
+    /// DROP TABLE or `PRAGMA foreign_keys = OFF` runs without foreign keys, which are checked before its
+    /// commit. So a table can be rebuilt without losing the rows that refer to it.
+    ///
+    /// The time limit applies to each statement, and five times to the wait for the migration of another
+    /// program. For long ones, use [`Database::with_timeout`].
+    ///
+    /// # Errors
+    /// [`Error::Migration`] if the applied migrations are not the first ones of the list. If a migration
+    /// fails, nothing of it has an effect, and those before it stay. The call can always be retried.
+    pub async fn migrate<S: AsRef<str>>(&self, migrations: &[(i64, S)]) -> Result<usize, Error> {
+        let all = migrations.iter().map(|(version, text)| Migration::new(*version, text.as_ref()));
+        let all: Vec<Migration> = all.collect::<Result<_, _>>()?;
+        if let Some([first, second]) = all.windows(2).find(|pair| pair[0].version >= pair[1].version) {
+            let first = first.version;
+            let second = second.version;
+            return Err(Error::Misuse(format!(
+                "migration {second} follows {first}: the numbers must ascend"
+            )));
+        }
+        let mut count = 0;
+        let mut attempts = 1;
+        loop {
+            match Box::pin(self.migrate_next(&all)).await {
+                Ok(None) => return Ok(count),
+                Ok(Some(is_applied_here)) => {
+                    count += usize::from(is_applied_here);
+                    attempts = 1;
+                }
+                Err(
+                    Error::NotCommitted(Cause::Connection(_) | Cause::Refused(_) | Cause::Locked)
+                    | Error::Unknown(_),
+                ) if attempts < ATTEMPTS_MAX => attempts += 1,
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Applies the first missing migration, on a new connection so that its settings end with it. Returns
+    /// `None` if none is missing, and false if another program has been faster.
+    async fn migrate_next(&self, all: &[Migration<'_>]) -> Result<Option<bool>, Error> {
+        let mut connection = self.connection();
+        let position = count_applied(&mut connection, all).await?;
+        let Some(next) = all.get(position) else { return Ok(None) };
+        if next.wants_foreign_keys {
+            connection.execute("PRAGMA foreign_keys = ON", []).await?;
+        }
+        let checks = next.suspends_foreign_keys && connection.query_one("PRAGMA foreign_keys", []).await?;
+        if checks {
+            connection.execute("PRAGMA foreign_keys = OFF", []).await?;
+        }
+        connection.execute(BEGIN, []).await?;
+        if count_applied(&mut connection, all).await? != position {
+            return Ok(Some(false));
+        }
+        next.apply(&mut connection, checks).await.map_err(|error| next.named_in(error))?;
+        Ok(Some(true))
+    }
+}

@@ -1,0 +1,354 @@
+//! One call of a program: executes its statements, retries them as long as that is safe, and settles a commit
+//! whose answer is lost.
+//!
+//! ```text
+//! statement, batch    what the program asks for
+//!   script            several statements; retries a transaction that begins among them
+//!     run             one statement; retries it
+//!       attempt       connects and sends it once
+//!         settle      asks the leader if it may have committed
+//! ```
+
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use super::batch;
+use super::memory::Admission;
+use super::session::{Session, TransactionState};
+use super::user::User;
+use crate::routing::handle::Database;
+use crate::rules::outcome;
+use crate::rules::retry::Retry;
+use crate::values::error::{CallError, Cause, Error, SqlError};
+use crate::values::row::RowBatch;
+use crate::values::sql::Kind;
+use crate::values::statement::{BEGIN, Origin, Statement, Want};
+
+/// Number of statements after which a batch lets its caller look for an interruption. A socket that waits for
+/// its answers itself gives no occasion for that.
+const STATEMENTS_IN_A_ROW_MAX: usize = 16;
+
+/// Progress of a call.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    Idle,
+    Running,
+    /// The request that is under way can commit.
+    Committing,
+}
+
+/// Call on a session, with its deadline. If it is dropped before its end, it closes the socket, so that the
+/// statement stops and half a batch cannot be committed.
+pub(crate) struct Call<'a> {
+    database: &'a Database,
+    pub(crate) session: &'a mut Session,
+    pub(crate) retry: Retry,
+    stage: Stage,
+    /// Whether the open transaction was begun by this call, so that the program does not know it yet.
+    owns_transaction: bool,
+}
+
+impl Drop for Call<'_> {
+    fn drop(&mut self) {
+        let session = &mut *self.session;
+        if self.stage == Stage::Idle || session.user == User::Transaction {
+            return;
+        }
+        let busy = session.socket.as_ref().filter(|socket| !socket.is_ready());
+        if self.stage == Stage::Committing && busy.is_some_and(|socket| socket.has_sent_statement()) {
+            session.has_committed = true;
+            session.temporary.assume_committed();
+        }
+        if busy.is_some() || session.is_in_transaction() {
+            session.disconnect();
+        }
+        if self.owns_transaction {
+            session.transaction = TransactionState::None;
+        }
+    }
+}
+
+impl<'a> Call<'a> {
+    pub(crate) fn new(database: &'a Database, session: &'a mut Session) -> Call<'a> {
+        session.has_committed = false;
+        Call {
+            database,
+            session,
+            retry: Retry::new(database.timeout),
+            stage: Stage::Idle,
+            owns_transaction: false,
+        }
+    }
+
+    /// Executes one statement.
+    pub(crate) async fn statement(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
+        self.begin().await?;
+        // C servers before 1.15.1 do not replicate what a query writes, but the transaction around it. It
+        // also ensures that nothing is committed whose rows do not arrive.
+        let result = if statement.outline.returning && !statement.outline.only_reads && self.owns_transaction
+        {
+            Box::pin(self.script(&batch::atomically(&[*statement]))).await
+        } else {
+            self.run(statement).await
+        };
+        self.end(result)
+    }
+
+    /// Executes a text of any number of statements.
+    pub(crate) async fn batch(&mut self, sql: &str) -> Result<(), Error> {
+        self.begin().await?;
+        let result = match batch::plan(sql, self.session.is_in_transaction(), self.session.user) {
+            Ok(statements) => Box::pin(self.script(&statements)).await.map(drop),
+            Err(error) => Err(error.for_read()),
+        };
+        self.end(result)
+    }
+
+    /// Lets the server check one statement. Returns the number of its parameters.
+    pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, Error> {
+        self.begin().await?;
+        let result = loop {
+            match self.prepare(sql).await {
+                Err(error) if !self.session.is_in_transaction() => {
+                    if let Err(error) = self.retry.after(error).await {
+                        break Err(error);
+                    }
+                }
+                result => break result,
+            }
+        };
+        self.end(result)
+    }
+
+    /// Only deals with what the last call has left: see [`Session::review`].
+    pub(crate) async fn review(&mut self) -> Result<(), Error> {
+        let result = self.begin().await;
+        self.end(result)
+    }
+
+    /// Ends the transaction of a [`User::Transaction`] with COMMIT or ROLLBACK.
+    pub(crate) async fn end_transaction(&mut self, sql: &str) -> Result<(), Error> {
+        self.session.end_rows(self.retry.deadline).await.map_err(CallError::for_read)?;
+        if self.session.transaction == TransactionState::Aborted {
+            // SQLite has its own error for this.
+            self.session.transaction = TransactionState::Open { is_savepoint: false, has_written: true };
+        }
+        self.run(&Statement::implicit(sql, Want::Nothing)).await.map(drop)
+    }
+
+    /// Ends the transaction, if there is one, and closes the socket if nothing else helps.
+    pub(crate) async fn roll_back(&mut self) {
+        let stage = std::mem::replace(&mut self.stage, Stage::Running);
+        self.owns_transaction = true;
+        let rollback = Statement::implicit("ROLLBACK", Want::Nothing);
+        if self.session.is_transaction_open() && self.attempt(&rollback).await.is_err() {
+            self.session.disconnect();
+        }
+        self.session.transaction = TransactionState::None;
+        self.stage = stage;
+    }
+
+    async fn begin(&mut self) -> Result<(), Error> {
+        self.stage = Stage::Running;
+        if self.session.socket.as_ref().is_some_and(|socket| !socket.is_ready() || socket.has_failed) {
+            let reviewed = Box::pin(self.session.review(self.retry.deadline)).await;
+            // The others may go on with another socket, or with the ROLLBACK of the lost transaction.
+            if self.session.user == User::Transaction {
+                reviewed.map_err(CallError::for_read)?;
+            }
+        }
+        self.owns_transaction = !self.session.is_in_transaction();
+        Ok(())
+    }
+
+    fn end<T>(&mut self, result: T) -> T {
+        self.stage = Stage::Idle;
+        result
+    }
+
+    async fn prepare(&mut self, sql: &str) -> Result<usize, Error> {
+        self.session.check_transaction()?;
+        if self.session.socket.is_none() {
+            self.session.connect(self.database, self.retry.deadline).await?;
+        }
+        let (router, peer, connection) = self.session.connected().parts();
+        let count = router.supervise(peer, self.retry.deadline, connection.parameters(sql)).await;
+        self.session.close_if_ended(count.as_ref().err());
+        count.map_err(CallError::for_read)
+    }
+
+    /// Executes statements until one fails. Retries a transaction that begins among them if it is lost.
+    /// Returns the rows of the statement that wants them.
+    async fn script(&mut self, statements: &[Statement<'_>]) -> Result<RowBatch, Error> {
+        let mut next = 0;
+        let mut start = None;
+        let mut wanted = RowBatch::default();
+        while let Some(statement) = statements.get(next) {
+            if !self.session.is_in_transaction() {
+                start = Some((next, self.session.memory.clone()));
+                self.owns_transaction = true;
+            }
+            if (next + 1) % STATEMENTS_IN_A_ROW_MAX == 0 {
+                yield_now().await;
+            }
+            let is_late = next > 0 && Instant::now() >= self.retry.deadline;
+            let result =
+                if is_late { Err(Error::NotCommitted(Cause::Timeout)) } else { self.run(statement).await };
+            let error = match result {
+                Ok(rows) => {
+                    wanted = if statement.want == Want::Nothing { wanted } else { rows };
+                    next += 1;
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let Some((first, memory)) = start.take().filter(|(first, _)| *first < next) else {
+                return Err(self.explain(error));
+            };
+            let is_for_program = statements[first].origin != Origin::Client && !self.session.user.is_pooled();
+            if is_for_program && !matches!(error, Error::NotCommitted(_) | Error::Unknown(_)) {
+                // As in SQLite, the transaction stays open unless the error has ended it.
+                if self.session.is_transaction_lost() {
+                    self.session.transaction = TransactionState::None;
+                }
+                return Err(self.explain(error));
+            }
+            self.roll_back().await;
+            if let Err(error) = self.retry.after(error).await {
+                return Err(self.explain(error));
+            }
+            if self.session.socket.is_none() || self.session.memory.settings != memory.settings {
+                self.session.disconnect();
+                self.session.memory = memory;
+            }
+            next = first;
+        }
+        if self.session.user.is_pooled() && self.session.is_in_transaction() {
+            self.roll_back().await;
+            let text = "the batch has left a transaction open, which was rolled back: add COMMIT, or use \
+                `connection()`";
+            return Err(self.explain(Error::Misuse(text.into())));
+        }
+        Ok(wanted)
+    }
+
+    /// Returns the error of a batch, which must not claim that nothing has changed if a part is committed.
+    fn explain(&self, error: Error) -> Error {
+        const PARTLY: &str = "earlier statements of the batch are committed";
+        match error {
+            error if !self.session.has_committed => error,
+            Error::Sql(SqlError { code, message }) => {
+                Error::Sql(SqlError { code, message: format!("{message}; {PARTLY}") })
+            }
+            Error::Misuse(text) => Error::Misuse(format!("{text}; {PARTLY}")),
+            Error::NotCommitted(cause) => Error::Unknown(Cause::Connection(format!("{cause}; {PARTLY}"))),
+            error => error,
+        }
+    }
+
+    /// Executes a statement, and retries it as long as that is safe.
+    async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
+        let mut statement = *statement;
+        let kind = statement.outline.kind;
+        if kind == Kind::Begin && self.session.transaction == TransactionState::Aborted {
+            self.session.transaction = TransactionState::None;
+            self.owns_transaction = true;
+        }
+        loop {
+            let was_in_transaction = self.session.is_in_transaction();
+            let error = match self.attempt(&statement).await {
+                Ok(rows) => return Ok(rows),
+                Err(error) => error,
+            };
+            if self.session.is_transaction_lost() && matches!(kind, Kind::Commit | Kind::Rollback) {
+                self.session.transaction = TransactionState::None;
+                return if kind == Kind::Rollback { Ok(RowBatch::default()) } else { Err(error) };
+            }
+            let wants_lock = statement.origin == Origin::Client && statement.sql == BEGIN;
+            if wants_lock && error.sql().is_some_and(SqlError::is_read_only) {
+                // The transaction may only read, for which it needs no lock.
+                statement = Statement::implicit("BEGIN", Want::Nothing);
+                continue;
+            }
+            if was_in_transaction && !self.retries_in_transaction(&statement, &error) {
+                return Err(error);
+            }
+            if !was_in_transaction && !self.session.user.has_memory() {
+                // Other calls get the connection meanwhile.
+                self.session.socket = None;
+            }
+            self.retry.after(error).await?;
+        }
+    }
+
+    /// Whether a statement that has failed can be retried in its transaction.
+    fn retries_in_transaction(&self, statement: &Statement<'_>, error: &Error) -> bool {
+        let Some(refusal) = error.sql() else { return false };
+        let is_worth_it = match self.session.user {
+            User::Transaction => statement.outline.kind == Kind::Commit && refusal.is_temporary(),
+            _ => statement.outline.statements == 1 && refusal.is_busy(),
+        };
+        let is_ready = self.session.socket.as_ref().is_some_and(|socket| socket.is_ready());
+        is_worth_it && is_ready && self.session.is_transaction_open()
+    }
+
+    /// Executes a statement once.
+    async fn attempt(&mut self, statement: &Statement<'_>) -> Result<RowBatch, Error> {
+        self.session.check_transaction()?;
+        let deadline = self.retry.deadline;
+        let is_fresh = self.session.socket.is_none();
+        if is_fresh {
+            self.session.connect(self.database, deadline).await?;
+        }
+        if let Admission::Skip = self.session.admit(statement)? {
+            return Ok(RowBatch::default());
+        }
+        if self.session.can_commit(statement) {
+            if let Err(error) = self.session.connected().check_idle(is_fresh, deadline).await {
+                return Err(Box::pin(self.session.note_failure(error, false, deadline)).await);
+            }
+            self.stage = Stage::Committing;
+        }
+        match self.session.connected().run(statement, deadline).await {
+            Ok(rows) => {
+                let can_commit = self.end_request();
+                self.session.note_success(statement, can_commit, deadline).await;
+                Ok(rows)
+            }
+            Err(error) => Box::pin(self.settle(statement, error)).await.map(|()| RowBatch::default()),
+        }
+    }
+
+    /// Notes that the request is not under way any more. Returns whether it could commit.
+    fn end_request(&mut self) -> bool {
+        std::mem::replace(&mut self.stage, Stage::Running) == Stage::Committing
+    }
+
+    /// Returns the true result of a statement that has ended with an error, although it may have committed.
+    /// It has no rows then: those of RETURNING arrive before the commit.
+    async fn settle(&mut self, statement: &Statement<'_>, mut error: CallError) -> Result<(), Error> {
+        let deadline = self.retry.deadline;
+        let is_in_doubt = self.stage == Stage::Committing && error.is_in_doubt();
+        let ticket = if is_in_doubt { self.session.connected().give_up() } else { None };
+        if let Some(ticket) = ticket {
+            let told = self.database.pool.router.ask_outcome(ticket, deadline).await;
+            error = match outcome::settle(statement, error, told) {
+                Ok((counters, refusal)) => {
+                    self.session.connected().note_commit(counters);
+                    let Some(refusal) = refusal else {
+                        self.end_request();
+                        self.session.note_success(statement, true, deadline).await;
+                        self.session.disconnect();
+                        return Ok(());
+                    };
+                    // The statement has failed and kept some changes.
+                    self.session.memory.count(counters, true);
+                    CallError::Refused(refusal)
+                }
+                Err(error) => error,
+            };
+        }
+        let can_commit = self.end_request();
+        Err(self.session.note_failure(error, can_commit, deadline).await)
+    }
+}

@@ -1,0 +1,250 @@
+//! Choice of the node for the follower reads of a client: the first address of the application if that node
+//! can read its own copy, and otherwise another one, until the first one can again. This needs no leader.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::census::has;
+use super::locator::Locator;
+use super::search::{ANSWER_TIMEOUT, listing_of};
+use crate::cluster_id::compare;
+use crate::config::SERVER_REFRESH_PERIOD_MS;
+use crate::transport::connection::ServerConnection;
+use crate::transport::horizon::{Horizon, Sight};
+use crate::values::error::{CallError, Cause, SqlError};
+use crate::values::server::Server;
+use crate::wire::failure;
+use crate::wire::role::Role;
+
+/// Time after which a client tries the first address again, and for which a node that has failed comes last.
+const RETURN_AFTER: Duration = Duration::from_secs(5);
+/// Time that this attempt may add to a call, for each of its two requests.
+const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
+/// Longest search for the leader before the first read, which works without one.
+const FIRST_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for the answer to LOCAL. A node waits for its leader for two seconds.
+const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Nodes that serve the follower reads of a client. The leader may be one of them.
+#[derive(Default)]
+pub(crate) struct Followers {
+    pub(crate) horizon: Arc<Horizon>,
+    choice: Mutex<Choice>,
+}
+
+#[derive(Default)]
+struct Choice {
+    current: Option<Arc<str>>,
+    /// Time at which the first address is tried again, while another node is the current one.
+    return_at: Option<Instant>,
+    /// Nodes that have failed lately, with the time, oldest first.
+    failed: Vec<(String, Instant)>,
+    /// Servers that the last node has listed, and when it was asked.
+    listed: Vec<Server>,
+    listed_at: Option<Instant>,
+}
+
+impl Choice {
+    fn must_return(&self) -> bool {
+        self.return_at.is_some_and(|at| at <= Instant::now())
+    }
+}
+
+/// Search for a node that can read a database.
+struct FollowerSearch<'a> {
+    followers: &'a Followers,
+    locator: &'a Arc<Locator>,
+    database: &'a str,
+    max_staleness_ms: u64,
+    deadline: Instant,
+    failures: Vec<(String, CallError)>,
+}
+
+impl Followers {
+    /// Returns the node whose idle connections may be used; `None` if it is time to choose again.
+    pub(super) fn current(&self) -> Option<Arc<str>> {
+        let choice = self.choice.lock();
+        if choice.must_return() { None } else { choice.current.clone() }
+    }
+
+    /// Notes that a node cannot answer, so that the next connection goes to another one.
+    pub(super) fn note_failure(&self, address: &str) {
+        let mut choice = self.choice.lock();
+        choice.current.take_if(|current| **current == *address);
+        choice.failed.retain(|(failed, at)| failed != address && at.elapsed() < RETURN_AFTER);
+        choice.failed.push((address.to_owned(), Instant::now()));
+    }
+
+    /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
+    pub(super) async fn refresh_servers(
+        &self,
+        locator: &Locator,
+        connection: &mut ServerConnection,
+    ) -> Result<(), CallError> {
+        let period = Duration::from_millis(SERVER_REFRESH_PERIOD_MS);
+        if self.choice.lock().listed_at.take_if(|at| at.elapsed() >= period).is_some() {
+            let listing = Box::pin(listing_of(connection)).await.map_err(CallError::before_execution)?;
+            let met = locator.meet(&connection.address, &listing);
+            met.inspect_err(|_| _ = connection.give_up())?;
+            self.note_servers(listing.servers);
+        }
+        Ok(())
+    }
+
+    fn note_servers(&self, servers: Vec<Server>) {
+        let mut choice = self.choice.lock();
+        choice.listed_at = Some(Instant::now());
+        if !servers.is_empty() {
+            choice.listed = servers;
+        }
+    }
+
+    /// Returns a connection to a node that has the database, fresh enough. The database is not open on it.
+    pub(super) async fn connect(
+        &self,
+        locator: &Arc<Locator>,
+        database: &str,
+        max_staleness_ms: u64,
+        deadline: Instant,
+    ) -> Result<ServerConnection, CallError> {
+        FollowerSearch {
+            followers: self,
+            locator,
+            database,
+            max_staleness_ms,
+            deadline,
+            failures: Vec::new(),
+        }
+        .run()
+        .await
+    }
+}
+
+impl FollowerSearch<'_> {
+    async fn run(mut self) -> Result<ServerConnection, CallError> {
+        let locator = self.locator;
+        let mut has_sought_leader = false;
+        let first = locator.named.first();
+        let mut returning = {
+            let mut choice = self.followers.choice.lock();
+            let is_due = choice.must_return() && choice.current.is_some();
+            // Other calls keep their connections meanwhile.
+            if is_due { choice.return_at.take().and(first.cloned()) } else { None }
+        };
+        while Instant::now() < self.deadline {
+            let known = locator.servers().await;
+            let is_hasty = returning.is_some();
+            let Some(address) = returning.take().or_else(|| self.next_address(&known)) else {
+                // A spare may know its leader, but no list.
+                let is_spare = |error: &CallError| error.says(failure::NO_COPY);
+                if has_sought_leader || !self.failures.iter().any(|(_, error)| is_spare(error)) {
+                    break;
+                }
+                has_sought_leader = true;
+                let _ = locator.connect(self.deadline.min(Instant::now() + ANSWER_TIMEOUT)).await;
+                continue;
+            };
+            match self.attempt(&address, &known, is_hasty).await {
+                Ok(connection) => {
+                    let mut choice = self.followers.choice.lock();
+                    let now = Instant::now();
+                    let return_at = choice.return_at.filter(|at| *at > now).unwrap_or(now + RETURN_AFTER);
+                    choice.return_at = (Some(&address) != first).then_some(return_at);
+                    choice.current = Some(connection.address.clone());
+                    return Ok(connection);
+                }
+                Err(error) if is_final(&error) => return Err(error),
+                Err(error) => {
+                    self.followers.note_failure(&address);
+                    self.failures.push((address, error));
+                }
+            }
+        }
+        Err(self.into_error())
+    }
+
+    /// Returns the best address that was not tried.
+    fn next_address(&self, known: &[Server]) -> Option<String> {
+        let choice = self.followers.choice.lock();
+        let listed = choice.listed.iter().chain(known).filter(|server| server.role != Role::Spare);
+        let named = self.locator.named.iter().map(String::as_str);
+        let all = choice.current.as_deref().into_iter().chain(named).chain(listed.map(|s| &*s.address));
+        let failed_at = |address: &&str| {
+            let failed = choice.failed.iter().find(|(failed, _)| failed == address);
+            let is_current = choice.current.as_deref() == Some(*address);
+            failed.map(|(_, at)| *at).filter(|at| at.elapsed() < RETURN_AFTER && !is_current)
+        };
+        let untried = all.filter(|address| self.failures.iter().all(|(tried, _)| tried != address));
+        untried.min_by_key(failed_at).map(str::to_owned)
+    }
+
+    async fn attempt(
+        &self,
+        address: &str,
+        known: &[Server],
+        is_hasty: bool,
+    ) -> Result<ServerConnection, CallError> {
+        let limit = |usual: Duration| {
+            // A silent node must leave time for the next one.
+            let share = self.deadline.saturating_duration_since(Instant::now()) / 2;
+            if is_hasty { RETURN_TIMEOUT } else { usual }.min(share)
+        };
+        let silent = |_| CallError::not_sent("no answer");
+        let greeting = async {
+            let mut connection = self.locator.dial(address).await?;
+            listing_of(&mut connection).await.map(|listing| (connection, listing))
+        };
+        let (mut connection, listing) = timeout(limit(ANSWER_TIMEOUT), greeting).await.map_err(silent)??;
+        if self.locator.cluster().is_none() && listing.lineage.is_some() && self.locator.named.len() > 1 {
+            // The client keeps to its first cluster, also for writes. So the other addresses get a say.
+            let deadline = Instant::now() + limit(FIRST_SEARCH_TIMEOUT);
+            self.locator.choose_cluster(deadline).await;
+        }
+        let stranger = |problem: &str| CallError::not_sent(format!("it {problem}"));
+        let cluster = self.locator.cluster();
+        listing.check(cluster).map_err(|problem| stranger(&problem))?;
+        let is_named = self.locator.named.iter().any(|named| named == address);
+        let is_known = |server| has(known, server) || has(&self.followers.choice.lock().listed, server);
+        let seems_same = || is_named || listing.servers.iter().any(is_known);
+        if !compare(cluster, listing.lineage.as_ref()).is_same_or(seems_same) {
+            return Err(stranger("belongs to another cluster"));
+        }
+        self.locator.meet(address, &listing)?;
+        self.followers.note_servers(listing.servers);
+        connection.sight = Sight::new(self.followers.horizon.clone(), Some(self.max_staleness_ms));
+        let unconfirmed = |_| {
+            let text = "it runs, but has not confirmed its copy in time; only any age needs no leader";
+            CallError::not_sent(text)
+        };
+        timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database))
+            .await
+            .map_err(unconfirmed)??;
+        Ok(connection)
+    }
+
+    /// Returns the error of a search in which no node could answer.
+    fn into_error(mut self) -> CallError {
+        if let Some(place) = self.failures.iter().position(|(_, e)| e.says(failure::DATABASE_NOT_HERE)) {
+            return self.failures.swap_remove(place).1;
+        }
+        let reasons = self.failures.iter().map(|(address, error)| match error {
+            CallError::Refused(SqlError { message, .. }) => format!("{address}: {message}"),
+            error => format!("{address}: {error}"),
+        });
+        let text = format!("no node can read its own copy ({})", reasons.collect::<Vec<_>>().join("; "));
+        match self.failures.iter().all(|(_, error)| matches!(error, CallError::Misuse(_))) {
+            _ if self.failures.is_empty() => CallError::NotSent(Cause::Timeout),
+            true => CallError::Misuse(text),
+            false => CallError::NotSent(Cause::Connection(text)),
+        }
+    }
+}
+
+/// Whether every other node would give the same answer.
+fn is_final(error: &CallError) -> bool {
+    let answers = [failure::NO_SUCH_DATABASE, failure::NOT_PERMITTED, failure::LEADER_TOO_OLD];
+    answers.into_iter().any(|failure| error.says(failure))
+}

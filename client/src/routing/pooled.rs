@@ -1,0 +1,253 @@
+//! Connection to the server of a database while somebody uses it.
+
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::yield_now;
+use tokio::time::{Instant, timeout_at};
+
+use super::handle::Database;
+use super::pool::{Idle, Pool};
+use super::router::{Peer, Router};
+use crate::config::CONNECTION_CHECK_MS;
+use crate::transport::connection::ServerConnection;
+use crate::values::error::{CallError, Cause};
+use crate::values::row::{Row, RowBatch};
+use crate::values::sql::pieces;
+use crate::values::statement::{Statement, Want};
+use crate::wire::request::Request;
+use crate::wire::rows::Rows;
+
+/// Idle time after which a connection must answer a request before it gets one that can commit. The server
+/// or a firewall may have forgotten it without notice, and the commit would wait in vain. The answer also
+/// brings a recent index, without which no leader might be able to tell the outcome of the commit.
+const PROOF_OF_LIFE: Duration = Duration::from_millis(500);
+
+const SQLITE_ERROR: i32 = 1;
+
+/// Connection in use. When dropped, one with a place in the pool returns there if the server has answered
+/// everything and keeps no state of it. Any other is closed, which rolls a transaction back.
+pub(crate) struct PooledConnection {
+    /// Connection, which only `drop` takes out.
+    connection: Option<ServerConnection>,
+    peer: Peer,
+    database: Arc<str>,
+    pool: Arc<Pool>,
+    /// Place in the pool, which a dedicated connection does not have.
+    slot: Option<OwnedSemaphorePermit>,
+    /// Whether the server may have state that the next user must not see: a transaction, a setting or a
+    /// temporary table.
+    pub(crate) keeps_state: bool,
+    /// Whether the client's latest change of rows in this database was made on this connection, so that
+    /// `last_insert_rowid()` and `changes()` are about it.
+    pub(crate) has_latest_change: bool,
+    /// Whether this user has sent an INSERT, UPDATE or DELETE.
+    changes_rows: bool,
+    /// Number of writers of the pool when this user began.
+    writers: usize,
+}
+
+impl PooledConnection {
+    /// Returns a connection of the pool on which the database is open.
+    pub(crate) async fn take(database: &Database, deadline: Instant) -> Result<PooledConnection, CallError> {
+        let for_followers = database.max_staleness_ms.is_some();
+        let slots = &database.pool.places(for_followers).slots;
+        let slot = match slots.clone().try_acquire_owned() {
+            Ok(slot) => slot,
+            Err(_) => match timeout_at(deadline, slots.clone().acquire_owned()).await {
+                Ok(Ok(slot)) => slot,
+                _ => return Err(CallError::NotSent(Cause::PoolExhausted)),
+            },
+        };
+        let mut taken = loop {
+            let Some(mut idle) = database.pool.take_idle(for_followers, &database.name) else {
+                break Box::pin(PooledConnection::dedicated(database, 0, deadline)).await?;
+            };
+            if is_open(&mut idle.connection).await {
+                let mut taken = PooledConnection::new(database, idle.connection);
+                taken.has_latest_change = idle.has_latest_change;
+                break taken;
+            }
+        };
+        taken.slot = Some(slot);
+        taken.writers = database.pool.places(for_followers).writers.load(Ordering::Relaxed);
+        Ok(taken)
+    }
+
+    /// Returns a new connection that never joins the pool. The database is open on it.
+    pub(crate) async fn dedicated(
+        database: &Database,
+        last_insert_id: i64,
+        deadline: Instant,
+    ) -> Result<PooledConnection, CallError> {
+        let Database { pool, name, max_staleness_ms, .. } = database;
+        let mut new =
+            PooledConnection::new(database, pool.router.connect(name, *max_staleness_ms, deadline).await?);
+        let (router, peer, connection) = new.parts();
+        let opening = async {
+            connection.open(name, last_insert_id).await?;
+            for piece in pieces(pool.setup.as_deref().unwrap_or_default()) {
+                connection.run(&Statement::piece(piece)).await?;
+            }
+            Ok(())
+        };
+        router.supervise(peer, deadline, opening).await?;
+        Ok(new)
+    }
+
+    /// Returns a new connection that never joins the pool. It can copy the database, which is not open on it.
+    pub(crate) async fn for_copy(
+        database: &Database,
+        deadline: Instant,
+    ) -> Result<PooledConnection, CallError> {
+        let Database { pool, name, max_staleness_ms, .. } = database;
+        let connection = match max_staleness_ms {
+            Some(_) => pool.router.connect(name, *max_staleness_ms, deadline).await?,
+            None => pool.router.connect_to_leader(deadline).await?,
+        };
+        Ok(PooledConnection::new(database, connection))
+    }
+
+    fn new(database: &Database, mut connection: ServerConnection) -> PooledConnection {
+        connection.sight.max_staleness_ms = database.max_staleness_ms;
+        PooledConnection {
+            peer: Peer::of(&connection),
+            connection: Some(connection),
+            database: database.name.clone(),
+            pool: database.pool.clone(),
+            slot: None,
+            keeps_state: false,
+            has_latest_change: false,
+            changes_rows: false,
+            writers: 0,
+        }
+    }
+
+    /// Returns the connection with what [`Router::supervise`] needs for a request on it.
+    pub(crate) fn parts(&mut self) -> (&Router, &Peer, &mut ServerConnection) {
+        (&self.pool.router, &self.peer, self.connection.as_mut().expect("only drop takes the connection"))
+    }
+
+    /// Executes a statement and returns the rows that it wants.
+    pub(crate) async fn run(
+        &mut self,
+        statement: &Statement<'_>,
+        deadline: Instant,
+    ) -> Result<RowBatch, CallError> {
+        self.changes_rows |= statement.outline.changes_rows;
+        self.keeps_state |= statement.outline.keeps_state;
+        let (router, peer, connection) = self.parts();
+        let running = async {
+            match peer.is_follower {
+                true => router.followers.refresh_servers(&router.locator, connection).await?,
+                false => router.locator.refresh_servers(connection).await?,
+            }
+            connection.set_limits(deadline)?;
+            connection.run(statement).await
+        };
+        // It may have been given up before it was sent, or while it waited for another client.
+        match router.supervise(peer, deadline, running).await {
+            Err(CallError::Lost(cause)) if !self.has_sent_statement() => Err(CallError::NotSent(cause)),
+            Err(CallError::Lost(Cause::Timeout)) => {
+                let locator = &self.pool.router.locator;
+                let explaining = locator.explain_timeout(&self.peer.address, &self.database, self.sent_at);
+                Err(CallError::Lost(Box::pin(explaining).await))
+            }
+            result => result,
+        }
+    }
+
+    /// Executes a statement of the client itself, and returns all its rows.
+    pub(crate) async fn collect(&mut self, sql: &str, deadline: Instant) -> Result<Vec<Row>, CallError> {
+        self.run(&Statement::implicit(sql, Want::Everything), deadline).await?.into_rows()
+    }
+
+    /// Returns the frame of rows after one that is not the last.
+    pub(crate) async fn next_frame(&mut self, deadline: Instant) -> Result<Rows, CallError> {
+        let (router, peer, connection) = self.parts();
+        router.supervise(peer, deadline, connection.more_rows()).await
+    }
+
+    /// Ends a query whose rows were not all read.
+    pub(crate) async fn interrupt(&mut self, deadline: Instant) -> Result<(), CallError> {
+        let (router, peer, connection) = self.parts();
+        router.supervise(peer, deadline, connection.interrupt()).await
+    }
+
+    /// Checks that the server is still there, before a request whose loss would leave a commit in doubt.
+    /// `is_fresh` says that the connection was just taken or opened, which has looked at its socket.
+    pub(crate) async fn check_idle(&mut self, is_fresh: bool, deadline: Instant) -> Result<(), CallError> {
+        let (router, peer, connection) = self.parts();
+        if connection.used_at.elapsed() < PROOF_OF_LIFE && (is_fresh || is_open(connection).await) {
+            return Ok(());
+        }
+        // This also gets the reason if the server has ended a transaction.
+        let asking = Box::pin(router.supervise(peer, deadline, connection.call(&Request::Leader)));
+        asking.await.map(drop).map_err(CallError::before_execution)
+    }
+
+    /// Whether a transaction is open. A server that does not report it refuses a BEGIN then.
+    pub(crate) async fn is_in_transaction(&mut self, deadline: Instant) -> Result<bool, CallError> {
+        if let Some(state) = self.state() {
+            return Ok(state.is_in_transaction);
+        }
+        match self.collect("BEGIN", deadline).await {
+            Err(CallError::Refused(error)) if error.code == SQLITE_ERROR => Ok(true),
+            Ok(_) => self.collect("ROLLBACK", deadline).await.map(|_| false),
+            Err(error) => Err(error),
+        }
+    }
+}
+
+/// Whether the server has not closed an idle connection, as far as this host knows.
+async fn is_open(connection: &mut ServerConnection) -> bool {
+    if connection.used_at.elapsed() > Duration::from_millis(CONNECTION_CHECK_MS) {
+        // A runtime that runs only during calls has not looked at the sockets meanwhile. It does so before it
+        // continues here. The first poll of a C client's call comes before the runtime runs, and does not
+        // count.
+        yield_now().await;
+        yield_now().await;
+    }
+    connection.is_open()
+}
+
+impl Deref for PooledConnection {
+    type Target = ServerConnection;
+
+    fn deref(&self) -> &ServerConnection {
+        self.connection.as_ref().expect("only drop takes the connection")
+    }
+}
+
+impl DerefMut for PooledConnection {
+    fn deref_mut(&mut self) -> &mut ServerConnection {
+        self.parts().2
+    }
+}
+
+impl Drop for PooledConnection {
+    fn drop(&mut self) {
+        if self.slot.is_none() {
+            return;
+        }
+        let Some(connection) = self.connection.take() else { return };
+        let places = self.pool.places(self.peer.is_follower);
+        let mut idle = places.idle.lock();
+        if self.changes_rows {
+            let others = idle.iter_mut().filter(|idle| idle.database == self.database);
+            others.for_each(|other| other.has_latest_change = false);
+            places.writers.fetch_add(1, Ordering::Relaxed);
+        }
+        if connection.is_ready() && !self.keeps_state {
+            if idle.len() >= self.pool.size {
+                idle.remove(0);
+            }
+            let is_unrivalled = places.writers.load(Ordering::Relaxed) == self.writers;
+            let has_latest_change = self.changes_rows || self.has_latest_change && is_unrivalled;
+            idle.push(Idle { database: self.database.clone(), connection, has_latest_change });
+        }
+    }
+}

@@ -1,0 +1,362 @@
+//! Search for the leader: asks the servers of a client, and those that they name.
+//!
+//! A server names the leader that it knows, which may have changed. A leader is therefore believed only if it
+//! names itself, and only if it leads the cluster that the servers of the client belong to
+//! ([`super::census`]). A client that knows the id of its cluster passes over the servers of all others. A
+//! leader cannot tell that a recovery has left it out, so its voters and stand-bys are asked too.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
+use crate::cluster_id::{ClusterId, Lineage};
+use crate::config::LEADER_ANSWER_TIMEOUT_MS;
+use crate::transport::connection::{ServerConnection, rows_in};
+use crate::transport::dial::Dialer;
+use crate::values::error::{CallError, Cause};
+use crate::values::row::{Row, RowBatch};
+use crate::values::server::Server;
+use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
+use crate::wire::response::{Response, ServerEntry};
+use crate::wire::role::Role;
+
+/// Number of servers that a client asks for the leader at the same time.
+const ASKED_SERVERS_MAX: usize = 10;
+
+/// Time limit for one answer of a server.
+pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(LEADER_ANSWER_TIMEOUT_MS);
+/// Longest wait for servers that the leader lists, and for all once most have confirmed it. They are down
+/// rather than in another cluster, and the time adds to a failover.
+const MEMBER_MAX_WAIT: Duration = Duration::from_millis(50);
+/// Longest wait for servers that the leader does not list. They may be the cluster of the client, or gone.
+const STRANGER_MAX_WAIT: Duration = Duration::from_millis(500);
+/// Number of servers that one search asks. A server may name any number of others.
+const SEARCHED_MAX: usize = 256;
+
+/// Server that has answered. That which a search returns is the leader.
+pub(crate) struct Found {
+    /// Connection to it.
+    pub(crate) connection: ServerConnection,
+    /// Its answer about its cluster.
+    pub(crate) listing: Listing,
+}
+
+type Answer = Result<(ServerClaim, Found), String>;
+
+/// Search while it runs.
+pub(crate) struct Search<'a> {
+    dialer: &'a Dialer,
+    electorate: Electorate,
+    /// All addresses that were asked or will be.
+    seen: Vec<String>,
+    waiting: VecDeque<String>,
+    /// Addresses without an answer or an error so far.
+    pending: Vec<String>,
+    answers: JoinSet<(String, Answer)>,
+    claims: Vec<ServerClaim>,
+    /// Servers that name themselves.
+    leaders: Vec<Found>,
+    problems: Vec<String>,
+    /// Number of servers that have answered for another cluster.
+    strangers: usize,
+}
+
+impl<'a> Search<'a> {
+    /// Prepares a search that begins with these addresses, in their order.
+    pub(crate) fn new(dialer: &'a Dialer, electorate: Electorate, addresses: Vec<String>) -> Search<'a> {
+        let mut search = Search {
+            dialer,
+            electorate,
+            seen: Vec::new(),
+            waiting: VecDeque::new(),
+            pending: Vec::new(),
+            answers: JoinSet::new(),
+            claims: Vec::new(),
+            leaders: Vec::new(),
+            problems: Vec::new(),
+            strangers: 0,
+        };
+        addresses.into_iter().for_each(|address| search.add(address));
+        search
+    }
+
+    /// Prepares a search among the addresses that the application has named, and the servers of the last
+    /// list. `is_followed` says that a leader has sent this list, and not a store.
+    pub(crate) fn among(
+        dialer: &'a Dialer,
+        named: &[String],
+        mut servers: Vec<Server>,
+        is_followed: bool,
+        cluster: Option<ClusterId>,
+    ) -> Search<'a> {
+        let followed = if is_followed { servers.clone() } else { Vec::new() };
+        servers.sort_by_key(|server| server.role as u8);
+        let addresses = |is_wanted: fn(&&Server) -> bool| {
+            let learned = servers.iter().filter(is_wanted).map(|server| server.address.clone());
+            distinct(learned.chain(named.iter().cloned()))
+        };
+        let all = addresses(|server| server.role != Role::Spare);
+        Search::new(dialer, Electorate { named: named.to_vec(), all, followed, cluster }, addresses(|_| true))
+    }
+
+    /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
+    /// They get their full time if the client's last search has met two clusters, as `is_contested` records:
+    /// otherwise the faster cluster would win the last attempt of a call.
+    pub(crate) async fn run(
+        mut self,
+        mut deadline: Instant,
+        is_contested: &AtomicBool,
+    ) -> Result<Found, CallError> {
+        if is_contested.load(Ordering::Relaxed) {
+            deadline += 2 * STRANGER_MAX_WAIT;
+        }
+        self.gather(deadline).await;
+        is_contested.store(clusters(&self.claims).len() > 1, Ordering::Relaxed);
+        self.conclude()
+    }
+
+    /// Returns the ids of the client's cluster by the answers until `deadline`, also if it has no leader.
+    pub(crate) async fn lineage(mut self, deadline: Instant) -> Option<Lineage> {
+        let _ = timeout_at(deadline, self.gather(deadline)).await;
+        let clusters = clusters(&self.claims);
+        match self.electorate.choose(&clusters)[..] {
+            [position] => clusters[position].lineage().cloned(),
+            _ => None,
+        }
+    }
+
+    async fn gather(&mut self, deadline: Instant) {
+        let mut led_since = None;
+        loop {
+            let max_wait = self.max_wait();
+            while self.answers.len() < ASKED_SERVERS_MAX && max_wait != Some(Duration::ZERO) {
+                let Some(address) = self.waiting.pop_front() else { break };
+                let dialer = self.dialer.clone();
+                self.answers.spawn(async move { (address.clone(), ask(&dialer, &address).await) });
+            }
+            let next = match max_wait {
+                Some(Duration::ZERO) => None,
+                Some(max_wait) => {
+                    let since = *led_since.get_or_insert_with(Instant::now);
+                    let end = since + max_wait.min(deadline.saturating_duration_since(since) / 2);
+                    timeout_at(end, self.answers.join_next()).await.unwrap_or(None)
+                }
+                None => self.answers.join_next().await,
+            };
+            match next {
+                Some(Ok((address, answer))) => self.note(&address, answer),
+                Some(Err(error)) => self.problems.push(format!("the connect function failed: {error}")),
+                None => return,
+            }
+        }
+    }
+
+    fn add(&mut self, address: String) {
+        if self.seen.len() < SEARCHED_MAX && !self.seen.contains(&address) {
+            self.seen.push(address.clone());
+            self.pending.push(address.clone());
+            self.waiting.push_back(address);
+        }
+    }
+
+    fn note(&mut self, address: &str, answer: Answer) {
+        self.pending.retain(|pending| pending != address);
+        let checked =
+            answer.as_ref().map_or(Ok(()), |(_, found)| found.listing.check(self.electorate.cluster));
+        match (answer, checked) {
+            (_, Err(problem)) => {
+                self.strangers += 1;
+                self.problems.push(format!("{address} {problem}"));
+            }
+            (Ok((claim, found)), Ok(())) => {
+                match &claim.leader {
+                    Some(_) if claim.leads() => {
+                        self.leaders.push(found);
+                        witnesses(&claim).for_each(|address| self.add(address.clone()));
+                    }
+                    Some(leader) => self.add(leader.clone()),
+                    None if claim.servers.is_empty() => {
+                        self.problems.push(format!("{address} knows no leader and no other server"));
+                    }
+                    None => self.problems.push(format!("{address} knows no leader")),
+                }
+                self.claims.push(claim);
+            }
+            (Err(problem), Ok(())) => self.problems.push(format!("{address}: {problem}")),
+        }
+        // Stand-bys and spares name no leader, and the leader of a follower may be gone.
+        let is_lost = self.pending.is_empty() || self.claims.iter().all(|claim| claim.leader.is_none());
+        if is_lost && self.leaders.is_empty() || clusters(&self.claims).len() > 1 {
+            let mut listed: Vec<&Server> = self.claims.iter().flat_map(|claim| &claim.servers).collect();
+            listed.sort_by_key(|server| server.role as u8);
+            let listed: Vec<String> = listed.into_iter().map(|server| server.address.clone()).collect();
+            listed.into_iter().for_each(|address| self.add(address));
+        }
+    }
+
+    /// Returns how long further answers are worth waiting for, or `None` if the search needs all of them.
+    fn max_wait(&self) -> Option<Duration> {
+        let clusters = clusters(&self.claims);
+        let leader = match self.electorate.verdict(&clusters) {
+            LeaderVerdict::Leader(leader) => leader,
+            LeaderVerdict::Tie { .. } => return Some(STRANGER_MAX_WAIT),
+            LeaderVerdict::NoLeader(_) => return None,
+        };
+        let mut deciding = self.pending.iter().filter(|address| self.electorate.all.contains(address));
+        let may_tell_id = |address: &String| {
+            leader.lineage.is_some() && self.electorate.all.contains(address)
+                || witnesses(leader).any(|witness| witness == address)
+        };
+        Some(if self.electorate.confirms(&clusters, leader) {
+            if self.pending.iter().any(may_tell_id) { MEMBER_MAX_WAIT } else { Duration::ZERO }
+        } else if clusters.len() == 1 && deciding.all(|address| leader.lists(address)) {
+            MEMBER_MAX_WAIT
+        } else {
+            STRANGER_MAX_WAIT
+        })
+    }
+
+    fn conclude(mut self) -> Result<Found, CallError> {
+        let cause = match self.electorate.verdict(&clusters(&self.claims)) {
+            LeaderVerdict::Leader(ServerClaim { address, .. }) => {
+                let found = self.leaders.into_iter().find(|leader| *leader.connection.address == **address);
+                return Ok(found.expect("the connection to each leader is kept"));
+            }
+            LeaderVerdict::Tie { text, is_lasting: true } => Cause::TwoClusters(text),
+            LeaderVerdict::Tie { text, .. } => Cause::NoLeader(Cause::TwoClusters(text).to_string()),
+            // While one server is silent, the cluster of the client may return.
+            LeaderVerdict::NoLeader(_) if self.strangers == self.seen.len().max(1) => {
+                Cause::OtherCluster(self.problems.join("; "))
+            }
+            LeaderVerdict::NoLeader(other) => {
+                self.problems.splice(..0, other);
+                Cause::NoLeader(self.problems.join("; "))
+            }
+        };
+        Err(CallError::NotSent(cause))
+    }
+}
+
+/// Returns the addresses of the servers from which the cluster of a leader may have been recovered. Without
+/// an id, their answers would not show that.
+fn witnesses(leader: &ServerClaim) -> impl Iterator<Item = &String> {
+    let servers = if leader.lineage.is_some() { &leader.servers[..] } else { &[] };
+    servers.iter().filter(|server| server.role != Role::Spare).map(|server| &server.address)
+}
+
+/// Returns each address once, in their order.
+pub(crate) fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut distinct = Vec::new();
+    for address in addresses {
+        if !distinct.contains(&address) {
+            distinct.push(address);
+        }
+    }
+    distinct
+}
+
+/// Asks a server for its leader and its list of servers.
+async fn ask(dialer: &Dialer, address: &str) -> Answer {
+    let asking = async {
+        let mut connection =
+            ServerConnection::dial(dialer, address.into()).await.map_err(|e| e.to_string())?;
+        let leader = connection.call(&Request::Leader).await.and_then(leader_in);
+        Ok::<_, String>((connection, leader.map_err(|error| error.to_string())?))
+    };
+    let (mut connection, leader) = timeout(ANSWER_TIMEOUT, asking).await.map_err(|_| "no answer")??;
+    let listing = async {
+        let mut listing = match listing_of(&mut connection).await {
+            Err(CallError::Refused(_)) => Listing::default(),
+            listing => listing?,
+        };
+        let is_informed =
+            listing.servers.iter().any(|own| own.address == address && own.role == Role::Standby);
+        if leader.is_some() || is_informed {
+            return Ok(listing);
+        }
+        // The leader sends nothing to a spare, whose table has what it has found out by itself.
+        let rows = table_of(&mut connection, "dqlite_servers").await.unwrap_or_default();
+        let learned: Vec<Server> = rows.iter().filter_map(server_in).collect();
+        if !learned.is_empty() {
+            listing.servers = learned;
+        }
+        Ok::<_, CallError>(listing)
+    };
+    let listing = timeout(ANSWER_TIMEOUT, listing).await.map_err(|_| "no answer")?;
+    let mut listing = listing.map_err(|error| error.to_string())?;
+    if listing.servers.is_empty() {
+        listing.servers.extend(leader.clone().filter(|leader| leader.address == address));
+    }
+    let claim = ServerClaim {
+        address: address.into(),
+        leader: leader.map(|leader| leader.address),
+        servers: listing.servers.clone(),
+        lineage: listing.lineage.clone(),
+    };
+    Ok((claim, Found { connection, listing }))
+}
+
+/// Asks a server for its list of servers and the id of its cluster.
+pub(crate) async fn listing_of(connection: &mut ServerConnection) -> Result<Listing, CallError> {
+    listing(connection.call(&Request::Members).await?)
+}
+
+/// Decodes the response to LEADER.
+pub(crate) fn leader_in(response: Response) -> Result<Option<Server>, CallError> {
+    match response {
+        Response::Server { id: 0, .. } => Ok(None),
+        Response::Server { id, address } => {
+            let address = String::from_utf8_lossy(&address).into_owned();
+            Ok(Some(Server { id, address, role: Role::Voter }))
+        }
+        other => Err(CallError::unexpected(&other)),
+    }
+}
+
+/// Decodes the response to MEMBERS.
+pub(crate) fn listing(response: Response) -> Result<Listing, CallError> {
+    match response {
+        Response::Members(entries, lineage) => {
+            Ok(Listing { servers: servers(Response::Servers(entries))?, is_new: lineage.is_none(), lineage })
+        }
+        other => Ok(Listing { servers: servers(other)?, ..Listing::default() }),
+    }
+}
+
+/// Decodes the response to CLUSTER. Omits servers with an unknown role or an address that is not UTF-8.
+pub(crate) fn servers(response: Response) -> Result<Vec<Server>, CallError> {
+    let server = |entry: ServerEntry<Bytes>| {
+        let address = String::from_utf8(entry.address.to_vec()).ok()?;
+        Some(Server { id: entry.id, address, role: Role::from_u64(entry.role)? })
+    };
+    match response {
+        Response::Servers(entries) => Ok(entries.into_iter().filter_map(server).collect()),
+        other => Err(CallError::unexpected(&other)),
+    }
+}
+
+/// Asks a server for one of the tables that it has about itself.
+pub(crate) async fn table_of(connection: &mut ServerConnection, table: &str) -> Result<Vec<Row>, CallError> {
+    let mut rows = RowBatch::from(rows_in(connection.call(&table_request(table)?).await?)?);
+    while !rows.is_complete() {
+        rows.push(connection.more_rows().await?);
+    }
+    rows.into_rows()
+}
+
+/// Returns the request for one of these tables.
+pub(crate) fn table_request(table: &str) -> Result<Request, CallError> {
+    match STATUS_TABLES.iter().position(|name| *name == table) {
+        Some(number) => Ok(Request::Cluster { format: STATUS_FORMAT + number as u64 }),
+        None => Err(CallError::Misuse(format!("there is no table {table} about a server"))),
+    }
+}
+
+#[cfg(test)]
+#[path = "search_test.rs"]
+mod tests;

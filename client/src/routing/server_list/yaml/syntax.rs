@@ -1,0 +1,247 @@
+//! Syntax of lists of servers: the part of YAML that describes a list of mappings with plain values, in
+//! lines or in brackets as in JSON. Anchors, tags and values over several lines are refused.
+
+/// Line with a problem, and its description.
+pub type Problem = (usize, &'static str);
+
+/// Key with its value, which has no quotes.
+#[derive(Debug)]
+pub struct Field {
+    /// Number of the line.
+    pub line: usize,
+    /// Text before the colon.
+    pub key: String,
+    /// Text after the colon. Empty if there is none, or if it is a list or a mapping.
+    pub value: String,
+}
+
+/// Mapping that describes a server.
+#[derive(Debug)]
+pub struct Entry {
+    /// Number of the line in which it begins.
+    pub line: usize,
+    /// Its keys in the order of the file, also repeated ones.
+    pub fields: Vec<Field>,
+}
+
+/// Content of a file.
+#[derive(Debug, Default)]
+pub struct Document {
+    /// Mappings in the order of the file.
+    pub entries: Vec<Entry>,
+    /// First place that Go refuses or reads differently. Such a file still names addresses to try.
+    pub doubt: Option<Problem>,
+}
+
+const EXPECTED_FIELD: &str = "expected a line like \"Address: 10.0.0.1:9001\"";
+
+/// Parses a text whose lines end with line feeds.
+pub fn parse(text: &str) -> Result<Document, Problem> {
+    let mut parser = Parser { rest: text, line: 1, column: 0, document: Document::default() };
+    match parser.document() {
+        Ok(()) => Ok(parser.document),
+        Err(problem) => Err((parser.line, problem)),
+    }
+}
+
+struct Parser<'a> {
+    rest: &'a str,
+    line: usize,
+    column: usize,
+    document: Document,
+}
+
+impl<'a> Parser<'a> {
+    fn document(&mut self) -> Result<(), &'static str> {
+        let mut has_dash = false;
+        let mut has_ended = false;
+        while self.skip_blanks() {
+            if self.take_word("---") || self.take_word("...") {
+                has_ended = !self.document.entries.is_empty();
+                continue;
+            }
+            if has_ended {
+                self.doubt("more follows after the end of the list (--- or ...)");
+            }
+            if self.rest.starts_with("%YAML") {
+                self.take_until(|c| c == '\n');
+            } else if self.take_word("-") {
+                if !has_dash && !self.document.entries.is_empty() {
+                    self.doubt("the lines above belong to no server: a dash is missing before them");
+                }
+                has_dash = true;
+                self.begin_entry();
+            } else if self.take("[") {
+                self.items("]", |parser| {
+                    parser.begin_entry();
+                    parser.mapping_in_braces()
+                })?;
+                has_ended = true;
+            } else {
+                if self.document.entries.is_empty() {
+                    self.begin_entry();
+                }
+                if self.rest.starts_with('{') { self.mapping_in_braces()? } else { self.line_with_field()? }
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_entry(&mut self) {
+        self.document.entries.push(Entry { line: self.line, fields: Vec::new() });
+    }
+
+    fn add(&mut self, field: Field) {
+        if let Some(entry) = self.document.entries.last_mut() {
+            entry.fields.push(field);
+        }
+    }
+
+    fn doubt(&mut self, problem: &'static str) {
+        self.document.doubt.get_or_insert((self.line, problem));
+    }
+
+    fn line_with_field(&mut self) -> Result<(), &'static str> {
+        let line = self.line;
+        let column = self.column;
+        if self.rest.starts_with('-') {
+            self.doubt("a space is missing after the dash");
+        }
+        let key = self.key()?;
+        let value = self.scalar("")?;
+        self.take_until(|c| !is_blank(c));
+        if !self.rest.is_empty() && !self.rest.starts_with(['\n', '#']) {
+            return Err("expected the end of the line after the quote");
+        }
+        // The lines that are indented below a key without a value are its value.
+        while value.is_empty()
+            && self.skip_blanks()
+            && (self.column > column || self.column == column && column > 0 && self.rest.starts_with("- "))
+        {
+            self.take_until(|c| c == '\n');
+        }
+        self.add(Field { line, key, value });
+        Ok(())
+    }
+
+    fn mapping_in_braces(&mut self) -> Result<(), &'static str> {
+        if !self.take("{") {
+            return Err("expected a server in braces, as in {ID: 1, Address: \"10.0.0.1:9001\", Role: 0}");
+        }
+        self.items("}", |parser| {
+            let line = parser.line;
+            let key = parser.key()?;
+            parser.skip_blanks();
+            let value = parser.scalar(",}")?;
+            parser.add(Field { line, key, value });
+            Ok(())
+        })
+    }
+
+    /// Parses items with commas between them, and the bracket `end`.
+    fn items(
+        &mut self,
+        end: &str,
+        item: impl Fn(&mut Parser<'a>) -> Result<(), &'static str>,
+    ) -> Result<(), &'static str> {
+        while self.skip_blanks() {
+            if self.take(end) {
+                return Ok(());
+            }
+            item(self)?;
+            if self.skip_blanks() && !self.take(",") && !self.rest.starts_with(end) {
+                return Err("expected a comma or a closing bracket");
+            }
+        }
+        Err("the closing bracket is missing")
+    }
+
+    /// Parses a key and its colon.
+    fn key(&mut self) -> Result<String, &'static str> {
+        let key = self.scalar(":")?;
+        self.take_until(|c| !is_blank(c));
+        if self.take(":") { Ok(key) } else { Err(EXPECTED_FIELD) }
+    }
+
+    /// Parses a value. Without quotes, it ends at a comment, with the line, or at one of `ends`.
+    fn scalar(&mut self, ends: &str) -> Result<String, &'static str> {
+        self.take_until(|c| !is_blank(c));
+        if self.take("'") {
+            return self.quoted('\'');
+        }
+        if self.take("\"") {
+            return self.quoted('"');
+        }
+        if self.rest.starts_with(['&', '*', '!', '|', '>']) {
+            return Err("anchors, tags and values over several lines are not supported");
+        }
+        let mut previous = ' ';
+        let plain = self.take_until(|c| {
+            let is_comment = c == '#' && is_blank(previous);
+            previous = c;
+            is_comment || c == '\n' || ends.contains(c)
+        });
+        Ok(plain.trim_end().to_owned())
+    }
+
+    fn quoted(&mut self, quote: char) -> Result<String, &'static str> {
+        let mut value = String::new();
+        loop {
+            value += self.take_until(|c| c == quote || c == '\n' || (c == '\\' && quote == '"'));
+            if quote == '\'' && self.take("''") {
+                value.push('\'');
+            } else if self.take("\\") {
+                let escaped = ["\\", "\"", "/"].into_iter().find(|escaped| self.take(escaped));
+                value += escaped.ok_or("only the escapes \\\\, \\\" and \\/ are known")?;
+            } else if self.take(quote.encode_utf8(&mut [0; 4])) {
+                return Ok(value);
+            } else {
+                return Err("the quote at the end is missing");
+            }
+        }
+    }
+
+    /// Skips blanks, line ends and comments. Returns whether anything follows.
+    fn skip_blanks(&mut self) -> bool {
+        loop {
+            self.take_until(|c| !c.is_whitespace());
+            if !self.rest.starts_with('#') {
+                return !self.rest.is_empty();
+            }
+            self.take_until(|c| c == '\n');
+        }
+    }
+
+    /// Skips a text if it comes next, and a blank or the end of the line after it.
+    fn take_word(&mut self, word: &str) -> bool {
+        let after = self.rest.strip_prefix(word);
+        after.is_some_and(|after| after.chars().next().is_none_or(char::is_whitespace)) && self.take(word)
+    }
+
+    /// Skips a text if it comes next.
+    fn take(&mut self, text: &str) -> bool {
+        let is_next = self.rest.starts_with(text);
+        if is_next {
+            self.advance(text.len());
+        }
+        is_next
+    }
+
+    fn take_until(&mut self, is_end: impl FnMut(char) -> bool) -> &'a str {
+        self.advance(self.rest.find(is_end).unwrap_or(self.rest.len()))
+    }
+
+    fn advance(&mut self, bytes: usize) -> &'a str {
+        let (taken, rest) = self.rest.split_at(bytes);
+        for character in taken.chars() {
+            self.line += usize::from(character == '\n');
+            self.column = if character == '\n' { 0 } else { self.column + 1 };
+        }
+        self.rest = rest;
+        taken
+    }
+}
+
+fn is_blank(character: char) -> bool {
+    character.is_whitespace() && character != '\n'
+}

@@ -1,0 +1,112 @@
+//! Backoff, and the decision whether a call tries again after an error.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::values::error::{Cause, Error};
+
+/// Pauses between attempts: the next one, and the range within which they double.
+pub(crate) struct Backoff {
+    next: Duration,
+    min: Duration,
+    max: Duration,
+}
+
+impl Backoff {
+    /// Pauses of the SQL client.
+    const SQL: Backoff = Backoff::from_millis(2, 2, 200);
+    /// Pauses of the page client, whose first retry follows at once.
+    pub(crate) const PAGES: Backoff = Backoff::from_millis(0, 5, 100);
+
+    const fn from_millis(first: u64, min: u64, max: u64) -> Backoff {
+        let next = Duration::from_millis(first);
+        Backoff { next, min: Duration::from_millis(min), max: Duration::from_millis(max) }
+    }
+
+    /// Returns the next pause.
+    pub(crate) fn take(&mut self) -> Duration {
+        let pause = self.next;
+        self.next = (2 * pause).clamp(self.min, self.max);
+        pause
+    }
+}
+
+/// Returns the last part of a time limit, which is left for the way of a refusal from the server: a tenth,
+/// but enough for a busy machine, and no more than any network needs.
+pub(crate) fn answer_margin(limit: Duration) -> Duration {
+    (limit / 10).clamp(Duration::from_millis(50).min(limit / 2), Duration::from_secs(1))
+}
+
+/// Retries of a call until its deadline.
+pub(crate) struct Retry {
+    pub(crate) deadline: Instant,
+    timeout: Duration,
+    backoff: Backoff,
+    /// Error of the previous attempt, which says more than that the time is over.
+    previous: Option<Cause>,
+}
+
+impl Retry {
+    /// Begins a call with this time limit, which ends at `deadline`.
+    pub(crate) fn until(deadline: Instant, timeout: Duration) -> Retry {
+        Retry { deadline, timeout, backoff: Backoff::SQL, previous: None }
+    }
+
+    /// Returns the pause before the next attempt, or the error if a retry is not safe, useless or too late.
+    pub(crate) fn decide(&mut self, error: Error, now: Instant) -> Result<Duration, Error> {
+        let Error::NotCommitted(cause) = error else { return Err(error) };
+        let cause = match (cause, self.previous.take()) {
+            (Cause::Timeout, Some(previous)) => previous,
+            (cause, _) => cause,
+        };
+        // A write may wait for other writers again. An answer that comes too late leaves it unknown.
+        let is_busy = matches!(&cause, Cause::Refused(error) if error.is_busy());
+        let margin = if is_busy { answer_margin(self.timeout) } else { Duration::ZERO };
+        match self.next_pause(now + margin) {
+            Some(pause) if !cause.is_wrong_cluster() => {
+                self.previous = Some(cause);
+                Ok(pause)
+            }
+            _ => Err(Error::NotCommitted(cause)),
+        }
+    }
+
+    /// Returns the pause before the next attempt, unless that would be too late.
+    pub(crate) fn next_pause(&mut self, now: Instant) -> Option<Duration> {
+        Some(self.backoff.take()).filter(|pause| now + *pause < self.deadline)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::values::error::SqlError;
+
+    #[test]
+    fn pauses_double_up_to_their_limit() {
+        let pauses = |mut backoff: Backoff| [(); 8].map(|()| backoff.take().as_millis());
+        assert_eq!(pauses(Backoff::SQL), [2, 4, 8, 16, 32, 64, 128, 200]);
+        assert_eq!(pauses(Backoff::PAGES), [0, 5, 10, 20, 40, 80, 100, 100]);
+    }
+
+    #[test]
+    fn only_what_is_not_committed_is_retried_and_only_in_time() {
+        let begin = Instant::now();
+        let timeout = Duration::from_secs(1);
+        let busy = || Error::NotCommitted(Cause::Refused(SqlError::new(5, b"locked")));
+        for (error, elapsed_ms, is_retried) in [
+            (Error::NotCommitted(Cause::PoolExhausted), 997, true),
+            (Error::NotCommitted(Cause::PoolExhausted), 998, false),
+            (busy(), 897, true),
+            (busy(), 898, false),
+            (Error::NotCommitted(Cause::OtherCluster("".into())), 0, false),
+            (Error::Unknown(Cause::Timeout), 0, false),
+            (Error::Sql(SqlError::rolled_back()), 0, false),
+        ] {
+            let now = begin + Duration::from_millis(elapsed_ms);
+            let decision = Retry::until(begin + timeout, timeout).decide(error, now);
+            assert_eq!(decision.is_ok(), is_retried, "{elapsed_ms} ms: {decision:?}");
+        }
+    }
+}

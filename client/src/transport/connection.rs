@@ -1,0 +1,654 @@
+//! Connection to a server. Sends one request at a time and reads the response.
+//!
+//! All futures may be dropped at any time. A connection with an incomplete response stays busy for good, and
+//! must then be closed.
+
+use std::future::Future;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use bytes::{Buf, Bytes, BytesMut};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt, ReadBuf};
+use tokio::task::yield_now;
+use tokio::time::Instant;
+
+use super::dial::{Dialer, Transport};
+use super::horizon::Sight;
+use crate::codec::Reader;
+use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX};
+use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
+use crate::rules::retry::answer_margin;
+use crate::values::error::CallError;
+use crate::values::row::RowBatch;
+use crate::values::statement::{Origin, Statement, Want, refuse_nul};
+use crate::values::value;
+use crate::values::value::Value;
+use crate::wire::changes::{Changes, Position};
+use crate::wire::files::{FilesDecoder, FilesPart};
+use crate::wire::frame::{HEADER_SIZE, Header};
+use crate::wire::handshake::Protocol;
+use crate::wire::options::{ConnectionState, Options};
+use crate::wire::outcome::{Ticket, Tracking};
+use crate::wire::reads::ReadRequest;
+use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
+use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
+use crate::wire::rows::{Rows, RowsEnd};
+use crate::wire::tuple::{Params, Schema};
+
+/// Smallest free size of the buffer into which a client reads, in bytes.
+const RECEIVE_SIZE: usize = 16 << 10;
+/// Smallest free size of this buffer while a client receives a copy of a database, in bytes.
+const DUMP_RECEIVE_SIZE: usize = 256 << 10;
+/// Largest response that a client accepts, in bytes: a row of `ROW_SIZE_MAX` with its column names.
+const RESPONSE_SIZE_MAX: u64 = crate::config::ROW_SIZE_MAX as u64 + (64 << 20);
+
+/// Number of frames of a result after which the caller can look at its deadline and for an interruption.
+/// Frames that are there already give no occasion for that.
+const FRAMES_IN_A_ROW_MAX: usize = 64;
+
+/// Connection to a server, with at most one database.
+pub(crate) struct ServerConnection {
+    stream: Box<dyn Transport>,
+    /// Address of the server.
+    pub(crate) address: Arc<str>,
+    received: BytesMut,
+    out: BytesMut,
+    phase: Phase,
+    /// Whether a FAILURE has arrived since the last statement was sent, and nobody has dealt with it.
+    pub(crate) has_failed: bool,
+    /// Time at which the last response was complete.
+    pub(crate) used_at: Instant,
+    /// Time at which the last statement was sent.
+    pub(crate) sent_at: Instant,
+    /// Extensions of the protocol that the server has granted.
+    options: Options,
+    /// Limit for waits that was sent last.
+    max_wait: Option<Duration>,
+    /// State that the server has reported last.
+    state: ConnectionState,
+    /// Last report of the server about the ids of statements; `None` if it does not track commits.
+    tracking: Option<Tracking>,
+    /// Number of requests that execute SQL. The server counts them too.
+    executions: u64,
+    sent: Sent,
+    pub(crate) sight: Sight,
+    /// Last response to EXEC or EXEC_SQL.
+    pub(crate) last_result: ExecResult,
+    /// Prepared statements with their texts. The first one was used last.
+    statements: Vec<(Box<str>, Prepared)>,
+    /// Statements that the server can forget. This is sent with the next PREPARE.
+    unneeded: Vec<u32>,
+    /// Names of the columns in the last frame of rows.
+    columns: Arc<[Bytes]>,
+}
+
+/// Progress of the current request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// The server has answered everything.
+    Ready,
+    /// A response is due, or the connection is given up.
+    Busy,
+    /// The response is a result of which more frames follow.
+    SendingRows,
+}
+
+/// Last request, as far as it matters for its outcome.
+#[derive(Clone, Copy)]
+enum Sent {
+    /// The request executes no SQL, or was not sent completely.
+    NoStatement,
+    /// The server may have executed it. It has a ticket until its final answer, if commits are tracked.
+    Statement(Option<Ticket>),
+}
+
+#[derive(Clone, Copy)]
+struct Prepared {
+    id: u32,
+    params: u64,
+}
+
+/// Checks that this is how C dqlite answers a request that only this library knows.
+fn only_from_c(answer: Result<Response, CallError>) -> Result<(), CallError> {
+    match answer {
+        Ok(Response::Servers(_)) => Ok(()),
+        Err(error) if error.is_unknown_format() => Ok(()),
+        answer => Err(CallError::unexpected(&answer?)),
+    }
+}
+
+/// Returns the frame of rows that a response must be.
+pub(crate) fn rows_in(response: Response) -> Result<Rows, CallError> {
+    match response {
+        Response::Rows(rows) => Ok(rows),
+        other => Err(CallError::unexpected(&other)),
+    }
+}
+
+fn invalid(error: impl std::fmt::Display) -> CallError {
+    CallError::lost(format!("the response of the server is invalid: {error}"))
+}
+
+fn lost(error: &io::Error) -> CallError {
+    match error.kind() {
+        io::ErrorKind::UnexpectedEof => CallError::lost("the server closed the connection"),
+        _ => CallError::lost(format!("the connection to the server failed: {error}")),
+    }
+}
+
+impl ServerConnection {
+    /// Connects to a server. The protocol version is sent with the first request.
+    pub(crate) async fn dial(dialer: &Dialer, address: Arc<str>) -> io::Result<ServerConnection> {
+        let stream = dialer.dial(&address).await?;
+        Ok(ServerConnection {
+            stream,
+            address,
+            received: BytesMut::new(),
+            out: BytesMut::from(&Protocol::Current.encode()[..]),
+            phase: Phase::Ready,
+            has_failed: false,
+            used_at: Instant::now(),
+            sent_at: Instant::now(),
+            options: Options::default(),
+            max_wait: None,
+            state: ConnectionState::default(),
+            tracking: None,
+            executions: 0,
+            sent: Sent::NoStatement,
+            sight: Sight::default(),
+            last_result: ExecResult::default(),
+            statements: Vec::new(),
+            unneeded: Vec::new(),
+            columns: Arc::default(),
+        })
+    }
+
+    /// Whether the server has answered everything.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.phase == Phase::Ready
+    }
+
+    /// Whether the server has answered everything except for further rows of a result.
+    pub(crate) fn is_sending_rows(&self) -> bool {
+        self.phase == Phase::SendingRows
+    }
+
+    /// Returns the state of the server's connection to SQLite, or `None` if the server does not report it.
+    pub(crate) fn state(&self) -> Option<ConnectionState> {
+        self.options.reports_state.then_some(self.state)
+    }
+
+    /// Whether the last request executes SQL and was sent completely, so that the server may have executed
+    /// it.
+    pub(crate) fn has_sent_statement(&self) -> bool {
+        matches!(self.sent, Sent::Statement(_))
+    }
+
+    /// Gives the connection up. Returns the ticket of the statement that has no answer, if the server tracks
+    /// commits.
+    pub(crate) fn give_up(&mut self) -> Option<Ticket> {
+        self.phase = Phase::Busy;
+        match &mut self.sent {
+            Sent::Statement(ticket) => ticket.take(),
+            Sent::NoStatement => None,
+        }
+    }
+
+    /// Notes that the statement without an answer has committed, and has left these counters.
+    pub(crate) fn note_commit(&mut self, counters: ExecResult) {
+        self.state = ConnectionState { counters, is_in_transaction: false };
+        self.last_result = counters;
+        self.sight.note_unknown();
+    }
+
+    /// Whether the server has not closed the idle connection, as far as this host knows.
+    pub(crate) fn is_open(&mut self) -> bool {
+        let mut byte = [0];
+        let mut context = Context::from_waker(Waker::noop());
+        let read = Pin::new(&mut self.stream).poll_read(&mut context, &mut ReadBuf::new(&mut byte));
+        self.received.is_empty() && matches!(read, Poll::Pending)
+    }
+
+    /// Opens the database of this connection, and asks for the extensions of the protocol. A server that has
+    /// them also takes over the row id of the last INSERT.
+    pub(crate) async fn open(&mut self, database: &str, last_insert_id: i64) -> Result<(), CallError> {
+        let name = Bytes::copy_from_slice(database.as_bytes());
+        let options = Options {
+            exact_values: true,
+            reports_state: true,
+            limits_waits: true,
+            tracks_commits: self.sight.max_staleness_ms.is_none(),
+            reports_seen: true,
+        };
+        self.push(&Request::Open { name, flags: 0, vfs: Bytes::new() })?;
+        let opened = self.call(&Request::Options { options, last_insert_id }).await;
+        // The response to OPTIONS follows.
+        self.phase = Phase::Busy;
+        match opened? {
+            Response::Db { id: 0 } => {}
+            other => return Err(CallError::unexpected(&other)),
+        }
+        match self.response().await {
+            Ok(Response::Options(granted)) => {
+                self.options = granted;
+                self.state = ConnectionState::initial(last_insert_id);
+                Ok(())
+            }
+            answer => only_from_c(answer),
+        }
+    }
+
+    /// Asks the server to read its own copy of a database. Fails if it cannot do so at the moment.
+    pub(crate) async fn read_locally(&mut self, database: &str) -> Result<(), CallError> {
+        let freshness = self.sight.take_news().expect("the connection is new, and has a maximum staleness");
+        let name = Bytes::copy_from_slice(database.as_bytes());
+        match self.call(&Request::Reads(ReadRequest::Local { freshness, name })).await {
+            Ok(Response::Empty) => Ok(()),
+            answer => {
+                only_from_c(answer)?;
+                Err(CallError::Misuse("it runs C dqlite or an earlier release: read on the leader".into()))
+            }
+        }
+    }
+
+    /// Tells the server what the next statement accepts: the oldest state, and the longest wait.
+    pub(crate) fn set_limits(&mut self, deadline: Instant) -> Result<(), CallError> {
+        self.limit_wait(deadline);
+        let news = self.sight.take_news();
+        news.map_or(Ok(()), |freshness| self.push(&Request::Reads(ReadRequest::Age(freshness))))
+    }
+
+    /// Lets the next statement wait for other writers only so long that its refusal arrives before the
+    /// deadline. That names the cause, and a timeout would leave open whether the statement is committed.
+    fn limit_wait(&mut self, deadline: Instant) {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        let margin = answer_margin(remaining);
+        let max_wait = remaining.saturating_sub(margin);
+        if self.options.limits_waits && self.max_wait.is_none_or(|sent| sent.abs_diff(max_wait) > margin / 4)
+        {
+            let wait_ms = max_wait.as_millis().try_into().unwrap_or(u32::MAX);
+            self.max_wait = self.push(&Request::Patience { wait_ms }).ok().map(|()| max_wait);
+        }
+    }
+
+    /// Sends a request and returns the response, for ROWS the first frame.
+    pub(crate) async fn call(&mut self, request: &Request) -> Result<Response, CallError> {
+        self.push(request)?;
+        self.send(false).await?;
+        self.response().await
+    }
+
+    /// Executes a prepared statement and returns the response, for ROWS the first frame.
+    async fn run_prepared(
+        &mut self,
+        kind: RequestType,
+        sql: &str,
+        params: &[Value],
+    ) -> Result<Response, CallError> {
+        let prepared = self.prepared(sql).await.map_err(CallError::before_execution)?;
+        if params.len() as u64 != prepared.params {
+            let text = format!("the statement has {} parameters, {} given", prepared.params, params.len());
+            return Err(CallError::Misuse(text));
+        }
+        if !self.options.exact_values {
+            value::check(params)?;
+        }
+        let params = params.iter().map(Value::encoded);
+        self.push_with(|out| request::encode_execution(kind, prepared.id, params, out))?;
+        self.send(true).await?;
+        self.response().await
+    }
+
+    /// Executes a statement and returns the first frame of its rows.
+    pub(crate) async fn query(&mut self, sql: &str, params: &[Value]) -> Result<Rows, CallError> {
+        rows_in(self.run_prepared(RequestType::Query, sql, params).await?)
+    }
+
+    /// Returns the next frame of rows. Must be called after a frame that is not the last one.
+    pub(crate) async fn more_rows(&mut self) -> Result<Rows, CallError> {
+        if !self.is_sending_rows() {
+            return Err(CallError::not_sent("the result has ended with an error"));
+        }
+        rows_in(self.response().await?)
+    }
+
+    /// Executes a text of any number of statements that return no rows.
+    async fn run_text(&mut self, sql: &str) -> Result<Response, CallError> {
+        let sql = Bytes::copy_from_slice(sql.as_bytes());
+        self.push(&Request::ExecSql(Sql { db: 0, sql, schema: Schema::V0, params: Params::none() }))?;
+        self.send(true).await?;
+        self.response().await
+    }
+
+    /// Executes a statement with the request that every server replicates, and returns the wanted rows.
+    pub(crate) async fn run(&mut self, statement: &Statement<'_>) -> Result<RowBatch, CallError> {
+        let Statement { sql, outline, params, want, origin } = *statement;
+        let avoids_query = want == Want::Nothing && outline.may_lack_columns && !self.options.reports_state;
+        if !outline.yields_rows || avoids_query || want == Want::Counters {
+            let response = match origin {
+                Origin::Batch => self.run_text(sql).await?,
+                _ => self.run_prepared(RequestType::Exec, sql, params).await?,
+            };
+            return match response {
+                Response::Result(_) => Ok(RowBatch::default()),
+                other => Err(CallError::unexpected(&other)),
+            };
+        }
+        let mut rows = RowBatch::from(self.query(sql, params).await?);
+        for frame in 0_usize.. {
+            if want == Want::FirstFrame || rows.is_complete() {
+                break;
+            }
+            if frame % FRAMES_IN_A_ROW_MAX == 0 {
+                yield_now().await;
+            }
+            if rows.size() > COLLECTED_SIZE_MAX {
+                let text = "the result is too large for the memory: read it with `stream`";
+                return Err(CallError::Misuse(text.into()));
+            }
+            if want == Want::Nothing {
+                rows = RowBatch::default();
+            }
+            rows.push(self.more_rows().await?);
+        }
+        Ok(rows)
+    }
+
+    /// Ends a query whose rows were not all read. C servers send all rows before they notice the request.
+    pub(crate) async fn interrupt(&mut self) -> Result<(), CallError> {
+        self.push(&Request::Interrupt { db: 0 })?;
+        self.send(false).await?;
+        loop {
+            match self.response().await {
+                Ok(Response::Empty) => return Ok(()),
+                // An EMPTY follows in either case.
+                Ok(Response::Rows(_)) | Err(CallError::Refused(_)) => self.phase = Phase::Busy,
+                other => {
+                    self.phase = Phase::Busy;
+                    return Err(CallError::unexpected(&other?));
+                }
+            }
+        }
+    }
+
+    /// Asks for the files of a database. They must all be read with [`ServerConnection::next_part`]. Returns their
+    /// position unless the server runs C dqlite.
+    pub(crate) async fn dump(
+        &mut self,
+        database: &str,
+    ) -> Result<(Option<Position>, FilesDecoder), CallError> {
+        let name = Bytes::copy_from_slice(database.as_bytes());
+        // With a wait, the server confirms that it is the leader and has the newest state.
+        let with_position = Request::Changes { after: Position::NONE, wait_ms: 1, name: name.clone() };
+        let Some(mut files) = self.files(&with_position).await? else {
+            let files = self.files(&Request::Dump { name }).await?;
+            return Ok((None, files.ok_or_else(|| invalid("there are no files"))?));
+        };
+        let mut position = Vec::new();
+        while position.len() < Position::SIZE {
+            match self.next_part(&mut files).await? {
+                FilesPart::File if position.is_empty() => {}
+                FilesPart::Content(piece) => position.extend_from_slice(&piece),
+                _ => return Err(invalid("the copy has no position")),
+            }
+        }
+        let position = Position::decode(&mut Reader::new(position.into())).map_err(invalid)?;
+        Ok((Some(position), files))
+    }
+
+    /// Returns the changes of a database after a position. If there are none, the server waits for the
+    /// first.
+    pub(crate) async fn changes(
+        &mut self,
+        database: &str,
+        after: Position,
+        wait: Duration,
+    ) -> Result<Changes, CallError> {
+        let name = Bytes::copy_from_slice(database.as_bytes());
+        let wait_ms = wait.as_millis() as u64;
+        match self.call(&Request::Changes { after, wait_ms, name }).await {
+            Ok(Response::Changes(changes)) => Ok(changes),
+            answer => {
+                only_from_c(answer)?;
+                let text = "changes need servers of this library, and the leader runs C dqlite";
+                Err(CallError::Misuse(text.into()))
+            }
+        }
+    }
+
+    /// Sends a request whose response has files. Returns `None` if the server does not know it.
+    async fn files(&mut self, request: &Request) -> Result<Option<FilesDecoder>, CallError> {
+        self.push(request)?;
+        self.send(false).await?;
+        let header = loop {
+            match self.received.first_chunk() {
+                Some(header) => break Header::decode(*header),
+                None => self.fill(HEADER_SIZE).await.map_err(|error| lost(&error))?,
+            }
+        };
+        match FilesDecoder::new(header) {
+            Some(files) => {
+                self.received.advance(HEADER_SIZE);
+                Ok(Some(files))
+            }
+            None => only_from_c(self.response().await).map(|()| None),
+        }
+    }
+
+    /// Returns the next part of the files of a database.
+    pub(crate) async fn next_part(&mut self, files: &mut FilesDecoder) -> Result<FilesPart, CallError> {
+        loop {
+            match files.next(&mut self.received).map_err(invalid)? {
+                FilesPart::Incomplete => {
+                    self.received.reserve(DUMP_RECEIVE_SIZE);
+                    self.fill(1).await.map_err(|error| lost(&error))?;
+                }
+                FilesPart::End => {
+                    self.phase = Phase::Ready;
+                    return Ok(FilesPart::End);
+                }
+                part => return Ok(part),
+            }
+        }
+    }
+
+    /// Returns the number of parameters of a statement.
+    pub(crate) async fn parameters(&mut self, sql: &str) -> Result<usize, CallError> {
+        Ok(self.prepared(sql).await?.params as usize)
+    }
+
+    /// Returns a prepared statement, which it prepares if this is its first use.
+    async fn prepared(&mut self, sql: &str) -> Result<Prepared, CallError> {
+        match self.statements.iter().position(|(text, _)| **text == *sql) {
+            Some(position) => {
+                self.statements[..=position].rotate_right(1);
+                Ok(self.statements[0].1)
+            }
+            None => match self.prepare_new(sql).await {
+                // C dqlite 1.11 prepares statements before it has applied its log, so that a new leader may
+                // not know a table yet (canonical/dqlite#210). It applies the log before it executes any
+                // statement.
+                Err(CallError::Refused(_)) if self.is_ready() && self.executions == 0 => {
+                    self.run_text("SELECT 1 WHERE 0").await?;
+                    self.prepare_new(sql).await
+                }
+                prepared => prepared,
+            },
+        }
+    }
+
+    async fn prepare_new(&mut self, sql: &str) -> Result<Prepared, CallError> {
+        refuse_nul(sql)?;
+        if self.statements.len() >= CACHED_STATEMENTS_MAX {
+            self.unneeded.extend(self.statements.pop().map(|(_, statement)| statement.id));
+        }
+        let finalized = std::mem::take(&mut self.unneeded);
+        for statement in &finalized {
+            self.push(&Request::Finalize { db: 0, statement: *statement })?;
+        }
+        // Schema 0 refuses a text with several statements, and is known to all releases of dqlite.
+        let text = Bytes::copy_from_slice(sql.as_bytes());
+        // The connection is lost if it cannot send the text, because other requests may be in the buffer.
+        self.phase = Phase::Busy;
+        self.push(&Request::Prepare { db: 0, sql: text, schema: Schema::V0 })?;
+        self.send(false).await?;
+        for _ in finalized {
+            let finalized = self.response().await;
+            // The response to PREPARE follows.
+            self.phase = Phase::Busy;
+            finalized?;
+        }
+        let Stmt { id, params, .. } = match self.response().await? {
+            Response::Stmt(stmt) => stmt,
+            other => return Err(CallError::unexpected(&other)),
+        };
+        let prepared = Prepared { id, params };
+        if sql.len() <= CACHED_TEXT_MAX {
+            self.statements.insert(0, (sql.into(), prepared));
+        } else {
+            self.unneeded.push(id);
+        }
+        Ok(prepared)
+    }
+
+    /// Adds a request to those that are sent next.
+    fn push(&mut self, request: &Request) -> Result<(), CallError> {
+        if let Request::Prepare { sql, .. } | Request::ExecSql(Sql { sql, .. }) = request {
+            // Otherwise the NUL after a long text would double the size of the buffer.
+            self.out.reserve(sql.len() + 4 * HEADER_SIZE);
+        }
+        self.push_with(|out| request.encode(out))
+    }
+
+    /// Adds the request that a function encodes. Refuses one for which the server would close the connection,
+    /// because that looks like a failure after which the request can be retried.
+    fn push_with(
+        &mut self,
+        encode: impl FnOnce(&mut BytesMut) -> Result<(), EncodeError>,
+    ) -> Result<(), CallError> {
+        let start = self.out.len();
+        encode(&mut self.out).map_err(|error| CallError::Misuse(error.to_string()))?;
+        let size = (self.out.len() - start - HEADER_SIZE) as u64;
+        if size > REQUEST_SIZE_MAX {
+            // Otherwise the buffer would keep the memory of the request.
+            self.out = BytesMut::from(&self.out[..start]);
+            let text = format!("the request has {size} bytes, and servers accept at most {REQUEST_SIZE_MAX}");
+            return Err(CallError::Misuse(text));
+        }
+        let header = self.out[start..].first_chunk().map(|header| Header::decode(*header));
+        self.executions += u64::from(header.is_some_and(Header::executes_sql));
+        Ok(())
+    }
+
+    /// Sends the requests. `executes_sql` is about the last one.
+    async fn send(&mut self, executes_sql: bool) -> Result<(), CallError> {
+        self.phase = Phase::Busy;
+        self.sent = Sent::NoStatement;
+        if executes_sql {
+            self.has_failed = false;
+            self.sent_at = Instant::now();
+        }
+        // Requests whose sending is cancelled must not be sent with the next one.
+        let mut out = std::mem::take(&mut self.out);
+        // After an error the last bytes are missing, so the server cannot execute the last request.
+        self.stream.write_all(&out).await.map_err(|error| lost(&error).before_execution())?;
+        // The buffer does not keep the memory of a large request.
+        if out.len() <= RECEIVE_SIZE {
+            out.clear();
+            self.out = out;
+        }
+        if executes_sql {
+            self.sent = Sent::Statement(self.tracking.map(|tracking| tracking.ticket(self.executions)));
+        }
+        self.stream.flush().await.map_err(|error| lost(&error))
+    }
+
+    /// Sends a part of an encoded request that executes no SQL.
+    pub(crate) async fn send_part(&mut self, part: BytesMut) -> Result<(), CallError> {
+        self.out.unsplit(part);
+        self.send(false).await
+    }
+
+    /// Reads the next response, and the state before it.
+    pub(crate) async fn response(&mut self) -> Result<Response, CallError> {
+        let response = loop {
+            let (header, body) = self.frame().await.map_err(|error| lost(&error))?;
+            if header.kind == ResponseType::Rows as u8 {
+                break Response::Rows(self.rows(body)?);
+            }
+            match Response::decode(header, body, ClusterFormat::V1).map_err(invalid)? {
+                Response::State(state) => self.state = state,
+                Response::Seen(seen) => self.sight.note(seen),
+                Response::Tracking(tracking) => self.tracking = Some(tracking),
+                response => break response,
+            }
+        };
+        if self.has_sent_statement() && !self.options.reports_seen {
+            self.sight.note_unknown();
+        }
+        if matches!(&response, Response::Rows(rows) if rows.end() == Some(RowsEnd::Part)) {
+            self.phase = Phase::SendingRows;
+            return Ok(response);
+        }
+        self.phase = Phase::Ready;
+        self.used_at = Instant::now();
+        if let Response::Result(result) = response {
+            self.last_result = result;
+        }
+        let answer = refusal_as_error(response);
+        if let Err(CallError::Refused(error)) = &answer {
+            self.has_failed = true;
+            if error.ends_connection() {
+                self.phase = Phase::Busy;
+            }
+        }
+        if self.has_sent_statement() && !answer.as_ref().is_err_and(CallError::is_in_doubt) {
+            self.sent = Sent::Statement(None);
+        }
+        answer
+    }
+
+    /// Decodes a frame of rows. Keeps the names of its columns for the next one, which mostly has the same.
+    fn rows(&mut self, body: Bytes) -> Result<Rows, CallError> {
+        let mut rows = Rows::decode_after(Reader::new(body), &self.columns).map_err(invalid)?;
+        if !Arc::ptr_eq(&rows.columns, &self.columns) {
+            // Copies, because the names would keep the memory of the whole frame.
+            self.columns = rows.columns.iter().map(|name| Bytes::copy_from_slice(name)).collect();
+            rows.columns = self.columns.clone();
+        }
+        Ok(rows)
+    }
+
+    async fn frame(&mut self) -> io::Result<(Header, Bytes)> {
+        let (header, size) = loop {
+            match first_frame(&self.received, RESPONSE_SIZE_MAX) {
+                Ok(Frame::Complete(header, size)) => break (header, size),
+                Ok(Frame::Missing(size)) => self.fill(size).await?,
+                Err(_) => return Err(io::Error::other("a response is too large")),
+            }
+        };
+        self.received.advance(HEADER_SIZE);
+        let body = self.received.split_to(size).freeze();
+        if size > RECEIVE_SIZE {
+            // Otherwise the buffer would keep the memory of a large response.
+            self.received = BytesMut::from(&self.received[..]);
+        }
+        Ok((header, body))
+    }
+
+    /// Reads some bytes. Memory grows with the bytes received, not with the size in a header.
+    fn fill(&mut self, missing: usize) -> impl Future<Output = io::Result<()>> + Send {
+        if self.received.capacity() - self.received.len() < missing.min(RECEIVE_SIZE) {
+            self.received.reserve(missing.min(self.received.len()).max(RECEIVE_SIZE));
+        }
+        async {
+            match self.stream.read_buf(&mut self.received).await? {
+                0 => Err(end_of_stream(&self.received)),
+                _ => Ok(()),
+            }
+        }
+    }
+}

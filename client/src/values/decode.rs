@@ -1,0 +1,496 @@
+//! Conversion of rows and their values into Rust types, by `serde`.
+
+use std::fmt;
+
+use bytes::Bytes;
+use serde::de::value::SeqDeserializer;
+use serde::de::{DeserializeOwned, DeserializeSeed, IntoDeserializer, MapAccess, SeqAccess, Visitor};
+use serde::{Deserialize, Deserializer, forward_to_deserialize_any};
+
+use super::error::Error;
+use super::types;
+use super::value::{Cell, Value};
+
+/// Name by which [`Value`] asks a row for its only value. Asked for anything, a row is a map of its columns.
+const ANY_VALUE: &str = "dqlite::Value";
+
+/// Converts a row.
+pub(super) fn row<T: DeserializeOwned>(names: &[Bytes], cells: &[Cell]) -> Result<T, Error> {
+    T::deserialize(RowDeserializer { names, cells }).map_err(|problem| match (problem, names) {
+        (Problem::MissingField(field), _) => {
+            let names: Vec<_> = names.iter().map(|name| String::from_utf8_lossy(name)).collect();
+            Error::Decode(format!("missing field `{field}`; the columns are {}", names.join(", ")))
+        }
+        (problem @ Problem::Value(_), [name]) => Error::Decode(problem.in_column(name).to_string()),
+        (problem, _) => Error::Decode(problem.to_string()),
+    })
+}
+
+/// Converts the value of a column.
+pub(super) fn column<T: DeserializeOwned>(name: &[u8], cell: &Cell) -> Result<T, Error> {
+    let value = T::deserialize(CellDeserializer::new(cell));
+    value.map_err(|problem| Error::Decode(problem.in_column(name).to_string()))
+}
+
+/// Value that does not fit, as `serde` describes it.
+#[derive(Debug, thiserror::Error)]
+enum Problem {
+    #[error("{0}")]
+    Value(String),
+    #[error("missing field `{0}`")]
+    MissingField(&'static str),
+    /// Problem whose text says where it is.
+    #[error("{0}")]
+    Placed(String),
+}
+
+impl Problem {
+    fn in_column(self, name: &[u8]) -> Problem {
+        Problem::Placed(format!("column {}: {self}", String::from_utf8_lossy(name)))
+    }
+}
+
+impl serde::de::Error for Problem {
+    fn custom<T: fmt::Display>(text: T) -> Problem {
+        Problem::Value(text.to_string())
+    }
+
+    fn missing_field(field: &'static str) -> Problem {
+        Problem::MissingField(field)
+    }
+}
+
+/// Source of a whole row. Structs and maps see the names of the columns.
+#[derive(Clone, Copy)]
+struct RowDeserializer<'a> {
+    names: &'a [Bytes],
+    cells: &'a [Cell],
+}
+
+impl<'a> RowDeserializer<'a> {
+    fn only_cell(self) -> Result<CellDeserializer<'a>, Problem> {
+        match self.cells {
+            [cell] => Ok(CellDeserializer::new(cell)),
+            cells => Err(Problem::Placed(format!(
+                "a row of {} columns is no single value: use a tuple or a struct",
+                cells.len()
+            ))),
+        }
+    }
+
+    /// Whether `T` is one value, although it asks for anything, or for a tuple or a list.
+    fn is_one_value<T>(&self) -> bool {
+        #[cfg(feature = "time")]
+        if types::time::has::<T>() {
+            return true;
+        }
+        #[cfg(feature = "serde_json")]
+        if types::json::is_any::<T>() {
+            return self.cells.len() == 1;
+        }
+        types::is::<T, Vec<u8>>()
+            && matches!(self.cells, [Cell::Blob(_) | Cell::Text(_) | Cell::SizedText(_)])
+    }
+
+    fn columns(&self) -> Columns<'a> {
+        Columns { row: *self, next: 0, keeps_text: false }
+    }
+
+    /// Returns the columns for a map or a list of them. If its values may be any JSON, no type says which
+    /// columns have JSON, so texts stay texts.
+    #[cfg_attr(not(feature = "serde_json"), allow(clippy::extra_unused_type_parameters))]
+    fn columns_for<T>(&self) -> Columns<'a> {
+        #[cfg(feature = "serde_json")]
+        if types::json::contains_any::<T>() {
+            return Columns { keeps_text: true, ..self.columns() };
+        }
+        self.columns()
+    }
+}
+
+macro_rules! from_only_cell {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+            self.only_cell()?.$method(visitor)
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for RowDeserializer<'_> {
+    type Error = Problem;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        match self.is_one_value::<V::Value>() {
+            true => self.only_cell()?.deserialize_any(visitor),
+            false => visitor.visit_map(self.columns_for::<V::Value>()),
+        }
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        visitor.visit_map(self.columns())
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        match self.is_one_value::<V::Value>() {
+            true => self.only_cell()?.deserialize_seq(visitor),
+            false => visitor.visit_seq(self.columns_for::<V::Value>()),
+        }
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, len: usize, visitor: V) -> Result<V::Value, Problem> {
+        if self.is_one_value::<V::Value>() {
+            return self.only_cell()?.deserialize_tuple(len, visitor);
+        }
+        if len != self.cells.len() {
+            return Err(Problem::Placed(format!(
+                "the row has {} columns, the tuple {len}",
+                self.cells.len()
+            )));
+        }
+        visitor.visit_seq(self.columns())
+    }
+
+    fn deserialize_tuple_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        len: usize,
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        self.deserialize_tuple(len, visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        match name {
+            ANY_VALUE => visitor.visit_newtype_struct(self.only_cell()?),
+            _ => visitor.visit_newtype_struct(self),
+        }
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        self.only_cell()?.deserialize_enum(name, variants, visitor)
+    }
+
+    from_only_cell! {
+        deserialize_bool deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128
+        deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32
+        deserialize_f64 deserialize_char deserialize_str deserialize_string deserialize_bytes
+        deserialize_byte_buf deserialize_option
+    }
+
+    forward_to_deserialize_any! { unit unit_struct map identifier ignored_any }
+}
+
+/// Columns of a row, one after the other.
+struct Columns<'a> {
+    row: RowDeserializer<'a>,
+    next: usize,
+    keeps_text: bool,
+}
+
+impl<'de> SeqAccess<'de> for Columns<'_> {
+    type Error = Problem;
+
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Problem> {
+        let Some(cell) = self.row.cells.get(self.next) else { return Ok(None) };
+        let name = &self.row.names[self.next];
+        self.next += 1;
+        seed.deserialize(CellDeserializer(cell, self.keeps_text))
+            .map(Some)
+            .map_err(|problem| problem.in_column(name))
+    }
+
+    fn size_hint(&self) -> Option<usize> {
+        Some(self.row.cells.len() - self.next)
+    }
+}
+
+impl<'de> MapAccess<'de> for Columns<'_> {
+    type Error = Problem;
+
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Problem> {
+        let Some(name) = self.row.names.get(self.next) else { return Ok(None) };
+        seed.deserialize(String::from_utf8_lossy(name).into_deserializer()).map(Some)
+    }
+
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Problem> {
+        self.next_element_seed(seed)?.ok_or_else(|| Problem::Placed("a value without a key".into()))
+    }
+}
+
+/// Source of a single value, and whether a text stays one even for the type of any JSON.
+struct CellDeserializer<'a>(&'a Cell, #[cfg_attr(not(feature = "serde_json"), allow(dead_code))] bool);
+
+impl<'a> CellDeserializer<'a> {
+    fn new(cell: &'a Cell) -> CellDeserializer<'a> {
+        CellDeserializer(cell, false)
+    }
+
+    fn visit_stored<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        match self.0 {
+            _ if self.is_null() => visitor.visit_unit(),
+            Cell::Integer(n) | Cell::UnixTime(n) | Cell::Boolean(n) => visitor.visit_i64(*n),
+            Cell::Float(x) => visitor.visit_f64(*x),
+            Cell::Text(text) | Cell::SizedText(text) | Cell::Iso8601(text) => match std::str::from_utf8(text)
+            {
+                Ok(text) => visitor.visit_str(text),
+                Err(_) => Err(Problem::Value("the text is not valid UTF-8: read it as bytes".into())),
+            },
+            Cell::Blob(blob) => visitor.visit_bytes(blob),
+            Cell::Null | Cell::NullBoolean => visitor.visit_unit(),
+        }
+    }
+
+    /// Passes the JSON in a text on. Without the feature, and for other values, passes the value itself.
+    fn visit_json<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        #[cfg(feature = "serde_json")]
+        if let Some(json) = types::json::parse(self.0) {
+            return json.map_err(Problem::Value)?.deserialize_any(visitor).map_err(serde::de::Error::custom);
+        }
+        self.visit_stored(visitor)
+    }
+
+    /// Whether the value is NULL. In a column of dates, the protocol sends NULL as an empty text.
+    fn is_null(&self) -> bool {
+        match self.0 {
+            Cell::Null | Cell::NullBoolean => true,
+            Cell::Iso8601(text) => text.is_empty(),
+            _ => false,
+        }
+    }
+}
+
+/// Returns a date or time in the form that `T` reads, if `T` is a type of chrono or jiff and the cell has
+/// one that fits.
+#[cfg(any(feature = "chrono", feature = "jiff"))]
+fn time_as_text<T>(cell: &Cell) -> Option<String> {
+    let forms = [
+        #[cfg(feature = "chrono")]
+        types::chrono::form::<T>(),
+        #[cfg(feature = "jiff")]
+        types::jiff::form::<T>(),
+    ];
+    let form = forms.into_iter().flatten().next()?;
+    types::moment::Moment::of(cell, form).map(|moment| moment.text(form))
+}
+
+/// Numbers, for which NULL in a BOOLEAN column is 0. C servers send 0 there, and programs rely on it.
+macro_rules! numbers {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+            match self.0 {
+                Cell::NullBoolean => visitor.visit_i64(0),
+                _ => self.deserialize_any(visitor),
+            }
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for CellDeserializer<'_> {
+    type Error = Problem;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        #[cfg(feature = "serde_json")]
+        if types::json::is_any::<V::Value>() && !self.1 {
+            return self.visit_json(visitor);
+        }
+        #[cfg(feature = "time")]
+        if let Some(numbers) = types::time::numbers::<V::Value>(self.0) {
+            return visitor.visit_seq(SeqDeserializer::new(numbers.into_iter()));
+        }
+        self.visit_stored(visitor)
+    }
+
+    fn deserialize_str<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        #[cfg(any(feature = "chrono", feature = "jiff"))]
+        if let Some(text) = time_as_text::<V::Value>(self.0) {
+            return visitor.visit_str(&text);
+        }
+        self.visit_stored(visitor)
+    }
+
+    fn deserialize_map<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        self.visit_json(visitor)
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        self.visit_json(visitor)
+    }
+
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        if self.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
+    }
+
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        match self.0 {
+            Cell::Integer(n) | Cell::Boolean(n) => visitor.visit_bool(*n != 0),
+            Cell::NullBoolean => visitor.visit_bool(false),
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        match self.0 {
+            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes)
+                if !self.is_null() =>
+            {
+                visitor.visit_bytes(bytes)
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_byte_buf<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        self.deserialize_bytes(visitor)
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        #[cfg(feature = "serde_json")]
+        if types::json::is_list::<V::Value>() && matches!(self.0, Cell::Text(_)) {
+            return self.visit_json(visitor);
+        }
+        match self.0 {
+            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes)
+                if !self.is_null() =>
+            {
+                SeqDeserializer::new(bytes.iter().copied().map(Byte)).deserialize_any(visitor)
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    fn deserialize_tuple<V: Visitor<'de>>(self, _: usize, visitor: V) -> Result<V::Value, Problem> {
+        // The bytes of a text are not the numbers of a date.
+        #[cfg(feature = "time")]
+        if types::time::has::<V::Value>() {
+            return self.deserialize_any(visitor);
+        }
+        self.deserialize_seq(visitor)
+    }
+
+    fn deserialize_newtype_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        visitor.visit_newtype_struct(self)
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        name: &'static str,
+        variants: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, Problem> {
+        match self.0 {
+            Cell::Text(text) => {
+                String::from_utf8_lossy(text).into_deserializer().deserialize_enum(name, variants, visitor)
+            }
+            _ => self.deserialize_any(visitor),
+        }
+    }
+
+    numbers! {
+        deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u8
+        deserialize_u16 deserialize_u32 deserialize_u64 deserialize_u128 deserialize_f32 deserialize_f64
+    }
+
+    forward_to_deserialize_any! {
+        char string unit unit_struct tuple_struct identifier ignored_any
+    }
+}
+
+/// Byte of a text or a blob that is read as a list. It is no wider number: a list of those would be the codes
+/// of the characters of `[1,2]`.
+struct Byte(u8);
+
+impl IntoDeserializer<'_, Problem> for Byte {
+    type Deserializer = Byte;
+
+    fn into_deserializer(self) -> Byte {
+        self
+    }
+}
+
+macro_rules! wider_numbers {
+    ($($method:ident)*) => {
+        $(fn $method<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Problem> {
+            let remedy = "read it as Vec<u8>, or JSON from text with the feature serde_json";
+            Err(Problem::Value(format!("the value is a list of bytes: {remedy}")))
+        })*
+    };
+}
+
+impl<'de> Deserializer<'de> for Byte {
+    type Error = Problem;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
+        visitor.visit_u8(self.0)
+    }
+
+    wider_numbers! {
+        deserialize_i16 deserialize_i32 deserialize_i64 deserialize_i128 deserialize_u16 deserialize_u32
+        deserialize_u64 deserialize_u128 deserialize_f32 deserialize_f64
+    }
+
+    forward_to_deserialize_any! {
+        bool i8 u8 char str string bytes byte_buf option unit unit_struct newtype_struct seq tuple
+        tuple_struct map struct enum identifier ignored_any
+    }
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Value, D::Error> {
+        struct Any;
+        impl<'de> Visitor<'de> for Any {
+            type Value = Value;
+
+            fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.write_str("a value of SQLite")
+            }
+
+            fn visit_newtype_struct<D: Deserializer<'de>>(self, inner: D) -> Result<Value, D::Error> {
+                inner.deserialize_any(Any)
+            }
+
+            fn visit_unit<E>(self) -> Result<Value, E> {
+                Ok(Value::Null)
+            }
+
+            fn visit_i64<E>(self, n: i64) -> Result<Value, E> {
+                Ok(Value::Integer(n))
+            }
+
+            fn visit_f64<E>(self, x: f64) -> Result<Value, E> {
+                Ok(Value::Float(x))
+            }
+
+            fn visit_str<E>(self, text: &str) -> Result<Value, E> {
+                Ok(Value::Text(text.to_owned()))
+            }
+
+            fn visit_bytes<E>(self, blob: &[u8]) -> Result<Value, E> {
+                Ok(Value::Blob(Bytes::copy_from_slice(blob)))
+            }
+        }
+        deserializer.deserialize_newtype_struct(ANY_VALUE, Any)
+    }
+}

@@ -1,0 +1,79 @@
+//! JSON, stored as text, which sqlx, rusqlite and SQLite's JSON functions read.
+
+use std::any::type_name;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
+
+use super::is;
+use crate::values::error::Error;
+use crate::values::value::{Cell, ToValue, Value};
+
+/// Column whose JSON text is read as a `T`. Fields that are structs, maps or lists need no such wrapper; a
+/// row of one column does, because its struct would stand for the whole row. [`Value::json`] makes the
+/// parameter. Needs the feature `serde_json`.
+///
+/// ```
+/// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
+/// use dqlite::{Json, Value, params};
+///
+/// db.execute("INSERT INTO notes (tags) VALUES (?)", params![Value::json(&["red", "new"])?]).await?;
+/// let Json(tags): Json<Vec<String>> = db.query_one("SELECT tags FROM notes", params![]).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Json<T>(pub T);
+
+impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Json<T>, D::Error> {
+        T::deserialize(serde_json::Value::deserialize(deserializer)?)
+            .map(Json)
+            .map_err(serde::de::Error::custom)
+    }
+}
+
+impl ToValue for serde_json::Value {
+    fn to_value(&self) -> Value {
+        Value::Text(self.to_string())
+    }
+}
+
+impl Value {
+    /// Returns anything that `serde` can write as JSON text. Needs the feature `serde_json`.
+    ///
+    /// # Errors
+    /// [`Error::Misuse`] if it has no form in JSON, like a map whose keys are lists.
+    pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Value, Error> {
+        let text = serde_json::to_string(value);
+        text.map(Value::Text).map_err(|error| Error::Misuse(format!("the parameter is no JSON: {error}")))
+    }
+}
+
+/// Whether `T` is the type for any JSON.
+pub(crate) fn is_any<T>() -> bool {
+    is::<T, serde_json::Value>()
+}
+
+/// Whether `T` is that type, or a collection of it.
+pub(crate) fn contains_any<T>() -> bool {
+    type_name::<T>().contains(type_name::<serde_json::Value>())
+}
+
+/// Whether the list or tuple `T` has other things than bytes.
+pub(crate) fn is_list<T>() -> bool {
+    let name = type_name::<T>();
+    let bytes = type_name::<Vec<u8>>();
+    !name.contains("u8") || name != bytes && name.starts_with(bytes.trim_end_matches("u8>"))
+}
+
+/// Returns the JSON in a text or a blob, or `None` for other values.
+pub(crate) fn parse(cell: &Cell) -> Option<Result<serde_json::Value, String>> {
+    let (text, remedy) = match cell {
+        Cell::Iso8601(text) if text.is_empty() => return None,
+        Cell::Text(text) | Cell::Iso8601(text) => (text, "read it as a String"),
+        Cell::Blob(blob) => (blob, "if it is JSONB, select it through json()"),
+        _ => return None,
+    };
+    Some(serde_json::from_slice(text).map_err(|error| format!("the value is no JSON ({error}): {remedy}")))
+}

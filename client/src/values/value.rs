@@ -1,0 +1,137 @@
+//! Values of parameters, and their conversion from Rust types.
+
+use bytes::Bytes;
+
+use super::error::CallError;
+use crate::wire::tuple;
+
+/// Received value. Texts and blobs are parts of the received message.
+pub type Cell = tuple::Value<Bytes>;
+
+/// Value of SQLite, as a parameter or from a row.
+#[derive(Debug, Clone, PartialEq, Default)]
+pub enum Value {
+    /// NULL.
+    #[default]
+    Null,
+    /// Integer of 64 bits.
+    Integer(i64),
+    /// Floating-point number. SQLite stores a NaN as NULL.
+    Float(f64),
+    /// Text. A parameter with a NUL character is refused if the leader runs C dqlite or an earlier release.
+    Text(String),
+    /// Blob. Copies of it share the memory.
+    Blob(Bytes),
+}
+
+/// Type that can be a parameter of a statement, see [`params!`](crate::params).
+///
+/// Integers of SQLite have a sign and 64 bits, so `u64` and `usize` are not among the types: convert them to
+/// `i64`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be a parameter of a statement",
+    note = "SQLite knows i64, f64, texts, blobs and NULL (None): convert u64 and usize to i64",
+    note = "dates, UUIDs and JSON need the feature chrono, jiff, time, uuid or serde_json of dqlite"
+)]
+pub trait ToValue {
+    /// Returns the value for SQLite.
+    fn to_value(&self) -> Value;
+}
+
+macro_rules! to_value {
+    ($($type:ty: $from:ident => $value:expr;)*) => {
+        $(impl ToValue for $type {
+            fn to_value(&self) -> Value {
+                let $from = self;
+                $value
+            }
+        })*
+    };
+}
+
+to_value! {
+    i64: n => Value::Integer(*n);
+    i32: n => Value::Integer((*n).into());
+    i16: n => Value::Integer((*n).into());
+    i8: n => Value::Integer((*n).into());
+    u32: n => Value::Integer((*n).into());
+    u16: n => Value::Integer((*n).into());
+    u8: n => Value::Integer((*n).into());
+    bool: is_true => Value::Integer((*is_true).into());
+    f64: x => Value::Float(*x);
+    f32: x => Value::Float((*x).into());
+    str: text => Value::Text(text.to_owned());
+    String: text => Value::Text(text.clone());
+    [u8]: blob => Value::Blob(Bytes::copy_from_slice(blob));
+    Vec<u8>: blob => Value::Blob(Bytes::copy_from_slice(blob));
+    Bytes: blob => Value::Blob(blob.clone());
+    Value: value => value.clone();
+}
+
+impl<const N: usize> ToValue for [u8; N] {
+    fn to_value(&self) -> Value {
+        self[..].to_value()
+    }
+}
+
+impl<T: ToValue> ToValue for Option<T> {
+    fn to_value(&self) -> Value {
+        self.as_ref().map_or(Value::Null, ToValue::to_value)
+    }
+}
+
+impl<T: ToValue + ?Sized> ToValue for &T {
+    fn to_value(&self) -> Value {
+        (**self).to_value()
+    }
+}
+
+/// Parameters of a statement, for the placeholders `?` in their order. The values are not moved.
+///
+/// ```
+/// use dqlite::{Value, params};
+///
+/// let name = String::from("Ada");
+/// assert_eq!(params![name, 36, None::<f64>], [Value::Text(name), Value::Integer(36), Value::Null]);
+/// ```
+#[macro_export]
+macro_rules! params {
+    () => { [] as [$crate::Value; 0] };
+    ($($value:expr),+ $(,)?) => { [$($crate::ToValue::to_value(&$value)),+] };
+}
+
+/// Checks parameters for a server without exact values, which would get only the part of a text before a NUL.
+pub(crate) fn check(values: &[Value]) -> Result<(), CallError> {
+    let nul = |value: &Value| matches!(value, Value::Text(text) if text.as_bytes().contains(&0));
+    if let Some(position) = values.iter().position(nul) {
+        let number = position + 1;
+        let text =
+            format!("parameter {number} is a text with a NUL, which the leader would cut: send it as a blob");
+        return Err(CallError::Misuse(text));
+    }
+    Ok(())
+}
+
+impl Value {
+    /// Returns the value for the protocol.
+    pub(crate) fn encoded(&self) -> tuple::Value<&[u8]> {
+        match self {
+            Value::Null => tuple::Value::Null,
+            Value::Integer(n) => tuple::Value::Integer(*n),
+            Value::Float(x) => tuple::Value::Float(*x),
+            Value::Text(text) => tuple::Value::exact_text(text.as_bytes()),
+            Value::Blob(blob) => tuple::Value::Blob(blob),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_with_a_nul_is_refused_and_not_cut() {
+        assert!(matches!(check(&crate::params!["a", "b\0c"]), Err(CallError::Misuse(_))));
+        assert!(check(&crate::params![b"b\0c", "a"]).is_ok());
+    }
+}
