@@ -180,7 +180,7 @@ void dqlite_client_close(struct dqlite_client *client);
 
 /**
  * Sets the time limit of each call in milliseconds. It includes the search for the leader, waiting for other
- * writers, and all repetitions. 0 restores the default of 20 seconds. An open transaction keeps the limit
+ * writers, and all retries. 0 restores the default of 20 seconds. An open transaction keeps the limit
  * with which it began.
  */
 DQLITE_API

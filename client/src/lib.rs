@@ -1,5 +1,5 @@
 //! Client of a cluster. Finds the leader, sends SQL to it, and finds the next one if it changes. Programs use
-//! it through the crate `dqlite`, which exports the part that is a public API. The rest changes without notice.
+//! it through the crate `dqlite`, which exports the public API. The rest changes without notice.
 //!
 //! A folder imports only from those below it:
 //!
@@ -42,16 +42,15 @@ pub use api::reads::ReadMode;
 pub use api::stream::RowStream;
 pub use api::transaction::Transaction;
 pub use api::watch::Watch;
-pub use routing::handle::Database;
+pub use routing::Database;
 pub use routing::server_list::store::{MemoryStore, ServerStore, YamlStore};
-pub use transport::dial::{Dialer, Transport};
-pub use values::error::{Cause, Error, MigrationError, SqlError};
-pub use values::params::{NamedParams, Params};
-pub use values::row::{ColumnIndex, Executed, Row};
-pub use values::server::Server;
+pub use transport::{Dialer, Transport};
 #[cfg(feature = "serde_json")]
-pub use values::types::json::Json;
-pub use values::value::{ToValue, Value};
+pub use values::Json;
+pub use values::{
+    Cause, ColumnIndex, Error, Executed, MigrationError, NamedParams, Params, Row, Server, SqlError, ToValue,
+    Value,
+};
 pub use wire::changes::{Change, Position};
 pub use wire::role::Role;
 
@@ -60,6 +59,6 @@ pub use wire::role::Role;
 pub use {
     api::{c_session, page_copy},
     routing::{census, server_list},
-    transport::waiting::WaitingStream,
-    values::{sql, value::Cell},
+    transport::WaitingStream,
+    values::{Cell, sql},
 };

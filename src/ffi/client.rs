@@ -215,14 +215,13 @@ pub unsafe extern "C" fn dqlite_client_close(client: *mut ClientHandle) {
 }
 
 /// Sets the time limit of each call in milliseconds. It includes the search for the leader, waiting for other
-/// writers, and all repetitions. 0 restores the default of 20 seconds. An open transaction keeps the limit
+/// writers, and all retries. 0 restores the default of 20 seconds. An open transaction keeps the limit
 /// with which it began.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, milliseconds: c_uint) -> c_int {
     call(client, |session, _| {
-        let default = Duration::from_millis(CALL_TIMEOUT_MS);
-        let timeout = Some(Duration::from_millis(milliseconds.into())).filter(|timeout| !timeout.is_zero());
-        session.set_timeout(timeout.unwrap_or(default));
+        let timeout_ms = if milliseconds == 0 { CALL_TIMEOUT_MS } else { milliseconds.into() };
+        session.set_timeout(Duration::from_millis(timeout_ms));
         Ok(())
     })
 }

@@ -230,7 +230,8 @@ impl Proxy {
 }
 
 fn forward(mut from: TcpStream, mut to: TcpStream, hides_options: bool) {
-    let (mut buffer, _) = ([0; 4096], to.set_nodelay(true));
+    let mut buffer = [0; 4096];
+    let _ = to.set_nodelay(true);
     while let Ok(size @ 1..) = from.read(&mut buffer) {
         // This is the format of OPTIONS, which becomes an unknown one.
         if let Some(start) = buffer[..size].windows(8).position(|word| word == b"\0snoitpo") {

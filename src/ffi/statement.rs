@@ -342,8 +342,10 @@ fn shown_text<'a>(cell: &Cell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [
 
 /// Returns the number in a text. Rust would also take the words "inf", "infinity" and "NaN" for numbers.
 fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
-    let text = std::str::from_utf8(text).ok().filter(|_| text.iter().any(u8::is_ascii_digit));
-    text?.trim().parse().ok()
+    if !text.iter().any(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.trim().parse().ok()
 }
 
 fn number(cell: &Cell) -> f64 {

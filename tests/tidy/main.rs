@@ -7,9 +7,11 @@ mod comments;
 mod compatibility;
 mod documents;
 mod header;
+mod imports;
 mod rust_api;
 
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -322,14 +324,20 @@ fn the_subjects_of_the_program_import_each_other_without_circles() {
     }
     imports.retain(|(from, to)| from != to);
     assert!(imports.contains(&("shell", "output")), "{imports:?}");
-    // Subjects that import nothing, or that nothing imports, are in no circle.
-    while let Some(&import) = imports.iter().find(|(from, to)| {
-        !imports.iter().any(|(next, _)| next == to) || !imports.iter().any(|(_, previous)| previous == from)
-    }) {
-        imports.remove(&import);
+    report("Circles of imports in cli/src", &circles(imports));
+}
+
+/// Returns the imports that are in a circle, or lead from one to another.
+fn circles<T: Ord + Clone + Display>(mut imports: BTreeSet<(T, T)>) -> Vec<String> {
+    // Whatever imports nothing, or is imported by nothing, is in no circle.
+    loop {
+        let (importers, imported): (BTreeSet<T>, BTreeSet<T>) = imports.iter().cloned().unzip();
+        let count = imports.len();
+        imports.retain(|(from, to)| importers.contains(to) && imported.contains(from));
+        if imports.len() == count {
+            return imports.iter().map(|(from, to)| format!("{from} imports {to}")).collect();
+        }
     }
-    let findings: Vec<String> = imports.iter().map(|(from, to)| format!("{from} imports {to}")).collect();
-    report("Circles of imports in cli/src", &findings);
 }
 
 #[test]

@@ -7,7 +7,6 @@
 //! A socket carries the rows of one statement at a time. If another statement needs it before they are all
 //! read, the rest of them is set aside: see [`CSession::set_rows_aside`].
 
-use std::future::Future;
 use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,17 +20,13 @@ use tokio::time::{Instant, timeout};
 
 use super::watch::Watch;
 use crate::config::COLLECTED_SIZE_MAX;
-use crate::execution::call::Call;
-use crate::execution::session::{Session, TransactionState};
-use crate::execution::user::User;
-use crate::routing::handle::Database;
-use crate::routing::pooled::PooledConnection;
-use crate::transport::clock::deadline_after;
-use crate::values::error::{CallError, Cause, Error};
-use crate::values::row::{Executed, Row, RowBatch};
+use crate::execution::{Call, Session, TransactionState, User};
+use crate::routing::{Database, PooledConnection};
+use crate::transport::deadline_after;
 use crate::values::sql::{Kind, Outline, is_plain_begin};
-use crate::values::statement::{BEGIN, Origin, Statement, Want};
-use crate::values::value::Value;
+use crate::values::{
+    BEGIN, CallError, Cause, Error, Executed, Origin, Row, RowBatch, Statement, Value, Want,
+};
 
 /// Longest time that closing a C client waits for a connect function, in milliseconds.
 const CLOSE_TIMEOUT_MS: u64 = 10_000;

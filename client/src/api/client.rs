@@ -5,11 +5,9 @@ use std::time::Duration;
 
 use crate::cluster_id::ClusterId;
 use crate::config::{CALL_TIMEOUT_MS, POOL_SIZE};
-use crate::routing::handle::Database;
-use crate::routing::locator::Locator;
-use crate::routing::pool::Pool;
 use crate::routing::server_list::store::ServerStore;
-use crate::transport::dial::Dialer;
+use crate::routing::{Database, Locator, Pool};
+use crate::transport::Dialer;
 
 /// Client of a cluster.
 ///
@@ -27,9 +25,10 @@ use crate::transport::dial::Dialer;
 /// ```
 ///
 /// # Administration
-/// The methods that change the cluster return [`Error::Sql`](crate::Error::Sql) if the leader refuses the change, and
-/// [`Error::NotCommitted`](crate::Error::NotCommitted) if no leader responds within the time limit. They return [`Error::Unknown`](crate::Error::Unknown) if the
-/// leadership ends meanwhile: [`Client::servers`] then shows whether the change was made.
+/// The methods that change the cluster return [`Sql`](crate::Error::Sql) if the leader refuses the change,
+/// and [`NotCommitted`](crate::Error::NotCommitted) if no leader responds within the time limit. They return
+/// [`Unknown`](crate::Error::Unknown) if the leadership ends meanwhile: [`Client::servers`] then shows
+/// whether the change was made.
 #[derive(Clone)]
 pub struct Client {
     pub(super) pool: Arc<Pool>,

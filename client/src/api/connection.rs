@@ -5,14 +5,9 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 
 use super::stream::{Holder, RowStream};
-use crate::execution::call::Call;
-use crate::execution::session::Session;
-use crate::execution::user::User;
-use crate::routing::handle::Database;
-use crate::values::error::{CallError, Error};
-use crate::values::params::Params;
-use crate::values::row::{Executed, Row, RowBatch, at_most_one};
-use crate::values::statement::{Statement, Want};
+use crate::execution::{Call, Session, User};
+use crate::routing::Database;
+use crate::values::{CallError, Error, Executed, Params, Row, RowBatch, Statement, Want, at_most_one};
 
 /// Connection to a database that behaves like one SQLite connection: settings and temporary tables last,
 /// transactions and savepoints are SQL statements, and row id and changes are those of its own statements.

@@ -4,17 +4,13 @@ use serde::de::DeserializeOwned;
 
 use super::stream::{Holder, RowStream};
 use super::transaction::{Owner, Transaction};
-use crate::execution::call::Call;
-use crate::execution::session::Session;
-use crate::execution::user::User;
-use crate::routing::handle::Database;
+use crate::execution::{Call, Session, User};
+use crate::routing::Database;
 use crate::rules::retry::Retry;
-use crate::values::error::{CallError, Error};
-use crate::values::params::Params;
-use crate::values::row::{Executed, Row, RowBatch, at_most_one};
 use crate::values::sql::{Control, Kind, Outline, Pragma, statements};
-use crate::values::statement::{BEGIN, Statement, Want};
-use crate::values::value::Value;
+use crate::values::{
+    BEGIN, CallError, Error, Executed, Params, Row, RowBatch, Statement, Value, Want, at_most_one,
+};
 
 impl Database {
     /// Executes one statement that returns no rows, and commits it.
@@ -34,10 +30,8 @@ impl Database {
         let statement = alone(sql, &values, Want::Nothing)?;
         let counted = statement.for_counters()?;
         if statement.outline.kind == Kind::Setting {
-            return self
-                .confirm_settings(&[statement])
-                .await
-                .map(|_| Executed { rows_affected: 0, last_insert_id: 0 });
+            self.confirm_settings(&[statement]).await?;
+            return Ok(Executed { rows_affected: 0, last_insert_id: 0 });
         }
         let mut session = Session::new(User::Statement);
         Call::new(self, &mut session).statement(&counted).await?;
@@ -162,11 +156,8 @@ impl Database {
         }
         let mut session = Session::new(User::Statement);
         let rows = Call::new(self, &mut session).statement(&statement).await?;
-        Ok(RowStream::new(
-            session.socket.take().map(|socket| Holder::Own(Box::new(socket))),
-            rows,
-            self.timeout,
-        ))
+        let socket = session.socket.take().map(|socket| Holder::Own(Box::new(socket)));
+        Ok(RowStream::new(socket, rows, self.timeout))
     }
 
     /// Executes a text of any number of statements on one connection, for instance a schema, and drops their

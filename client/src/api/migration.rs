@@ -3,12 +3,10 @@
 //! may start at once, and an attempt with an unknown outcome can be retried.
 
 use super::connection::Connection;
-use crate::routing::handle::Database;
+use crate::routing::Database;
 use crate::sql_tokens::next_token;
-use crate::values::error::{Cause, Error, MigrationError, SqlError};
 use crate::values::sql::{Kind, Pragma, statements};
-use crate::values::statement::BEGIN;
-use crate::values::value::ToValue;
+use crate::values::{BEGIN, Cause, Error, MigrationError, SqlError, ToValue};
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS main._dqlite_migrations \
     (version INTEGER PRIMARY KEY, sql TEXT NOT NULL, applied_at TEXT NOT NULL)";

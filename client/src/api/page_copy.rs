@@ -8,13 +8,11 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use crate::config::PAGE_SIZE;
-use crate::routing::handle::Database;
-use crate::routing::router::Peer;
+use crate::routing::{Database, Peer};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
 use crate::rules::retry::Retry;
-use crate::transport::clock::deadline_after;
-use crate::transport::connection::ServerConnection;
-use crate::values::error::{CallError, Cause, Error};
+use crate::transport::{ServerConnection, deadline_after};
+use crate::values::{CallError, Cause, Error};
 use crate::wire::failure::NOT_PERMITTED;
 use crate::wire::pages::{Commit, Committed, Current, Operation, PageRequest, Version};
 use crate::wire::request::Request;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::routing::handle::Database;
+use crate::routing::Database;
 use crate::wire::reads::ANY_AGE;
 
 /// Place where a [`Database`] reads, and how old the result may be. See [`Database::with_read_mode`].

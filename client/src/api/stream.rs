@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use crate::routing::pooled::PooledConnection;
-use crate::transport::clock::deadline_after;
-use crate::values::error::{CallError, Error};
-use crate::values::row::{Row, RowBatch};
+use crate::routing::PooledConnection;
+use crate::transport::deadline_after;
+use crate::values::{CallError, Error, Row, RowBatch};
 
 /// Result that the server sends while it is read. It takes the memory of one row, or of a few kilobytes if
 /// the rows are small.

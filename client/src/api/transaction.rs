@@ -6,16 +6,13 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::stream::{Holder, RowStream};
-use crate::execution::call::Call;
-use crate::execution::session::Session;
-use crate::execution::user::User;
-use crate::routing::handle::Database;
+use crate::execution::{Call, Session, User};
+use crate::routing::Database;
 use crate::rules::retry::Retry;
-use crate::values::error::{CallError, Error};
-use crate::values::params::Params;
-use crate::values::row::{Executed, Row, RowBatch, at_most_one};
 use crate::values::sql::{Control, Outline, outline, pieces};
-use crate::values::statement::{Statement, Want, refuse_nul};
+use crate::values::{
+    CallError, Error, Executed, Params, Row, RowBatch, Statement, Want, at_most_one, refuse_nul,
+};
 
 /// Open transaction. Dropping it rolls it back, by closing its connection.
 ///

@@ -9,13 +9,10 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::COMMIT_WAIT_MAX_MS;
-use crate::routing::handle::Database;
-use crate::routing::pool::Pool;
-use crate::routing::router::{Peer, Router};
+use crate::routing::{Database, Peer, Pool, Router};
 use crate::rules::retry::Retry;
-use crate::transport::connection::ServerConnection;
-use crate::values::error::{CallError, Cause, Error};
-use crate::values::row::RowBatch;
+use crate::transport::ServerConnection;
+use crate::values::{CallError, Cause, Error, RowBatch};
 
 /// Time between two questions to a leader that cannot wait.
 const POLL_PERIOD: Duration = Duration::from_millis(100);

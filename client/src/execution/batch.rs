@@ -6,9 +6,8 @@
 //! run outside, and divide the text into parts that are a transaction each.
 
 use super::user::User;
-use crate::values::error::CallError;
 use crate::values::sql::{Control, Kind, pieces, statements};
-use crate::values::statement::{BEGIN, Statement, Want, refuse_nul};
+use crate::values::{BEGIN, CallError, Statement, Want, refuse_nul};
 
 /// Returns the statements of a text.
 pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec<Statement<'_>>, CallError> {
@@ -35,8 +34,7 @@ pub(super) fn plan(sql: &str, is_in_transaction: bool, user: User) -> Result<Vec
     Ok(plan)
 }
 
-/// Returns the statements of a script. Statements that may commit are sent one by one, so that it is known which
-/// of them has failed.
+/// Plans a script. Statements that may commit are sent one by one, so that it is known which has failed.
 fn script<'a>(pieces: &[Statement<'a>], mut is_in_transaction: bool) -> Vec<Statement<'a>> {
     let mut plan = Vec::new();
     // A RELEASE ends a transaction that a SAVEPOINT has begun, which may have been before this text.

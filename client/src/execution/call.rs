@@ -16,13 +16,11 @@ use super::batch;
 use super::memory::Admission;
 use super::session::{Session, TransactionState};
 use super::user::User;
-use crate::routing::handle::Database;
+use crate::routing::Database;
 use crate::rules::outcome;
 use crate::rules::retry::Retry;
-use crate::values::error::{CallError, Cause, Error, SqlError};
-use crate::values::row::RowBatch;
 use crate::values::sql::Kind;
-use crate::values::statement::{BEGIN, Origin, Statement, Want};
+use crate::values::{BEGIN, CallError, Cause, Error, Origin, RowBatch, SqlError, Statement, Want};
 
 /// Number of statements after which a batch lets its caller look for an interruption. A socket that waits for
 /// its answers itself gives no occasion for that.

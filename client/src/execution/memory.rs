@@ -1,8 +1,7 @@
 //! State of a connection that the client remembers, to restore it on another socket or to report its loss.
 
-use crate::values::error::{Error, SqlError};
 use crate::values::sql::{Control, Kind, Outline, Pragma, created_name, has_unqualified_name};
-use crate::values::statement::Statement;
+use crate::values::{Error, SqlError, Statement};
 use crate::wire::response::ExecResult;
 
 /// Code for state that was lost with a socket: `SQLITE_ABORT`.

@@ -1,8 +1,12 @@
 //! The one path of SQL statements. `Database`, `Transaction`, `Connection` and the C client each make a
-//! [`Call`](call::Call) on a [`Session`](session::Session), and differ by their [`User`](user::User).
+//! [`Call`] on a [`Session`], and differ by their [`User`].
 
 mod batch;
-pub(crate) mod call;
+mod call;
 mod memory;
-pub(crate) mod session;
-pub(crate) mod user;
+mod session;
+mod user;
+
+pub(crate) use call::Call;
+pub(crate) use session::{Session, TransactionState};
+pub(crate) use user::User;

@@ -5,12 +5,9 @@ use tokio::time::Instant;
 
 use super::memory::{Admission, Memory, Temporary};
 use super::user::User;
-use crate::routing::handle::Database;
-use crate::routing::pooled::PooledConnection;
-use crate::values::error::{CallError, Cause, Error, SqlError};
-use crate::values::row::Row;
+use crate::routing::{Database, PooledConnection};
 use crate::values::sql::{Kind, Pragma, outline};
-use crate::values::statement::Statement;
+use crate::values::{CallError, Cause, Error, Row, SqlError, Statement};
 use crate::wire::failure::TRANSACTION_ENDED;
 use crate::wire::response::ExecResult;
 

@@ -14,7 +14,7 @@ use crate::routing::census::Listing;
 use crate::routing::search::{ANSWER_TIMEOUT, listing};
 use crate::rules::retry::Backoff;
 use crate::rules::silence::Silence;
-use crate::values::error::{CallError, Cause};
+use crate::values::{CallError, Cause};
 use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
@@ -169,11 +169,14 @@ impl<'a> Call<'a> {
     /// Takes the id that a server has told. Gives the server up if it belongs to another cluster.
     fn meet(&self, link: &Link, listed: &Listing) -> Result<(), Cause> {
         let refusal = self.database.with_entry(|entry| {
-            let refusal = entry.known.meet(&link.address, listed).err()?;
-            entry.forget_leader(&link.address);
-            Some(refusal)
+            let refusal = listed.check(entry.known.cluster).err();
+            match refusal {
+                Some(_) => entry.forget_leader(&link.address),
+                None => entry.known.cluster = listed.cluster().or(entry.known.cluster),
+            }
+            refusal
         });
-        refusal.map_or(Ok(()), Err)
+        refusal.map_or(Ok(()), |problem| Err(Cause::Connection(format!("{} {problem}", link.address))))
     }
 
     /// Connects to the leader. If the list `is_old`, a recovery may have left out the known one since, which

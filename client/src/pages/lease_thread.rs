@@ -22,7 +22,7 @@ use super::link::{Link, until};
 use super::now;
 use super::socket::{Socket, wait_for_any};
 use crate::routing::search::ANSWER_TIMEOUT;
-use crate::values::error::CallError;
+use crate::values::CallError;
 use crate::wire::pages::{Current, Operation};
 use crate::wire::response::Response;
 

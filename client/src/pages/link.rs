@@ -16,7 +16,7 @@ use crate::net::resolver;
 #[cfg(feature = "tls")]
 use crate::net::tls::{Tls, explained};
 use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
-use crate::values::error::{CallError, Cause};
+use crate::values::{CallError, Cause};
 use crate::wire::frame::HEADER_SIZE;
 use crate::wire::handshake::Protocol;
 use crate::wire::request::Request;

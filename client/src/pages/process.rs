@@ -1,4 +1,4 @@
-//! State of the process that a child of `fork` must not take over: its sockets, and the locks of certificates.
+//! State of the process that a child of `fork` must not take over: sockets, and the locks of certificates.
 
 use std::io;
 use std::os::fd::{AsFd, RawFd};

@@ -20,9 +20,8 @@ use crate::net::tls::Tls;
 use crate::routing::census::{Listing, has};
 use crate::routing::search::{ANSWER_TIMEOUT, Search, listing};
 use crate::routing::server_list::store::{ServerStore, YamlStore};
-use crate::transport::dial::Dialer;
-use crate::values::error::{CallError, Cause};
-use crate::values::server::Server;
+use crate::transport::Dialer;
+use crate::values::{CallError, Cause, Server};
 use crate::wire::request::Request;
 use crate::wire::role::Role;
 
@@ -34,15 +33,6 @@ pub(super) struct Known {
     pub(super) servers: Vec<Server>,
     /// Id that the URI names or that the process has met first, or the one that a recovery has made of it.
     pub(super) cluster: Option<ClusterId>,
-}
-
-impl Known {
-    /// Takes the id that a server has told. Fails if it is that of another cluster.
-    pub(super) fn meet(&mut self, address: &str, listing: &Listing) -> Result<(), Cause> {
-        listing.check(self.cluster).map_err(|problem| Cause::Connection(format!("{address} {problem}")))?;
-        self.cluster = listing.cluster().or(self.cluster);
-        Ok(())
-    }
 }
 
 /// Addresses that the URI names, and the method of connecting.
@@ -148,9 +138,8 @@ impl Route {
             let runtime = Builder::new_current_thread().enable_all().build().map_err(failed)?;
             runtime.block_on(async {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
-                let search =
-                    Search::among(&self.dialer, &self.named, known.servers.clone(), true, known.cluster);
-                let running = search.run(deadline, &self.is_contested);
+                let search = Search::among(&self.named, known.servers.clone(), true, known.cluster);
+                let running = search.run(&self.dialer, deadline, &self.is_contested);
                 let found = timeout_at(deadline, running).await.map_err(|_| Cause::Timeout)?;
                 Ok(found.map_err(cause)?.connection.address.clone())
             })
@@ -164,7 +153,7 @@ impl Route {
     }
 }
 
-/// Returns the event behind a failed request.
+/// Returns the cause of a failed request.
 pub(super) fn cause(error: CallError) -> Cause {
     match error {
         CallError::NotSent(cause) | CallError::Lost(cause) => cause,

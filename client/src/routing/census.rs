@@ -8,8 +8,7 @@
 use std::cmp::Reverse;
 
 use crate::cluster_id::{ClusterId, Kinship, Lineage, compare, lists_agree};
-use crate::values::row::Row;
-use crate::values::server::Server;
+use crate::values::{Row, Server};
 use crate::wire::role::Role;
 
 /// Knowledge of one server about its cluster.

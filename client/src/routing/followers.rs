@@ -12,10 +12,8 @@ use super::locator::Locator;
 use super::search::{ANSWER_TIMEOUT, listing_of};
 use crate::cluster_id::compare;
 use crate::config::SERVER_REFRESH_PERIOD_MS;
-use crate::transport::connection::ServerConnection;
-use crate::transport::horizon::{Horizon, Sight};
-use crate::values::error::{CallError, Cause, SqlError};
-use crate::values::server::Server;
+use crate::transport::{Horizon, ServerConnection, Sight};
+use crate::values::{CallError, Cause, Server, SqlError};
 use crate::wire::failure;
 use crate::wire::role::Role;
 

@@ -8,8 +8,8 @@ use super::pool::Pool;
 /// Database of a cluster. It is created by the first write.
 ///
 /// Copies are cheap and share the connections of their [`Client`](crate::Client). Every method finds the
-/// leader by itself, and retries a call that certainly changed nothing, until the time limit: see [`Error`](crate::Error).
-/// A future may be dropped at any time, which ends the call.
+/// leader by itself, and retries a call that certainly changed nothing, until the time limit: see
+/// [`Error`](crate::Error). A future may be dropped at any time, which ends the call.
 ///
 /// Each call may use another connection. So a statement that would change its connection is refused: a PRAGMA
 /// that changes a setting, CREATE TEMP and ATTACH. Use [`Database::connection`] for these, or

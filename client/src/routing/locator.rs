@@ -17,11 +17,8 @@ use super::search::{ANSWER_TIMEOUT, Found, Search, distinct, listing_of, table_o
 use super::server_list::store::ServerStore;
 use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::SERVER_REFRESH_PERIOD_MS;
-use crate::transport::connection::ServerConnection;
-use crate::transport::dial::Dialer;
-use crate::values::error::{CallError, Cause, SqlError};
-use crate::values::row::Row;
-use crate::values::server::Server;
+use crate::transport::{Dialer, ServerConnection};
+use crate::values::{CallError, Cause, Row, Server, SqlError};
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
@@ -136,8 +133,8 @@ impl Locator {
 
     /// Makes the client keep to the cluster that its servers decide for until `deadline`. Needs no leader.
     pub(crate) async fn choose_cluster(&self, deadline: Instant) {
-        let search = Search::among(&self.dialer, &self.named, self.servers().await, false, None);
-        if let Some(lineage) = Box::pin(search.lineage(deadline)).await {
+        let search = Search::among(&self.named, self.servers().await, false, None);
+        if let Some(lineage) = Box::pin(search.lineage(&self.dialer, deadline)).await {
             self.known.lock().lineage.get_or_insert(lineage);
         }
     }
@@ -277,8 +274,8 @@ impl Locator {
         let servers = self.servers().await;
         let is_followed = self.known.lock().updated.is_some();
         let cluster = self.known.lock().cluster();
-        let search = Search::among(&self.dialer, &self.named, servers, is_followed, cluster);
-        let Found { connection, listing } = search.run(deadline, &self.is_contested).await?;
+        let search = Search::among(&self.named, servers, is_followed, cluster);
+        let Found { connection, listing } = search.run(&self.dialer, deadline, &self.is_contested).await?;
         {
             let mut known = self.known.lock();
             known.meet(&connection.address, &listing)?;

@@ -2,10 +2,17 @@
 
 pub mod census;
 mod followers;
-pub(crate) mod handle;
-pub(crate) mod locator;
-pub(crate) mod pool;
-pub(crate) mod pooled;
-pub(crate) mod router;
+mod handle;
+mod locator;
+mod pool;
+mod pooled;
+mod router;
 pub(crate) mod search;
 pub mod server_list;
+
+pub use handle::Database;
+
+pub(crate) use locator::{Locator, confirm_leader};
+pub(crate) use pool::Pool;
+pub(crate) use pooled::PooledConnection;
+pub(crate) use router::{Peer, Router};

@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use super::followers::Followers;
 use super::locator::Locator;
 use super::router::Router;
-use crate::transport::connection::ServerConnection;
+use crate::transport::ServerConnection;
 
 /// Everything that the copies of a client and its databases share.
 pub(crate) struct Pool {

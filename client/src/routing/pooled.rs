@@ -13,11 +13,9 @@ use super::handle::Database;
 use super::pool::{Idle, Pool};
 use super::router::{Peer, Router};
 use crate::config::CONNECTION_CHECK_MS;
-use crate::transport::connection::ServerConnection;
-use crate::values::error::{CallError, Cause};
-use crate::values::row::{Row, RowBatch};
+use crate::transport::ServerConnection;
 use crate::values::sql::pieces;
-use crate::values::statement::{Statement, Want};
+use crate::values::{CallError, Cause, Row, RowBatch, Statement, Want};
 use crate::wire::request::Request;
 use crate::wire::rows::Rows;
 

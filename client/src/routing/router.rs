@@ -1,6 +1,6 @@
 //! Connects to the server that a call needs, and gives it up when it stays silent.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
@@ -14,9 +14,8 @@ use super::search::ANSWER_TIMEOUT;
 use crate::rules::outcome::{Told, told};
 use crate::rules::retry::Retry;
 use crate::rules::silence::Silence;
-use crate::transport::connection::ServerConnection;
-use crate::transport::horizon::Sight;
-use crate::values::error::{CallError, Cause};
+use crate::transport::{ServerConnection, Sight};
+use crate::values::{CallError, Cause};
 use crate::wire::outcome::{Outcome, Ticket};
 use crate::wire::request::Request;
 use crate::wire::response::Response;

@@ -16,11 +16,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
 use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
-use crate::transport::connection::{ServerConnection, rows_in};
-use crate::transport::dial::Dialer;
-use crate::values::error::{CallError, Cause};
-use crate::values::row::{Row, RowBatch};
-use crate::values::server::Server;
+use crate::transport::{Dialer, ServerConnection, rows_in};
+use crate::values::{CallError, Cause, Row, RowBatch, Server};
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
 use crate::wire::role::Role;
@@ -49,8 +46,8 @@ pub(crate) struct Found {
 type Answer = Result<(ServerClaim, Found), String>;
 
 /// Search while it runs.
-pub(crate) struct Search<'a> {
-    dialer: &'a Dialer,
+#[derive(Default)]
+pub(crate) struct Search {
     electorate: Electorate,
     /// All addresses that were asked or will be.
     seen: Vec<String>,
@@ -66,34 +63,15 @@ pub(crate) struct Search<'a> {
     strangers: usize,
 }
 
-impl<'a> Search<'a> {
-    /// Prepares a search that begins with these addresses, in their order.
-    pub(crate) fn new(dialer: &'a Dialer, electorate: Electorate, addresses: Vec<String>) -> Search<'a> {
-        let mut search = Search {
-            dialer,
-            electorate,
-            seen: Vec::new(),
-            waiting: VecDeque::new(),
-            pending: Vec::new(),
-            answers: JoinSet::new(),
-            claims: Vec::new(),
-            leaders: Vec::new(),
-            problems: Vec::new(),
-            strangers: 0,
-        };
-        addresses.into_iter().for_each(|address| search.add(address));
-        search
-    }
-
+impl Search {
     /// Prepares a search among the addresses that the application has named, and the servers of the last
     /// list. `is_followed` says that a leader has sent this list, and not a store.
     pub(crate) fn among(
-        dialer: &'a Dialer,
         named: &[String],
         mut servers: Vec<Server>,
         is_followed: bool,
         cluster: Option<ClusterId>,
-    ) -> Search<'a> {
+    ) -> Search {
         let followed = if is_followed { servers.clone() } else { Vec::new() };
         servers.sort_by_key(|server| server.role as u8);
         let addresses = |is_wanted: fn(&&Server) -> bool| {
@@ -101,7 +79,10 @@ impl<'a> Search<'a> {
             distinct(learned.chain(named.iter().cloned()))
         };
         let all = addresses(|server| server.role != Role::Spare);
-        Search::new(dialer, Electorate { named: named.to_vec(), all, followed, cluster }, addresses(|_| true))
+        let electorate = Electorate { named: named.to_vec(), all, followed, cluster };
+        let mut search = Search { electorate, ..Search::default() };
+        addresses(|_| true).into_iter().for_each(|address| search.add(address));
+        search
     }
 
     /// Runs the search. Silent servers get at most half of the time until `deadline` once a leader is known.
@@ -109,20 +90,21 @@ impl<'a> Search<'a> {
     /// otherwise the faster cluster would win the last attempt of a call.
     pub(crate) async fn run(
         mut self,
+        dialer: &Dialer,
         mut deadline: Instant,
         is_contested: &AtomicBool,
     ) -> Result<Found, CallError> {
         if is_contested.load(Ordering::Relaxed) {
             deadline += 2 * STRANGER_MAX_WAIT;
         }
-        self.gather(deadline).await;
+        self.gather(dialer, deadline).await;
         is_contested.store(clusters(&self.claims).len() > 1, Ordering::Relaxed);
         self.conclude()
     }
 
     /// Returns the ids of the client's cluster by the answers until `deadline`, also if it has no leader.
-    pub(crate) async fn lineage(mut self, deadline: Instant) -> Option<Lineage> {
-        let _ = timeout_at(deadline, self.gather(deadline)).await;
+    pub(crate) async fn lineage(mut self, dialer: &Dialer, deadline: Instant) -> Option<Lineage> {
+        let _ = timeout_at(deadline, self.gather(dialer, deadline)).await;
         let clusters = clusters(&self.claims);
         match self.electorate.choose(&clusters)[..] {
             [position] => clusters[position].lineage().cloned(),
@@ -130,13 +112,13 @@ impl<'a> Search<'a> {
         }
     }
 
-    async fn gather(&mut self, deadline: Instant) {
+    async fn gather(&mut self, dialer: &Dialer, deadline: Instant) {
         let mut led_since = None;
         loop {
             let max_wait = self.max_wait();
             while self.answers.len() < ASKED_SERVERS_MAX && max_wait != Some(Duration::ZERO) {
                 let Some(address) = self.waiting.pop_front() else { break };
-                let dialer = self.dialer.clone();
+                let dialer = dialer.clone();
                 self.answers.spawn(async move { (address.clone(), ask(&dialer, &address).await) });
             }
             let next = match max_wait {

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use crate::values::error::{CallError, SqlError};
+use crate::values::{CallError, SqlError};
 use crate::wire::frame::{HEADER_SIZE, Header, TooLarge};
 use crate::wire::handshake;
 use crate::wire::response::Response;

@@ -2,9 +2,8 @@
 //! time has ended. The client asks the leader, which first makes sure that the statement cannot run any more:
 //! see [`crate::wire::outcome`].
 
-use crate::values::error::{CallError, Cause, SqlError};
 use crate::values::sql::Pragma;
-use crate::values::statement::{Statement, Want};
+use crate::values::{CallError, Cause, SqlError, Statement, Want};
 use crate::wire::failure;
 use crate::wire::outcome::{Outcome, Receipt};
 use crate::wire::response::{ExecResult, Response};

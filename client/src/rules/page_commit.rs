@@ -8,7 +8,7 @@ use std::io;
 use bytes::Bytes;
 use rustix::rand::{GetRandomFlags, getrandom};
 
-use crate::values::error::CallError;
+use crate::values::CallError;
 use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
 use crate::wire::pages::{Commit, Version};
 

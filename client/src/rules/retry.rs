@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::values::error::{Cause, Error};
+use crate::values::{Cause, Error};
 
 /// Pauses between attempts: the next one, and the range within which they double.
 pub(crate) struct Backoff {
@@ -81,7 +81,7 @@ impl Retry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::values::error::SqlError;
+    use crate::values::SqlError;
 
     #[test]
     fn pauses_double_up_to_their_limit() {

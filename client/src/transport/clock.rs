@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use crate::rules::retry::Retry;
-use crate::values::error::Error;
+use crate::values::Error;
 
 /// Returns the end of a time limit that begins now. One beyond the range of the clock means none.
 pub(crate) fn deadline_after(timeout: Duration) -> Instant {

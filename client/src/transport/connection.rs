@@ -3,7 +3,6 @@
 //! All futures may be dropped at any time. A connection with an incomplete response stays busy for good, and
 //! must then be closed.
 
-use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,11 +20,7 @@ use crate::codec::Reader;
 use crate::config::{CACHED_STATEMENTS_MAX, CACHED_TEXT_MAX, COLLECTED_SIZE_MAX, REQUEST_SIZE_MAX};
 use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error};
 use crate::rules::retry::answer_margin;
-use crate::values::error::CallError;
-use crate::values::row::RowBatch;
-use crate::values::statement::{Origin, Statement, Want, refuse_nul};
-use crate::values::value;
-use crate::values::value::Value;
+use crate::values::{CallError, Origin, RowBatch, Statement, Value, Want, refuse_nul, refuse_nul_values};
 use crate::wire::changes::{Changes, Position};
 use crate::wire::files::{FilesDecoder, FilesPart};
 use crate::wire::frame::{HEADER_SIZE, Header};
@@ -294,7 +289,7 @@ impl ServerConnection {
             return Err(CallError::Misuse(text));
         }
         if !self.options.exact_values {
-            value::check(params)?;
+            refuse_nul_values(params)?;
         }
         let params = params.iter().map(Value::encoded);
         self.push_with(|out| request::encode_execution(kind, prepared.id, params, out))?;
@@ -374,7 +369,7 @@ impl ServerConnection {
         }
     }
 
-    /// Asks for the files of a database. They must all be read with [`ServerConnection::next_part`]. Returns their
+    /// Asks for the files of a database. They must all be read with [`Self::next_part`]. Returns their
     /// position unless the server runs C dqlite.
     pub(crate) async fn dump(
         &mut self,

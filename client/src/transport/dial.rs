@@ -1,7 +1,6 @@
 //! Connections to servers: the built-in TCP function, or a function of the application.
 
 use std::fmt;
-use std::future::Future;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;

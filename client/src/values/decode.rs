@@ -263,6 +263,17 @@ impl<'a> CellDeserializer<'a> {
         self.visit_stored(visitor)
     }
 
+    /// Returns the bytes of a text or a blob.
+    fn bytes(&self) -> Option<&'a [u8]> {
+        match self.0 {
+            _ if self.is_null() => None,
+            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes) => {
+                Some(bytes)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether the value is NULL. In a column of dates, the protocol sends NULL as an empty text.
     fn is_null(&self) -> bool {
         match self.0 {
@@ -348,13 +359,9 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Problem> {
-        match self.0 {
-            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes)
-                if !self.is_null() =>
-            {
-                visitor.visit_bytes(bytes)
-            }
-            _ => self.deserialize_any(visitor),
+        match self.bytes() {
+            Some(bytes) => visitor.visit_bytes(bytes),
+            None => self.deserialize_any(visitor),
         }
     }
 
@@ -367,13 +374,9 @@ impl<'de> Deserializer<'de> for CellDeserializer<'_> {
         if types::json::is_list::<V::Value>() && matches!(self.0, Cell::Text(_)) {
             return self.visit_json(visitor);
         }
-        match self.0 {
-            Cell::Text(bytes) | Cell::SizedText(bytes) | Cell::Iso8601(bytes) | Cell::Blob(bytes)
-                if !self.is_null() =>
-            {
-                SeqDeserializer::new(bytes.iter().copied().map(Byte)).deserialize_any(visitor)
-            }
-            _ => self.deserialize_any(visitor),
+        match self.bytes() {
+            Some(bytes) => SeqDeserializer::new(bytes.iter().copied().map(Byte)).deserialize_any(visitor),
+            None => self.deserialize_any(visitor),
         }
     }
 

@@ -1,11 +1,24 @@
 //! Plain data: values, rows, errors and SQL text. Nothing here knows a server.
 
 mod decode;
-pub(crate) mod error;
-pub(crate) mod params;
-pub(crate) mod row;
-pub(crate) mod server;
+mod error;
+mod params;
+mod row;
+mod server;
 pub mod sql;
-pub(crate) mod statement;
-pub(crate) mod types;
-pub(crate) mod value;
+mod statement;
+mod types;
+mod value;
+
+pub use error::{Cause, Error, MigrationError, SqlError};
+pub use params::{NamedParams, Params};
+pub use row::{ColumnIndex, Executed, Row};
+pub use server::Server;
+#[cfg(feature = "serde_json")]
+pub use types::json::Json;
+pub use value::{Cell, ToValue, Value};
+
+pub(crate) use error::CallError;
+pub(crate) use row::{RowBatch, at_most_one};
+pub(crate) use statement::{BEGIN, Origin, Statement, Want, refuse_nul};
+pub(crate) use value::refuse_nul_values;

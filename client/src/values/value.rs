@@ -101,7 +101,7 @@ macro_rules! params {
 }
 
 /// Checks parameters for a server without exact values, which would get only the part of a text before a NUL.
-pub(crate) fn check(values: &[Value]) -> Result<(), CallError> {
+pub(crate) fn refuse_nul_values(values: &[Value]) -> Result<(), CallError> {
     let nul = |value: &Value| matches!(value, Value::Text(text) if text.as_bytes().contains(&0));
     if let Some(position) = values.iter().position(nul) {
         let number = position + 1;
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn a_text_with_a_nul_is_refused_and_not_cut() {
-        assert!(matches!(check(&crate::params!["a", "b\0c"]), Err(CallError::Misuse(_))));
-        assert!(check(&crate::params![b"b\0c", "a"]).is_ok());
+        assert!(matches!(refuse_nul_values(&crate::params!["a", "b\0c"]), Err(CallError::Misuse(_))));
+        assert!(refuse_nul_values(&crate::params![b"b\0c", "a"]).is_ok());
     }
 }

@@ -5,12 +5,10 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::routing::handle::Database;
-use crate::routing::locator::confirm_leader;
-use crate::routing::router::Peer;
+use crate::routing::{Database, Peer, confirm_leader};
 use crate::rules::retry::Retry;
-use crate::transport::connection::ServerConnection;
-use crate::values::error::{CallError, Error};
+use crate::transport::ServerConnection;
+use crate::values::{CallError, Error};
 use crate::wire::changes::{self, Change, Position};
 
 /// Time for which the client lets a server wait for changes, in milliseconds. It is less than

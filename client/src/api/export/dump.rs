@@ -5,11 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use crate::routing::handle::Database;
-use crate::routing::pooled::PooledConnection;
+use crate::routing::{Database, PooledConnection};
 use crate::rules::retry::Retry;
-use crate::transport::clock::deadline_after;
-use crate::values::error::{CallError, Error, SqlError};
+use crate::transport::deadline_after;
+use crate::values::{CallError, Error, SqlError};
 use crate::wire::changes::Position;
 use crate::wire::failure;
 use crate::wire::files::{FilesDecoder, FilesPart};

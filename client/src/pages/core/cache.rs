@@ -54,7 +54,6 @@ pub struct Cache {
     positions: HashMap<u32, usize>,
     hand: usize,
     capacity: usize,
-    #[cfg(feature = "planted-bugs")]
     defect: Option<ClientDefect>,
 }
 
@@ -72,13 +71,7 @@ impl Cache {
 
     #[inline(always)]
     fn has(&self, defect: ClientDefect) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        return self.defect == Some(defect);
-        #[cfg(not(feature = "planted-bugs"))]
-        {
-            let _ = defect;
-            false
-        }
+        cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 
     /// Returns the newest state that the cache knows, which may be old.

@@ -6,7 +6,7 @@ use crate::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Error, FULL, IOERR_READ, NOMEM, READONLY,
 };
 use crate::pages::now;
-use crate::values::error::{CallError, Cause, SqlError};
+use crate::values::{CallError, Cause, SqlError};
 
 /// Longest pause between two calls of one busy handler. That of SQLite sleeps for at most 100 ms.
 const RETRY_GAP: Duration = Duration::from_millis(250);

@@ -23,7 +23,7 @@ use super::link::Link;
 use super::options::{MaxAge, Options};
 use super::{PAGE_SIZE, lease_thread, now};
 use crate::cluster_id::ClusterId;
-use crate::values::error::CallError;
+use crate::values::CallError;
 use crate::wire::pages::{Current, Operation, Version};
 use crate::wire::response::Response;
 use failure::{Failures, Stage};

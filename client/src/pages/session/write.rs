@@ -11,7 +11,7 @@ use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, N
 use crate::pages::link::until;
 use crate::pages::{Page, now, process};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
-use crate::values::error::CallError;
+use crate::values::CallError;
 use crate::wire::pages::{Commit, Committed, Operation};
 use crate::wire::response::Response;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use parking_lot::Mutex;
 
 use super::yaml;
-use crate::values::server::Server;
+use crate::values::Server;
 
 /// Storage for the servers of a cluster. The client reads it before its first search for the leader, and
 /// saves the list whenever it changes.

@@ -1,9 +1,10 @@
 //! Kinds of statements, and the comparison of the keywords that tell them.
 
 /// Kind of a statement, as far as it matters for the state of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Kind {
     /// SELECT, VALUES, EXPLAIN, or a PRAGMA that changes nothing.
+    #[default]
     Read,
     /// INSERT, REPLACE, UPDATE or DELETE.
     Change,

@@ -13,9 +13,10 @@ use kind::is_one_of;
 pub(crate) use pragma::Pragma;
 
 /// Influence of a statement on transactions.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Control {
     /// None.
+    #[default]
     None,
     /// Savepoint within a transaction. Outside of one, it begins a transaction.
     Savepoint,
@@ -24,7 +25,7 @@ pub enum Control {
 }
 
 /// Outline of a text. The fields from `control` on apply if any statement has the property.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Outline {
     /// Number of statements.
     pub statements: usize,
@@ -53,21 +54,6 @@ pub struct Outline {
 }
 
 impl Outline {
-    const NONE: Outline = Outline {
-        statements: 0,
-        only_reads: true,
-        control: Control::None,
-        returning: false,
-        yields_rows: false,
-        keeps_state: false,
-        kind: Kind::Read,
-        changes_rows: false,
-        reads_changes: false,
-        reads_row_id: false,
-        needs_autocommit: false,
-        may_lack_columns: false,
-    };
-
     /// Whether the text can be sent together with its neighbours in a transaction, because the client has
     /// nothing to note or to check between them.
     fn is_plain(&self) -> bool {
@@ -104,21 +90,11 @@ const KINDS: [(&str, Kind); 16] = [
 
 /// Returns the outline of a text.
 pub fn outline(sql: &str) -> Outline {
-    let mut all = Outline::NONE;
+    let mut all = Outline { only_reads: true, ..Outline::default() };
     let mut text = sql.as_bytes();
-    while let Some(token) = next_token(&mut text) {
-        match token {
-            Token::Semicolon => {}
-            Token::Word(first) => {
-                all.statements += 1;
-                add_statement(&mut all, first, &mut text);
-            }
-            Token::Other(_) => {
-                all.statements += 1;
-                all.only_reads = false;
-                add_statement(&mut all, b"", &mut text);
-            }
-        }
+    while let Some(first) = first_word(&mut text) {
+        all.statements += 1;
+        add_statement(&mut all, first, &mut text);
     }
     all
 }
@@ -127,16 +103,20 @@ pub fn outline(sql: &str) -> Outline {
 /// text has no complete statement.
 pub fn split_first(sql: &str) -> Option<(&str, &str)> {
     let mut text = sql.as_bytes();
-    let first = loop {
-        match next_token(&mut text)? {
-            Token::Semicolon => {}
-            Token::Word(first) => break first,
-            Token::Other(_) => break b"",
-        }
-    };
-    let mut found = Outline::NONE;
-    let is_complete = add_statement(&mut found, first, &mut text);
+    let first = first_word(&mut text)?;
+    let is_complete = add_statement(&mut Outline::default(), first, &mut text);
     is_complete.then(|| sql.split_at(sql.len() - text.len()))
+}
+
+/// Reads the first token of the next statement. Returns an empty word for one that is no word.
+fn first_word<'a>(text: &mut &'a [u8]) -> Option<&'a [u8]> {
+    loop {
+        match next_token(text)? {
+            Token::Semicolon => {}
+            Token::Word(first) => return Some(first),
+            Token::Other(_) => return Some(b""),
+        }
+    }
 }
 
 /// Returns the first two words of a text in capital letters. They tell what kind of statement it is.

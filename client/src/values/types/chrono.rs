@@ -4,7 +4,7 @@ use chrono::{DateTime, FixedOffset, NaiveDate, NaiveDateTime, NaiveTime, TimeZon
 
 use super::is;
 use super::moment::{Form, is_plain_offset};
-use crate::values::value::{ToValue, Value};
+use crate::values::{ToValue, Value};
 
 /// Returns the form of `T` if it is one of these types. Every `DateTime` is read with a fixed offset first.
 pub(crate) fn form<T>() -> Option<Form> {

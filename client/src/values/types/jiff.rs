@@ -6,7 +6,7 @@ use jiff::civil::{Date, DateTime, Time};
 
 use super::is;
 use super::moment::Form;
-use crate::values::value::{ToValue, Value};
+use crate::values::{ToValue, Value};
 
 macro_rules! types {
     ($($type:ty: $form:ident),*) => {

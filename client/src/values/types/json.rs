@@ -6,8 +6,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::is;
-use crate::values::error::Error;
-use crate::values::value::{Cell, ToValue, Value};
+use crate::values::{Cell, Error, ToValue, Value};
 
 /// Column whose JSON text is read as a `T`. Fields that are structs, maps or lists need no such wrapper; a
 /// row of one column does, because its struct would stand for the whole row. [`Value::json`] makes the

@@ -6,7 +6,7 @@
 //! | integer | seconds since 1970; from 1,721,060 to 5,373,484 a Julian day of the years 0 to 9999 |
 //! | real | Julian day, as `julianday()` returns it; beyond the year 9999, seconds since 1970 |
 
-use crate::values::value::Cell;
+use crate::values::Cell;
 
 const DAY_S: i64 = 86_400;
 /// Julian days of 1970-01-01 and of 10000-01-01.

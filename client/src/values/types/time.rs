@@ -4,7 +4,7 @@ use time::{Date, OffsetDateTime, PrimitiveDateTime, Time, UtcDateTime, UtcOffset
 
 use super::is;
 use super::moment::{Form, Moment, is_plain_offset};
-use crate::values::value::{Cell, ToValue, Value};
+use crate::values::{Cell, ToValue, Value};
 
 fn form<T>() -> Option<Form> {
     match () {

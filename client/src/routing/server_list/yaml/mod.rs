@@ -23,7 +23,7 @@ use std::path::Path;
 
 use super::files::{self, FileError};
 use crate::net::text;
-use crate::values::server::Server;
+use crate::values::Server;
 use crate::wire::role::Role;
 use syntax::{Entry, Field, Problem};
 
