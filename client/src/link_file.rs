@@ -96,8 +96,8 @@ impl Uri {
         let rest = text.strip_prefix(SCHEME).ok_or("a URI begins with file:")?;
         let rest = rest.split('#').next().unwrap_or(rest);
         let (mut path, query) = rest.split_once('?').unwrap_or((rest, ""));
-        if let Some(behind) = path.strip_prefix("//") {
-            let (host, absolute) = behind.split_at(behind.find('/').unwrap_or(behind.len()));
+        if let Some(after) = path.strip_prefix("//") {
+            let (host, absolute) = after.split_at(after.find('/').unwrap_or(after.len()));
             if !matches!(host, "" | "localhost") {
                 return Err(
                     "servers belong into the parameters: file:NAME?vfs=dqlite&servers=HOST:PORT".into()
@@ -154,16 +154,16 @@ fn encode(text: &str) -> String {
 fn decode(text: &str) -> Result<String, String> {
     let mut rest = text.as_bytes();
     let mut bytes = Vec::new();
-    while let Some((&first, behind)) = rest.split_first() {
-        let digit = |position: usize| char::from(*behind.get(position)?).to_digit(16);
+    while let Some((&first, after)) = rest.split_first() {
+        let digit = |position: usize| char::from(*after.get(position)?).to_digit(16);
         match (first, digit(0), digit(1)) {
             (b'%', Some(high), Some(low)) => {
                 bytes.push((high * 16 + low) as u8);
-                rest = &behind[2..];
+                rest = &after[2..];
             }
             _ => {
                 bytes.push(first);
-                rest = behind;
+                rest = after;
             }
         }
     }
@@ -179,8 +179,8 @@ mod tests {
 
     #[test]
     fn a_link_file_may_be_saved_by_any_editor() {
-        for (before, behind) in [("", ""), ("", "\n"), ("\u{feff}", "\r\n"), ("\n ", " \n\n")] {
-            let content = format!("{before}{LINE}{behind}");
+        for (before, after) in [("", ""), ("", "\n"), ("\u{feff}", "\r\n"), ("\n ", " \n\n")] {
+            let content = format!("{before}{LINE}{after}");
             assert!(is_link(content.as_bytes()));
             assert_eq!(Uri::from_link(content.as_bytes()).unwrap().to_string(), LINE);
         }

@@ -220,6 +220,30 @@ async fn a_write_that_surely_did_not_happen_is_retried_with_the_next_leader() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_statement_leaves_its_connection_to_others_during_its_backoff() {
+    let cluster = Cluster::default();
+    let db = cluster.client().database("app");
+    cluster.will([Reaction::Fail(failure::DATABASE_LOCKED)]);
+    let read = async {
+        tokio::time::sleep(Duration::from_millis(1)).await;
+        db.query("SELECT 1", params![]).await
+    };
+    tokio::try_join!(db.execute("DELETE FROM t", params![]), read).unwrap();
+    assert_eq!(cluster.executed(), ["a: DELETE FROM t", "a: SELECT 1", "a: DELETE FROM t"]);
+    assert_eq!(cluster.0.lock().dialed, 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_transaction_retries_its_commit_but_no_other_statement() {
+    let cluster = Cluster::default();
+    let mut tx = cluster.client().database("app").begin().await.unwrap();
+    cluster.will([Reaction::Fail(failure::DATABASE_LOCKED); 2]);
+    assert!(matches!(tx.execute("DELETE FROM t", params![]).await, Err(Error::NotCommitted(_))));
+    tx.commit().await.unwrap();
+    assert_eq!(cluster.executed(), ["a: BEGIN IMMEDIATE", "a: DELETE FROM t", "a: COMMIT", "a: COMMIT"]);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_write_whose_statement_could_not_be_prepared_did_not_happen() {
     let cluster = Cluster::default();
     let db = cluster.client().database("app");

@@ -25,7 +25,7 @@ pub struct Watch {
     /// Client and name of the database that the other fields are about.
     subject: Option<(Weak<Pool>, Arc<str>)>,
     seen: Option<Seen>,
-    link: Option<Link>,
+    waiter: Option<Waiter>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ enum Seen {
 }
 
 /// Connection to the leader.
-struct Link {
+struct Waiter {
     connection: ServerConnection,
     can_wait: bool,
 }
@@ -54,26 +54,27 @@ impl Watch {
         max_wait: Duration,
         deadline: Instant,
     ) -> Result<Seen, CallError> {
-        // While the link is taken out, an error or a dropped future closes it, which ends the server's wait.
-        let mut link = match self.link.take() {
-            Some(link) => link,
+        // While it is taken out, an error or a dropped future closes it, which ends the server's wait.
+        let mut waiter = match self.waiter.take() {
+            Some(waiter) => waiter,
             None => {
                 self.seen = self.seen.filter(|seen| matches!(seen, Seen::Index(_)));
-                Link::open(db, deadline).await?
+                Waiter::open(db, deadline).await?
             }
         };
         let (sql, wait) = match self.seen {
-            _ if !link.can_wait => ("PRAGMA data_version".into(), Duration::ZERO),
+            _ if !waiter.can_wait => ("PRAGMA data_version".into(), Duration::ZERO),
             Some(Seen::Index(index)) => {
                 let wait_ms = max_wait.as_nanos().div_ceil(1_000_000);
                 (format!("PRAGMA dqlite_wait='{index},{wait_ms}'"), max_wait)
             }
             _ => ("PRAGMA dqlite_wait".into(), Duration::ZERO),
         };
-        let number = link.number(&db.pool.router, &sql, wait, deadline).await?;
+        let number = waiter.number(&db.pool.router, &sql, wait, deadline).await?;
         let missing = || CallError::lost(format!("the server has no answer to {sql}"));
-        let state = if link.can_wait { Seen::Index } else { Seen::DataVersion }(number.ok_or_else(missing)?);
-        self.link = Some(link);
+        let state =
+            if waiter.can_wait { Seen::Index } else { Seen::DataVersion }(number.ok_or_else(missing)?);
+        self.waiter = Some(waiter);
         if matches!(state, Seen::DataVersion(_)) && self.seen == Some(state) {
             sleep(max_wait.min(POLL_PERIOD)).await;
         }
@@ -87,18 +88,18 @@ impl fmt::Debug for Watch {
     }
 }
 
-impl Link {
-    async fn open(db: &Database, deadline: Instant) -> Result<Link, CallError> {
+impl Waiter {
+    async fn open(db: &Database, deadline: Instant) -> Result<Waiter, CallError> {
         let router = &db.pool.router;
         let mut connection = router.connect_to_leader(deadline).await?;
         router.supervise(&Peer::of(&connection), deadline, connection.open(&db.name, 0)).await?;
-        let mut link = Link { connection, can_wait: false };
-        link.can_wait = match link.number(router, "PRAGMA dqlite_wait", Duration::ZERO, deadline).await {
+        let mut waiter = Waiter { connection, can_wait: false };
+        waiter.can_wait = match waiter.number(router, "PRAGMA dqlite_wait", Duration::ZERO, deadline).await {
             // Some releases of C dqlite refuse a query without columns.
-            Err(CallError::Refused(error)) if !error.is_temporary() && link.connection.is_ready() => false,
+            Err(CallError::Refused(error)) if !error.is_temporary() && waiter.connection.is_ready() => false,
             index => index?.is_some(),
         };
-        Ok(link)
+        Ok(waiter)
     }
 
     /// Returns the number that a statement returns, if any. The server may take `wait` for it: that time is
@@ -159,7 +160,7 @@ impl Database {
     pub async fn changed_within(&self, watch: &mut Watch, limit: Duration) -> Result<bool, Error> {
         let pool = Arc::downgrade(&self.pool);
         if !watch.subject.as_ref().is_some_and(|(own, name)| own.ptr_eq(&pool) && *name == self.name) {
-            *watch = Watch { subject: Some((pool, self.name.clone())), seen: None, link: None };
+            *watch = Watch { subject: Some((pool, self.name.clone())), seen: None, waiter: None };
         }
         let begin = Instant::now();
         let longest = Duration::from_millis(COMMIT_WAIT_MAX_MS);

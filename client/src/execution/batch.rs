@@ -66,6 +66,7 @@ pub(super) fn atomically<'a>(plan: &[Statement<'a>]) -> Vec<Statement<'a>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::values::Origin;
 
     fn planned(sql: &str) -> String {
         let planned = plan(sql, false, User::Connection).unwrap();

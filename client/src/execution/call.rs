@@ -28,7 +28,7 @@ const STATEMENTS_IN_A_ROW_MAX: usize = 16;
 
 /// Progress of a call.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Stage {
+enum Progress {
     Idle,
     Running,
     /// The request that is under way can commit.
@@ -41,7 +41,7 @@ pub(crate) struct Call<'a> {
     database: &'a Database,
     pub(crate) session: &'a mut Session,
     pub(crate) retry: Retry,
-    stage: Stage,
+    progress: Progress,
     /// Whether the open transaction was begun by this call, so that the program does not know it yet.
     owns_transaction: bool,
 }
@@ -49,11 +49,11 @@ pub(crate) struct Call<'a> {
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         let session = &mut *self.session;
-        if self.stage == Stage::Idle || session.user == User::Transaction {
+        if self.progress == Progress::Idle || session.user == User::Transaction {
             return;
         }
         let busy = session.socket.as_ref().filter(|socket| !socket.is_ready());
-        if self.stage == Stage::Committing && busy.is_some_and(|socket| socket.has_sent_statement()) {
+        if self.progress == Progress::Committing && busy.is_some_and(|socket| socket.has_sent_statement()) {
             session.has_committed = true;
             session.temporary.assume_committed();
         }
@@ -73,7 +73,7 @@ impl<'a> Call<'a> {
             database,
             session,
             retry: Retry::new(database.timeout),
-            stage: Stage::Idle,
+            progress: Progress::Idle,
             owns_transaction: false,
         }
     }
@@ -136,18 +136,18 @@ impl<'a> Call<'a> {
 
     /// Ends the transaction, if there is one, and closes the socket if nothing else helps.
     pub(crate) async fn roll_back(&mut self) {
-        let stage = std::mem::replace(&mut self.stage, Stage::Running);
+        let progress = std::mem::replace(&mut self.progress, Progress::Running);
         self.owns_transaction = true;
         let rollback = Statement::implicit("ROLLBACK", Want::Nothing);
         if self.session.is_transaction_open() && self.attempt(&rollback).await.is_err() {
             self.session.disconnect();
         }
         self.session.transaction = TransactionState::None;
-        self.stage = stage;
+        self.progress = progress;
     }
 
     async fn begin(&mut self) -> Result<(), Error> {
-        self.stage = Stage::Running;
+        self.progress = Progress::Running;
         if self.session.socket.as_ref().is_some_and(|socket| !socket.is_ready() || socket.has_failed) {
             let reviewed = Box::pin(self.session.review(self.retry.deadline)).await;
             // The others may go on with another socket, or with the ROLLBACK of the lost transaction.
@@ -160,7 +160,7 @@ impl<'a> Call<'a> {
     }
 
     fn end<T>(&mut self, result: T) -> T {
-        self.stage = Stage::Idle;
+        self.progress = Progress::Idle;
         result
     }
 
@@ -305,7 +305,7 @@ impl<'a> Call<'a> {
             if let Err(error) = self.session.connected().check_idle(is_fresh, deadline).await {
                 return Err(Box::pin(self.session.note_failure(error, false, deadline)).await);
             }
-            self.stage = Stage::Committing;
+            self.progress = Progress::Committing;
         }
         match self.session.connected().run(statement, deadline).await {
             Ok(rows) => {
@@ -319,14 +319,14 @@ impl<'a> Call<'a> {
 
     /// Notes that the request is not under way any more. Returns whether it could commit.
     fn end_request(&mut self) -> bool {
-        std::mem::replace(&mut self.stage, Stage::Running) == Stage::Committing
+        std::mem::replace(&mut self.progress, Progress::Running) == Progress::Committing
     }
 
     /// Returns the true result of a statement that has ended with an error, although it may have committed.
     /// It has no rows then: those of RETURNING arrive before the commit.
     async fn settle(&mut self, statement: &Statement<'_>, mut error: CallError) -> Result<(), Error> {
         let deadline = self.retry.deadline;
-        let is_in_doubt = self.stage == Stage::Committing && error.is_in_doubt();
+        let is_in_doubt = self.progress == Progress::Committing && error.is_in_doubt();
         let ticket = if is_in_doubt { self.session.connected().give_up() } else { None };
         if let Some(ticket) = ticket {
             let told = self.database.pool.router.ask_outcome(ticket, deadline).await;
