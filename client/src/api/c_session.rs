@@ -5,7 +5,7 @@
 //! Only the lookup of a host name and a connect function of the application get a thread for a moment.
 //!
 //! A socket carries the rows of one statement at a time. If another statement needs it before they are all
-//! read, the rest of them is set aside: see [`CSession::set_rows_aside`].
+//! read, the rest of them is set aside: see `set_rows_aside`.
 
 use std::io;
 use std::pin::pin;

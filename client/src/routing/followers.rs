@@ -52,13 +52,12 @@ impl Choice {
 }
 
 /// Search for a node that can read a database.
-struct FollowerSearch<'a> {
-    followers: &'a Followers,
-    locator: &'a Arc<Locator>,
-    database: &'a str,
-    max_staleness_ms: u64,
-    deadline: Instant,
-    failures: Vec<(String, CallError)>,
+pub(super) struct FollowerSearch<'a> {
+    pub(super) followers: &'a Followers,
+    pub(super) locator: &'a Arc<Locator>,
+    pub(super) database: &'a str,
+    pub(super) max_staleness_ms: u64,
+    pub(super) deadline: Instant,
 }
 
 impl Followers {
@@ -99,32 +98,14 @@ impl Followers {
             choice.listed = servers;
         }
     }
-
-    /// Returns a connection to a node that has the database, fresh enough. The database is not open on it.
-    pub(super) async fn connect(
-        &self,
-        locator: &Arc<Locator>,
-        database: &str,
-        max_staleness_ms: u64,
-        deadline: Instant,
-    ) -> Result<ServerConnection, CallError> {
-        FollowerSearch {
-            followers: self,
-            locator,
-            database,
-            max_staleness_ms,
-            deadline,
-            failures: Vec::new(),
-        }
-        .run()
-        .await
-    }
 }
 
 impl FollowerSearch<'_> {
-    async fn run(mut self) -> Result<ServerConnection, CallError> {
+    /// Returns a connection to a node that has the database, fresh enough. The database is not open on it.
+    pub(super) async fn run(self) -> Result<ServerConnection, CallError> {
         let locator = self.locator;
         let mut has_sought_leader = false;
+        let mut failures = Vec::<(String, CallError)>::new();
         let first = locator.named.first();
         let mut returning = {
             let mut choice = self.followers.choice.lock();
@@ -135,10 +116,9 @@ impl FollowerSearch<'_> {
         while Instant::now() < self.deadline {
             let known = locator.servers().await;
             let is_hasty = returning.is_some();
-            let Some(address) = returning.take().or_else(|| self.next_address(&known)) else {
+            let Some(address) = returning.take().or_else(|| self.next_address(&known, &failures)) else {
                 // A spare may know its leader, but no list.
-                let is_spare = |error: &CallError| error.says(failure::NO_COPY);
-                if has_sought_leader || !self.failures.iter().any(|(_, error)| is_spare(error)) {
+                if has_sought_leader || !failures.iter().any(|(_, error)| error.says(failure::NO_COPY)) {
                     break;
                 }
                 has_sought_leader = true;
@@ -157,15 +137,15 @@ impl FollowerSearch<'_> {
                 Err(error) if is_final(&error) => return Err(error),
                 Err(error) => {
                     self.followers.note_failure(&address);
-                    self.failures.push((address, error));
+                    failures.push((address, error));
                 }
             }
         }
-        Err(self.into_error())
+        Err(none_can_read(failures))
     }
 
     /// Returns the best address that was not tried.
-    fn next_address(&self, known: &[Server]) -> Option<String> {
+    fn next_address(&self, known: &[Server], failures: &[(String, CallError)]) -> Option<String> {
         let choice = self.followers.choice.lock();
         let listed = choice.listed.iter().chain(known).filter(|server| server.role != Role::Spare);
         let named = self.locator.named.iter().map(String::as_str);
@@ -175,7 +155,7 @@ impl FollowerSearch<'_> {
             let is_current = choice.current.as_deref() == Some(*address);
             failed.map(|(_, at)| *at).filter(|at| at.elapsed() < RETURN_AFTER && !is_current)
         };
-        let untried = all.filter(|address| self.failures.iter().all(|(tried, _)| tried != address));
+        let untried = all.filter(|address| failures.iter().all(|(tried, _)| tried != address));
         untried.min_by_key(failed_at).map(str::to_owned)
     }
 
@@ -213,31 +193,27 @@ impl FollowerSearch<'_> {
         self.locator.meet(address, &listing)?;
         self.followers.note_servers(listing.servers);
         connection.sight = Sight::new(self.followers.horizon.clone(), Some(self.max_staleness_ms));
-        let unconfirmed = |_| {
-            let text = "it runs, but has not confirmed its copy in time; only any age needs no leader";
-            CallError::not_sent(text)
-        };
-        timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database))
-            .await
-            .map_err(unconfirmed)??;
+        let unconfirmed = "it runs, but has not confirmed its copy in time; only any age needs no leader";
+        let reading = timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database)).await;
+        reading.map_err(|_| CallError::not_sent(unconfirmed))??;
         Ok(connection)
     }
+}
 
-    /// Returns the error of a search in which no node could answer.
-    fn into_error(mut self) -> CallError {
-        if let Some(place) = self.failures.iter().position(|(_, e)| e.says(failure::DATABASE_NOT_HERE)) {
-            return self.failures.swap_remove(place).1;
-        }
-        let reasons = self.failures.iter().map(|(address, error)| match error {
-            CallError::Refused(SqlError { message, .. }) => format!("{address}: {message}"),
-            error => format!("{address}: {error}"),
-        });
-        let text = format!("no node can read its own copy ({})", reasons.collect::<Vec<_>>().join("; "));
-        match self.failures.iter().all(|(_, error)| matches!(error, CallError::Misuse(_))) {
-            _ if self.failures.is_empty() => CallError::NotSent(Cause::Timeout),
-            true => CallError::Misuse(text),
-            false => CallError::NotSent(Cause::Connection(text)),
-        }
+/// Returns the error of a search in which no node could answer.
+fn none_can_read(mut failures: Vec<(String, CallError)>) -> CallError {
+    if let Some(place) = failures.iter().position(|(_, e)| e.says(failure::DATABASE_NOT_HERE)) {
+        return failures.swap_remove(place).1;
+    }
+    let reasons = failures.iter().map(|(address, error)| match error {
+        CallError::Refused(SqlError { message, .. }) => format!("{address}: {message}"),
+        error => format!("{address}: {error}"),
+    });
+    let text = format!("no node can read its own copy ({})", reasons.collect::<Vec<_>>().join("; "));
+    match failures.iter().all(|(_, error)| matches!(error, CallError::Misuse(_))) {
+        _ if failures.is_empty() => CallError::NotSent(Cause::Timeout),
+        true => CallError::Misuse(text),
+        false => CallError::NotSent(Cause::Connection(text)),
     }
 }
 

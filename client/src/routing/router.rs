@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::followers::Followers;
+use super::followers::{FollowerSearch, Followers};
 use super::locator::{Locator, confirm_leader};
 use super::search::ANSWER_TIMEOUT;
 use crate::rules::outcome::{Told, told};
@@ -58,12 +58,13 @@ impl Router {
         max_staleness_ms: Option<u64>,
         deadline: Instant,
     ) -> Result<ServerConnection, CallError> {
+        let Router { locator, followers } = self;
         if let Some(max_staleness_ms) = max_staleness_ms {
-            return Box::pin(self.followers.connect(&self.locator, database, max_staleness_ms, deadline))
-                .await;
+            let search = FollowerSearch { followers, locator, database, max_staleness_ms, deadline };
+            return Box::pin(search.run()).await;
         }
-        let mut connection = self.locator.connect(deadline).await?;
-        connection.sight = Sight::new(self.followers.horizon.clone(), None);
+        let mut connection = locator.connect(deadline).await?;
+        connection.sight = Sight::new(followers.horizon.clone(), None);
         Ok(connection)
     }
 

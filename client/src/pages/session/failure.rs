@@ -39,7 +39,7 @@ fn lacks_descriptors(cause: &Cause) -> bool {
     cause.to_string().contains(&std::io::Error::from(rustix::io::Errno::MFILE).to_string())
 }
 
-/// Maker of the errors of one session, with what it remembers of earlier requests.
+/// Errors of one session, which depend on how its earlier requests have ended.
 pub(super) struct Failures {
     database: String,
     timeout: Duration,

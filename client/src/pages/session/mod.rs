@@ -190,7 +190,7 @@ impl Session {
     /// Copies the part of a page that begins at `offset`.
     ///
     /// # Panics
-    /// If the part ends after the page.
+    /// If the part ends beyond the page.
     pub fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
         let part = offset..offset + buffer.len();
         let copy = |cache: &Cache| {
@@ -308,7 +308,7 @@ impl ReadAhead {
     }
 
     /// Returns how many pages a miss fetches. A scan skips the pages of other trees and those in the cache,
-    /// so a miss continues the last one if it is not far after its end.
+    /// so a miss continues the last one if it is not far beyond its end.
     fn next_count(&self, number: u32) -> u32 {
         let gap = number.checked_sub(self.first.saturating_add(self.count));
         if gap.is_some_and(|gap| gap <= self.count) { (2 * self.count).clamp(1, READ_AHEAD_MAX) } else { 1 }

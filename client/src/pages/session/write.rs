@@ -120,7 +120,7 @@ impl Session {
     }
 
     /// Commits pages, and releases the write lock. Of pages with the same number the last one counts, and
-    /// those after `size` are dropped. Only the code 10506 leaves open whether they are committed.
+    /// those beyond `size` are dropped. Only the code 10506 leaves open whether they are committed.
     pub fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
         let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
         pages.sort_by_key(|(number, _)| *number);

@@ -14,7 +14,7 @@
 //! * As the configuration of a cluster. Then all of these are errors, because a slip in an editor would give
 //!   a server the id 0, or a lost server a vote.
 //!
-//! [`syntax`] is so little of YAML that a library for all of it would cost more, and would hide such slips.
+//! `syntax` is so little of YAML that a library for all of it would cost more, and would hide such slips.
 
 mod syntax;
 
