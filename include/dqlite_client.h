@@ -43,7 +43,7 @@
  * The client repeats a call that the cluster has certainly not executed, until the time limit of the call. If
  * the connection or the leader is lost during a commit, it asks the next leader, and then succeeds with the
  * true result or repeats the call. DQLITE_CLIENT_UNKNOWN remains if no leader answers in time, if its history
- * does not reach back, if it runs C dqlite or an earlier release, and after an interruption. Then look at the
+ * does not reach back, if it runs C dqlite or early 0.1.0, and after an interruption. Then look at the
  * data before you repeat the call.
  *
  * Transactions: pass "BEGIN", and at the end "COMMIT" or "ROLLBACK", to dqlite_client_exec. Nothing is
@@ -180,7 +180,7 @@ void dqlite_client_close(struct dqlite_client *client);
 
 /**
  * Sets the time limit of each call in milliseconds. It includes the search for the leader, waiting for other
- * writers, and all repetitions. 0 restores the default of 20 seconds. An open transaction keeps the limit
+ * writers, and all retries. 0 restores the default of 20 seconds. An open transaction keeps the limit
  * with which it began.
  */
 DQLITE_API
@@ -209,7 +209,7 @@ int dqlite_client_exec(struct dqlite_client *client,
  * The first call reports a change at once. So a loop that waits and then reads misses no commit, also if the
  * leader changes. One report may stand for several commits, and after a change of the leader for none.
  *
- * The wait uses a second connection. A leader that runs the C library or an earlier release is asked ten
+ * The wait uses a second connection. A leader that runs the C library or early 0.1.0 is asked ten
  * times a second.
  *
  * Returns DQLITE_OK; DQLITE_MISUSE in a transaction or if `changed` is NULL; DQLITE_CLIENT_NOT_COMMITTED if

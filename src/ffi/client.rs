@@ -1,4 +1,4 @@
-//! `dqlite_client`: C API of the client, a thin layer above [`Session`]. The functions for statements are in
+//! `dqlite_client`: C API of the client, a thin layer above [`CSession`]. The functions for statements are in
 //! [`super::statement`].
 //!
 //! Handles are numbers, see [`super::objects`], so these functions accept every pointer as a handle.
@@ -10,7 +10,7 @@ use super::node::NodeHandle;
 use super::objects::{self, Problem, add_client, no_object, open};
 use super::tls::files;
 use super::{Failure, OK, catch, guarded, object, process, text};
-use crate::client::session::{Interruption, Session};
+use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Client, ClientBuilder, Database, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
 
@@ -25,7 +25,7 @@ pub struct ClientHandle {
 /// Calls a function with the session of a client, and stores the error if it fails.
 pub(super) fn call(
     client: *const ClientHandle,
-    body: impl FnOnce(&mut Session, Interruption<'_>) -> Result<(), Problem>,
+    body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<(), Problem>,
 ) -> c_int {
     let Some(client) = objects::client(client) else { return no_object("client").code };
     let interruption = client.interrupter.next();
@@ -40,9 +40,9 @@ pub(super) fn call(
 }
 
 /// Creates the session of a client, whose threads take no signals.
-fn new_session(database: Database) -> std::io::Result<Session> {
+fn new_session(database: Database) -> std::io::Result<CSession> {
     process::prepare();
-    Session::new(database, || _ = process::block_signals())
+    CSession::new(database, || _ = process::block_signals())
 }
 
 /// Opens the client and stores its handle.
@@ -124,7 +124,7 @@ pub unsafe extern "C" fn dqlite_client_open_tls(
         let builder = unsafe { client_of(addresses) }?;
         // SAFETY: the module's contract for texts.
         let (certificate, key) = unsafe { files(certificate, key) }?;
-        let dialer = Dialer::waiting_tls(certificate, key).map_err(Failure::error)?;
+        let dialer = Dialer::encrypted(certificate, key, WaitingStream::new).map_err(Failure::error)?;
         Ok(builder.dialer(dialer).build())
     };
     // SAFETY: the module's contract for texts and output pointers.
@@ -215,14 +215,13 @@ pub unsafe extern "C" fn dqlite_client_close(client: *mut ClientHandle) {
 }
 
 /// Sets the time limit of each call in milliseconds. It includes the search for the leader, waiting for other
-/// writers, and all repetitions. 0 restores the default of 20 seconds. An open transaction keeps the limit
+/// writers, and all retries. 0 restores the default of 20 seconds. An open transaction keeps the limit
 /// with which it began.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_set_timeout(client: *mut ClientHandle, milliseconds: c_uint) -> c_int {
     call(client, |session, _| {
-        let default = Duration::from_millis(CALL_TIMEOUT_MS);
-        let timeout = Some(Duration::from_millis(milliseconds.into())).filter(|timeout| !timeout.is_zero());
-        session.set_timeout(timeout.unwrap_or(default));
+        let timeout_ms = if milliseconds == 0 { CALL_TIMEOUT_MS } else { milliseconds.into() };
+        session.set_timeout(Duration::from_millis(timeout_ms));
         Ok(())
     })
 }
@@ -251,7 +250,7 @@ pub unsafe extern "C" fn dqlite_client_exec(client: *mut ClientHandle, sql: *con
 /// The first call reports a change at once. So a loop that waits and then reads misses no commit, also if the
 /// leader changes. One report may stand for several commits, and after a change of the leader for none.
 ///
-/// The wait uses a second connection. A leader that runs the C library or an earlier release is asked ten
+/// The wait uses a second connection. A leader that runs the C library or early 0.1.0 is asked ten
 /// times a second.
 ///
 /// Returns DQLITE_OK; DQLITE_MISUSE in a transaction or if `changed` is NULL; DQLITE_CLIENT_NOT_COMMITTED if

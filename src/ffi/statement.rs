@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::client::{ClientHandle, call};
 use super::objects::{self, DONE, Execution, Problem, ROW, add_statement, no_object, open};
 use super::{OK, catch, guarded, text};
-use crate::client::session::{Interruption, Session};
+use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Cell, Value};
 
 /// A prepared statement of a client.
@@ -26,7 +26,7 @@ const NULL: c_int = 5;
 /// lock of the session also guards the statement.
 fn with<T>(
     statement: *const StatementHandle,
-    body: impl FnOnce(&mut Session, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
+    body: impl FnOnce(&mut CSession, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
 ) -> Result<T, c_int> {
     let Some(prepared) = objects::statement(statement) else { return Err(no_object("stmt").code) };
     let client = &prepared.client;
@@ -342,8 +342,10 @@ fn shown_text<'a>(cell: &Cell, shown: &'a mut Option<Box<[u8]>>) -> Option<&'a [
 
 /// Returns the number in a text. Rust would also take the words "inf", "infinity" and "NaN" for numbers.
 fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
-    let text = std::str::from_utf8(text).ok().filter(|_| text.iter().any(u8::is_ascii_digit));
-    text?.trim().parse().ok()
+    if !text.iter().any(u8::is_ascii_digit) {
+        return None;
+    }
+    std::str::from_utf8(text).ok()?.trim().parse().ok()
 }
 
 fn number(cell: &Cell) -> f64 {

@@ -10,7 +10,7 @@
 //! | `max_age` | milliseconds, a duration with a unit, or `any` | none |
 //! | `copies` | `warn` or `refuse`: what a copy of a link file does | `warn` |
 //! | `cluster` | id of the cluster | the first one that is met |
-//! | `_cluster` | the same, as `dqlite link` records it. Earlier releases pass over it | |
+//! | `_cluster` | the same, as `dqlite link` records it. 0.1.0 passes over it | |
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -54,7 +54,6 @@ pub struct Cache {
     positions: HashMap<u32, usize>,
     hand: usize,
     capacity: usize,
-    #[cfg(feature = "planted-bugs")]
     defect: Option<ClientDefect>,
 }
 
@@ -72,13 +71,7 @@ impl Cache {
 
     #[inline(always)]
     fn has(&self, defect: ClientDefect) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        return self.defect == Some(defect);
-        #[cfg(not(feature = "planted-bugs"))]
-        {
-            let _ = defect;
-            false
-        }
+        cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 
     /// Returns the newest state that the cache knows, which may be old.
@@ -146,7 +139,7 @@ impl Cache {
         self.apply(held, answer)
     }
 
-    /// Notes a commit of this process on `base`. Returns the state behind it.
+    /// Notes a commit of this process on `base`. Returns the state after it.
     pub fn committed<'a>(
         &mut self,
         base: &Snapshot,
@@ -239,7 +232,8 @@ impl Cache {
     /// Evicts pages until at most this number is left.
     pub fn shrink_to(&mut self, pages: usize) {
         if pages == 0 {
-            (self.slots, self.positions) = Default::default();
+            self.slots = Vec::new();
+            self.positions = HashMap::new();
         }
         while self.slots.len() > pages {
             let victim = self.victim();
