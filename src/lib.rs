@@ -32,6 +32,10 @@
 #![deny(unsafe_code)]
 
 #[cfg(feature = "node")]
+#[macro_use]
+mod planted;
+
+#[cfg(feature = "node")]
 mod config;
 #[cfg(feature = "node")]
 mod db;

@@ -69,7 +69,8 @@ impl WalIndex {
         header[3] = u32::from_ne_bytes([1, 0, page_size[0], page_size[1]]);
         header[PAGES] = pages;
         // SQLite increments the first word when it restarts the WAL, so the second one does the counting.
-        (header[8], header[9]) = ((salt >> 32) as u32, salt as u32);
+        header[8] = (salt >> 32) as u32;
+        header[9] = salt as u32;
         write_header(words, header);
         words[CHECKPOINTED..WORDS_BEFORE_FRAMES].iter().for_each(|word| word.store(0, Relaxed));
     }

@@ -329,9 +329,9 @@ impl LaneState {
             self.waiters().skip(1).for_each(Waiter::give_notice);
         }
         let (until, busy) = match self.holder {
-            Some(Holder::Idle(_)) => match pause_ends_at.filter(|_| now < stalls_at) {
-                Some(at) => (at, Busy::Transaction),
-                None => (stalls_at, Busy::LongTransaction),
+            Some(Holder::Idle(_)) => match pause_ends_at {
+                Some(at) if now < stalls_at => (at, Busy::Transaction),
+                _ => (stalls_at, Busy::LongTransaction),
             },
             Some(Holder::Backlog) => (stalls_at, Busy::Backlog),
             Some(Holder::Rows) => (stalls_at, Busy::Rows),

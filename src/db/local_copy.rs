@@ -182,10 +182,15 @@ impl LocalCopy {
             confirmed: None,
             obstacle: (0, failure::COPY_UNCONFIRMED),
         });
-        let progress = Notify::new();
-        let urged = Notify::new();
-        let renewed_ms = AtomicU64::new(0);
-        LocalCopy { vfs, leadership, state, progress, urged, renewed_ms, clock: OnceLock::new() }
+        LocalCopy {
+            vfs,
+            leadership,
+            state,
+            progress: Notify::new(),
+            urged: Notify::new(),
+            renewed_ms: AtomicU64::new(0),
+            clock: OnceLock::new(),
+        }
     }
 
     /// Replaces the clock, whose unit is a millisecond.

@@ -15,6 +15,7 @@ mod read_leases;
 mod registry;
 mod replication;
 mod resources;
+mod writing;
 
 pub use connection::DatabaseConnection;
 pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
@@ -39,6 +40,7 @@ pub use resources::{DiskSpace, Resources};
 use crate::sqlite;
 use crate::vfs::{self, DatabaseDefect, TransactionId};
 use crate::wire::failure;
+use crate::wire::result_code::{CANTOPEN, INTERRUPT, IOERR_SHMLOCK};
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -133,13 +135,16 @@ pub struct Failure {
     pub text: Cow<'static, str>,
 }
 
-/// `SQLITE_INTERRUPT`: the statement was interrupted.
-pub const INTERRUPT: u64 = 9;
-/// `SQLITE_CANTOPEN`: the database cannot be created or opened with this name.
-const CANTOPEN: u64 = 14;
-/// `SQLITE_IOERR_SHMLOCK`: the state of the database was dropped while a statement began, because the
-/// leadership ended.
-const STATE_DROPPED: i32 = 10 | 20 << 8;
+/// Code with which the VFS says that the state of the database was dropped while a statement began, because
+/// the leadership ended.
+const STATE_DROPPED: i32 = IOERR_SHMLOCK as i32;
+
+impl Failure {
+    /// Returns SQLite's error for an interrupted statement.
+    pub fn interrupted() -> Failure {
+        sqlite::Error::from_code(INTERRUPT as i32).into()
+    }
+}
 
 impl From<failure::Failure> for Failure {
     fn from(fixed: failure::Failure) -> Failure {

@@ -166,7 +166,7 @@ impl ReplicatedDatabase {
         let written_at =
             if is_recalled || !self.is_at_rest() { Some(now) } else { *self.leases.written_at.lock() };
         let ends = holders.all.iter().map(|holder| holder.end);
-        let has_room_at = ends.min().filter(|_| holders.all.len() >= HOLDERS_MAX);
+        let has_room_at = if holders.all.len() >= HOLDERS_MAX { ends.min() } else { None };
         written_at.map(|at| at + QUIET).max(holders.paused_until).max(has_room_at).filter(|at| *at > now)
     }
 

@@ -140,8 +140,9 @@ async fn readers_recall_nothing_and_a_lease_is_due_after_half_of_its_time() {
 async fn the_number_of_holders_is_limited() {
     let leader = Leader::new();
     let mut leases = Vec::new();
-    while let Some(lease) = leader.lease().await.filter(|_| leases.len() <= HOLDERS_MAX) {
+    while let Some(lease) = leader.lease().await {
         leases.push(lease);
+        assert!(leases.len() <= HOLDERS_MAX);
     }
     assert_eq!(leases.len(), HOLDERS_MAX);
     leases.remove(0).give_back();

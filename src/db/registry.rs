@@ -308,8 +308,7 @@ impl Registry {
         let mut databases = self.databases.lock();
         let Some(entry) = databases.get_mut(&database.name) else { return };
         entry.sessions -= 1;
-        let is_nothing = database.vfs.is_deleted() || database.vfs.is_new();
-        if entry.sessions == 0 && is_nothing && database.vfs.drained() {
+        if entry.sessions == 0 && !database.vfs.exists() && database.vfs.drained() {
             self.vfs.remove_database(&database.name);
             databases.remove(&database.name);
         }

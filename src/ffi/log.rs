@@ -78,7 +78,7 @@ pub unsafe extern "C" fn dqlite_set_log_func(level: c_int, f: LogFunction, arg: 
             trace::set_receiver(None);
             if process == std::process::id() { drop(previous.join()) } else { std::mem::forget(previous) }
         }
-        if let Some(level) = level.filter(|_| f.is_some()) {
+        if let (Some(level), Some(_)) = (level, f) {
             *thread = Some((LogCallback { function: f, arg }.start(level)?, std::process::id()));
         }
         Ok(OK)

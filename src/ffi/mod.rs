@@ -31,14 +31,13 @@ mod tracing;
 mod version;
 mod vfs_compat;
 
-use std::any::Any;
 use std::ffi::{CStr, CString, c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
 
-use crate::node::{Error, ErrorKind};
+use crate::node::{Error, ErrorKind, panic_text};
 
 /// Values of DQLITE_OK and the error codes in the header.
 const OK: c_int = 0;
@@ -104,23 +103,13 @@ impl Fallback for *const c_char {
 fn catch<T>(body: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
     // Unwind safety: locks protect the state that a panic leaves, and the node stops after it.
     catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|panic| {
-        Err(Failure::error(format!("internal error: {}", panic_text(panic.as_ref()))))
+        Err(Failure::error(format!("internal error: {}", panic_text(panic.as_ref()).unwrap_or("panic"))))
     })
 }
 
 /// Calls the body of an exported function that has no handle in which the text of an error could be stored.
 fn guarded<T: Fallback>(body: impl FnOnce() -> Result<T, Failure>) -> T {
     catch(body).unwrap_or_else(|failure| T::fallback(&failure))
-}
-
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    if let Some(text) = panic.downcast_ref::<&str>() {
-        text
-    } else if let Some(text) = panic.downcast_ref::<String>() {
-        text
-    } else {
-        "panic"
-    }
 }
 
 /// Object to which C has a pointer.

@@ -11,8 +11,6 @@ use tokio::runtime::{self, Runtime};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
-use parking_lot::Mutex;
-
 use super::server::files::ServerInfo;
 use crate::client::server_list::files::FileError;
 use crate::client::{self, Client, Dialer, Role, Server};
@@ -62,9 +60,6 @@ pub struct Contact {
     pub refresh_period: Duration,
 }
 
-/// Result of joining, for the thread that waits for it. It is set before the signal is sent.
-type Outcome = Arc<Mutex<Option<Result<(), String>>>>;
-
 /// Running thread.
 pub struct RunningContact {
     thread: JoinHandle<()>,
@@ -97,19 +92,14 @@ impl RunningContact {
 impl Contact {
     /// Starts the thread and waits until the server has joined its cluster.
     pub fn start(self) -> Result<RunningContact, String> {
-        let outcome = Outcome::default();
         let (joined, joined_guard) = ThreadEnd::with_guard();
         let (stop, stopped) = oneshot::channel();
         // The runtime is created in its own thread, because it would leave thread-local data in the thread of
         // the application.
         let (ended, guard) = ThreadEnd::with_guard();
-        let result = outcome.clone();
         let run = move || {
             let _guard = guard;
-            let report = move |joined| {
-                *result.lock() = Some(joined);
-                drop(joined_guard);
-            };
+            let report = move |outcome| joined_guard.finish(outcome);
             match runtime() {
                 Ok(runtime) => runtime.block_on(self.run(report, stopped)),
                 Err(error) => report(Err(format!("cannot create the async runtime of the server: {error}"))),
@@ -119,8 +109,7 @@ impl Contact {
         let thread = thread.map_err(|error| format!("cannot start the thread of the server: {error}"))?;
         let running = RunningContact { thread, ended, stop };
         joined.wait(Duration::MAX);
-        let outcome = outcome.lock().take();
-        match outcome.unwrap_or_else(|| Err("internal error while joining".into())) {
+        match joined.take_result().unwrap_or_else(|| Err("internal error while joining".into())) {
             Ok(()) => Ok(running),
             Err(why) => {
                 // The thread may still be in a connect function. It does nothing else when that returns.
@@ -185,10 +174,10 @@ impl Contact {
         let wanted = self.voters.filter(|wanted| voters < *wanted as usize);
         if wanted.is_some() && servers.len() >= SERVERS_TO_REPLICATE && servers.iter().any(is_spare) {
             client.assign(self.own.id, Role::Voter).await?;
-            // With two voters, the loss of either one would stop the cluster.
-            let other = servers.iter().find(|other| other.id != self.own.id && other.role != Role::Voter);
-            if let Some(other) = other.filter(|_| voters == 1) {
-                client.assign(other.id, Role::Voter).await?;
+            match servers.iter().find(|other| other.id != self.own.id && other.role != Role::Voter) {
+                // With two voters, the loss of either one would stop the cluster.
+                Some(other) if voters == 1 => client.assign(other.id, Role::Voter).await?,
+                _ => {}
             }
             servers = client.servers().await?;
         }

@@ -8,3 +8,12 @@ pub mod founding;
 pub mod identity;
 pub mod server;
 mod start;
+
+use crate::client::Server;
+use crate::raft;
+
+impl From<raft::Server> for Server {
+    fn from(server: raft::Server) -> Server {
+        Server { id: server.id.0, address: server.address, role: server.role.into() }
+    }
+}

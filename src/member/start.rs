@@ -175,6 +175,11 @@ impl Setup {
         self.voters.unwrap_or_else(|| founding::default_voters(address, &self.cluster))
     }
 
+    /// Returns the listed addresses whose form is known. A connect function may give them any meaning.
+    pub fn addresses_to_check(&self) -> &[String] {
+        if self.connect.is_built_in() { &self.cluster } else { &[] }
+    }
+
     /// Starts the node. With the list of its cluster, a server that is no member yet first finds its place,
     /// which `is_cancelled` ends early.
     pub fn start<H: Home>(
@@ -188,7 +193,7 @@ impl Setup {
         let [listening, metrics] = node.bound_addresses();
         // Port 0 becomes the port of the socket. But a connect function may give any meaning to an address.
         let is_open = (identity.is_new || identity.former_address.is_some()) && self.connect.is_built_in();
-        let host = identity.own.address.strip_suffix(":0").filter(|_| is_open);
+        let host = if is_open { identity.own.address.strip_suffix(":0") } else { None };
         if let Some((host, bound)) = host.zip(listening) {
             identity.own.address = format!("{host}:{}", bound.port());
             node.set_address(&identity.own.address);

@@ -77,7 +77,7 @@ impl Queue {
     /// being written. The thread must then call [`Outbox::end_write`].
     fn begin_write(&mut self) -> Option<Arc<Stream>> {
         let is_free = self.count == 0 && !self.is_written_to;
-        let connection = self.connection.clone().filter(|_| is_free);
+        let connection = if is_free { self.connection.clone() } else { None };
         self.is_written_to |= connection.is_some();
         connection
     }

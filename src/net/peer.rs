@@ -286,17 +286,14 @@ impl Peers {
         let link = self.links.entry(to).or_insert_with(|| {
             let outbox = Arc::new(Outbox::default());
             let heard = Arc::new(Notify::new());
-            let shared = self.shared.clone();
             let address = address.to_owned();
-            let task_outbox = outbox.clone();
-            let task_heard = heard.clone();
             let problem = Problem::default();
             let task = Task {
                 to,
                 address: address.clone(),
-                shared,
-                outbox: task_outbox,
-                heard: task_heard,
+                shared: self.shared.clone(),
+                outbox: outbox.clone(),
+                heard: heard.clone(),
                 problem: problem.clone(),
             };
             Link { address, outbox, heard, problem, task: self.runtime.spawn(task.run()), last_send: 0 }
@@ -400,7 +397,8 @@ impl Task {
                 (self.shared.events)(PeerEvent::Unreachable { id: self.to });
             }
             let is_kept = self.is(&self.shared.kept.borrow());
-            if let Some(pause) = self.pause_if_kept(&error, begin.elapsed()).filter(|_| is_kept) {
+            let pause = if is_kept { self.pause_if_kept(&error, begin.elapsed()) } else { None };
+            if let Some(pause) = pause {
                 tokio::time::sleep(pause.min(longest)).await;
                 delay = shortest;
                 continue;

@@ -47,8 +47,8 @@ pub fn watch(
     let mut told = None;
     let mut look = move || {
         let warning = tls.warning(SystemTime::now());
-        if let Some(text) = warning.clone().filter(|_| warning != told) {
-            alert(&records, text);
+        if warning != told {
+            warning.iter().for_each(|text| alert(&records, text.clone()));
         }
         told = warning;
     };

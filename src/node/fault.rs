@@ -54,17 +54,16 @@ impl Fence {
     /// Runs the body of a thread. Records a panic as a fault, which ends the thread but not the process.
     pub fn guard(&self, thread: &str, body: impl FnOnce()) {
         if let Err(panic) = catch_unwind(AssertUnwindSafe(body)) {
-            self.raise(format!("internal error on thread {thread}: {}", panic_text(&*panic)));
+            let text = panic_text(&*panic).unwrap_or("panic without a text");
+            self.raise(format!("internal error on thread {thread}: {text}"));
         }
     }
 }
 
-fn panic_text(panic: &(dyn Any + Send)) -> &str {
-    match (panic.downcast_ref::<&str>(), panic.downcast_ref::<String>()) {
-        (Some(text), _) => text,
-        (_, Some(text)) => text,
-        _ => "panic without a text",
-    }
+/// Returns the message of a panic, if it has one.
+pub fn panic_text(panic: &(dyn Any + Send)) -> Option<&str> {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    text.or_else(|| panic.downcast_ref::<&str>().copied())
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ pub mod roles;
 mod running;
 mod session;
 mod settings;
+mod shared;
 mod status;
 mod stopping;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
 pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
+pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use membership::lookout::Hints;
 pub use settings::{Bootstrap, LiveSettings, Settings};
@@ -501,11 +503,16 @@ impl RawNode {
     /// transferred.
     pub fn handover(&self) -> Result<(), Error> {
         // The lock is released before waiting, so that the node can be stopped meanwhile.
-        let outcome = match &self.lifecycle.lock().stage {
+        let end = match &self.lifecycle.lock().stage {
             Stage::Running(running) => running.hand_over(),
             Stage::Created(_) | Stage::Stopped => return Err(Error::misuse("the node is not running")),
         };
-        outcome.wait().map_err(Error::failed)
+        if !end.wait(std::time::Duration::from_millis(config::HANDOVER_WAIT_MS)) {
+            return Err(Error::failed("no thread was free for the handover"));
+        }
+        end.take_result()
+            .unwrap_or_else(|| Err("the node was stopped meanwhile".into()))
+            .map_err(Error::failed)
     }
 
     /// Overwrites the configuration of the cluster in the log of this node, which must not be running.
@@ -517,9 +524,7 @@ impl RawNode {
         }
         let mut directory = self.directory.lock()?;
         let recovered = directory.recover(configuration, lifecycle.settings.auto_recovery)?;
-        let index = recovered.index;
-        let term = recovered.term;
-        tracing::warn!(%index, %term, "the configuration in the log was overwritten");
+        tracing::warn!(index = %recovered.index, term = %recovered.term, "the configuration in the log was overwritten");
         Ok(())
     }
 

@@ -9,22 +9,21 @@
 
 use super::exposure;
 use super::fault::Fence;
-use super::follower_reads::{Asker, Publisher};
+use super::follower_reads::Asker;
 use super::membership::Membership;
 use super::membership::founder::FounderCheck;
 use super::membership::keeper::Keeper;
 use super::membership::lookout::Lookout;
 use super::membership::moves::{self, Moves};
 use super::memory;
-use super::raft_thread::applier::Applier;
-use super::raft_thread::driver::{Driver, Parts};
-use super::raft_thread::inbound::Inbound;
+use super::raft_thread::driver::{Driver, Sources};
+use super::raft_thread::inbound::{Inbound, Receivers};
 use super::raft_thread::orders::{Order, Orders};
 use super::raft_thread::ports::{Held, NodePorts};
 use super::raft_thread::spools::NodeSpools;
 use super::replica::HeldMessages;
 use super::report::{self, Journal, Monitor, Records, Watcher};
-use super::roles::handover::{Handover, Outcome, Report};
+use super::roles::handover::Handover;
 use super::roles::health::Poller;
 use super::roles::manager::RoleManagement;
 use super::session::busy_polling::RequestCounter;
@@ -32,19 +31,20 @@ use super::session::gateway::{self, Gateway};
 use super::session::log_reader::{LogReader, LogSource};
 use super::session::socket::{Client, RequestMemory};
 use super::settings::{Bootstrap, Settings};
+use super::shared::Shared;
 use super::status::Observer;
 use super::stopping::{Accepting, Shutdown};
-use super::threads;
+use super::threads::{self, ThreadEnd};
 use super::{Error, RawNode, Warning};
 use crate::config::{self, CLIENT_THREADS_MAX};
-use crate::db::{self, Latency, Resources, Snapshot};
+use crate::db::{self, Resources, Snapshot};
 use crate::net::connect::Connect;
 use crate::net::handshakes::{Handshake, Handshakes};
 use crate::net::http;
 use crate::net::listen::{BoundSocket, Listener, Room};
-use crate::net::peer::{PeerEvent, Peers};
+use crate::net::peer::Peers;
 use crate::net::tls::Tls;
-use crate::raft::{Options, Peer, Raft, Start};
+use crate::raft::{Options, Peer, Raft};
 use crate::store::{self, Loaded, LockedDirectory, Store};
 use crate::vfs::{self, Vfs};
 use std::sync::Arc;
@@ -93,43 +93,38 @@ impl Running {
         let spare_thread = occupy_thread(&clients);
         let listener = listen(&clients, socket)?;
         let (requests, requests_in) = mpsc::unbounded_channel();
-        let vfs = node.vfs.clone();
-        let leadership = node.leadership.clone();
-        let timeouts = node.timeouts.clone();
-        let resources = Arc::new(Resources::new(vfs, leadership, timeouts, requests).with_group(group));
+        let resources =
+            Resources::new(node.vfs.clone(), node.leadership.clone(), node.timeouts.clone(), requests);
+        let resources = Arc::new(resources.with_group(group));
         let records = Arc::<Records>::default();
         let fence = Arc::new(Fence::new(records.clone()));
         let (loaded, loss) = load(&mut directory, settings, &node.vfs, &records.journal)?;
         exposure::watch(&node.address, settings.tls.clone(), &directory, &clients, records.clone());
-        let own = Peer { id: node.id, address: node.address.clone() };
-        let (membership, id_file) = membership(node, &directory)?;
-        let monitor = add_tables(node, &resources, &records, &membership, &fence);
-        answer_http(&clients, metrics, monitor)?;
+        let id_file = directory.id_file();
+        let membership = membership(node, &id_file)?;
         let (orders, orders_in) = Orders::new();
         let (log, log_in) = LogReader::new();
         let (inbound, inbound_in) = mpsc::channel(config::INBOUND_MESSAGES_MAX);
-        let (peers, peer_events) = peers(&own, &connect, &clients);
-        let runtime = clients.handle().clone();
-        let wiring = Wiring {
-            founder: FounderCheck::new(own, directory.path(), connect.clone(), runtime, membership.clone()),
-            applier: Applier::new(&resources),
-            publisher: Publisher::new(resources.copy.clone()),
-            membership: membership.clone(),
-            fence: fence.clone(),
-            peers,
-            peer_events,
-            requests: db::GroupedRequests::new(requests_in, resources.group.clone()),
-            orders: orders_in,
-            log: log_in,
-            inbound: inbound_in,
-            watcher: Watcher::new(records.clone()),
-            latency: resources.latency.clone(),
-        };
+        let (stop_raft, stop) = oneshot::channel();
+        let shared = Shared { resources, membership, records, fence, orders, log, connect };
+        answer_http(&clients, metrics, add_tables(node, &shared))?;
         let lease_permit = settings.read_leases.then(|| gateway::LeasePermit::new(directory.lease_mark()));
-        let (raft, stop_raft, spools) = start_raft(node, settings, directory, loaded, wiring)?;
-        let observer = Observer::new(&membership, &resources.disk_space, &fence, records.clone());
-        let warnings: Vec<Warning> = membership.warning().into_iter().chain(loss).collect();
+        let queues =
+            Queues { requests: requests_in, orders: orders_in, log: log_in, inbound: inbound_in, stop };
+        let (driver, spools) = start_store(node, settings, &shared, &clients, directory, &loaded, queues)?;
+        let raft = start_raft(driver, loaded, matches!(settings.bootstrap, Bootstrap::With(_)), &shared)?;
+        let observer = Observer::new(&shared);
+        let warnings: Vec<Warning> = shared.membership.warning().into_iter().chain(loss).collect();
         warnings.iter().for_each(|warning| tracing::warn!("{}", warning.text));
+        clients.spawn(Asker { shared: shared.for_task() }.run());
+        clients.spawn(Keeper { shared: shared.for_task(), file: id_file }.run());
+        clients.spawn(Moves { shared: shared.for_task(), directory: node.directory.path().to_owned() }.run());
+        clients.spawn(Lookout { shared: shared.for_task() }.run(metrics.is_some()));
+        let handover = manage_roles(node, &clients, shared.for_task());
+        manage_memory(node, settings, &clients, &shared);
+        let Shared { resources, membership, records, fence, orders, log, .. } = shared;
+        clients.spawn(resources.turns.reserve.clone().watch());
+        records.journal.info(format!("clients and servers can connect to {}", socket.address()));
         let gateway = Gateway {
             resources: resources.clone(),
             membership,
@@ -140,13 +135,8 @@ impl Running {
             served: RequestCounter::default(),
             metadata: node.metadata.clone(),
             lease_permit,
-            records: records.clone(),
+            records,
         };
-        look_out(node, &clients, connect.clone(), &gateway, id_file, metrics.is_some());
-        let handover = manage_roles(node, &clients, connect.one_at_a_time(), &gateway);
-        manage_memory(node, settings, &clients, &resources, &fence);
-        clients.spawn(resources.turns.reserve.clone().watch());
-        records.journal.info(format!("clients and servers can connect to {}", socket.address()));
         let accepting = begin_accepting(&clients, listener, gateway, settings.tls.clone());
         let shutdown = Shutdown { accepting, stop_raft, raft, spare_thread, clients, fence };
         Ok(Running { resources, handover, observer, warnings, shutdown, stop_timeout: settings.stop_timeout })
@@ -163,12 +153,11 @@ impl Running {
     }
 
     /// Starts a handover, which is cancelled when the node stops.
-    pub fn hand_over(&self) -> Arc<Outcome> {
-        let outcome = Arc::<Outcome>::default();
+    pub fn hand_over(&self) -> Arc<ThreadEnd<Result<(), String>>> {
+        let (end, guard) = ThreadEnd::with_guard();
         let handover = self.handover.clone();
-        let report = Report(outcome.clone());
-        self.shutdown.clients.spawn(async move { report.send(handover.run().await) });
-        outcome
+        self.shutdown.clients.spawn(async move { guard.finish(handover.run().await) });
+        end
     }
 
     /// Lets page clients finish writing, and stops the node: see [`Shutdown`].
@@ -200,24 +189,12 @@ fn prepare_directory(node: &RawNode, settings: &Settings) -> Result<LockedDirect
     Ok(directory)
 }
 
-/// Creates the published state of the cluster, with the id that the directory has in the returned file.
-fn membership(
-    node: &RawNode,
-    directory: &LockedDirectory,
-) -> Result<(Arc<Membership>, store::IdFile), Error> {
-    let id_file = directory.id_file();
+/// Creates the published state of the cluster, with the id that the directory has.
+fn membership(node: &RawNode, id_file: &store::IdFile) -> Result<Arc<Membership>, Error> {
     let own = Peer { id: node.id, address: node.address.clone() };
     let membership = Membership::new(own).with_hints(node.hints());
     membership.set_record(id_file.read().map_err(Error::failed)?);
-    Ok((Arc::new(membership), id_file))
-}
-
-/// Creates the connections to other servers, and the queue of their events.
-fn peers(own: &Peer, connect: &Connect, clients: &Runtime) -> (Peers, mpsc::UnboundedReceiver<PeerEvent>) {
-    let (reports, events) = mpsc::unbounded_channel();
-    // Sending fails only after the Raft thread has ended, when the events have no effect.
-    let report = Arc::new(move |event| reports.send(event).unwrap_or(()));
-    (Peers::new(own, connect.clone(), clients.handle().clone(), report), events)
+    Ok(Arc::new(membership))
 }
 
 fn listen(clients: &Runtime, socket: &BoundSocket) -> Result<Listener, Error> {
@@ -236,23 +213,16 @@ fn answer_http(clients: &Runtime, socket: Option<&BoundSocket>, monitor: Monitor
 
 /// Makes the status tables of the node available to client connections. Returns the monitor, which answers
 /// HTTP requests from the same tables.
-fn add_tables(
-    node: &RawNode,
-    resources: &Resources,
-    records: &Arc<Records>,
-    membership: &Arc<Membership>,
-    fence: &Arc<Fence>,
-) -> Monitor {
+fn add_tables(node: &RawNode, shared: &Shared) -> Monitor {
+    let Shared { resources, membership, records, fence, .. } = shared;
     let slow = report::SlowRequests::new(records.clone());
     let report_slow: db::ReportSlow = Box::new(move |request| slow.report(&request, Instant::now()));
     resources.latency.report_slow.get_or_init(|| report_slow);
     records.loss_alarm.begin(node.directory.path(), &records.journal);
     let sources = report::Sources {
-        own: Peer { id: node.id, address: node.address.clone() },
         started: Instant::now(),
         records: records.clone(),
         membership: membership.clone(),
-        vfs: node.vfs.clone(),
         registry: resources.registry.clone(),
         page_commits: resources.page_commits.clone(),
         disk_space: resources.disk_space.clone(),
@@ -318,24 +288,16 @@ fn loss_warning(directory: &LockedDirectory, notes: &[String]) -> Warning {
 }
 
 /// Divides the memory budget, and starts the tasks that keep the memory of the process small.
-fn manage_memory(
-    node: &RawNode,
-    settings: &Settings,
-    clients: &Runtime,
-    resources: &Resources,
-    fence: &Arc<Fence>,
-) {
+fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared: &Shared) {
+    let Shared { resources, fence, .. } = shared;
     let half = settings.memory_budget.map(|budget| budget / 2);
     node.vfs.memory_budget().set_limit(half.unwrap_or(u64::MAX));
     if let Some(half) = half {
         crate::sqlite::limit_heap(half);
     }
     vfs::limit_free_memory();
-    clients.spawn(memory::return_freed_memory(
-        resources.turns.reserve.clone(),
-        node.vfs.clone(),
-        fence.clone(),
-    ));
+    let reserve = resources.turns.reserve.clone();
+    clients.spawn(memory::return_freed_memory(reserve, node.vfs.clone(), fence.clone()));
     if settings.disk_mode {
         clients.spawn(memory::move_pages(node.vfs.clone(), fence.clone()));
     } else {
@@ -343,157 +305,101 @@ fn manage_memory(
     }
 }
 
-/// Starts the tasks that ask other servers: for readers, for the id of the cluster, for servers that move,
-/// and so that a spare keeps track of its cluster.
-fn look_out(
-    node: &RawNode,
-    clients: &Runtime,
-    connect: Connect,
-    gateway: &Gateway,
-    file: store::IdFile,
-    has_monitor: bool,
-) {
-    let membership = gateway.membership.clone();
-    let records = gateway.records.clone();
-    let resources = gateway.resources.clone();
-    let log = gateway.log.clone();
-    let for_readers = connect.clone().one_at_a_time();
-    clients.spawn(Asker { resources, membership: membership.clone(), log, connect: for_readers }.run());
-    let keeper = Keeper {
-        membership: membership.clone(),
-        records: records.clone(),
-        resources: gateway.resources.clone(),
-        connect: connect.clone().one_at_a_time(),
-        file,
-    };
-    clients.spawn(keeper.run());
-    let orders = gateway.orders.clone();
-    let directory = node.directory.path().to_owned();
-    let for_moves = connect.clone().one_at_a_time();
-    let moves = Moves {
-        membership: membership.clone(),
-        records: records.clone(),
-        orders,
-        connect: for_moves,
-        directory,
-    };
-    clients.spawn(moves.run());
-    let lookout = Lookout { hints: node.hints(), membership, records, connect: connect.one_at_a_time() };
-    clients.spawn(lookout.run(has_monitor));
-}
-
 /// Starts the task for role management, and creates the handover that disables it.
-fn manage_roles(node: &RawNode, clients: &Runtime, connect: Connect, gateway: &Gateway) -> Arc<Handover> {
-    let id = node.id;
+fn manage_roles(node: &RawNode, clients: &Runtime, shared: Shared) -> Arc<Handover> {
     let settings = node.roles.clone();
-    let poller = Poller::new(id, connect.clone(), node.metadata.clone());
-    let poller = Arc::new(poller.within(gateway.membership.clone()));
-    let handover = Handover {
-        id,
-        settings: settings.clone(),
-        leadership: gateway.resources.leadership.clone(),
-        membership: gateway.membership.clone(),
-        orders: gateway.orders.clone(),
-        poller: poller.clone(),
-        records: gateway.records.clone(),
-        connect,
-        running: tokio::sync::Mutex::new(()),
-    };
-    let management = RoleManagement {
-        id,
-        settings,
-        leadership: handover.leadership.clone(),
-        membership: handover.membership.clone(),
-        orders: handover.orders.clone(),
-        poller,
-    };
+    let poller = Poller::new(node.id, shared.connect.clone(), node.metadata.clone());
+    let poller = Arc::new(poller.within(shared.membership.clone()));
+    let management =
+        RoleManagement { shared: shared.clone(), settings: settings.clone(), poller: poller.clone() };
     clients.spawn(management.run());
-    Arc::new(handover)
+    Arc::new(Handover { shared, id: node.id, settings, poller, running: Default::default() })
 }
 
-/// Connections between the Raft thread and the rest of the node.
-struct Wiring {
-    founder: FounderCheck,
-    applier: Applier,
-    publisher: Publisher,
-    membership: Arc<Membership>,
-    fence: Arc<Fence>,
-    peers: Peers,
-    peer_events: mpsc::UnboundedReceiver<PeerEvent>,
-    requests: db::GroupedRequests,
+/// Receiving ends of the queues from the rest of the node to the Raft thread.
+struct Queues {
+    requests: mpsc::UnboundedReceiver<db::SessionRequest>,
     orders: mpsc::Receiver<Order>,
     log: LogSource,
     inbound: mpsc::Receiver<Inbound>,
-    watcher: Watcher,
-    latency: Arc<Latency>,
+    stop: oneshot::Receiver<()>,
 }
 
-/// Starts the disk threads and the Raft thread, and waits until the Raft core has started with the loaded
-/// state. Returns the Raft thread, the signal that stops it, and the spools, which store incoming snapshots
+/// Starts the disk threads. Returns the driver that owns them, and the spools, which store incoming snapshots
 /// in files.
-fn start_raft(
+fn start_store(
     node: &RawNode,
     settings: &Settings,
+    shared: &Shared,
+    clients: &Runtime,
     directory: LockedDirectory,
-    loaded: Loaded<Snapshot>,
-    wiring: Wiring,
-) -> Result<(JoinHandle<()>, oneshot::Sender<()>, store::Spools), Error> {
+    loaded: &Loaded<Snapshot>,
+    queues: Queues,
+) -> Result<(Driver, store::Spools), Error> {
+    let Shared { resources, membership, connect, .. } = shared;
+    let Queues { requests, orders, log, inbound, stop } = queues;
+    let own = membership.own();
+    let runtime = clients.handle();
+    let (peer_reports, peers) = mpsc::unbounded_channel();
+    // Sending fails only after the Raft thread has ended, when the events have no effect.
+    let report_peer = Arc::new(move |event| peer_reports.send(event).unwrap_or(()));
+    let founder = FounderCheck::new(
+        own.clone(),
+        directory.path(),
+        connect.clone(),
+        runtime.clone(),
+        membership.clone(),
+    );
     let held = Arc::new(HeldMessages::default());
     let (report, store_events) = store_reports(held.clone());
     let options = store::Options { segment_size: settings.segment_size };
     let lease_mark = directory.lease_mark();
-    let store = Store::start(directory, &loaded, options, report)?;
+    let store = Store::start(directory, loaded, options, report)?;
     let spools = store.spools();
     // The cell is still empty, because each start of a node creates new `Resources`.
-    wiring.latency.disk.get_or_init(|| store.write_times());
-    let core = Raft::new(core_options(node, settings), seed());
-    let fence = wiring.fence.clone();
-    let guard = wiring.fence.clone();
-    let leadership = node.leadership.clone();
-    let (stop_raft, stop) = oneshot::channel();
-    let (reports, reads) = mpsc::unbounded_channel();
+    resources.latency.disk.get_or_init(|| store.write_times());
+    let (read_reports, reads) = mpsc::unbounded_channel();
     let ports = NodePorts {
         store,
         held,
-        peers: wiring.peers,
-        membership: wiring.membership,
-        requests: wiring.requests,
-        reads: reports,
+        peers: Peers::new(own, connect.clone(), runtime.clone(), report_peer),
+        membership: membership.clone(),
+        requests: db::GroupedRequests::new(requests, resources.group.clone()),
+        reads: read_reports,
         pages: node.vfs.page_store(),
         stopped: Arc::default(),
         compression: node.compression.clone(),
         trailing: settings.snapshot_trailing,
-        watcher: wiring.watcher,
+        watcher: Watcher::new(shared.records.clone()),
     };
-    let parts = Parts {
-        core,
-        ports,
-        store_events,
-        peer_events: wiring.peer_events,
-        reads,
-        inbound: wiring.inbound,
-        orders: wiring.orders,
-        log: wiring.log,
-        stop,
-        applier: wiring.applier,
-        publisher: wiring.publisher,
-        fence: wiring.fence,
-        founder: wiring.founder,
-        lease_mark,
-    };
+    let receivers = Receivers::new(membership.clone());
+    let sources =
+        Sources { store: store_events, peers, reads, inbound, orders, log, stop, receivers, founder };
+    let core = Raft::new(core_options(node, settings), seed());
+    Ok((Driver::new(core, ports, sources, resources, shared.fence.clone(), lease_mark), spools))
+}
+
+/// Starts the Raft thread, and waits until the Raft core has started with the loaded state.
+fn start_raft(
+    driver: Driver,
+    loaded: Loaded<Snapshot>,
+    is_founded: bool,
+    shared: &Shared,
+) -> Result<JoinHandle<()>, Error> {
+    let fence = shared.fence.clone();
+    let leadership = shared.resources.leadership.clone();
     let (ready, started) = oneshot::channel();
-    let is_founded = matches!(settings.bootstrap, Bootstrap::With(_));
     let thread = std::thread::Builder::new().name("dqlite/raft".into()).spawn(move || {
-        guard.guard("dqlite/raft", move || raft_thread(parts, loaded, is_founded, ready));
+        fence.guard("dqlite/raft", move || raft_thread(driver, loaded, is_founded, ready));
         // Clients must not wait for a thread that has ended, for whatever reason.
         leadership.end();
     });
     let thread = thread.map_err(|e| Error::failed(format!("cannot start the raft thread: {e}")))?;
     match started.blocking_recv() {
-        Ok(Ok(())) => Ok((thread, stop_raft, spools)),
+        Ok(Ok(())) => Ok(thread),
         failure => {
             let _ = thread.join();
-            let fault = || Error::failed(fence.reason().unwrap_or_else(|| "the raft thread ended".into()));
+            let fault = || Error::failed(shared.fence.reason().unwrap_or("the raft thread ended".into()));
             Err(failure.ok().and_then(Result::err).unwrap_or_else(fault))
         }
     }
@@ -513,7 +419,7 @@ fn store_reports(held: Arc<HeldMessages<Held>>) -> (store::OnEvent, mpsc::Unboun
 }
 
 fn raft_thread(
-    mut parts: Parts,
+    mut driver: Driver,
     loaded: Loaded<Snapshot>,
     is_founded: bool,
     ready: oneshot::Sender<Result<(), Error>>,
@@ -525,25 +431,8 @@ fn raft_thread(
             return;
         }
     };
-    parts.ports.peers.run_on(runtime.handle().clone());
-    let has_lease_mark = parts.lease_mark.may_exist();
-    let recollection = parts.ports.store.recollection();
-    let mut driver = Driver::new(parts);
-    let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
-    let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
-    let start = Start {
-        term: loaded.term,
-        voted_for: loaded.voted_for,
-        snapshot,
-        snapshot_bytes,
-        log: loaded.log,
-        has_amnesia: loaded.has_amnesia,
-        has_losses: loaded.has_losses,
-        has_lease_mark,
-        recollection,
-    };
-    let started =
-        driver.start(start, content).map_err(|fault| Error::failed(format!("raft_start(): {fault}")));
+    let started = driver.start(runtime.handle().clone(), loaded);
+    let started = started.map_err(|fault| Error::failed(format!("raft_start(): {fault}")));
     if let Err(error) = started.and_then(|()| driver.begin(is_founded).map_err(Error::failed)) {
         driver.close();
         let _ = ready.send(Err(error));

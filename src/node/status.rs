@@ -3,10 +3,9 @@
 //! There is no queue of events. An observer compares the state with the one that it saw last, so a slow
 //! observer delays nothing, uses no memory, and never acts on an old state.
 
-use super::fault::Fence;
-use super::membership::{Membership, View};
+use super::membership::View;
 use super::report::Records;
-use crate::db::DiskSpace;
+use super::shared::Shared;
 use crate::raft::{Peer, Server};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -35,17 +34,12 @@ pub struct Observer {
 
 impl Observer {
     /// Creates an observer of the node that consists of these parts.
-    pub(super) fn new(
-        membership: &Membership,
-        disk_space: &DiskSpace,
-        fence: &Fence,
-        records: Arc<Records>,
-    ) -> Observer {
+    pub(super) fn new(shared: &Shared) -> Observer {
         Observer {
-            cluster: membership.subscribe(),
-            is_space_low: disk_space.subscribe(),
-            fault: fence.subscribe(),
-            records,
+            cluster: shared.membership.subscribe(),
+            is_space_low: shared.resources.disk_space.subscribe(),
+            fault: shared.fence.subscribe(),
+            records: shared.records.clone(),
         }
     }
 

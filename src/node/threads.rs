@@ -62,28 +62,40 @@ pub enum ThreadOutcome {
     Running,
 }
 
-/// Signal at the end of a thread. It replaces a channel of the standard library, which allocates memory for
-/// each thread that has ever waited. Memory checkers report this as a leak for threads of the application.
-#[derive(Default)]
-pub struct ThreadEnd {
+/// End of a thread or task, with its result, for a thread that waits for it with a timeout. It replaces a
+/// channel of the standard library, which allocates memory for each thread that has ever waited. Memory
+/// checkers report this as a leak for threads of the application.
+pub struct ThreadEnd<T = ()> {
     has_ended: Mutex<bool>,
     changed: Condvar,
+    result: Mutex<Option<T>>,
 }
 
 /// Guard that a thread owns. Sends the signal when it is dropped, also by a panic.
-pub struct ThreadEndGuard(Arc<ThreadEnd>);
+pub struct ThreadEndGuard<T = ()>(Arc<ThreadEnd<T>>);
 
-impl Drop for ThreadEndGuard {
+impl<T> ThreadEndGuard<T> {
+    /// Reports the end with a result.
+    pub fn finish(self, result: T) {
+        *self.0.result.lock() = Some(result);
+    }
+}
+
+impl<T> Drop for ThreadEndGuard<T> {
     fn drop(&mut self) {
         *self.0.has_ended.lock() = true;
         self.0.changed.notify_all();
     }
 }
 
-impl ThreadEnd {
+impl<T> ThreadEnd<T> {
     /// Creates a signal and the guard that sends it.
-    pub fn with_guard() -> (Arc<ThreadEnd>, ThreadEndGuard) {
-        let end = Arc::new(ThreadEnd::default());
+    pub fn with_guard() -> (Arc<ThreadEnd<T>>, ThreadEndGuard<T>) {
+        let end = Arc::new(ThreadEnd {
+            has_ended: Mutex::new(false),
+            changed: Condvar::new(),
+            result: Mutex::new(None),
+        });
         (end.clone(), ThreadEndGuard(end))
     }
 
@@ -92,6 +104,11 @@ impl ThreadEnd {
         let mut has_ended = self.has_ended.lock();
         self.changed.wait_while_for(&mut has_ended, |has_ended| !*has_ended, timeout);
         *has_ended
+    }
+
+    /// Takes the result. There is none if the guard was only dropped.
+    pub fn take_result(&self) -> Option<T> {
+        self.result.lock().take()
     }
 }
 
@@ -105,7 +122,7 @@ pub fn run_with_timeout(
     let body = Arc::new(Mutex::new(Some(body)));
     let take = |body: &Mutex<Option<_>>| body.lock().take();
     let shared = body.clone();
-    let (end, guard) = ThreadEnd::with_guard();
+    let (end, guard) = ThreadEnd::<()>::with_guard();
     let run = move || {
         let _guard = guard;
         if let Some(run) = take(&shared) {
@@ -162,5 +179,16 @@ mod tests {
         assert_eq!(run_with_timeout("test", Duration::ZERO, body), ThreadOutcome::Running);
         drop(end);
         assert_eq!(has_ended.recv_timeout(PATIENCE), Ok("the end"));
+    }
+
+    #[test]
+    fn an_end_has_a_result_only_if_its_guard_has_finished() {
+        let (end, guard) = ThreadEnd::with_guard();
+        assert!(!end.wait(Duration::ZERO));
+        guard.finish(7);
+        assert_eq!((end.wait(Duration::ZERO), end.take_result()), (true, Some(7)));
+        let (end, guard) = ThreadEnd::<u8>::with_guard();
+        drop(guard);
+        assert_eq!((end.wait(Duration::ZERO), end.take_result()), (true, None));
     }
 }

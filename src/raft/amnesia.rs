@@ -278,12 +278,11 @@ impl Raft {
 
     fn send_log_end_question(&self, leader: &Peer, term: Term, nonce: Nonce, out: &mut Outputs) {
         let last_index = self.log.last_index();
-        let last_term = self.log.last_term();
         let question = RequestVote {
             term,
             candidate: self.options.id,
             last_index,
-            last_term,
+            last_term: self.log.last_term(),
             disrupt_leader: false,
             pre_vote: true,
             supports_lease: true,
@@ -376,8 +375,8 @@ impl Raft {
         if amnesia.proven.is_some() || self.persistence.has_failed() {
             return;
         }
-        let matched = amnesia.matched;
         let end = amnesia.end;
+        let matched = amnesia.matched;
         let reaches = |end: LogEnd| {
             commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };

@@ -427,7 +427,8 @@ impl Raft {
             return;
         }
         self.note_lease_support(candidate, request.supports_lease);
-        if let Some(nonce) = request.asks_log_end.filter(|_| !self.has(RaftDefect::NoLeaseSupport)) {
+        let asks_log_end = if self.has(RaftDefect::NoLeaseSupport) { None } else { request.asks_log_end };
+        if let Some(nonce) = asks_log_end {
             self.send_log_end(&from, &request, nonce, out);
             return;
         }

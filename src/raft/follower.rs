@@ -157,7 +157,7 @@ impl Raft {
     fn acknowledge(&self, to: &Peer, last_new: Index, appended: bool, stamp: Stamp, out: &mut Outputs) {
         let last_new = self.acknowledgeable(last_new);
         let in_flight = self.persistence.append_in_flight(last_new);
-        let in_flight = in_flight.filter(|_| !self.has(RaftDefect::AcknowledgeBeforePersist));
+        let in_flight = if self.has(RaftDefect::AcknowledgeBeforePersist) { None } else { in_flight };
         let persisted = self.persistence.persisted_index();
         let last_new =
             if self.has(RaftDefect::SuccessReportsLastStored) { last_new.max(persisted) } else { last_new };

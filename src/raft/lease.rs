@@ -202,9 +202,11 @@ impl Raft {
         // A voter whose removal is not committed can still be elected by the other voters of the previous
         // configuration.
         let is_committed = self.configurations.current_index() <= self.commit_index;
-        let leaving = self.configurations.previous().voters().filter(|_| !is_committed);
-        let mut voters = configuration.voters().chain(leaving);
-        if leader.leases.ended || !voters.all(|voter| observes_rule(voter.id)) {
+        let all_observe =
+            |configuration: &Configuration| configuration.voters().all(|voter| observes_rule(voter.id));
+        let is_observed =
+            all_observe(configuration) && (is_committed || all_observe(self.configurations.previous()));
+        if leader.leases.ended || !is_observed {
             return None;
         }
         let own_ms = self.options.lease_ms();

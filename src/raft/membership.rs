@@ -288,7 +288,7 @@ impl Raft {
 
     /// Returns the requested target, or the voter with the most complete log.
     fn transfer_target(&self, to: Option<ServerId>) -> Result<ServerId, Refusal> {
-        let leader = self.accepting_leader().filter(|_| !self.read_leases.has_transfer());
+        let leader = if self.read_leases.has_transfer() { None } else { self.accepting_leader() };
         let leader = leader.ok_or(Refusal::NotLeader)?;
         let others = || self.configurations.current().voters().filter(|voter| voter.id != self.options.id);
         match to {

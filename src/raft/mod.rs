@@ -317,7 +317,7 @@ impl Raft {
     /// (dissertation figure 3.1).
     fn send(&self, to: ServerId, address: &str, message: Message, after: Option<Seq>, out: &mut Outputs) {
         let metadata = self.persistence.metadata_in_flight();
-        let after = after.max(metadata.filter(|_| !self.has(RaftDefect::AnswerBeforeVoteIsDurable)));
+        let after = if self.has(RaftDefect::AnswerBeforeVoteIsDurable) { after } else { after.max(metadata) };
         out.push(Output::Send { to, address: address.to_owned(), message, after });
     }
 

@@ -741,8 +741,8 @@ impl Machine {
                 self.restart(trailing);
             }
             Event::DiskFails => {
-                if let Some((seq, ..)) = self.queue.first().filter(|_| !self.disk_failed) {
-                    let seq = *seq;
+                if !self.disk_failed && !self.queue.is_empty() {
+                    let (seq, ..) = self.queue[0];
                     self.disk_failed = true;
                     self.input(Input::DiskFailed { seq });
                     assert_eq!(self.waiting, [], "somebody was left waiting");

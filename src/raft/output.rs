@@ -63,9 +63,10 @@ pub enum Refusal {
 }
 
 /// Raft states of a server (dissertation figure 3.3).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum ServerState {
     /// Replicates the log of a leader.
+    #[default]
     Follower,
     /// Requests votes.
     Candidate,

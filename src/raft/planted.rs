@@ -7,23 +7,9 @@ use super::output::{Output, Outputs};
 use super::types::{Entry, EntryKind, Index, Role, ServerId, Stamp, Term};
 use super::{Raft, StateData};
 
-macro_rules! defects {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A defect that can be switched on.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum RaftDefect {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl RaftDefect {
-            /// All defects.
-            #[cfg(feature = "internals")]
-            pub const ALL: &[RaftDefect] = &[$(RaftDefect::$name,)*];
-        }
-    };
-}
-
 defects! {
+    RaftDefect:
+
     /// Servers ignore the rules for leases, like C: a server votes as soon as it has lost its leader, and
     /// marks all elections after a transfer as requested by the leader.
     NoLeaseSupport,

@@ -183,7 +183,7 @@ impl Progress {
     /// Notes a heartbeat whose `prev_index` is `last_index`, the end of the leader's log. One that
     /// `is_beside_probe` does not put off the next probe, because rounds for reads may never pause.
     pub fn heartbeat_sent(&mut self, now: Time, last_index: Index, is_beside_probe: bool) {
-        self.message_sent(self.last_send.filter(|_| is_beside_probe).unwrap_or(now));
+        self.message_sent(if is_beside_probe { self.last_send.unwrap_or(now) } else { now });
         if matches!(self.mode, Mode::Probe { .. }) {
             self.extend_probe(last_index);
         }
@@ -261,12 +261,14 @@ impl Progress {
     /// is silent for too long may never return.
     pub fn log_needed_behind(&self, now: Time) -> Option<Index> {
         let is_silent = !self.is_sending_snapshot && now.0 >= self.last_contact.0 + CATCH_UP_SILENCE_MS_MAX;
-        self.sent_snapshot.filter(|_| !is_silent).map(|(sent, _)| sent.max(self.match_index))
+        if is_silent { None } else { self.sent_snapshot.map(|(sent, _)| sent.max(self.match_index)) }
     }
 
     /// Ends the catching up after a snapshot if the server has the log up to `index`.
     pub fn caught_up_with(&mut self, index: Index) {
-        self.sent_snapshot = self.sent_snapshot.filter(|_| self.match_index < index);
+        if self.match_index >= index {
+            self.sent_snapshot = None;
+        }
     }
 
     /// Notes that all of the snapshot was sent.

@@ -102,8 +102,10 @@ impl Raft {
 
     /// Grants a read lease with a read that is confirmed now. Returns its duration in milliseconds, or 0.
     pub(super) fn grant_read_lease(&mut self) -> u64 {
-        let is_blocked = self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders);
-        let Some(own_end) = self.lease_until().filter(|_| !is_blocked) else { return 0 };
+        if self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders) {
+            return 0;
+        }
+        let Some(own_end) = self.lease_until() else { return 0 };
         let longest = Time(self.now.0 + self.options.lease_ms());
         let end = if self.has(RaftDefect::ReadLeaseOutlastsLease) { longest } else { own_end.min(longest) };
         // Up to a millisecond has passed since the clock showed `now` for the first time.

@@ -93,7 +93,8 @@ impl Raft {
         progress.last_contact = self.now;
         progress.lacks_stamps = stamp.is_none();
         progress.has_amnesia = result.features.has_amnesia();
-        if let Some(stamp) = stamp.filter(|_| !progress.has_amnesia && progress.loss_notice.is_none()) {
+        let trusted_stamp = if progress.has_amnesia || progress.loss_notice.is_some() { None } else { stamp };
+        if let Some(stamp) = trusted_stamp {
             progress.stamp_returned(stamp, result.features.promise_ms());
         }
         // A C server whose log has become shorter may also have forgotten a vote.
@@ -358,7 +359,10 @@ impl Sender<'_> {
                 return;
             }
             let in_snapshot = matches!(progress.mode, Mode::Snapshot { .. });
-            let prev = self.prev(progress).filter(|_| !in_snapshot && !self.replaces_by_snapshot(progress));
+            let prev = match self.prev(progress) {
+                Some(prev) if !in_snapshot && !self.replaces_by_snapshot(progress) => Some(prev),
+                _ => None,
+            };
             if prev.is_none() && progress.may_send_snapshot(self.now) {
                 self.send_term_starts(progress, leases, &mut send);
                 progress.snapshot_started(self.now, self.log.snapshot_index());
@@ -368,7 +372,8 @@ impl Sender<'_> {
             // The entries of a probe are sent again when an answer is overdue, not with every heartbeat.
             let pipeline = progress.mode == Mode::Pipeline;
             let with_entries = may_send || (again && !pipeline);
-            let Some((prev_index, prev_term)) = prev.filter(|_| with_entries || pipeline) else {
+            let prev = if with_entries || pipeline { prev } else { None };
+            let Some((prev_index, prev_term)) = prev else {
                 // The entries that the server needs are only in the snapshot. A heartbeat shows whether the
                 // server is active, which is worth knowing before a snapshot is sent. Its `prev_index` is an
                 // entry of this term, so that a C server that accepts it has no other leader's entries behind

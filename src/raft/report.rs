@@ -120,8 +120,8 @@ impl Raft {
             return Some(VoteObstacle::NewerLog);
         }
         let other = self.voted_for.filter(|voted_for| *voted_for != request.candidate);
-        if let Some(other) = other.filter(|_| request.term == self.term && !request.pre_vote) {
-            return Some(VoteObstacle::HasVoted(other));
+        if other.is_some() && request.term == self.term && !request.pre_vote {
+            return other.map(VoteObstacle::HasVoted);
         }
         if !self.may_vote() {
             return Some(VoteObstacle::Amnesia);

@@ -22,9 +22,7 @@ pub struct StoredLog {
 impl StoredLog {
     /// Creates a log of `entries`, which begin at `first_index`.
     pub fn new(first_index: Index, entries: Vec<Entry>) -> StoredLog {
-        let evicted = VecDeque::new();
-        let evicted_changes = Vec::new();
-        StoredLog { first_index, evicted, evicted_changes, entries }
+        StoredLog { first_index, evicted: VecDeque::new(), evicted_changes: Vec::new(), entries }
     }
 
     /// Returns the index of the next entry to append.

@@ -168,7 +168,10 @@ impl Inner {
     /// one.
     pub(super) fn compile_error(&self) -> Error {
         let error = self.last_error();
-        self.noticed.refusal().filter(|_| error.primary_code() == ffi::SQLITE_AUTH).unwrap_or(error)
+        match self.noticed.refusal() {
+            Some(refusal) if error.primary_code() == ffi::SQLITE_AUTH => refusal,
+            _ => error,
+        }
     }
 
     pub(super) fn check(&self, code: c_int) -> Result<(), Error> {

@@ -96,9 +96,10 @@ fn is_quote(byte: u8) -> bool {
 
 fn word(text: &[u8]) -> Token {
     let mut room = [0; "MATERIALIZED".len()];
-    let Some(upper) = room.get_mut(..text.len()).filter(|_| text[0].is_ascii_alphabetic()) else {
+    if text.len() > room.len() || !text[0].is_ascii_alphabetic() {
         return Token::Other;
-    };
+    }
+    let upper = &mut room[..text.len()];
     upper.copy_from_slice(text);
     upper.make_ascii_uppercase();
     match &*upper {

@@ -29,6 +29,14 @@ pub const CLAIM_MARK: &str = "other-cluster";
 /// File with the reason why a node must not start: its server runs with another directory. The C library
 /// ignores it.
 pub const COPY_MARK: &str = "copied";
+
+/// Writes one of these two marks with its text, atomically and durably. A failure is only logged, because the
+/// node ends anyway.
+pub fn write_mark(directory: &Path, name: &str, text: &str) {
+    if let Err(error) = write_file(&Disk, directory, name, format!("{text}\n").as_bytes()) {
+        tracing::error!(%error, "cannot write {}", directory.join(name).display());
+    }
+}
 /// Empty file that marks a node that has had TLS. The C library ignores it.
 pub(super) const ENCRYPTION_MARK: &str = "tls-in-use";
 /// Term of the bootstrap configuration.

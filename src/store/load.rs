@@ -695,7 +695,8 @@ fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]
     // The log begins right behind the snapshot: C removed the entries before it, or they are in an open
     // segment. Terms never decrease, except at a forced configuration.
     let first_index = attempt.log.first_index;
-    let first = attempt.log.header(first_index).filter(|_| first_index == name.index.next())?;
+    let first =
+        if first_index == name.index.next() { attempt.log.header(first_index)? } else { return None };
     let older = first.term < name.term && first.kind != EntryKind::Change;
     older.then(|| format!("its entry {first_index} has term {}", first.term))
 }

@@ -62,7 +62,8 @@ impl Metadata {
     /// Returns the name of a file that was deleted: both exist from the second write on.
     pub(super) fn missing_file(&self, fs: &dyn Fs, dir: &Path) -> Option<&'static str> {
         let is_missing = |name: &&'static str| fs.size(&dir.join(name)).is_err_and(|e| is_missing(&e));
-        ["metadata1", "metadata2"].into_iter().find(is_missing).filter(|_| self.version > 1)
+        let missing = ["metadata1", "metadata2"].into_iter().find(is_missing);
+        if self.version > 1 { missing } else { None }
     }
 
     /// Returns the name of the file with this version.

@@ -64,7 +64,7 @@ mod testing;
 mod truncate;
 mod writer;
 
-pub use directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory};
+pub use directory::{CLAIM_MARK, COPY_MARK, Directory, LockedDirectory, write_mark};
 pub use dropped::{dropped_path, find_dropped};
 pub use error::Error;
 pub use id_file::{ID_FILE, IdFile, draw_cluster_id};

@@ -391,8 +391,8 @@ impl LogSelection<'_> {
         for name in &listing.open {
             let file = name.to_string();
             let intact = self.intact_part(&file);
-            let first = self.fs.first_index(&self.path.join(&file)).filter(|_| !intact.entries.is_empty());
-            self.is_cut |= first.is_some_and(|first| first != self.next);
+            let first = self.fs.first_index(&self.path.join(&file));
+            self.is_cut |= !intact.entries.is_empty() && first.is_some_and(|first| first != self.next);
             if self.is_cut {
                 if intact.used > 0 || intact.fault.is_some() {
                     let reason = "it continues a part of the log that is not kept".into();

@@ -34,7 +34,8 @@ impl AsRef<[u8]> for Filled {
 
 impl Drop for Filled {
     fn drop(&mut self) {
-        if let Some(spare) = self.spare.upgrade().filter(|_| self.blocks.capacity() <= SEGMENT_SIZE) {
+        let Some(spare) = self.spare.upgrade() else { return };
+        if self.blocks.capacity() <= SEGMENT_SIZE {
             // The Raft thread takes this lock, so the other buffer is unmapped without it.
             let other = spare.lock().replace(std::mem::take(&mut self.blocks));
             drop(other);

@@ -40,7 +40,8 @@ fn golden_meta() -> Vec<u8> {
 }
 
 fn write(dir: &Path, content: &Content, compression: Compression) -> Result<(), String> {
-    let (fs, cancelled): (Arc<dyn Fs>, _) = (Arc::new(Disk), Arc::default());
+    let fs: Arc<dyn Fs> = Arc::new(Disk);
+    let cancelled = Arc::default();
     let target = Target { fs: &fs, dir, name: NAME, names: &Default::default(), cancelled: &cancelled };
     target.write(&point(), content, compression).map_err(|e| e.to_string())
 }

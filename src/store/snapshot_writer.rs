@@ -173,7 +173,8 @@ impl SnapshotWriter {
     fn free_space(&self) {
         let newest =
             Listing::scan(&*self.fs, &self.dir).ok().and_then(|found| found.snapshots.last().copied());
-        if let Some(newest) = newest.filter(|_| self.is_full.load(Ordering::Relaxed)) {
+        let Some(newest) = newest else { return };
+        if self.is_full.load(Ordering::Relaxed) {
             self.remove_old_files(newest.index, 1, 0);
         }
     }

@@ -162,21 +162,17 @@ impl VfsDatabase {
             planted,
         };
         state.digest.replace(&state.pages);
-        let history = Arc::default();
         let state = Ordered::new(RwLock::new(state));
-        let fault = Arc::clone(&registration.fault);
-        let index = Arc::clone(&registration.index);
-        let name = name.to_vec();
         let Limits { checkpoint_threshold, pinned_pages_max } = limits;
         VfsDatabase {
-            name,
+            name: name.to_vec(),
             serial,
             checkpoint_threshold,
             pinned_pages_max,
             file,
-            fault,
-            history,
-            index,
+            fault: Arc::clone(&registration.fault),
+            history: Arc::default(),
+            index: Arc::clone(&registration.index),
             last_deletion: Arc::clone(&registration.last_deletion),
             histories: Arc::clone(&registration.histories),
             damage: Arc::default(),

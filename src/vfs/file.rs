@@ -86,21 +86,12 @@ pub(super) unsafe fn main_handle(file: *mut ffi::sqlite3_file) -> Option<Arc<Mai
     Some(unsafe { Arc::from_raw(object) })
 }
 
-/// Returns the handle of a main file.
+/// Returns the handle of a main file, which its WAL shares.
 ///
 /// # Safety
-/// `file` must come from [`open_main`], and must stay open while the result is used.
-unsafe fn main<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
-    // SAFETY: `open_main` stored an `Arc<MainHandle>`, which lives until `main_close`.
-    unsafe { &*(*file.cast::<File>()).object.cast::<MainHandle>() }
-}
-
-/// Returns the handle of the main file that a WAL belongs to.
-///
-/// # Safety
-/// `file` must come from [`open_wal`], and must stay open while the result is used.
-unsafe fn wal<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
-    // SAFETY: `open_wal` stored an `Arc<MainHandle>`, which lives until `wal_close`.
+/// `file` must come from [`open_main`] or [`open_wal`], and must stay open while the result is used.
+unsafe fn handle_of<'a>(file: *mut ffi::sqlite3_file) -> &'a MainHandle {
+    // SAFETY: `open_main` or `open_wal` stored an `Arc<MainHandle>`, which lives until the file is closed.
     unsafe { &*(*file.cast::<File>()).object.cast::<MainHandle>() }
 }
 
@@ -139,7 +130,7 @@ unsafe extern "C" fn main_read(
     offset: i64,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_READ, || {
         let Some((number, part)) = part_of_page(amount, offset) else { return ffi::SQLITE_IOERR_READ };
         let Ok(page) = handle.page(number) else { return ffi::SQLITE_BUSY_SNAPSHOT };
@@ -174,7 +165,7 @@ unsafe extern "C" fn main_fetch(
     out: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     let whole = part_of_page(amount, offset).filter(|(_, part)| part.len() == PAGE_SIZE);
     let page = guarded(&handle.database.fault, None, || handle.fetch(whole?.0));
     let page = page.filter(|page| has_slack(page.as_ptr().addr()));
@@ -215,7 +206,7 @@ unsafe extern "C" fn main_truncate(_: *mut ffi::sqlite3_file, _: i64) -> c_int {
 
 unsafe extern "C" fn main_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_FSTAT, || {
         let pages = handle.size();
         // SAFETY: SQLite passes the address of its own variable.
@@ -230,7 +221,7 @@ unsafe extern "C" fn main_control(
     argument: *mut c_void,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR, || match operation {
         ffi::SQLITE_FCNTL_PRAGMA => {
             // SAFETY: the argument of this operation is an array of three or more texts.
@@ -280,7 +271,7 @@ unsafe extern "C" fn main_shm_map(
     out: *mut *mut c_void,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_SHMMAP, || {
         let (Ok(region), Ok(REGION_BYTES)) = (usize::try_from(region), usize::try_from(size)) else {
             return ffi::SQLITE_IOERR_SHMMAP;
@@ -298,7 +289,7 @@ unsafe extern "C" fn main_shm_lock(
     flags: c_int,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR_SHMLOCK, || handle.lock(first, count, flags))
 }
 
@@ -307,7 +298,7 @@ unsafe extern "C" fn main_shm_barrier(_: *mut ffi::sqlite3_file) {}
 
 unsafe extern "C" fn main_shm_unmap(file: *mut ffi::sqlite3_file, _delete: c_int) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { main(file) };
+    let handle = unsafe { handle_of(file) };
     guarded(&handle.database.fault, ffi::SQLITE_IOERR, || {
         handle.close_wal();
         ffi::SQLITE_OK
@@ -331,7 +322,7 @@ unsafe extern "C" fn wal_read(
     offset: i64,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { wal(file) };
+    let handle = unsafe { handle_of(file) };
     let database = &handle.database;
     // SAFETY: SQLite passes a buffer of `amount` bytes.
     let request = unsafe { read_request(buffer, amount, offset) };
@@ -359,7 +350,7 @@ unsafe extern "C" fn wal_write(
     offset: i64,
 ) -> c_int {
     // SAFETY: SQLite passes an open file of this VFS.
-    let handle = unsafe { wal(file) };
+    let handle = unsafe { handle_of(file) };
     let (Ok(amount), Ok(offset)) = (usize::try_from(amount), u64::try_from(offset)) else {
         return ffi::SQLITE_IOERR_WRITE;
     };

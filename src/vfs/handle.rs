@@ -359,9 +359,7 @@ impl MainHandle {
 
     fn unlock_write(&self) {
         let mut handle = self.state.lock();
-        let Some(reading) = handle.reading.as_ref().filter(|_| handle.writing == Writing::Open) else {
-            return;
-        };
+        let (Some(reading), Writing::Open) = (&handle.reading, handle.writing) else { return };
         let last = reading.revision.last_frame + (handle.index.frames() - handle.index.checkpointed());
         let mut state = self.database.state.write();
         handle.cached = Some(state.note_outcome(last, handle.index.pages()));

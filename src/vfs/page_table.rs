@@ -67,7 +67,7 @@ impl PageTable {
         let parts = self.parts.split_off(size.div_ceil(PART).min(self.parts.len()));
         let mut removed: Vec<Page> = PageTable { parts }.into_pages().collect();
         let excess = self.len().saturating_sub(size);
-        if let Some(last) = self.parts.last_mut().filter(|_| excess > 0) {
+        if let (Some(last), 1..) = (self.parts.last_mut(), excess) {
             let kept = last.len() - excess;
             removed.extend(Arc::make_mut(last).drain(kept..));
         }

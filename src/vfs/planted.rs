@@ -4,24 +4,9 @@
 
 use super::{Vfs, VfsDatabase};
 
-macro_rules! defects {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Defect that can be switched on.
-        #[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum DatabaseDefect {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl DatabaseDefect {
-            /// All defects.
-            #[cfg(feature = "internals")]
-            pub const ALL: &[DatabaseDefect] = &[$(DatabaseDefect::$name,)*];
-        }
-    };
-}
-
 defects! {
+    DatabaseDefect:
+
     /// Transactions become visible to readers when their entry is appended instead of committed.
     PublishAtAppend,
     /// Clients get the response when their entry is appended.

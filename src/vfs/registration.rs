@@ -85,16 +85,13 @@ impl Registration {
         // SAFETY: SQLite never frees its own registered VFS objects.
         let unix_file_size = unsafe { (*unix).szOsFile };
         let vfs = Box::into_raw(Box::new(methods(name.as_ptr(), unix_file_size)));
-        let databases = RwLock::default();
-        let fault = Arc::default();
-        let index = Arc::default();
         let registration = Arc::new(Registration {
             vfs,
             name,
             unix,
-            databases,
-            fault,
-            index,
+            databases: RwLock::default(),
+            fault: Arc::default(),
+            index: Arc::default(),
             last_deletion: Arc::default(),
             histories: Arc::default(),
             budget: Arc::default(),

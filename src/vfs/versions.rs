@@ -90,7 +90,7 @@ impl VfsDatabase {
         drop(state);
         numbers.sort_unstable();
         numbers.dedup();
-        (head, found.filter(|_| fits).map(|_| numbers))
+        (head, (found.is_some() && fits).then_some(numbers))
     }
 
     /// Returns up to `count` pages from `first` on, of the version with this index and digest; `None` if it

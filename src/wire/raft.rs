@@ -475,7 +475,7 @@ fn decode_request_vote_result(header: &mut Reader) -> Result<Message, MessageErr
         pre_vote: flags.map(|flags| flags & RESULT_PRE_VOTE != 0),
         supports_lease: has(RESULT_SUPPORTS_LEASE),
         log_lost: has(RESULT_LOG_LOST),
-        log_end: log_end.filter(|_| has(RESULT_LOG_END)),
+        log_end: if has(RESULT_LOG_END) { log_end } else { None },
     }))
 }
 

@@ -332,7 +332,7 @@ fn votes() -> impl Strategy<Value = Message> {
             pre_vote,
             supports_lease: flags[0] && says,
             log_lost: flags[1] && says,
-            log_end: log_end.filter(|_| says),
+            log_end: if says { log_end } else { None },
         })
     });
     prop_oneof![request, result]

@@ -30,6 +30,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft", &["codec", "config"]),
     ("lock_order", &[]),
     ("memory_budget", &[]),
+    ("planted", &[]),
     ("sql_tokens", &[]),
     ("wal_index", &["config"]),
     ("sqlite", &["config", "lock_order", "sql_tokens"]),

@@ -103,7 +103,7 @@ fn parse_ipv4(host: &str) -> Result<Ipv4Addr, &'static str> {
 /// Parses a decimal number. Refuses signs, and leading zeros, with which C reads the number as octal.
 fn parse_decimal(text: &str) -> Option<u64> {
     let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
-    text.parse().ok().filter(|_| plain)
+    if plain { text.parse().ok() } else { None }
 }
 
 impl fmt::Display for BindAddress {

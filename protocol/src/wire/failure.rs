@@ -5,31 +5,18 @@
 //! the text of every failure with `SQLITE_BUSY` begins with these words. The compiler checks the list, and
 //! [`with_required_words`] adds them to the texts of SQLite.
 
+use super::result_code::*;
+
 /// Code for a database that DUMP does not find. It is not a code of SQLite.
 pub const CODE_NOT_FOUND: u64 = 1002;
 /// Code for a request that cannot be decoded. It is not a code of SQLite.
 pub const CODE_PARSE: u64 = 1005;
 /// Code for a commit of which the leader cannot tell whether it has happened. It is not a code of SQLite.
 pub const CODE_FORGOTTEN: u64 = 1010;
-/// `SQLITE_IOERR_NOT_LEADER`, defined by dqlite: 10 | 40 << 8.
-pub const CODE_NOT_LEADER: u64 = 10250;
-/// `SQLITE_IOERR_LEADERSHIP_LOST`, defined by dqlite: 10 | 41 << 8. The outcome of the request is unknown.
-pub const CODE_LEADERSHIP_LOST: u64 = 10506;
-
-const ERROR: u64 = 1;
-const ABORT: u64 = 4;
-const ABORT_ROLLBACK: u64 = 4 | 2 << 8;
-const BUSY: u64 = 5;
-const BUSY_SNAPSHOT: u64 = 5 | 2 << 8;
-const NOMEM: u64 = 7;
-const READONLY: u64 = 8;
-const IOERR: u64 = 10;
-const NOTFOUND: u64 = 12;
-const FULL: u64 = 13;
-const CANTOPEN: u64 = 14;
-const PROTOCOL: u64 = 15;
-const TOOBIG: u64 = 18;
-const AUTH: u64 = 23;
+/// `SQLITE_IOERR_NOT_LEADER`, defined by dqlite.
+pub const CODE_NOT_LEADER: u64 = IOERR | 40 << 8;
+/// `SQLITE_IOERR_LEADERSHIP_LOST`, defined by dqlite. The outcome of the request is unknown.
+pub const CODE_LEADERSHIP_LOST: u64 = IOERR | 41 << 8;
 
 /// Failure with a fixed text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

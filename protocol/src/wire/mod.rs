@@ -23,6 +23,7 @@ pub mod pages;
 pub mod reads;
 pub mod request;
 pub mod response;
+pub mod result_code;
 pub mod role;
 pub mod rows;
 pub mod tuple;

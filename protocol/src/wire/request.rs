@@ -611,9 +611,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
 }
 
 fn decode_statement(schema: Schema, body: &mut Reader) -> Result<Statement, Truncated> {
-    let db = body.u32()?;
-    let statement = body.u32()?;
-    Ok(Statement { db, statement, schema, params: Params::decode(schema, body)? })
+    Ok(Statement { db: body.u32()?, statement: body.u32()?, schema, params: Params::decode(schema, body)? })
 }
 
 fn decode_sql(
@@ -621,9 +619,7 @@ fn decode_sql(
     body: &mut Reader,
     text: impl Fn(&mut Reader) -> Result<Bytes, Truncated>,
 ) -> Result<Sql, Truncated> {
-    let db = body.u64()?;
-    let sql = text(body)?;
-    Ok(Sql { db, sql, schema, params: Params::decode(schema, body)? })
+    Ok(Sql { db: body.u64()?, sql: text(body)?, schema, params: Params::decode(schema, body)? })
 }
 
 fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {

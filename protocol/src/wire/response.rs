@@ -300,7 +300,6 @@ pub enum Response {
     /// WELCOME.
     Welcome {
         /// Heartbeat timeout, in milliseconds.
-        #[allow(dead_code)] // Clients send no heartbeats.
         heartbeat_timeout_ms: u64,
     },
     /// SERVERS. The roles are 0 if the format has none.
@@ -321,7 +320,6 @@ pub enum Response {
     /// EMPTY.
     Empty,
     /// FILES: name and content of each file.
-    #[allow(dead_code)] // The client of the library decodes it with [`super::files`].
     Files(Vec<(Bytes, Bytes)>),
     /// METADATA.
     Metadata {

@@ -206,14 +206,13 @@ impl Params {
     /// left.
     pub fn encode(&self, schema: Schema, out: &mut BytesMut) -> Result<(), TooManyParams> {
         let types = self.types.rest();
-        let values = self.values.rest();
         if types.is_empty() {
             return Ok(());
         }
         put_count(schema, types.len(), out)?;
         out.put_slice(types);
         out.put_padding(schema.count_size() + types.len());
-        out.put_slice(values);
+        out.put_slice(self.values.rest());
         Ok(())
     }
 }

@@ -1,8 +1,8 @@
 //! Compilation of statements. Those that may take long wait for each other: SQLite cannot be interrupted
 //! while it compiles, and many compilations at once would delay all other statements.
 
+use super::DatabaseConnection;
 use super::wait_pragma::WaitPragma;
-use super::{DatabaseConnection, interrupted};
 use crate::config::LONG_COMPILATION_SIZE;
 use crate::db::Failure;
 use crate::db::fairness::turns::{CompilationPlace, Stopped};
@@ -57,7 +57,7 @@ impl DatabaseConnection {
         if self.lane.is_some() {
             return Ok(None);
         }
-        self.budget.begin_compilation().await.map_err(|Stopped| interrupted())
+        self.budget.begin_compilation().await.map_err(|Stopped| Failure::interrupted())
     }
 
     /// Waits for a place like [`DatabaseConnection::place_to_compile`] if the schema has changed since a
@@ -99,7 +99,8 @@ impl DatabaseConnection {
         self.show_committed()?;
         let compiled = self.compile_first(sql);
         let is_refused = |failure: &Failure| *failure == failure::COPY_IS_READ_ONLY.into();
-        if compiled.as_ref().err().is_none_or(is_refused) || self.confirmed || self.lane.is_some() {
+        if compiled.as_ref().err().is_none_or(is_refused) || self.request.is_confirmed || self.lane.is_some()
+        {
             return compiled;
         }
         self.confirm_read().await?;

@@ -16,13 +16,14 @@ use super::fairness::turns::{Stopped, blocking_runtime};
 use super::lane::LaneGuard;
 use super::registry::{ReplicatedDatabase, SchemaDefinitions};
 use super::resources::Resources;
-use super::{CANTOPEN, Failure, INTERRUPT, Leadership, Refused};
+use super::{Failure, Leadership, Refused};
 use crate::sqlite::{self, Activity, Statement, Step, TransactionState};
 use crate::vfs::{DatabaseDefect, VfsConnection, View};
 use crate::wire::access::Access;
 use crate::wire::failure;
 use crate::wire::outcome::Receipt;
 use crate::wire::response::ExecResult;
+use crate::wire::result_code::{CANTOPEN, INTERRUPT};
 use crate::wire::tuple::{Params, Value};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -55,6 +56,17 @@ pub struct Prepared {
     pub parameters: u64,
     /// Offset of the text after the statement.
     pub tail_offset: usize,
+}
+
+/// Events of the current request. Each request begins without any.
+#[derive(Default)]
+struct CurrentRequest {
+    /// Whether it was confirmed that the committed view may be read.
+    is_confirmed: bool,
+    /// Whether transactions of the request have been committed.
+    has_committed: bool,
+    /// Whether the request had the lane and has released it for others.
+    has_released_lane: bool,
 }
 
 /// Conditions that must hold before the response to the current request is sent.
@@ -104,16 +116,11 @@ pub struct DatabaseConnection {
     /// Value of [`ReplicatedDatabase::void_count`] when the connection got the lane.
     void_count: u64,
     conditions: AnswerConditions,
-    /// Whether it was confirmed during this request that the committed view may be read.
-    confirmed: bool,
-    /// Whether transactions of this request have been committed.
-    committed: bool,
-    /// Whether this request had the lane and has released it for others.
-    has_released_lane: bool,
+    request: CurrentRequest,
     /// Whether the client must not write.
     is_read_only: bool,
     /// Longest wait for other writers that the client has asked for.
-    patience: Option<Duration>,
+    max_wait: Option<Duration>,
     /// Ids of the requests, if the client has asked for them.
     ids: Option<proposing::RequestIds>,
     /// State of a connection that reads the copy of this node, whatever its role.
@@ -122,7 +129,7 @@ pub struct DatabaseConnection {
 
 impl Drop for DatabaseConnection {
     fn drop(&mut self) {
-        // A request without an answer also counts: its client may have lost patience.
+        // A request without an answer also counts: its client may have given up.
         self.progress.end();
         self.statements.clear();
         // Closing rolls an open transaction back, which releases SQLite's write lock. The lane may be
@@ -167,11 +174,9 @@ impl DatabaseConnection {
             progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
             void_count: database.void_count(),
             conditions: AnswerConditions::default(),
-            confirmed: false,
-            committed: false,
-            has_released_lane: false,
+            request: CurrentRequest::default(),
             is_read_only: false,
-            patience: None,
+            max_wait: None,
             ids: None,
             local: None,
         };
@@ -318,7 +323,7 @@ impl DatabaseConnection {
         if blocking_runtime().is_none() {
             return Ok(());
         }
-        self.budget.pause().await.map_err(|Stopped| interrupted())?;
+        self.budget.pause().await.map_err(|Stopped| Failure::interrupted())?;
         let had_its_share = self.lane_since.elapsed() >= Duration::from_millis(LANE_SHARE_MS);
         let shares = self.lane.is_some() && had_its_share && self.database.lane.waiting() > 0;
         if shares || self.database.has_backlog() { self.release_lane().await } else { Ok(()) }
@@ -328,9 +333,9 @@ impl DatabaseConnection {
     async fn release_lane(&mut self) -> Result<(), Failure> {
         if self.sqlite()?.transaction_state() != TransactionState::Write {
             let wrote = self.conditions.proposals > 0;
-            self.has_released_lane |= self.lane.is_some();
+            self.request.has_released_lane |= self.lane.is_some();
             self.leave().await?;
-            self.committed |= wrote;
+            self.request.has_committed |= wrote;
         }
         Ok(())
     }
@@ -445,7 +450,7 @@ impl DatabaseConnection {
             last_insert_id: sqlite.last_insert_rowid(),
             rows_affected: sqlite.changes(),
         });
-        let wrote = self.conditions.proposals > 0 || self.committed;
+        let wrote = self.conditions.proposals > 0 || self.request.has_committed;
         self.leave().await?;
         match outcome {
             Ok(()) => result,
@@ -469,11 +474,8 @@ impl DatabaseConnection {
 
     /// Whether the client will repeat the whole request on another server after this error.
     fn is_for_next_leader(&self, failure: &Failure) -> bool {
-        failure.code == failure::CODE_NOT_LEADER || self.was_cut_off(failure)
-    }
-
-    fn was_cut_off(&self, failure: &Failure) -> bool {
-        failure.code == INTERRUPT && self.budget.leadership_ended()
+        failure.code == failure::CODE_NOT_LEADER
+            || failure.code == INTERRUPT && self.budget.leadership_ended()
     }
 
     /// Executes a statement, behind which the request has the text `tail`.
@@ -535,17 +537,8 @@ impl DatabaseConnection {
         if !writes {
             return self.confirm_read().await;
         }
-        self.budget.suspend();
-        self.progress.enter(Stage::Lane);
         let database = self.database.clone();
         let lane = self.wait_for_lane().await?;
-        if self.resources.disk_space.is_low() {
-            return Err(failure::DISK_FULL.into());
-        }
-        if !self.resources.leadership.is_ready() {
-            self.confirm().await?;
-        }
-        self.void_count = database.begin_writing()?;
         let base = database.proposed();
         let upgrade = self.sqlite()?.transaction_state() == TransactionState::Read;
         // A transaction that has read the committed view may write only if the speculative view is the same.
@@ -570,7 +563,7 @@ impl DatabaseConnection {
             self.sqlite()?.set_view(View::Speculative)?;
         }
         self.conditions.base = Some(base);
-        self.conditions.unconfirmed = !self.confirmed && !self.resources.leadership.has_lease();
+        self.conditions.unconfirmed = !self.request.is_confirmed && !self.resources.leadership.has_lease();
         Ok(())
     }
 
@@ -582,12 +575,13 @@ impl DatabaseConnection {
             return Ok(());
         }
         let begins = self.sqlite()?.transaction_state() == TransactionState::None;
-        if begins && !self.confirmed && self.local.is_some() {
+        let must_confirm = begins && !self.request.is_confirmed;
+        if must_confirm && self.local.is_some() {
             self.confirm_local().await?;
-        } else if begins && !self.confirmed && !self.resources.leadership.has_lease() {
+        } else if must_confirm && !self.resources.leadership.has_lease() {
             self.confirm().await?;
         }
-        self.confirmed = true;
+        self.request.is_confirmed = true;
         Ok(())
     }
 
@@ -604,9 +598,7 @@ impl DatabaseConnection {
     }
 
     fn restart(&mut self, now: Instant) {
-        self.confirmed = false;
-        self.committed = false;
-        self.has_released_lane = false;
+        self.request = CurrentRequest::default();
         self.budget.restart_at(now);
         self.budget.set_takes_long(false);
     }
@@ -615,7 +607,7 @@ impl DatabaseConnection {
         self.budget.suspend();
         let stage = self.progress.enter(Stage::Leadership);
         self.resources.confirm_read().await?;
-        self.confirmed = true;
+        self.request.is_confirmed = true;
         self.progress.enter(stage);
         self.budget.restart();
         Ok(())
@@ -694,7 +686,9 @@ impl DatabaseConnection {
         let conditions = std::mem::take(&mut self.conditions);
         let Some(own) = conditions.own else {
             if conditions.is_void {
-                return Err(if self.committed { Refused::LeadershipLost } else { Refused::NotLeader }.into());
+                let refused =
+                    if self.request.has_committed { Refused::LeadershipLost } else { Refused::NotLeader };
+                return Err(refused.into());
             }
             self.conditions = conditions;
             return self.settle_base().await;
@@ -706,7 +700,7 @@ impl DatabaseConnection {
             Ok(()) if conditions.is_void => Err(Refused::LeadershipLost.into()),
             Ok(()) => Ok(()),
             // An earlier transaction of the same request may have been committed.
-            Err(Refused::NotLeader) if conditions.proposals > 1 || self.committed => {
+            Err(Refused::NotLeader) if conditions.proposals > 1 || self.request.has_committed => {
                 Err(Refused::LeadershipLost.into())
             }
             Err(refused) => Err(refused.into()),
@@ -734,10 +728,6 @@ impl DatabaseConnection {
         let slot = self.statements.get_mut(id as usize);
         slot.and_then(Option::take).ok_or_else(|| failure::NO_STATEMENT.into())
     }
-}
-
-fn interrupted() -> Failure {
-    sqlite::Error::from_code(INTERRUPT as i32).into()
 }
 
 /// Refuses names with a special meaning in C: SQLite's private databases, and the WAL or journal of another

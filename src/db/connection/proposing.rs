@@ -10,11 +10,10 @@ use crate::sqlite;
 use crate::vfs::Transaction;
 use crate::wire::access::Access;
 use crate::wire::outcome::{Receipt, Tracking};
+use crate::wire::result_code::CONSTRAINT;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
-
-const SQLITE_CONSTRAINT: u16 = 19;
 
 /// Ids of the requests of a connection.
 pub(super) struct RequestIds {
@@ -81,13 +80,12 @@ impl DatabaseConnection {
 
     fn send_proposal(&mut self, transaction: Transaction, mark: Option<Mark>) {
         let Transaction { id, pages, room } = transaction;
-        let name = &self.database.name;
         let additions = Additions {
             id: mark.map_or(0, |mark| mark.id),
             receipt: mark.map(|mark| mark.receipt),
             has_page_clients: self.database.vfs.has_page_clients(),
         };
-        let command = command::encode(name, additions, &pages, room);
+        let command = command::encode(&self.database.name, additions, &pages, room);
         // Behind a transaction of several requests there are probably others, which need its commit.
         let began_earlier = self.conditions.base.is_none();
         let writers = if began_earlier { 0 } else { self.database.lane.waiting() };
@@ -124,7 +122,7 @@ pub(super) fn code_of_query(ending: Ending, has_columns: bool) -> u16 {
         Ending::Keep if has_columns => Receipt::ROWS,
         Ending::Keep => Receipt::DONE,
         // After other failures, SQLite keeps no changes.
-        Ending::Failed => SQLITE_CONSTRAINT,
+        Ending::Failed => CONSTRAINT as u16,
         Ending::Undo => Receipt::PART,
     }
 }

@@ -72,7 +72,7 @@ impl WaitPragma {
             return None;
         }
         // The parser of the standard library would accept a sign.
-        let number = |text: &str| text.trim().parse::<u64>().ok().filter(|_| !text.contains('+'));
+        let number = |text: &str| if text.contains('+') { None } else { text.trim().parse::<u64>().ok() };
         let text = std::str::from_utf8(argument.name()).ok()?;
         let (seen, limit_ms) = match text.split_once(',') {
             Some((seen, limit_ms)) => (number(seen)?, number(limit_ms)?),

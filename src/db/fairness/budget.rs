@@ -122,9 +122,15 @@ impl Budget {
     pub fn new(leadership: Arc<Leadership>, turns: Turns, watch: ClientWatch) -> Budget {
         let period = leadership.current_period();
         let state = Mutex::new(BudgetState::starting(Instant::now()));
-        let urgent = AtomicBool::new(false);
-        let takes_long = AtomicBool::new(false);
-        Budget { state, leadership, turns, urgent, takes_long, period, watch }
+        Budget {
+            state,
+            leadership,
+            turns,
+            urgent: AtomicBool::new(false),
+            takes_long: AtomicBool::new(false),
+            period,
+            watch,
+        }
     }
 
     /// Restarts the budget, when a request continues after it has waited.

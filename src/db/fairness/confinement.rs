@@ -42,8 +42,7 @@ impl Confinement {
     /// Watches the call that the current thread begins.
     pub fn watch_call(&self) -> WatchedCall<'_> {
         let thread = gettid();
-        let since = Instant::now();
-        self.0.lock().entry(thread).or_insert(CallState::Free { since });
+        self.0.lock().entry(thread).or_insert(CallState::Free { since: Instant::now() });
         WatchedCall(self)
     }
 

@@ -69,13 +69,14 @@ impl Default for Turns {
 impl Turns {
     pub fn of(count: usize, places: usize) -> Turns {
         let semaphore = |permits| Arc::new(Semaphore::new(permits));
-        let free = semaphore(count);
-        let places = semaphore(places);
-        let compilations = semaphore(count);
-        let compilation_began = Arc::default();
-        let waiting = Arc::default();
-        let reserve = Arc::default();
-        Turns { free, waiting, places, compilations, compilation_began, reserve }
+        Turns {
+            free: semaphore(count),
+            waiting: Arc::default(),
+            places: semaphore(places),
+            compilations: semaphore(count),
+            compilation_began: Arc::default(),
+            reserve: Arc::default(),
+        }
     }
 
     /// Interrupts all statements, because the node stops. Also ends the task of the reserve.
@@ -264,7 +265,8 @@ mod tests {
         assert!(held.is_some() && !waiting.is_finished());
         // Before the other statement waits, `take` returns the same turn. The other one may also have ended
         // already.
-        while let Some(turn) = held.as_mut().filter(|_| !waiting.is_finished()) {
+        while !waiting.is_finished() {
+            let Some(turn) = &mut held else { break };
             turn.ends = Instant::now();
             held = turns.take(held, || false).unwrap();
         }

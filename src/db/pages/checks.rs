@@ -6,18 +6,14 @@ use crate::db::Failure;
 use crate::vfs::{Head, declared_size, is_wal_page1};
 use crate::wire::failure;
 use crate::wire::pages::{Commit, LOCK_BYTE_PAGE};
+use crate::wire::result_code::CORRUPT;
 
-/// `SQLITE_CORRUPT`.
-const CODE_MALFORMED: u64 = 11;
 /// Newest format of a schema, in bytes 44 to 47 of page 1.
 const SCHEMA_FORMAT_MAX: u32 = 4;
 
 /// Returns the refusal of a commit because of its pages.
 pub(super) fn malformed(reason: &str) -> Failure {
-    Failure {
-        code: CODE_MALFORMED,
-        text: format!("the pages of the transaction are refused: {reason}").into(),
-    }
+    Failure { code: CORRUPT, text: format!("the pages of the transaction are refused: {reason}").into() }
 }
 
 fn require(condition: bool, reason: &str) -> Result<(), Failure> {
@@ -26,7 +22,7 @@ fn require(condition: bool, reason: &str) -> Result<(), Failure> {
 
 /// Returns page 1 if the commit has it.
 pub(super) fn first_page(commit: &Commit) -> Option<&[u8; PAGE_SIZE]> {
-    commit.images.first_chunk().filter(|_| commit.numbers.first() == Some(&1))
+    if commit.numbers.first() == Some(&1) { commit.images.first_chunk() } else { None }
 }
 
 /// Checks what does not depend on the database.

@@ -15,6 +15,7 @@ use super::lane::{Busy, Claim, LaneGuard, STALL_MS};
 use super::replication::command::{self, Additions};
 use super::replication::commit_ids::Found;
 use super::replication::page_locks::CountedLock;
+use super::writing::enter_lane;
 use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::PAGE_SIZE;
 use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, fits_in_file, page_from};
@@ -387,22 +388,13 @@ impl PageConnection {
     /// is empty. The holder counts as executing, so that SQL writers wait for it.
     async fn take_lane(&self, wait: Option<Duration>) -> Result<Writing, Failure> {
         let database = &self.database;
-        let leadership = &self.resources.leadership;
-        self.progress.enter(Stage::Lane);
-        database.wait_for_memory().await?;
-        let lane = self.wait_for_lane(wait).await?;
-        database.recall_leases(&self.resources.leases).await;
-        if self.resources.disk_space.is_low() {
-            return Err(failure::DISK_FULL.into());
-        }
-        if !leadership.is_ready() {
-            self.resources.confirm_read().await?;
-        }
+        let acquire = || self.wait_for_lane(wait);
+        let entered = enter_lane(&self.resources, database, &self.progress, acquire, || Ok(())).await?;
         let writing = Writing {
             database: database.clone(),
-            void_count: database.begin_writing()?,
-            _lane: lane,
-            _counted: leadership.page_locks.count(),
+            void_count: entered.void_count,
+            _lane: entered.lane,
+            _counted: self.resources.leadership.page_locks.count(),
         };
         // From here on, the end of the leadership makes the transaction invalid.
         self.check_period()?;

@@ -53,12 +53,10 @@ struct SchemaTable<R> {
 
 impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
     fn new(header: &[u8; PAGE_SIZE], read: R) -> SchemaTable<R> {
-        let usable = PAGE_SIZE - usize::from(header[20]);
-        let encoding = header[59];
         SchemaTable {
             read,
-            usable,
-            encoding,
+            usable: PAGE_SIZE - usize::from(header[20]),
+            encoding: header[59],
             seen: HashSet::new(),
             unread: vec![1],
             leaf: Default::default(),

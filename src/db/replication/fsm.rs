@@ -85,7 +85,7 @@ impl Fsm {
     /// releases up to 1.18.2 abort when they read page 1 of one. Also omits databases that were only opened,
     /// because they are not in the log, and other servers do not have them.
     pub fn capture(&self) -> Snapshot {
-        let live = self.registry.all().into_iter().filter(|d| !d.vfs.is_deleted() && !d.vfs.is_new());
+        let live = self.registry.all().into_iter().filter(|d| d.vfs.exists());
         Snapshot { databases: live.map(|d| (d.name.clone(), d.vfs.capture())).collect() }
     }
 

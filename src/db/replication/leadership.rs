@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use tokio::sync::watch;
 
 /// Leadership and lease of this node.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Leadership {
     is_leading: AtomicBool,
     /// Whether the leader has applied all entries that earlier leaders have committed.
@@ -20,19 +20,6 @@ pub struct Leadership {
     is_transferring: watch::Sender<bool>,
     /// Write locks of page clients, which should end before the leadership does.
     pub page_locks: PageLocks,
-}
-
-impl Default for Leadership {
-    fn default() -> Leadership {
-        Leadership {
-            is_leading: AtomicBool::new(false),
-            is_ready: AtomicBool::new(false),
-            lease_until_ms: AtomicU64::new(0),
-            period: watch::Sender::new(0),
-            is_transferring: watch::Sender::new(false),
-            page_locks: PageLocks::default(),
-        }
-    }
 }
 
 impl Leadership {

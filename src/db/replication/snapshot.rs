@@ -228,17 +228,14 @@ impl Content<'_> {
         let main_size = self.u64()?;
         let wal_size = self.u64()?;
         let database = || String::from_utf8_lossy(&name).into_owned();
+        let wrong_size = |part, size, unit| SnapshotError::Size { database: database(), part, size, unit };
         if main_size % PAGE_SIZE as u64 != 0 {
-            let part = "a main part";
-            let unit = "pages";
-            return Err(SnapshotError::Size { database: database(), part, size: main_size, unit });
+            return Err(wrong_size("a main part", main_size, "pages"));
         }
         let frame_size = (FRAME_HEADER_SIZE + PAGE_SIZE) as u64;
         let frames = wal_size.saturating_sub(WAL_HEADER_SIZE as u64);
         if wal_size != 0 && (wal_size < WAL_HEADER_SIZE as u64 || frames % frame_size != 0) {
-            let part = "a WAL";
-            let unit = "frames";
-            return Err(SnapshotError::Size { database: database(), part, size: wal_size, unit });
+            return Err(wrong_size("a WAL", wal_size, "frames"));
         }
         let count = main_size / PAGE_SIZE as u64;
         let mut pages = Vec::with_capacity(count.min(PAGES_EXPECTED_MAX) as usize);

@@ -7,7 +7,6 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 
-use super::server;
 use crate::client::Server;
 use crate::node::{Observer, Status};
 
@@ -95,7 +94,7 @@ fn differences(id: u64, old: &Status, new: &Status) -> Vec<Event> {
     let address = |status: &Status| status.leader.as_ref().map(|leader| leader.address.clone());
     let mut events = Vec::new();
     if new.servers != old.servers {
-        events.push(Event::ServersChanged(new.servers.iter().cloned().map(server).collect()));
+        events.push(Event::ServersChanged(new.servers.iter().cloned().map(Server::from).collect()));
     }
     if leads(old) && !leads(new) {
         events.push(Event::LeadershipLost);
@@ -109,8 +108,8 @@ fn differences(id: u64, old: &Status, new: &Status) -> Vec<Event> {
     if new.is_space_low != old.is_space_low {
         events.push(if new.is_space_low { Event::DiskSpaceLow } else { Event::DiskSpaceBack });
     }
-    if let Some(fault) = new.fault.as_ref().filter(|_| old.fault.is_none()) {
-        events.push(Event::Fault(fault.clone()));
+    if old.fault.is_none() {
+        events.extend(new.fault.clone().map(Event::Fault));
     }
     events
 }
@@ -147,7 +146,7 @@ mod tests {
     fn space_and_servers_are_told_when_they_change() {
         let servers = vec![raft::Server { id: ServerId(1), address: "s1".into(), role: raft::Role::Voter }];
         let low = Status { is_space_low: true, servers: servers.clone(), ..Status::default() };
-        let told = Event::ServersChanged(servers.iter().cloned().map(server).collect());
+        let told = Event::ServersChanged(servers.iter().cloned().map(Server::from).collect());
         assert_eq!(differences(1, &Status::default(), &low), [told, Event::DiskSpaceLow]);
         let back = Status { is_space_low: false, ..low.clone() };
         assert_eq!(differences(1, &low, &back), [Event::DiskSpaceBack]);

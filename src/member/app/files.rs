@@ -129,12 +129,7 @@ impl Files {
 
     /// Notes that the cluster has accepted this server.
     pub fn note_joined(&self) -> Result<(), FileError> {
-        match fs::remove_file(self.path(JOIN)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                Err(FileError::Io { path: self.path(JOIN), error })
-            }
-            _ => Ok(()),
-        }
+        identity::remove(&self.path(JOIN))
     }
 
     /// Replaces the list of servers if it has changed.

@@ -221,7 +221,7 @@ impl Running {
     fn servers(&self) -> Vec<Server> {
         let servers = self.observer.clone().status().servers;
         match servers.iter().any(|own| own.id.0 == self.id && own.role != raft::Role::Spare) {
-            true => servers.into_iter().map(server).collect(),
+            true => servers.into_iter().map(Server::from).collect(),
             false => self.servers.servers(),
         }
     }
@@ -278,10 +278,6 @@ impl Drop for Node {
         // the closure is dropped here, and the node with it.
         let _ = std::thread::Builder::new().name("dqlite/stop".into()).spawn(move || drop(running));
     }
-}
-
-fn server(server: raft::Server) -> Server {
-    Server { id: server.id.0, address: server.address, role: server.role.into() }
 }
 
 /// Runs `work`, which blocks, on a thread of its own, and waits for it in any async runtime. If the future is

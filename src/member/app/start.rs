@@ -115,8 +115,8 @@ impl NodeBuilder {
         let Identity { known, is_new, must_join, .. } = &started.identity;
         // A server that the others have left, or that a recovery has made the only one, keeps its settings.
         let is_founder = !is_new && started.observer.has_started_alone();
-        if let Some(other) = others.first().filter(|_| is_founder && !self.join.is_empty()) {
-            return Err(has_own_cluster(other, "join"));
+        if is_founder && !self.join.is_empty() && !others.is_empty() {
+            return Err(has_own_cluster(&others[0], "join"));
         }
         let servers = ServerList::new(files, known.clone());
         let client = self.client(&started, &others, &servers);
@@ -144,7 +144,7 @@ impl NodeBuilder {
                 "`cluster` and `join` exclude each other: `cluster` also joins a cluster that exists".into(),
             ));
         }
-        for address in cluster.iter().filter(|_| self.member.connect.is_built_in()) {
+        for address in self.member.addresses_to_check() {
             let wrong = |why| NodeError::Setting(format!("{address:?} in `cluster` is no address: {why}"));
             canonical(address).map_err(wrong)?;
         }

@@ -211,7 +211,7 @@ impl Founding<'_> {
             };
             let is_open = listed != self.listed || alias_since.is_some_and(may_grow);
             let voters = self.voters.or(is_open.then_some(NODE_VOTERS));
-            let servers_min = voters.filter(|_| is_open).unwrap_or(1) as usize;
+            let servers_min = if is_open { voters.unwrap_or(1) as usize } else { 1 };
             let listed = &listed;
             let earlier_id = self.earlier_id;
             let knowledge =

@@ -11,7 +11,7 @@ use crate::net::caller::CallError;
 use crate::net::connect::Connect;
 use crate::node::membership::identity::Identity;
 use crate::node::membership::probe::Probe;
-use crate::raft::{self, Configuration};
+use crate::raft::Configuration;
 
 /// Number of servers that a survey asks beyond the given ones.
 const FURTHER_SERVERS_MAX: usize = 32;
@@ -85,7 +85,7 @@ fn only_server<'a>(
     let is_same = |address: &String| nonce_at(address) == nonce_at(first);
     let is_one_by_one = !others.is_empty() && !others.iter().copied().any(is_same);
     let is_unused = |address| is_one_by_one && matches!(answers.get(address), Some(Answer::None(_)));
-    answers.get(first).filter(|_| group.iter().all(|address| is_same(address) || is_unused(address)))
+    if group.iter().all(|address| is_same(address) || is_unused(address)) { answers.get(first) } else { None }
 }
 
 /// Asks the servers at these addresses, and those that they name: the leader, or without one all members.
@@ -129,6 +129,5 @@ async fn ask(connect: &Connect, address: &str) -> Result<Answer, CallError> {
 }
 
 fn for_client(list: Configuration) -> Vec<Server> {
-    let server = |one: raft::Server| Server { id: one.id.0, address: one.address, role: one.role.into() };
-    list.servers.into_iter().map(server).collect()
+    list.servers.into_iter().map(Server::from).collect()
 }

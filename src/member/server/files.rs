@@ -130,7 +130,8 @@ impl<'a> Lines<'a> {
         let digits = self.next()?;
         // The parser of the standard library would accept a sign.
         let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse().ok().filter(|_| plain).ok_or("expected an id, a decimal number below 2^64")
+        let id = if plain { digits.parse().ok() } else { None };
+        id.ok_or("expected an id, a decimal number below 2^64")
     }
 
     fn role(&mut self) -> Result<Role, &'static str> {
@@ -152,10 +153,7 @@ fn parse_server_info(lines: &mut Lines<'_>) -> Result<ServerInfo, &'static str> 
 fn parse_node_store(lines: &mut Lines<'_>) -> Result<Vec<Server>, &'static str> {
     let mut servers = Vec::new();
     while !lines.rest.is_empty() {
-        let address = lines.address()?;
-        let id = lines.id()?;
-        let role = lines.role()?;
-        servers.push(Server { id, address, role });
+        servers.push(Server { id: lines.id()?, address: lines.address()?, role: lines.role()? });
     }
     Ok(servers)
 }

@@ -374,7 +374,7 @@ impl Settings {
         if self.member.tls.is_none() && !self.member.access.is_empty() {
             return Err(Error::Settings("dqlite_server_set_tls_access needs dqlite_server_set_tls"));
         }
-        for address in self.member.cluster.iter().filter(|_| self.member.connect.is_built_in()) {
+        for address in self.member.addresses_to_check() {
             let problem = match address.parse() {
                 Ok(BindAddress::Tcp(_)) => None,
                 Ok(_) => Some("a Unix socket needs a connect function"),

@@ -1,19 +1,15 @@
 //! Task that carries the questions of readers to the leader, on one connection for all databases. Without
 //! readers it has no connection and no timer.
 
-use crate::db::{COPY_PATIENCE, Question, Resources};
+use crate::db::{COPY_PATIENCE, Question};
 use crate::net::caller::CallError;
-use crate::net::connect::Connect;
-use crate::node::membership::Membership;
-use crate::node::membership::probe::connect_within;
-use crate::node::session::log_reader::LogReader;
+use crate::node::shared::Shared;
 use crate::raft::Peer;
 use crate::wire::failure::{self, Failure};
 use crate::wire::reads::ReadRequest;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,27 +21,21 @@ const IDLE_TIME: Duration = Duration::from_secs(10);
 
 /// Task that asks the leader.
 pub struct Asker {
-    /// Parts of the node that readers use.
-    pub resources: Arc<Resources>,
-    /// Leader of the cluster.
-    pub membership: Arc<Membership>,
-    /// Way to tell the Raft thread of a commit.
-    pub log: LogReader,
-    /// Way to connect to the leader.
-    pub connect: Connect,
+    /// Parts of the node.
+    pub shared: Shared,
 }
 
 impl Asker {
     /// Runs until the node stops.
     pub async fn run(self) {
-        let copy = &self.resources.copy;
-        let mut view = self.membership.subscribe();
+        let copy = &self.shared.resources.copy;
+        let mut view = self.shared.membership.subscribe();
         loop {
             copy.due().await;
             if let Some(recovered) = copy.recovered() {
-                self.log.announce(recovered).await;
+                self.shared.log.announce(recovered).await;
             }
-            let leader = self.membership.known_leader();
+            let leader = self.shared.membership.known_leader();
             let asking = async {
                 let asked = self.ask(leader.as_ref()).await;
                 if let Err(why) = asked {
@@ -67,10 +57,11 @@ impl Asker {
     /// Asks a leader until no question is due for a while, or returns the reason why that is impossible.
     async fn ask(&self, leader: Option<&Peer>) -> Result<(), Failure> {
         let leader = leader.ok_or(failure::COPY_UNCONFIRMED)?;
-        if leader.id == self.membership.own_id() {
-            let question = self.resources.copy.ask();
-            let answer = timeout(COPY_PATIENCE, self.resources.read_index()).await.ok().and_then(Result::ok);
-            self.resources.copy.answered(question, answer.ok_or(failure::COPY_UNCONFIRMED)?);
+        if leader.id == self.shared.membership.own_id() {
+            let question = self.shared.resources.copy.ask();
+            let answer =
+                timeout(COPY_PATIENCE, self.shared.resources.read_index()).await.ok().and_then(Result::ok);
+            self.shared.resources.copy.answered(question, answer.ok_or(failure::COPY_UNCONFIRMED)?);
             return Ok(());
         }
         let says = |code: u64, text: &str, known: Failure| code == known.code && text == known.text;
@@ -89,12 +80,12 @@ impl Asker {
     }
 
     async fn converse(&self, leader: &Peer) -> Result<(), CallError> {
-        let copy = &self.resources.copy;
-        let deadline = Instant::now() + COPY_PATIENCE;
-        let mut caller =
-            connect_within(self.membership.lineage(), &self.connect, &leader.address, deadline).await?;
-        let request =
-            Request::Reads(ReadRequest::Index { asker: self.membership.own_id().0, leader: leader.id.0 });
+        let copy = &self.shared.resources.copy;
+        let mut caller = self.shared.call(&leader.address, Instant::now() + COPY_PATIENCE).await?;
+        let request = Request::Reads(ReadRequest::Index {
+            asker: self.shared.membership.own_id().0,
+            leader: leader.id.0,
+        });
         let mut unanswered = VecDeque::<Question>::new();
         loop {
             let is_idle = unanswered.is_empty();
@@ -107,7 +98,7 @@ impl Asker {
                     };
                     caller.set_deadline(Instant::now() + COPY_PATIENCE);
                     if copy.answered(question, answer) {
-                        self.log.announce(answer.position).await;
+                        self.shared.log.announce(answer.position).await;
                     }
                 }
                 () = copy.due(), if may_ask => {

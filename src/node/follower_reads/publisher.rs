@@ -3,8 +3,8 @@
 use crate::db::LocalCopy;
 use crate::node::raft_thread::applier::Applier;
 use crate::node::replica::Replica;
+use crate::node::session::log_reader::position;
 use crate::raft::{Index, Raft, Role, Term, Time};
-use crate::wire::changes::Position;
 use std::sync::Arc;
 
 /// Shortest time between two positions that are stored, in milliseconds.
@@ -80,8 +80,4 @@ impl Publisher {
 
 fn is_sole_voter(core: &Raft) -> bool {
     core.status().configuration.is_sole_voter(core.id())
-}
-
-fn position(index: Index, term: Term) -> Position {
-    Position { index: index.0, term: term.0 }
 }

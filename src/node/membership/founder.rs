@@ -19,8 +19,7 @@
 //!
 //! This relies on time and on servers that run. `server::founding` relies on neither.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +36,7 @@ use crate::config::{BOOTSTRAP_IDS, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::inbound::Inbound;
 use crate::raft::{Configuration, Peer, ServerId};
-use crate::store::CLAIM_MARK;
+use crate::store::{CLAIM_MARK, write_mark};
 use crate::trace;
 
 /// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
@@ -221,26 +220,13 @@ impl FounderCheck {
             let address = joined.address.escape_debug();
             text += &format!(". The server at {address} has joined this one: rename its directory, too");
         }
-        if let Err(error) = write_durably(&mark, &self.directory, &text) {
-            tracing::error!(%error, "cannot write {}", mark.display());
-        }
+        write_mark(&self.directory, CLAIM_MARK, &text);
         // Most programs of the C API keep no log, and would learn the reason only when they stop the node.
         if !tracing::enabled!(tracing::Level::ERROR) {
             trace::tell(&text);
         }
         text
     }
-}
-
-/// Writes a mark. A start needs the whole text, so the file gets its name last.
-pub fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    crate::host::occupy_standard_descriptors();
-    let mut file = File::create(&temporary)?;
-    writeln!(file, "{text}")?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(directory)?.sync_all()
 }
 
 /// Returns the claim of the cluster of the `claimant`, if it has the address or the id of `own`.

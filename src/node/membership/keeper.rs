@@ -1,20 +1,15 @@
 //! Task that gets the id of the cluster for its node, by the rules of [`super::agreement`], and stores it. It
 //! runs on the client runtime, and asks nobody once all servers are known to have the id.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 
-use super::Membership;
 use super::agreement::{Agreement, IdStep};
-use super::identity::Identity;
 use super::probe::{Answer, probe_all};
 use crate::cluster_id::record::IdRecord;
-use crate::db::Resources;
-use crate::net::connect::Connect;
-use crate::node::report::Records;
+use crate::node::shared::Shared;
 use crate::store::{IdFile, draw_cluster_id};
 
 /// Backoff between rounds that change nothing. A server of C never gets the id.
@@ -28,14 +23,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Task that keeps the id of the cluster.
 pub struct Keeper {
-    /// Configuration of the cluster, and the published record.
-    pub membership: Arc<Membership>,
-    /// Records of the node.
-    pub records: Arc<Records>,
-    /// Way to confirm the leadership.
-    pub resources: Arc<Resources>,
-    /// Way to connect to other servers.
-    pub connect: Connect,
+    /// Parts of the node.
+    pub shared: Shared,
     /// File of the record.
     pub file: IdFile,
 }
@@ -54,7 +43,7 @@ struct Memory {
 impl Keeper {
     /// Runs until the node stops.
     pub async fn run(self) {
-        let mut changes = self.membership.changes();
+        let mut changes = self.shared.membership.changes();
         let mut memory = Memory { has_news: true, is_prompted: false, is_mixed: false };
         let mut backoff = BACKOFF_MIN;
         let mut has_warned = false;
@@ -68,7 +57,10 @@ impl Keeper {
                     continue;
                 }
                 Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                    self.records.journal.warn(format!("the id of the cluster is not stored yet: {error}"));
+                    self.shared
+                        .records
+                        .journal
+                        .warn(format!("the id of the cluster is not stored yet: {error}"));
                 }
                 _ => {}
             }
@@ -84,7 +76,7 @@ impl Keeper {
             };
             tokio::select! {
                 biased;
-                () = self.membership.id_news.notified() => memory.is_prompted = true,
+                () = self.shared.membership.id_news.notified() => memory.is_prompted = true,
                 () = is_due => {}
             }
             if memory.is_prompted {
@@ -96,17 +88,17 @@ impl Keeper {
 
     /// Asks the others if that is needed, and stores the result.
     async fn round(&self, memory: &mut Memory) -> Result<Progress, String> {
-        let node = Identity::of(&self.membership, &self.records);
-        let leader = self.membership.known_leader();
-        let decisions = self.membership.admissions.decisions().clone();
-        let origin = self.membership.view.borrow().origin;
+        let node = self.shared.identity();
+        let leader = self.shared.membership.known_leader();
+        let decisions = self.shared.membership.admissions.decisions().clone();
+        let origin = self.shared.membership.view.borrow().origin;
         let agreement = Agreement { node: &node, leader: leader.as_ref(), decisions: &decisions, origin };
         let is_needed = std::mem::take(&mut memory.is_prompted) || !agreement.is_complete();
         if !is_needed || !node.is_cleared {
             return Ok(Progress::Idle);
         }
         let addresses = agreement.addresses().into_iter().collect();
-        let answers = probe_all(&self.connect, addresses, memory.has_news.then_some(&node.own)).await;
+        let answers = probe_all(&self.shared.connect, addresses, memory.has_news.then_some(&node.own)).await;
         memory.has_news &= answers.values().all(|answer| answer.node().is_none());
         // A server with an earlier id asks nobody by itself.
         memory.has_news |= answers.values().filter_map(Answer::node).any(|other| node.supersedes(other));
@@ -127,8 +119,8 @@ impl Keeper {
 
     /// Whether this node has led in `term` at some moment since the call.
     async fn leads_in(&self, term: u64) -> bool {
-        let confirmed = timeout(CONFIRM_TIMEOUT, self.resources.confirm_read()).await;
-        matches!(confirmed, Ok(Ok(()))) && self.membership.leading_term.load(Ordering::SeqCst) == term
+        let confirmed = timeout(CONFIRM_TIMEOUT, self.shared.resources.confirm_read()).await;
+        matches!(confirmed, Ok(Ok(()))) && self.shared.membership.leading_term.load(Ordering::SeqCst) == term
     }
 
     /// Publishes a record when it is durable.
@@ -138,9 +130,9 @@ impl Keeper {
         let record = writing.await.map_err(|error| error.to_string())??;
         let id = record.lineage.id;
         if record.is_settled && IdRecord::settled(old).is_none_or(|old| old.lineage.id != id) {
-            self.records.journal.info(format!("the cluster has the id {id}"));
+            self.shared.records.journal.info(format!("the cluster has the id {id}"));
         }
-        self.membership.set_record(Some(record));
+        self.shared.membership.set_record(Some(record));
         Ok(Progress::Stored)
     }
 }

@@ -5,16 +5,15 @@
 //! answers serve the report of the node only: readiness, and the tables by which clients find the leader. The
 //! answers to LEADER and CLUSTER are those of C. This is a task on the client runtime.
 
-use super::Membership;
 use super::identity::Identity;
 use super::probe::Probe;
 use crate::cluster_id::Kinship;
 use crate::config::POLLED_SERVERS_MAX;
 use crate::db::clock_ms;
 use crate::net::connect::Connect;
-use crate::node::report::{Records, Sighting};
+use crate::node::report::Sighting;
+use crate::node::shared::Shared;
 use crate::raft::{Configuration, Peer, Role, Server, Time};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -80,49 +79,46 @@ impl Hints {
 
 /// Task that looks for the leader.
 pub struct Lookout {
-    /// Addresses from the program.
-    pub hints: Hints,
-    /// Configuration and leader of the cluster.
-    pub membership: Arc<Membership>,
-    /// Records of the node, which get the result.
-    pub records: Arc<Records>,
-    /// Way to connect to other servers.
-    pub connect: Connect,
+    /// Parts of the node.
+    pub shared: Shared,
 }
 
 impl Lookout {
     /// Runs until the node stops. Unless somebody can ask for readiness, it begins with the first hints: a
     /// program that manages its cluster by itself gets no connections that it has no use for.
     pub async fn run(self, has_monitor: bool) {
-        let mut hints = self.hints.addresses.subscribe();
+        let mut hints = self.shared.membership.hints.addresses.subscribe();
         // `self` owns the sender, so waiting cannot fail.
         let _ = hints.wait_for(|hints| has_monitor || !hints.is_empty()).await;
         loop {
-            let may_be_outside = self.membership.admissions.decisions().may_be_outside;
+            let may_be_outside = self.shared.membership.admissions.decisions().may_be_outside;
             let sighting = if may_be_outside || self.hears_leader() { None } else { self.look().await };
-            self.records.set_sighting(sighting);
+            self.shared.records.set_sighting(sighting);
             let _ = timeout(PERIOD, hints.changed()).await;
         }
     }
 
     fn hears_leader(&self) -> bool {
-        let view = self.records.view();
+        let view = self.shared.records.view();
         view.configuration.get(view.own).is_some_and(|own| own.role != Role::Spare)
             && view.hears_leader(Time(clock_ms()), SILENCE_MS.max(view.election_timeout_ms))
     }
 
     /// Asks the last leader, and then all known servers. Returns `None` unless this server is a spare.
     async fn look(&self) -> Option<Sighting> {
-        let own = self.membership.own_id();
-        let last = self.records.sighting();
-        let node = Identity::of(&self.membership, &self.records);
+        let own = self.shared.membership.own_id();
+        let last = self.shared.records.sighting();
+        let node = self.shared.identity();
         let mut found = match last.as_ref().and_then(|last| last.leader.as_ref()) {
-            Some(leader) => find_leader(self.connect.clone(), leader.address.clone(), node.clone()).await,
+            Some(leader) => {
+                find_leader(self.shared.connect.clone(), leader.address.clone(), node.clone()).await
+            }
             None => None,
         };
         if found.is_none() {
-            let listed = last.iter().flat_map(|last| last.servers.clone()).chain(self.membership.servers());
-            let mut addresses = self.hints.addresses.borrow().clone();
+            let listed =
+                last.iter().flat_map(|last| last.servers.clone()).chain(self.shared.membership.servers());
+            let mut addresses = self.shared.membership.hints.addresses.borrow().clone();
             addresses.extend(listed.filter(|server| server.id != own).map(|server| server.address));
             addresses.sort();
             addresses.dedup();
@@ -142,7 +138,7 @@ impl Lookout {
         loop {
             while asked.len() < POLLED_SERVERS_MAX {
                 let Some(address) = addresses.pop() else { break };
-                asked.spawn(find_leader(self.connect.clone(), address, own.clone()));
+                asked.spawn(find_leader(self.shared.connect.clone(), address, own.clone()));
             }
             if let Ok(Some(found)) = asked.join_next().await? {
                 return Some(found);

@@ -6,7 +6,7 @@ use super::inbound::{Inbound, Received, Receivers};
 use super::orders::Order;
 use super::ports::{NodeEvent, NodePorts, request};
 use crate::config::APPLY_RETRY_MS;
-use crate::db::{Snapshot, clock_ms};
+use crate::db::{Resources, Snapshot, clock_ms};
 use crate::net::peer::PeerEvent;
 use crate::node::fault::Fence;
 use crate::node::follower_reads::Publisher;
@@ -22,50 +22,20 @@ use std::panic::resume_unwind;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 /// Number of servers of other clusters that become events. Anybody can claim to be one.
 const REFUSALS_MAX: usize = 64;
 
-/// Parts of a driver.
-pub struct Parts {
-    /// Raft core that was not started.
-    pub core: Raft,
-    /// Ports of the replica.
-    pub ports: NodePorts,
-    /// Reports of the store.
-    pub store_events: mpsc::UnboundedReceiver<store::Event>,
-    /// Reports of the connections to other servers.
-    pub peer_events: mpsc::UnboundedReceiver<PeerEvent>,
-    /// Results of reading snapshots and log entries for the replica.
-    pub reads: mpsc::UnboundedReceiver<NodeEvent>,
-    /// New connections of other servers.
-    pub inbound: mpsc::Receiver<Inbound>,
-    /// Requests to change the cluster.
-    pub orders: mpsc::Receiver<Order>,
-    /// Questions of sessions about the log.
-    pub log: LogSource,
-    /// Stops the driver when it receives a value, or when its sender is dropped.
-    pub stop: oneshot::Receiver<()>,
-    /// Databases as a state machine.
-    pub applier: Applier,
-    /// Publisher of the applied position, for readers.
-    pub publisher: Publisher,
-    /// Fence that records a fault.
-    pub fence: Arc<Fence>,
-    /// Check whether another cluster counts this server as a member.
-    pub founder: FounderCheck,
-    /// Mark of the data directory, which a stop removes.
-    pub lease_mark: store::LeaseMark,
-}
-
 /// Driver of a replica: the state of the Raft thread.
 pub struct Driver {
     replica: Replica<Applier>,
-    ports: NodePorts,
-    sources: Sources,
+    pub(super) ports: NodePorts,
+    pub(super) sources: Sources,
     publisher: Publisher,
     fence: Arc<Fence>,
+    /// Mark of the data directory, which a stop removes.
     lease_mark: store::LeaseMark,
     /// Whether the core gets no ticks, because this server has moved and may be a copy.
     is_held: bool,
@@ -77,17 +47,25 @@ pub struct Driver {
 
 /// Sources of events. The requests of sessions are in the ports instead, because the replica also takes them
 /// from there.
-struct Sources {
-    store: mpsc::UnboundedReceiver<store::Event>,
-    peers: mpsc::UnboundedReceiver<PeerEvent>,
-    reads: mpsc::UnboundedReceiver<NodeEvent>,
-    inbound: mpsc::Receiver<Inbound>,
-    orders: mpsc::Receiver<Order>,
-    log: LogSource,
-    stop: oneshot::Receiver<()>,
+pub struct Sources {
+    /// Reports of the store.
+    pub store: mpsc::UnboundedReceiver<store::Event>,
+    /// Reports of the connections to other servers.
+    pub peers: mpsc::UnboundedReceiver<PeerEvent>,
+    /// Results of reading snapshots and log entries for the replica.
+    pub reads: mpsc::UnboundedReceiver<NodeEvent>,
+    /// New connections of other servers.
+    pub inbound: mpsc::Receiver<Inbound>,
+    /// Requests to change the cluster.
+    pub orders: mpsc::Receiver<Order>,
+    /// Questions of sessions about the log.
+    pub log: LogSource,
+    /// Stops the driver when it receives a value, or when its sender is dropped.
+    pub stop: oneshot::Receiver<()>,
     /// Connections of other servers, which deliver their messages.
-    receivers: Receivers,
-    founder: FounderCheck,
+    pub receivers: Receivers,
+    /// Check whether another cluster counts this server as a member.
+    pub founder: FounderCheck,
 }
 
 /// Reason why the Raft thread has stopped waiting.
@@ -104,25 +82,21 @@ enum Woken {
 
 impl Driver {
     /// Creates a driver. [`Driver::start`] must be called before [`Driver::run`].
-    pub fn new(parts: Parts) -> Driver {
-        let sources = Sources {
-            store: parts.store_events,
-            peers: parts.peer_events,
-            reads: parts.reads,
-            inbound: parts.inbound,
-            orders: parts.orders,
-            log: parts.log,
-            stop: parts.stop,
-            receivers: Receivers::new(parts.ports.membership.clone()),
-            founder: parts.founder,
-        };
+    pub fn new(
+        core: Raft,
+        ports: NodePorts,
+        sources: Sources,
+        resources: &Resources,
+        fence: Arc<Fence>,
+        lease_mark: store::LeaseMark,
+    ) -> Driver {
         Driver {
-            replica: Replica::new(parts.core, parts.applier),
-            ports: parts.ports,
+            replica: Replica::new(core, Applier::new(resources)),
+            ports,
             sources,
-            publisher: parts.publisher,
-            fence: parts.fence,
-            lease_mark: parts.lease_mark,
+            publisher: Publisher::new(resources.copy.clone()),
+            fence,
+            lease_mark,
             is_held: false,
             is_blank: false,
             refusals: BTreeSet::new(),
@@ -130,11 +104,25 @@ impl Driver {
     }
 
     /// Restores the databases from the snapshot on disk, and starts the core. A server that has always been
-    /// the only voter is the leader when this returns.
-    pub fn start(&mut self, start: Start, snapshot: Option<Snapshot>) -> Result<(), Fault> {
+    /// the only voter is the leader when this returns. The connections to other servers will use `runtime`.
+    pub fn start(&mut self, runtime: Handle, loaded: store::Loaded<Snapshot>) -> Result<(), Fault> {
+        self.ports.peers.run_on(runtime);
+        let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.stored_bytes);
+        let (snapshot, content) = loaded.snapshot.map(|s| (s.point, s.content)).unzip();
+        let start = Start {
+            term: loaded.term,
+            voted_for: loaded.voted_for,
+            snapshot,
+            snapshot_bytes,
+            log: loaded.log,
+            has_amnesia: loaded.has_amnesia,
+            has_losses: loaded.has_losses,
+            has_lease_mark: self.lease_mark.may_exist(),
+            recollection: self.ports.store.recollection(),
+        };
         let now = self.now();
         self.ports.peers.introduce(self.ports.membership.own(), self.ports.membership.record().as_ref());
-        self.replica.start(&mut self.ports, now, start, snapshot)?;
+        self.replica.start(&mut self.ports, now, start, content)?;
         self.publisher.start(&self.replica, self.ports.store.read_committed());
         Ok(())
     }
@@ -279,9 +267,8 @@ impl Driver {
         if self.is_held {
             self.ports.watcher.forget_deadline();
         }
-        let deadline = deadline
-            .filter(|_| !self.is_held)
-            .map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
+        let deadline = if self.is_held { None } else { deadline };
+        let deadline = deadline.map(|Time(ms)| Duration::from_millis(ms.saturating_sub(now_ms)));
         let retry = retry.then_some(Duration::from_millis(APPLY_RETRY_MS));
         let sources = &mut self.sources;
         let is_checking = sources.founder.is_active();
@@ -442,9 +429,8 @@ mod tests {
     use std::path::Path;
 
     fn start(path: &Path) -> (Driver, Controls) {
-        let (parts, start, controls) = raft_thread(path);
-        let mut driver = Driver::new(parts);
-        driver.start(start, None).unwrap();
+        let (mut driver, loaded, controls) = raft_thread(path);
+        driver.start(Handle::current(), loaded).unwrap();
         (driver, controls)
     }
 

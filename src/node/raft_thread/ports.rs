@@ -276,14 +276,14 @@ impl store::SnapshotContent for Content {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::raft_thread::driver::Parts;
+    use crate::node::raft_thread::driver::Driver;
     use crate::node::testing::{configuration, raft_thread};
     use crate::raft::Role;
 
     /// Receives a snapshot with this content on a new node. Returns the size that it has when it was read.
     async fn read(content: &[u8], is_stopped: bool) -> Result<u64, String> {
         let directory = tempfile::tempdir().unwrap();
-        let (Parts { mut ports, mut reads, .. }, ..) = raft_thread(directory.path());
+        let (Driver { mut ports, mut sources, .. }, ..) = raft_thread(directory.path());
         ports.stopped.store(is_stopped, Ordering::Relaxed);
         let mut spool = ports.store.spools().begin(content.len() as u64, store::Compression::Off).unwrap();
         spool.write(content).unwrap();
@@ -294,7 +294,7 @@ mod tests {
         let configuration_index = Index(1);
         let point = SnapshotPoint { index, term, configuration, configuration_index };
         ports.read_snapshot(point, data).unwrap();
-        let Some(Event::SnapshotRead(read)) = reads.recv().await else { panic!("another event") };
+        let Some(Event::SnapshotRead(read)) = sources.reads.recv().await else { panic!("another event") };
         read.snapshot.map(|snapshot| snapshot.size())
     }
 

@@ -139,7 +139,7 @@ impl<M: StateMachine> Replica<M> {
     /// lease while committed entries are not applied.
     pub fn lease_until(&self) -> Option<Time> {
         let is_behind = self.applied < self.committed && !self.has(ReplicaDefect::LeaseWhileBehind);
-        self.core.lease_until().filter(|_| !is_behind)
+        if is_behind { None } else { self.core.lease_until() }
     }
 
     /// Returns the events that are accepted now. `disk_has_room` is the result of [`Ports::disk_has_room`].

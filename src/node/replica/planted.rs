@@ -5,23 +5,9 @@ use super::{DiskReports, Replica, StateMachine};
 use crate::raft::{Index, Seq};
 use bytes::Bytes;
 
-macro_rules! defects {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// A defect that can be switched on.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum ReplicaDefect {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl ReplicaDefect {
-            /// All defects.
-            #[cfg(feature = "internals")]
-            pub const ALL: &[ReplicaDefect] = &[$(ReplicaDefect::$name,)*];
-        }
-    };
-}
-
 defects! {
+    ReplicaDefect:
+
     /// A message is sent before the disk request that it waits for is durable.
     MessageLeavesBeforeSync,
     /// Messages that wait for an append are sent although a full disk has dropped it.

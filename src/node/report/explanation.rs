@@ -182,8 +182,7 @@ impl Facts<'_> {
     fn answers(&self) -> Option<String> {
         let elections = &self.view.elections;
         let mut texts = Vec::new();
-        if let Some(campaign) = elections.campaign.as_ref().filter(|_| self.view.campaign_obstacle.is_none())
-        {
+        if let (Some(campaign), None) = (&elections.campaign, self.view.campaign_obstacle) {
             let asked = campaign.asked.iter().take(SERVERS_NAMED_MAX);
             texts.extend(asked.map(|(id, answer)| self.answer(campaign, *id, *answer)));
         }

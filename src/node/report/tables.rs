@@ -10,7 +10,6 @@ use crate::node::fault::Fence;
 use crate::node::membership::Membership;
 use crate::raft::{CatchUp, Peer, Server, ServerId, ServerState, Time};
 use crate::sqlite::{self, Cell, Rows, Table};
-use crate::vfs::Vfs;
 use crate::wire::failure::{self, Failure};
 use crate::wire::request::STATUS_TABLES;
 use crate::wire::rows::{RowsEnd, RowsFrame};
@@ -23,16 +22,12 @@ use std::time::{Duration, Instant};
 /// Parts of a node from which its tables are computed.
 #[derive(Clone)]
 pub struct Sources {
-    /// Id and address of this server.
-    pub own: Peer,
     /// Time of the start.
     pub started: Instant,
     /// Data that the threads of the node record.
     pub records: Arc<Records>,
     /// Configuration and leader.
     pub membership: Arc<Membership>,
-    /// Databases.
-    pub vfs: Arc<Vfs>,
     /// Ids of the newest transactions. Its databases must be taken from `vfs`.
     pub registry: Arc<Registry>,
     /// Numbers of the commits of page clients.
@@ -194,7 +189,7 @@ fn cluster(sources: &Sources) -> (Vec<Server>, Option<Peer>) {
 }
 
 fn status(sources: &Sources) -> Rows {
-    let own = &sources.own;
+    let own = sources.membership.own();
     let view = sources.records.view();
     let (servers, leader) = cluster(sources);
     let role = servers.iter().find(|server| server.id == own.id).map(|server| server.role.name());
@@ -244,7 +239,7 @@ fn status(sources: &Sources) -> Rows {
         sources.leases.lapsed.load(Relaxed).into(),
         sources.leases.recalls.load(Relaxed).into(),
         (sources.leases.recall_us.load(Relaxed) / 1000).into(),
-        (sources.vfs.histories().memory() as u64).into(),
+        (sources.registry.vfs().histories().memory() as u64).into(),
         (ids as u64).into(),
         ids_after.into(),
         commits.committed.load(Relaxed).into(),
@@ -265,7 +260,7 @@ fn servers(sources: &Sources) -> Rows {
     let (servers, leader) = cluster(sources);
     let leader = leader.map(|leader| leader.id);
     let row = |Server { id, address, role }: Server| {
-        let is_own = id == sources.own.id;
+        let is_own = id == sources.membership.own_id();
         let replication = view.replication.iter().find(|replication| replication.id == id);
         let own_index = (is_own && view.state == ServerState::Leader).then_some(view.stored_index);
         let match_index = replication.map(|replication| replication.match_index).or(own_index);
@@ -316,26 +311,22 @@ fn connections(sources: &Sources) -> Rows {
 /// while a connection is locked.
 fn databases(sources: &Sources) -> Rows {
     let bytes = |pages: u32| Cell::from(u64::from(pages) * PAGE_SIZE as u64);
-    let rows = sources
-        .vfs
-        .databases()
-        .into_iter()
-        .filter(|database| !database.is_new() && !database.is_deleted())
-        .map(|database| {
-            let (pages, frames) = database.committed_pages();
-            let pipeline = database.pipeline();
-            let (page_clients, history_size) = database.history_usage();
-            vec![
-                Cell::Text(database.name().into()),
-                bytes(pages),
-                bytes(frames),
-                (pipeline.count as u64).into(),
-                (pipeline.bytes as u64).into(),
-                database.damaged_page().map(u64::from).into(),
-                (page_clients as u64).into(),
-                (history_size as u64).into(),
-            ]
-        });
+    let databases = sources.registry.vfs().databases();
+    let rows = databases.iter().filter(|database| database.exists()).map(|database| {
+        let (pages, frames) = database.committed_pages();
+        let pipeline = database.pipeline();
+        let (page_clients, history_size) = database.history_usage();
+        vec![
+            Cell::Text(database.name().into()),
+            bytes(pages),
+            bytes(frames),
+            (pipeline.count as u64).into(),
+            (pipeline.bytes as u64).into(),
+            database.damaged_page().map(u64::from).into(),
+            (page_clients as u64).into(),
+            (history_size as u64).into(),
+        ]
+    });
     rows.collect()
 }
 
@@ -397,7 +388,7 @@ fn digests(sources: &Sources) -> Rows {
     // Must be read before the digests. Later entries may change a database at any moment.
     let applied = sources.records.view().applied_index.0;
     let mut rows = Rows::new();
-    for database in sources.vfs.databases() {
+    for database in sources.registry.vfs().databases() {
         rows.extend(database.digests(applied).into_iter().map(|period| {
             vec![
                 Cell::Text(database.name().into()),

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// State of the Raft thread at one moment.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
     /// Id of this server.
     pub own: ServerId,
@@ -81,38 +81,5 @@ impl View {
         let heard = |leader| self.heard.get(&leader).map_or(0, |heard| heard.0);
         self.leader
             .is_some_and(|leader| leader == self.own || now.0.saturating_sub(heard(leader)) <= silence_ms)
-    }
-}
-
-impl Default for View {
-    /// Returns the view before the start of the Raft core.
-    fn default() -> View {
-        View {
-            own: ServerId(0),
-            state: ServerState::Follower,
-            term: Term(0),
-            leader: None,
-            configuration: Arc::default(),
-            last_index: Index(0),
-            stored_index: Index(0),
-            commit_index: Index(0),
-            leader_commit: Index(0),
-            applied_index: Index(0),
-            snapshot_index: Index(0),
-            is_transferring: false,
-            replication: Vec::new(),
-            behind_since: BTreeMap::new(),
-            moved: BTreeMap::new(),
-            heard: BTreeMap::new(),
-            leaderless_since: Time(0),
-            paused: None,
-            arrears: None,
-            campaign_obstacle: None,
-            next_campaign: None,
-            election_timeout_ms: 0,
-            elections: Elections::default(),
-            unreachable: BTreeMap::new(),
-            is_disk_full: false,
-        }
     }
 }

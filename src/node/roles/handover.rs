@@ -22,24 +22,18 @@ use super::health::{Poller, server};
 use super::manager::RoleSettings;
 use super::rules;
 use crate::config::{
-    CHANGE_RETRY_MS, HANDOVER_TIMEOUT_MS, HANDOVER_WAIT_MS, LEADER_ANSWER_TIMEOUT_MS,
-    SERVER_ANSWER_TIMEOUT_MS,
+    CHANGE_RETRY_MS, HANDOVER_TIMEOUT_MS, LEADER_ANSWER_TIMEOUT_MS, SERVER_ANSWER_TIMEOUT_MS,
 };
-use crate::db::Leadership;
 use crate::net::caller::CallError;
-use crate::net::connect::Connect;
-use crate::node::membership::Membership;
 use crate::node::membership::admissions::Standing;
-use crate::node::membership::probe::connect_within;
-use crate::node::raft_thread::orders::{OrderError, Orders};
+use crate::node::raft_thread::orders::OrderError;
 use crate::node::replica::OrderKind;
-use crate::node::report::Records;
+use crate::node::shared::Shared;
 use crate::raft::{MembershipChange, Refusal, Role, Server, ServerId};
 use crate::wire::failure::{BAD_SERVER_ROLE, CHANGE_IN_PROGRESS, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 use crate::wire::role::Role as WireRole;
-use parking_lot::Condvar;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -47,65 +41,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// Handover of one server.
 pub struct Handover {
+    /// Parts of the node.
+    pub shared: Shared,
     /// Id of this server.
     pub id: ServerId,
     /// Settings of role management, which a handover disables.
     pub settings: Arc<RoleSettings>,
-    /// Leadership of this server.
-    pub leadership: Arc<Leadership>,
-    /// Configuration and leader of the cluster.
-    pub membership: Arc<Membership>,
-    /// Orders to the Raft thread.
-    pub orders: Orders,
     /// Health checks of the other servers.
     pub poller: Arc<Poller>,
-    /// Records of the node, which tell the sessions that it is leaving.
-    pub records: Arc<Records>,
-    /// Way to connect to the leader.
-    pub connect: Connect,
     /// Lock that is held while a handover is running.
     pub running: Mutex<()>,
-}
-
-/// Result of a handover, for a thread outside of the runtime that waits for it. It replaces a channel of the
-/// standard library, which allocates memory for each thread that has ever waited; the main thread of a
-/// program never frees it.
-#[derive(Default)]
-pub struct Outcome {
-    ended: parking_lot::Mutex<Option<Result<(), String>>>,
-    changed: Condvar,
-}
-
-impl Outcome {
-    /// Waits for the result, at most for [`HANDOVER_WAIT_MS`].
-    pub fn wait(&self) -> Result<(), String> {
-        let mut ended = self.ended.lock();
-        let longest = Duration::from_millis(HANDOVER_WAIT_MS);
-        self.changed.wait_while_for(&mut ended, |ended| ended.is_none(), longest);
-        ended.clone().unwrap_or_else(|| Err("no thread was free for the handover".into()))
-    }
-
-    /// Sets the result, unless there is one.
-    fn set(&self, ended: Result<(), String>) {
-        self.ended.lock().get_or_insert(ended);
-        self.changed.notify_all();
-    }
-}
-
-/// Sender of an [`Outcome`]. If the task of the handover is dropped, it sends an error.
-pub struct Report(pub Arc<Outcome>);
-
-impl Report {
-    /// Sends the result of the handover.
-    pub fn send(self, ended: Result<(), String>) {
-        self.0.set(ended);
-    }
-}
-
-impl Drop for Report {
-    fn drop(&mut self) {
-        self.0.set(Err("the node was stopped meanwhile".into()));
-    }
 }
 
 /// Error of one step, with a text for the application.
@@ -123,23 +68,24 @@ impl Handover {
         let Ok(_guard) = self.running.try_lock() else {
             return Err("a handover is already running".into());
         };
-        if self.membership.admissions.decisions().standing != Standing::Cleared {
+        if self.shared.membership.admissions.decisions().standing != Standing::Cleared {
             // The duties may be those of the original of which this node is a copy.
             return Ok(());
         }
         let is_managed = self.settings.disable();
         let deadline = Instant::now() + Duration::from_millis(HANDOVER_TIMEOUT_MS);
-        let leadership = &self.leadership;
+        let leadership = &self.shared.resources.leadership;
         // A client may have asked for a transfer just before.
         let _ = timeout_at(deadline, leadership.transfer_ended()).await;
-        let servers = self.membership.servers();
+        let servers = self.shared.membership.servers();
         match servers.iter().find(|server| server.id == self.id) {
             None => return Err("this server is not in the configuration of its cluster".into()),
             Some(own) if own.role == Role::Spare => return Ok(()),
             Some(_) => {}
         }
-        if let Some(partner) = self.partner(&servers).filter(|_| is_managed) {
-            self.records.begin_leaving();
+        let partner = if is_managed { self.partner(&servers) } else { None };
+        if let Some(partner) = partner {
+            self.shared.records.begin_leaving();
             self.check_partner(partner).await?;
         }
         if !leadership.is_leading() {
@@ -153,7 +99,7 @@ impl Handover {
             return given_up.map_err(|e| format!("leadership was given up, but {e}"));
         }
         let successor = self.promote_successor(&servers, Role::Voter, deadline).await?;
-        self.records.begin_leaving();
+        self.shared.records.begin_leaving();
         self.transfer(Some(successor), deadline).await?;
         self.become_spare(successor, deadline).await
     }
@@ -198,11 +144,11 @@ impl Handover {
 
     /// Transfers leadership to a certain server, or to any voter, when page clients have finished writing.
     async fn transfer(&self, to: Option<ServerId>, deadline: Instant) -> Result<(), String> {
-        let _pause = self.leadership.page_locks.drain().await;
+        let _pause = self.shared.resources.leadership.page_locks.drain().await;
         match self.order(OrderKind::Transfer(to), deadline).await {
             Ok(()) => Ok(()),
             // Another server has become leader.
-            Err(_) if !self.leadership.is_leading() => Ok(()),
+            Err(_) if !self.shared.resources.leadership.is_leading() => Ok(()),
             Err(Temporary(why) | Permanent(why)) => Err(format!("this server still leads: {why}")),
         }
     }
@@ -225,7 +171,7 @@ impl Handover {
                 if !is_managed || self.partner(&servers).is_none() {
                     return Err(kept);
                 }
-                self.records.begin_leaving();
+                self.shared.records.begin_leaving();
                 let assigned = self.assign(self.id, Role::Standby, deadline).await;
                 assigned.map_err(|e| format!("{kept}, and the other voter cannot go on alone: {e}"))
             }
@@ -273,7 +219,7 @@ impl Handover {
                 Some(server) if server.role == role => return Ok(()),
                 Some(_) => {}
             }
-            if self.leadership.is_leading() {
+            if self.shared.resources.leadership.is_leading() {
                 return self.order(OrderKind::Change(MembershipChange::Assign { id, role }), deadline).await;
             }
             self.ask_leader(&Request::Assign { id: id.0, role: Some(WireRole::from(role) as u64) }, deadline)
@@ -285,8 +231,8 @@ impl Handover {
 
     /// Returns the configuration that the leader knows.
     async fn servers(&self, deadline: Instant) -> Result<Vec<Server>, StepError> {
-        if self.leadership.is_leading() {
-            return Ok(self.membership.servers());
+        if self.shared.resources.leadership.is_leading() {
+            return Ok(self.shared.membership.servers());
         }
         let soon = Instant::now() + Duration::from_millis(SERVER_ANSWER_TIMEOUT_MS);
         match self.ask_leader(&Request::Cluster { format: 1 }, deadline.min(soon)).await? {
@@ -296,13 +242,9 @@ impl Handover {
     }
 
     async fn ask_leader(&self, request: &Request, deadline: Instant) -> Result<Response, StepError> {
-        let leader = self.membership.known_leader().filter(|leader| leader.id != self.id);
+        let leader = self.shared.membership.known_leader().filter(|leader| leader.id != self.id);
         let leader = leader.ok_or_else(|| Temporary("no leader is known".into()))?;
-        let answer = async {
-            let mut caller =
-                connect_within(self.membership.lineage(), &self.connect, &leader.address, deadline).await?;
-            caller.call(request).await
-        };
+        let answer = async { self.shared.call(&leader.address, deadline).await?.call(request).await };
         answer.await.map_err(|error| {
             let text = format!("the leader, server {}: {error}", leader.id);
             match error {
@@ -314,7 +256,7 @@ impl Handover {
 
     /// Sends an order to the Raft thread, which executes it if this server is the leader.
     async fn order(&self, kind: OrderKind, deadline: Instant) -> Result<(), StepError> {
-        match timeout_at(deadline, self.orders.execute(kind)).await {
+        match timeout_at(deadline, self.shared.orders.execute(kind)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(OrderError::Refused(
                 refusal @ (Refusal::CantChange
@@ -381,12 +323,8 @@ mod tests {
         let handover = Handover {
             id: ServerId(1),
             settings,
-            leadership: cluster.gateway.resources.leadership.clone(),
-            membership: cluster.gateway.membership.clone(),
-            orders: cluster.gateway.orders.clone(),
+            shared: cluster.shared(),
             poller: Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default())),
-            records: cluster.gateway.records.clone(),
-            connect: cluster.connect(),
             running: Mutex::default(),
         };
         (handover.run().await, cluster.take_steps())
@@ -454,12 +392,5 @@ mod tests {
             assert!(outcome.unwrap_err().contains("server 2, is offline"));
             assert!(steps.is_empty(), "{steps:?}");
         }
-    }
-
-    #[test]
-    fn a_handover_that_is_dropped_has_an_outcome() {
-        let outcome = Arc::<Outcome>::default();
-        drop(Report(outcome.clone()));
-        assert_eq!(outcome.wait(), Err("the node was stopped meanwhile".into()));
     }
 }

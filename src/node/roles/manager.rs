@@ -7,11 +7,10 @@
 use super::health::Poller;
 use super::rules::{self, RoleChange, Targets};
 use crate::config::ROLE_MANAGEMENT_PERIOD_MS;
-use crate::db::Leadership;
-use crate::node::membership::Membership;
-use crate::node::raft_thread::orders::{OrderError, Orders};
+use crate::node::raft_thread::orders::OrderError;
 use crate::node::replica::OrderKind;
-use crate::raft::{MembershipChange, Refusal, ServerId};
+use crate::node::shared::Shared;
+use crate::raft::{MembershipChange, Refusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
@@ -64,16 +63,10 @@ impl RoleSettings {
 
 /// Task that assigns roles.
 pub struct RoleManagement {
-    /// Id of this server.
-    pub id: ServerId,
+    /// Parts of the node.
+    pub shared: Shared,
     /// Settings of the application.
     pub settings: Arc<RoleSettings>,
-    /// Leadership of this server.
-    pub leadership: Arc<Leadership>,
-    /// Configuration and leader of the cluster.
-    pub membership: Arc<Membership>,
-    /// Orders to the Raft thread.
-    pub orders: Orders,
     /// Health checks of the other servers.
     pub poller: Arc<Poller>,
 }
@@ -96,7 +89,7 @@ impl RoleManagement {
     async fn keep_roles(&self) {
         loop {
             tokio::time::sleep(Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS)).await;
-            if self.leadership.is_leading() {
+            if self.shared.resources.leadership.is_leading() {
                 self.adjust().await;
             }
         }
@@ -107,18 +100,22 @@ impl RoleManagement {
     async fn adjust(&self) {
         // Servers that answer, but could not catch up with the log.
         let mut unfit = Vec::new();
-        for _ in 0..self.membership.servers().len() {
-            let mut members = match self.poller.poll(&self.membership.servers()).await {
+        for _ in 0..self.shared.membership.servers().len() {
+            let mut members = match self.poller.poll(&self.shared.membership.servers()).await {
                 Ok(members) => members,
                 Err(error) => return tracing::warn!(%error, "role management cannot check the servers"),
             };
-            let now = self.membership.servers();
+            let now = self.shared.membership.servers();
             let unchanged = now.iter().map(|s| (s.id, s.role)).eq(members.iter().map(|m| (m.id, m.role)));
+            if !unchanged {
+                return;
+            }
             members.retain(|member| !unfit.contains(&member.id));
-            let change = rules::next_change(&members, self.settings.targets(), self.id);
-            let Some(RoleChange { id, role }) = change.filter(|_| unchanged) else { return };
+            let change =
+                rules::next_change(&members, self.settings.targets(), self.shared.membership.own_id());
+            let Some(RoleChange { id, role }) = change else { return };
             let kind = OrderKind::Change(MembershipChange::Assign { id, role });
-            match self.orders.execute(kind).await {
+            match self.shared.orders.execute(kind).await {
                 Ok(()) => tracing::info!(%id, role = role.name(), "role changed by role management"),
                 Err(OrderError::Refused(refusal)) => {
                     tracing::info!(%id, role = role.name(), %refusal, "role not changed");
@@ -138,20 +135,13 @@ mod tests {
     use super::*;
     use crate::node::testing::{Cluster, pass, set_leader};
     use crate::raft::Role::{Spare, Voter};
+    use crate::raft::ServerId;
 
     /// Starts role management on server 1.
     fn manage(cluster: &Arc<Cluster>) -> Arc<RoleSettings> {
         let settings = Arc::<RoleSettings>::default();
         let poller = Arc::new(Poller::new(ServerId(1), cluster.connect(), Arc::default()));
-        let shared = &cluster.gateway;
-        let management = RoleManagement {
-            id: ServerId(1),
-            settings: settings.clone(),
-            leadership: shared.resources.leadership.clone(),
-            membership: shared.membership.clone(),
-            orders: shared.orders.clone(),
-            poller,
-        };
+        let management = RoleManagement { shared: cluster.shared(), settings: settings.clone(), poller };
         tokio::spawn(management.run());
         settings
     }

@@ -43,7 +43,7 @@ const WINDOW: usize = 32;
 pub struct RequestCounter(Arc<AtomicU64>);
 
 /// Measurements of one session, and the decision based on them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BusyPolling {
     served: RequestCounter,
     /// Number of requests that other sessions had served at the start of the window.
@@ -72,16 +72,9 @@ impl BusyPolling {
     pub fn new(served: RequestCounter) -> BusyPolling {
         BusyPolling {
             served,
-            served_by_others: 0,
-            served_here: 0,
-            is_active: false,
-            is_alone: false,
-            last_request: None,
-            times_us: Vec::new(),
-            sleeping_us: 0,
             windows_left: POLLING_PAUSE_WINDOWS_MIN,
             pause_windows: POLLING_PAUSE_WINDOWS_MIN,
-            transaction_misses: 0,
+            ..BusyPolling::default()
         }
     }
 

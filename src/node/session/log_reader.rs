@@ -264,7 +264,8 @@ impl LogSource {
     }
 }
 
-fn position(index: Index, term: Term) -> Position {
+/// Returns the position of an entry as clients know it.
+pub fn position(index: Index, term: Term) -> Position {
     Position { index: index.0, term: term.0 }
 }
 

@@ -228,14 +228,17 @@ impl Client {
     /// Creates the client of an accepted connection, with all rights.
     pub fn new(stream: Stream, memory: RequestMemory) -> Client {
         let address = stream.peer_address();
-        let socket = ClientSocket::new(stream);
-        let input = Mutex::default();
-        let urgent = AtomicBool::new(false);
-        let pieces_sent = AtomicU64::new(0);
-        let access = Access::Admin;
-        let is_dismissed = AtomicBool::new(false);
-        let dismissal = Notify::new();
-        Client { address, access, memory, socket, input, urgent, pieces_sent, is_dismissed, dismissal }
+        Client {
+            address,
+            access: Access::Admin,
+            memory,
+            socket: ClientSocket::new(stream),
+            input: Mutex::default(),
+            urgent: AtomicBool::new(false),
+            pieces_sent: AtomicU64::new(0),
+            is_dismissed: AtomicBool::new(false),
+            dismissal: Notify::new(),
+        }
     }
 
     /// Limits the rights of the client.
@@ -444,7 +447,7 @@ impl Client {
     /// Returns how long the socket may refuse the next [`SLOW_PIECE_SIZE`] although the client reads. The
     /// kernel has a buffer of up to some megabytes for a TCP connection, and when it was full, accepts more
     /// only after a third of it is free.
-    pub fn patience(&self) -> Duration {
+    pub fn send_timeout(&self) -> Duration {
         let pieces = 1 + self.socket.send_buffer_size() / 3 / SLOW_PIECE_SIZE;
         Duration::from_millis(CLIENT_DEAD_AFTER_MS) * pieces as u32
     }
@@ -466,7 +469,7 @@ impl Client {
 
     /// Sends the content of the buffer and clears it. Frees its memory if it is larger than
     /// [`ANSWER_MEMORY_MAX`]. The client may pause while it reads. But if the buffer is larger than
-    /// [`PATIENT_ANSWER_SIZE_MAX`], it must accept each [`SLOW_PIECE_SIZE`] within [`Client::patience`].
+    /// [`PATIENT_ANSWER_SIZE_MAX`], it must accept each [`SLOW_PIECE_SIZE`] within [`Client::send_timeout`].
     pub async fn send(&self, out: &mut BytesMut) -> Result<(), Closed> {
         let is_large = out.len() > PATIENT_ANSWER_SIZE_MAX;
         let mut sent = Ok(());
@@ -474,7 +477,7 @@ impl Client {
             let sending = self.socket.write_all(piece);
             sent = match is_large {
                 false => sending.await.map_err(|_| Closed),
-                true => match tokio::time::timeout(self.patience(), sending).await {
+                true => match tokio::time::timeout(self.send_timeout(), sending).await {
                     Ok(Ok(())) => Ok(()),
                     Ok(Err(_)) | Err(_) => Err(Closed),
                 },

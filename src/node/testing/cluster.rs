@@ -7,6 +7,7 @@ use crate::net::stream::Detached;
 use crate::node::raft_thread::orders::Order;
 use crate::node::replica::OrderKind;
 use crate::node::session::gateway::Gateway;
+use crate::node::shared::Shared;
 use crate::raft::{Configuration, MembershipChange, Refusal, Role, ServerId};
 use crate::wire::request::Request;
 use crate::wire::response::{self, ClusterFormat, ServerEntry};
@@ -53,6 +54,12 @@ impl Cluster {
         let cluster = Arc::new(cluster);
         tokio::spawn(cluster.clone().carry_out(orders));
         cluster
+    }
+
+    /// Returns the parts of server 1 for a task.
+    pub fn shared(self: &Arc<Cluster>) -> Shared {
+        let Gateway { resources, membership, records, orders, log, .. } = self.gateway.clone();
+        Shared { resources, membership, records, fence: Arc::default(), orders, log, connect: self.connect() }
     }
 
     /// Returns the way to connect to the other servers.

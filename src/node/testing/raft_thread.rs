@@ -2,21 +2,20 @@
 
 use super::{configuration, peer};
 use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, LOG_MEMORY_BYTES, SEGMENT_SIZE_MIN};
-use crate::db::{DatabaseConnection, Resources, Verdict};
+use crate::db::{DatabaseConnection, Resources, Snapshot, Verdict};
 use crate::net::connect::Connect;
 use crate::net::peer::{PeerEvent, Peers};
 use crate::node::fault::Fence;
 use crate::node::membership::Membership;
 use crate::node::membership::founder::FounderCheck;
-use crate::node::raft_thread::applier::Applier;
-use crate::node::raft_thread::driver::Parts;
-use crate::node::raft_thread::inbound::Inbound;
+use crate::node::raft_thread::driver::{Driver, Sources};
+use crate::node::raft_thread::inbound::{Inbound, Receivers};
 use crate::node::raft_thread::orders::Orders;
 use crate::node::raft_thread::ports::{Held, NodePorts};
 use crate::node::replica::HeldMessages;
 use crate::node::session::log_reader::LogReader;
-use crate::raft::{Options, Raft, Role, Start, TrailingStrategy};
-use crate::store::{self, AutoRecovery, Directory, Store};
+use crate::raft::{Options, Raft, Role, TrailingStrategy};
+use crate::store::{self, AutoRecovery, Directory, Loaded, Store};
 use crate::vfs::Vfs;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,12 +46,14 @@ impl Controls {
     }
 }
 
-/// Creates the parts for the only server of a cluster, with the data directory `path`, and the state that the
+/// Creates the driver of the only server of a cluster, with the data directory `path`, and the state that the
 /// directory contains.
-pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
+pub fn raft_thread(path: &Path) -> (Driver, Loaded<Snapshot>, Controls) {
     let mut directory = Directory::open(path).unwrap().lock().unwrap();
     directory.bootstrap(&configuration(&[Role::Voter])).unwrap();
-    let loaded = directory.load(AutoRecovery::On).unwrap();
+    let loaded = directory
+        .load_with(AutoRecovery::On, |content| Snapshot::read_from(content).map_err(|e| e.to_string()))
+        .unwrap();
     let held = Arc::new(HeldMessages::default());
     let (store_events, store_events_in) = mpsc::unbounded_channel();
     let reports = held.clone();
@@ -88,34 +89,20 @@ pub fn raft_thread(path: &Path) -> (Parts, Start, Controls) {
         watcher: Default::default(),
     };
     let membership = ports.membership.clone();
-    let parts = Parts {
+    let sources = Sources {
+        receivers: Receivers::new(membership.clone()),
         founder: FounderCheck::new(peer(1), path, Connect::Tcp, Handle::current(), membership),
-        core: Raft::new(core_options(), 1),
-        ports,
-        store_events: store_events_in,
-        peer_events,
+        store: store_events_in,
+        peers: peer_events,
         reads: reads_in,
         inbound,
         orders: orders_in,
         log: LogReader::new().1,
         stop: stopped,
-        applier: Applier::new(&resources),
-        publisher: crate::node::follower_reads::Publisher::new(resources.copy.clone()),
-        fence: fence.clone(),
-        lease_mark,
     };
-    let start = Start {
-        term: loaded.term,
-        voted_for: loaded.voted_for,
-        snapshot: None,
-        snapshot_bytes: 0,
-        log: loaded.log,
-        has_amnesia: loaded.has_amnesia,
-        has_losses: loaded.has_losses,
-        has_lease_mark: false,
-        recollection: Default::default(),
-    };
-    (parts, start, Controls { resources, fence, store_events, orders, stop, _peer_events, _inbound })
+    let driver =
+        Driver::new(Raft::new(core_options(), 1), ports, sources, &resources, fence.clone(), lease_mark);
+    (driver, loaded, Controls { resources, fence, store_events, orders, stop, _peer_events, _inbound })
 }
 
 /// Returns the settings of the core of server 1, with short timeouts.

@@ -187,8 +187,8 @@ impl<'a> Nesting<'a> {
         self.level.is_after_as =
             token == Token::As || is_after_as && matches!(token, Token::Not | Token::Materialized);
         // A name after AS is an alias or a type.
-        if let Some(name) = name.filter(|_| !is_after_as && token != Token::As) {
-            self.note_name(name);
+        if !is_after_as && token != Token::As {
+            name.into_iter().for_each(|name| self.note_name(name));
         }
         let is_case = self.level.kind == Kind::Case;
         // END is the name of a column where an operand must follow.

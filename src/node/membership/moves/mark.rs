@@ -5,9 +5,8 @@
 use std::fs;
 use std::path::Path;
 
-use crate::node::membership::founder::write_durably;
 use crate::raft::ServerId;
-use crate::store::COPY_MARK;
+use crate::store::{COPY_MARK, write_mark};
 
 /// Marks a directory, and returns the reason. Waits for the disk.
 pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
@@ -22,9 +21,7 @@ pub fn record(directory: &Path, id: ServerId, original: &str) -> String {
         directory.display(),
         mark.display()
     );
-    if let Err(error) = write_durably(&mark, directory, &format!("{original}\n{text}")) {
-        tracing::error!(%error, "cannot write {}", mark.display());
-    }
+    write_mark(directory, COPY_MARK, &format!("{original}\n{text}"));
     text
 }
 

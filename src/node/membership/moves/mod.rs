@@ -24,20 +24,17 @@ pub mod rules;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::Membership;
 use super::admissions::{Claim, Decisions, Ground, Standing};
 use super::identity::Identity;
 use super::probe::{Answer, probe, probe_all};
 use crate::net::advertised::{begin_lookups, look_up_servers};
 use crate::net::connect::Connect;
-use crate::node::raft_thread::orders::Orders;
 use crate::node::replica::OrderKind;
-use crate::node::report::Records;
+use crate::node::shared::Shared;
 use crate::raft::{MembershipChange, Peer, ServerId};
 use crate::trace;
 use rules::{Finding, Round, Verdict, may_replace};
@@ -135,14 +132,8 @@ fn outside(address: &str) -> String {
 
 /// Task that checks and records moves.
 pub struct Moves {
-    /// Configuration of the cluster, and the admissions.
-    pub membership: Arc<Membership>,
-    /// Records of the node.
-    pub records: Arc<Records>,
-    /// Orders to the Raft thread.
-    pub orders: Orders,
-    /// Way to connect to other servers.
-    pub connect: Connect,
+    /// Parts of the node.
+    pub shared: Shared,
     /// Data directory.
     pub directory: PathBuf,
 }
@@ -161,16 +152,20 @@ struct Progress {
 impl Moves {
     /// Runs until the node stops, or turns out to be a copy.
     pub async fn run(self) {
-        let admissions = &self.membership.admissions;
-        let mut changes = self.membership.changes();
-        let learned = BTreeSet::new();
-        let warned = BTreeSet::new();
+        let admissions = &self.shared.membership.admissions;
+        let mut changes = self.shared.membership.changes();
         let mut busy_since = Instant::now();
-        let mut progress = Progress { settled: Vec::new(), doubted_at: Instant::now(), learned, warned };
+        let mut progress = Progress {
+            settled: Vec::new(),
+            doubted_at: Instant::now(),
+            learned: BTreeSet::new(),
+            warned: BTreeSet::new(),
+        };
         while !matches!(admissions.decisions().standing, Standing::Copy(_)) {
-            let former = self.membership.former_addresses();
+            let former = self.shared.membership.former_addresses();
             let has_moved = !former.is_empty() && former != progress.settled;
-            let leads = self.membership.known_leader().is_some_and(|leader| leader.id == self.own().id);
+            let leads =
+                self.shared.membership.known_leader().is_some_and(|leader| leader.id == self.own().id);
             let has_unrecorded = leads && !self.unrecorded_addresses().is_empty();
             let claims = admissions.claims();
             if !has_moved && !has_unrecorded && claims.is_empty() {
@@ -192,14 +187,14 @@ impl Moves {
     }
 
     fn own(&self) -> &Peer {
-        self.membership.own()
+        self.shared.membership.own()
     }
 
     /// Returns the old and the new addresses of the servers whose new ones a leader may have to record.
     fn unrecorded_addresses(&self) -> Vec<String> {
-        let configuration = self.membership.configuration();
+        let configuration = self.shared.membership.configuration();
         let mut addresses = Vec::new();
-        for admission in &self.membership.admissions.decisions().admitted {
+        for admission in &self.shared.membership.admissions.decisions().admitted {
             let new = &admission.server.address;
             match (admission.ground, &admission.listed) {
                 (Ground::Moved, _) => addresses.push(new.clone()),
@@ -219,25 +214,26 @@ impl Moves {
 
     /// Asks all nodes that matter, and acts on their answers. `former` is empty unless this node has moved.
     async fn round(&self, former: Vec<String>, claims: Vec<Claim>, progress: &mut Progress) {
-        let admissions = &self.membership.admissions;
+        let admissions = &self.shared.membership.admissions;
         let mut addresses = self.addresses(&former, &claims, progress);
         let mut listed = Vec::new();
         if !former.is_empty() {
-            let named = self.membership.hints().named();
-            listed = look_up(&self.connect, &named.cluster).await;
-            addresses.extend(look_up(&self.connect, &named.others).await.into_iter().chain(listed.clone()));
+            let named = self.shared.membership.hints().named();
+            listed = look_up(&self.shared.connect, &named.cluster).await;
+            addresses
+                .extend(look_up(&self.shared.connect, &named.others).await.into_iter().chain(listed.clone()));
         }
         let announces = !former.is_empty() && admissions.decisions().standing == Standing::Cleared;
-        let answers = probe_all(&self.connect, addresses, announces.then(|| self.own())).await;
-        let node = Identity::of(&self.membership, &self.records);
-        let configuration = self.membership.configuration();
+        let answers = probe_all(&self.shared.connect, addresses, announces.then(|| self.own())).await;
+        let node = self.shared.identity();
+        let configuration = self.shared.membership.configuration();
         let decisions = admissions.decisions().clone();
         let round =
             Round { node: &node, configuration: &configuration, decisions: &decisions, answers: &answers };
         for other in round.nodes().filter(|other| round.is_related(other) && other.own.id != node.own.id) {
             let named = other.cluster.servers.iter().map(|server| server.address.clone());
             progress.learned.extend(named.take(REMEMBERED_MAX.saturating_sub(progress.learned.len())));
-            self.membership.note_sighting(other.own.clone());
+            self.shared.membership.note_sighting(other.own.clone());
         }
         let has_twin = claims.iter().any(|claim| claim.server.id == node.own.id);
         if has_twin || !former.is_empty() {
@@ -252,12 +248,12 @@ impl Moves {
 
     /// Returns the addresses to ask in a round, beside those that the application has named.
     fn addresses(&self, former: &[String], claims: &[Claim], progress: &Progress) -> BTreeSet<String> {
-        let configuration = self.membership.configuration();
-        let known = self.membership.last_known();
+        let configuration = self.shared.membership.configuration();
+        let known = self.shared.membership.last_known();
         let mut addresses: BTreeSet<String> = claims.iter().map(|one| one.server.address.clone()).collect();
         let is_claimed = |id| claims.iter().any(|claim| claim.server.id == id);
         let is_about_strangers = configuration.servers.iter().all(|server| !is_claimed(server.id));
-        let decisions = self.membership.admissions.decisions().clone();
+        let decisions = self.shared.membership.admissions.decisions().clone();
         addresses.extend(self.unrecorded_addresses());
         if !is_about_strangers {
             let deciding = configuration.servers.iter().map(|server| server.id);
@@ -280,7 +276,7 @@ impl Moves {
         list: &[String],
         progress: &mut Progress,
     ) {
-        let admissions = &self.membership.admissions;
+        let admissions = &self.shared.membership.admissions;
         let own = self.own();
         if round.runs_outside(list).is_none() {
             admissions.decide(|decisions| decisions.may_be_outside = false);
@@ -312,11 +308,10 @@ impl Moves {
                 self.warn(outside(&address), progress);
             }
             Finding::Alone => {
-                let grace = GRACE.min(Duration::from_millis(self.records.view().election_timeout_ms));
+                let grace = GRACE.min(Duration::from_millis(self.shared.records.view().election_timeout_ms));
                 if progress.doubted_at.elapsed() >= grace {
-                    self.records
-                        .journal
-                        .info(format!("this server takes part at its new address {}", own.address));
+                    let text = format!("this server takes part at its new address {}", own.address);
+                    self.shared.records.journal.info(text);
                     admissions.clear();
                 }
             }
@@ -325,7 +320,7 @@ impl Moves {
 
     /// Acts on the verdict about a claim. Returns the server if it has moved.
     async fn judge(&self, round: &Round<'_>, claim: &Claim, progress: &mut Progress) -> Option<Peer> {
-        let admissions = &self.membership.admissions;
+        let admissions = &self.shared.membership.admissions;
         let server = &claim.server;
         let id = server.id;
         let address = server.address.escape_debug();
@@ -344,7 +339,7 @@ impl Moves {
             Verdict::Pending => return None,
             Verdict::Copy(original) => {
                 let text = format!("the node at {address} is ignored: server {id} runs at {original}");
-                probe(&self.connect, &server.address, Some(&Peer { id, address: original })).await;
+                probe(&self.shared.connect, &server.address, Some(&Peer { id, address: original })).await;
                 text
             }
             Verdict::Foreign => format!("the node {id} at {address} is ignored: it has another cluster"),
@@ -367,7 +362,7 @@ impl Moves {
 
     /// Accepts the servers that have `moved`. A leader records all new addresses that it knows.
     async fn accept_moves(&self, round: &Round<'_>, moved: Vec<Peer>, progress: &mut Progress) {
-        let admissions = &self.membership.admissions;
+        let admissions = &self.shared.membership.admissions;
         let configuration = round.configuration;
         let recorded = if round.node.leads { round.feasible(round.unrecorded(&moved)) } else { Vec::new() };
         let must_wait = |server: &Peer| configuration.is_voter(server.id) && recorded.contains(server);
@@ -381,11 +376,11 @@ impl Moves {
             admissions.settle(server);
             let id = server.id;
             let address = server.address.escape_debug();
-            self.records.journal.info(format!("server {id} has moved to {address}"));
+            self.shared.records.journal.info(format!("server {id} has moved to {address}"));
         }
         if !recorded.is_empty() {
             let change = MembershipChange::Move { servers: recorded };
-            match self.orders.execute(OrderKind::Change(change)).await {
+            match self.shared.orders.execute(OrderKind::Change(change)).await {
                 Ok(()) => progress.warned.clear(),
                 Err(error) => tracing::debug!(%error, "new addresses are not recorded yet"),
             }
@@ -399,7 +394,7 @@ impl Moves {
             return tracing::debug!("{text}");
         }
         if progress.warned.insert(text.clone()) {
-            self.records.journal.warn(text);
+            self.shared.records.journal.warn(text);
         }
     }
 }

@@ -28,14 +28,19 @@ impl Session {
                 result => break result,
             }
         };
-        let MembershipChange::Assign { id, role } = change else { return result.or_else(refused) };
-        let known = self.known_roles.iter_mut().find(|(server, _)| *server == id);
+        let known = match change {
+            MembershipChange::Assign { id, role } => {
+                self.known_roles.iter_mut().find(|(server, _)| *server == id).map(|(_, known)| (known, role))
+            }
+            _ => None,
+        };
         match result {
             // Another client has made the same change after this one had asked for the roles.
-            Err(Refusal::AlreadyInRole(_)) if known.as_ref().is_some_and(|(_, known)| *known != role) => {}
-            result => result.or_else(refused)?,
+            Err(Refusal::AlreadyInRole(_)) if known.as_ref().is_some_and(|(known, role)| *known != role) => {}
+            result => result.map_err(refused)?,
         }
-        known.into_iter().for_each(|(_, known)| *known = role);
+        known.into_iter().for_each(|(known, role)| *known = role);
+        response::empty(&mut self.out);
         Ok(())
     }
 
@@ -56,7 +61,7 @@ impl Session {
                 Identity::of(membership, &self.gateway.records).encode(&mut self.out);
                 return Ok(());
             }
-            MoveAction::Move => self.change(MembershipChange::Move { servers: vec![server] }).await?,
+            MoveAction::Move => return self.change(MembershipChange::Move { servers: vec![server] }).await,
             MoveAction::Admit if server == *membership.own() => membership.admissions.clear(),
             MoveAction::Admit => {
                 let configuration = membership.configuration();
@@ -74,9 +79,11 @@ impl Session {
     pub(super) async fn transfer(&mut self, to: Option<ServerId>) -> Result<(), Failure> {
         match self.order(OrderKind::Transfer(to)).await? {
             // Leadership went to another server than requested. C reports success in this case.
-            Err(Refusal::NotTransferred) if !self.gateway.resources.leadership.is_leading() => Ok(()),
-            result => result.or_else(refused),
+            Err(Refusal::NotTransferred) if !self.gateway.resources.leadership.is_leading() => {}
+            result => result.map_err(refused)?,
         }
+        response::empty(&mut self.out);
+        Ok(())
     }
 
     /// Sends an order to the Raft thread and waits for its result. Page clients finish writing before an
@@ -103,8 +110,8 @@ impl Session {
 }
 
 /// Returns the failure that C sends for the same refusal.
-fn refused(refusal: Refusal) -> Result<(), Failure> {
-    let failure = match refusal {
+fn refused(refusal: Refusal) -> failure::Failure {
+    match refusal {
         Refusal::NotLeader => failure::SERVER_NOT_LEADER,
         Refusal::LeadershipLost => failure::SERVER_LOST_LEADERSHIP,
         Refusal::BadId => failure::BAD_SERVER_ID,
@@ -117,6 +124,5 @@ fn refused(refusal: Refusal) -> Result<(), Failure> {
         Refusal::NoConnection => failure::NO_CONNECTION,
         Refusal::DiskFull => failure::DISK_FULL,
         Refusal::NotTransferred => failure::TRANSFER_FAILED,
-    };
-    Err(failure.into())
+    }
 }

@@ -4,7 +4,8 @@
 //! The client asks again after each response, so the session remembers nothing, and a client that reads
 //! slowly delays only itself.
 
-use super::{Closed, Failure, Session, sleep_until};
+use super::databases::Mode;
+use super::{Closed, Session, Unanswered};
 use crate::config::{
     APPEND_BYTES_MAX, CHANGES_WAIT_MAX_MS, LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, PAGE_SIZE,
 };
@@ -16,7 +17,7 @@ use crate::wire::failure;
 use crate::wire::response::{self, ExecResult};
 use bytes::Bytes;
 use std::time::{Duration, SystemTime};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 /// Pause before a session looks for changes again, in milliseconds. Without it, every transaction of a busy
 /// database would wake the session, and be a response of its own.
@@ -32,21 +33,14 @@ struct Transaction {
 impl Session {
     /// Answers with a copy of a database behind its position. A client that may not read with SQL has no
     /// other way to get the newest state than to ask for it here.
-    pub(super) async fn copy(
-        &mut self,
-        name: &Bytes,
-        is_newest: bool,
-    ) -> Result<Result<(), Failure>, Closed> {
-        if is_newest && self.local.is_none() {
+    pub(super) async fn copy(&mut self, name: &Bytes, is_newest: bool) -> Result<(), Unanswered> {
+        if is_newest && matches!(self.databases.mode, Mode::Leader(_)) {
             let resources = &self.gateway.resources;
             if !resources.leadership.has_lease() {
-                if let Err(refused) = resources.confirm_read().await {
-                    return Ok(Err(refused.into()));
-                }
+                resources.confirm_read().await?;
             }
-            if resources.registry.get(name).is_some_and(|found| found.vfs.is_new() || found.vfs.is_deleted())
-            {
-                return Ok(Err(failure::NO_SUCH_DATABASE.into()));
+            if resources.registry.get(name).is_some_and(|found| !found.vfs.exists()) {
+                return Err(failure::NO_SUCH_DATABASE.into());
             }
         }
         self.dump(name, true).await
@@ -66,16 +60,16 @@ impl Session {
         after: Position,
         wait_ms: u64,
         database: &Bytes,
-    ) -> Result<Result<(), Failure>, Closed> {
+    ) -> Result<(), Unanswered> {
         let deadline = Instant::now() + Duration::from_millis(wait_ms.min(CHANGES_WAIT_MAX_MS));
         let log = self.gateway.log.clone();
         let mut position = after;
         let mut news = log.subscribe();
         loop {
-            let Some(permit) = log.permit().await else { return Ok(Err(failure::SHUTTING_DOWN.into())) };
+            let permit = log.permit().await.ok_or(failure::SHUTTING_DOWN)?;
             let mut is_waiting = false;
-            match log.entries(position).await {
-                Some(Found::Entries(found)) => {
+            match log.entries(position).await.ok_or(failure::SHUTTING_DOWN)? {
+                Found::Entries(found) => {
                     let changes = transactions(&found, database)?;
                     position = found.iter().next_back().map_or(position, |(last, ..)| last);
                     drop(found);
@@ -83,23 +77,21 @@ impl Session {
                         let pages: usize = changes.iter().map(|change| change.frames.pages.len()).sum();
                         return tokio::select! {
                             sent = self.send_changes(position, changes) => sent,
-                            () = overdue(&log, pages * PAGE_SIZE) => Err(Closed),
+                            () = overdue(&log, pages * PAGE_SIZE) => Err(Unanswered::Closed),
                         };
                     }
                 }
-                Some(Found::NothingNew) => is_waiting = true,
-                Some(Found::PositionUnknown) => return Ok(Err(failure::POSITION_UNKNOWN.into())),
+                Found::NothingNew => is_waiting = true,
+                Found::PositionUnknown => return Err(failure::POSITION_UNKNOWN.into()),
                 // The client continues with another server.
-                Some(Found::Unreadable) => return Err(Closed),
-                None => return Ok(Err(failure::SHUTTING_DOWN.into())),
+                Found::Unreadable => return Err(Unanswered::Closed),
             }
             drop(permit);
             while is_waiting && Instant::now() < deadline {
                 tokio::select! {
                     Ok(()) = news.changed() => is_waiting = false,
-                    // Locks of this session must not prevent the node from following the new leader.
-                    Ok(()) = self.period.changed() => (self.connection, self.pages) = (None, None),
-                    () = sleep_until(Some(deadline)) => {}
+                    () = self.databases.leadership_ended() => self.databases.close(),
+                    () = sleep_until(deadline) => {}
                 }
             }
             if Instant::now() >= deadline {
@@ -115,11 +107,9 @@ impl Session {
         &mut self,
         position: Position,
         changes: Vec<Transaction>,
-    ) -> Result<Result<(), Failure>, Closed> {
+    ) -> Result<(), Unanswered> {
         let counts = changes.iter().map(|change| change.frames.pages.len());
-        if changes_head(&mut self.out, position, counts).is_err() {
-            return Ok(Err(failure::TOO_BIG.into()));
-        }
+        changes_head(&mut self.out, position, counts).map_err(|_| failure::TOO_BIG)?;
         for Transaction { position, time, frames } in changes {
             change_head(&mut self.out, position, time, frames.pages.iter().map(|(number, _)| *number));
             for (_, content) in frames.pages {
@@ -129,7 +119,7 @@ impl Session {
                 }
             }
         }
-        Ok(Ok(()))
+        Ok(())
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod admin;
 mod changes;
+mod databases;
 mod local;
 mod options;
 mod outcome;
@@ -20,9 +21,7 @@ use super::log_reader::{Copied, LogReader};
 use super::socket::{Client, Closed};
 use crate::cluster_id::record::IdRecord;
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX};
-use crate::db::{
-    self, DatabaseConnection, Failure, Fill, PageConnection, Query, Resources, Verdict, WatchedClient,
-};
+use crate::db::{self, DatabaseConnection, Failure, Fill, Query, Resources, Verdict, WatchedClient};
 use crate::memory_budget::Charge;
 use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
@@ -37,12 +36,13 @@ use crate::wire::failure;
 use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::Options;
-use crate::wire::reads::{Freshness, Seen};
 use crate::wire::request::{DecodeError, Request, Server, status_table};
-use crate::wire::response::{self, ClusterFormat, ExecResult, FileEntry, ServerEntry, Stmt};
+use crate::wire::response::{self, ClusterFormat, FileEntry, ServerEntry, Stmt};
+use crate::wire::result_code::INTERRUPT;
 use crate::wire::role::Role as WireRole;
 use crate::wire::tuple::Schema;
 use bytes::{Bytes, BytesMut};
+use databases::Databases;
 use options::Reported;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -55,7 +55,7 @@ const CLIENT_HEARTBEAT_TIMEOUT_MS: u64 = 15_000;
 /// Time for which further requests are read and discarded after an error that closes the connection, in
 /// milliseconds. Closing at once could destroy the error message before the client reads it.
 const DISMISSAL_MS: u64 = 100;
-/// Longest time for which a client may use such a descriptor, in milliseconds. It is enough to ask which
+/// Longest time for which a client may use one of the last descriptors, in milliseconds. It is enough to ask which
 /// server leads.
 const BRIEF_SESSION_MS: u64 = 1000;
 /// Number of requests that a session serves before other sessions of the same thread. A client that asks
@@ -124,33 +124,22 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
         }
         return;
     };
-    let period = gateway.resources.leadership.period();
-    let polling = BusyPolling::new(gateway.served.clone());
-    let activity = gateway.records.sessions.begin(client.address.clone());
-    let connection = None;
-    let known_roles = Vec::new();
-    let out = BytesMut::new();
     let mut session = Session {
-        client,
+        databases: Databases::new(&gateway.resources.leadership),
+        polling: BusyPolling::new(gateway.served.clone()),
+        activity: gateway.records.sessions.begin(client.address.clone()),
+        client: client.clone(),
         gateway,
         protocol,
-        period,
         is_brief,
-        connection,
-        pages: None,
         lease: None,
-        known_roles,
-        polling,
-        activity,
+        known_roles: Vec::new(),
         has_timed_out: false,
-        out,
+        out: BytesMut::new(),
         rows_charge: None,
         options: Options::default(),
         reported: Reported::default(),
-        local: None,
-        seen: Seen::default(),
     };
-    let client = session.client.clone();
     tokio::select! {
         biased;
         () = client.dismissed() => {}
@@ -162,13 +151,9 @@ struct Session {
     client: Arc<Client>,
     gateway: Gateway,
     protocol: Protocol,
-    /// Notification that this node has lost the leadership, which closes the database connection.
-    period: tokio::sync::watch::Receiver<u64>,
     /// Whether the client must not open a database.
     is_brief: bool,
-    connection: Option<DatabaseConnection>,
-    /// Database of a page client.
-    pages: Option<PageConnection>,
+    databases: Databases,
     /// Read lease that the last response has granted.
     lease: Option<db::ReadLease>,
     /// Roles of the servers as the client knows them.
@@ -183,10 +168,33 @@ struct Session {
     /// Extensions of the protocol for which the client has asked.
     options: Options,
     reported: Reported,
-    /// Oldest state that the client accepts, if it reads the copy of this node.
-    local: Option<Freshness>,
-    /// Last SEEN that was sent.
-    seen: Seen,
+}
+
+/// Reason why a request does not get the response that it asks for.
+enum Unanswered {
+    /// The client gets this failure instead.
+    Failed(Failure),
+    /// The session ends.
+    Closed,
+}
+
+impl<F: Into<Failure>> From<F> for Unanswered {
+    fn from(failure: F) -> Unanswered {
+        Unanswered::Failed(failure.into())
+    }
+}
+
+impl From<Closed> for Unanswered {
+    fn from(_: Closed) -> Unanswered {
+        Unanswered::Closed
+    }
+}
+
+/// Way in which a query has stopped to yield rows.
+enum QueryEnd {
+    Done,
+    Interrupted,
+    Failed(Failure),
 }
 
 impl Session {
@@ -219,7 +227,7 @@ impl Session {
         let request = match Request::decode(header, body) {
             _ if is_discarded => {
                 // It may be a COMMIT, after which a page client takes the lane for released.
-                self.pages.iter_mut().for_each(PageConnection::unlock);
+                self.databases.unlock_pages();
                 Err(failure::OVER_BUDGET.into())
             }
             Ok(request) if !self.client.access.permits(&request) => Err(failure::NOT_PERMITTED.into()),
@@ -255,22 +263,30 @@ impl Session {
                     params.is_exact = self.options.exact_values;
                     executes_sql = true;
                 }
-                self.answer(request).await?
+                self.answer(request).await
             }
-            Err(failure) => Err(failure),
+            Err(failure) => Err(failure.into()),
         };
-        if let Some(connection) = &self.connection {
+        let failure = match outcome {
+            Ok(()) => None,
+            Err(Unanswered::Failed(failure)) => Some(failure),
+            Err(Unanswered::Closed) => return Err(Closed),
+        };
+        if let Some(connection) = &self.databases.sql {
             connection.end_request();
         }
-        if let Err(Failure { code, text }) = outcome {
+        if let Some(Failure { code, text }) = failure {
             // The shutdown of this node has interrupted the statement. The client must not take this for an
             // error of the statement: when the connection is closed, it continues with another server.
-            if code == db::INTERRUPT && self.gateway.resources.turns.are_stopped() {
+            if code == INTERRUPT && self.gateway.resources.turns.are_stopped() {
                 return Err(Closed);
             }
-            // Changes of the cluster have another text, and are refused at once.
+            // The refusal waits for the end of a transfer of the leadership: clients then search for the new
+            // leader, and give up after a few attempts. Changes of the cluster have another text, and are
+            // refused at once.
             if text == failure::NOT_LEADER.text {
-                self.await_transfer().await;
+                self.databases.close_if_leadership_ended();
+                self.gateway.resources.leadership.transfer_ended().await;
             }
             response::failure(&mut self.out, code, text.as_bytes());
         }
@@ -288,22 +304,23 @@ impl Session {
 
     /// Notes that the session executes nothing until its client has acted.
     fn suspend(&self) {
-        self.connection.iter().for_each(DatabaseConnection::suspend);
-        let holds_lane = self.connection.as_ref().is_some_and(DatabaseConnection::holds_lane);
-        self.client.set_urgent(holds_lane || self.has_page_lock());
+        self.databases.sql.iter().for_each(DatabaseConnection::suspend);
+        self.client.set_urgent(self.databases.holds_lane());
     }
 
     /// Sends the content of the buffer, and waits until the client has accepted it.
     async fn send(&mut self) -> Result<(), Closed> {
         // Only a query can be cancelled, so all of the buffer is sent.
-        self.send_rows(None, &mut Duration::MAX.clone()).await.map(drop)
+        match self.send_rows(None, &mut Duration::MAX.clone()).await {
+            Ok(_) | Err(Unanswered::Failed(_)) => Ok(()),
+            Err(Unanswered::Closed) => Err(Closed),
+        }
     }
 
     /// Does the same for a part of a response that needs much memory. The client must accept it within
-    /// [`Client::patience`].
+    /// [`Client::send_timeout`].
     async fn send_promptly(&mut self) -> Result<(), Closed> {
-        let limit = self.client.patience();
-        timeout(limit, self.send()).await.unwrap_or(Err(Closed))
+        timeout(self.client.send_timeout(), self.send()).await.unwrap_or(Err(Closed))
     }
 
     /// Sends the content of the buffer. Returns the query that produced it, so that it can be continued.
@@ -311,51 +328,53 @@ impl Session {
     /// If leadership ends meanwhile, closes the database connection with the query: locks of a client that
     /// does not read must not prevent this node from following the next leader. If the query writes outside
     /// of a transaction, it blocks other writers. Then it is rolled back when one of them has failed and
-    /// `patience` is over, which is reduced by the time that sending has taken. A transaction of the client
+    /// `grace` is over, which is reduced by the time that sending has taken. A transaction of the client
     /// is rolled back if the client accepts nothing for as long as the transaction timeout.
     async fn send_rows(
         &mut self,
         query: Option<Query>,
-        patience: &mut Duration,
-    ) -> Result<Result<Option<Query>, Failure>, Closed> {
+        grace: &mut Duration,
+    ) -> Result<Option<Query>, Unanswered> {
         self.suspend();
-        let blocks_writers = self.connection.is_some() && query.as_ref().is_some_and(Query::blocks_writers);
-        let begin = blocks_writers.then(Instant::now);
-        let limit = *patience;
-        let transaction_timeout = if blocks_writers { None } else { self.transaction_timeout() };
-        let refusal =
-            self.connection.as_ref().filter(|_| blocks_writers).map(|own| own.writer_refused(limit));
+        let refusal = match &self.databases.sql {
+            Some(own) if query.as_ref().is_some_and(Query::blocks_writers) => {
+                Some(own.writer_refused(*grace))
+            }
+            _ => None,
+        };
+        let begin = refusal.is_some().then(Instant::now);
+        let transaction_timeout = if refusal.is_some() { None } else { self.transaction_timeout() };
         let sending = self.client.send(&mut self.out);
         tokio::pin!(sending);
         let failure = tokio::select! {
             biased;
             sent = &mut sending => {
                 let waited = begin.map_or(Duration::ZERO, |begin| begin.elapsed());
-                *patience = patience.saturating_sub(waited);
-                return sent.map(|()| Ok(query));
+                *grace = grace.saturating_sub(waited);
+                sent?;
+                return Ok(query);
             }
-            Ok(()) = self.period.changed() => {
+            () = self.databases.leadership_ended() => {
                 drop(query);
-                self.connection = None;
-                self.pages = None;
+                self.databases.close();
                 failure::NOT_LEADER.into()
             }
             () = self.client.stalled(transaction_timeout) => {
                 drop(query);
-                self.connection = None;
-                self.pages = None;
+                self.databases.close();
                 self.has_timed_out = true;
                 failure::TRANSACTION_ENDED.into()
             }
             Some(()) = async { refusal?.await; Some(()) } => {
-                let Some((connection, query)) = self.connection.as_mut().zip(query) else {
-                    return Err(Closed);
+                let Some((connection, query)) = self.databases.sql.as_mut().zip(query) else {
+                    return Err(Unanswered::Closed);
                 };
                 let undone = Box::pin(connection.undo_query(query)).await;
                 undone.err().unwrap_or(failure::ROWS_NOT_TAKEN.into())
             }
         };
-        sending.await.map(|()| Err(failure))
+        sending.await?;
+        Err(failure.into())
     }
 
     /// Returns the next request if it can be served without sleeping.
@@ -363,7 +382,7 @@ impl Session {
         self.note_waiting();
         if self.polling.is_active() {
             self.client.poll_for_request();
-        } else if self.connection.as_ref().is_some_and(DatabaseConnection::blocks_writers)
+        } else if self.databases.sql.as_ref().is_some_and(DatabaseConnection::blocks_writers)
             && !self.gateway.resources.group.are_threads_busy()
         {
             self.polling.poll_in_transaction(|| self.client.poll_for_request());
@@ -382,15 +401,14 @@ impl Session {
             tokio::select! {
                 biased;
                 frame = self.client.next_frame() => break frame,
-                Ok(()) = self.period.changed() => {
-                    self.connection = None;
-                    self.pages = None;
+                () = self.databases.leadership_ended() => {
+                    self.databases.close();
                     self.note_waiting();
                 }
                 () = sleep_until(deadline) => {
                     deadline = None;
-                    timed_out |= self.connection.take().is_some();
-                    self.pages.iter_mut().for_each(PageConnection::unlock);
+                    timed_out |= self.databases.sql.take().is_some();
+                    self.databases.unlock_pages();
                     self.note_waiting();
                 }
             }
@@ -422,46 +440,22 @@ impl Session {
     /// Returns how long the client may be silent in its transaction.
     fn transaction_timeout(&self) -> Option<Duration> {
         let timeout = self.gateway.resources.timeouts.transaction()?;
-        self.is_in_transaction().then_some(timeout)
-    }
-
-    fn is_in_transaction(&self) -> bool {
-        self.connection.as_ref().is_some_and(DatabaseConnection::is_in_transaction) || self.has_page_lock()
+        self.databases.is_in_transaction().then_some(timeout)
     }
 
     /// Notes for operators that the session waits for a request.
     fn note_waiting(&self) {
-        let has_database = self.connection.is_some() || self.pages.is_some();
-        self.activity.wait_for_request(has_database, self.is_in_transaction());
+        let has_database = self.databases.sql.is_some() || self.databases.pages.is_some();
+        self.activity.wait_for_request(has_database, self.databases.is_in_transaction());
     }
 
-    /// Executes a request. Appends the response to the buffer, or returns the failure to be sent instead.
-    async fn answer(&mut self, request: Request) -> Result<Result<(), Failure>, Closed> {
-        if self.period.has_changed().unwrap_or(false) {
-            self.period.mark_unchanged();
-            self.connection = None;
-            self.pages = None;
-        }
+    /// Executes a request, and appends its response to the buffer.
+    async fn answer(&mut self, request: Request) -> Result<(), Unanswered> {
+        self.databases.close_if_leadership_ended();
         if let Some(wait) = self.wait_in(&request) {
             return Box::pin(self.wait(wait)).await;
         }
-        match request {
-            Request::Query(_) | Request::QuerySql(_) => return self.answer_query(request).await,
-            // The futures of these rare requests are large. Without a box, every request would copy them.
-            Request::Pages(request) => return Ok(Box::pin(self.answer_pages(request)).await),
-            Request::Dump { name } => return Box::pin(self.dump(&name, false)).await,
-            Request::Changes { after: Position::NONE, wait_ms, name } => {
-                return Box::pin(self.copy(&name, wait_ms != 0)).await;
-            }
-            Request::Changes { after, wait_ms, name } => {
-                return Box::pin(self.changes(after, wait_ms, &name)).await;
-            }
-            _ => {}
-        }
-        Ok(self.answer_at_once(request).await)
-    }
-
-    async fn answer_at_once(&mut self, request: Request) -> Result<(), Failure> {
+        // The futures of rare requests are large. Without a box, every request would copy them.
         match request {
             Request::Leader => self.leader().await,
             Request::Client { .. } => response::welcome(&mut self.out, CLIENT_HEARTBEAT_TIMEOUT_MS),
@@ -469,30 +463,38 @@ impl Session {
             Request::Options { options, last_insert_id } => self.set_options(options, last_insert_id)?,
             Request::Outcome(ticket) => Box::pin(self.outcome(ticket)).await?,
             Request::Reads(request) => Box::pin(self.answer_reads(request)).await?,
-            Request::Patience { wait_ms } => self.set_patience(wait_ms),
+            Request::Patience { wait_ms } => self.set_max_wait(wait_ms),
             Request::Prepare { db, sql, schema } => {
-                let allow_tail = schema == Schema::V1;
-                let stmt = self.require_sql()?.connection(db)?.prepare(&sql, allow_tail).await?;
-                let parameters = stmt.parameters;
-                let tail_offset = stmt.tail_offset as u64;
-                let stmt = Stmt { db: 0, id: stmt.id, params: parameters, tail_offset };
+                let prepared = self.sql_connection(db)?.prepare(&sql, schema == Schema::V1).await?;
+                let tail_offset = prepared.tail_offset as u64;
+                let stmt = Stmt { db: 0, id: prepared.id, params: prepared.parameters, tail_offset };
                 response::stmt(&mut self.out, schema, stmt);
             }
             Request::Exec(exec) => {
-                let connection = self.require_sql()?.connection(exec.db.into())?;
-                let result = connection.exec(exec.statement, exec.params).await?;
-                self.result(result);
+                let result = self.sql_connection(exec.db.into())?.exec(exec.statement, exec.params).await?;
+                response::result(&mut self.out, result);
             }
             Request::ExecSql(exec) => {
-                let connection = self.require_sql()?.connection(exec.db)?;
-                let result = connection.exec_sql(exec.sql, exec.params).await?;
-                self.result(result);
+                let result = self.sql_connection(exec.db)?.exec_sql(exec.sql, exec.params).await?;
+                response::result(&mut self.out, result);
+            }
+            Request::Query(_) | Request::QuerySql(_) => {
+                let query = self.begin_query(request).await?;
+                self.stream(query).await?;
             }
             Request::Finalize { db, statement } => {
-                self.connection(db.into())?.finalize(statement)?;
+                self.databases.connection(db.into())?.finalize(statement)?;
                 response::empty(&mut self.out);
             }
             Request::Interrupt { .. } => response::empty(&mut self.out),
+            Request::Pages(request) => Box::pin(self.answer_pages(request)).await?,
+            Request::Dump { name } => Box::pin(self.dump(&name, false)).await?,
+            Request::Changes { after: Position::NONE, wait_ms, name } => {
+                Box::pin(self.copy(&name, wait_ms != 0)).await?;
+            }
+            Request::Changes { after, wait_ms, name } => {
+                Box::pin(self.changes(after, wait_ms, &name)).await?
+            }
             Request::Cluster { format } => self.cluster(format, false)?,
             Request::Members => self.cluster(1, true)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
@@ -505,56 +507,28 @@ impl Session {
                 let address = String::from_utf8(server.address.to_vec());
                 let address = address.map_err(|_| failure::INVALID_PARAMETER)?;
                 self.change(MembershipChange::Add { id: ServerId(server.id), address }).await?;
-                response::empty(&mut self.out);
             }
             Request::Assign { id, role } => {
                 let role = WireRole::from_u64(role.unwrap_or(0)).ok_or(failure::BAD_SERVER_ROLE)?.into();
                 self.change(MembershipChange::Assign { id: ServerId(id), role }).await?;
-                response::empty(&mut self.out);
             }
             Request::Moves(action, server) => Box::pin(self.answer_moves(action, server)).await?,
-            Request::Remove { id } => {
-                self.change(MembershipChange::Remove { id: ServerId(id) }).await?;
-                response::empty(&mut self.out);
-            }
-            Request::Transfer { id } => {
-                self.transfer((id != 0).then_some(ServerId(id))).await?;
-                response::empty(&mut self.out);
-            }
-            Request::Query(_)
-            | Request::QuerySql(_)
-            | Request::Dump { .. }
-            | Request::Pages(_)
-            | Request::Changes { .. }
-            | Request::ConnectWithId(..)
-            | Request::Connect(_) => unreachable!("answered by the caller"),
+            Request::Remove { id } => self.change(MembershipChange::Remove { id: ServerId(id) }).await?,
+            Request::Transfer { id } => self.transfer((id != 0).then_some(ServerId(id))).await?,
+            Request::Connect(_) | Request::ConnectWithId(..) => unreachable!("answered by the caller"),
         }
         Ok(())
     }
 
-    /// Waits for the end of a transfer of leadership before a request is refused: clients then search for the
-    /// new leader, and give up after a few attempts.
-    async fn await_transfer(&mut self) {
-        if self.period.has_changed().unwrap_or(false) {
-            // Locks of this session must not prevent the node from following the new leader meanwhile.
-            self.connection = None;
-            self.pages = None;
-        }
-        self.gateway.resources.leadership.transfer_ended().await;
-    }
-
     /// Checks that this node is the leader.
-    fn require_leadership(&mut self) -> Result<&mut Session, Failure> {
-        if self.gateway.resources.leadership.is_leading() {
-            Ok(self)
-        } else {
-            Err(failure::NOT_LEADER.into())
-        }
+    fn require_leadership(&self) -> Result<(), Failure> {
+        if self.gateway.resources.leadership.is_leading() { Ok(()) } else { Err(failure::NOT_LEADER.into()) }
     }
 
-    fn connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, Failure> {
-        let open = self.connection.as_mut().filter(|_| db == 0);
-        open.ok_or_else(|| failure::NO_DATABASE.into())
+    /// Returns the connection that executes the SQL of a request.
+    fn sql_connection(&mut self, db: u64) -> Result<&mut DatabaseConnection, Failure> {
+        self.require_sql()?;
+        self.databases.connection(db)
     }
 
     async fn leader(&mut self) {
@@ -576,19 +550,15 @@ impl Session {
         }
         self.gateway.membership.probation_ended().await;
         self.require_sql()?;
-        if self.connection.is_some() {
+        if self.databases.sql.is_some() {
             return Err(failure::ALREADY_OPEN.into());
         }
         let mut connection = self.open_connection(name)?;
         connection.set_access(self.client.access)?;
         self.activity.open_database(name, connection.progress());
-        self.connection = Some(connection);
+        self.databases.sql = Some(connection);
         response::db(&mut self.out, 0);
         Ok(())
-    }
-
-    fn result(&mut self, result: ExecResult) {
-        response::result(&mut self.out, result);
     }
 
     fn describe(&mut self, format: u64) -> Result<(), Failure> {
@@ -624,24 +594,10 @@ impl Session {
         Ok(())
     }
 
-    async fn answer_query(&mut self, request: Request) -> Result<Result<(), Failure>, Closed> {
-        let begun = match self.require_sql() {
-            Ok(session) => session.begin_query(request).await,
-            Err(failure) => Err(failure),
-        };
-        match begun {
-            Ok(mut query) => {
-                query.is_exact = self.options.exact_values;
-                self.stream(query).await
-            }
-            Err(failure) => Ok(Err(failure)),
-        }
-    }
-
     async fn begin_query(&mut self, request: Request) -> Result<Query, Failure> {
         match request {
-            Request::Query(q) => self.connection(q.db.into())?.query(q.statement, q.params).await,
-            Request::QuerySql(q) => self.connection(q.db)?.query_sql(&q.sql, q.params).await,
+            Request::Query(q) => self.sql_connection(q.db.into())?.query(q.statement, q.params).await,
+            Request::QuerySql(q) => self.sql_connection(q.db)?.query_sql(&q.sql, q.params).await,
             _ => unreachable!("the caller passes these two"),
         }
     }
@@ -650,78 +606,68 @@ impl Session {
     /// a slow client keeps a statement open, but occupies no thread. If the statement writes, up to
     /// [`HELD_ROWS_SIZE_MAX`] bytes are buffered until its commit. With more rows, the client blocks all
     /// other writers while it reads: see [`HELD_ROWS_PATIENCE_MS`].
-    async fn stream(&mut self, mut query: Query) -> Result<Result<(), Failure>, Closed> {
-        let mut patience = Duration::from_millis(HELD_ROWS_PATIENCE_MS);
-        let failed = loop {
+    async fn stream(&mut self, mut query: Query) -> Result<(), Unanswered> {
+        query.is_exact = self.options.exact_values;
+        let mut grace = Duration::from_millis(HELD_ROWS_PATIENCE_MS);
+        let end = loop {
             let budget = self.gateway.resources.registry.vfs().memory_budget();
             let mut fits = |size| budget.charge(&mut self.rows_charge, size);
             let fill = query.fill(&mut self.out, &mut fits);
             if self.out.len() > ANSWER_MEMORY_MAX && !fits(self.out.len()) {
                 self.out = BytesMut::new();
-                break Some(Some(failure::OVER_BUDGET.into()));
+                break QueryEnd::Failed(failure::OVER_BUDGET.into());
             }
             match fill {
-                Fill::Done => break None,
-                Fill::Failed(_) if self.client.is_interrupted() => break Some(None),
-                Fill::Failed(failure) => break Some(Some(failure)),
+                Fill::Done => break QueryEnd::Done,
+                Fill::Failed(_) if self.client.is_interrupted() => break QueryEnd::Interrupted,
+                Fill::Failed(failure) => break QueryEnd::Failed(failure),
                 Fill::Part if query.writes && self.out.len() < HELD_ROWS_SIZE_MAX => continue,
                 Fill::Part => {}
             }
-            let Ok(connection) = self.connection(0) else { return Err(Closed) };
-            if let Err(failure) = connection.resume_query().await {
-                break Some(Some(failure));
+            if let Err(failure) = self.databases.sql.as_mut().ok_or(Closed)?.resume_query().await {
+                break QueryEnd::Failed(failure);
             }
             self.report_seen();
-            query = match self.send_rows(Some(query), &mut patience).await? {
-                Ok(Some(query)) => query,
-                Ok(None) => return Err(Closed),
-                Err(failure) => return Ok(Err(failure)),
-            };
-            if let Some(connection) = &self.connection {
-                connection.continue_query();
-            }
+            query = self.send_rows(Some(query), &mut grace).await?.ok_or(Closed)?;
+            self.databases.sql.iter().for_each(DatabaseConnection::continue_query);
             if self.client.verdict() == Verdict::Stop {
-                break Some(None);
+                break QueryEnd::Interrupted;
             }
         };
-        let Ok(connection) = self.connection(0) else { return Err(Closed) };
-        let ended = match failed {
-            Some(Some(_)) => connection.undo_query(query).await,
-            _ => connection.end_query(query).await,
+        let connection = self.databases.sql.as_mut().ok_or(Closed)?;
+        let ended = match end {
+            QueryEnd::Failed(_) => connection.undo_query(query).await,
+            QueryEnd::Done | QueryEnd::Interrupted => connection.end_query(query).await,
         };
-        match (failed, ended) {
-            (None, Ok(())) => Ok(Ok(())),
-            // The rows in the buffer contain changes that will never be committed.
-            (_, Err(failure)) => {
+        // After a failure, the rows in the buffer contain changes that will never be committed.
+        ended.inspect_err(|_| self.out.clear())?;
+        match end {
+            QueryEnd::Done => Ok(()),
+            QueryEnd::Failed(failure) => Err(connection.explain(failure).into()),
+            QueryEnd::Interrupted => {
                 self.out.clear();
-                Ok(Err(failure))
-            }
-            (Some(Some(failure)), Ok(())) => Ok(Err(connection.explain(failure))),
-            (Some(None), Ok(())) => {
-                self.out.clear();
-                self.client.take_interrupt()?;
-                response::empty(&mut self.out);
-                Ok(Ok(()))
+                Ok(self.answer_interrupt()?)
             }
         }
     }
 
-    /// Sends a copy of a database, behind its position if the client wants that. The pages of that moment
+    /// Appends the one response that a query and its INTERRUPT share.
+    fn answer_interrupt(&mut self) -> Result<(), Closed> {
+        self.client.take_interrupt()?;
+        response::empty(&mut self.out);
+        Ok(())
+    }
+
+    /// Sends a copy of a database, after its position if the client wants that. The pages of that moment
     /// stay in memory until they are sent. So the client must accept each part promptly, and is disconnected
     /// if too much is written meanwhile.
-    async fn dump(&mut self, name: &Bytes, with_position: bool) -> Result<Result<(), Failure>, Closed> {
-        if let Err(failure) = self.reach_local(name).await {
-            return Ok(Err(failure));
-        }
-        let Some(database) = self.gateway.resources.registry.get(name) else {
-            return Ok(Err(failure::NO_SUCH_DATABASE.into()));
-        };
+    async fn dump(&mut self, name: &Bytes, with_position: bool) -> Result<(), Unanswered> {
+        self.reach_local(name).await?;
+        let database = self.gateway.resources.registry.get(name).ok_or(failure::NO_SUCH_DATABASE)?;
         let (position, image, written_max) = if with_position {
             // Only the Raft thread knows which entries the state includes.
-            let Some(copied) = self.gateway.log.copy(database.clone()).await else {
-                return Ok(Err(failure::SHUTTING_DOWN.into()));
-            };
-            let Copied { position, image, written_max } = copied;
+            let copied = self.gateway.log.copy(database.clone()).await;
+            let Copied { position, image, written_max } = copied.ok_or(failure::SHUTTING_DOWN)?;
             (Some(position), image, written_max)
         } else {
             let (image, written_max) = database.vfs.capture_for_client();
@@ -734,9 +680,8 @@ impl Session {
             FileEntry { name, size: image.pages.len() as u64 * crate::config::PAGE_SIZE as u64 },
             FileEntry { name: &wal, size: 0 },
         ];
-        if response::files_head(&mut self.out, &files[usize::from(position.is_none())..]).is_err() {
-            return Ok(Err(failure::TOO_BIG.into()));
-        }
+        let sent_files = &files[usize::from(position.is_none())..];
+        response::files_head(&mut self.out, sent_files).map_err(|_| failure::TOO_BIG)?;
         if let Some(position) = position {
             response::file_head(&mut self.out, files[0]);
             position.encode(&mut self.out);
@@ -757,11 +702,11 @@ impl Session {
             if database.vfs.written_pages() > written_max {
                 let database = String::from_utf8_lossy(name);
                 tracing::warn!(%database, "ended a DUMP that kept too much memory");
-                return Err(Closed);
+                return Err(Unanswered::Closed);
             }
         }
         response::file_head(&mut self.out, files[2]);
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Hands the connection over to the Raft thread, because it belongs to another server and carries Raft

@@ -10,12 +10,14 @@ use crate::db::Failure;
 use crate::node::session::socket::Closed;
 use crate::wire::options::{ConnectionState, Options};
 use crate::wire::outcome::Tracking;
+use crate::wire::reads::Seen;
 
 /// Knowledge of the client about its database connection.
 #[derive(Default)]
 pub(super) struct Reported {
     state: ConnectionState,
     tracking: Tracking,
+    pub seen: Seen,
     /// Reports that are not in the buffer of the response yet.
     frames: BytesMut,
 }
@@ -23,7 +25,7 @@ pub(super) struct Reported {
 impl Session {
     /// Executes OPTIONS.
     pub(super) fn set_options(&mut self, options: Options, last_insert_id: i64) -> Result<(), Failure> {
-        self.connection(0)?.set_last_insert_id(last_insert_id)?;
+        self.databases.connection(0)?.set_last_insert_id(last_insert_id)?;
         let tracking = options.tracks_commits.then(|| self.track_commits()).flatten();
         if let Some(tracking) = tracking {
             self.reported.tracking = tracking;
@@ -37,9 +39,9 @@ impl Session {
     }
 
     /// Executes PATIENCE. Without a database, the next statement fails anyway.
-    pub(super) fn set_patience(&mut self, wait_ms: u32) {
-        if let Some(connection) = &mut self.connection {
-            connection.set_patience(Duration::from_millis(wait_ms.into()));
+    pub(super) fn set_max_wait(&mut self, wait_ms: u32) {
+        if let Some(connection) = &mut self.databases.sql {
+            connection.set_max_wait(Duration::from_millis(wait_ms.into()));
         }
     }
 
@@ -47,13 +49,14 @@ impl Session {
     /// them and does not know them yet. Many rows are not moved for that: it returns false then, and the
     /// caller must call [`Session::send_reports`].
     pub(super) fn report(&mut self, executes_sql: bool) -> bool {
-        let (Some(connection), reported) = (&self.connection, &mut self.reported) else { return true };
+        let Some(connection) = &self.databases.sql else { return true };
+        let reported = &mut self.reported;
         let state = if executes_sql && self.options.reports_state { connection.state() } else { None };
         if let Some(state) = state.filter(|state| *state != reported.state) {
             reported.state = state;
             state.encode(&mut reported.frames);
         }
-        let tracking = connection.tracking().filter(|_| self.options.tracks_commits);
+        let tracking = if self.options.tracks_commits { connection.tracking() } else { None };
         if let Some(tracking) = tracking.filter(|tracking| *tracking != reported.tracking) {
             reported.tracking = tracking;
             tracking.encode(&mut reported.frames);

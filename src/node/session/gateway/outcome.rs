@@ -4,7 +4,7 @@
 use rustix::rand::{GetRandomFlags, getrandom};
 
 use super::Session;
-use crate::db::{Failure, command_mark};
+use crate::db::{DatabaseConnection, Failure, command_mark};
 use crate::node::session::log_reader::Found;
 use crate::raft::EntryKind;
 use crate::wire::frame::Header;
@@ -14,18 +14,17 @@ impl Session {
     /// Gives the requests of the database connection ids. Returns `None` if that is not possible.
     pub(super) fn track_commits(&mut self) -> Option<Tracking> {
         let mut random = [0; 8];
-        let access = self.client.access;
         // The kernel delivers a few bytes completely or not at all.
         getrandom(&mut random, GetRandomFlags::empty()).ok()?;
         // No id of the connection is 0, which means none.
         let first_id = (u64::from_le_bytes(random) >> 1).max(1);
-        self.connection.as_mut()?.track_commits(first_id, access)
+        self.databases.sql.as_mut()?.track_commits(first_id, self.client.access)
     }
 
     /// Counts a request as the client does: by its type alone.
     pub(super) fn count_request(&mut self, header: Header) {
-        if let Some(connection) = self.connection.as_mut().filter(|_| header.executes_sql()) {
-            connection.count_request();
+        if header.executes_sql() {
+            self.databases.sql.iter_mut().for_each(DatabaseConnection::count_request);
         }
     }
 

@@ -19,7 +19,7 @@ impl Session {
         let PageRequest { name, operation } = request;
         match operation {
             Operation::Unlock => {
-                self.pages.iter_mut().for_each(PageConnection::unlock);
+                self.databases.unlock_pages();
                 response::empty(&mut self.out);
                 return Ok(());
             }
@@ -30,11 +30,11 @@ impl Session {
         }
         let start = self.out.len();
         let answered = self.execute_pages(operation).await;
-        self.pages.iter().for_each(|pages| pages.progress().end());
+        self.databases.pages.iter().for_each(|pages| pages.progress().end());
         let budget = self.gateway.resources.registry.vfs().memory_budget();
         if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
             self.out = self.out[..start].into();
-            self.pages.iter_mut().for_each(PageConnection::unlock);
+            self.databases.unlock_pages();
             self.cancel_lease();
             return Err(failure::OVER_BUDGET.into());
         }
@@ -42,7 +42,7 @@ impl Session {
     }
 
     async fn execute_pages(&mut self, operation: Operation) -> Result<(), Failure> {
-        let pages = self.pages.as_mut().ok_or(failure::NOT_LEADER)?;
+        let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
         pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
         let current = match operation {
             Operation::Version { held, max_age_ms: 0 } => pages.version(held).await?,
@@ -65,7 +65,7 @@ impl Session {
     /// must not be taken for requests.
     pub(super) async fn refuse_damaged_commit(&mut self) -> Result<(), Closed> {
         tracing::warn!(client = %self.client.address, "a commit with a wrong checksum was refused");
-        self.pages = None;
+        self.databases.pages = None;
         self.refuse_further_requests(failure::COMMIT_DAMAGED).await?;
         Err(Closed)
     }
@@ -77,10 +77,10 @@ impl Session {
 
     /// Opens a database unless it is open.
     async fn open_pages(&mut self, name: &Bytes, needs_leader: bool) -> Result<(), Failure> {
-        if self.pages.as_ref().is_some_and(|pages| pages.is_open(name)) {
-            return if needs_leader { self.require_leadership().map(drop) } else { Ok(()) };
+        if self.databases.pages.as_ref().is_some_and(|pages| pages.is_open(name)) {
+            return if needs_leader { self.require_leadership() } else { Ok(()) };
         }
-        self.pages = None;
+        self.databases.pages = None;
         if self.is_brief {
             return Err(failure::TOO_MANY_CLIENTS.into());
         }
@@ -90,13 +90,8 @@ impl Session {
         }
         let pages = PageConnection::open(&self.gateway.resources, name)?;
         self.activity.open_pages(name, pages.progress());
-        self.pages = Some(pages);
+        self.databases.pages = Some(pages);
         Ok(())
-    }
-
-    /// Whether the session holds the write lane for a page client.
-    pub(super) fn has_page_lock(&self) -> bool {
-        self.pages.as_ref().is_some_and(PageConnection::holds_lane)
     }
 }
 

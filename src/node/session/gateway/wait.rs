@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-use super::{Closed, Failure, Session};
+use super::databases::Mode;
+use super::{Closed, Failure, Session, Unanswered};
 use crate::config::COMMIT_WAIT_MAX_MS;
 use crate::db::{self, ReplicatedDatabase, WaitPragma};
-use crate::sqlite;
 use crate::wire::failure;
 use crate::wire::request::Request;
 use crate::wire::response::{self, ExecResult};
@@ -42,7 +42,7 @@ impl Session {
                 (text.db, WaitPragma::alone_in(&text.sql)?, &text.params)
             }
             Request::Exec(run) | Request::Query(run) => {
-                (run.db.into(), Ok(self.connection.as_ref()?.prepared_wait(run.statement)?), &run.params)
+                (run.db.into(), Ok(self.databases.sql.as_ref()?.prepared_wait(run.statement)?), &run.params)
             }
             _ => return None,
         };
@@ -51,37 +51,28 @@ impl Session {
     }
 
     /// Waits, and answers with a row, or with a result that has the index as its row id.
-    pub(super) async fn wait(&mut self, wait: Wait) -> Result<Result<(), Failure>, Closed> {
-        let index = match self.next_index(&wait).await {
-            Ok(Some(index)) => index as i64,
-            // As for other statements, a query and its INTERRUPT share one response.
-            Ok(None) if wait.is_query => {
-                self.client.take_interrupt()?;
-                response::empty(&mut self.out);
-                return Ok(Ok(()));
-            }
-            Ok(None) => return Ok(Err(sqlite::Error::from_code(db::INTERRUPT as i32).into())),
-            Err(failure) => return Ok(Err(failure)),
+    pub(super) async fn wait(&mut self, wait: Wait) -> Result<(), Unanswered> {
+        let index = match self.next_index(&wait).await? {
+            Some(index) => index as i64,
+            None if wait.is_query => return Ok(self.answer_interrupt()?),
+            None => return Err(Failure::interrupted().into()),
         };
         if wait.is_query {
             let mut frame = RowsFrame::begin(take(&mut self.out), ["dqlite_wait"]);
             frame.row(|row| row.push(Value::Integer(index)));
             self.out = frame.finish(RowsEnd::Done).map_err(|_| Closed)?;
         } else {
-            self.result(ExecResult { last_insert_id: index, rows_affected: 0 });
+            response::result(&mut self.out, ExecResult { last_insert_id: index, rows_affected: 0 });
         }
-        Ok(Ok(()))
+        Ok(())
     }
 
     /// Returns the index for the answer, or `None` if the client has interrupted the wait.
     async fn next_index(&mut self, wait: &Wait) -> Result<Option<u64>, Failure> {
-        if self.local.is_some() {
-            return Err(failure::WAIT_ON_COPY.into());
-        }
-        if !self.gateway.resources.leadership.is_leading() {
-            return Err(failure::NOT_LEADER.into());
-        }
-        let connection = self.connection(wait.db)?;
+        let Mode::Leader(period) = &self.databases.mode else { return Err(failure::WAIT_ON_COPY.into()) };
+        // The session must also see the end of the leadership, at which it closes its database.
+        let mut period = period.clone();
+        let connection = self.sql_connection(wait.db)?;
         let WaitPragma { seen, limit } = wait.pragma?;
         if connection.is_in_transaction() {
             return Err(failure::WAIT_IN_TRANSACTION.into());
@@ -89,8 +80,6 @@ impl Session {
         let database = connection.waited_for();
         let deadline = Instant::now() + aligned(limit, db::clock_ms());
         let resources = self.gateway.resources.clone();
-        // The session must also see the end of the leadership, at which it closes its database.
-        let mut period = self.period.clone();
         let last_change = || database.vfs.head().last_change;
         loop {
             let is_over = tokio::select! {

@@ -68,9 +68,10 @@ impl Session {
     /// Executes WATCH on the open database. A session with a SQL connection gets no lease, because it may
     /// have a transaction whose timeout must be watched.
     pub(super) async fn watch(&mut self, held: Version) -> Result<Current, Failure> {
-        let pages = self.pages.as_ref().ok_or(failure::NOT_LEADER)?;
-        let permit = self.gateway.lease_permit.as_ref().filter(|_| self.connection.is_none());
-        if !permit.is_some_and(LeasePermit::is_given) {
+        let pages = self.databases.pages.as_ref().ok_or(failure::NOT_LEADER)?;
+        if self.databases.sql.is_some()
+            || !self.gateway.lease_permit.as_ref().is_some_and(LeasePermit::is_given)
+        {
             return pages.version(held).await;
         }
         let (current, lease) = pages.watch(held).await?;
@@ -96,7 +97,7 @@ impl Session {
                 return self.send_recall().await.map(|()| frame);
             }
             () = lease.due() => {}
-            Ok(()) = self.period.changed() => self.pages = None,
+            () = self.databases.leadership_ended() => self.databases.close(),
         }
         self.send_recall().await?;
         tokio::select! {
