@@ -728,7 +728,7 @@ int dqlite_node_enable_disk_mode(struct dqlite_node *n);
  *
  * The function returns when clients can connect. At that time the cluster may not have a leader yet. The
  * duration depends on the size of the newest snapshot and of the log. If a start fails, the node is
- * unchanged and the start may be repeated. After a stop, create another node.
+ * unchanged and the start may be retried. After a stop, create another node.
  *
  * Returns:
  *
@@ -975,7 +975,7 @@ int dqlite_server_set_auto_join(struct dqlite_server *server,
  * has none, they found it together, with up to 3 voters, or 5 or 7 if that many are listed; the others stand
  * by. So a server that has lost its directory never founds a second cluster.
  *
- * dqlite_server_start waits for the others for at most 30 seconds, and may be repeated. A program that
+ * dqlite_server_start waits for the others for at most 30 seconds, and may be retried. A program that
  * starts several servers of a new cluster needs a thread for each.
  *
  * A further call replaces the list. The function copies the array and its strings. `addrs` may be NULL if
@@ -1062,7 +1062,7 @@ int dqlite_server_set_metrics_address(struct dqlite_server *server,
  *
  * Returns DQLITE_OK. Returns DQLITE_ERROR in these cases:
  *
- * - The leader was not reached. Nothing runs then; the start may be repeated, and the server keeps its id.
+ * - The leader was not reached. Nothing runs then; the start may be retried, and the server keeps its id.
  * - The server runs already.
  * - The settings ask it to create a cluster and also to join one.
  * - Its files are damaged.

@@ -62,7 +62,7 @@ pub const LARGE_REQUEST_GRACE_MS: u64 = 2000;
 /// Time limit for each answer, or part of a long one, to a client that has closed its sending side, in
 /// milliseconds. It is enough for requests sent right before that, and stops endless statements for which
 /// nobody waits.
-pub const HALF_CLOSED_PATIENCE_MS: u64 = 10_000;
+pub const HALF_CLOSED_TIMEOUT_MS: u64 = 10_000;
 /// Number of file descriptors that are kept free of client connections, for segments, snapshots, temporary
 /// files of SQLite, and connections between servers. It is reduced to a quarter of the process's limit if
 /// that is less.
@@ -213,7 +213,7 @@ pub const NODE_VOTERS: u32 = 3;
 /// Default number of stand-bys.
 pub const NODE_STANDBYS: u32 = 3;
 /// Default busy timeout of the Rust API in milliseconds, as in rusqlite. Without it, programs would have to
-/// repeat writes that meet a longer transaction.
+/// retry writes that meet a longer transaction.
 pub const NODE_BUSY_TIMEOUT_MS: u64 = 5000;
 
 /// Default of the smallest number of log entries between two snapshots.
@@ -249,7 +249,7 @@ pub const SNAPSHOTS_KEPT: usize = 2;
 pub const FORCED_TERM_STEP: u64 = 1_000_000;
 /// Number of bytes waiting for the disk above which no further proposals are accepted.
 pub const DISK_QUEUE_BYTES_MAX: usize = 64 << 20;
-/// Delay between two attempts to repeat what failed on a full disk, in milliseconds. Writes are accepted
+/// Backoff before a retry of what failed on a full disk, in milliseconds. Writes are accepted
 /// again within two seconds after space is available, when two spare segments are ready.
 pub const DISK_FULL_RETRY_MS: u64 = 250;
 /// Longest path of a data directory in bytes, as in C.
@@ -269,7 +269,7 @@ pub const ROWS_CHUNK_SIZE: usize = 64 << 10;
 pub const HELD_ROWS_SIZE_MAX: usize = 16 << 20;
 /// Time for sending such rows in milliseconds, in total for one statement. After it, the statement is undone
 /// as soon as another writer has waited for it in vain. A client on a fast network reads 100 MB in this time.
-pub const HELD_ROWS_PATIENCE_MS: u64 = 1000;
+pub const HELD_ROWS_GRACE_MS: u64 = 1000;
 /// Largest number of reads that wait for the Raft thread, including those of closed sessions. Further ones
 /// wait in their sessions.
 pub const READS_WAITING_MAX: usize = 1024;

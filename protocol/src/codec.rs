@@ -163,7 +163,7 @@ impl Reader {
 
 /// Appends encoded values to a buffer; the counterpart of [`Reader`].
 pub trait Writer: BufMut {
-    /// Writes zeros up to the next multiple of 8 behind a value of `len` bytes.
+    /// Writes zeros up to the next multiple of 8 after a value of `len` bytes.
     fn put_padding(&mut self, len: usize) {
         self.put_bytes(0, pad8(len) - len);
     }

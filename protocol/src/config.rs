@@ -39,7 +39,7 @@ pub const LEADER_ANSWER_TIMEOUT_MS: u64 = 1500;
 /// Interval at which a `dqlite_server` updates its list of servers, in milliseconds, as in C.
 pub const SERVER_REFRESH_PERIOD_MS: u64 = 30_000;
 /// Default time limit of a call of the client, in milliseconds. It includes the search for the leader and all
-/// repetitions. Two elections of C servers fit into it, which take up to 6 seconds each.
+/// retries. Two elections of C servers fit into it, which take up to 6 seconds each.
 pub const CALL_TIMEOUT_MS: u64 = 20_000;
 
 /// Largest number of connections whose other side has not shown a certificate yet. Each may need 64 KiB.

@@ -58,7 +58,7 @@ pub fn next_token<'a>(text: &mut &'a [u8]) -> Option<Token<'a>> {
 /// Returns the length of the blanks or the comment with which a text begins.
 fn blank_length(text: &[u8]) -> Option<usize> {
     match text {
-        // A vertical tab is a blank only behind another one.
+        // A vertical tab is a blank only after another one.
         [b' ' | b'\t' | b'\n' | b'\r' | 0x0c, ..] => Some(length_while(text, 1, is_blank)),
         // SQLite takes a byte order mark for a blank wherever a token can begin.
         [0xef, 0xbb, 0xbf, ..] => Some(3),

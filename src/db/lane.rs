@@ -97,7 +97,7 @@ impl Waiter {
 
 /// Kind of request for the lane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Claim {
+pub enum LaneRequest {
     /// The request needs the lane for the first time.
     First,
     /// The request needs the lane for the first time, and its client waits at most this long.
@@ -121,7 +121,7 @@ struct LaneState {
     /// Other sessions that continue.
     later: VecDeque<Waiter>,
     arrivals: u64,
-    /// Number of the latest [`Claim::Reservation`].
+    /// Number of the latest [`LaneRequest::Reservation`].
     reservation: Option<u64>,
     /// Time of the last progress while sessions waited.
     progress_at: Option<Instant>,
@@ -145,7 +145,7 @@ pub struct LaneGuard {
     lane: Arc<Lane>,
     number: u64,
     requested_at: Instant,
-    claim: Claim,
+    request: LaneRequest,
 }
 
 /// Decision about a waiting session.
@@ -158,13 +158,17 @@ enum Decision {
 
 impl Lane {
     /// Waits for the lane. The module documentation explains when this fails.
-    pub async fn acquire(self: &Arc<Lane>, busy_timeout: Duration, claim: Claim) -> Result<LaneGuard, Busy> {
+    pub async fn acquire(
+        self: &Arc<Lane>,
+        busy_timeout: Duration,
+        request: LaneRequest,
+    ) -> Result<LaneGuard, Busy> {
         let (guard, signal) = {
             let mut state = self.state.lock();
             state.arrivals += 1;
             let number = state.arrivals;
-            let guard = LaneGuard { lane: self.clone(), number, requested_at: Instant::now(), claim };
-            if claim == Claim::Reservation {
+            let guard = LaneGuard { lane: self.clone(), number, requested_at: Instant::now(), request };
+            if request == LaneRequest::Reservation {
                 state.reservation = Some(number);
             }
             if state.holder.is_none() {
@@ -173,9 +177,11 @@ impl Lane {
             }
             let signal = Arc::new(Notify::new());
             let waiter = Waiter { number, needs_notice: false, signal: signal.clone() };
-            match claim {
-                Claim::First | Claim::Within(_) | Claim::Reservation => state.queue.push_back(waiter),
-                Claim::Continued => {
+            match request {
+                LaneRequest::First | LaneRequest::Within(_) | LaneRequest::Reservation => {
+                    state.queue.push_back(waiter)
+                }
+                LaneRequest::Continued => {
                     state.later.push_back(waiter);
                     state.let_one_continue();
                 }
@@ -213,7 +219,12 @@ impl Lane {
         state.arrivals += 1;
         let number = state.arrivals;
         state.give_to(number);
-        Some(LaneGuard { lane: self.clone(), number, requested_at: Instant::now(), claim: Claim::First })
+        Some(LaneGuard {
+            lane: self.clone(),
+            number,
+            requested_at: Instant::now(),
+            request: LaneRequest::First,
+        })
     }
 
     /// Whether the idle holder is about to continue, or has continued since it was found idle.
@@ -359,9 +370,9 @@ impl LaneGuard {
     /// Returns the end of a wait that would last `until` this time without the limits of node and client.
     fn gives_up_at(&self, until: Instant, busy_timeout: Duration) -> Instant {
         let until = until.max(self.requested_at + busy_timeout);
-        match self.claim {
-            Claim::Within(patience) => until.min(self.requested_at + patience),
-            Claim::First | Claim::Continued | Claim::Reservation => until,
+        match self.request {
+            LaneRequest::Within(max_wait) => until.min(self.requested_at + max_wait),
+            LaneRequest::First | LaneRequest::Continued | LaneRequest::Reservation => until,
         }
     }
 
@@ -378,8 +389,8 @@ impl LaneGuard {
             state.holder = Some(Holder::Backlog);
             self.gives_up_at(state.stalls_at(self), busy_timeout)
         };
-        let committed = match self.claim {
-            Claim::Continued => commit.await,
+        let committed = match self.request {
+            LaneRequest::Continued => commit.await,
             _ => tokio::time::timeout_at(until, commit).await.map_err(|_| Busy::Backlog)?,
         };
         let mut state = self.lane.state.lock();

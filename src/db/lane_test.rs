@@ -1,16 +1,16 @@
 use super::*;
-use crate::db::{Verdict, WatchedClient};
+use crate::db::{ClientState, WatchedClient};
 use tokio::task::JoinHandle;
 
 const FOREVER: Duration = Duration::from_secs(3600);
 
 fn silent() -> ClientWatch {
-    Arc::new(|| Verdict::Waiting)
+    Arc::new(|| ClientState::Waiting)
 }
 
 fn waiter(lane: &Arc<Lane>, timeout: Duration) -> JoinHandle<Result<LaneGuard, Busy>> {
     let lane = lane.clone();
-    tokio::spawn(async move { lane.acquire(timeout, Claim::First).await })
+    tokio::spawn(async move { lane.acquire(timeout, LaneRequest::First).await })
 }
 
 async fn settle() {
@@ -22,7 +22,7 @@ async fn settle() {
 #[tokio::test(start_paused = true)]
 async fn the_lane_passes_in_order_of_arrival() {
     let lane = Arc::new(Lane::default());
-    let first = lane.acquire(FOREVER, Claim::First).await.unwrap();
+    let first = lane.acquire(FOREVER, LaneRequest::First).await.unwrap();
     let mut waiting = Vec::new();
     for _ in 0..3 {
         waiting.push(waiter(&lane, FOREVER));
@@ -32,22 +32,22 @@ async fn the_lane_passes_in_order_of_arrival() {
     for next in waiting {
         drop(next.await.unwrap().unwrap());
     }
-    assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_ok());
+    assert!(lane.acquire(Duration::ZERO, LaneRequest::First).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_new_request_waits_for_one_that_continues_and_not_for_all() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(FOREVER, Claim::First).await.unwrap();
+    let holder = lane.acquire(FOREVER, LaneRequest::First).await.unwrap();
     let order = Arc::new(Mutex::new(Vec::new()));
     let mut waiting = Vec::new();
     for (name, claim) in [
-        ("a", Claim::Continued),
-        ("b", Claim::Continued),
-        ("c", Claim::Continued),
-        ("new", Claim::First),
-        ("given up", Claim::Continued),
-        ("newer", Claim::First),
+        ("a", LaneRequest::Continued),
+        ("b", LaneRequest::Continued),
+        ("c", LaneRequest::Continued),
+        ("new", LaneRequest::First),
+        ("given up", LaneRequest::Continued),
+        ("newer", LaneRequest::First),
     ] {
         let lane = lane.clone();
         let order = order.clone();
@@ -70,7 +70,7 @@ async fn a_new_request_waits_for_one_that_continues_and_not_for_all() {
 #[tokio::test(start_paused = true)]
 async fn a_running_statement_is_waited_out_even_without_a_timeout() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     let waiting = waiter(&lane, Duration::ZERO);
     settle().await;
     assert!(!waiting.is_finished());
@@ -81,13 +81,13 @@ async fn a_running_statement_is_waited_out_even_without_a_timeout() {
 const STALL: Duration = Duration::from_millis(STALL_MS);
 
 async fn refusal(lane: &Arc<Lane>) -> Option<Busy> {
-    lane.acquire(Duration::ZERO, Claim::First).await.err()
+    lane.acquire(Duration::ZERO, LaneRequest::First).await.err()
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_statement_that_does_not_end_turns_away_those_whose_timeout_has_passed() {
     let lane = Arc::new(Lane::default());
-    let _holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let _holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     let begin = Instant::now();
     let patient = waiter(&lane, 3 * STALL);
     assert_eq!(refusal(&lane).await, Some(Busy::Statement));
@@ -99,7 +99,7 @@ async fn a_statement_that_does_not_end_turns_away_those_whose_timeout_has_passed
 #[tokio::test(start_paused = true)]
 async fn a_holder_learns_that_its_rows_have_made_a_writer_fail_and_its_end_prolongs_no_wait() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     holder.wait_for_reader();
     assert!(tokio::time::timeout(FOREVER, lane.refused_for_rows()).await.is_err(), "nobody waits");
     let begin = Instant::now();
@@ -117,16 +117,16 @@ async fn a_holder_learns_that_its_rows_have_made_a_writer_fail_and_its_end_prolo
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_patience_of_a_client_ends_every_wait() {
+async fn the_max_wait_of_a_client_ends_every_wait() {
     let lane = Arc::new(Lane::default());
-    let patience = Duration::from_secs(2);
-    let holder = lane.acquire(FOREVER, Claim::Within(patience)).await.unwrap();
+    let max_wait = Duration::from_secs(2);
+    let holder = lane.acquire(FOREVER, LaneRequest::Within(max_wait)).await.unwrap();
     let begin = Instant::now();
     assert_eq!(holder.wait_for_commit(FOREVER, tokio::time::sleep(STALL)).await, Err(Busy::Backlog));
     holder.resume();
     holder.wait_for_reader();
-    assert_eq!(lane.acquire(FOREVER, Claim::Within(patience)).await.err(), Some(Busy::Rows));
-    assert_eq!(begin.elapsed(), 2 * patience);
+    assert_eq!(lane.acquire(FOREVER, LaneRequest::Within(max_wait)).await.err(), Some(Busy::Rows));
+    assert_eq!(begin.elapsed(), 2 * max_wait);
     assert!(tokio::time::timeout(FOREVER, lane.refused_for_rows()).await.is_err(), "the reader goes on");
 }
 
@@ -135,7 +135,7 @@ async fn crowd(lane: &Arc<Lane>, sessions: u64, statement_ms: u64) -> Vec<JoinHa
     let session = |_| {
         let lane = lane.clone();
         tokio::spawn(async move {
-            let _guard = lane.acquire(Duration::ZERO, Claim::First).await?;
+            let _guard = lane.acquire(Duration::ZERO, LaneRequest::First).await?;
             tokio::time::sleep(Duration::from_millis(statement_ms)).await;
             Ok(())
         })
@@ -156,7 +156,7 @@ async fn any_number_of_statements_is_waited_for_while_the_lane_moves() {
 #[tokio::test(start_paused = true)]
 async fn a_backlog_is_waited_for_as_long_as_commits_go_on() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     let next = waiter(&lane, Duration::ZERO);
     for _ in 0..10 {
         holder.wait_for_commit(Duration::ZERO, tokio::time::sleep(STALL * 2 / 3)).await.unwrap();
@@ -172,7 +172,7 @@ async fn all_that_wait_for_a_backlog_without_commits_fail_together() {
     let session = |_| {
         let lane = lane.clone();
         tokio::spawn(async move {
-            let holder = lane.acquire(Duration::ZERO, Claim::First).await?;
+            let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await?;
             holder.wait_for_commit(Duration::ZERO, std::future::pending::<()>()).await
         })
     };
@@ -184,7 +184,7 @@ async fn all_that_wait_for_a_backlog_without_commits_fail_together() {
 
 #[tokio::test(start_paused = true)]
 async fn only_a_request_that_continues_waits_for_every_backlog() {
-    for (claim, outcome) in [(Claim::First, Err(Busy::Backlog)), (Claim::Continued, Ok(()))] {
+    for (claim, outcome) in [(LaneRequest::First, Err(Busy::Backlog)), (LaneRequest::Continued, Ok(()))] {
         let holder = Arc::new(Lane::default()).acquire(Duration::ZERO, claim).await.unwrap();
         assert_eq!(holder.wait_for_commit(Duration::ZERO, tokio::time::sleep(4 * STALL)).await, outcome);
     }
@@ -194,8 +194,8 @@ async fn only_a_request_that_continues_waits_for_every_backlog() {
 struct Asking;
 
 impl WatchedClient for Asking {
-    fn verdict(&self) -> Verdict {
-        Verdict::Waiting
+    fn client_state(&self) -> ClientState {
+        ClientState::Waiting
     }
 
     fn has_input(&self) -> bool {
@@ -206,7 +206,7 @@ impl WatchedClient for Asking {
 #[tokio::test(start_paused = true)]
 async fn a_request_that_a_busy_machine_has_not_read_ends_a_pause() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     holder.keep_for_transaction(Arc::new(Asking));
     tokio::time::sleep(Duration::from_millis(10 * TRANSACTION_PAUSE_MS)).await;
     let patient = waiter(&lane, Duration::ZERO);
@@ -215,14 +215,14 @@ async fn a_request_that_a_busy_machine_has_not_read_ends_a_pause() {
     let holder = patient.await.unwrap().unwrap();
     holder.keep_for_transaction(Arc::new(Asking));
     let begin = Instant::now();
-    assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
+    assert!(lane.acquire(Duration::ZERO, LaneRequest::First).await.is_err());
     assert_eq!(begin.elapsed().as_millis(), UNREAD_REQUEST_MS.into());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_transaction_that_pauses_turns_away_those_whose_timeout_has_passed() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     let impatient = waiter(&lane, Duration::ZERO);
     let patient = waiter(&lane, Duration::from_millis(500));
     settle().await;
@@ -230,7 +230,7 @@ async fn a_transaction_that_pauses_turns_away_those_whose_timeout_has_passed() {
     holder.keep_for_transaction(silent());
     assert!(matches!(impatient.await.unwrap(), Err(Busy::Transaction)));
     assert_eq!(begin.elapsed().as_millis(), TRANSACTION_PAUSE_MS.into());
-    assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_err());
+    assert!(lane.acquire(Duration::ZERO, LaneRequest::First).await.is_err());
     assert_eq!(begin.elapsed().as_millis(), TRANSACTION_PAUSE_MS.into(), "refused at once");
     assert!(matches!(patient.await.unwrap(), Err(Busy::Transaction)));
     assert_eq!(begin.elapsed().as_millis(), 500);
@@ -250,7 +250,7 @@ async fn go_on(holder: &LaneGuard, requests: u64) {
 #[tokio::test(start_paused = true)]
 async fn a_transaction_that_moves_is_waited_for_even_without_a_timeout() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     let early = waiter(&lane, Duration::ZERO);
     settle().await;
     holder.keep_for_transaction(silent());
@@ -264,9 +264,9 @@ async fn a_transaction_that_moves_is_waited_for_even_without_a_timeout() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nobody_waits_beyond_timeout_and_patience_for_a_transaction_that_goes_on_and_on() {
+async fn nobody_waits_beyond_timeout_and_stall_for_a_transaction_that_goes_on_and_on() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     holder.keep_for_transaction(silent());
     let begin = Instant::now();
     let impatient = waiter(&lane, Duration::ZERO);
@@ -285,7 +285,7 @@ async fn nobody_waits_beyond_timeout_and_patience_for_a_transaction_that_goes_on
 #[tokio::test(start_paused = true)]
 async fn who_came_during_a_statement_of_a_transaction_is_refused_once_its_client_pauses() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     holder.keep_for_transaction(silent());
     holder.resume();
     let impatient = waiter(&lane, Duration::ZERO);
@@ -300,7 +300,7 @@ async fn who_came_during_a_statement_of_a_transaction_is_refused_once_its_client
 #[tokio::test(start_paused = true)]
 async fn a_transaction_that_ends_in_time_lets_the_waiter_in() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     holder.keep_for_transaction(silent());
     let patient = waiter(&lane, Duration::from_millis(500));
     settle().await;
@@ -312,7 +312,7 @@ async fn a_transaction_that_ends_in_time_lets_the_waiter_in() {
 #[tokio::test(start_paused = true)]
 async fn a_waiter_that_goes_away_never_keeps_the_lane() {
     let lane = Arc::new(Lane::default());
-    let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+    let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
     let queued = waiter(&lane, FOREVER);
     let granted = waiter(&lane, FOREVER);
     settle().await;
@@ -323,5 +323,5 @@ async fn a_waiter_that_goes_away_never_keeps_the_lane() {
     // The session has got the lane, but its task ends before it runs again.
     granted.abort();
     let _ = granted.await;
-    assert!(lane.acquire(Duration::ZERO, Claim::First).await.is_ok());
+    assert!(lane.acquire(Duration::ZERO, LaneRequest::First).await.is_ok());
 }

@@ -1,9 +1,10 @@
-//! Age of this node's copy of the databases, for readers that need not be on the leader.
+//! Staleness of this node's copy of the databases, for follower reads.
 //!
 //! The node puts *questions* to its leader, which answers with its applied position, confirmed like a read
 //! (dissertation 6.4). Once this node has applied that position, its copy has every commit that was
 //! acknowledged before the question was *sent*. So a linearizable read waits for a question that leaves after
-//! it, and the age of the copy is the time since the last such question left. Only this node's clock is read.
+//! it, and the staleness of the copy is the time since the last such question left. Only this node's clock is
+//! read.
 //!
 //! One question serves all readers of all databases. While readers are active, questions are also asked ahead
 //! of them. This module has no sockets: `node::follower_reads` and the simulator carry the questions.
@@ -23,15 +24,15 @@ use tokio::time::timeout;
 
 /// Longest time for which a reader waits for the leader and for the entries that are missing here. Its client
 /// can then try another node.
-pub const COPY_PATIENCE: Duration = Duration::from_secs(2);
+pub const FOLLOWER_READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Number of questions that may be on their way to a leader with a lease. A reader must not wait for the
 /// answers to earlier ones, which would cost it up to a second round trip.
 const QUESTIONS_MAX: usize = 64;
 /// Time after its last read for which a reader counts as active, in milliseconds. It is longer for a reader
 /// that accepts a greater age.
 const ACTIVE_MS: u64 = 5000;
-/// Number of questions within the greatest age of a reader. It never waits if an answer takes less than three
-/// quarters of this age.
+/// Number of questions within the maximum staleness of a reader. It never waits if an answer takes less than
+/// three quarters of this age.
 const QUESTIONS_PER_AGE: u64 = 4;
 /// Shortest time between two questions for which no reader waits, in milliseconds.
 const PERIOD_MIN_MS: u64 = 5;
@@ -87,7 +88,7 @@ struct CopyState {
     asked: Question,
     /// Whether a reader waits for a question that is not asked yet.
     is_awaited: bool,
-    /// Demands of readers with a greatest age, and of linearizable ones.
+    /// Demands of readers with a maximum staleness, and of linearizable ones.
     demands: [Demand; 2],
     /// Whether the leader had a lease at its last answer.
     is_leased: bool,
@@ -225,7 +226,7 @@ impl LocalCopy {
         has_lease || state.refusal().is_none() && state.is_acceptable(freshness, arrival)
     }
 
-    /// Waits until the copy is as fresh as a reader asks, at most for [`COPY_PATIENCE`].
+    /// Waits until the copy is as fresh as a reader asks, at most for [`FOLLOWER_READ_TIMEOUT`].
     pub async fn reach(&self, freshness: Freshness) -> Result<(), Failure> {
         if self.is_fresh(freshness) {
             return Ok(());
@@ -259,7 +260,7 @@ impl LocalCopy {
         })?)
     }
 
-    /// Waits until `decide` returns a result. Returns `None` after [`COPY_PATIENCE`].
+    /// Waits until `decide` returns a result. Returns `None` after [`FOLLOWER_READ_TIMEOUT`].
     async fn wait_for<T>(&self, decide: impl Fn(&CopyState) -> Option<T>) -> Option<T> {
         let waiting = async {
             loop {
@@ -272,7 +273,7 @@ impl LocalCopy {
                 }
             }
         };
-        timeout(COPY_PATIENCE, waiting).await.ok()
+        timeout(FOLLOWER_READ_TIMEOUT, waiting).await.ok()
     }
 
     // ---- Raft thread ----

@@ -22,9 +22,9 @@ pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, St
 pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
 pub use connection::wait_pragma::WaitPragma;
-pub use fairness::budget::{Verdict, WatchedClient};
+pub use fairness::budget::{ClientState, WatchedClient};
 pub use fairness::reserve::Reserve;
-pub use local_copy::{COPY_PATIENCE, LocalCopy, Question};
+pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, Question};
 pub use pages::{PageCommits, PageConnection};
 pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};
@@ -113,7 +113,7 @@ impl SessionRequest {
 /// thread.
 pub type ReadPlace = tokio::sync::OwnedSemaphorePermit;
 
-/// Reason why a request was not executed. Clients may repeat a request after `NotLeader`, so it is used only
+/// Reason why a request was not executed. Clients may retry a request after `NotLeader`, so it is used only
 /// if no part of the request can have reached a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {

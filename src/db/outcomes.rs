@@ -6,7 +6,7 @@
 //!    is closed and its proposals are published or refused.
 //! 2. It confirms that it leads. A connection proposes only during the leadership in which it was opened. If
 //!    that was an earlier one, its entries are applied by now, or can never be committed.
-//! 3. It searches the ids of all entries behind the index of the ticket.
+//! 3. It searches the ids of all entries after the index of the ticket.
 
 use super::fairness::budget::{ClientWatch, WatchedClient};
 use super::{Failure, Resources};
@@ -93,7 +93,7 @@ impl Resources {
         })
     }
 
-    /// Searches the ids of the applied entries behind an index.
+    /// Searches the ids of the applied entries after an index.
     pub fn search(&self, id: u64, after: u64) -> Outcome {
         match self.registry.ids().search(id, after) {
             // An index that this cluster has not reached belongs to another history.
@@ -106,7 +106,7 @@ impl Resources {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::db::Verdict;
+    use crate::db::ClientState;
     use crate::wire::request::Request;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::Duration;
@@ -115,8 +115,8 @@ mod tests {
     struct Dismissed(AtomicBool);
 
     impl WatchedClient for Dismissed {
-        fn verdict(&self) -> Verdict {
-            Verdict::Waiting
+        fn client_state(&self) -> ClientState {
+            ClientState::Waiting
         }
 
         fn has_input(&self) -> bool {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
-use crate::db::{DatabaseConnection, Verdict};
+use crate::db::{ClientState, DatabaseConnection};
 use crate::vfs::Vfs;
 use crate::wire::tuple::Params;
 use tokio::sync::mpsc;
@@ -45,7 +45,7 @@ impl Leader {
 
     /// Executes SQL in a new session, which is returned with the time that it took.
     fn execute(&self, sql: &'static str) -> JoinHandle<(Duration, DatabaseConnection)> {
-        let watch = Arc::new(|| Verdict::Waiting);
+        let watch = Arc::new(|| ClientState::Waiting);
         let mut session = DatabaseConnection::open(&self.resources, &"db".into(), watch).unwrap();
         tokio::spawn(async move {
             let begin = Instant::now();

@@ -29,7 +29,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// Longest time for which a transaction waits until pages are moved, in milliseconds.
-const SCRATCH_PATIENCE_MS: u64 = 10_000;
+const SCRATCH_TIMEOUT_MS: u64 = 10_000;
 /// Pause between two checks of a waiting transaction, in milliseconds.
 const SCRATCH_CHECK_MS: u64 = 5;
 
@@ -202,7 +202,7 @@ impl ReplicatedDatabase {
     /// Waits in disk mode until there is memory for another transaction. Fails if the disk is full or does
     /// not respond.
     pub async fn wait_for_memory(&self) -> Result<(), Failure> {
-        for _ in 0..SCRATCH_PATIENCE_MS / SCRATCH_CHECK_MS {
+        for _ in 0..SCRATCH_TIMEOUT_MS / SCRATCH_CHECK_MS {
             if self.vfs.has_room() {
                 return Ok(());
             }

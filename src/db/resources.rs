@@ -19,7 +19,7 @@ pub struct Resources {
     pub registry: Arc<Registry>,
     /// Leadership and lease of the node.
     pub leadership: Arc<Leadership>,
-    /// Age of the databases, for readers on any node.
+    /// Staleness of the databases, for follower reads.
     pub copy: Arc<LocalCopy>,
     /// Space on the disk of the node.
     pub disk_space: Arc<DiskSpace>,

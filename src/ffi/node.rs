@@ -604,7 +604,7 @@ pub unsafe extern "C" fn dqlite_node_enable_disk_mode(n: *mut NodeHandle) -> c_i
 ///
 /// The function returns when clients can connect. At that time the cluster may not have a leader yet. The
 /// duration depends on the size of the newest snapshot and of the log. If a start fails, the node is
-/// unchanged and the start may be repeated. After a stop, create another node.
+/// unchanged and the start may be retried. After a stop, create another node.
 ///
 /// Returns:
 ///

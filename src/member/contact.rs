@@ -26,7 +26,7 @@ use crate::raft;
 const SERVERS_TO_REPLICATE: usize = 3;
 
 /// Time after its start in which a server asks often for a list that has its address.
-const EAGERNESS: Duration = Duration::from_secs(30);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(30);
 
 /// Function that stores a list of servers in a file.
 pub type StoreServers = Box<dyn FnMut(&[Server]) -> Result<(), FileError> + Send>;
@@ -140,10 +140,10 @@ impl Contact {
                     false
                 });
                 // A server that wants another role, or that may have moved, tries again soon.
-                let is_eager = self.voters.is_some() || !is_listed && begin.elapsed() < EAGERNESS;
+                let polls_fast = self.voters.is_some() || !is_listed && begin.elapsed() < FAST_POLL_PERIOD;
                 let role_period = Duration::from_millis(ROLE_MANAGEMENT_PERIOD_MS);
                 let period =
-                    if is_eager { role_period.min(self.refresh_period) } else { self.refresh_period };
+                    if polls_fast { role_period.min(self.refresh_period) } else { self.refresh_period };
                 let _ = timeout(period, new_address(&mut self.observer, &before)).await;
             }
         };
@@ -189,7 +189,7 @@ impl Contact {
     /// Joins the cluster unless this server is already a member.
     async fn join(&mut self, client: &Client, deadline: Instant) -> Result<(), client::Error> {
         loop {
-            // The client repeats a request until its time limit: the cluster may be electing a leader, or
+            // The client retries a request until its time limit: the cluster may be electing a leader, or
             // starting at the same time.
             let client = client.with_timeout(deadline - Instant::now());
             let servers = client.servers().await?;

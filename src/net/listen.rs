@@ -117,10 +117,10 @@ impl Room {
     pub fn beside(stream: &Stream) -> Room {
         let descriptor = u64::try_from(stream.as_fd().as_raw_fd()).unwrap_or_default();
         let limit = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
-        limit.map_or(Room::Ample, |limit| Room::behind(descriptor, limit))
+        limit.map_or(Room::Ample, |limit| Room::after_descriptor(descriptor, limit))
     }
 
-    fn behind(descriptor: u64, limit: u64) -> Room {
+    fn after_descriptor(descriptor: u64, limit: u64) -> Room {
         let left = limit.saturating_sub(descriptor + 1);
         let reserved = DESCRIPTORS_RESERVED.min(limit / 4);
         match left.checked_sub(reserved) {

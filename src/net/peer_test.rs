@@ -18,10 +18,10 @@ const TWO: ServerId = ServerId(2);
 const MIB: usize = 1 << 20;
 
 /// Longest wait for an event that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn soon<F: Future>(future: F) -> F::Output {
-    tokio::time::timeout(PATIENCE, future).await.expect("nothing happened")
+    tokio::time::timeout(TIMEOUT, future).await.expect("nothing happened")
 }
 
 fn message(term: u64) -> Message {
@@ -429,7 +429,7 @@ async fn a_custom_connect_function_is_called_until_it_succeeds() {
     peers.send(TWO, "cluster/two", message(2));
     let read = tokio::task::spawn_blocking(move || {
         let mut bytes = [0; 40 + 40];
-        theirs.set_read_timeout(Some(PATIENCE)).unwrap();
+        theirs.set_read_timeout(Some(TIMEOUT)).unwrap();
         theirs.read_exact(&mut bytes).unwrap();
         bytes
     });

@@ -125,7 +125,7 @@ fn content(message: &Message) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_snapshot_arrives_whole_and_piece_by_piece_and_what_follows_behind_it() {
+async fn a_snapshot_arrives_whole_and_piece_by_piece_and_what_follows_after_it() {
     for size in [0, 8, SNAPSHOT_PIECE_SIZE, 3 * SNAPSHOT_PIECE_SIZE + 8] {
         let bytes = [bytes_of(&[timeout_now(1)]), snapshot(2, size), bytes_of(&[timeout_now(3)])].concat();
         for split in [0, 60, 150, bytes.len()] {
@@ -263,7 +263,7 @@ async fn an_end_within_a_message_is_told_from_one_between_messages() {
 }
 
 #[tokio::test]
-async fn nothing_behind_a_malformed_message_is_delivered() {
+async fn nothing_after_a_malformed_message_is_delivered() {
     let (mut theirs, ours) = pair();
     let mut bytes = bytes_of(&[timeout_now(1)]);
     bytes.extend([0; 16]);

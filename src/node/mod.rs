@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A node can be started once. A start that fails, for example because another process has locked the
-//! directory, changes nothing and can be repeated.
+//! directory, changes nothing and can be retried.
 
 mod exposure;
 mod fault;

@@ -109,7 +109,7 @@ mod tests {
     use std::sync::mpsc::{Sender, channel};
 
     /// Timeout that only a failed test reaches.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     /// Returns a node whose sessions and Raft thread call these functions when they are told to stop.
     fn shutdown(
@@ -153,7 +153,7 @@ mod tests {
             let steps = steps.clone();
             move || steps.send(step).unwrap()
         };
-        assert_eq!(shutdown(report("sessions"), report("log")).execute(PATIENCE), Ok(()));
+        assert_eq!(shutdown(report("sessions"), report("log")).execute(TIMEOUT), Ok(()));
         drop(steps);
         assert_eq!(order.iter().collect::<Vec<_>>(), ["sessions", "log"]);
     }
@@ -173,7 +173,7 @@ mod tests {
         let progress = Arc::new(Progress::default());
         let shown = progress.clone();
         let thread = std::thread::spawn(move || stopping.run(Duration::from_millis(1), &shown));
-        is_closed.recv_timeout(PATIENCE).expect("the log is closed");
+        is_closed.recv_timeout(TIMEOUT).expect("the log is closed");
         while !progress.log_is_closed.load(Ordering::Relaxed) {
             std::thread::yield_now();
         }
@@ -186,6 +186,6 @@ mod tests {
     fn the_stop_of_a_fenced_node_returns_the_reason() {
         let stopping = shutdown(|| {}, || {});
         stopping.fence.raise("broken".into());
-        assert_eq!(stopping.execute(PATIENCE), Err("the node had stopped by itself: broken".into()));
+        assert_eq!(stopping.execute(TIMEOUT), Err("the node had stopped by itself: broken".into()));
     }
 }

@@ -145,7 +145,7 @@ mod tests {
     use std::time::Instant;
 
     /// Timeout that only a failed test reaches.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn no_probe_thread_remains() {
@@ -158,14 +158,14 @@ mod tests {
         // Other tests start nodes, which have such threads for a moment, too.
         let begin = Instant::now();
         while probes() > 0 {
-            assert!(begin.elapsed() < PATIENCE);
+            assert!(begin.elapsed() < TIMEOUT);
         }
     }
 
     #[test]
     fn a_panic_is_reported() {
-        assert_eq!(run_with_timeout("test", PATIENCE, || {}), ThreadOutcome::Finished);
-        assert_eq!(run_with_timeout("test", PATIENCE, || panic!("test")), ThreadOutcome::Panicked);
+        assert_eq!(run_with_timeout("test", TIMEOUT, || {}), ThreadOutcome::Finished);
+        assert_eq!(run_with_timeout("test", TIMEOUT, || panic!("test")), ThreadOutcome::Panicked);
     }
 
     #[test]
@@ -178,7 +178,7 @@ mod tests {
         };
         assert_eq!(run_with_timeout("test", Duration::ZERO, body), ThreadOutcome::Running);
         drop(end);
-        assert_eq!(has_ended.recv_timeout(PATIENCE), Ok("the end"));
+        assert_eq!(has_ended.recv_timeout(TIMEOUT), Ok("the end"));
     }
 
     #[test]

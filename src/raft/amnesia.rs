@@ -66,8 +66,8 @@
 //! A leader of our first release also refuses the question as a pre-vote. The late refusal of a real pre-vote
 //! looks the same, so the server asks again with a term that contains its nonce. That release returns the
 //! term of a pre-vote, and later ones ignore this question. Its first message need not reach the end of its
-//! log, but its end or its commit index is behind all that the server has acknowledged. The higher of the two
-//! is e. This keeps all entries; for votes the same case remains as with a C leader.
+//! log, but its end or its commit index is at or after all that the server has acknowledged. The higher of
+//! the two is e. This keeps all entries; for votes the same case remains as with a C leader.
 //!
 //! **Old copies of a directory.** The leader notices when a server has fewer entries than it had
 //! acknowledged, and tells it ([`RequestVoteResult::log_lost`]). From then on the server has amnesia. Two
@@ -151,7 +151,7 @@ struct LogEnd {
 enum HistoryComparison {
     /// The message can be handled as usual.
     Same,
-    /// The leader must first send the entries behind this index.
+    /// The leader must first send the entries after this index.
     From(Index),
     /// The histories differ at this index.
     Differs(Index),
@@ -375,8 +375,8 @@ impl Raft {
         if amnesia.proven.is_some() || self.persistence.has_failed() {
             return;
         }
-        let end = amnesia.end;
         let matched = amnesia.matched;
+        let end = amnesia.end;
         let reaches = |end: LogEnd| {
             commit_index > end.index || matched >= end.index && self.is_harmless_at(end, leader)
         };

@@ -4,7 +4,7 @@
 //! Servers of this library return the [`Stamp`](super::types::Stamp) of the message that they answer; C
 //! servers do not. Messages and answers of a connection stay in order, so counting is enough as long as every
 //! message is answered. Some are not: C ignores a snapshot while it writes one of its own, for example. When
-//! too many answers are missing, the leader sends a *marker*: an AppendEntries at an index far behind any
+//! too many answers are missing, the leader sends a *marker*: an AppendEntries at an index far beyond any
 //! log. The follower refuses it, and the refusal returns the index. Every later answer belongs to a message
 //! that was sent after the marker.
 
@@ -24,9 +24,9 @@ pub struct AnswerCounter {
     unanswered: usize,
     /// Answers until the first one to a message of the current probe; 0 once that has arrived.
     until_probe: usize,
-    /// Answers until the first one to a message behind the snapshot. `None` until all of the snapshot is
+    /// Answers until the first one to a message after the snapshot. `None` until all of the snapshot is
     /// sent.
-    until_behind_snapshot: Option<usize>,
+    until_after_snapshot: Option<usize>,
     /// Markers sent. The n-th one has the index `MARKERS_BEGIN + n`.
     markers: u64,
     /// Messages sent since the newest marker.
@@ -42,7 +42,7 @@ impl AnswerCounter {
         AnswerCounter {
             unanswered: 0,
             until_probe: 1,
-            until_behind_snapshot: None,
+            until_after_snapshot: None,
             markers: 0,
             sent_since_marker: 0,
             suspected_loss: None,
@@ -59,7 +59,7 @@ impl AnswerCounter {
     pub fn answer_received(&mut self) {
         self.unanswered = self.unanswered.saturating_sub(1);
         self.until_probe = self.until_probe.saturating_sub(1);
-        if let Some(count) = &mut self.until_behind_snapshot {
+        if let Some(count) = &mut self.until_after_snapshot {
             *count = count.saturating_sub(1);
         }
     }
@@ -90,23 +90,23 @@ impl AnswerCounter {
 
     /// Notes that a snapshot is being sent.
     pub fn snapshot_started(&mut self) {
-        self.until_behind_snapshot = None;
+        self.until_after_snapshot = None;
     }
 
     /// Counts a snapshot, all of which was sent.
     pub fn snapshot_sent(&mut self) {
         self.message_sent();
-        self.until_behind_snapshot = Some(self.unanswered);
+        self.until_after_snapshot = Some(self.unanswered);
     }
 
     /// Whether all of the snapshot was sent.
     pub fn is_snapshot_sent(&self) -> bool {
-        self.until_behind_snapshot.is_some()
+        self.until_after_snapshot.is_some()
     }
 
-    /// Whether the latest answer belongs to the snapshot or to a message behind it.
+    /// Whether the latest answer belongs to the snapshot or to a message after it.
     pub fn has_reached_snapshot(&self) -> bool {
-        self.until_behind_snapshot == Some(0)
+        self.until_after_snapshot == Some(0)
     }
 
     /// Notes that the server ignored the snapshot and will not answer it.
@@ -134,7 +134,7 @@ impl AnswerCounter {
         rejected.0.checked_sub(MARKERS_BEGIN.0) == Some(self.markers)
     }
 
-    /// Starts counting anew when the newest marker is answered: only messages behind it are unanswered.
+    /// Starts counting anew when the newest marker is answered: only messages after it are unanswered.
     pub fn newest_marker_answered(&mut self) {
         self.unanswered = self.sent_since_marker;
     }
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_behind_one_snapshot_say_nothing_about_the_next() {
+    fn answers_after_one_snapshot_say_nothing_about_the_next() {
         let mut answers = AnswerCounter::new();
         answers.snapshot_sent();
         answers.answer_received();

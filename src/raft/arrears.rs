@@ -39,7 +39,7 @@ impl Completeness {
     }
 }
 
-/// Whether the leader may have committed entries behind those of a message. C tells its commit index. Earlier
+/// Whether the leader may have committed entries after those of a message. C tells its commit index. Earlier
 /// releases lower it to the end of the message, so only their heartbeats count.
 pub fn is_partial(message: &AppendEntries) -> bool {
     let end = Index(message.prev_index.0 + message.entries.len() as u64);

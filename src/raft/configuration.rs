@@ -10,7 +10,7 @@
 //! +--------+-----------------+---------------------------------------------+-----------+
 //! ```
 //!
-//! Fields are not aligned. Readers ignore everything behind the last server. Other writers leave garbage in
+//! Fields are not aligned. Readers ignore everything after the last server. Other writers leave garbage in
 //! the padding, so encodings must not be compared as bytes.
 
 use super::types::{Role, ServerId};
@@ -144,7 +144,7 @@ impl Configuration {
         out.into()
     }
 
-    /// Decodes a configuration. Bytes behind the last server are ignored.
+    /// Decodes a configuration. Bytes after the last server are ignored.
     pub fn decode(bytes: Bytes) -> Result<Configuration, ConfigurationError> {
         let mut reader = Reader::new(bytes);
         let format = reader.u8()?;

@@ -29,7 +29,7 @@ fn the_golden_bytes_of_the_c_library_are_read_and_written() {
 }
 
 #[test]
-fn garbage_behind_the_last_server_is_ignored() {
+fn garbage_after_the_last_server_is_ignored() {
     let mut bytes = GOLDEN;
     bytes[34..].copy_from_slice(b"garbge");
     assert!(Configuration::decode(Bytes::copy_from_slice(&bytes)).is_ok());

@@ -44,7 +44,7 @@ impl Raft {
         Ok(())
     }
 
-    /// Repeats the dropped appends when it is time.
+    /// Retries the dropped appends when it is time.
     pub(super) fn disk_full_tick(&mut self, out: &mut Outputs) {
         if self.disk_retry_at.is_none_or(|until| self.now < until) {
             return;

@@ -124,7 +124,7 @@ impl Raft {
         self.commit_as_follower(leader_commit, last_new, out);
     }
 
-    /// Advances the commit index, at most to `last_new`. Entries behind it may not be in the leader's log
+    /// Advances the commit index, at most to `last_new`. Entries after it may not be in the leader's log
     /// (dissertation figure 3.1, "index of last new entry"). While the disk lacks space, the commit index
     /// also stays behind the log on disk. A snapshot must not be ahead of that log, so it would otherwise be
     /// impossible once the disk is full, and nothing else makes room.
@@ -151,7 +151,7 @@ impl Raft {
         self.answer(to, self.result(prev_index, hint, stamp), None, out);
     }
 
-    /// Acknowledges entries up to `last_new` and none behind it, which may not be in the leader's log. If
+    /// Acknowledges entries up to `last_new` and none after it, which may not be in the leader's log. If
     /// entries were appended, the answer is sent when they are durable; otherwise it reports the durable ones
     /// at once.
     fn acknowledge(&self, to: &Peer, last_new: Index, appended: bool, stamp: Stamp, out: &mut Outputs) {
@@ -264,7 +264,7 @@ impl Raft {
             self.answer(&from, result, None, out);
             return;
         }
-        // Behind the highest index that a log may have, this server could not start again.
+        // Beyond the highest index that a log may have, this server could not start again.
         let most = self.log.last_index().0.max(PEER_INDEX_MAX).saturating_add(PEER_STEP_MAX);
         let is_credible = Index(0) < last_index && last_index <= Index(most.min(INDEX_MAX.0 / 2));
         if !is_credible || last_term > message.term || self.leads_in(message.term) {

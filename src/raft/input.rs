@@ -132,7 +132,7 @@ pub enum Input {
         seq: Seq,
     },
     /// Reports that there was no space for the append `seq`. All requests before it are durable. Appends from
-    /// `seq` on that were requested so far are dropped, other requests are carried out. The core repeats the
+    /// `seq` on that were requested so far are dropped, other requests are carried out. The core retries the
     /// appends after [`DISK_FULL_RETRY_MS`](crate::config::DISK_FULL_RETRY_MS).
     DiskFull {
         /// First append that was dropped.

@@ -82,7 +82,7 @@ impl Leader {
         }
     }
 
-    /// Fails the requests that wait for an index behind `last_index`, for lack of space.
+    /// Fails the requests that wait for an index after `last_index`, for lack of space.
     pub fn fail_pending_after(&mut self, last_index: Index, out: &mut Outputs) {
         let split = self.pending.partition_point(|pending| pending.index <= last_index);
         for Pending { token, .. } in self.pending.drain(split..) {

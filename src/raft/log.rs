@@ -62,7 +62,7 @@ pub struct Log {
     first_index: Index,
     /// Headers of the evicted entries, which begin at `first_index`.
     headers: VecDeque<EntryHeader>,
-    /// Entries behind the evicted ones.
+    /// Entries after the evicted ones.
     entries: VecDeque<Entry>,
     /// Memory used by `entries`, in bytes.
     entries_size: usize,
@@ -164,7 +164,7 @@ impl Log {
         whole.chain(self.headers.iter().rev().map(|header| u64::from(header.size)))
     }
 
-    /// Returns the size of the entries behind `from` up to `to` in bytes, as in a message.
+    /// Returns the size of the entries after `from` up to `to` in bytes, as in a message.
     pub fn size_between(&self, from: Index, to: Index) -> u64 {
         let headers = (from.0 + 1..=to.0).filter_map(|index| self.header(Index(index)));
         headers.map(|header| u64::from(header.size) + ENTRY_HEADER_SIZE as u64).sum()
@@ -176,7 +176,7 @@ impl Log {
         indexes.zip(entries).all(|(index, entry)| self.header(index) == Some(EntryHeader::of(entry)))
     }
 
-    /// Evicts the oldest entries, none behind `through`, until the others use at most `size_max` bytes.
+    /// Evicts the oldest entries, none after `through`, until the others use at most `size_max` bytes.
     pub fn evict(&mut self, through: Index, size_max: usize) {
         while self.entries_size > size_max && self.first_in_memory() <= through {
             let Some(entry) = self.entries.pop_front() else { break };
@@ -277,7 +277,7 @@ fn note_term_start(starts: &mut Vec<(Index, Term)>, index: Index, term: Term) {
     }
 }
 
-/// Returns a position that is behind all entries if `offset` has more bits than addresses.
+/// Returns a position that is after all entries if `offset` has more bits than addresses.
 fn saturated(offset: u64) -> usize {
     usize::try_from(offset).unwrap_or(usize::MAX)
 }

@@ -66,7 +66,7 @@ fn iteration_starts_at_the_index_or_at_the_first_entry() {
 }
 
 #[test]
-fn truncation_removes_the_entry_and_all_behind_it() {
+fn truncation_removes_the_entry_and_all_after_it() {
     let mut log = log(&[1, 1, 2, 2]);
     log.truncate_from(Index(5));
     assert_eq!(terms(&log, 1), [1, 1, 2, 2]);
@@ -76,7 +76,7 @@ fn truncation_removes_the_entry_and_all_behind_it() {
 }
 
 #[test]
-fn truncation_right_behind_the_snapshot_keeps_the_trailing_entries() {
+fn truncation_right_after_the_snapshot_keeps_the_trailing_entries() {
     let mut log = compacted();
     log.truncate_from(Index(5));
     assert_eq!((log.last_index(), log.last_term()), (Index(4), Term(2)));

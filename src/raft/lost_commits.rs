@@ -10,7 +10,7 @@
 //!
 //! **Consequence.** If the entries are not committed in this process, they are not in the databases, and the
 //! log is truncated as usual. Otherwise the server has *diverged*: it ignores the leader until it starts
-//! again, or until a snapshot behind its commit index replaces everything.
+//! again, or until a snapshot after its commit index replaces everything.
 //!
 //! **Snapshots** do not tell which entries they contain. So a leader remembers where each term began, and
 //! sends these positions as heartbeats before a snapshot. A term that began within the committed entries of
@@ -69,7 +69,7 @@ impl Raft {
         let terms = std::iter::once(message.prev_term).chain(message.entries.iter().map(|entry| entry.term));
         let positions = (message.prev_index.0..).map(Index).zip(terms);
         let contradicts = |committed: Index| {
-            // Entries behind the committed ones prove nothing that the ones before them do not.
+            // Entries after the committed ones prove nothing that the ones before them do not.
             let last = committed.max(message.prev_index);
             let mut compared = positions.clone().take_while(|(index, _)| *index <= last);
             compared.any(|position| self.contradicts(committed, position))

@@ -8,7 +8,7 @@
 //! Two extensions use fields that C fills with garbage or zeros and never reads. [`lease`](super::lease) and
 //! [`amnesia`](super::amnesia) explain their use:
 //!
-//! * [`AppendEntries::stamp`] is the last word of the header, behind the entry headers. C leaders send
+//! * [`AppendEntries::stamp`] is the last word of the header, after the entry headers. C leaders send
 //!   uninitialised memory there. The arbitrary number is returned to them in the features word, which they
 //!   ignore. cowsql leaders send 0 and must get 0 back, see [`Features`]. Only the low 48 bits are returned;
 //!   the others are those of [`Stamp::marked`].
@@ -117,7 +117,7 @@ impl Stamp {
     const IS_PARTIAL: u64 = 1 << 48;
 
     /// Adds the mark of a leader whose lease rests on the promises of its voters, which earlier releases do
-    /// not send. `is_partial` says that it has committed entries behind those of the message.
+    /// not send. `is_partial` says that it has committed entries after those of the message.
     pub fn marked(self, is_partial: bool) -> Stamp {
         Stamp(self.0 | Stamp::MARK | if is_partial { Stamp::IS_PARTIAL } else { 0 })
     }
@@ -127,7 +127,7 @@ impl Stamp {
         self.0 & !(Stamp::NUMBER | Stamp::IS_PARTIAL) == Stamp::MARK
     }
 
-    /// Whether a marked stamp says that entries behind its message are committed.
+    /// Whether a marked stamp says that entries after its message are committed.
     pub fn is_partial(self) -> bool {
         self.0 & Stamp::IS_PARTIAL != 0
     }

@@ -131,7 +131,7 @@ pub struct Raft {
     /// Time of the last [`Input::LogFollowed`].
     followed_at: Option<Time>,
     installation: Option<Installation>,
-    /// Time at which appends are repeated after the disk was full.
+    /// Time at which appends are retried after the disk was full.
     disk_retry_at: Option<Time>,
     /// Newest snapshot that arrived while another one was being installed or written.
     next_installation: Option<(Peer, message::InstallSnapshot)>,

@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_loses_its_request_and_all_behind_it_but_none_before() {
+    fn a_failure_loses_its_request_and_all_after_it_but_none_before() {
         let mut disk = two_in_flight();
         assert_eq!(disk.fail(Seq(2)), Ok(Some(Index(6))));
         assert!(disk.has_failed());

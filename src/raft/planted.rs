@@ -51,7 +51,7 @@ defects! {
     RemovedLeaderStays,
     /// A follower commits up to its own last entry, even if the leader may not have it (async-raft).
     CommitUnmatched,
-    /// Entries behind those of a message are deleted even if nothing conflicts (async-raft).
+    /// Entries after those of a message are deleted even if nothing conflicts (async-raft).
     TruncateMatchingTail,
     /// Conflicting entries are kept.
     KeepConflictingTail,
@@ -77,7 +77,7 @@ defects! {
     SnapshotOfUncommittedConfiguration,
     /// A snapshot may be ahead of the log on disk.
     SnapshotAheadOfDisk,
-    /// A snapshot is requested when entries behind its index are committed already.
+    /// A snapshot is requested when entries after its index are committed already.
     SnapshotAfterCommit,
     /// A snapshot is installed although the log contains more.
     InstallOlderSnapshot,
@@ -203,7 +203,7 @@ impl Raft {
         usize::from(self.has(RaftDefect::HalfIsQuorum) && voters > 0 && voters % 2 == 0)
     }
 
-    /// Puts configurations into effect when they are committed: those behind the index `before`.
+    /// Puts configurations into effect when they are committed: those after the index `before`.
     pub(super) fn wrongly_adopt_committed(&mut self, before: Index, out: &mut Outputs) {
         if !self.has(RaftDefect::ConfigurationAtCommit) {
             return;
@@ -217,7 +217,7 @@ impl Raft {
         }
     }
 
-    /// Truncates the log behind the entries of a message, which end at `last_new`, although nothing
+    /// Truncates the log after the entries of a message, which end at `last_new`, although nothing
     /// conflicts.
     pub(super) fn wrongly_truncate_tail(&mut self, has_entries: bool, last_new: Index, out: &mut Outputs) {
         let end = last_new.max(self.commit_index);

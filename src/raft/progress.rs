@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A C server ignores a snapshot that arrives while it writes one of its own. Messages stay in order, so a
-//! refusal of a message behind the snapshot shows that nothing is being installed; [`AnswerCounter`] tells
+//! refusal of a message after the snapshot shows that nothing is being installed; [`AnswerCounter`] tells
 //! which message an answer belongs to. The next snapshot is delayed by the time that this one took, so a
 //! server that is busy for long receives snapshots at most half of the time. The shortest delay doubles with
 //! each failure, because a server without space for a snapshot refuses it at once.
@@ -110,7 +110,7 @@ pub struct Progress {
     /// Number of snapshots that failed since the last one was installed.
     failed_snapshots: u32,
     /// Index of the last snapshot that was sent, and the time at which that began, until the server has
-    /// caught up with the log behind it.
+    /// caught up with the log after it.
     sent_snapshot: Option<(Index, Time)>,
     /// Whether a snapshot has not left this server completely.
     pub is_sending_snapshot: bool,
@@ -257,9 +257,9 @@ impl Progress {
         self.set_mode(Mode::Snapshot { index, since: now });
     }
 
-    /// Returns the index behind which this server needs the log because it was sent a snapshot. A server that
+    /// Returns the index after which this server needs the log because it was sent a snapshot. A server that
     /// is silent for too long may never return.
-    pub fn log_needed_behind(&self, now: Time) -> Option<Index> {
+    pub fn log_needed_after(&self, now: Time) -> Option<Index> {
         let is_silent = !self.is_sending_snapshot && now.0 >= self.last_contact.0 + CATCH_UP_SILENCE_MS_MAX;
         if is_silent { None } else { self.sent_snapshot.map(|(sent, _)| sent.max(self.match_index)) }
     }
@@ -329,7 +329,7 @@ impl Progress {
     /// Handles a success of a C server, which reports the end of its whole log. Returns whether `match_index`
     /// rose.
     ///
-    /// The logs match up to the end of the answered message. The entries behind it match as well if that
+    /// The logs match up to the end of the answered message. The entries after it match as well if that
     /// message contained entries of the leader's own term, which begin at `term_start`: no other leader's
     /// entries can follow those. Otherwise they do not count. Until then one message at a time is sent, so
     /// that it is known which one is answered.
@@ -365,7 +365,7 @@ impl Progress {
         self.move_to(self.next_index.max(self.match_index.next()));
         match self.mode {
             Mode::Snapshot { index, .. } if self.match_index < index => {}
-            // A success at index 0 proves nothing, since all logs match there. It is no reason to repeat the
+            // A success at index 0 proves nothing, since all logs match there. It is no reason to retry the
             // entries either: the follower may still be writing them.
             Mode::Probe { .. } | Mode::Snapshot { .. } if self.match_index > Index(0) => {
                 self.failed_snapshots = 0;
@@ -383,7 +383,7 @@ impl Progress {
             // The answer to a message before the current probe.
             Mode::Probe { .. } if rejected.next() != self.next_index => {}
             Mode::Pipeline if rejected <= self.match_index => {}
-            // The snapshot was refused, or a message behind it was refused by a server that has a log: a C
+            // The snapshot was refused, or a message after it was refused by a server that has a log: a C
             // server that installs a snapshot has none.
             Mode::Snapshot { index, since }
                 if self.answers.has_reached_snapshot() && (rejected == index || hint > Index(0)) =>
@@ -419,7 +419,7 @@ impl Progress {
     /// Handles the loss of messages. The next heartbeat starts a probe.
     pub fn messages_lost(&mut self) {
         let next_index = match self.mode {
-            // If the snapshot arrived, the server's log begins behind it.
+            // If the snapshot arrived, the server's log begins after it.
             Mode::Snapshot { index, .. } => index.max(self.match_index).next(),
             Mode::Pipeline => self.match_index.next(),
             // The guess is still the best one. A server that has not answered this leader yet has a
@@ -461,7 +461,7 @@ impl Progress {
     }
 
     /// Whether a success may have been sent before the server lost its log. The answer to a snapshot has no
-    /// stamp that could tell, so it starts a probe behind the snapshot.
+    /// stamp that could tell, so it starts a probe after the snapshot.
     pub fn may_precede_loss(&mut self, stamp: Stamp, last_index: Index, newest: Stamp) -> bool {
         if self.loss_stamp == Stamp(0) || stamp > self.loss_stamp {
             return false;

@@ -72,7 +72,7 @@ fn a_server_that_was_down_when_the_leader_was_elected_is_asked_where_its_log_end
     assert_eq!((progress.mode, progress.next_index), (Mode::Probe { waiting: false }, Index(9)));
 }
 
-/// Creates the record of a server to which a snapshot at 9 was sent, behind a message without an answer.
+/// Creates the record of a server to which a snapshot at 9 was sent, after a message without an answer.
 fn snapshot() -> Progress {
     let mut progress = pipeline();
     (0..2).for_each(|_| progress.answer_received());
@@ -109,7 +109,7 @@ fn a_snapshot_ends_with_its_refusal_and_the_next_one_waits() {
 }
 
 #[test]
-fn a_snapshot_was_ignored_when_a_message_behind_it_finds_another_log() {
+fn a_snapshot_was_ignored_when_a_message_after_it_finds_another_log() {
     let mut progress = snapshot();
     progress.append_sent(Time(300), Index(10), 0);
     reject(&mut progress, 310, 10, 5);
@@ -156,28 +156,28 @@ fn a_snapshot_that_fails_after_its_timeout_delays_the_next_one_as_well() {
 }
 
 #[test]
-fn the_log_behind_a_snapshot_is_needed_until_the_server_has_caught_up_or_is_silent() {
+fn the_log_after_a_snapshot_is_needed_until_the_server_has_caught_up_or_is_silent() {
     let mut progress = pipeline();
-    assert_eq!(progress.log_needed_behind(Time(4)), None);
+    assert_eq!(progress.log_needed_after(Time(4)), None);
     progress.snapshot_started(Time(5), Index(9));
     progress.caught_up_with(Index(20));
-    assert_eq!(progress.log_needed_behind(Time(6)), Some(Index(9)));
+    assert_eq!(progress.log_needed_after(Time(6)), Some(Index(9)));
     progress.succeeded(Index(12));
     progress.caught_up_with(Index(20));
-    assert_eq!(progress.log_needed_behind(Time(6)), Some(Index(12)));
+    assert_eq!(progress.log_needed_after(Time(6)), Some(Index(12)));
     let later = Time(6 + CATCH_UP_SILENCE_MS_MAX);
-    assert_eq!(progress.log_needed_behind(later), Some(Index(12)), "the snapshot is still being sent");
+    assert_eq!(progress.log_needed_after(later), Some(Index(12)), "the snapshot is still being sent");
     progress.is_sending_snapshot = false;
     progress.last_contact = Time(6);
-    assert_eq!(progress.log_needed_behind(later), None);
+    assert_eq!(progress.log_needed_after(later), None);
     progress.succeeded(Index(20));
     progress.caught_up_with(Index(20));
-    assert_eq!(progress.log_needed_behind(Time(6)), None);
+    assert_eq!(progress.log_needed_after(Time(6)), None);
 }
 
-/// A C server with other leaders' entries behind 70 answers a probe that ends there.
+/// A C server with other leaders' entries after 70 answers a probe that ends there.
 #[test]
-fn what_a_c_server_stores_behind_a_message_of_old_entries_does_not_count() {
+fn what_a_c_server_stores_after_a_message_of_old_entries_does_not_count() {
     let term_start = Index(100);
     let mut progress = Progress::new(Index(100));
     progress.append_sent(Time(1), Index(100), 0);
@@ -237,7 +237,7 @@ fn a_marker_tells_where_counting_answers_begins_again() {
 }
 
 #[test]
-fn the_log_of_a_c_server_behind_a_snapshot_is_not_trusted_either() {
+fn the_log_of_a_c_server_after_a_snapshot_is_not_trusted_either() {
     let mut progress = snapshot();
     assert!(!progress.succeeded_with_tail(Index(7), Index(10)));
     assert!(progress.succeeded_with_tail(Index(12), Index(10)));
@@ -291,7 +291,7 @@ fn after_a_loss_only_answers_to_later_messages_count() {
 }
 
 #[test]
-fn after_a_loss_the_confirmation_of_a_snapshot_is_checked_by_a_probe_behind_it() {
+fn after_a_loss_the_confirmation_of_a_snapshot_is_checked_by_a_probe_after_it() {
     let mut progress = pipeline();
     progress.log_lost(Stamp(4), Index(0));
     progress.snapshot_started(Time(5), Index(9));

@@ -87,7 +87,7 @@ impl Raft {
 
     /// Whether a change, a promotion or a transfer waits for the end of the read leases.
     pub fn awaits_read_leases(&self) -> bool {
-        self.read_leases.has_order() || self.promotion_behind_read_leases().is_some()
+        self.read_leases.has_order() || self.promotion_awaiting_read_leases().is_some()
     }
 
     /// Whether an action must wait for read leases. `defect` is the one that omits this wait.
@@ -133,7 +133,7 @@ impl Raft {
         if let Some((token, change)) = change {
             self.start_change(token, change, out);
         }
-        if let Some(id) = self.promotion_behind_read_leases() {
+        if let Some(id) = self.promotion_awaiting_read_leases() {
             self.promote_if_caught_up(id, out);
         }
         if let Some((token, to)) = transfer {
@@ -142,7 +142,7 @@ impl Raft {
     }
 
     /// Returns the server that has caught up, and whose promotion waits for read leases.
-    fn promotion_behind_read_leases(&self) -> Option<ServerId> {
+    fn promotion_awaiting_read_leases(&self) -> Option<ServerId> {
         let StateData::Leader(leader) = &self.state else { return None };
         leader.promotion.as_ref().filter(|promotion| promotion.awaits_read_leases).map(|own| own.id)
     }

@@ -376,7 +376,7 @@ impl Sender<'_> {
             let Some((prev_index, prev_term)) = prev else {
                 // The entries that the server needs are only in the snapshot. A heartbeat shows whether the
                 // server is active, which is worth knowing before a snapshot is sent. Its `prev_index` is an
-                // entry of this term, so that a C server that accepts it has no other leader's entries behind
+                // entry of this term, so that a C server that accepts it has no other leader's entries after
                 // it.
                 if heartbeat || probe {
                     let prev_index = self.log.last_index();
@@ -455,7 +455,7 @@ impl Sender<'_> {
         entries: Vec<Entry>,
         leases: &mut Leases,
     ) -> AppendEntries {
-        // A C server commits all entries that it stores up to this index, even other leaders' entries behind
+        // A C server commits all entries that it stores up to this index, even other leaders' entries after
         // the message.
         let end = Index(prev_index.0 + entries.len() as u64);
         AppendEntries {

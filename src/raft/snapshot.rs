@@ -1,11 +1,11 @@
 //! Rules for taking snapshots and for the entries that stay in the log (dissertation 5.1). Part of the core.
 //!
 //! **The size of the log decides when a snapshot is due.** A snapshot writes all databases, however little
-//! has changed. So the next snapshot waits until the log behind the last one is as large as the file of the
+//! has changed. So the next snapshot waits until the log after the last one is as large as the file of the
 //! last one. All snapshots together then write about as much as the log. Two limits keep the log short for
 //! the next start: its size in bytes, and its number of entries.
 //!
-//! **A follower that gets a snapshot needs the log behind it**, which grows while the snapshot is sent. If
+//! **A follower that gets a snapshot needs the log after it**, which grows while the snapshot is sent. If
 //! that log were dropped meanwhile, the follower would need another snapshot, and so on without end. So the
 //! leader keeps the log until the follower has caught up, but only while the log is smaller than the snapshot
 //! or than [`CATCH_UP_LOG_BYTES_MIN`]. Beyond that, a new snapshot is cheaper for the follower.
@@ -28,7 +28,7 @@ pub struct SnapshotSchedule {
     /// Index of the newest snapshot or of a later failed attempt. Counting from the attempt prevents a new
     /// attempt after every entry while the disk is full.
     last_attempt: Index,
-    /// Size of the applied entries behind `last_attempt`, in bytes.
+    /// Size of the applied entries after `last_attempt`, in bytes.
     log_bytes: u64,
     /// Value of `log_bytes` at which the next snapshot is due.
     log_bytes_due: u64,
@@ -39,7 +39,7 @@ pub struct SnapshotSchedule {
 }
 
 impl SnapshotSchedule {
-    /// Creates the schedule after a snapshot at `snapshot_index`. The next one is due when the log behind it
+    /// Creates the schedule after a snapshot at `snapshot_index`. The next one is due when the log after it
     /// has `log_bytes_due` bytes.
     pub fn new(snapshot_index: Index, log_bytes_due: u64) -> SnapshotSchedule {
         SnapshotSchedule { last_attempt: snapshot_index, log_bytes_due, ..SnapshotSchedule::default() }
@@ -140,7 +140,7 @@ impl Raft {
             self.snapshots.log_bytes_due = log_bytes_due;
         }
         let end = Index(index.0.saturating_sub(self.trailing(size_bytes)));
-        self.log.drop_through(self.log_needed_behind().map_or(end, |needed| end.min(needed)));
+        self.log.drop_through(self.log_needed_after().map_or(end, |needed| end.min(needed)));
         self.receive_next_installation(out);
         Ok(())
     }
@@ -172,11 +172,11 @@ impl Raft {
         }
     }
 
-    /// Returns the index behind which the leader must keep the log, because a follower gets a snapshot or has
+    /// Returns the index after which the leader must keep the log, because a follower gets a snapshot or has
     /// just installed one. Followers for which another snapshot is cheaper do not count.
-    pub fn log_needed_behind(&self) -> Option<Index> {
+    pub fn log_needed_after(&self) -> Option<Index> {
         let StateData::Leader(leader) = &self.state else { return None };
-        let needed = leader.progress.values().filter_map(|progress| progress.log_needed_behind(self.now));
+        let needed = leader.progress.values().filter_map(|progress| progress.log_needed_after(self.now));
         let needed: Vec<Index> = needed.collect();
         if needed.is_empty() {
             return None;

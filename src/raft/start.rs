@@ -119,7 +119,7 @@ fn check(start: &Start) -> Result<(), StepError> {
 }
 
 /// Returns the configurations of the snapshot and the log. The one with the highest index is in effect. Terms
-/// do not decide, since C writes a forced configuration with term 1 behind entries of higher terms.
+/// do not decide, since C writes a forced configuration with term 1 after entries of higher terms.
 fn configurations(start: &Start) -> Result<ConfigurationHistory, StepError> {
     let mut history = ConfigurationHistory::default();
     let mut newest = Index(0);

@@ -15,7 +15,7 @@ pub struct StoredLog {
     pub(super) evicted: VecDeque<EntryHeader>,
     /// Payloads of the configurations among the evicted entries.
     evicted_changes: Vec<(Index, Bytes)>,
-    /// Entries behind the evicted ones. A log that fits in memory has no others.
+    /// Entries after the evicted ones. A log that fits in memory has no others.
     pub entries: Vec<Entry>,
 }
 

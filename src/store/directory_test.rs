@@ -309,7 +309,7 @@ fn a_file_that_cannot_be_read_is_refused_by_name_and_not_set_aside() {
         if prefix == "open-" {
             fs::write(dir.path().join("open-9"), [0; 16]).unwrap();
         }
-        // The start reads only the newest snapshot, and the segments behind it.
+        // The start reads only the newest snapshot, and the segments after it.
         let name = names(dir.path()).into_iter().rfind(|name| name.starts_with(prefix)).unwrap();
         fs::remove_file(dir.path().join(&name)).unwrap();
         // A directory cannot be read like a file, not even by root.

@@ -37,7 +37,7 @@ pub(super) fn is_dropped(name: &str) -> bool {
     position.is_some_and(|(index, term)| index.parse::<u64>().is_ok() && term.parse::<u64>().is_ok())
 }
 
-/// Keeps the newest snapshot and the closed segments of `dir` in `aside`, durably. May be repeated after a
+/// Keeps the newest snapshot and the closed segments of `dir` in `aside`, durably. May be retried after a
 /// failure or a crash.
 pub(super) fn keep_aside(fs: &dyn Fs, dir: &Path, aside: &Path, term: Term) -> Result<(), Error> {
     let keep = || {

@@ -74,7 +74,7 @@ impl Error {
         }
     }
 
-    /// Whether the operation failed for lack of space, descriptors or memory, and can be repeated.
+    /// Whether the operation failed for lack of space, descriptors or memory, and can be retried.
     pub(super) fn is_shortage(&self) -> bool {
         matches!(self, Error::NoSpace(_) | Error::Shortage(_))
     }

@@ -9,7 +9,7 @@
 //!    and drops the rest of it ([`super::load`]).
 //! 2. The closed segments are removed from the last one backwards. So after a crash, the rest of the log
 //!    either contains the entry at the snapshot's index, which has a different term, or ends before it. In
-//!    the opposite order, the rest could look like entries behind the snapshot.
+//!    the opposite order, the rest could look like entries after the snapshot.
 //! 3. Older snapshots are removed.
 //!
 //! If a step fails before the content has its final name, the old state is unchanged and the node continues.

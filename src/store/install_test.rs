@@ -16,7 +16,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 const SEGMENT_SIZE: usize = 4096;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CONTENT: &[u8] = &[7; 50_000];
 
 /// Creates an entry of a third of a segment.
@@ -68,7 +68,7 @@ fn start(fs: Arc<dyn Fs>, dir: &Path) -> Running {
 
 impl Running {
     fn wait(&self) -> Event {
-        self.events.recv_timeout(PATIENCE).expect("an event")
+        self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
     fn append(&self, term: u64, range: std::ops::RangeInclusive<u64>) {
@@ -120,7 +120,7 @@ impl Running {
         let (sender, receiver) = channel();
         let reply = move |opened| drop(sender.send(opened));
         self.store.open_snapshot(Index(index), Box::new(reply));
-        let opened = receiver.recv_timeout(PATIENCE).expect("an answer").map_err(|e| e.to_string())?;
+        let opened = receiver.recv_timeout(TIMEOUT).expect("an answer").map_err(|e| e.to_string())?;
         let mut bytes = Vec::new();
         opened
             .content
@@ -153,8 +153,8 @@ fn state(loaded: &Loaded) -> (u64, u64, Vec<Entry>) {
 }
 
 #[test]
-fn an_installed_snapshot_takes_the_place_of_the_log_and_the_log_goes_on_behind_it() {
-    // The log may be missing, or end before, at or behind the end of the snapshot.
+fn an_installed_snapshot_takes_the_place_of_the_log_and_the_log_goes_on_after_it() {
+    // The log may be missing, or end before, at or beyond the end of the snapshot.
     for old in [0, 7, 20, 31] {
         let dir = directory();
         let running = start(Arc::new(Disk), dir.path());

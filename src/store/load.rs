@@ -22,7 +22,7 @@
 //!
 //! | found | C library | here |
 //! |---|---|---|
-//! | a valid batch behind a damaged one in an open segment | drops it | refuses |
+//! | a valid batch after a damaged one in an open segment | drops it | refuses |
 //! | an open segment that ends inside a batch, or before the first one | crashes or refuses | a torn write |
 //! | an open segment with a batch of an unknown type | crashes | refuses |
 //! | two closed segments with one first index (interrupted truncation) | loses writes later | the shorter |
@@ -252,7 +252,7 @@ impl Attempt {
         self.notes.push(format!("term and vote were lost: {reason}"));
     }
 
-    /// Drops the log, so that a new one begins behind the snapshot. Its files are removed from the last one
+    /// Drops the log, so that a new one begins after the snapshot. Its files are removed from the last one
     /// backwards, so that after a crash the rest is recognised and dropped as well.
     fn drop_log(&mut self, listing: &Listing, reason: &str) {
         let Some((name, _)) = &self.snapshot else { return };
@@ -517,7 +517,7 @@ impl Source<'_> {
             if fault.is_unknown_kind() {
                 return Err(Damage::fatal(context(&text)));
             }
-            if let Some(offset) = segment.batch_behind_fault() {
+            if let Some(offset) = segment.batch_after_fault() {
                 return Err(Damage::fatal(context(&format_args!(
                     "{text}, but a valid batch follows at byte {offset}: these entries were durable. \
                      Restore the file. Otherwise: {REJOIN}"
@@ -652,7 +652,7 @@ fn drop_overlaps(
     Ok(kept)
 }
 
-/// Removes segments from `closed` that do not belong to the log behind the snapshot. Returns those before a
+/// Removes segments from `closed` that do not belong to the log after the snapshot. Returns those before a
 /// gap, which must be removed from the disk.
 fn select_closed(
     closed: &mut Vec<ClosedName>,
@@ -677,7 +677,7 @@ fn select_closed(
 
 /// Returns a reason if the snapshot has replaced the whole log, which happens when its installation was
 /// interrupted. A snapshot contains only committed entries. So a log without its last entry, or with a
-/// different one, has no committed entries behind it. Such a log must be dropped before entries are appended,
+/// different one, has no committed entries after it. Such a log must be dropped before entries are appended,
 /// because the next open segment would continue it.
 ///
 /// Only closed segments can prove this, as the position of an open one is not certain.
@@ -692,11 +692,13 @@ fn supersession(attempt: &Attempt, found: &[ClosedName], selected: &[ClosedName]
             return Some(format!("its entry {} has term {}", name.index, entry.term));
         }
     }
-    // The log begins right behind the snapshot: C removed the entries before it, or they are in an open
+    // The log begins right after the snapshot: C removed the entries before it, or they are in an open
     // segment. Terms never decrease, except at a forced configuration.
     let first_index = attempt.log.first_index;
-    let first =
-        if first_index == name.index.next() { attempt.log.header(first_index)? } else { return None };
+    let first = attempt.log.header(first_index)?;
+    if first_index != name.index.next() {
+        return None;
+    }
     let older = first.term < name.term && first.kind != EntryKind::Change;
     older.then(|| format!("its entry {first_index} has term {}", first.term))
 }

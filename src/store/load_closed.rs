@@ -55,7 +55,7 @@ impl ClosedSegments<'_> {
         })
     }
 
-    /// Returns the number and the size in bytes of the old segments: those behind which the others fill the
+    /// Returns the number and the size in bytes of the old segments: those after which the others fill the
     /// memory. A file without a size counts as empty here, and fails when it is read.
     fn find_old(&self, names: &[ClosedName]) -> (usize, u64) {
         let mut old = 0;

@@ -306,7 +306,7 @@ fn of_two_closed_segments_with_one_first_index_the_shorter_is_valid() {
 }
 
 #[test]
-fn segments_behind_a_truncated_one_are_not_guessed_about() {
+fn segments_after_a_truncated_one_are_not_guessed_about() {
     let text = Built::new().closed(1, 3).closed(4, 9).closed(4, 6).closed(10, 12).refusal();
     assert!(text.contains("both start at index 4, and 0000000000000010-0000000000000012 follows"), "{text}");
 }
@@ -329,13 +329,13 @@ fn the_newest_snapshot_is_that_of_the_highest_term_then_index_then_time() {
 }
 
 #[test]
-fn the_log_behind_a_snapshot_is_the_part_without_gaps() {
+fn the_log_after_a_snapshot_is_the_part_without_gaps() {
     for (dir, expected) in [
         // All segments are contiguous.
         (Built::new().closed(3, 5).closed(6, 9).snapshot(1, 6, 1), (3, 9)),
         // There is a gap before the snapshot, so the segments before the gap do not count.
         (Built::new().closed(1, 3).closed(6, 9).snapshot(1, 6, 1), (6, 9)),
-        // The log begins right behind the snapshot.
+        // The log begins right after the snapshot.
         (Built::new().closed(7, 9).snapshot(1, 6, 1), (7, 9)),
         // The log ends before the snapshot, so a new one begins.
         (Built::new().closed(1, 3).snapshot(1, 6, 1), (7, 6)),
@@ -352,7 +352,7 @@ fn the_log_behind_a_snapshot_is_the_part_without_gaps() {
 
 /// The C library excludes one segment too many from the log.
 #[test]
-fn what_does_not_belong_to_the_log_behind_a_snapshot_is_removed() {
+fn what_does_not_belong_to_the_log_after_a_snapshot_is_removed() {
     let dir = Built::new().closed(1, 4).closed(4, 9).closed(10, 12).snapshot(1, 9, 1);
     let text = "removed closed segment 0000000000000001-0000000000000004: the log behind it begins anew";
     assert_eq!(dir.load().unwrap().notes, [text]);
@@ -564,7 +564,7 @@ fn a_repair_cut_off_anywhere_is_completed_by_the_next_start() {
 }
 
 #[test]
-fn an_open_segment_behind_a_deleted_file_is_not_taken_for_the_continuation_of_what_is_left() {
+fn an_open_segment_after_a_deleted_file_is_not_taken_for_the_continuation_of_what_is_left() {
     let built = Built::new().closed(1, 3).closed(4, 6).open(1, 7..=9, ZEROS);
     let open = built.path().join(OpenName(1).to_string());
     Disk.open(&open).unwrap().note_first_index(Index(7));
@@ -603,7 +603,7 @@ fn of_a_long_log_only_the_newest_entries_stay_in_memory() {
     assert!(damaged.refusal().contains("data checksum mismatch"), "what is not kept is checked all the same");
 }
 
-/// Returns a log of ten segments of 4 MiB behind a short one. The entries 5 and 17 are configurations.
+/// Returns a log of ten segments of 4 MiB after a short one. The entries 5 and 17 are configurations.
 fn log_for_two_threads() -> Built {
     let dir = Built::founded();
     for first in (4..24).step_by(2) {
@@ -626,11 +626,11 @@ fn two_threads_load_one_log_and_report_its_first_damage() {
     assert!(loaded.entries[1].payload == vec![18; 4 << 20]);
 
     // The second half begins with the segment 14-15.
-    for (missing, behind) in [(14, 16), (12, 14)] {
+    for (missing, after) in [(14, 16), (12, 14)] {
         let path = dir.path().join(name(missing));
         let hidden = dir.path().join("hidden");
         fs::rename(&path, &hidden).unwrap();
-        let expected = format!("segment {}: first index should have been {missing}", name(behind));
+        let expected = format!("segment {}: first index should have been {missing}", name(after));
         assert!(dir.refusal().contains(&expected), "{}", dir.refusal());
         fs::rename(&hidden, &path).unwrap();
     }

@@ -12,7 +12,7 @@
 //! all requests up to `seq`, and is sent only when they survive a power failure. After `Failed` nothing more
 //! is written, and the node must be fenced. A full disk is no failure, because the content of the disk is
 //! known: see [`Event::Full`] and [`Event::SpaceLow`]. Votes and truncations cannot be dropped, so they are
-//! repeated until they succeed.
+//! retried until they succeed.
 //!
 //! **Assumptions about disks and file systems.** The crash tests check the store against exactly these
 //! (`testing::crash_fs`):
@@ -192,8 +192,8 @@ pub struct Store {
     /// Sender to the read thread, which ends when this is dropped.
     reads: Option<Sender<ReadBack>>,
     cancelled: Arc<AtomicBool>,
-    /// Index behind which a follower needs the log; `u64::MAX` if none does.
-    needed_behind: Arc<AtomicU64>,
+    /// Index after which a follower needs the log; `u64::MAX` if none does.
+    needed_after: Arc<AtomicU64>,
     spools: Spools,
     committed: Arc<committed::Unwritten>,
     disk: Option<JoinHandle<Result<(), Error>>>,
@@ -218,7 +218,7 @@ impl Store {
         let on_event = Arc::new(freeing_space(on_event, Arc::clone(&is_full), Arc::clone(&snapshots)));
         let cancelled = Arc::new(AtomicBool::new(false));
         let names = Arc::default();
-        let needed_behind = Arc::new(AtomicU64::new(u64::MAX));
+        let needed_after = Arc::new(AtomicU64::new(u64::MAX));
         let context = WriterContext {
             fs: Arc::clone(&directory.fs),
             dir: directory.path.clone(),
@@ -236,7 +236,7 @@ impl Store {
             on_event,
             cancelled: Arc::clone(&cancelled),
             space_at_failure: Cell::new(None),
-            needed_behind: Arc::clone(&needed_behind),
+            needed_after: Arc::clone(&needed_after),
             is_full,
         };
         let reader = Reader::new(
@@ -254,7 +254,7 @@ impl Store {
             snapshots,
             reads: Some(reads),
             cancelled,
-            needed_behind,
+            needed_after,
             disk: None,
             snap: None,
             read: None,
@@ -303,10 +303,10 @@ impl Store {
         self.request(DiskRequest::Resume);
     }
 
-    /// Keeps the log behind an index for a follower, even if it is older than the trailing entries of a
+    /// Keeps the log after an index for a follower, even if it is older than the trailing entries of a
     /// snapshot. `None` ends this.
-    pub fn keep_log_behind(&self, index: Option<Index>) {
-        self.needed_behind.store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
+    pub fn keep_log_after(&self, index: Option<Index>) {
+        self.needed_after.store(index.map_or(u64::MAX, |index| index.0), Ordering::Relaxed);
     }
 
     /// Requests that a snapshot is written, after those requested before.

@@ -180,8 +180,8 @@ impl Queue {
         self.filled.wait_while_for(&mut self.state.lock(), is_empty, timeout).timed_out()
     }
 
-    /// Waits before a failed operation is repeated. Returns false if the node stops, so that it should not be
-    /// repeated.
+    /// Waits before a failed operation is retried. Returns false if the node stops, so that it should not be
+    /// retried.
     pub(super) fn wait_to_retry(&self, delay: Duration) -> bool {
         let deadline = Instant::now() + delay;
         let mut state = self.state.lock();
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_is_repeated_only_after_its_delay_and_never_after_the_end() {
+    fn an_operation_is_retried_only_after_its_delay_and_never_after_the_end() {
         let queue = Queue::default();
         let delay = Duration::from_millis(20);
         let begin = Instant::now();

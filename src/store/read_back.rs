@@ -101,12 +101,12 @@ impl Reader {
 
     /// Serves requests until all senders are dropped.
     pub(super) fn run(mut self, requests: &Receiver<ReadBack>) {
-        let patience = Duration::from_millis(READ_BACK_KEEP_MS);
+        let keep_time = Duration::from_millis(READ_BACK_KEEP_MS);
         let mut read_at = Instant::now();
         loop {
             let request = match self.cached.is_empty() && self.listed.is_empty() {
                 true => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
-                false => requests.recv_timeout(patience.saturating_sub(read_at.elapsed())),
+                false => requests.recv_timeout(keep_time.saturating_sub(read_at.elapsed())),
             };
             match request {
                 Ok(ReadBack::Entries { first, last, portion, reply }) => {

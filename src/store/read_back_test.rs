@@ -14,7 +14,7 @@ use std::path::Path;
 const SEGMENT_SIZE: usize = 4096;
 /// Size of a payload in bytes. Three entries fill a segment.
 const ENTRY_SIZE: usize = 1000;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Databases;
 
@@ -76,7 +76,7 @@ fn point(index: u64, term: u64) -> SnapshotPoint {
 
 impl Running {
     fn wait(&self) -> Event {
-        self.events.recv_timeout(PATIENCE).expect("an event")
+        self.events.recv_timeout(TIMEOUT).expect("an event")
     }
 
     /// Appends entries durably, with one request for each.
@@ -110,7 +110,7 @@ impl Running {
     }
 
     fn read(&self, first: u64, last: u64) -> Result<Vec<Entry>, Error> {
-        self.ask(first, last).recv_timeout(PATIENCE).expect("an answer")
+        self.ask(first, last).recv_timeout(TIMEOUT).expect("an answer")
     }
 
     /// Reads entries with successive requests, as for a follower.
@@ -173,7 +173,7 @@ fn appends_do_not_wait_for_a_disk_that_takes_long_to_read() {
     fs.wait_until_held();
     running.append(entries(5..=9, 1));
     fs.release();
-    assert_eq!(answer.recv_timeout(PATIENCE).unwrap(), Ok(entries(1..=3, 1)));
+    assert_eq!(answer.recv_timeout(TIMEOUT).unwrap(), Ok(entries(1..=3, 1)));
 }
 
 #[test]
@@ -224,7 +224,7 @@ fn what_a_snapshot_has_removed_is_not_there_and_the_rest_is() {
     });
     assert!(matches!(running.wait(), Event::SnapshotStored { index: Index(9), size_bytes: 9, .. }));
     fs.release();
-    let error = answer.recv_timeout(PATIENCE).unwrap().unwrap_err().to_string();
+    let error = answer.recv_timeout(TIMEOUT).unwrap().unwrap_err().to_string();
     assert!(error.contains("there is no entry 1 in"), "{error}");
     assert_eq!(running.read_all(6, 9), entries(6..=9, 1));
 }
@@ -246,7 +246,7 @@ fn a_segment_that_is_truncated_meanwhile_still_gives_what_stays() {
     running.seq = 8;
     running.next = 6;
     running.append(entries(6..=8, 2));
-    assert_eq!(answer.recv_timeout(PATIENCE).unwrap(), Ok(entries(4..=5, 1)));
+    assert_eq!(answer.recv_timeout(TIMEOUT).unwrap(), Ok(entries(4..=5, 1)));
     assert_eq!(running.read_all(4, 8), [entries(4..=5, 1), entries(6..=8, 2)].concat());
 }
 
@@ -272,7 +272,7 @@ fn an_installed_snapshot_leaves_nothing_of_the_old_log_to_read() {
     fs.wait_until_held();
     running.install(20, 3);
     fs.release();
-    assert!(answer.recv_timeout(PATIENCE).unwrap().is_err());
+    assert!(answer.recv_timeout(TIMEOUT).unwrap().is_err());
     running.append(entries(21..=25, 3));
     assert_eq!(running.read_all(21, 25), entries(21..=25, 3));
     assert!(running.read(7, 7).is_err());
@@ -300,8 +300,8 @@ fn a_store_stops_while_entries_are_read() {
     wait_for(&fs, "rename open-2");
     fs.release();
     assert_eq!(stopping.join().unwrap(), Ok(()));
-    assert_eq!(held.recv_timeout(PATIENCE).unwrap(), Ok(entries(1..=3, 1)));
-    assert_eq!(later.recv_timeout(PATIENCE).unwrap(), Err(Error::Closed));
+    assert_eq!(held.recv_timeout(TIMEOUT).unwrap(), Ok(entries(1..=3, 1)));
+    assert_eq!(later.recv_timeout(TIMEOUT).unwrap(), Err(Error::Closed));
 }
 
 #[test]
@@ -329,7 +329,7 @@ fn reader_of_two_segments(dir: &Path) -> Reader {
 }
 
 #[test]
-fn entries_behind_the_last_durable_one_are_neither_cached_nor_returned() {
+fn entries_after_the_last_durable_one_are_neither_cached_nor_returned() {
     let dir = directory();
     let mut reader = reader_of_two_segments(dir.path());
     assert_eq!(reader.read(Index(4), Index(5)), Ok(entries(4..=5, 1)));

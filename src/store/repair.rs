@@ -5,7 +5,7 @@
 //! 1. The newest readable snapshot is kept, and newer ones are moved away.
 //! 2. Of the closed segments, the contiguous run is kept that begins at index 1 or reaches the snapshot,
 //!    alone or with the open segments. It ends at the first damaged segment, which keeps its intact batches.
-//!    Segments behind it are moved away.
+//!    Segments after it are moved away.
 //! 3. Open segments are kept if no closed one was damaged, again up to the first damage, or to a segment
 //!    whose attribute shows that a file before it is missing. A log that ends before the snapshot is useless.
 //! 4. Metadata that is damaged, missing or older than the log is replaced. The new term is so high that the
@@ -53,7 +53,7 @@ pub enum RepairStep {
         kept: String,
         /// Size of the intact part in bytes.
         used: usize,
-        /// Damage behind the intact part.
+        /// Damage after the intact part.
         reason: String,
     },
     /// Writes new metadata.
@@ -257,7 +257,7 @@ struct LogSelection<'a> {
     fs: &'a dyn Fs,
     path: &'a Path,
     snapshot: Option<SnapshotName>,
-    /// Index behind the last entry that is kept.
+    /// Index after the last entry that is kept.
     next: Index,
     /// Whether the log that is kept ends at a damaged segment, or before one that is not connected.
     is_cut: bool,
@@ -300,7 +300,7 @@ impl LogSelection<'_> {
                 self.steps.extend(run.steps);
                 self.is_cut = run.is_cut;
             } else if chosen.is_some_and(|chosen| position > chosen) || run.next > next || run.is_cut {
-                // These segments are damaged, or lie behind the end of the log that is kept. Intact segments
+                // These segments are damaged, or lie beyond the end of the log that is kept. Intact segments
                 // before the snapshot may stay, because they are ignored.
                 self.is_cut |= chosen.is_none_or(|chosen| position > chosen);
                 let reason = "not connected with what is kept of the log";

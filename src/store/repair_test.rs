@@ -56,7 +56,7 @@ fn a_damaged_closed_segment_keeps_its_intact_batches_and_ends_the_log() {
 }
 
 #[test]
-fn segments_behind_a_gap_are_moved_away_unless_they_were_never_written() {
+fn segments_after_a_gap_are_moved_away_unless_they_were_never_written() {
     let dir = Built::founded().closed(4, 6).closed(8, 9).closed(10, 11).open(1, 12..=13, ZEROS);
     let dir = dir.file("open-2", ZEROS).file("open-3", TORN);
     assert_repair(dir, "move open-3, move open-1, move 10-11, move 8-9, keep 6");
@@ -71,7 +71,7 @@ fn open_segments_are_kept_up_to_the_first_damage() {
 }
 
 #[test]
-fn an_open_segment_behind_a_deleted_file_is_moved_away() {
+fn an_open_segment_after_a_deleted_file_is_moved_away() {
     let beginning_at = |first, tail| {
         let dir = Built::founded().open(1, first..=8, tail);
         Disk.open(&dir.path().join("open-1")).unwrap().note_first_index(Index(first));
@@ -110,8 +110,8 @@ fn closed_segments_that_continue_the_snapshot_are_kept() {
 
 #[test]
 fn closed_segments_that_do_not_continue_the_snapshot_are_not_counted() {
-    let behind_a_gap = Built::new().closed(8, 9).snapshot(1, 6, 1).open(1, 10..=11, ZEROS);
-    assert_repair(behind_a_gap, "move open-1, move 8-9, keep 6");
+    let after_a_gap = Built::new().closed(8, 9).snapshot(1, 6, 1).open(1, 10..=11, ZEROS);
+    assert_repair(after_a_gap, "move open-1, move 8-9, keep 6");
     assert_repair(Built::new().closed(4, 9).snapshot(2, 6, 1).torn(1), "move open-1, move 4-9, keep 6");
     assert_repair(Built::new().closed(4, 6).snapshot(2, 6, 1).torn(1), "move open-1, keep 6");
     assert_repair(Built::new().closed(4, 5).snapshot(1, 6, 1).torn(1), "move open-1, keep 6");

@@ -212,7 +212,7 @@ fn read_entry_header(reader: &mut Reader) -> Result<(Term, Result<EntryKind, u8>
     Ok((term, kind, reader.u32()? as usize))
 }
 
-/// Content of a segment behind its last valid batch.
+/// Content of a segment after its last valid batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Tail {
     /// Nothing.
@@ -279,18 +279,18 @@ impl Segment {
         })
     }
 
-    /// Returns the offset of a valid batch behind the damaged one, if there is any. Our writer starts a batch
+    /// Returns the offset of a valid batch after the damaged one, if there is any. Our writer starts a batch
     /// only when the previous one is durable. So such a batch proves that the damaged one was durable, and
     /// that this is no torn write.
-    pub(super) fn batch_behind_fault(&self) -> Option<usize> {
-        self.search_behind_fault(SEARCH_BYTES_MAX)
+    pub(super) fn batch_after_fault(&self) -> Option<usize> {
+        self.search_after_fault(SEARCH_BYTES_MAX)
     }
 
-    fn search_behind_fault(&self, mut budget_bytes: usize) -> Option<usize> {
+    fn search_after_fault(&self, mut budget_bytes: usize) -> Option<usize> {
         let Tail::Fault { fault, .. } = &self.tail else { return None };
         let mut records = Vec::new();
         if let BatchFault::DataChecksum { end } = fault {
-            // The header is intact, so the next batch begins behind the payloads. The payloads may contain
+            // The header is intact, so the next batch begins after the payloads. The payloads may contain
             // anything, even the bytes of a batch.
             return read_batch(&self.bytes, *end, &mut records).ok().map(|_| *end);
         }
@@ -353,7 +353,7 @@ pub(super) fn latest_change(bytes: &Bytes, count: Option<u64>) -> LatestChange {
     if count.is_some_and(|count| count != found) { LatestChange::Unknown } else { latest }
 }
 
-/// Limit for the entry headers in the search for a valid batch behind a damaged one, in bytes. Only a payload
+/// Limit for the entry headers in the search for a valid batch after a damaged one, in bytes. Only a payload
 /// that was designed to slow down the search can reach it. The end of the segment then counts as a torn
 /// write.
 const SEARCH_BYTES_MAX: usize = 1 << 30;

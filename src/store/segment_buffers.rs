@@ -65,7 +65,7 @@ impl SegmentBuffers {
                 Err(error) => return Err(error),
             }
         }
-        // Behind the end of a file that has shrunk, the buffer has valid batches of another segment.
+        // Beyond the end of a file that has shrunk, the buffer has valid batches of another segment.
         Ok(Bytes::from_owner(Filled { blocks, spare: Arc::downgrade(&self.spare) }).slice(..filled))
     }
 }

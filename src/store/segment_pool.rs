@@ -417,8 +417,8 @@ impl Worker {
         let Ok(listing) = Listing::scan(&**fs, dir) else { return };
         let size = |name: String| fs.size(&dir.join(name)).unwrap_or(0);
         let last = listing.snapshots.last();
-        let is_behind = |closed: &&ClosedName| last.is_none_or(|last| closed.last > last.index);
-        let log: u64 = listing.closed.iter().filter(is_behind).map(|closed| size(closed.to_string())).sum();
+        let is_after = |closed: &&ClosedName| last.is_none_or(|last| closed.last > last.index);
+        let log: u64 = listing.closed.iter().filter(is_after).map(|closed| size(closed.to_string())).sum();
         let least = last.map_or(0, |last| size(last.to_string())) + SNAPSHOT_SPACE_LEFT;
         if (least..least + log + 2 * *segment_size as u64).contains(&free) {
             on_event(Event::SnapshotUrgent);
@@ -719,7 +719,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_behind_it_and_two_segments() {
+    fn a_snapshot_is_urgent_if_it_fits_but_not_with_the_log_after_it_and_two_segments() {
         let dir = tempfile::tempdir().unwrap();
         let fs = TestFs::new();
         let create = |name: &str, size| std::fs::write(dir.path().join(name), vec![1; size]).unwrap();

@@ -62,7 +62,7 @@ fn every_prefix_yields_the_batches_it_holds_whole() {
         assert_eq!(segment.used, offsets[whole], "prefix of {len} bytes");
         let at_boundary = len == offsets[whole];
         assert_eq!(segment.tail == Tail::EndOfFile, at_boundary, "prefix of {len} bytes");
-        assert_eq!(segment.batch_behind_fault(), None, "prefix of {len} bytes");
+        assert_eq!(segment.batch_after_fault(), None, "prefix of {len} bytes");
         let expected = [0, 1, 3][whole];
         assert_eq!(segment.into_entries().collect::<Vec<_>>(), all[..expected]);
     }
@@ -117,19 +117,19 @@ fn each_kind_of_damage_is_named() {
 }
 
 #[test]
-fn a_valid_batch_behind_a_damaged_one_is_found_wherever_the_damage_is() {
+fn a_valid_batch_after_a_damaged_one_is_found_wherever_the_damage_is() {
     let (bytes, offsets, _) = three_batches();
     for damaged in offsets[1]..offsets[2] {
         let mut bytes = bytes.clone();
         bytes[damaged] ^= 0x55;
         let segment = Segment::parse(bytes.into());
-        assert_eq!(segment.batch_behind_fault(), Some(offsets[2]), "byte {damaged} damaged");
+        assert_eq!(segment.batch_after_fault(), Some(offsets[2]), "byte {damaged} damaged");
     }
     // Damage in the last batch may be a torn write.
     for damaged in offsets[2]..bytes.len() {
         let mut bytes = bytes.clone();
         bytes[damaged] ^= 0x55;
-        assert_eq!(Segment::parse(bytes.into()).batch_behind_fault(), None, "byte {damaged} damaged");
+        assert_eq!(Segment::parse(bytes.into()).batch_after_fault(), None, "byte {damaged} damaged");
     }
 }
 
@@ -139,7 +139,7 @@ fn a_batch_inside_a_torn_payload_is_not_taken_for_one_of_the_log() {
     let (mut bytes, _) = segment(&[vec![entry(1, &inner[offsets[0]..])]]);
     let last = bytes.len() - 1;
     bytes[last] ^= 1;
-    assert_eq!(Segment::parse(bytes.into()).batch_behind_fault(), None);
+    assert_eq!(Segment::parse(bytes.into()).batch_after_fault(), None);
 }
 
 #[test]
@@ -182,26 +182,26 @@ fn with_damaged_header(payload: &[u8]) -> (Segment, usize) {
 }
 
 #[test]
-fn page_numbers_do_not_hide_the_batch_behind_a_damaged_one() {
+fn page_numbers_do_not_hide_the_batch_after_a_damaged_one() {
     let page_numbers = (100_000..101_000u64).flat_map(u64::to_le_bytes);
     let (segment, second) = with_damaged_header(&page_numbers.chain(vec![7; 2 << 20]).collect::<Vec<u8>>());
-    assert_eq!(segment.batch_behind_fault(), Some(second));
+    assert_eq!(segment.batch_after_fault(), Some(second));
 }
 
 #[test]
-fn the_search_behind_a_damaged_batch_has_a_limit() {
+fn the_search_after_a_damaged_batch_has_a_limit() {
     // Each word looks like the beginning of a batch with two barriers.
     let (segment, second) = with_damaged_header(&2u64.to_le_bytes().repeat(1000));
-    assert_eq!(segment.search_behind_fault(2020 * ENTRY_HEADER_SIZE), Some(second));
-    assert_eq!(segment.search_behind_fault(1980 * ENTRY_HEADER_SIZE), None);
+    assert_eq!(segment.search_after_fault(2020 * ENTRY_HEADER_SIZE), Some(second));
+    assert_eq!(segment.search_after_fault(1980 * ENTRY_HEADER_SIZE), None);
 }
 
 #[test]
-fn the_batch_behind_a_damaged_one_may_have_the_largest_number_of_entries() {
+fn the_batch_after_a_damaged_one_may_have_the_largest_number_of_entries() {
     let largest = vec![entry(1, &[]); BATCH_ENTRIES_MAX as usize];
     let (mut bytes, offsets) = segment(&[vec![entry(1, &[])], largest]);
     bytes[offsets[0]] ^= 1;
-    assert_eq!(Segment::parse(bytes.into()).batch_behind_fault(), Some(offsets[1]));
+    assert_eq!(Segment::parse(bytes.into()).batch_after_fault(), Some(offsets[1]));
 }
 
 proptest! {
@@ -220,7 +220,7 @@ proptest! {
     #[test]
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 8..400)) {
         let segment = Segment::parse(bytes.into());
-        segment.batch_behind_fault();
+        segment.batch_after_fault();
         prop_assert!(segment.into_entries().count() < 400);
     }
 }

@@ -81,7 +81,7 @@ fn encode_meta(point: &SnapshotPoint) -> Vec<u8> {
     out
 }
 
-/// Decodes a `.meta` file. Bytes behind the configuration are ignored.
+/// Decodes a `.meta` file. Bytes after the configuration are ignored.
 fn decode_meta(name: SnapshotName, bytes: Bytes) -> Result<SnapshotPoint, String> {
     let have = bytes.len();
     let short = |need: usize| move |_: Truncated| format!("short read: {have} bytes instead of {need}");

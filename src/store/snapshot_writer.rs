@@ -10,7 +10,7 @@
 //! **Space is freed in small steps.** A file system frees and discards the blocks of a removed file all at
 //! once, and writes of the log wait meanwhile.
 //!
-//! **On a full disk only the newest snapshot and the log behind it stay.** Usually more is kept, for servers
+//! **On a full disk only the newest snapshot and the log after it stay.** Usually more is kept, for servers
 //! that are behind. If that filled a disk, no entries could be written, there would be no next snapshot, and
 //! nothing would ever be removed. A disk that is only nearly full also keeps the log that a follower needs.
 
@@ -83,8 +83,8 @@ pub(super) struct SnapshotWriter {
     /// Free space in bytes when the last snapshot failed for lack of space; 0 if it failed for lack of
     /// descriptors or memory.
     pub(super) space_at_failure: Cell<Option<u64>>,
-    /// Index behind which a follower needs the log; `u64::MAX` if none does.
-    pub(super) needed_behind: Arc<AtomicU64>,
+    /// Index after which a follower needs the log; `u64::MAX` if none does.
+    pub(super) needed_after: Arc<AtomicU64>,
     /// Whether the disk is full, from [`Event::SpaceLow`] to [`Event::SpaceBack`].
     pub(super) is_full: Arc<AtomicBool>,
 }
@@ -169,7 +169,7 @@ impl SnapshotWriter {
             || self.fs.free_space(&self.dir).is_some_and(|free| free < needed)
     }
 
-    /// Removes everything but the newest snapshot and the log behind it, if the disk is still full.
+    /// Removes everything but the newest snapshot and the log after it, if the disk is still full.
     fn free_space(&self) {
         let newest =
             Listing::scan(&*self.fs, &self.dir).ok().and_then(|found| found.snapshots.last().copied());
@@ -179,7 +179,7 @@ impl SnapshotWriter {
         }
     }
 
-    /// Removes what is not needed any more behind the newest snapshot, which ends at `index`. This number of
+    /// Removes what is not needed any more after the newest snapshot, which ends at `index`. This number of
     /// snapshots stays, and `trailing` entries before the end of the newest one.
     fn remove_old_files(&self, index: Index, snapshots: usize, trailing: u64) {
         let names = self.names.lock();
@@ -223,7 +223,7 @@ impl SnapshotWriter {
         Ok(name)
     }
 
-    /// Lists the directory, and repeats this during a shortage. It is used where the result is needed because
+    /// Lists the directory, and retries this during a shortage. It is used where the result is needed because
     /// there is no way back.
     pub(super) fn scan_with_retry(&self) -> io::Result<Listing> {
         let mut shortages = Shortages::default();
@@ -272,7 +272,7 @@ impl SnapshotWriter {
 
     /// Removes the segments with only entries that need not be kept before the snapshot.
     fn remove_segments(&self, index: Index, trailing: u64) -> io::Result<()> {
-        let needed = self.needed_behind.load(Ordering::Relaxed).saturating_add(1);
+        let needed = self.needed_after.load(Ordering::Relaxed).saturating_add(1);
         let first_kept = match self.is_full.load(Ordering::Relaxed) {
             true => index.next(),
             false => Index((index.0 + 1).saturating_sub(trailing).min(needed)),

@@ -123,7 +123,7 @@ fn the_log_that_a_follower_needs_stays_however_few_entries_are_to_remain() {
     let dir = directory();
     let mut running = start(Arc::new(Disk), dir.path());
     for index in [10, 20, 30, 40] {
-        running.store.keep_log_behind((index < 40).then_some(Index(10)));
+        running.store.keep_log_after((index < 40).then_some(Index(10)));
         running.append_to(index);
         running.snapshot(index, 1);
         let kept = if index < 40 { 11 } else { 40 };
@@ -133,11 +133,11 @@ fn the_log_that_a_follower_needs_stays_however_few_entries_are_to_remain() {
 }
 
 #[test]
-fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_behind_it() {
+fn a_full_disk_keeps_only_the_newest_snapshot_and_the_log_after_it() {
     let dir = directory();
     let fs = TestFs::new();
     let mut running = start(Arc::new(fs.clone()), dir.path());
-    running.store.keep_log_behind(Some(Index(1)));
+    running.store.keep_log_after(Some(Index(1)));
     for index in [6, 12] {
         running.append_to(index);
         running.snapshot(index, 100);
@@ -174,7 +174,7 @@ fn a_nearly_full_disk_keeps_no_old_log_except_for_a_follower_that_needs_it() {
         let dir = directory();
         let fs = TestFs::new();
         let mut running = start(Arc::new(fs.clone()), dir.path());
-        running.store.keep_log_behind(needed);
+        running.store.keep_log_after(needed);
         running.append_to(9);
         fs.set_space(2 * SNAPSHOT_SPACE_LEFT);
         running.snapshot(9, 100);
@@ -216,7 +216,7 @@ fn a_snapshot_is_urgent_while_it_still_fits_on_a_disk_that_fills_up() {
 }
 
 #[test]
-fn a_snapshot_and_the_log_behind_it_are_loaded() {
+fn a_snapshot_and_the_log_after_it_are_loaded() {
     let dir = directory();
     let mut running = start(Arc::new(Disk), dir.path());
     running.append_to(10);
@@ -255,7 +255,7 @@ fn the_two_newest_snapshots_are_kept() {
 }
 
 #[test]
-fn segments_go_when_all_their_entries_are_behind_the_trailing_ones() {
+fn segments_go_when_all_their_entries_are_before_the_trailing_ones() {
     // Three entries fill a segment. A snapshot at 9 closes the current one, so the segments are 1-3, 4-6 and
     // 7-9.
     for (trailing, first_kept) in [(100, 1), (9, 1), (7, 1), (6, 4), (4, 4), (3, 7), (1, 7), (0, 10)] {
@@ -421,7 +421,7 @@ fn snapshot_writer(fs: &TestFs, dir: &Path) -> SnapshotWriter {
         on_event: Arc::new(Box::new(drop)),
         cancelled: Arc::default(),
         space_at_failure: Cell::new(None),
-        needed_behind: Arc::new(AtomicU64::new(u64::MAX)),
+        needed_after: Arc::new(AtomicU64::new(u64::MAX)),
         is_full: Arc::default(),
     }
 }
@@ -459,7 +459,7 @@ fn the_name_of_a_snapshot_has_the_milliseconds_of_the_monotonic_clock() {
 }
 
 #[test]
-fn a_listing_is_not_repeated_after_a_real_failure_or_when_the_node_stops() {
+fn a_listing_is_not_retried_after_a_real_failure_or_when_the_node_stops() {
     for (errno, is_cancelled) in [(Errno::IO, false), (Errno::MFILE, true)] {
         let fs = TestFs::new();
         let writer = snapshot_writer(&fs, Path::new("unused"));
@@ -471,7 +471,7 @@ fn a_listing_is_not_repeated_after_a_real_failure_or_when_the_node_stops() {
 
 #[test]
 fn the_first_segment_is_truncated_as_an_open_one_only_if_a_start_could_tell_where_it_begins() {
-    // The log begins at 1 without a snapshot, right behind the snapshot of entry 1, or before its end.
+    // The log begins at 1 without a snapshot, right after the snapshot of entry 1, or before its end.
     for (snapshot_after, first, is_opened) in [(None, 1, true), (Some(1), 2, true), (Some(3), 1, false)] {
         let dir = directory();
         let fs = TestFs::new();

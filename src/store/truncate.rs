@@ -63,7 +63,7 @@ pub(super) fn truncate(fs: &dyn Fs, dir: &Path, from: Index, segments: &SegmentP
             [_] => fs.remove(&path).and_then(|()| fs.sync_dir(dir)),
             _ => Ok(()),
         });
-        // After a part of the steps the truncation cannot be repeated.
+        // After a part of the steps the truncation cannot be retried.
         removed.map_err(|e| Error::Disk(describe("truncate the log in", dir, &e)))?;
     }
     Ok(())

@@ -4,20 +4,20 @@
 //!
 //! **One batch at a time.** A group is written as one batch of the segment format, or as several if it does
 //! not fit in the current segment. The next batch is written only when the previous one is durable. So a
-//! valid batch behind a damaged one proves that the damaged one was durable. If several batches were written
+//! valid batch after a damaged one proves that the damaged one was durable. If several batches were written
 //! at once, a power failure could leave the same picture with entries that were never acknowledged, and
 //! start-up could not distinguish damage from a torn write.
 //!
 //! **Direct I/O.** Whole blocks are written without the page cache (`O_DIRECT`, `RWF_DSYNC`). The first one
 //! contains the last durable bytes, which are written again with the same values; a kernel does the same with
 //! the blocks of its page cache. This is safe because a disk may tear a sector, but does not change bytes
-//! that are overwritten with the same value. Behind the new bytes the segment contains zeros, as readers
+//! that are overwritten with the same value. After the new bytes the segment contains zeros, as readers
 //! expect. On ext4, an append of two blocks into zeros takes 175 us, 66 us of them processor time; with the
 //! page cache and `fdatasync` it takes 208 us and 86 us (medians of interleaved runs on a virtual disk). File
 //! systems without direct I/O get ordinary writes of the same blocks.
 //!
 //! **Failures are final.** After a failed write or sync the content of the disk is unknown. Nothing is
-//! repeated or written after that, and all later requests are refused.
+//! retried or written after that, and all later requests are refused.
 //!
 //! **Shortages are not failures.** If a write fails for lack of space, file descriptors or memory, the
 //! durable content is known. The rest of the segment is filled with zeros again, and appends are dropped
@@ -179,7 +179,7 @@ impl Writer {
                     Err(error) if error.is_shortage() => return self.finish(),
                     served => served?,
                 }
-                // If the node stops, the installation may have been abandoned. Nothing may be written behind
+                // If the node stops, the installation may have been abandoned. Nothing may be written after
                 // it then.
                 if was_lent && self.queue.is_abandoned() {
                     return Ok(());
@@ -247,7 +247,7 @@ impl Writer {
         }
     }
 
-    /// Repeats a request that must not be dropped until there is enough space, descriptors and memory.
+    /// Retries a request that must not be dropped until there is enough space, descriptors and memory.
     fn retry(&mut self, mut action: impl FnMut(&mut Writer) -> Result<(), Error>) -> Result<(), Error> {
         let delay = Duration::from_millis(DISK_FULL_RETRY_MS);
         let mut shortages = Shortages::default();

@@ -18,7 +18,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 const SEGMENT_SIZE: usize = 4096;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Running store with its events.
 struct Running {
@@ -53,7 +53,7 @@ impl Running {
     /// Returns the next event about appends. Requests for a snapshot come from another thread at any time
     /// while the disk is full.
     fn wait(&self) -> Event {
-        let mut events = std::iter::from_fn(|| self.events.recv_timeout(PATIENCE).ok());
+        let mut events = std::iter::from_fn(|| self.events.recv_timeout(TIMEOUT).ok());
         events.find(|event| *event != Event::SnapshotUrgent).expect("an event")
     }
 
@@ -104,7 +104,7 @@ fn names(dir: &Path) -> BTreeSet<String> {
 fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(start.elapsed() < PATIENCE, "{what}");
+        assert!(start.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -694,7 +694,7 @@ fn a_stop_does_not_wait_for_space() {
         let store = running.store;
         let ended = *ended;
         std::thread::spawn(move || sender.send(ended(store)));
-        let error = answer.recv_timeout(PATIENCE).unwrap_or_else(|e| panic!("{what} holds up {end}: {e}"));
+        let error = answer.recv_timeout(TIMEOUT).unwrap_or_else(|e| panic!("{what} holds up {end}: {e}"));
         if let Some(error) = error {
             assert!(error.to_string().contains("close "), "{what}: {error}");
         }
@@ -764,14 +764,14 @@ fn a_truncation_needs_no_more_space_than_a_spare() {
     fs.free();
     running.store.resume();
     running.store.append(Index(2), vec![entry(20, 8)], Seq(7));
-    running.wait_patiently_for(7);
+    running.wait_long_for(7);
     drop(running);
     assert_eq!(load(dir.path()).entries, [entry(1, 8), entry(20, 8)]);
 }
 
 impl Running {
     /// Waits like [`Running::wait_for`], but ignores reports about space.
-    fn wait_patiently_for(&self, wanted: u64) {
+    fn wait_long_for(&self, wanted: u64) {
         while self.wait() != (Event::Persisted { seq: Seq(wanted) }) {}
     }
 }
@@ -847,7 +847,7 @@ fn a_busy_disk_thread_keeps_a_buffer_of_up_to_two_segments_or_a_huge_page() {
 }
 
 #[test]
-fn a_write_behind_the_first_block_repeats_only_the_last_one_and_can_be_undone() {
+fn a_write_after_the_first_block_rewrites_only_the_last_one_and_can_be_undone() {
     let dir = directory();
     let fs = TestFs::new();
     let mut writer = stepwise(&fs, dir.path(), 4 * BLOCK_SIZE).unwrap();

@@ -30,7 +30,7 @@ const DIGEST_PERIOD_ENTRIES: u64 = 4096;
 /// seconds. Servers are compared by them that are asked one after the other.
 const DIGESTS_KEPT: usize = 32;
 
-/// Number of log entries for which a database keeps the digest behind each of its transactions. A backup asks
+/// Number of log entries for which a database keeps the digest after each of its transactions. A backup asks
 /// for the one at its position, from which it can continue only while the log reaches back there: twice the
 /// usual length of the log.
 const RECENT_ENTRIES: u64 = 16_384;
@@ -114,7 +114,7 @@ impl Digest {
 
     fn set_page(&mut self, number: PageNumber, hash: u64) {
         let position = number as usize - 1;
-        // Pages behind the end may be in a transaction that has written them before it removed them.
+        // Pages beyond the end may be in a transaction that has written them before it removed them.
         if let Some(old) = self.hashes.get_mut(position) {
             let change = hash.wrapping_sub(std::mem::replace(old, hash));
             self.sum = self.sum.wrapping_add(part(position, change));
@@ -174,7 +174,7 @@ impl Image {
 }
 
 impl VfsDatabase {
-    /// Returns a committed entry behind which the database has not changed so far.
+    /// Returns a committed entry after which the database has not changed so far.
     pub fn changed_by(&self) -> u64 {
         let since = self.state.read().digest.since;
         since.unwrap_or_else(|| self.index.load(Ordering::Relaxed))
@@ -200,7 +200,7 @@ impl VfsDatabase {
         }
     }
 
-    /// Returns the digest that this database had behind the entry `index`, if it has changed since and the
+    /// Returns the digest that this database had after the entry `index`, if it has changed since and the
     /// digest is still known.
     pub fn past_digest(&self, index: u64) -> Option<u64> {
         let state = self.state.read();

@@ -174,7 +174,7 @@ unsafe extern "C" fn main_fetch(
     ffi::SQLITE_OK
 }
 
-/// Whether the bytes behind the page at this address are certain to be mapped. SQLite may read some of them
+/// Whether the bytes after the page at this address are certain to be mapped. SQLite may read some of them
 /// if the page is corrupt.
 fn has_slack(address: usize) -> bool {
     const SLACK_BYTES: usize = 256;

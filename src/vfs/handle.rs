@@ -180,7 +180,7 @@ impl MainHandle {
         self.state.lock().permit = permit;
     }
 
-    /// Returns a page of the main file, or `None` behind its end. Without a transaction, SQLite reads only
+    /// Returns a page of the main file, or `None` beyond its end. Without a transaction, SQLite reads only
     /// the header of the database.
     pub(super) fn page(&self, number: PageNumber) -> Result<Option<Content>, Error> {
         let handle = self.state.lock();

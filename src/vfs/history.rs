@@ -34,7 +34,7 @@ const FOLLOWED_CHECKS_MAX: u32 = 300;
 
 /// Transaction in a history.
 #[derive(Debug)]
-pub(super) struct Step {
+pub(super) struct PastTransaction {
     /// Index of its log entry.
     pub(super) index: u64,
     /// Digest of the database before it.
@@ -47,17 +47,17 @@ pub(super) struct Step {
     pub(super) replaced: Vec<Page>,
 }
 
-impl Step {
+impl PastTransaction {
     fn memory(&self) -> usize {
-        size_of::<Step>() + size_of_val(&self.numbers[..]) + self.replaced.len() * PAGE_SIZE
+        size_of::<PastTransaction>() + size_of_val(&self.numbers[..]) + self.replaced.len() * PAGE_SIZE
     }
 }
 
 /// History of one database.
 #[derive(Debug, Default)]
 struct History {
-    steps: VecDeque<Step>,
-    /// Size of the steps in bytes.
+    transactions: VecDeque<PastTransaction>,
+    /// Size of the transactions in bytes.
     memory: usize,
     clients: usize,
     /// Number of calls of [`Histories::expire`] for which the history stays without a client.
@@ -68,9 +68,9 @@ struct History {
 struct Recorded {
     /// Histories by the serial numbers of their databases.
     databases: HashMap<u64, History>,
-    /// Size and database of each history that has steps.
+    /// Size and database of each history that has transactions.
     by_size: BTreeSet<(usize, u64)>,
-    /// Size of all steps in bytes.
+    /// Size of all transactions in bytes.
     memory: usize,
 }
 
@@ -88,21 +88,21 @@ impl Recorded {
         Some(result)
     }
 
-    fn take_steps(&mut self, database: u64) -> VecDeque<Step> {
+    fn take_transactions(&mut self, database: u64) -> VecDeque<PastTransaction> {
         let take = |history: &mut History| {
             history.memory = 0;
-            std::mem::take(&mut history.steps)
+            std::mem::take(&mut history.transactions)
         };
         self.change(database, take).unwrap_or_default()
     }
 
-    /// Takes the oldest step of the largest history.
-    fn make_room(&mut self) -> Option<Step> {
+    /// Takes the oldest transaction of the largest history.
+    fn make_room(&mut self) -> Option<PastTransaction> {
         let (_, largest) = *self.by_size.last()?;
         self.change(largest, |history| {
-            let step = history.steps.pop_front()?;
-            history.memory -= step.memory();
-            Some(step)
+            let transaction = history.transactions.pop_front()?;
+            history.memory -= transaction.memory();
+            Some(transaction)
         })?
     }
 }
@@ -157,7 +157,7 @@ impl Histories {
         }
         let mut unused = Vec::new();
         for database in ended {
-            unused.push(recorded.take_steps(database));
+            unused.push(recorded.take_transactions(database));
             recorded.databases.remove(&database);
         }
         self.is_used.store(!recorded.databases.is_empty(), Ordering::Release);
@@ -197,14 +197,19 @@ impl Histories {
     /// Adds a transaction. Returns those that do not fit into `limit` bytes, which the caller must drop after
     /// it has released all locks.
     #[must_use]
-    pub(super) fn add(&self, database: u64, step: Step, limit: usize) -> VecDeque<Step> {
+    pub(super) fn add(
+        &self,
+        database: u64,
+        transaction: PastTransaction,
+        limit: usize,
+    ) -> VecDeque<PastTransaction> {
         let recorded = &mut *self.recorded.write();
-        if step.memory() > limit {
-            return recorded.take_steps(database);
+        if transaction.memory() > limit {
+            return recorded.take_transactions(database);
         }
         recorded.change(database, |history| {
-            history.memory += step.memory();
-            history.steps.push_back(step);
+            history.memory += transaction.memory();
+            history.transactions.push_back(transaction);
         });
         std::iter::from_fn(|| if recorded.memory > limit { recorded.make_room() } else { None }).collect()
     }
@@ -212,23 +217,27 @@ impl Histories {
     /// Empties a history, because its database has changed in a way that is not recorded. The caller must
     /// drop the result after it has released all locks.
     #[must_use]
-    pub(super) fn interrupt(&self, database: u64) -> VecDeque<Step> {
-        if self.records(database) { self.recorded.write().take_steps(database) } else { VecDeque::new() }
+    pub(super) fn interrupt(&self, database: u64) -> VecDeque<PastTransaction> {
+        if self.records(database) {
+            self.recorded.write().take_transactions(database)
+        } else {
+            VecDeque::new()
+        }
     }
 
-    /// Calls `visit` for each transaction behind a version, oldest first, until it returns false. Returns the
+    /// Calls `visit` for each transaction after a version, oldest first, until it returns false. Returns the
     /// size of the database at that version, or `None` if the history does not have it.
     pub(super) fn visit_since(
         &self,
         database: u64,
         (index, digest): (u64, u64),
-        visit: impl FnMut(&Step) -> bool,
+        visit: impl FnMut(&PastTransaction) -> bool,
     ) -> Option<u32> {
         let recorded = self.recorded.read();
-        let steps = &recorded.databases.get(&database)?.steps;
-        let first = steps.partition_point(|step| step.index <= index);
-        let size = steps.get(first).filter(|step| step.digest == digest)?.size;
-        steps.range(first..).all(visit);
+        let transactions = &recorded.databases.get(&database)?.transactions;
+        let first = transactions.partition_point(|transaction| transaction.index <= index);
+        let size = transactions.get(first).filter(|transaction| transaction.digest == digest)?.size;
+        transactions.range(first..).all(visit);
         Some(size)
     }
 }
@@ -240,10 +249,10 @@ mod tests {
 
     const LIMIT: usize = 10 * PAGE_SIZE;
 
-    fn step(index: u64, pages: u32) -> Step {
+    fn transaction(index: u64, pages: u32) -> PastTransaction {
         let numbers = (1..=pages).collect();
         let replaced = vec![zeros(); pages as usize];
-        Step { index, digest: index * 10, size: pages, numbers, replaced }
+        PastTransaction { index, digest: index * 10, size: pages, numbers, replaced }
     }
 
     /// Whether a history has the version before the entry `index`.
@@ -256,7 +265,7 @@ mod tests {
         let histories = Arc::<Histories>::default();
         let _clients = [1, 2].map(|database| histories.add_client(database));
         let add = |database, index| {
-            drop(histories.add(database, step(index, 1), LIMIT));
+            drop(histories.add(database, transaction(index, 1), LIMIT));
             assert!(histories.memory() <= LIMIT);
         };
         let kept = |database| (1..200).filter(|index| has(&histories, database, *index)).collect::<Vec<_>>();
@@ -271,7 +280,7 @@ mod tests {
     fn a_followed_history_needs_no_client_and_ends_long_after_its_last_transaction() {
         let histories = Arc::<Histories>::default();
         histories.follow(1);
-        drop(histories.add(1, step(1, 1), LIMIT));
+        drop(histories.add(1, transaction(1, 1), LIMIT));
         assert!(!histories.has_clients(1));
         drop(histories.add_client(1));
         (0..FOLLOWED_CHECKS_MAX).for_each(|_| histories.expire());
@@ -285,7 +294,7 @@ mod tests {
         let histories = Arc::<Histories>::default();
         let _clients = [1, 2].map(|database| histories.add_client(database));
         for (database, index, pages) in [(1, 1, 1), (2, 2, 1), (1, 3, 11)] {
-            drop(histories.add(database, step(index, pages), LIMIT));
+            drop(histories.add(database, transaction(index, pages), LIMIT));
         }
         assert!(!has(&histories, 1, 1) && !has(&histories, 1, 3) && has(&histories, 2, 2));
         assert_eq!(histories.memory(), histories.usage(2).1);
@@ -295,7 +304,7 @@ mod tests {
     fn a_history_ends_a_while_after_its_last_client() {
         let histories = Arc::<Histories>::default();
         let client = histories.add_client(1);
-        drop(histories.add(1, step(1, 1), LIMIT));
+        drop(histories.add(1, transaction(1, 1), LIMIT));
         (0..2 * IDLE_CHECKS_MAX).for_each(|_| histories.expire());
         drop(client);
         (0..IDLE_CHECKS_MAX).for_each(|_| histories.expire());

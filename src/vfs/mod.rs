@@ -307,7 +307,7 @@ impl VfsConnection {
 
     /// Allows a read transaction in the committed view to become a write transaction. This succeeds if the
     /// pipeline is empty at that moment; otherwise SQLite returns `SQLITE_BUSY`, and the statement can be
-    /// repeated when the pipeline is empty. The permission ends with the transaction or with
+    /// retried when the pipeline is empty. The permission ends with the transaction or with
     /// [`VfsConnection::revoke_permit`].
     pub fn grant_permit(&self) {
         let _guard = self.sqlite.enter();

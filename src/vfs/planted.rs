@@ -44,8 +44,8 @@ defects! {
     RestoreUnderReaders,
     /// Commits of page clients are accepted on an old version.
     CommitIgnoresVersion,
-    /// Commits of page clients are executed again when they are repeated.
-    CommitIgnoresRepetition,
+    /// Commits of page clients are executed again when they are retried.
+    CommitIgnoresRetry,
     /// A follower lets its readers begin when the leader has answered, before it has applied that index.
     ReadBeforeIndexIsApplied,
     /// A follower counts the age of its copy from the answer of the leader instead of its own question.

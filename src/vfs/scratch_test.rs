@@ -176,7 +176,7 @@ fn space_returns_when_many_slots_are_free_and_the_pages_between_them_stay() {
             byte[0]
         })
     };
-    // Slots behind the end of the file stand for many that were written and freed.
+    // Slots beyond the end of the file stand for many that were written and freed.
     file.slots.lock().free.extend((100..).take(SCRATCH_PAGES_FREE - 4));
     pages.retain(|page| ![1, 2, 5].contains(&page.load()[0]));
     assert!(!is_woken(&vfs));

@@ -278,7 +278,7 @@ impl DatabaseState {
         unused
     }
 
-    /// Adds the frames behind the speculative view to the pipeline, as one transaction.
+    /// Adds the frames after the speculative view to the pipeline, as one transaction.
     fn add_speculative(&mut self, result: Revision) -> &mut Speculative {
         let frames = result.last_frame - self.revision_of(View::Speculative).last_frame;
         let id = TransactionId(self.next_transaction);
@@ -312,7 +312,7 @@ impl DatabaseState {
         self.wal.truncate(kept.last_frame)
     }
 
-    /// Adds the pages of a transaction behind the committed frames. Returns the revision that they form.
+    /// Adds the pages of a transaction after the committed frames. Returns the revision that they form.
     fn add_frames(&mut self, pages: &[(PageNumber, PageRef)]) -> Revision {
         for (number, page) in pages {
             self.wal.push(*number, PageRef::clone(page));

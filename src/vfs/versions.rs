@@ -11,7 +11,7 @@ use crate::config::PAGE_SIZE;
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::digest_of_first_page;
-use super::history::{HistoryClient, Step, size_limit};
+use super::history::{HistoryClient, PastTransaction, size_limit};
 use super::pages::{PageNumber, empty_database, zeros};
 use super::scratch::Page;
 
@@ -82,9 +82,9 @@ impl VfsDatabase {
             return (head, Some(numbers));
         }
         let mut fits = true;
-        let found = self.histories.visit_since(self.serial, (index, digest), |step| {
-            fits = numbers.len() + step.numbers.len() <= CHANGED_PAGES_MAX;
-            numbers.extend(step.numbers.iter().take_while(|number| fits && **number <= head.size));
+        let found = self.histories.visit_since(self.serial, (index, digest), |past| {
+            fits = numbers.len() + past.numbers.len() <= CHANGED_PAGES_MAX;
+            numbers.extend(past.numbers.iter().take_while(|number| fits && **number <= head.size));
             fits
         });
         drop(state);
@@ -105,9 +105,9 @@ impl VfsDatabase {
         let head = self.head_of(&state);
         let size = match head.digest == digest {
             true => head.size,
-            false => self.histories.visit_since(self.serial, (index, digest), |step| {
-                let start = step.numbers.partition_point(|number| *number < first.max(1));
-                for (number, page) in step.numbers[start..].iter().zip(step.replaced.iter().skip(start)) {
+            false => self.histories.visit_since(self.serial, (index, digest), |past| {
+                let start = past.numbers.partition_point(|number| *number < first.max(1));
+                for (number, page) in past.numbers[start..].iter().zip(past.replaced.iter().skip(start)) {
                     let Some(place) = pages.get_mut((number - first.max(1)) as usize) else { break };
                     place.get_or_insert_with(|| page.clone());
                 }
@@ -127,7 +127,7 @@ impl VfsDatabase {
         last: u32,
         size: u32,
         deletes: bool,
-    ) -> VecDeque<Step> {
+    ) -> VecDeque<PastTransaction> {
         if !self.histories.records(self.serial) {
             return VecDeque::new();
         }
@@ -147,8 +147,8 @@ impl VfsDatabase {
             false => vec![ABSENT.clone(); old.len()],
         };
         let index = self.index.load(Ordering::Relaxed);
-        let step = Step { index, digest: before.digest, size: before.size, numbers, replaced };
-        self.histories.add(self.serial, step, limit)
+        let past = PastTransaction { index, digest: before.digest, size: before.size, numbers, replaced };
+        self.histories.add(self.serial, past, limit)
     }
 }
 

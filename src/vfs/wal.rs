@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_write_behind_the_last_frame_extends_the_wal() {
+    fn only_a_write_after_the_last_frame_extends_the_wal() {
         let mut wal = Wal::default();
         append(&mut wal, 1, 7, 1, 0).unwrap();
         let offsets = [0, frame_offset(1), frame_offset(1) + 24, frame_offset(2)];

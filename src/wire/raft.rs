@@ -11,7 +11,7 @@
 //!    40 n times { u64 term | u8 kind | 3 unused | u32 size } | 40+16n stamp
 //!    payload: the entries without gaps; every size is a multiple of 8
 //!    kind: 1 command, 2 barrier, 3 change of the configuration
-//!    stamp: bits 0 to 47 number; bits 48 to 63 are 0xd91e, or 0xd91f if entries behind the message are
+//!    stamp: bits 0 to 47 number; bits 48 to 63 are 0xd91e, or 0xd91f if entries after the message are
 //!    committed; earlier releases send them as 0
 //! 2  0 term | 8 rejected index | 16 last index | 24 features, absent from old servers
 //!    features: 0 from C; bits 0 to 47 number of the stamp, 48 to 55 promised lease in milliseconds (0 from

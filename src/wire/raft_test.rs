@@ -82,7 +82,7 @@ fn snapshot(data: &'static [u8]) -> InstallSnapshot {
 }
 
 #[test]
-fn the_stamp_is_the_word_behind_the_entries() {
+fn the_stamp_is_the_word_after_the_entries() {
     let entry = Entry { term: Term(2), kind: EntryKind::Barrier, payload: Bytes::from_static(&[0; 8]) };
     let encoded = encode(Message::AppendEntries(append(vec![entry])));
     let expected = words(&[1, 64, 2, 0x76, 1, 0x75, 1, 2, 2 | 8 << 32, 0x0102]);

@@ -7,7 +7,7 @@
 //! | the name | the caller waits | and otherwise gets |
 //! |---|---|---|
 //! | has no result yet | until its own limit | an error that names the lookup |
-//! | has a result that came quickly | [`PATIENCE`] | that result |
+//! | has a result that came quickly | [`REFRESH_WAIT`] | that result |
 //! | has a result that came slowly | not at all | that result |
 //!
 //! A failure keeps the last addresses, unless it says that the name does not exist: then another machine may
@@ -28,7 +28,7 @@ use crate::config::NAME_LOOKUP_TIMEOUT_MS;
 use crate::host;
 
 /// Time for which a lookup is awaited although an earlier result exists.
-const PATIENCE: Duration = Duration::from_millis(200);
+const REFRESH_WAIT: Duration = Duration::from_millis(200);
 /// Longest wait for the first result of a name, from the beginning of its lookup.
 pub const LOOKUP_TIMEOUT: Duration = Duration::from_millis(NAME_LOOKUP_TIMEOUT_MS);
 /// Number of lookups at a time. Further names wait for their turn.
@@ -119,7 +119,7 @@ struct Names {
 struct Name {
     /// Result for callers. `None` until the first lookup has ended.
     outcome: Option<Outcome>,
-    /// Whether the last lookup has taken longer than [`PATIENCE`].
+    /// Whether the last lookup has taken longer than [`REFRESH_WAIT`].
     is_slow: bool,
     used_at: Instant,
     lookup: Option<Lookup>,
@@ -181,12 +181,12 @@ impl Resolver {
         let is_new = name.lookup.is_none();
         let new = || Lookup { begun_at: Instant::now(), has_thread: false, ended: Arc::default() };
         let lookup = name.lookup.get_or_insert_with(new);
-        let patience = match name.outcome {
+        let max_wait = match name.outcome {
             None => LOOKUP_TIMEOUT,
             Some(_) if name.is_slow => Duration::ZERO,
-            Some(_) => PATIENCE,
+            Some(_) => REFRESH_WAIT,
         };
-        let limit = limit.min(patience.saturating_sub(lookup.begun_at.elapsed()));
+        let limit = limit.min(max_wait.saturating_sub(lookup.begun_at.elapsed()));
         let wait = Wait { ended: lookup.ended.clone(), limit };
         if is_new && needs_thread {
             let thread = std::thread::Builder::new().name("dqlite/lookup".into());
@@ -255,7 +255,7 @@ impl Names {
     fn end(&mut self, host: &str, outcome: Outcome) -> Option<Arc<Notify>> {
         let name = self.by_host.get_mut(host)?;
         let lookup = name.lookup.take()?;
-        name.is_slow = lookup.begun_at.elapsed() > PATIENCE;
+        name.is_slow = lookup.begun_at.elapsed() > REFRESH_WAIT;
         if !matches!((&name.outcome, &outcome), (Some(Ok(_)), Err(Failure { is_definite: false, .. }))) {
             name.outcome = Some(outcome);
         }

@@ -72,7 +72,7 @@ fn a_late_result_is_kept_and_serves_while_the_next_lookup_hangs() {
 #[test]
 fn a_slow_name_is_not_awaited_again() {
     let zone = Zone::new("slow");
-    zone.get("db.slow:1", 2 * PATIENCE);
+    zone.get("db.slow:1", 2 * REFRESH_WAIT);
     zone.answer(at(1));
     assert_eq!(zone.resolver.begin("db.slow", LONG).unwrap().limit, Duration::ZERO);
 }

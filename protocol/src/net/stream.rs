@@ -488,7 +488,7 @@ mod tests {
     use std::time::Duration;
 
     /// Longest wait for an event that must happen.
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn pair() -> (Stream, Other) {
         let (own, other) = Other::pair().unwrap();
@@ -498,7 +498,7 @@ mod tests {
 
     async fn read(stream: &Stream) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(64);
-        tokio::time::timeout(PATIENCE, stream.readable()).await.expect("it is readable").unwrap();
+        tokio::time::timeout(TIMEOUT, stream.readable()).await.expect("it is readable").unwrap();
         stream.try_read_all(&mut (&mut bytes).limit(64)).unwrap();
         bytes
     }

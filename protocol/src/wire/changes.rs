@@ -12,7 +12,7 @@
 //! change     u64 index, u64 term, u64 time in ms since 1970, u64 p, p x u64 page number, p x page
 //! ```
 //!
-//! With index 0, the client has nothing. The response is then FILES with a copy of the database, behind a
+//! With index 0, the client has nothing. The response is then FILES with a copy of the database, after a
 //! file of 16 bytes that contains index and term. Any node sends the state that it has. But if the wait is
 //! not 0, only the leader answers, after it has confirmed that its state is the newest one.
 //!
@@ -22,7 +22,7 @@
 //! ```text
 //! request    u64 format              [`DIGEST_FORMAT`](super::request::DIGEST_FORMAT)
 //!            u64 index, text database
-//! response   u64 digest              of the database behind this entry, as in `dqlite_digests`
+//! response   u64 digest              of the database after this entry, as in `dqlite_digests`
 //!            u64 known               0 if the server has forgotten it, or if it is the current digest
 //! ```
 
@@ -83,7 +83,7 @@ pub struct Change {
 
 impl Change {
     /// Returns the new size of the database in pages; `None` if the transaction has not changed it. Pages
-    /// behind it do not exist any more.
+    /// after it do not exist any more.
     pub fn database_size(&self) -> Option<u32> {
         let (_, page1) = self.pages.iter().rev().find(|(number, _)| *number == 1)?;
         let size = page1.get(28..32)?.first_chunk().map(|size| u32::from_be_bytes(*size))?;

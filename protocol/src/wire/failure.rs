@@ -1,7 +1,7 @@
 //! Failures that the server itself returns, each with its code and its exact text, because clients compare
 //! both. Failures from SQLite carry SQLite's extended code and message and are not listed here.
 //!
-//! Juju, LXD and Incus repeat a transaction only if the text of its failure contains "database is locked". So
+//! Juju, LXD and Incus retry a transaction only if the text of its failure contains "database is locked". So
 //! the text of every failure with `SQLITE_BUSY` begins with these words. The compiler checks the list, and
 //! [`with_required_words`] adds them to the texts of SQLite.
 
@@ -166,7 +166,7 @@ failures! {
     /// DUMP of a database that this node does not have. Clients compare the text, so its grammatical error
     /// stays.
     NO_SUCH_DATABASE = CODE_NOT_FOUND, "database does not exists";
-    /// CHANGES behind a position that the log of this node does not have: it is older than the log, or
+    /// CHANGES after a position that the log of this node does not have: it is older than the log, or
     /// belongs to another history. Clients compare code and text.
     POSITION_UNKNOWN = NOTFOUND, "the log does not have this position any more: take a new copy";
     /// Request for which the certificate of the client has no rights.
@@ -176,7 +176,7 @@ failures! {
     /// Statement or pragma that may write, after LOCAL.
     COPY_IS_READ_ONLY = READONLY, "this connection reads the copy of a node and cannot write: \
         write without a read mode or a greatest age";
-    /// Read of a greatest age on a node whose copy may be older, and that gets no answer from a leader.
+    /// Read of a maximum staleness on a node whose copy may be older, and that gets no answer from a leader.
     COPY_UNCONFIRMED = CODE_NOT_LEADER, "no leader confirms that the copy of this node is new enough: \
         try another node, or accept any age";
     /// Read on a node that lacks entries which it knows to be needed.
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn every_busy_text_of_sqlite_gets_the_words_for_which_programs_repeat_a_transaction() {
+    fn every_busy_text_of_sqlite_gets_the_words_for_which_programs_retry_a_transaction() {
         let sent = |code, text: &str| with_required_words(code, text.to_owned());
         for code in [5, 261, 517] {
             assert_eq!(sent(code, "cannot open savepoint"), "database is locked: cannot open savepoint");

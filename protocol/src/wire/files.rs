@@ -40,7 +40,7 @@ pub struct FilesDecoder {
 }
 
 impl FilesDecoder {
-    /// Returns a decoder for the body behind this header, or `None` if it is another response.
+    /// Returns a decoder for the body after this header, or `None` if it is another response.
     pub fn new(header: Header) -> Option<FilesDecoder> {
         let size = header.body_size();
         let is_files = header.kind == ResponseType::Files as u8;

@@ -35,7 +35,7 @@ const ROWS_BITS: u32 = 48;
 pub struct Tracking {
     /// Id from which the requests of the connection are counted, or 0 if the connection cannot write.
     pub first_id: u64,
-    /// Index of a committed entry. The entries of later requests are behind it.
+    /// Index of a committed entry. The entries of later requests are after it.
     pub index: u64,
 }
 

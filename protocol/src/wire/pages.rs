@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! request 16     u64 format, text name, and then
-//!   "version\0"  version held, u64 greatest age in milliseconds
+//!   "version\0"  version held, u64 maximum staleness in milliseconds
 //!   "watch\0.."  version held
 //!   "readpage"   version, u32 first page, u32 count
 //!   "lockpage"   version held, u64 microseconds to wait
@@ -59,7 +59,7 @@ pub const LOCK_BYTE_PAGE: u32 = (1 << 30) / PAGE_SIZE as u32 + 1;
 /// State of a database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Version {
-    /// Index of a log entry behind which the database had this state.
+    /// Index of a log entry after which the database had this state.
     pub index: u64,
     /// Digest of the content. Equal digests mean equal pages, but not that nothing was committed in between.
     pub digest: u64,
@@ -95,7 +95,7 @@ pub enum Operation {
     Version {
         /// Version of the pages that the client has.
         held: Version,
-        /// Greatest age of the answer that the client accepts, in milliseconds.
+        /// Maximum staleness of the answer that the client accepts, in milliseconds.
         max_age_ms: u64,
     },
     /// WATCH, which is VERSION with a read lease.
@@ -131,7 +131,7 @@ pub enum Operation {
 pub struct Commit {
     /// Version that the transaction has read.
     pub base: Version,
-    /// Random number other than 0, by which the leader recognises a repetition.
+    /// Random number other than 0, by which the leader recognises a retry.
     pub id: u64,
     /// Size of the database after the transaction, in pages.
     pub size: u32,
@@ -148,7 +148,7 @@ impl Commit {
     }
 
     /// Appends the frame of this request up to its images, and ignores [`Commit::images`]. The caller sends
-    /// one image for each number behind it, and so need not copy them. It adds them to the checksum, which it
+    /// one image for each number after it, and so need not copy them. It adds them to the checksum, which it
     /// sends last.
     pub fn encode_head(&self, name: &[u8], out: &mut BytesMut) -> Result<Checksum, TooLarge> {
         let count = self.numbers.len();
@@ -246,7 +246,7 @@ impl PageRequest {
         }
     }
 
-    /// Decodes the body behind the format of CLUSTER. Returns `None` if the format is none of a page client.
+    /// Decodes the body after the format of CLUSTER. Returns `None` if the format is none of a page client.
     pub(super) fn decode(format: u64, body: &mut Reader) -> Result<Option<PageRequest>, Truncated> {
         let operation: fn(&mut Reader) -> Result<Operation, Truncated> = match format {
             VERSION_FORMAT => |b| Ok(Operation::Version { held: Version::decode(b)?, max_age_ms: b.u64()? }),
@@ -268,7 +268,7 @@ impl PageRequest {
 pub enum Changed {
     /// Any page may differ, and the two versions may belong to different histories.
     All,
-    /// At most these pages differ, in ascending order, and those behind the end of the newer version.
+    /// At most these pages differ, in ascending order, and those beyond the end of the newer version.
     Pages(Vec<u32>),
 }
 
@@ -323,8 +323,8 @@ impl Current {
 pub struct Committed {
     /// Index of the log entry with the transaction.
     pub index: u64,
-    /// Digest of the database behind that entry. The leader may have forgotten it if the request is a
-    /// repetition.
+    /// Digest of the database after that entry. The leader may have forgotten it if the request is a
+    /// retry.
     pub digest: Option<u64>,
 }
 
@@ -459,7 +459,7 @@ mod tests {
                 let Some(body) = bytes[HEADER_SIZE..].get(..header.body_size() as usize) else { continue };
                 let decoded = Request::decode(header, Bytes::copy_from_slice(body));
                 assert!(!matches!(decoded, Ok(Request::Pages(_))), "{position}");
-                // Behind the format, the frame is still known to be a COMMIT.
+                // After the format, the frame is still known to be a COMMIT.
                 assert!(position < 16 || matches!(decoded, Err(DecodeError::DamagedCommit)), "{position}");
             }
         }

@@ -1,11 +1,11 @@
-//! Requests with which a client reads the copy of any node, and with which that node asks its leader. All are
-//! formats of CLUSTER.
+//! Requests for follower reads, with which a client reads the copy of any node, and with which that node asks
+//! its leader. All are formats of CLUSTER.
 //!
 //! ```text
-//! LOCAL        u64 "local", u64 greatest age ms, u64 seen index, text name     response EMPTY
-//! AGE          u64 "maxage", u64 greatest age ms, u64 seen index               no response
+//! LOCAL        u64 "local", u64 max staleness ms, u64 seen index, text name    response EMPTY
+//! AGE          u64 "maxage", u64 max staleness ms, u64 seen index              no response
 //! INDEX        u64 "index", u64 id of the asker, u64 id of its leader
-//! 150 SEEN     u64 index, u64 flags: 1 the seen index of the client is behind the end of the log
+//! 150 SEEN     u64 index, u64 flags: 1 the seen index of the client is beyond the end of the log
 //! 151 INDEX    u64 index, u64 term, u64 flags: 1 the leader has a lease
 //! ```
 //!
@@ -28,7 +28,7 @@ pub const AGE_FORMAT: u64 = 0x6d61_7861_6765_0000;
 /// Format of CLUSTER that makes it the request INDEX: "index" in ASCII.
 pub const INDEX_FORMAT: u64 = 0x696e_6465_7800_0000;
 
-/// Greatest age of a reader that accepts every committed state.
+/// Maximum staleness of a reader that accepts every committed state.
 pub const ANY_AGE: u64 = u64::MAX;
 
 /// Oldest state that a reader accepts.
@@ -76,7 +76,7 @@ impl ReadRequest {
         }
     }
 
-    /// Decodes the body behind one of the three formats.
+    /// Decodes the body after one of the three formats.
     pub(super) fn decode(format: u64, body: &mut Reader) -> Result<ReadRequest, Truncated> {
         let first = body.u64()?;
         let second = body.u64()?;
@@ -92,7 +92,7 @@ impl ReadRequest {
 /// Response SEEN.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Seen {
-    /// Committed entry behind which the database has not changed, as far as the connection has shown it.
+    /// Committed entry after which the database has not changed, as far as the connection has shown it.
     pub index: u64,
     /// Whether a leader has said, since the last LOCAL or AGE, that its seen index does not exist.
     pub is_lowered: bool,

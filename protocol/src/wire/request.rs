@@ -250,7 +250,7 @@ pub enum Request {
     },
     /// CLUSTER with [`DIGEST_FORMAT`].
     Digest {
-        /// Entry of the log behind which the database had the digest.
+        /// Entry of the log after which the database had the digest.
         index: u64,
         /// Name of the database.
         name: Bytes,
@@ -344,7 +344,7 @@ pub enum DecodeError {
     /// Body that ends before its last field, or text without an end.
     #[error("malformed request body: {0}")]
     Malformed(#[from] Truncated),
-    /// COMMIT of a page client with a wrong checksum. The bytes behind it may be no request.
+    /// COMMIT of a page client with a wrong checksum. The bytes after it may be no request.
     #[error("the checksum of a commit is wrong")]
     DamagedCommit,
 }
@@ -611,7 +611,9 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
 }
 
 fn decode_statement(schema: Schema, body: &mut Reader) -> Result<Statement, Truncated> {
-    Ok(Statement { db: body.u32()?, statement: body.u32()?, schema, params: Params::decode(schema, body)? })
+    let db = body.u32()?;
+    let statement = body.u32()?;
+    Ok(Statement { db, statement, schema, params: Params::decode(schema, body)? })
 }
 
 fn decode_sql(
@@ -619,7 +621,9 @@ fn decode_sql(
     body: &mut Reader,
     text: impl Fn(&mut Reader) -> Result<Bytes, Truncated>,
 ) -> Result<Sql, Truncated> {
-    Ok(Sql { db: body.u64()?, sql: text(body)?, schema, params: Params::decode(schema, body)? })
+    let db = body.u64()?;
+    let sql = text(body)?;
+    Ok(Sql { db, sql, schema, params: Params::decode(schema, body)? })
 }
 
 fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {

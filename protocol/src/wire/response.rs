@@ -430,12 +430,12 @@ fn decode_failure(body: &mut Reader) -> Result<(u64, Bytes), Truncated> {
     let whole = body.clone();
     let failure = (body.u64()?, body.text()?);
     let is_clean = body.remaining() == 0;
-    Ok(if is_clean { failure } else { decode_failure_behind_rows(whole).unwrap_or(failure) })
+    Ok(if is_clean { failure } else { decode_failure_after_rows(whole).unwrap_or(failure) })
 }
 
 /// Decodes a FAILURE in the middle of a result of C dqlite. Its body begins with the column names and rows of
 /// the frame that was not completed.
-fn decode_failure_behind_rows(mut body: Reader) -> Option<(u64, Bytes)> {
+fn decode_failure_after_rows(mut body: Reader) -> Option<(u64, Bytes)> {
     let columns = decode_count(8, &mut body).ok()?;
     for _ in 0..columns {
         body.text().ok()?;

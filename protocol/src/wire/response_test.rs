@@ -97,7 +97,7 @@ fn recorded_responses_are_reproduced() {
 }
 
 #[test]
-fn files_are_streamed_behind_a_header_that_counts_all_of_them() {
+fn files_are_streamed_after_a_header_that_counts_all_of_them() {
     let files = [FileEntry { name: b"dump.db", size: 8192 }, FileEntry { name: b"dump.db-wal", size: 0 }];
     let contents = [vec![7; 8192], vec![]];
     let frame = encoded(|out| {
@@ -207,7 +207,7 @@ proptest::proptest! {
 }
 
 #[test]
-fn a_failure_of_c_behind_rows_has_its_own_code_and_text() {
+fn a_failure_of_c_after_rows_has_its_own_code_and_text() {
     let integer = |out: &mut BytesMut| {
         out.put_u64_le(1);
         out.put_u64_le(7);

@@ -160,11 +160,11 @@ fn marker(word: [u8; 8]) -> Option<RowsEnd> {
 fn size_of_equal_names(body: &[u8], names: &[Bytes]) -> Option<usize> {
     let mut rest = body.strip_prefix(&(names.len() as u64).to_le_bytes())?;
     for name in names {
-        let (text, behind) = rest.split_at_checked(pad8(name.len() + 1))?;
+        let (text, tail) = rest.split_at_checked(pad8(name.len() + 1))?;
         if text.strip_prefix(&name[..])?.first() != Some(&0) {
             return None;
         }
-        rest = behind;
+        rest = tail;
     }
     Some(body.len() - rest.len())
 }

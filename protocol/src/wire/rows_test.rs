@@ -108,7 +108,7 @@ fn a_row_that_does_not_fit_is_refused_and_leaves_what_was_before_it() {
 }
 
 #[test]
-fn a_large_frame_stands_behind_what_was_before_it() {
+fn a_large_frame_follows_what_was_before_it() {
     let blob = vec![7; 2 * LARGE_ALLOCATION];
     for before in [&b""[..], b"earlier!"] {
         let mut frame = RowsFrame::begin(BytesMut::from(before), ["v"]);

@@ -111,7 +111,7 @@ impl DatabaseConnection {
     /// Returns `None` if the text contains no statement.
     pub(super) fn compile_first(&self, sql: &[u8]) -> Result<(Option<Statement>, usize), Failure> {
         if WaitPragma::first_in(sql).is_some() {
-            // It stands behind another statement of its request, and SQLite would ignore it.
+            // It follows another statement of its request, and SQLite would ignore it.
             return Err(failure::WAIT_NOT_ALONE.into());
         }
         let mut offset = 0;

@@ -461,7 +461,7 @@ impl DatabaseConnection {
     }
 
     /// Returns the error for the client. If a statement was interrupted because the leadership had ended, the
-    /// client gets `NotLeader`, so that it repeats the statement on the new leader.
+    /// client gets `NotLeader`, so that it retries the statement on the new leader.
     pub fn explain(&self, failure: Failure) -> Failure {
         let lost_view = self.sqlite.as_ref().is_some_and(|sqlite| sqlite.take_lost_view());
         match failure.code {
@@ -472,13 +472,13 @@ impl DatabaseConnection {
         }
     }
 
-    /// Whether the client will repeat the whole request on another server after this error.
+    /// Whether the client will retry the whole request on another server after this error.
     fn is_for_next_leader(&self, failure: &Failure) -> bool {
         failure.code == failure::CODE_NOT_LEADER
             || failure.code == INTERRUPT && self.budget.leadership_ended()
     }
 
-    /// Executes a statement, behind which the request has the text `tail`.
+    /// Executes a statement, after which the request has the text `tail`.
     async fn exec_statement(
         &mut self,
         statement: &mut Statement,

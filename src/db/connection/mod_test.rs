@@ -1,9 +1,9 @@
 use super::*;
 use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, PIPELINE_BYTES_MAX};
 use crate::db::connection::query::Fill;
-use crate::db::lane::Claim;
+use crate::db::lane::LaneRequest;
 use crate::db::replication::leadership::Leadership;
-use crate::db::{SessionRequest, Verdict};
+use crate::db::{ClientState, SessionRequest};
 use crate::vfs::Vfs;
 use bytes::BytesMut;
 use std::future::Future;
@@ -28,7 +28,7 @@ impl World {
     }
 
     fn open(&self) -> DatabaseConnection {
-        let watch: ClientWatch = Arc::new(|| Verdict::Waiting);
+        let watch: ClientWatch = Arc::new(|| ClientState::Waiting);
         DatabaseConnection::open(&self.resources, &"test.db".into(), watch).unwrap()
     }
 
@@ -240,7 +240,7 @@ impl Leader {
 
     fn session(&self) -> DatabaseConnection {
         let name = Bytes::from_static(b"test.db");
-        let watch = Arc::new(|| Verdict::Waiting);
+        let watch = Arc::new(|| ClientState::Waiting);
         DatabaseConnection::open(&self.resources, &name, watch).unwrap()
     }
 
@@ -362,7 +362,7 @@ fn an_error_is_told_once_its_base_is_committed() {
     assert_eq!(failure.text, "UNIQUE constraint failed: t.a");
 }
 
-/// A client that gets "not leader" repeats the whole request on another server.
+/// A client that gets "not leader" retries the whole request on another server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_that_was_committed_in_part_is_not_refused_as_a_whole() {
     let mut leader = Leader::with_table();
@@ -375,7 +375,7 @@ async fn a_request_that_was_committed_in_part_is_not_refused_as_a_whole() {
     });
     // The request releases the lane to the next session.
     let lane = loop {
-        match database.lane.acquire(Duration::from_secs(60), Claim::First).await {
+        match database.lane.acquire(Duration::from_secs(60), LaneRequest::First).await {
             Ok(lane) if database.proposed() > 1 => break lane,
             lane => drop(lane),
         }

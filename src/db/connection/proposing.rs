@@ -107,7 +107,7 @@ impl DatabaseConnection {
     }
 }
 
-/// Returns the code for the receipt of a statement of EXEC or EXEC_SQL, behind which the request has `tail`.
+/// Returns the code for the receipt of a statement of EXEC or EXEC_SQL, after which the request has `tail`.
 pub(super) fn code_of_exec(outcome: &Result<(), Failure>, tail: &[u8]) -> u16 {
     match outcome {
         Ok(()) if sqlite::has_statement(tail) => Receipt::PART,

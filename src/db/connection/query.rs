@@ -48,7 +48,7 @@ impl Declared {
         }
     }
 
-    /// Does the same without the three losses of C's protocol: the rest of a text behind a NUL, an empty text
+    /// Does the same without the three losses of C's protocol: the rest of a text after a NUL, an empty text
     /// in a column of dates, and NULL in a BOOLEAN column.
     fn exact_value(self, value: sqlite::Value<'_>) -> Value<&[u8]> {
         match (self, value) {

@@ -1,7 +1,7 @@
 //! Savepoint around a statement that writes and returns rows, such as INSERT with RETURNING.
 //!
 //! SQLite makes all changes of such a statement before its first row, and commits them when the statement
-//! ends, for whatever reason. But a client that gets an error instead of the rows must be able to repeat the
+//! ends, for whatever reason. But a client that gets an error instead of the rows must be able to retry the
 //! statement. With the savepoint, the changes can be undone until the end, also in a transaction of the
 //! client.
 //!

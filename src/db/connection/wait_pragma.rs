@@ -37,7 +37,7 @@ impl WaitPragma {
         }))
     }
 
-    /// Returns the pragma with which a text begins, and the offset of the text behind it.
+    /// Returns the pragma with which a text begins, and the offset of the text after it.
     pub(super) fn first_in(sql: &[u8]) -> Option<Result<(WaitPragma, usize), Failure>> {
         let mut rest = sql;
         let is = |token: Token, name: &str| token.name().eq_ignore_ascii_case(name.as_bytes());
@@ -48,15 +48,15 @@ impl WaitPragma {
         // The longest form has six tokens, so seven are a mistake.
         let tokens = std::iter::from_fn(|| next_token(&mut rest)).take_while(|token| token.text() != b";");
         let tokens: Vec<Token> = tokens.take(7).collect();
-        let (is_of_main, name, behind) = match &tokens[..] {
-            [schema, Token::Other(b"."), name, behind @ ..] => (is(*schema, "main"), *name, behind),
-            [name, behind @ ..] => (true, *name, behind),
+        let (is_of_main, name, arguments) = match &tokens[..] {
+            [schema, Token::Other(b"."), name, arguments @ ..] => (is(*schema, "main"), *name, arguments),
+            [name, arguments @ ..] => (true, *name, arguments),
             [] => return None,
         };
         if !is(name, "dqlite_wait") {
             return None;
         }
-        let pragma = match behind {
+        let pragma = match arguments {
             _ if !is_of_main => None,
             [] => Some(WaitPragma { seen: None, limit: Duration::ZERO }),
             [Token::Other(b"=" | b"=="), value] | [Token::Other(b"("), value, Token::Other(b")")] => {

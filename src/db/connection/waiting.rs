@@ -1,7 +1,7 @@
 //! Waits of a statement before it may write, and the errors that name what it has waited for in vain.
 
 use super::DatabaseConnection;
-use crate::db::lane::{Busy, Claim, LaneGuard};
+use crate::db::lane::{Busy, LaneGuard, LaneRequest};
 use crate::db::writing::enter_lane;
 use crate::db::{Failure, Refused};
 use crate::wire::failure;
@@ -18,13 +18,13 @@ impl DatabaseConnection {
         let DatabaseConnection { resources, database, progress, budget, .. } = &*self;
         budget.suspend();
         let max_wait = self.max_wait;
-        let claim = match max_wait {
-            _ if self.request.has_released_lane => Claim::Continued,
-            Some(max_wait) => Claim::Within(max_wait),
-            None => Claim::First,
+        let request = match max_wait {
+            _ if self.request.has_released_lane => LaneRequest::Continued,
+            Some(max_wait) => LaneRequest::Within(max_wait),
+            None => LaneRequest::First,
         };
         let acquire = || async move {
-            let lane = database.lane.acquire(resources.timeouts.busy(), claim).await;
+            let lane = database.lane.acquire(resources.timeouts.busy(), request).await;
             lane.map_err(|busy| locked(busy, resources.timeouts.busy(), max_wait))
         };
         let still_wanted = || {

@@ -29,7 +29,7 @@ const LONG_YIELD_US: u64 = 200;
 
 /// State of the client while its statement runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ClientState {
     /// The client waits for the response.
     Waiting,
     /// The client has sent an INTERRUPT or closed the connection.
@@ -39,7 +39,7 @@ pub enum Verdict {
 /// Client of a connection, as the database sees it. No method waits.
 pub trait WatchedClient: Send + Sync {
     /// Checks the client while its statement runs.
-    fn verdict(&self) -> Verdict;
+    fn client_state(&self) -> ClientState;
 
     /// Whether the client has sent something that was not read, or has closed the connection.
     fn has_input(&self) -> bool;
@@ -49,8 +49,8 @@ pub trait WatchedClient: Send + Sync {
 }
 
 /// Client that is silent between its requests, for tests and simulators.
-impl<F: Fn() -> Verdict + Send + Sync> WatchedClient for F {
-    fn verdict(&self) -> Verdict {
+impl<F: Fn() -> ClientState + Send + Sync> WatchedClient for F {
+    fn client_state(&self) -> ClientState {
         self()
     }
 
@@ -305,7 +305,7 @@ impl Budget {
         }
         state.next_look = now + LOOK_INTERVAL;
         drop(state);
-        self.watch.verdict() == Verdict::Stop
+        self.watch.client_state() == ClientState::Stop
     }
 }
 
@@ -348,7 +348,7 @@ mod tests {
         let mut long = Vec::new();
         for _ in 0..8 {
             let done = done.clone();
-            let budget = Budget::new(Arc::default(), Turns::default(), Arc::new(|| Verdict::Waiting));
+            let budget = Budget::new(Arc::default(), Turns::default(), Arc::new(|| ClientState::Waiting));
             long.push(runtime.spawn(async move { spin(&budget, &done) }));
         }
         let short = runtime.spawn(async { tokio::task::yield_now().await });
@@ -366,7 +366,7 @@ mod tests {
         while let Ok(Some(turn)) = turns.take(None, || true) {
             held.push(turn);
         }
-        let budget = Budget::new(Arc::default(), turns, Arc::new(|| Verdict::Waiting));
+        let budget = Budget::new(Arc::default(), turns, Arc::new(|| ClientState::Waiting));
         budget.set_urgent(true);
         let long = runtime.spawn(async move {
             let begin = Instant::now();
@@ -381,7 +381,7 @@ mod tests {
     fn a_long_statement_for_which_there_is_no_place_is_refused() {
         let turns = Turns::of(1, 1);
         let budget =
-            |turns: &Turns| Budget::new(Arc::default(), turns.clone(), Arc::new(|| Verdict::Waiting));
+            |turns: &Turns| Budget::new(Arc::default(), turns.clone(), Arc::new(|| ClientState::Waiting));
         let first = budget(&turns);
         let second = budget(&turns);
         while first.state.lock().place.is_none() {
@@ -402,7 +402,7 @@ mod tests {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let done = Arc::new(AtomicBool::new(false));
-        let budget = Budget::new(Arc::default(), Turns::default(), Arc::new(|| Verdict::Waiting));
+        let budget = Budget::new(Arc::default(), Turns::default(), Arc::new(|| ClientState::Waiting));
         let request = {
             let done = done.clone();
             runtime.spawn(async move {
@@ -419,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_client_that_interrupts_stops_its_statement() {
-        let budget = Budget::new(Arc::default(), Turns::default(), Arc::new(|| Verdict::Stop));
+        let budget = Budget::new(Arc::default(), Turns::default(), Arc::new(|| ClientState::Stop));
         budget.restart();
         while !budget.check() {}
     }
@@ -428,7 +428,7 @@ mod tests {
     fn the_end_of_leadership_stops_every_statement_at_once() {
         let leadership: Arc<Leadership> = Arc::default();
         leadership.begin();
-        let budget = Budget::new(leadership.clone(), Turns::default(), Arc::new(|| Verdict::Waiting));
+        let budget = Budget::new(leadership.clone(), Turns::default(), Arc::new(|| ClientState::Waiting));
         assert!(!budget.check());
         leadership.end();
         assert!(budget.check());
@@ -437,7 +437,7 @@ mod tests {
     #[test]
     fn a_stopping_node_stops_every_statement_at_once() {
         let turns = Turns::default();
-        let budget = Budget::new(Arc::default(), turns.clone(), Arc::new(|| Verdict::Waiting));
+        let budget = Budget::new(Arc::default(), turns.clone(), Arc::new(|| ClientState::Waiting));
         assert!(!budget.check());
         turns.stop();
         assert!(budget.check());

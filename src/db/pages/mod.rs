@@ -11,7 +11,7 @@ mod schema;
 
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
-use super::lane::{Busy, Claim, LaneGuard, STALL_MS};
+use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
 use super::replication::command::{self, Additions};
 use super::replication::commit_ids::Found;
 use super::replication::page_locks::CountedLock;
@@ -40,8 +40,8 @@ const SMALL_COMMIT_PAGES_MAX: usize = 256;
 pub struct PageCommits {
     /// Requests that were proposed and committed.
     pub committed: AtomicU64,
-    /// Repetitions of a request that had been committed.
-    pub repeated: AtomicU64,
+    /// Retries of a request that had been committed.
+    pub retried: AtomicU64,
     /// Requests that were refused because their version was old.
     pub conflicts: AtomicU64,
     /// Requests that were refused because of their pages.
@@ -261,7 +261,7 @@ impl PageConnection {
         let base = commit.base;
         let id = commit.id;
         checks::check_form(&commit).inspect_err(|_| self.count(|commits| &commits.malformed))?;
-        // The outcome of a repetition must not wait for the transaction of another client.
+        // The outcome of a retry must not wait for the transaction of another client.
         let head = self.database.vfs.head();
         if head.exists && head.last_change > base.index && !self.accepts(head, base, id) {
             drop(held);
@@ -294,12 +294,12 @@ impl PageConnection {
     fn accepts(&self, head: Head, base: Version, id: u64) -> bool {
         let vfs = &self.database.vfs;
         let registry = &self.resources.registry;
-        let is_repeated = || matches!(registry.ids().find(id, base.index), Found::At(_));
+        let is_retry = || matches!(registry.ids().find(id, base.index), Found::At(_));
         let is_current =
             head.digest == base.digest && (head.last_change..=registry.vfs().index()).contains(&base.index);
         is_current
-            || vfs.has(DatabaseDefect::CommitIgnoresVersion) && !is_repeated()
-            || vfs.has(DatabaseDefect::CommitIgnoresRepetition) && is_repeated()
+            || vfs.has(DatabaseDefect::CommitIgnoresVersion) && !is_retry()
+            || vfs.has(DatabaseDefect::CommitIgnoresRetry) && is_retry()
     }
 
     /// Answers a commit that cannot be proposed any more, by what has become of its earlier copies.
@@ -308,7 +308,7 @@ impl PageConnection {
         self.confirm().await?;
         let refusal = match self.resources.registry.ids().find(id, base.index) {
             Found::At(index) => {
-                self.count(|commits| &commits.repeated);
+                self.count(|commits| &commits.retried);
                 return Ok(self.committed_at(index));
             }
             Found::No => failure::VERSION_OLD,
@@ -419,8 +419,10 @@ impl PageConnection {
                 let taken = pollers::take_unless_written(&self.database, self.poller.as_ref()).await;
                 taken.ok_or(failure::DATABASE_LOCKED)
             }
-            Some(wait) => lane.acquire(wait, Claim::Within(wait)).await.map_err(Busy::failure),
-            None => lane.acquire(self.resources.timeouts.busy(), Claim::First).await.map_err(Busy::failure),
+            Some(wait) => lane.acquire(wait, LaneRequest::Within(wait)).await.map_err(Busy::failure),
+            None => {
+                lane.acquire(self.resources.timeouts.busy(), LaneRequest::First).await.map_err(Busy::failure)
+            }
         }
     }
 

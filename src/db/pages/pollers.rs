@@ -1,4 +1,4 @@
-//! Turns for *pollers*: page clients that repeat a LOCK without a wait, as SQLite does under a busy handler
+//! Turns for *pollers*: page clients that retry a LOCK without a wait, as SQLite does under a busy handler
 //! of the program. They never find the lane free while other writers wait in its queue.
 //!
 //! While a poller is refused again and again, a task waits in the queue for the pollers of the database. When
@@ -10,7 +10,7 @@
 //! that has tried for about as long as the first may take the lane.
 
 use crate::db::ReplicatedDatabase;
-use crate::db::lane::{Claim, LaneGuard, STALL_MS};
+use crate::db::lane::{LaneGuard, LaneRequest, STALL_MS};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -177,7 +177,7 @@ pub(super) async fn take_unless_written(
 async fn keep_place(database: Arc<ReplicatedDatabase>) {
     let lane = tokio::select! {
         biased;
-        lane = database.lane.acquire(PLACE_TIMEOUT, Claim::Reservation) => lane.ok(),
+        lane = database.lane.acquire(PLACE_TIMEOUT, LaneRequest::Reservation) => lane.ok(),
         () = database.pollers.gone() => None,
     };
     if let Some(lane) = lane {

@@ -24,7 +24,7 @@ impl Crowded {
             let written = crowded.written.clone();
             tokio::spawn(async move {
                 loop {
-                    let _held = lane.acquire(PLACE_TIMEOUT, Claim::First).await.unwrap();
+                    let _held = lane.acquire(PLACE_TIMEOUT, LaneRequest::First).await.unwrap();
                     sleep(HELD).await;
                     written.fetch_add(1, Ordering::Relaxed);
                 }

@@ -13,7 +13,7 @@
 //! OPEN (1), UNDO (3) and CHECKPOINT (4) are decoded and have no effect; old C leaders still write
 //! CHECKPOINT. Pages are applied in order, so the last image of a page is valid. The id is 0 unless a client
 //! may ask for the outcome of the transaction. The flag 1 says that the database has page clients on the
-//! leader. C dqlite writes 0 for both. It ignores them and all bytes behind the pages, and so do releases
+//! leader. C dqlite writes 0 for both. It ignores them and all bytes after the pages, and so do releases
 //! that do not know them.
 
 use crate::codec::{Reader, Truncated, Writer, pad8};
@@ -118,8 +118,8 @@ pub fn mark(payload: &[u8]) -> Option<Mark> {
     let fields = rest.get(pad8(name.len() + 1)..)?;
     let id = Some(u64::from_le_bytes(*fields.first_chunk()?)).filter(|id| *id != 0)?;
     let pages = u32::from_le_bytes(*fields.get(16..)?.first_chunk()?) as usize;
-    let behind_pages = pages.checked_mul(8 + PAGE_SIZE).and_then(|size| fields.get(24..)?.get(size..));
-    let receipt = behind_pages.and_then(<[u8]>::first_chunk).map_or(Receipt::NONE, Receipt::from_bytes);
+    let after_pages = pages.checked_mul(8 + PAGE_SIZE).and_then(|size| fields.get(24..)?.get(size..));
+    let receipt = after_pages.and_then(<[u8]>::first_chunk).map_or(Receipt::NONE, Receipt::from_bytes);
     Some(Mark { id, receipt })
 }
 

@@ -31,7 +31,7 @@ pub struct CommitIds {
 struct List {
     /// Index and mark of each entry, oldest first.
     entries: VecDeque<(u64, Mark)>,
-    /// Index behind which the list has all entries with an id.
+    /// Index after which the list has all entries with an id.
     complete_after: u64,
 }
 
@@ -57,7 +57,7 @@ impl CommitIds {
         *self.list.lock() = List { entries: VecDeque::new(), complete_after: index };
     }
 
-    /// Searches the entries behind the index `after`.
+    /// Searches the entries after the index `after`.
     pub fn find(&self, id: u64, after: u64) -> Found {
         let list = self.list.lock();
         match list.newest(id, after) {
@@ -77,7 +77,7 @@ impl CommitIds {
         }
     }
 
-    /// Returns the number of ids, and the index behind which the list is complete.
+    /// Returns the number of ids, and the index after which the list is complete.
     pub fn extent(&self) -> (usize, u64) {
         let list = self.list.lock();
         (list.entries.len(), list.complete_after)

@@ -190,8 +190,8 @@ impl GroupedRequests {
 mod tests {
     use super::*;
     use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
-    use crate::db::lane::Claim;
-    use crate::db::{DatabaseConnection, Resources, Verdict};
+    use crate::db::lane::LaneRequest;
+    use crate::db::{ClientState, DatabaseConnection, Resources};
     use crate::vfs::Vfs;
     use crate::wire::tuple::Params;
     use std::pin::{Pin, pin};
@@ -221,7 +221,8 @@ mod tests {
         }
 
         fn open(&self) -> DatabaseConnection {
-            DatabaseConnection::open(&self.resources, &"db".into(), Arc::new(|| Verdict::Waiting)).unwrap()
+            DatabaseConnection::open(&self.resources, &"db".into(), Arc::new(|| ClientState::Waiting))
+                .unwrap()
         }
 
         /// Executes a statement behind which sessions with these requests wait for the lane. They do not run
@@ -229,7 +230,7 @@ mod tests {
         async fn write_before(&self, requests: &[&'static str]) -> Vec<JoinHandle<()>> {
             let mut first = self.open();
             let lane = self.resources.registry.get(b"db").unwrap().lane.clone();
-            let holder = lane.acquire(Duration::ZERO, Claim::First).await.unwrap();
+            let holder = lane.acquire(Duration::ZERO, LaneRequest::First).await.unwrap();
             let mut write = pin!(first.exec_sql("CREATE TABLE t (n)".into(), Params::none()));
             assert!(waits(write.as_mut()).await);
             let writers = self.queue_up(requests).await;

@@ -286,7 +286,7 @@ impl NodeBuilder {
     /// If the future is dropped, the node ends as if it were dropped itself.
     ///
     /// # Errors
-    /// See [`NodeError`]. Nothing runs after an error, and the start may be repeated.
+    /// See [`NodeError`]. Nothing runs after an error, and the start may be retried.
     pub async fn start(self) -> Result<Node, NodeError> {
         let canceller = Canceller::default();
         let is_cancelled = canceller.0.clone();

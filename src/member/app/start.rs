@@ -115,8 +115,9 @@ impl NodeBuilder {
         let Identity { known, is_new, must_join, .. } = &started.identity;
         // A server that the others have left, or that a recovery has made the only one, keeps its settings.
         let is_founder = !is_new && started.observer.has_started_alone();
-        if is_founder && !self.join.is_empty() && !others.is_empty() {
-            return Err(has_own_cluster(&others[0], "join"));
+        match others.first() {
+            Some(other) if is_founder && !self.join.is_empty() => return Err(has_own_cluster(other, "join")),
+            _ => {}
         }
         let servers = ServerList::new(files, known.clone());
         let client = self.client(&started, &others, &servers);

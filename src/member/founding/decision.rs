@@ -37,7 +37,7 @@ impl Place {
 
 /// Next step of a waiting server.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum FoundingStep {
     /// Store this plan.
     Prepare(Vec<Server>),
     /// Start with the stored plan as the first configuration.
@@ -68,9 +68,9 @@ pub struct Locator<'a> {
 
 impl Locator<'_> {
     /// Returns the next step.
-    pub fn decide(&self) -> Step {
+    pub fn decide(&self) -> FoundingStep {
         if self.has_double() {
-            return Step::Wait(format!(
+            return FoundingStep::Wait(format!(
                 "another server answers at {}, which is the address of this one: each server needs an \
                  address of its own",
                 self.own.address
@@ -128,14 +128,14 @@ impl Locator<'_> {
         kinship.is_same_or(|| lists_agree(one.1.iter().map(pair), other.1.iter().map(pair)))
     }
 
-    fn join_as(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
+    fn join_as(&self, id: u64, leader: &str, servers: &[Server]) -> FoundingStep {
         let record = IdRecord::settled(self.identity(leader).and_then(|leader| leader.record.as_ref()));
-        Step::Join(Place { id, servers: servers.to_vec(), record: record.cloned() })
+        FoundingStep::Join(Place { id, servers: servers.to_vec(), record: record.cloned() })
     }
 
     /// Takes the place of the server `id` in the cluster of `leader`, unless that server runs elsewhere: it
     /// has moved, and the leader has not recorded it yet.
-    fn replace(&self, id: u64, leader: &str, servers: &[Server]) -> Step {
+    fn replace(&self, id: u64, leader: &str, servers: &[Server]) -> FoundingStep {
         let is_elsewhere = |(address, theirs, _): &(&String, &Vec<Server>, bool)| {
             let has_id = self.identity(address).is_some_and(|node| node.own.id.0 == id);
             has_id && self.are_related((leader, servers), (address, theirs))
@@ -143,22 +143,22 @@ impl Locator<'_> {
         let Some((address, ..)) = self.clusters().find(is_elsewhere) else {
             return self.join_as(id, leader, servers);
         };
-        Step::Wait(format!(
+        FoundingStep::Wait(format!(
             "the cluster has server {id} at this address, but that server runs at {address}. This one joins \
              when the leader has recorded the move"
         ))
     }
 
     /// Decides when there is a cluster.
-    fn join(&self) -> Step {
+    fn join(&self) -> FoundingStep {
         let place = |id, servers: &[Server]| Place { id, servers: servers.to_vec(), record: None };
         // The cluster may need the vote of a server that has its id already, so that one waits for no leader.
         for (_, servers, _) in self.clusters() {
             match self.id_in(servers) {
                 Some(id) if Some(id) == self.id_in(&self.own.plan) => {
-                    return Step::Found(place(id, &self.own.plan));
+                    return FoundingStep::Found(place(id, &self.own.plan));
                 }
-                Some(id) if Some(id) == self.earlier_id => return Step::Join(place(id, servers)),
+                Some(id) if Some(id) == self.earlier_id => return FoundingStep::Join(place(id, servers)),
                 _ => {}
             }
         }
@@ -175,21 +175,21 @@ impl Locator<'_> {
         let Some((leader, servers, _)) = leaders.first() else {
             let running: Vec<&str> = self.clusters().map(|(address, ..)| address.as_str()).collect();
             let running = running.join(",");
-            return Step::Wait(format!(
+            return FoundingStep::Wait(format!(
                 "the cluster exists, but has no leader. Start its other servers; 'dqlite status -s \
                  {running}' says what is missing"
             ));
         };
         if let Some(former) = servers.iter().find(|server| self.is_own(&server.address)) {
             // Joining would leave the former self behind as a voter that never votes.
-            return Step::Wait(format!(
+            return FoundingStep::Wait(format!(
                 "the cluster knows this server as {0}, not as {1}: start it with the address {0}, or remove \
                  that server from the cluster first",
                 former.address, self.own.address
             ));
         }
         match self.clusters().find(|(at, theirs, _)| !self.are_related((leader, servers), (at, theirs))) {
-            Some((other, ..)) => Step::Wait(format!(
+            Some((other, ..)) => FoundingStep::Wait(format!(
                 "{leader} and {other} belong to two clusters: stop the server that is in the wrong one"
             )),
             None => {
@@ -200,11 +200,11 @@ impl Locator<'_> {
     }
 
     /// Decides when no server has named a cluster.
-    fn found(&self) -> Step {
+    fn found(&self) -> FoundingStep {
         if self.has_log {
             let text = "its directory has entries of a cluster that it has begun to join, so it founds none. \
                         Start the servers of that cluster";
-            return Step::Wait(text.into());
+            return FoundingStep::Wait(text.into());
         }
         let mut others = Vec::new();
         let mut missing = Vec::new();
@@ -223,11 +223,11 @@ impl Locator<'_> {
         }
         if !missing.is_empty() {
             let rule = "a cluster is founded only when every listed server answers that it has none";
-            return Step::Wait(format!("{}; {rule}", missing.join(", ")));
+            return FoundingStep::Wait(format!("{}; {rule}", missing.join(", ")));
         }
         let plan = self.plan(&others);
         if plan.len() < self.servers_min {
-            return Step::Wait(format!(
+            return FoundingStep::Wait(format!(
                 "the list has a name that may stand for more servers, and {} of {} answer so far. Start the \
                  others, or set a lower number of voters",
                 plan.len(),
@@ -235,13 +235,15 @@ impl Locator<'_> {
             ));
         }
         if plan != self.own.plan {
-            return Step::Prepare(plan);
+            return FoundingStep::Prepare(plan);
         }
         match (others.iter().find(|other| other.plan != plan), self.id_in(&plan)) {
-            (Some(other), _) => Step::Wait(difference(other, &plan)),
-            (None, id) => {
-                Step::Found(Place { id: id.expect("the plan has this server"), servers: plan, record: None })
-            }
+            (Some(other), _) => FoundingStep::Wait(difference(other, &plan)),
+            (None, id) => FoundingStep::Found(Place {
+                id: id.expect("the plan has this server"),
+                servers: plan,
+                record: None,
+            }),
         }
     }
 

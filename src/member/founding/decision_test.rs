@@ -21,7 +21,7 @@ fn runs(servers: &[(u64, &str)], leader: Option<&str>) -> Answer {
 }
 
 /// Returns the step of a server that has listed all addresses with an answer.
-fn step(own: &Waiting, answers: &[(&str, Answer)]) -> Step {
+fn step(own: &Waiting, answers: &[(&str, Answer)]) -> FoundingStep {
     let listed: Vec<String> = answers.iter().map(|(address, _)| (*address).into()).collect();
     let answers = listed.iter().cloned().zip(answers.iter().map(|(_, answer)| answer.clone())).collect();
     Locator { own, listed: &listed, voters: None, servers_min: 1, earlier_id: None, has_log: false, answers }
@@ -31,19 +31,19 @@ fn step(own: &Waiting, answers: &[(&str, Answer)]) -> Step {
 fn plan_of(own: &str, others: &[&str]) -> Vec<Server> {
     let answers: Vec<_> = others.iter().map(|other| (*other, waits(other, &[]))).collect();
     match step(&waiting(own, &[]), &answers) {
-        Step::Prepare(plan) => plan,
+        FoundingStep::Prepare(plan) => plan,
         other => panic!("{other:?}"),
     }
 }
 
 #[track_caller]
-fn assert_waits(step: Step, words: &str) {
-    assert!(matches!(&step, Step::Wait(text) if text.contains(words)), "{step:?}");
+fn assert_waits(step: FoundingStep, words: &str) {
+    assert!(matches!(&step, FoundingStep::Wait(text) if text.contains(words)), "{step:?}");
 }
 
-fn joined_id(step: Step) -> (u64, bool) {
+fn joined_id(step: FoundingStep) -> (u64, bool) {
     match step {
-        Step::Join(place) => (place.id, place.is_member()),
+        FoundingStep::Join(place) => (place.id, place.is_member()),
         other => panic!("{other:?}"),
     }
 }
@@ -60,7 +60,7 @@ fn an_empty_server_takes_no_id_that_answers_elsewhere_and_learns_the_id_of_its_c
         step(&waiting("a", &[]), &[("b", leader)])
     };
     assert_waits(step_beside(1), "that server runs at b");
-    let Step::Join(place) = step_beside(2) else { panic!("it does not join") };
+    let FoundingStep::Join(place) = step_beside(2) else { panic!("it does not join") };
     assert_eq!((place.id, place.record), (1, Some(record)));
 }
 
@@ -70,7 +70,7 @@ fn the_plan_depends_on_neither_order_nor_spelling_nor_on_who_makes_it() {
     assert_eq!(plan_of("c", &["b", "a"]), plan);
     let spelled =
         [("A", waits("a", &[])), ("B", waits("b", &[])), ("C", waits("c", &[])), ("c", waits("c", &[]))];
-    assert_eq!(step(&waiting("b", &[]), &spelled), Step::Prepare(plan.clone()));
+    assert_eq!(step(&waiting("b", &[]), &spelled), FoundingStep::Prepare(plan.clone()));
     // Servers of different releases must compute the same ids: the first is that of "0 3 a\nb\nc".
     assert_eq!(plan[0].id, 0xf051_41a5_1e88_a201);
     let of_four = plan_of("a", &["b", "c", "d"]);
@@ -96,7 +96,10 @@ fn no_node_starts_before_all_have_stored_the_same_plan() {
         |third: &[Server]| step(&waiting("a", &plan), &[("b", waits("b", &plan)), ("c", waits("c", third))]);
     assert_waits(with(&[]), "c does not reach all");
     assert_waits(with(&plan_of("c", &["a"])), "the lists differ: c would found a,c with 2 voters");
-    assert_eq!(with(&plan), Step::Found(Place { id: plan[0].id, servers: plan.clone(), record: None }));
+    assert_eq!(
+        with(&plan),
+        FoundingStep::Found(Place { id: plan[0].id, servers: plan.clone(), record: None })
+    );
 }
 
 #[test]
@@ -108,7 +111,7 @@ fn only_a_server_that_has_kept_its_plan_is_a_founding_member_of_a_running_cluste
         identity: None,
     };
     let answers = |leader| [("b", running(leader)), ("c", Answer::None("refused".into()))];
-    assert!(matches!(step(&waiting("a", &plan), &answers(None)), Step::Found(_)));
+    assert!(matches!(step(&waiting("a", &plan), &answers(None)), FoundingStep::Found(_)));
     assert_waits(step(&waiting("a", &[]), &answers(None)), "has no leader");
     assert_eq!(joined_id(step(&waiting("a", &[]), &answers(Some("b")))), (plan[0].id, true));
     let other = [("b", runs(&[(7, "a"), (8, "b")], Some("b")))];

@@ -47,7 +47,7 @@ use crate::config::{NODE_VOTERS, STOP_TIMEOUT_MS};
 use crate::net::connect::Connect;
 use crate::node::{self, Bootstrap, RawNode, generate_node_id};
 use answers::Waiting;
-use decision::{Locator, Place, Step, is_alias, is_running};
+use decision::{FoundingStep, Locator, Place, is_alias, is_running};
 use survey::{Answer, expand, survey};
 
 /// File with the plan, from the time when the server is prepared until its node has started.
@@ -217,19 +217,19 @@ impl Founding<'_> {
             let knowledge =
                 Locator { own: &waiting, listed, voters, servers_min, earlier_id, has_log, answers };
             let reason = match knowledge.decide() {
-                Step::Found(place) => return Ok(place),
-                Step::Join(place) => {
+                FoundingStep::Found(place) => return Ok(place),
+                FoundingStep::Join(place) => {
                     remove(&self.directory.join(PLAN))?;
                     return Ok(place);
                 }
-                Step::Prepare(plan) => {
+                FoundingStep::Prepare(plan) => {
                     yaml::write_servers(&self.directory.join(PLAN), &plan)?;
                     earlier_plans.insert(0, plan.clone());
                     earlier_plans.truncate(PLANS_MAX);
                     own.send_modify(|own| own.plan = plan);
                     continue;
                 }
-                Step::Wait(reason) => reason,
+                FoundingStep::Wait(reason) => reason,
             };
             if begin.elapsed() >= self.timeout || self.is_cancelled.load(Ordering::Relaxed) {
                 return Err(Error::Timeout(reason));

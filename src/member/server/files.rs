@@ -153,7 +153,10 @@ fn parse_server_info(lines: &mut Lines<'_>) -> Result<ServerInfo, &'static str> 
 fn parse_node_store(lines: &mut Lines<'_>) -> Result<Vec<Server>, &'static str> {
     let mut servers = Vec::new();
     while !lines.rest.is_empty() {
-        servers.push(Server { id: lines.id()?, address: lines.address()?, role: lines.role()? });
+        let address = lines.address()?;
+        let id = lines.id()?;
+        let role = lines.role()?;
+        servers.push(Server { id, address, role });
     }
     Ok(servers)
 }

@@ -1,7 +1,7 @@
 //! Task that carries the questions of readers to the leader, on one connection for all databases. Without
 //! readers it has no connection and no timer.
 
-use crate::db::{COPY_PATIENCE, Question};
+use crate::db::{FOLLOWER_READ_TIMEOUT, Question};
 use crate::net::caller::CallError;
 use crate::node::shared::Shared;
 use crate::raft::Peer;
@@ -59,8 +59,10 @@ impl Asker {
         let leader = leader.ok_or(failure::COPY_UNCONFIRMED)?;
         if leader.id == self.shared.membership.own_id() {
             let question = self.shared.resources.copy.ask();
-            let answer =
-                timeout(COPY_PATIENCE, self.shared.resources.read_index()).await.ok().and_then(Result::ok);
+            let answer = timeout(FOLLOWER_READ_TIMEOUT, self.shared.resources.read_index())
+                .await
+                .ok()
+                .and_then(Result::ok);
             self.shared.resources.copy.answered(question, answer.ok_or(failure::COPY_UNCONFIRMED)?);
             return Ok(());
         }
@@ -81,7 +83,7 @@ impl Asker {
 
     async fn converse(&self, leader: &Peer) -> Result<(), CallError> {
         let copy = &self.shared.resources.copy;
-        let mut caller = self.shared.call(&leader.address, Instant::now() + COPY_PATIENCE).await?;
+        let mut caller = self.shared.call(&leader.address, Instant::now() + FOLLOWER_READ_TIMEOUT).await?;
         let request = Request::Reads(ReadRequest::Index {
             asker: self.shared.membership.own_id().0,
             leader: leader.id.0,
@@ -96,14 +98,14 @@ impl Asker {
                     let (Response::Index(answer), Some(question)) = (answer?, unanswered.pop_front()) else {
                         return Err(CallError::Unexpected);
                     };
-                    caller.set_deadline(Instant::now() + COPY_PATIENCE);
+                    caller.set_deadline(Instant::now() + FOLLOWER_READ_TIMEOUT);
                     if copy.answered(question, answer) {
                         self.shared.log.announce(answer.position).await;
                     }
                 }
                 () = copy.due(), if may_ask => {
                     if is_idle {
-                        caller.set_deadline(Instant::now() + COPY_PATIENCE);
+                        caller.set_deadline(Instant::now() + FOLLOWER_READ_TIMEOUT);
                     }
                     unanswered.push_back(copy.ask());
                     caller.send(&request).await?;

@@ -1,5 +1,6 @@
-//! Reads on any node. [`LocalCopy`](crate::db::LocalCopy) decides when a reader may read. The two parts here
-//! supply it: [`Publisher`] with the position of the Raft thread, and [`Asker`] with answers of the leader.
+//! Follower reads: reads on any node. [`LocalCopy`](crate::db::LocalCopy) decides when a reader may read. The
+//! two parts here supply it: [`Publisher`] with the position of the Raft thread, and [`Asker`] with answers
+//! of the leader.
 
 mod asker;
 mod publisher;

@@ -97,7 +97,7 @@ pub enum Gate {
 
 /// Statement that a server runs at an address.
 #[derive(Debug, Clone)]
-pub struct Claim {
+pub struct AddressClaim {
     /// Id and address.
     pub server: Peer,
     /// Whether a connection with this id and address waits.
@@ -108,7 +108,7 @@ pub struct Claim {
 #[derive(Default)]
 pub struct Admissions {
     decisions: watch::Sender<Decisions>,
-    claims: Mutex<Vec<(Claim, Instant)>>,
+    claims: Mutex<Vec<(AddressClaim, Instant)>>,
     new_claim: Notify,
 }
 
@@ -239,13 +239,13 @@ impl Admissions {
             }
             claims.remove(0);
         }
-        claims.push((Claim { server, has_connection }, Instant::now()));
+        claims.push((AddressClaim { server, has_connection }, Instant::now()));
         self.new_claim.notify_one();
         true
     }
 
     /// Returns the claims that wait.
-    pub fn claims(&self) -> Vec<Claim> {
+    pub fn claims(&self) -> Vec<AddressClaim> {
         let mut claims = self.claims.lock();
         claims.retain(|(_, made_at)| made_at.elapsed() < CLAIM_LIFETIME);
         claims.iter().map(|(claim, _)| claim.clone()).collect()

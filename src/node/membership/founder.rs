@@ -1,5 +1,5 @@
-//! Protection against two clusters under one name. A founder whose directory was lost founds its cluster
-//! again, because nothing in an empty directory names the others. So the others must find it:
+//! Protection against split brain: two clusters under one name. A founder whose directory was lost founds its
+//! cluster again, because nothing in an empty directory names the others. So the others must find it:
 //!
 //! * Every voter keeps a connection to the server with a bootstrap id, and opens it again as soon as that
 //!   server listens ([`to_keep`]).
@@ -65,7 +65,7 @@ pub fn to_keep(configuration: &Configuration, own: ServerId) -> Option<Peer> {
 
 /// Another cluster that counts this server as a member.
 #[derive(Debug)]
-pub struct Claim {
+pub struct ClusterClaim {
     /// Id of this server in that cluster.
     pub id: ServerId,
     /// Addresses of the servers of that cluster.
@@ -78,8 +78,8 @@ pub struct Claim {
 
 /// Result of a question.
 pub struct Finding {
-    /// Claim of the cluster of the server that was asked.
-    pub claim: Option<Claim>,
+    /// ClusterClaim of the cluster of the server that was asked.
+    pub claim: Option<ClusterClaim>,
     /// Connection of that server, if it has waited for the result.
     pub held: Option<Inbound>,
 }
@@ -173,7 +173,7 @@ impl FounderCheck {
 
     /// Whether a claim may be about this server. If the ids of the clusters differ, it must name the id of
     /// this server, and that must be at the address at which it has founded its cluster.
-    pub fn is_meant(&self, claim: &Claim) -> bool {
+    pub fn is_meant(&self, claim: &ClusterClaim) -> bool {
         let visitor = Visitor { server: &claim.claimant, record: claim.record.as_ref() };
         let configuration = self.membership.configuration();
         let has_stayed = configuration.get(self.own.id).is_some_and(|own| own.address == self.own.address);
@@ -181,7 +181,7 @@ impl FounderCheck {
     }
 
     /// Returns why this server stops, and refuses further starts unless it is new and meant to be alone.
-    pub fn give_up(&self, claim: &Claim, has_own_history: bool) -> String {
+    pub fn give_up(&self, claim: &ClusterClaim, has_own_history: bool) -> String {
         let list = self.membership.hints().named().cluster;
         if has_own_history || list.is_empty() || list.iter().any(|address| *address != self.own.address) {
             return self.record(claim);
@@ -198,7 +198,7 @@ impl FounderCheck {
 
     /// Writes the file that refuses further starts, and returns its text. Waits for the disk, so the node
     /// must have stopped serving.
-    fn record(&self, claim: &Claim) -> String {
+    fn record(&self, claim: &ClusterClaim) -> String {
         let directory = self.directory.display();
         let mark = self.directory.join(CLAIM_MARK);
         let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
@@ -230,7 +230,7 @@ impl FounderCheck {
 }
 
 /// Returns the claim of the cluster of the `claimant`, if it has the address or the id of `own`.
-async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Peer) -> Option<Claim> {
+async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Peer) -> Option<ClusterClaim> {
     let Peer { id: other, address } = claimant.clone();
     for _ in 0..ATTEMPTS {
         let members = async { Probe::open(&connect, &address).await?.servers().await };
@@ -242,7 +242,7 @@ async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Pe
                 let id = by_address.or_else(|| members.iter().find(|member| member.id == own.id))?.id;
                 let addresses: Vec<String> = members.into_iter().map(|member| member.address).collect();
                 // The address may lead to this server itself, or to another founder that is alone.
-                return (addresses.len() > 1).then_some(Claim { id, addresses, claimant, record });
+                return (addresses.len() > 1).then_some(ClusterClaim { id, addresses, claimant, record });
             }
             Err(error) => tracing::debug!(address, %error, "a server that has connected does not answer"),
         }

@@ -184,7 +184,7 @@ fn answer_early(proposal: &mut Proposal) {
 mod tests {
     use super::*;
     use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
-    use crate::db::{DatabaseConnection, Verdict};
+    use crate::db::{ClientState, DatabaseConnection};
     use crate::vfs::Vfs;
     use crate::wire::tuple::Params;
     use tokio::sync::mpsc;
@@ -197,7 +197,7 @@ mod tests {
         let mut applier = Applier::new(&resources);
         applier.begin_leading();
         applier.set_ready(true, Some(Time(u64::MAX)));
-        let watch = Arc::new(|| Verdict::Waiting);
+        let watch = Arc::new(|| ClientState::Waiting);
         let session = DatabaseConnection::open(&resources, &"test".into(), watch).unwrap();
         (applier, session, proposed)
     }

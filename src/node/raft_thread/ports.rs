@@ -223,7 +223,7 @@ impl Ports<Applier> for NodePorts {
         self.watcher.observe(replica.core(), output);
         match output {
             Output::TakeSnapshot { .. } | Output::SendSnapshot { .. } => {
-                self.store.keep_log_behind(replica.core().log_needed_behind());
+                self.store.keep_log_after(replica.core().log_needed_after());
                 self.store.note_term_starts(replica.core().term_starts());
             }
             Output::CommitsContradicted { index, term, .. } => self.store.keep_aside(*index, *term),

@@ -162,7 +162,7 @@ pub enum OrderKind {
 pub enum Event<M: StateMachine, S> {
     /// The deadline in [`Awaited`] has passed.
     Deadline,
-    /// The replica must repeat something that has failed: to apply an entry or a snapshot that a session has
+    /// The replica must retry something that has failed: to apply an entry or a snapshot that a session has
     /// blocked, or to read committed entries from the disk.
     Retry,
     /// Report of the store.

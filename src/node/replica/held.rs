@@ -101,7 +101,7 @@ impl<M> HeldMessages<M> {
     /// learns that a full disk has dropped appends from `lost` on. Some of the messages acknowledge dropped
     /// entries, and would be sent when a later request is durable. Losing the others is harmless, because
     /// Raft tolerates lost messages.
-    pub fn drop_behind(&self, lost: Seq) {
+    pub fn drop_from(&self, lost: Seq) {
         let mut state = self.0.lock();
         state.messages.retain(|(after, _)| *after < lost);
         state.in_doubt = false;
@@ -194,7 +194,7 @@ mod tests {
         assert!(held.report(&persisted(7), send), "it hears of this in its order");
         assert_eq!(held.take_reports().durable, Some(Seq(3)));
         assert_eq!(left.take(), [3]);
-        held.drop_behind(Seq(4));
+        held.drop_from(Seq(4));
         assert!(held.release(Seq(7), send));
         held.keep(Seq(8), Note(8, Some(left.clone())), send);
         held.report(&persisted(8), send);

@@ -261,7 +261,7 @@ impl<M: StateMachine> Replica<M> {
                 return Err(Fault(format!("writing the log failed: {error}")));
             }
             store::Event::Full { seq, stored, .. } => {
-                ports.held().drop_behind(self.first_lost(seq));
+                ports.held().drop_from(self.first_lost(seq));
                 // Until this call, the disk thread drops all appends. It must carry out those that the core
                 // requests after `DiskFull`.
                 ports.resume_appends();

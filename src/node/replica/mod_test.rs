@@ -479,7 +479,7 @@ fn a_snapshot_on_demand_contains_what_the_disk_has_just_committed() {
     }
     scene.handle(Event::Request(ReplicaRequest::Propose(7)));
     let Some(Asked::Append(_, seq)) = scene.asked().pop() else { panic!("no append") };
-    // The disk thread has recorded that the entries are durable, but its report is behind the next event.
+    // The disk thread has recorded that the entries are durable, but its report comes after the next event.
     assert!(scene.ports.held.report(&store::Event::Persisted { seq }, Some));
     scene.handle(Event::SnapshotDamaged);
     assert_eq!(scene.asked(), [Asked::Store(Index(4), vec![5, 6, 7])]);
@@ -550,7 +550,7 @@ fn committed_entries_that_are_not_in_memory_are_read_in_pieces_and_applied_in_or
 }
 
 #[test]
-fn a_read_that_fails_or_returns_other_entries_is_repeated_until_the_node_gives_up() {
+fn a_read_that_fails_or_returns_other_entries_is_retried_until_the_node_gives_up() {
     let (mut scene, entries) = start_with_long_log();
     let other = Entry { term: Term(9), ..entries[0].clone() };
     for (attempt, wrong) in (1..).zip([vec![], vec![other], vec![]]) {
@@ -575,7 +575,7 @@ fn a_read_that_fails_or_returns_other_entries_is_repeated_until_the_node_gives_u
 
 /// Seed 1087 of the simulator with databases showed this.
 #[test]
-fn a_failed_read_is_not_repeated_after_a_snapshot_has_replaced_its_entries() {
+fn a_failed_read_is_not_retried_after_a_snapshot_has_replaced_its_entries() {
     let (mut scene, _) = start_with_long_log();
     scene.handle(own_entries(&[]));
     assert!(scene.replica.awaits(true).retry);

@@ -39,7 +39,7 @@ impl ReadBack {
         self.next_attempt = Time(0);
     }
 
-    /// Whether a read has failed and must be repeated.
+    /// Whether a read has failed and must be retried.
     pub(super) fn must_retry(&self) -> bool {
         self.failures > 0 && self.requested.is_none()
     }

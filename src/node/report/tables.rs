@@ -243,7 +243,7 @@ fn status(sources: &Sources) -> Rows {
         (ids as u64).into(),
         ids_after.into(),
         commits.committed.load(Relaxed).into(),
-        commits.repeated.load(Relaxed).into(),
+        commits.retried.load(Relaxed).into(),
         commits.conflicts.load(Relaxed).into(),
         commits.malformed.load(Relaxed).into(),
         sqlite::extension_names().join(",").into(),

@@ -54,13 +54,13 @@ pub struct Handover {
 }
 
 /// Error of one step, with a text for the application.
-enum StepError {
+enum AttemptError {
     /// Error that a further attempt may avoid.
     Temporary(String),
     Permanent(String),
 }
 
-use StepError::{Permanent, Temporary};
+use AttemptError::{Permanent, Temporary};
 
 impl Handover {
     /// Runs the handover, at most for [`HANDOVER_TIMEOUT_MS`]. An error says which duty this server has kept.
@@ -209,7 +209,7 @@ impl Handover {
         assigned.map_err(|e| format!("server {successor} has taken over, but this one is no spare yet: {e}"))
     }
 
-    /// Assigns a role through the current leader. Repeats this after temporary errors until `deadline`.
+    /// Assigns a role through the current leader. Retries this after temporary errors until `deadline`.
     async fn assign(&self, id: ServerId, role: Role, deadline: Instant) -> Result<(), String> {
         retry(deadline, || async move {
             // An earlier attempt may have succeeded although its response was lost.
@@ -230,7 +230,7 @@ impl Handover {
     }
 
     /// Returns the configuration that the leader knows.
-    async fn servers(&self, deadline: Instant) -> Result<Vec<Server>, StepError> {
+    async fn servers(&self, deadline: Instant) -> Result<Vec<Server>, AttemptError> {
         if self.shared.resources.leadership.is_leading() {
             return Ok(self.shared.membership.servers());
         }
@@ -241,7 +241,7 @@ impl Handover {
         }
     }
 
-    async fn ask_leader(&self, request: &Request, deadline: Instant) -> Result<Response, StepError> {
+    async fn ask_leader(&self, request: &Request, deadline: Instant) -> Result<Response, AttemptError> {
         let leader = self.shared.membership.known_leader().filter(|leader| leader.id != self.id);
         let leader = leader.ok_or_else(|| Temporary("no leader is known".into()))?;
         let answer = async { self.shared.call(&leader.address, deadline).await?.call(request).await };
@@ -255,7 +255,7 @@ impl Handover {
     }
 
     /// Sends an order to the Raft thread, which executes it if this server is the leader.
-    async fn order(&self, kind: OrderKind, deadline: Instant) -> Result<(), StepError> {
+    async fn order(&self, kind: OrderKind, deadline: Instant) -> Result<(), AttemptError> {
         match timeout_at(deadline, self.shared.orders.execute(kind)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(OrderError::Refused(
@@ -270,10 +270,10 @@ impl Handover {
     }
 }
 
-/// Repeats `attempt` until it succeeds or fails permanently, or until `deadline`.
+/// Retries `attempt` until it succeeds or fails permanently, or until `deadline`.
 async fn retry<T, F>(deadline: Instant, attempt: impl Fn() -> F) -> Result<T, String>
 where
-    F: Future<Output = Result<T, StepError>>,
+    F: Future<Output = Result<T, AttemptError>>,
 {
     let pause = Duration::from_millis(CHANGE_RETRY_MS);
     loop {

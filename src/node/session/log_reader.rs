@@ -46,7 +46,7 @@ pub struct LogSource {
 
 /// Question of a session to the Raft thread.
 pub enum Question {
-    /// Asks for the entries behind an index, whose entry must have this term if there is one.
+    /// Asks for the entries after an index, whose entry must have this term if there is one.
     Entries { after: Index, term: Option<Term>, answer: oneshot::Sender<Found> },
     /// Asks for the committed state of a database, and its position.
     Copy {
@@ -60,7 +60,7 @@ pub enum Question {
 
 /// Answer to the question for entries.
 pub enum Found {
-    /// Committed entries behind the position.
+    /// Committed entries after the position.
     Entries(CommittedEntries),
     /// All committed entries are known to the client.
     NothingNew,
@@ -127,13 +127,13 @@ impl LogReader {
         self.places.available_permits() == 0
     }
 
-    /// Returns the entries behind a position; `None` if the node is stopping.
+    /// Returns the entries after a position; `None` if the node is stopping.
     pub async fn entries(&self, after: Position) -> Option<Found> {
         self.ask_for_entries(Index(after.index), Some(Term(after.term))).await
     }
 
     /// Does the same for an index that is known to be committed.
-    pub async fn entries_behind(&self, index: u64) -> Option<Found> {
+    pub async fn entries_after(&self, index: u64) -> Option<Found> {
         self.ask_for_entries(Index(index), None).await
     }
 

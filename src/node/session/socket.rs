@@ -4,14 +4,14 @@
 //! When a client sends an end of file, it may still read: after `shutdown(SHUT_WR)` it waits for responses,
 //! but after `close` it does not. Over TCP, the two cannot be distinguished until something is sent to the
 //! client. So all its requests are executed and answered, as in C, with two limits that C does not have. From
-//! then on, each response or part of one may take at most [`HALF_CLOSED_PATIENCE_MS`]. And a long statement
+//! then on, each response or part of one may take at most [`HALF_CLOSED_TIMEOUT_MS`]. And a long statement
 //! is interrupted as soon as the socket is known to be closed in both directions.
 
 use crate::config::{
-    ANSWER_MEMORY_MAX, CLIENT_DEAD_AFTER_MS, HALF_CLOSED_PATIENCE_MS, LARGE_ALLOCATION,
+    ANSWER_MEMORY_MAX, CLIENT_DEAD_AFTER_MS, HALF_CLOSED_TIMEOUT_MS, LARGE_ALLOCATION,
     LARGE_REQUEST_GRACE_MS, LARGE_REQUEST_RATE_MIN, LARGE_REQUEST_WAIT_MS, LARGE_REQUESTS_SIZE_MAX,
 };
-use crate::db::{Verdict, WatchedClient};
+use crate::db::{ClientState, WatchedClient};
 use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
 use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
@@ -33,7 +33,7 @@ use tokio::time::Instant;
 const BUSY_POLLING_US: u64 = 100;
 /// Size above which a response must be read without long pauses, in bytes. It is more than a session collects
 /// from ordinary rows, so the client is in the middle of a large value.
-const PATIENT_ANSWER_SIZE_MAX: usize = 2 * crate::config::HELD_ROWS_SIZE_MAX;
+const UNTIMED_ANSWER_SIZE_MAX: usize = 2 * crate::config::HELD_ROWS_SIZE_MAX;
 /// Number of bytes for which a client has [`CLIENT_DEAD_AFTER_MS`] while it reads such a response or sends a
 /// large request. Even a slow line needs less than two seconds. For a response, the time is longer if the
 /// kernel has a large buffer.
@@ -168,7 +168,7 @@ impl Input {
 
     /// Returns the time limit for a client that sends no more.
     fn deadline(&self) -> Option<Instant> {
-        self.ended.map(|since| since + Duration::from_millis(HALF_CLOSED_PATIENCE_MS))
+        self.ended.map(|since| since + Duration::from_millis(HALF_CLOSED_TIMEOUT_MS))
     }
 
     /// Whether the next request is a complete INTERRUPT.
@@ -469,9 +469,9 @@ impl Client {
 
     /// Sends the content of the buffer and clears it. Frees its memory if it is larger than
     /// [`ANSWER_MEMORY_MAX`]. The client may pause while it reads. But if the buffer is larger than
-    /// [`PATIENT_ANSWER_SIZE_MAX`], it must accept each [`SLOW_PIECE_SIZE`] within [`Client::send_timeout`].
+    /// [`UNTIMED_ANSWER_SIZE_MAX`], it must accept each [`SLOW_PIECE_SIZE`] within [`Client::send_timeout`].
     pub async fn send(&self, out: &mut BytesMut) -> Result<(), Closed> {
-        let is_large = out.len() > PATIENT_ANSWER_SIZE_MAX;
+        let is_large = out.len() > UNTIMED_ANSWER_SIZE_MAX;
         let mut sent = Ok(());
         for piece in out.chunks(SLOW_PIECE_SIZE) {
             let sending = self.socket.write_all(piece);
@@ -497,12 +497,16 @@ impl Client {
 }
 
 impl WatchedClient for Client {
-    fn verdict(&self) -> Verdict {
+    fn client_state(&self) -> ClientState {
         self.read_ahead();
         let mut input = self.input.lock();
         let is_over = input.deadline().is_some_and(|end| end <= Instant::now());
         let stop = is_over || input.interrupted() || self.socket.is_closed();
-        if stop || self.is_dismissed.load(Ordering::Relaxed) { Verdict::Stop } else { Verdict::Waiting }
+        if stop || self.is_dismissed.load(Ordering::Relaxed) {
+            ClientState::Stop
+        } else {
+            ClientState::Waiting
+        }
     }
 
     fn dismiss(&self) {
@@ -524,7 +528,7 @@ mod tests {
     use std::net::Shutdown;
     use std::os::unix::net::UnixStream as Other;
 
-    const PATIENCE: Duration = Duration::from_millis(HALF_CLOSED_PATIENCE_MS);
+    const TIMEOUT: Duration = Duration::from_millis(HALF_CLOSED_TIMEOUT_MS);
 
     fn pair() -> (Client, Other) {
         let (own, other) = Other::pair().unwrap();
@@ -537,13 +541,13 @@ mod tests {
         let (client, other) = pair();
         other.shutdown(Shutdown::Write).unwrap();
         let begin = Instant::now();
-        assert_eq!(client.verdict(), Verdict::Waiting);
-        tokio::time::sleep(PATIENCE / 2).await;
-        assert_eq!(client.verdict(), Verdict::Waiting);
+        assert_eq!(client.client_state(), ClientState::Waiting);
+        tokio::time::sleep(TIMEOUT / 2).await;
+        assert_eq!(client.client_state(), ClientState::Waiting);
         client.send(&mut BytesMut::from("an answer")).await.unwrap();
         client.gone().await;
-        assert_eq!(begin.elapsed(), PATIENCE / 2 + PATIENCE);
-        assert_eq!(client.verdict(), Verdict::Stop);
+        assert_eq!(begin.elapsed(), TIMEOUT / 2 + TIMEOUT);
+        assert_eq!(client.client_state(), ClientState::Stop);
     }
 
     #[tokio::test(start_paused = true)]
@@ -554,7 +558,7 @@ mod tests {
         }
         drop(other);
         assert_eq!(client.next_frame().await.unwrap().0.kind, 16);
-        let early = tokio::time::timeout(PATIENCE / 2, client.gone()).await;
+        let early = tokio::time::timeout(TIMEOUT / 2, client.gone()).await;
         assert!(early.is_err(), "a request that waits is not given up at once");
         assert_eq!(client.next_frame().await.unwrap().0.kind, 17);
         assert_eq!(client.next_frame().await, Err(Closed));
@@ -656,7 +660,7 @@ mod tests {
         let (own, _) = listener.accept().unwrap();
         own.set_nonblocking(true).unwrap();
         let client = Client::new(Detached::Tcp(own).attach().unwrap(), RequestMemory::new(Arc::default()));
-        let mut out = BytesMut::zeroed(2 * PATIENT_ANSWER_SIZE_MAX);
+        let mut out = BytesMut::zeroed(2 * UNTIMED_ANSWER_SIZE_MAX);
         let size = out.len();
         let sending = tokio::spawn(async move { client.send(&mut out).await });
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -669,15 +673,15 @@ mod tests {
     #[tokio::test]
     async fn a_long_statement_of_a_closed_connection_stops_at_once() {
         let (client, other) = pair();
-        assert_eq!(client.verdict(), Verdict::Waiting);
+        assert_eq!(client.client_state(), ClientState::Waiting);
         drop(other);
-        assert_eq!(client.verdict(), Verdict::Stop);
+        assert_eq!(client.client_state(), ClientState::Stop);
         let (client, mut other) = pair();
         // More than is read ahead, so that the end is not seen by reading.
         other.set_nonblocking(true).unwrap();
         while other.write(&[0; 4096]).is_ok() {}
-        assert_eq!(client.verdict(), Verdict::Waiting);
+        assert_eq!(client.client_state(), ClientState::Waiting);
         drop(other);
-        assert_eq!(client.verdict(), Verdict::Stop);
+        assert_eq!(client.client_state(), ClientState::Stop);
     }
 }

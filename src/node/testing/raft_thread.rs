@@ -2,7 +2,7 @@
 
 use super::{configuration, peer};
 use crate::config::{CHECKPOINT_THRESHOLD_FRAMES, LOG_MEMORY_BYTES, SEGMENT_SIZE_MIN};
-use crate::db::{DatabaseConnection, Resources, Snapshot, Verdict};
+use crate::db::{ClientState, DatabaseConnection, Resources, Snapshot};
 use crate::net::connect::Connect;
 use crate::net::peer::{PeerEvent, Peers};
 use crate::node::fault::Fence;
@@ -41,7 +41,7 @@ pub struct Controls {
 impl Controls {
     /// Opens the database "test".
     pub fn open(&self) -> DatabaseConnection {
-        let watch = Arc::new(|| Verdict::Waiting);
+        let watch = Arc::new(|| ClientState::Waiting);
         DatabaseConnection::open(&self.resources, &"test".into(), watch).unwrap()
     }
 }

@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn the_length_of_the_first_statement_counts_and_not_of_those_behind_it() {
+    fn the_length_of_the_first_statement_counts_and_not_of_those_after_it() {
         let definitions = Definitions::default();
         let rows = ",(1)".repeat(LONG_COMPILATION_SIZE / 4);
         let long = format!("INSERT INTO t VALUES (0){rows}");

@@ -36,7 +36,7 @@ use std::time::Duration;
 const SEGMENT_SIZE: usize = 2048;
 /// Number of entries that stay in the log before a snapshot.
 const TRAILING: u64 = 4;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const IMAGES_DEFAULT: usize = 1_500;
 /// Number of requests in a first life, and in later ones.
 const STEPS: [usize; 2] = [40, 12];
@@ -415,7 +415,7 @@ impl Life {
             if expected.states[0] == expected.states[1] && expected.snapshots[0] == expected.snapshots[1] {
                 return Ok(());
             }
-            match self.events.recv_timeout(PATIENCE) {
+            match self.events.recv_timeout(TIMEOUT) {
                 Ok(Event::Failed { error, .. }) => return Err(error.to_string()),
                 // The cause is a failure of the log, which is reported as well.
                 Ok(

@@ -1,4 +1,4 @@
-//! Repairs of damaged directories that are interrupted by a power failure at any operation, and repeated.
+//! Repairs of damaged directories that are interrupted by a power failure at any operation, and retried.
 
 use super::faults::grown;
 use super::*;

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Time limit for an event that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 type Shortage = (Vec<&'static str>, usize, Errno);
 
@@ -53,7 +53,7 @@ impl TestFs {
     pub(in crate::store) fn wait_until_held(&self) {
         let mut state = self.shared.0.lock();
         while !state.is_holding {
-            let waited = self.shared.1.wait_for(&mut state, PATIENCE);
+            let waited = self.shared.1.wait_for(&mut state, TIMEOUT);
             assert!(!waited.timed_out(), "{:?} was never tried", state.held);
         }
     }
@@ -250,7 +250,7 @@ pub(in crate::store) fn begin(spools: &Spools, size: u64, compression: Compressi
     let since = Instant::now();
     loop {
         match spools.begin(size, compression) {
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock && since.elapsed() < PATIENCE => {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock && since.elapsed() < TIMEOUT => {
                 std::thread::sleep(Duration::from_millis(1));
             }
             begun => return begun,

@@ -2,10 +2,10 @@
 
 use dqlite::internals::cluster_id::ClusterId;
 use dqlite::internals::cluster_id::record::IdRecord;
-use dqlite::internals::node::membership::admissions::{Claim, Standing};
+use dqlite::internals::node::membership::admissions::{AddressClaim, Standing};
 use dqlite::internals::node::membership::agreement::{Agreement, IdStep};
 use dqlite::internals::node::membership::identity::Identity;
-use dqlite::internals::node::membership::moves::rules::{Finding, Round, Verdict};
+use dqlite::internals::node::membership::moves::rules::{AddressVerdict, Finding, Round};
 use dqlite::internals::node::membership::probe::{Answer, Answers};
 use dqlite::internals::raft::{Input, MembershipChange, Peer, Term};
 
@@ -130,10 +130,10 @@ impl World {
                 continue;
             }
             let is_known = decisions.address_of(server.id, &node.cluster) == Some(&server.address);
-            let claim = Claim { server, has_connection };
+            let claim = AddressClaim { server, has_connection };
             match round.judge(&claim) {
                 _ if is_known || claim.server.id == node.own.id => {}
-                Verdict::Accept(ground) => of.decisions.accept(claim.server, ground, &node.cluster),
+                AddressVerdict::Accept(ground) => of.decisions.accept(claim.server, ground, &node.cluster),
                 _ => of.decisions.revoke_unverified(&claim.server),
             }
         }

@@ -108,7 +108,7 @@ fn no_seed_breaks_a_promise_of_the_databases() {
 #[cfg(feature = "planted-bugs")]
 const NEED_PAGE_CLIENTS: [(Defect, bool); 10] = [
     (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresVersion), false),
-    (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresRepetition), false),
+    (Defect::Databases(vfs::DatabaseDefect::CommitIgnoresRetry), false),
     (Defect::Client(ClientDefect::CacheKeepsChangedPage), false),
     (Defect::Databases(vfs::DatabaseDefect::WriterSkipsRecall), true),
     (Defect::Client(ClientDefect::LeaseCountsFromAnswer), true),

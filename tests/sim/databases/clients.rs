@@ -6,7 +6,7 @@ use super::server::Owner;
 use super::tasks::Woken;
 use super::{Event, Fate, World, trace};
 use bytes::Bytes;
-use dqlite::internals::db::{DatabaseConnection, Failure, Verdict};
+use dqlite::internals::db::{ClientState, DatabaseConnection, Failure};
 use dqlite::internals::raft::{Index, Term};
 use dqlite::internals::wire::failure;
 use dqlite::internals::wire::tuple::{Params, Value};
@@ -223,7 +223,7 @@ impl World {
         let database = usize::from(self.random.permille(250));
         let session = self.number();
         let running = self.servers[node].running.as_ref().expect("a leader runs");
-        let watch = Arc::new(|| Verdict::Waiting);
+        let watch = Arc::new(|| ClientState::Waiting);
         let name = Bytes::from_static(NAMES[database].as_bytes());
         match DatabaseConnection::open(&running.resources, &name, watch) {
             Ok(connection) => {

@@ -9,7 +9,7 @@ use super::tasks::Sim;
 use super::{World, trace};
 use crate::settings::node_of;
 use bytes::Bytes;
-use dqlite::internals::db::{DatabaseConnection, Failure, Question, Resources, Verdict};
+use dqlite::internals::db::{ClientState, DatabaseConnection, Failure, Question, Resources};
 use dqlite::internals::node::follower_reads::Publisher;
 use dqlite::internals::node::raft_thread::applier::Applier;
 use dqlite::internals::node::replica::{Event, Replica};
@@ -188,7 +188,7 @@ async fn read(sim: Sim, node: usize, resources: Arc<Resources>, max_age_ms: u64,
         let reading = async {
             if open.is_none() {
                 resources.reach_database(&name, freshness).await?;
-                let watch = Arc::new(|| Verdict::Waiting);
+                let watch = Arc::new(|| ClientState::Waiting);
                 open = Some(DatabaseConnection::open_local(&resources, &name, watch, freshness)?);
             }
             look(open.as_mut().expect("it was opened"), freshness).await

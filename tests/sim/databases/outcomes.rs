@@ -7,7 +7,7 @@ use super::reference::NAMES;
 use super::tasks::Sim;
 use super::{Fate, World, trace};
 use bytes::Bytes;
-use dqlite::internals::db::{DatabaseConnection, Failure, Verdict, WatchedClient};
+use dqlite::internals::db::{ClientState, DatabaseConnection, Failure, WatchedClient};
 use dqlite::internals::wire::access::Access;
 use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket};
 use dqlite::internals::wire::tuple::Params;
@@ -26,9 +26,9 @@ struct Socket {
 }
 
 impl WatchedClient for Socket {
-    fn verdict(&self) -> Verdict {
+    fn client_state(&self) -> ClientState {
         // The time between two checks is real, so an interruption would not follow from the seed.
-        Verdict::Waiting
+        ClientState::Waiting
     }
 
     fn has_input(&self) -> bool {

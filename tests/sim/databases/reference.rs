@@ -4,7 +4,7 @@
 use crate::Defect;
 use bytes::Bytes;
 use dqlite::internals::db::{
-    Command, DatabaseConnection, Fsm, Registry, ReplicatedDatabase, Resources, SessionRequest, Verdict,
+    ClientState, Command, DatabaseConnection, Fsm, Registry, ReplicatedDatabase, Resources, SessionRequest,
     decode_command,
 };
 use dqlite::internals::pages::Page;
@@ -260,7 +260,7 @@ fn command_of(vfs: &Arc<Vfs>, name: &str, pages: &[(u32, Page)], sql: &str) -> B
             pages.iter().map(|(number, page)| (*number, vfs::page_from(page).unwrap())).collect();
         resources.registry.with_database(&name, |database| database.vfs.append(&pages)).unwrap().unwrap();
     }
-    let watch = Arc::new(|| Verdict::Waiting);
+    let watch = Arc::new(|| ClientState::Waiting);
     let mut connection = DatabaseConnection::open(&resources, &name, watch).expect("it opens");
     let executed = pin!(connection.exec_sql(Bytes::copy_from_slice(sql.as_bytes()), Params::none()));
     let polled = executed.poll(&mut Context::from_waker(Waker::noop()));

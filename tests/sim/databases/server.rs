@@ -478,7 +478,7 @@ impl World {
         }
         self.count("snapshot taken");
         let size_bytes = content.len() as u64;
-        let needed_behind = self.running(node).replica().core().log_needed_behind();
+        let needed_behind = self.running(node).replica().core().log_needed_after();
         let disk = &mut self.servers[node].disk;
         disk.store_snapshot(point, content, self.settings.trailing, needed_behind);
         disk.snapshot_bytes = size_bytes;

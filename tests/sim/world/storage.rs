@@ -144,7 +144,7 @@ impl World {
             return self.snapshot_ended(node, store::Event::SnapshotFailed { index, error: no_space() });
         }
         let size_bytes = 8 * list.len() as u64;
-        let needed_behind = self.nodes[node].raft().and_then(Raft::log_needed_behind);
+        let needed_behind = self.nodes[node].raft().and_then(Raft::log_needed_after);
         let trailing = self.settings.trailing;
         self.nodes[node].disk.store_snapshot(point, list, trailing, needed_behind);
         self.nodes[node].disk.snapshot_bytes = size_bytes;

@@ -10,7 +10,7 @@ use crate::net::framed::TryRead;
 use crate::net::handshakes::Handshakes;
 
 /// Longest wait for an event that must happen.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes the certificates of these names into one file, and the key of the first into another.
 fn write(directory: &Path, names: &[&str]) -> [PathBuf; 2] {
@@ -30,7 +30,7 @@ fn tls(names: &[&str]) -> Tls {
 }
 
 pub(super) async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(PATIENCE, future).await.expect("nothing happened")
+    timeout(TIMEOUT, future).await.expect("nothing happened")
 }
 
 pub(super) async fn socket_pair() -> (TcpStream, TcpStream) {

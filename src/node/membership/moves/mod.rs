@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::admissions::{Claim, Decisions, Ground, Standing};
+use super::admissions::{AddressClaim, Decisions, Ground, Standing};
 use super::identity::Identity;
 use super::probe::{Answer, probe, probe_all};
 use crate::net::advertised::{begin_lookups, look_up_servers};
@@ -37,16 +37,16 @@ use crate::node::replica::OrderKind;
 use crate::node::shared::Shared;
 use crate::raft::{MembershipChange, Peer, ServerId};
 use crate::trace;
-use rules::{Finding, Round, Verdict, may_replace};
+use rules::{AddressVerdict, Finding, Round, may_replace};
 
 /// Time for which no original must answer before a node takes part at a new address, unless the election
 /// timeout is shorter. An original that is being restarted returns within it.
 const GRACE: Duration = Duration::from_secs(3);
-/// Delay between two rounds of questions. After [`EAGERNESS`] it is the long one: a leader of C never changes
-/// an address. It is shorter than the lifetime of a claim.
+/// Delay between two rounds of questions. After [`FAST_POLL_PERIOD`] it is the long one: a leader of C never
+/// changes an address. It is shorter than the lifetime of a claim.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 const LONG_PAUSE: Duration = Duration::from_secs(2);
-const EAGERNESS: Duration = Duration::from_secs(30);
+const FAST_POLL_PERIOD: Duration = Duration::from_secs(30);
 /// Shortest delay, which a new claim does not end.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 /// Number of addresses that are remembered from the answers of others, and of warnings that are not repeated.
@@ -181,7 +181,7 @@ impl Moves {
             sleep(PAUSE_MIN).await;
             tokio::select! {
                 () = admissions.claimed() => {}
-                () = sleep(if busy_since.elapsed() < EAGERNESS { SHORT_PAUSE } else { LONG_PAUSE }) => {}
+                () = sleep(if busy_since.elapsed() < FAST_POLL_PERIOD { SHORT_PAUSE } else { LONG_PAUSE }) => {}
             }
         }
     }
@@ -213,7 +213,7 @@ impl Moves {
     }
 
     /// Asks all nodes that matter, and acts on their answers. `former` is empty unless this node has moved.
-    async fn round(&self, former: Vec<String>, claims: Vec<Claim>, progress: &mut Progress) {
+    async fn round(&self, former: Vec<String>, claims: Vec<AddressClaim>, progress: &mut Progress) {
         let admissions = &self.shared.membership.admissions;
         let mut addresses = self.addresses(&former, &claims, progress);
         let mut listed = Vec::new();
@@ -247,7 +247,7 @@ impl Moves {
     }
 
     /// Returns the addresses to ask in a round, beside those that the application has named.
-    fn addresses(&self, former: &[String], claims: &[Claim], progress: &Progress) -> BTreeSet<String> {
+    fn addresses(&self, former: &[String], claims: &[AddressClaim], progress: &Progress) -> BTreeSet<String> {
         let configuration = self.shared.membership.configuration();
         let known = self.shared.membership.last_known();
         let mut addresses: BTreeSet<String> = claims.iter().map(|one| one.server.address.clone()).collect();
@@ -319,7 +319,7 @@ impl Moves {
     }
 
     /// Acts on the verdict about a claim. Returns the server if it has moved.
-    async fn judge(&self, round: &Round<'_>, claim: &Claim, progress: &mut Progress) -> Option<Peer> {
+    async fn judge(&self, round: &Round<'_>, claim: &AddressClaim, progress: &mut Progress) -> Option<Peer> {
         let admissions = &self.shared.membership.admissions;
         let server = &claim.server;
         let id = server.id;
@@ -330,26 +330,28 @@ impl Moves {
             return None;
         }
         let problem = match round.judge(claim) {
-            Verdict::Accept(Ground::Moved) => return Some(server.clone()),
-            Verdict::Accept(ground) => {
+            AddressVerdict::Accept(Ground::Moved) => return Some(server.clone()),
+            AddressVerdict::Accept(ground) => {
                 admissions.settle(server);
                 admissions.decide(|decisions| decisions.accept(server.clone(), ground, round.configuration));
                 return None;
             }
-            Verdict::Pending => return None,
-            Verdict::Copy(original) => {
+            AddressVerdict::Pending => return None,
+            AddressVerdict::Copy(original) => {
                 let text = format!("the node at {address} is ignored: server {id} runs at {original}");
                 probe(&self.shared.connect, &server.address, Some(&Peer { id, address: original })).await;
                 text
             }
-            Verdict::Foreign => format!("the node {id} at {address} is ignored: it has another cluster"),
-            Verdict::LeftOut => format!(
+            AddressVerdict::Foreign => {
+                format!("the node {id} at {address} is ignored: it has another cluster")
+            }
+            AddressVerdict::LeftOut => format!(
                 "the node {id} at {address} is ignored: it is no server of this cluster. If a recovery has \
                  left it out, it can join with a new directory. If this server is a copy for another use, \
                  stop this one and run 'dqlite recover --copy'"
             ),
-            Verdict::Occupied => occupied(id, old.unwrap_or_default()),
-            Verdict::MajorityMissing => format!(
+            AddressVerdict::Occupied => occupied(id, old.unwrap_or_default()),
+            AddressVerdict::MajorityMissing => format!(
                 "server {id} cannot move to {address}: most voters cannot be reached, and may work on with \
                  another directory of this server. Start the missing voters, or if they are down, run \
                  'dqlite move --force'"

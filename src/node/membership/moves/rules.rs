@@ -5,14 +5,14 @@ use crate::cluster_id::Kinship;
 use crate::cluster_id::record::IdRecord;
 use crate::config::FORCED_TERM_STEP;
 use crate::net::advertised::is_wildcard;
-use crate::node::membership::admissions::{Claim, Decisions, Ground, is_placeholder};
+use crate::node::membership::admissions::{AddressClaim, Decisions, Ground, is_placeholder};
 use crate::node::membership::identity::Identity;
 use crate::node::membership::probe::{Answer, Answers};
 use crate::raft::{Configuration, Peer, Server, ServerId};
 
 /// Decision about the claim of another server.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AddressVerdict {
     /// The server is accepted at this address.
     Accept(Ground),
     /// The server runs at this other address, so the claim is that of a copy.
@@ -137,36 +137,36 @@ impl Round<'_> {
     }
 
     /// Decides about a claim.
-    pub fn judge(&self, claim: &Claim) -> Verdict {
+    pub fn judge(&self, claim: &AddressClaim) -> AddressVerdict {
         let server = &claim.server;
         let old = self.decisions.address_of(server.id, self.configuration);
         if let Some(old) = old {
             if matches!(self.answer(old), Answer::Node(node) if node.own == *server) {
-                return Verdict::Accept(Ground::Alias);
+                return AddressVerdict::Accept(Ground::Alias);
             }
             if self.server_at(server.id, old).is_some() {
-                return Verdict::Copy(old.to_owned());
+                return AddressVerdict::Copy(old.to_owned());
             }
         }
         let new = match self.answer(&server.address) {
             Answer::Node(new) if new.own == *server => new,
-            Answer::Node(_) | Answer::Stalled if old.is_some() => return Verdict::Pending,
+            Answer::Node(_) | Answer::Stalled if old.is_some() => return AddressVerdict::Pending,
             // Servers of C may use any spelling of their address, and cannot be checked.
             _ if claim.has_connection && self.decisions.moved().all(|one| one.server.id != server.id) => {
-                return Verdict::Accept(Ground::Unverified);
+                return AddressVerdict::Accept(Ground::Unverified);
             }
-            _ => return Verdict::Pending,
+            _ => return AddressVerdict::Pending,
         };
         // A server that was away for long may share nothing with its cluster but itself.
         let is_recalled = new.leads && new.lists(&self.node.own) && !self.node.hears_leader;
         match old {
-            _ if self.node.kinship(new) == Kinship::Different => Verdict::Foreign,
-            None if new.cluster.servers.is_empty() => Verdict::Accept(Ground::Unverified),
-            _ if !self.is_related(new) && !is_recalled => Verdict::Foreign,
+            _ if self.node.kinship(new) == Kinship::Different => AddressVerdict::Foreign,
+            None if new.cluster.servers.is_empty() => AddressVerdict::Accept(Ground::Unverified),
+            _ if !self.is_related(new) && !is_recalled => AddressVerdict::Foreign,
             // Clusters that have grown from copies of one directory have the same id.
-            None if self.node.hears_leader && !self.node.agrees_with(&new.cluster) => Verdict::Foreign,
-            None if self.is_left_out(new) => Verdict::LeftOut,
-            None => Verdict::Accept(Ground::Unverified),
+            None if self.node.hears_leader && !self.node.agrees_with(&new.cluster) => AddressVerdict::Foreign,
+            None if self.is_left_out(new) => AddressVerdict::LeftOut,
+            None => AddressVerdict::Accept(Ground::Unverified),
             Some(old) => self.judge_member(new, old),
         }
     }
@@ -186,22 +186,22 @@ impl Round<'_> {
     }
 
     /// Decides about a server of this cluster that does not answer at its `old` address.
-    fn judge_member(&self, new: &Identity, old: &str) -> Verdict {
+    fn judge_member(&self, new: &Identity, old: &str) -> AddressVerdict {
         let is_twin = |other: &Identity| other.own.id == new.own.id && other.own != new.own;
         if new.leads && new.term >= self.node.term {
             // A majority has accepted it.
-            Verdict::Accept(Ground::Moved)
+            AddressVerdict::Accept(Ground::Moved)
         } else if self.is_occupied(old) {
-            Verdict::Occupied
+            AddressVerdict::Occupied
         } else if !new.is_cleared
             || self.node.hears_leader && !self.node.leads
             || self.nodes().any(|other| is_twin(other) && other.is_cleared && self.is_related(other))
         {
-            Verdict::Pending
+            AddressVerdict::Pending
         } else if self.may_hide_majority() {
-            Verdict::MajorityMissing
+            AddressVerdict::MajorityMissing
         } else {
-            Verdict::Accept(Ground::Moved)
+            AddressVerdict::Accept(Ground::Moved)
         }
     }
 

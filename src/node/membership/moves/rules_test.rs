@@ -5,7 +5,7 @@ use crate::cluster_id::record::IdRecord;
 use crate::node::membership::admissions::Admissions;
 use crate::raft::{Role, Term};
 
-const MOVED: Verdict = Verdict::Accept(Ground::Moved);
+const MOVED: AddressVerdict = AddressVerdict::Accept(Ground::Moved);
 
 fn peer(id: u64, address: &str) -> Peer {
     Peer { id: ServerId(id), address: address.into() }
@@ -56,7 +56,7 @@ fn in_round<T>(own: &Identity, answers: Vec<(&str, Answer)>, work: impl FnOnce(R
 }
 
 /// Returns the verdict about server 2 at "new:1", by the answers there, at its old address and of server 3.
-fn judge(own: &Identity, new: Answer, old: Answer, third: Answer) -> Verdict {
+fn judge(own: &Identity, new: Answer, old: Answer, third: Answer) -> AddressVerdict {
     let admissions = Admissions::default();
     admissions.claim(peer(2, "new:1"), true, true);
     let answers = vec![("new:1", new), ("b:1", old), ("c:1", third)];
@@ -73,10 +73,10 @@ fn a_server_moves_only_if_it_is_not_at_its_old_address() {
         (Answer::Node(node(3, "b:1")), MOVED),
         (Answer::Node(foreign(2, "b:1")), MOVED),
         (Answer::Anonymous(foreign(2, "b:1").cluster), MOVED),
-        (Answer::Node(node(2, "b:1")), Verdict::Copy("b:1".into())),
-        (Answer::Node(node(2, "new:1")), Verdict::Accept(Ground::Alias)),
-        (Answer::Stalled, Verdict::Occupied),
-        (Answer::Anonymous(node(2, "b:1").cluster), Verdict::Occupied),
+        (Answer::Node(node(2, "b:1")), AddressVerdict::Copy("b:1".into())),
+        (Answer::Node(node(2, "new:1")), AddressVerdict::Accept(Ground::Alias)),
+        (Answer::Stalled, AddressVerdict::Occupied),
+        (Answer::Anonymous(node(2, "b:1").cluster), AddressVerdict::Occupied),
     ] {
         assert_eq!(judge(&leader(1, "a:1"), new.clone(), old.clone(), third.clone()), expected, "{old:?}");
     }
@@ -84,12 +84,12 @@ fn a_server_moves_only_if_it_is_not_at_its_old_address() {
 
 #[test]
 fn only_a_cleared_server_of_this_cluster_moves_and_a_server_of_c_is_not_checked() {
-    let unverified = Verdict::Accept(Ground::Unverified);
+    let unverified = AddressVerdict::Accept(Ground::Unverified);
     for (new, expected) in [
-        (Answer::Node(foreign(2, "new:1")), Verdict::Foreign),
-        (Answer::Node(held(2, "new:1")), Verdict::Pending),
-        (Answer::Node(node(3, "new:1")), Verdict::Pending),
-        (Answer::Stalled, Verdict::Pending),
+        (Answer::Node(foreign(2, "new:1")), AddressVerdict::Foreign),
+        (Answer::Node(held(2, "new:1")), AddressVerdict::Pending),
+        (Answer::Node(node(3, "new:1")), AddressVerdict::Pending),
+        (Answer::Stalled, AddressVerdict::Pending),
         (Answer::Anonymous(node(2, "new:1").cluster), unverified),
     ] {
         assert_eq!(judge(&node(1, "a:1"), new.clone(), Answer::Vacant, Answer::Vacant), expected, "{new:?}");
@@ -100,16 +100,16 @@ fn only_a_cleared_server_of_this_cluster_moves_and_a_server_of_c_is_not_checked(
 fn a_follower_leaves_the_decision_to_its_leader() {
     let follower = Identity { hears_leader: true, ..node(1, "a:1") };
     let verdict = |new| judge(&follower, Answer::Node(new), Answer::Vacant, Answer::Vacant);
-    assert_eq!(verdict(node(2, "new:1")), Verdict::Pending);
+    assert_eq!(verdict(node(2, "new:1")), AddressVerdict::Pending);
     assert_eq!(verdict(leader(2, "new:1")), MOVED);
-    assert_eq!(verdict(Identity { term: Term(4), ..leader(2, "new:1") }), Verdict::Pending);
+    assert_eq!(verdict(Identity { term: Term(4), ..leader(2, "new:1") }), AddressVerdict::Pending);
 }
 
 #[test]
 fn a_minority_that_is_cut_off_gets_no_majority_from_a_copy() {
     for own in [node(1, "a:1"), leader(1, "a:1")] {
         let verdict = |third| judge(&own, Answer::Node(node(2, "new:1")), Answer::Silent, third);
-        assert_eq!(verdict(Answer::Silent), Verdict::MajorityMissing);
+        assert_eq!(verdict(Answer::Silent), AddressVerdict::MajorityMissing);
         assert_eq!(verdict(Answer::Vacant), MOVED);
     }
     let found =
@@ -161,7 +161,7 @@ fn ids_of_clusters_decide_whatever_the_lists_say() {
         Identity { record: Some(IdRecord { is_settled: true, ..record }), ..node }
     };
     let verdict = |new| judge(&of("1", leader(1, "a:1")), Answer::Node(new), Answer::Vacant, Answer::Vacant);
-    assert_eq!(verdict(of("2", node(2, "new:1"))), Verdict::Foreign);
+    assert_eq!(verdict(of("2", node(2, "new:1"))), AddressVerdict::Foreign);
     assert_eq!(verdict(of("1", foreign(2, "new:1"))), MOVED);
 }
 
@@ -170,19 +170,19 @@ fn a_server_outside_the_configuration_is_read_only_if_it_may_lead_a_later_one() 
     const RECOVERED: u64 = FORCED_TERM_STEP + 5;
     let record =
         |term| IdRecord { is_settled: true, ..IdRecord::proposed("1".repeat(32).parse().unwrap(), term) };
-    let accepted = Verdict::Accept(Ground::Unverified);
+    let accepted = AddressVerdict::Accept(Ground::Unverified);
     for (id_term, hears_leader, their_term, has_id, expected) in [
-        (RECOVERED, false, 6, false, Verdict::LeftOut),
-        (RECOVERED, true, RECOVERED, false, Verdict::LeftOut),
+        (RECOVERED, false, 6, false, AddressVerdict::LeftOut),
+        (RECOVERED, true, RECOVERED, false, AddressVerdict::LeftOut),
         (RECOVERED, false, RECOVERED, false, accepted.clone()),
-        (2, true, 6, true, Verdict::LeftOut),
+        (2, true, 6, true, AddressVerdict::LeftOut),
         (2, true, RECOVERED + 1, true, accepted),
     ] {
         let own =
             Identity { term: Term(RECOVERED), hears_leader, record: Some(record(id_term)), ..node(1, "a:1") };
         let theirs = has_id.then(|| record(id_term));
         let stranger = Identity { term: Term(their_term), record: theirs, ..node(4, "d:1") };
-        let claim = Claim { server: stranger.own.clone(), has_connection: true };
+        let claim = AddressClaim { server: stranger.own.clone(), has_connection: true };
         let verdict = in_round(&own, vec![("d:1", Answer::Node(stranger))], |round| round.judge(&claim));
         assert_eq!(verdict, expected, "{id_term} {hears_leader} {their_term} {has_id}");
     }

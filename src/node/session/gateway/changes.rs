@@ -31,8 +31,8 @@ struct Transaction {
 }
 
 impl Session {
-    /// Answers with a copy of a database behind its position. A client that may not read with SQL has no
-    /// other way to get the newest state than to ask for it here.
+    /// Answers with a copy of a database, preceded by its position. A client that may not read with SQL has
+    /// no other way to get the newest state than to ask for it here.
     pub(super) async fn copy(&mut self, name: &Bytes, is_newest: bool) -> Result<(), Unanswered> {
         if is_newest && matches!(self.databases.mode, Mode::Leader(_)) {
             let resources = &self.gateway.resources;
@@ -54,7 +54,7 @@ impl Session {
         response::result(&mut self.out, ExecResult { last_insert_id, rows_affected });
     }
 
-    /// Answers with the transactions behind a position. If there are none, waits for the first one.
+    /// Answers with the transactions after a position. If there are none, waits for the first one.
     pub(super) async fn changes(
         &mut self,
         after: Position,

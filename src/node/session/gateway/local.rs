@@ -54,7 +54,7 @@ impl Session {
         self.gateway.resources.reach_database(name, freshness).await
     }
 
-    /// Executes VERSION with a greatest age, which any node answers.
+    /// Executes VERSION with a maximum staleness, which any node answers.
     pub(super) async fn version_of_copy(
         &mut self,
         held: Version,

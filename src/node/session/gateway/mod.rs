@@ -20,8 +20,8 @@ use super::busy_polling::{BusyPolling, RequestCounter};
 use super::log_reader::{Copied, LogReader};
 use super::socket::{Client, Closed};
 use crate::cluster_id::record::IdRecord;
-use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_PATIENCE_MS, HELD_ROWS_SIZE_MAX};
-use crate::db::{self, DatabaseConnection, Failure, Fill, Query, Resources, Verdict, WatchedClient};
+use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_GRACE_MS, HELD_ROWS_SIZE_MAX};
+use crate::db::{self, ClientState, DatabaseConnection, Failure, Fill, Query, Resources, WatchedClient};
 use crate::memory_budget::Charge;
 use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
@@ -55,8 +55,8 @@ const CLIENT_HEARTBEAT_TIMEOUT_MS: u64 = 15_000;
 /// Time for which further requests are read and discarded after an error that closes the connection, in
 /// milliseconds. Closing at once could destroy the error message before the client reads it.
 const DISMISSAL_MS: u64 = 100;
-/// Longest time for which a client may use one of the last descriptors, in milliseconds. It is enough to ask which
-/// server leads.
+/// Longest time for which a client may use one of the last descriptors, in milliseconds. It is enough to ask
+/// which server leads.
 const BRIEF_SESSION_MS: u64 = 1000;
 /// Number of requests that a session serves before other sessions of the same thread. A client that asks
 /// again at once finds its session in the processor's caches: with one request at a time, readers are a
@@ -605,10 +605,10 @@ impl Session {
     /// Sends the rows of a query in chunks, and continues the query when the client has accepted a chunk. So
     /// a slow client keeps a statement open, but occupies no thread. If the statement writes, up to
     /// [`HELD_ROWS_SIZE_MAX`] bytes are buffered until its commit. With more rows, the client blocks all
-    /// other writers while it reads: see [`HELD_ROWS_PATIENCE_MS`].
+    /// other writers while it reads: see [`HELD_ROWS_GRACE_MS`].
     async fn stream(&mut self, mut query: Query) -> Result<(), Unanswered> {
         query.is_exact = self.options.exact_values;
-        let mut grace = Duration::from_millis(HELD_ROWS_PATIENCE_MS);
+        let mut grace = Duration::from_millis(HELD_ROWS_GRACE_MS);
         let end = loop {
             let budget = self.gateway.resources.registry.vfs().memory_budget();
             let mut fits = |size| budget.charge(&mut self.rows_charge, size);
@@ -630,7 +630,7 @@ impl Session {
             self.report_seen();
             query = self.send_rows(Some(query), &mut grace).await?.ok_or(Closed)?;
             self.databases.sql.iter().for_each(DatabaseConnection::continue_query);
-            if self.client.verdict() == Verdict::Stop {
+            if self.client.client_state() == ClientState::Stop {
                 break QueryEnd::Interrupted;
             }
         };
@@ -658,9 +658,9 @@ impl Session {
         Ok(())
     }
 
-    /// Sends a copy of a database, after its position if the client wants that. The pages of that moment
-    /// stay in memory until they are sent. So the client must accept each part promptly, and is disconnected
-    /// if too much is written meanwhile.
+    /// Sends a copy of a database, preceded by its position if the client wants that. The pages of that
+    /// moment stay in memory until they are sent. So the client must accept each part promptly, and is
+    /// disconnected if too much is written meanwhile.
     async fn dump(&mut self, name: &Bytes, with_position: bool) -> Result<(), Unanswered> {
         self.reach_local(name).await?;
         let database = self.gateway.resources.registry.get(name).ok_or(failure::NO_SUCH_DATABASE)?;

@@ -6,7 +6,7 @@ use crate::node::testing::{NodeWithoutRaft, PATIENCE, TestClient, open, pass, pe
 use crate::raft::{Refusal, Role};
 use crate::wire::access::Access;
 use crate::wire::request::{STATUS_FORMAT, Server, Statement};
-use crate::wire::response::Response;
+use crate::wire::response::{ExecResult, Response};
 use crate::wire::rows::{RowsEnd, RowsStep};
 use crate::wire::tuple::{Params, Value};
 use failure::{
@@ -405,7 +405,7 @@ async fn a_write_that_has_ended_is_committed_once_whether_its_rows_are_read_or_n
     other.exec("CREATE TABLE t (n, x)").await.unwrap();
     other.exec(rows).await.unwrap();
     lazy.send([Request::QuerySql(text("UPDATE t SET n = n + 1 RETURNING x"))]).await;
-    pass(2 * Duration::from_millis(HELD_ROWS_PATIENCE_MS)).await;
+    pass(2 * Duration::from_millis(HELD_ROWS_GRACE_MS)).await;
     // The rows that were changed twice would violate this.
     other.exec("CREATE UNIQUE INDEX once ON t (n) WHERE n <> 1").await.unwrap();
     assert_eq!(receive_rows(&mut lazy).await, 17);

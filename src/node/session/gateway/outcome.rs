@@ -48,7 +48,7 @@ impl Session {
         let mut outcome = Outcome::NotCommitted;
         loop {
             let _permit = log.permit().await?;
-            let Found::Entries(found) = log.entries_behind(after).await? else { return None };
+            let Found::Entries(found) = log.entries_after(after).await? else { return None };
             for (position, _, entry) in found.iter() {
                 after = position.index;
                 let mark = (entry.kind == EntryKind::Command).then(|| command_mark(&entry.payload));

@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn long_waits_end_together_and_never_behind_the_limit_of_all() {
+    fn long_waits_end_together_and_never_beyond_the_limit_of_all() {
         let end_ms =
             |(now_ms, limit_ms)| now_ms + aligned(Duration::from_millis(limit_ms), now_ms).as_millis() as u64;
         let waits = [(1, 4999), (7, 100), (1, 5000), (250, 5000), (249, 10_000), (250, 10_000)];

@@ -4,7 +4,7 @@
 use crate::databases::reference::NAMES;
 use crate::databases::{Event, Fate, World, trace};
 use crate::settings::{address_of, id_of};
-use dqlite::internals::db::{DatabaseConnection, Verdict};
+use dqlite::internals::db::{ClientState, DatabaseConnection};
 use dqlite::internals::node::raft_thread::applier::ReplyTo;
 use dqlite::internals::node::replica::{self, OrderKind};
 use dqlite::internals::raft::MembershipChange;
@@ -111,7 +111,7 @@ impl World {
         self.fates[database].insert(value, Fate::Unknown);
         self.spawn_on(node, |resources| async move {
             let name = NAMES[database].into();
-            let watch = Arc::new(|| Verdict::Waiting);
+            let watch = Arc::new(|| ClientState::Waiting);
             if resources.leadership.is_leading() {
                 let mut connection = DatabaseConnection::open(&resources, &name, watch).expect("it opens");
                 let _ = connection.exec_sql(sql.into(), Params::none()).await;
