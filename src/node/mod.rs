@@ -524,7 +524,9 @@ impl RawNode {
         }
         let mut directory = self.directory.lock()?;
         let recovered = directory.recover(configuration, lifecycle.settings.auto_recovery)?;
-        tracing::warn!(index = %recovered.index, term = %recovered.term, "the configuration in the log was overwritten");
+        let index = recovered.index;
+        let term = recovered.term;
+        tracing::warn!(%index, %term, "the configuration in the log was overwritten");
         Ok(())
     }
 

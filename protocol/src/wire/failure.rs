@@ -248,7 +248,7 @@ failures! {
     /// File name or path that is too long.
     NAME_TOO_LONG = ERROR, "resource name too long";
     /// Damaged data on disk.
-    CORRUPT = ERROR, "persisted data is corrupted";
+    DATA_CORRUPTED = ERROR, "persisted data is corrupted";
     /// Received or stored data that cannot be decoded.
     MALFORMED = ERROR, "encoded data is malformed";
     /// Bootstrap of a cluster that already exists.

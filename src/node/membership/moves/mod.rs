@@ -179,9 +179,10 @@ impl Moves {
             }
             self.round(if has_moved { former } else { Vec::new() }, claims, &mut progress).await;
             sleep(PAUSE_MIN).await;
+            let pause = if busy_since.elapsed() < FAST_POLL_PERIOD { SHORT_PAUSE } else { LONG_PAUSE };
             tokio::select! {
                 () = admissions.claimed() => {}
-                () = sleep(if busy_since.elapsed() < FAST_POLL_PERIOD { SHORT_PAUSE } else { LONG_PAUSE }) => {}
+                () = sleep(pause) => {}
             }
         }
     }
