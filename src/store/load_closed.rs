@@ -64,7 +64,7 @@ impl ClosedSegments<'_> {
         for name in names.iter().rev() {
             let size = self.fs.size(&self.dir.join(name.to_string())).unwrap_or(0);
             if new_bytes >= self.memory_bytes as u64 {
-                old = old + 1;
+                old += 1;
                 old_bytes = old_bytes.saturating_add(size);
             } else {
                 new_bytes = new_bytes.saturating_add(size);

@@ -90,7 +90,7 @@ impl Running {
     }
 
     fn truncate(&mut self, from: u64) {
-        self.seq = self.seq + 1;
+        self.seq += 1;
         self.next = from;
         self.store.truncate(Index(from), Seq(self.seq));
         assert_eq!(self.wait(), Event::Persisted { seq: Seq(self.seq) });

@@ -308,8 +308,8 @@ impl Writer {
             let mut bytes = 0;
             for (_, seq, size) in durable {
                 last = Some(*seq);
-                bytes = bytes + size;
-                reported = reported + 1;
+                bytes += size;
+                reported += 1;
             }
             self.queue.release(bytes);
             if let Some(seq) = last {

@@ -166,7 +166,7 @@ impl<'a> Nesting<'a> {
             }
             before = last;
             last = token;
-            words = words + 1;
+            words += 1;
         }
         while nesting.close() {}
         nesting.parts[0].stack = nesting.level.stack();

@@ -105,9 +105,9 @@ fn a_repair_that_is_cut_off_anywhere_is_finished_by_the_next_one_and_loses_nothi
                 continue;
             }
             let (tried, found) = explore(&before, dir.path(), &format!("seed {seed}, {damage}"));
-            repairs = repairs + 1;
-            points = points + tried;
-            directories = directories + found;
+            repairs += 1;
+            points += tried;
+            directories += found;
         }
     }
     let text =
