@@ -15,15 +15,16 @@ mod read_leases;
 mod registry;
 mod replication;
 mod resources;
+mod writing;
 
 pub use connection::DatabaseConnection;
 pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
 pub use connection::query::{Fill, Query};
 pub use connection::timeouts::Timeouts;
 pub use connection::wait_pragma::WaitPragma;
-pub use fairness::budget::{Verdict, WatchedClient};
+pub use fairness::budget::{ClientState, WatchedClient};
 pub use fairness::reserve::Reserve;
-pub use local_copy::{COPY_PATIENCE, LocalCopy, Question};
+pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, Question};
 pub use pages::{PageCommits, PageConnection};
 pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};
@@ -39,6 +40,7 @@ pub use resources::{DiskSpace, Resources};
 use crate::sqlite;
 use crate::vfs::{self, DatabaseDefect, TransactionId};
 use crate::wire::failure;
+use crate::wire::result_code::{CANTOPEN, INTERRUPT, IOERR_SHMLOCK};
 use bytes::Bytes;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -111,7 +113,7 @@ impl SessionRequest {
 /// thread.
 pub type ReadPlace = tokio::sync::OwnedSemaphorePermit;
 
-/// Reason why a request was not executed. Clients may repeat a request after `NotLeader`, so it is used only
+/// Reason why a request was not executed. Clients may retry a request after `NotLeader`, so it is used only
 /// if no part of the request can have reached a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
@@ -133,13 +135,16 @@ pub struct Failure {
     pub text: Cow<'static, str>,
 }
 
-/// `SQLITE_INTERRUPT`: the statement was interrupted.
-pub const INTERRUPT: u64 = 9;
-/// `SQLITE_CANTOPEN`: the database cannot be created or opened with this name.
-const CANTOPEN: u64 = 14;
-/// `SQLITE_IOERR_SHMLOCK`: the state of the database was dropped while a statement began, because the
-/// leadership ended.
-const STATE_DROPPED: i32 = 10 | 20 << 8;
+/// Code with which the VFS says that the state of the database was dropped while a statement began, because
+/// the leadership ended.
+const STATE_DROPPED: i32 = IOERR_SHMLOCK as i32;
+
+impl Failure {
+    /// Returns SQLite's error for an interrupted statement.
+    pub fn interrupted() -> Failure {
+        sqlite::Error::from_code(INTERRUPT as i32).into()
+    }
+}
 
 impl From<failure::Failure> for Failure {
     fn from(fixed: failure::Failure) -> Failure {

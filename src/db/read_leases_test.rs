@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
-use crate::db::{DatabaseConnection, Verdict};
+use crate::db::{ClientState, DatabaseConnection};
 use crate::vfs::Vfs;
 use crate::wire::tuple::Params;
 use tokio::sync::mpsc;
@@ -45,7 +45,7 @@ impl Leader {
 
     /// Executes SQL in a new session, which is returned with the time that it took.
     fn execute(&self, sql: &'static str) -> JoinHandle<(Duration, DatabaseConnection)> {
-        let watch = Arc::new(|| Verdict::Waiting);
+        let watch = Arc::new(|| ClientState::Waiting);
         let mut session = DatabaseConnection::open(&self.resources, &"db".into(), watch).unwrap();
         tokio::spawn(async move {
             let begin = Instant::now();
@@ -140,8 +140,9 @@ async fn readers_recall_nothing_and_a_lease_is_due_after_half_of_its_time() {
 async fn the_number_of_holders_is_limited() {
     let leader = Leader::new();
     let mut leases = Vec::new();
-    while let Some(lease) = leader.lease().await.filter(|_| leases.len() <= HOLDERS_MAX) {
+    while let Some(lease) = leader.lease().await {
         leases.push(lease);
+        assert!(leases.len() <= HOLDERS_MAX);
     }
     assert_eq!(leases.len(), HOLDERS_MAX);
     leases.remove(0).give_back();

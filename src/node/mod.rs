@@ -5,7 +5,7 @@
 //! ```
 //!
 //! A node can be started once. A start that fails, for example because another process has locked the
-//! directory, changes nothing and can be repeated.
+//! directory, changes nothing and can be retried.
 
 mod exposure;
 mod fault;
@@ -20,6 +20,7 @@ pub mod roles;
 mod running;
 mod session;
 mod settings;
+mod shared;
 mod status;
 mod stopping;
 #[cfg(test)]
@@ -30,6 +31,7 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
 pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
+pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use membership::lookout::Hints;
 pub use settings::{Bootstrap, LiveSettings, Settings};
@@ -501,11 +503,16 @@ impl RawNode {
     /// transferred.
     pub fn handover(&self) -> Result<(), Error> {
         // The lock is released before waiting, so that the node can be stopped meanwhile.
-        let outcome = match &self.lifecycle.lock().stage {
+        let end = match &self.lifecycle.lock().stage {
             Stage::Running(running) => running.hand_over(),
             Stage::Created(_) | Stage::Stopped => return Err(Error::misuse("the node is not running")),
         };
-        outcome.wait().map_err(Error::failed)
+        if !end.wait(std::time::Duration::from_millis(config::HANDOVER_WAIT_MS)) {
+            return Err(Error::failed("no thread was free for the handover"));
+        }
+        end.take_result()
+            .unwrap_or_else(|| Err("the node was stopped meanwhile".into()))
+            .map_err(Error::failed)
     }
 
     /// Overwrites the configuration of the cluster in the log of this node, which must not be running.

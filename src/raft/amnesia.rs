@@ -66,8 +66,8 @@
 //! A leader of our first release also refuses the question as a pre-vote. The late refusal of a real pre-vote
 //! looks the same, so the server asks again with a term that contains its nonce. That release returns the
 //! term of a pre-vote, and later ones ignore this question. Its first message need not reach the end of its
-//! log, but its end or its commit index is behind all that the server has acknowledged. The higher of the two
-//! is e. This keeps all entries; for votes the same case remains as with a C leader.
+//! log, but its end or its commit index is at or after all that the server has acknowledged. The higher of
+//! the two is e. This keeps all entries; for votes the same case remains as with a C leader.
 //!
 //! **Old copies of a directory.** The leader notices when a server has fewer entries than it had
 //! acknowledged, and tells it ([`RequestVoteResult::log_lost`]). From then on the server has amnesia. Two
@@ -151,7 +151,7 @@ struct LogEnd {
 enum HistoryComparison {
     /// The message can be handled as usual.
     Same,
-    /// The leader must first send the entries behind this index.
+    /// The leader must first send the entries after this index.
     From(Index),
     /// The histories differ at this index.
     Differs(Index),
@@ -278,12 +278,11 @@ impl Raft {
 
     fn send_log_end_question(&self, leader: &Peer, term: Term, nonce: Nonce, out: &mut Outputs) {
         let last_index = self.log.last_index();
-        let last_term = self.log.last_term();
         let question = RequestVote {
             term,
             candidate: self.options.id,
             last_index,
-            last_term,
+            last_term: self.log.last_term(),
             disrupt_leader: false,
             pre_vote: true,
             supports_lease: true,

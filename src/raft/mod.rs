@@ -131,7 +131,7 @@ pub struct Raft {
     /// Time of the last [`Input::LogFollowed`].
     followed_at: Option<Time>,
     installation: Option<Installation>,
-    /// Time at which appends are repeated after the disk was full.
+    /// Time at which appends are retried after the disk was full.
     disk_retry_at: Option<Time>,
     /// Newest snapshot that arrived while another one was being installed or written.
     next_installation: Option<(Peer, message::InstallSnapshot)>,
@@ -317,7 +317,7 @@ impl Raft {
     /// (dissertation figure 3.1).
     fn send(&self, to: ServerId, address: &str, message: Message, after: Option<Seq>, out: &mut Outputs) {
         let metadata = self.persistence.metadata_in_flight();
-        let after = after.max(metadata.filter(|_| !self.has(RaftDefect::AnswerBeforeVoteIsDurable)));
+        let after = if self.has(RaftDefect::AnswerBeforeVoteIsDurable) { after } else { after.max(metadata) };
         out.push(Output::Send { to, address: address.to_owned(), message, after });
     }
 

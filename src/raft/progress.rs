@@ -11,7 +11,7 @@
 //! ```
 //!
 //! A C server ignores a snapshot that arrives while it writes one of its own. Messages stay in order, so a
-//! refusal of a message behind the snapshot shows that nothing is being installed; [`AnswerCounter`] tells
+//! refusal of a message after the snapshot shows that nothing is being installed; [`AnswerCounter`] tells
 //! which message an answer belongs to. The next snapshot is delayed by the time that this one took, so a
 //! server that is busy for long receives snapshots at most half of the time. The shortest delay doubles with
 //! each failure, because a server without space for a snapshot refuses it at once.
@@ -110,7 +110,7 @@ pub struct Progress {
     /// Number of snapshots that failed since the last one was installed.
     failed_snapshots: u32,
     /// Index of the last snapshot that was sent, and the time at which that began, until the server has
-    /// caught up with the log behind it.
+    /// caught up with the log after it.
     sent_snapshot: Option<(Index, Time)>,
     /// Whether a snapshot has not left this server completely.
     pub is_sending_snapshot: bool,
@@ -183,7 +183,7 @@ impl Progress {
     /// Notes a heartbeat whose `prev_index` is `last_index`, the end of the leader's log. One that
     /// `is_beside_probe` does not put off the next probe, because rounds for reads may never pause.
     pub fn heartbeat_sent(&mut self, now: Time, last_index: Index, is_beside_probe: bool) {
-        self.message_sent(self.last_send.filter(|_| is_beside_probe).unwrap_or(now));
+        self.message_sent(if is_beside_probe { self.last_send.unwrap_or(now) } else { now });
         if matches!(self.mode, Mode::Probe { .. }) {
             self.extend_probe(last_index);
         }
@@ -257,16 +257,18 @@ impl Progress {
         self.set_mode(Mode::Snapshot { index, since: now });
     }
 
-    /// Returns the index behind which this server needs the log because it was sent a snapshot. A server that
+    /// Returns the index after which this server needs the log because it was sent a snapshot. A server that
     /// is silent for too long may never return.
-    pub fn log_needed_behind(&self, now: Time) -> Option<Index> {
+    pub fn log_needed_after(&self, now: Time) -> Option<Index> {
         let is_silent = !self.is_sending_snapshot && now.0 >= self.last_contact.0 + CATCH_UP_SILENCE_MS_MAX;
-        self.sent_snapshot.filter(|_| !is_silent).map(|(sent, _)| sent.max(self.match_index))
+        if is_silent { None } else { self.sent_snapshot.map(|(sent, _)| sent.max(self.match_index)) }
     }
 
     /// Ends the catching up after a snapshot if the server has the log up to `index`.
     pub fn caught_up_with(&mut self, index: Index) {
-        self.sent_snapshot = self.sent_snapshot.filter(|_| self.match_index < index);
+        if self.match_index >= index {
+            self.sent_snapshot = None;
+        }
     }
 
     /// Notes that all of the snapshot was sent.
@@ -327,7 +329,7 @@ impl Progress {
     /// Handles a success of a C server, which reports the end of its whole log. Returns whether `match_index`
     /// rose.
     ///
-    /// The logs match up to the end of the answered message. The entries behind it match as well if that
+    /// The logs match up to the end of the answered message. The entries after it match as well if that
     /// message contained entries of the leader's own term, which begin at `term_start`: no other leader's
     /// entries can follow those. Otherwise they do not count. Until then one message at a time is sent, so
     /// that it is known which one is answered.
@@ -363,7 +365,7 @@ impl Progress {
         self.move_to(self.next_index.max(self.match_index.next()));
         match self.mode {
             Mode::Snapshot { index, .. } if self.match_index < index => {}
-            // A success at index 0 proves nothing, since all logs match there. It is no reason to repeat the
+            // A success at index 0 proves nothing, since all logs match there. It is no reason to retry the
             // entries either: the follower may still be writing them.
             Mode::Probe { .. } | Mode::Snapshot { .. } if self.match_index > Index(0) => {
                 self.failed_snapshots = 0;
@@ -381,7 +383,7 @@ impl Progress {
             // The answer to a message before the current probe.
             Mode::Probe { .. } if rejected.next() != self.next_index => {}
             Mode::Pipeline if rejected <= self.match_index => {}
-            // The snapshot was refused, or a message behind it was refused by a server that has a log: a C
+            // The snapshot was refused, or a message after it was refused by a server that has a log: a C
             // server that installs a snapshot has none.
             Mode::Snapshot { index, since }
                 if self.answers.has_reached_snapshot() && (rejected == index || hint > Index(0)) =>
@@ -417,7 +419,7 @@ impl Progress {
     /// Handles the loss of messages. The next heartbeat starts a probe.
     pub fn messages_lost(&mut self) {
         let next_index = match self.mode {
-            // If the snapshot arrived, the server's log begins behind it.
+            // If the snapshot arrived, the server's log begins after it.
             Mode::Snapshot { index, .. } => index.max(self.match_index).next(),
             Mode::Pipeline => self.match_index.next(),
             // The guess is still the best one. A server that has not answered this leader yet has a
@@ -459,7 +461,7 @@ impl Progress {
     }
 
     /// Whether a success may have been sent before the server lost its log. The answer to a snapshot has no
-    /// stamp that could tell, so it starts a probe behind the snapshot.
+    /// stamp that could tell, so it starts a probe after the snapshot.
     pub fn may_precede_loss(&mut self, stamp: Stamp, last_index: Index, newest: Stamp) -> bool {
         if self.loss_stamp == Stamp(0) || stamp > self.loss_stamp {
             return false;

@@ -87,7 +87,7 @@ impl Raft {
 
     /// Whether a change, a promotion or a transfer waits for the end of the read leases.
     pub fn awaits_read_leases(&self) -> bool {
-        self.read_leases.has_order() || self.promotion_behind_read_leases().is_some()
+        self.read_leases.has_order() || self.promotion_awaiting_read_leases().is_some()
     }
 
     /// Whether an action must wait for read leases. `defect` is the one that omits this wait.
@@ -102,8 +102,10 @@ impl Raft {
 
     /// Grants a read lease with a read that is confirmed now. Returns its duration in milliseconds, or 0.
     pub(super) fn grant_read_lease(&mut self) -> u64 {
-        let is_blocked = self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders);
-        let Some(own_end) = self.lease_until().filter(|_| !is_blocked) else { return 0 };
+        if self.awaits_read_leases() && !self.has(RaftDefect::ReadLeasesStarveOrders) {
+            return 0;
+        }
+        let Some(own_end) = self.lease_until() else { return 0 };
         let longest = Time(self.now.0 + self.options.lease_ms());
         let end = if self.has(RaftDefect::ReadLeaseOutlastsLease) { longest } else { own_end.min(longest) };
         // Up to a millisecond has passed since the clock showed `now` for the first time.
@@ -131,7 +133,7 @@ impl Raft {
         if let Some((token, change)) = change {
             self.start_change(token, change, out);
         }
-        if let Some(id) = self.promotion_behind_read_leases() {
+        if let Some(id) = self.promotion_awaiting_read_leases() {
             self.promote_if_caught_up(id, out);
         }
         if let Some((token, to)) = transfer {
@@ -140,7 +142,7 @@ impl Raft {
     }
 
     /// Returns the server that has caught up, and whose promotion waits for read leases.
-    fn promotion_behind_read_leases(&self) -> Option<ServerId> {
+    fn promotion_awaiting_read_leases(&self) -> Option<ServerId> {
         let StateData::Leader(leader) = &self.state else { return None };
         leader.promotion.as_ref().filter(|promotion| promotion.awaits_read_leases).map(|own| own.id)
     }

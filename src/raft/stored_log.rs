@@ -15,16 +15,14 @@ pub struct StoredLog {
     pub(super) evicted: VecDeque<EntryHeader>,
     /// Payloads of the configurations among the evicted entries.
     evicted_changes: Vec<(Index, Bytes)>,
-    /// Entries behind the evicted ones. A log that fits in memory has no others.
+    /// Entries after the evicted ones. A log that fits in memory has no others.
     pub entries: Vec<Entry>,
 }
 
 impl StoredLog {
     /// Creates a log of `entries`, which begin at `first_index`.
     pub fn new(first_index: Index, entries: Vec<Entry>) -> StoredLog {
-        let evicted = VecDeque::new();
-        let evicted_changes = Vec::new();
-        StoredLog { first_index, evicted, evicted_changes, entries }
+        StoredLog { first_index, evicted: VecDeque::new(), evicted_changes: Vec::new(), entries }
     }
 
     /// Returns the index of the next entry to append.

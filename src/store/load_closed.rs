@@ -55,7 +55,7 @@ impl ClosedSegments<'_> {
         })
     }
 
-    /// Returns the number and the size in bytes of the old segments: those behind which the others fill the
+    /// Returns the number and the size in bytes of the old segments: those after which the others fill the
     /// memory. A file without a size counts as empty here, and fails when it is read.
     fn find_old(&self, names: &[ClosedName]) -> (usize, u64) {
         let mut old = 0;
@@ -64,7 +64,7 @@ impl ClosedSegments<'_> {
         for name in names.iter().rev() {
             let size = self.fs.size(&self.dir.join(name.to_string())).unwrap_or(0);
             if new_bytes >= self.memory_bytes as u64 {
-                old = old + 1;
+                old += 1;
                 old_bytes = old_bytes.saturating_add(size);
             } else {
                 new_bytes = new_bytes.saturating_add(size);

@@ -180,7 +180,7 @@ impl MainHandle {
         self.state.lock().permit = permit;
     }
 
-    /// Returns a page of the main file, or `None` behind its end. Without a transaction, SQLite reads only
+    /// Returns a page of the main file, or `None` beyond its end. Without a transaction, SQLite reads only
     /// the header of the database.
     pub(super) fn page(&self, number: PageNumber) -> Result<Option<Content>, Error> {
         let handle = self.state.lock();
@@ -359,9 +359,7 @@ impl MainHandle {
 
     fn unlock_write(&self) {
         let mut handle = self.state.lock();
-        let Some(reading) = handle.reading.as_ref().filter(|_| handle.writing == Writing::Open) else {
-            return;
-        };
+        let (Some(reading), Writing::Open) = (&handle.reading, handle.writing) else { return };
         let last = reading.revision.last_frame + (handle.index.frames() - handle.index.checkpointed());
         let mut state = self.database.state.write();
         handle.cached = Some(state.note_outcome(last, handle.index.pages()));

@@ -4,24 +4,9 @@
 
 use super::{Vfs, VfsDatabase};
 
-macro_rules! defects {
-    ($($(#[$doc:meta])* $name:ident,)*) => {
-        /// Defect that can be switched on.
-        #[cfg_attr(not(feature = "planted-bugs"), allow(dead_code))]
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum DatabaseDefect {
-            $($(#[$doc])* $name,)*
-        }
-
-        impl DatabaseDefect {
-            /// All defects.
-            #[cfg(feature = "internals")]
-            pub const ALL: &[DatabaseDefect] = &[$(DatabaseDefect::$name,)*];
-        }
-    };
-}
-
 defects! {
+    DatabaseDefect:
+
     /// Transactions become visible to readers when their entry is appended instead of committed.
     PublishAtAppend,
     /// Clients get the response when their entry is appended.
@@ -59,8 +44,8 @@ defects! {
     RestoreUnderReaders,
     /// Commits of page clients are accepted on an old version.
     CommitIgnoresVersion,
-    /// Commits of page clients are executed again when they are repeated.
-    CommitIgnoresRepetition,
+    /// Commits of page clients are executed again when they are retried.
+    CommitIgnoresRetry,
     /// A follower lets its readers begin when the leader has answered, before it has applied that index.
     ReadBeforeIndexIsApplied,
     /// A follower counts the age of its copy from the answer of the leader instead of its own question.

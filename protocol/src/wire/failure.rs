@@ -1,9 +1,11 @@
 //! Failures that the server itself returns, each with its code and its exact text, because clients compare
 //! both. Failures from SQLite carry SQLite's extended code and message and are not listed here.
 //!
-//! Juju, LXD and Incus repeat a transaction only if the text of its failure contains "database is locked". So
+//! Juju, LXD and Incus retry a transaction only if the text of its failure contains "database is locked". So
 //! the text of every failure with `SQLITE_BUSY` begins with these words. The compiler checks the list, and
 //! [`with_required_words`] adds them to the texts of SQLite.
+
+use super::result_code::*;
 
 /// Code for a database that DUMP does not find. It is not a code of SQLite.
 pub const CODE_NOT_FOUND: u64 = 1002;
@@ -11,25 +13,10 @@ pub const CODE_NOT_FOUND: u64 = 1002;
 pub const CODE_PARSE: u64 = 1005;
 /// Code for a commit of which the leader cannot tell whether it has happened. It is not a code of SQLite.
 pub const CODE_FORGOTTEN: u64 = 1010;
-/// `SQLITE_IOERR_NOT_LEADER`, defined by dqlite: 10 | 40 << 8.
-pub const CODE_NOT_LEADER: u64 = 10250;
-/// `SQLITE_IOERR_LEADERSHIP_LOST`, defined by dqlite: 10 | 41 << 8. The outcome of the request is unknown.
-pub const CODE_LEADERSHIP_LOST: u64 = 10506;
-
-const ERROR: u64 = 1;
-const ABORT: u64 = 4;
-const ABORT_ROLLBACK: u64 = 4 | 2 << 8;
-const BUSY: u64 = 5;
-const BUSY_SNAPSHOT: u64 = 5 | 2 << 8;
-const NOMEM: u64 = 7;
-const READONLY: u64 = 8;
-const IOERR: u64 = 10;
-const NOTFOUND: u64 = 12;
-const FULL: u64 = 13;
-const CANTOPEN: u64 = 14;
-const PROTOCOL: u64 = 15;
-const TOOBIG: u64 = 18;
-const AUTH: u64 = 23;
+/// `SQLITE_IOERR_NOT_LEADER`, defined by dqlite.
+pub const CODE_NOT_LEADER: u64 = IOERR | 40 << 8;
+/// `SQLITE_IOERR_LEADERSHIP_LOST`, defined by dqlite. The outcome of the request is unknown.
+pub const CODE_LEADERSHIP_LOST: u64 = IOERR | 41 << 8;
 
 /// Failure with a fixed text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -179,7 +166,7 @@ failures! {
     /// DUMP of a database that this node does not have. Clients compare the text, so its grammatical error
     /// stays.
     NO_SUCH_DATABASE = CODE_NOT_FOUND, "database does not exists";
-    /// CHANGES behind a position that the log of this node does not have: it is older than the log, or
+    /// CHANGES after a position that the log of this node does not have: it is older than the log, or
     /// belongs to another history. Clients compare code and text.
     POSITION_UNKNOWN = NOTFOUND, "the log does not have this position any more: take a new copy";
     /// Request for which the certificate of the client has no rights.
@@ -189,7 +176,7 @@ failures! {
     /// Statement or pragma that may write, after LOCAL.
     COPY_IS_READ_ONLY = READONLY, "this connection reads the copy of a node and cannot write: \
         write without a read mode or a greatest age";
-    /// Read of a greatest age on a node whose copy may be older, and that gets no answer from a leader.
+    /// Read of a maximum staleness on a node whose copy may be older, and that gets no answer from a leader.
     COPY_UNCONFIRMED = CODE_NOT_LEADER, "no leader confirms that the copy of this node is new enough: \
         try another node, or accept any age";
     /// Read on a node that lacks entries which it knows to be needed.
@@ -261,7 +248,7 @@ failures! {
     /// File name or path that is too long.
     NAME_TOO_LONG = ERROR, "resource name too long";
     /// Damaged data on disk.
-    CORRUPT = ERROR, "persisted data is corrupted";
+    DATA_CORRUPTED = ERROR, "persisted data is corrupted";
     /// Received or stored data that cannot be decoded.
     MALFORMED = ERROR, "encoded data is malformed";
     /// Bootstrap of a cluster that already exists.
@@ -303,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn every_busy_text_of_sqlite_gets_the_words_for_which_programs_repeat_a_transaction() {
+    fn every_busy_text_of_sqlite_gets_the_words_for_which_programs_retry_a_transaction() {
         let sent = |code, text: &str| with_required_words(code, text.to_owned());
         for code in [5, 261, 517] {
             assert_eq!(sent(code, "cannot open savepoint"), "database is locked: cannot open savepoint");

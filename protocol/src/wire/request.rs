@@ -250,7 +250,7 @@ pub enum Request {
     },
     /// CLUSTER with [`DIGEST_FORMAT`].
     Digest {
-        /// Entry of the log behind which the database had the digest.
+        /// Entry of the log after which the database had the digest.
         index: u64,
         /// Name of the database.
         name: Bytes,
@@ -344,7 +344,7 @@ pub enum DecodeError {
     /// Body that ends before its last field, or text without an end.
     #[error("malformed request body: {0}")]
     Malformed(#[from] Truncated),
-    /// COMMIT of a page client with a wrong checksum. The bytes behind it may be no request.
+    /// COMMIT of a page client with a wrong checksum. The bytes after it may be no request.
     #[error("the checksum of a commit is wrong")]
     DamagedCommit,
 }

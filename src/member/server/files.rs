@@ -130,7 +130,8 @@ impl<'a> Lines<'a> {
         let digits = self.next()?;
         // The parser of the standard library would accept a sign.
         let plain = digits.bytes().all(|byte| byte.is_ascii_digit());
-        digits.parse().ok().filter(|_| plain).ok_or("expected an id, a decimal number below 2^64")
+        let id = if plain { digits.parse().ok() } else { None };
+        id.ok_or("expected an id, a decimal number below 2^64")
     }
 
     fn role(&mut self) -> Result<Role, &'static str> {

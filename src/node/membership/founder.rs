@@ -1,5 +1,5 @@
-//! Protection against two clusters under one name. A founder whose directory was lost founds its cluster
-//! again, because nothing in an empty directory names the others. So the others must find it:
+//! Protection against split brain: two clusters under one name. A founder whose directory was lost founds its
+//! cluster again, because nothing in an empty directory names the others. So the others must find it:
 //!
 //! * Every voter keeps a connection to the server with a bootstrap id, and opens it again as soon as that
 //!   server listens ([`to_keep`]).
@@ -19,8 +19,7 @@
 //!
 //! This relies on time and on servers that run. `server::founding` relies on neither.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +36,7 @@ use crate::config::{BOOTSTRAP_IDS, PEER_RECONNECT_MAX_MS};
 use crate::net::connect::Connect;
 use crate::node::raft_thread::inbound::Inbound;
 use crate::raft::{Configuration, Peer, ServerId};
-use crate::store::CLAIM_MARK;
+use crate::store::{CLAIM_MARK, write_mark};
 use crate::trace;
 
 /// Probation of a founder that has written nothing: eight attempts of the others to connect. Each new cluster
@@ -66,7 +65,7 @@ pub fn to_keep(configuration: &Configuration, own: ServerId) -> Option<Peer> {
 
 /// Another cluster that counts this server as a member.
 #[derive(Debug)]
-pub struct Claim {
+pub struct ClusterClaim {
     /// Id of this server in that cluster.
     pub id: ServerId,
     /// Addresses of the servers of that cluster.
@@ -79,8 +78,8 @@ pub struct Claim {
 
 /// Result of a question.
 pub struct Finding {
-    /// Claim of the cluster of the server that was asked.
-    pub claim: Option<Claim>,
+    /// ClusterClaim of the cluster of the server that was asked.
+    pub claim: Option<ClusterClaim>,
     /// Connection of that server, if it has waited for the result.
     pub held: Option<Inbound>,
 }
@@ -174,7 +173,7 @@ impl FounderCheck {
 
     /// Whether a claim may be about this server. If the ids of the clusters differ, it must name the id of
     /// this server, and that must be at the address at which it has founded its cluster.
-    pub fn is_meant(&self, claim: &Claim) -> bool {
+    pub fn is_meant(&self, claim: &ClusterClaim) -> bool {
         let visitor = Visitor { server: &claim.claimant, record: claim.record.as_ref() };
         let configuration = self.membership.configuration();
         let has_stayed = configuration.get(self.own.id).is_some_and(|own| own.address == self.own.address);
@@ -182,7 +181,7 @@ impl FounderCheck {
     }
 
     /// Returns why this server stops, and refuses further starts unless it is new and meant to be alone.
-    pub fn give_up(&self, claim: &Claim, has_own_history: bool) -> String {
+    pub fn give_up(&self, claim: &ClusterClaim, has_own_history: bool) -> String {
         let list = self.membership.hints().named().cluster;
         if has_own_history || list.is_empty() || list.iter().any(|address| *address != self.own.address) {
             return self.record(claim);
@@ -199,7 +198,7 @@ impl FounderCheck {
 
     /// Writes the file that refuses further starts, and returns its text. Waits for the disk, so the node
     /// must have stopped serving.
-    fn record(&self, claim: &Claim) -> String {
+    fn record(&self, claim: &ClusterClaim) -> String {
         let directory = self.directory.display();
         let mark = self.directory.join(CLAIM_MARK);
         let addresses = claim.addresses.iter().take(ADDRESSES_NAMED_MAX);
@@ -221,9 +220,7 @@ impl FounderCheck {
             let address = joined.address.escape_debug();
             text += &format!(". The server at {address} has joined this one: rename its directory, too");
         }
-        if let Err(error) = write_durably(&mark, &self.directory, &text) {
-            tracing::error!(%error, "cannot write {}", mark.display());
-        }
+        write_mark(&self.directory, CLAIM_MARK, &text);
         // Most programs of the C API keep no log, and would learn the reason only when they stop the node.
         if !tracing::enabled!(tracing::Level::ERROR) {
             trace::tell(&text);
@@ -232,19 +229,8 @@ impl FounderCheck {
     }
 }
 
-/// Writes a mark. A start needs the whole text, so the file gets its name last.
-pub fn write_durably(path: &Path, directory: &Path, text: &str) -> io::Result<()> {
-    let temporary = path.with_extension("new");
-    crate::host::occupy_standard_descriptors();
-    let mut file = File::create(&temporary)?;
-    writeln!(file, "{text}")?;
-    file.sync_all()?;
-    fs::rename(&temporary, path)?;
-    File::open(directory)?.sync_all()
-}
-
 /// Returns the claim of the cluster of the `claimant`, if it has the address or the id of `own`.
-async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Peer) -> Option<Claim> {
+async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Peer) -> Option<ClusterClaim> {
     let Peer { id: other, address } = claimant.clone();
     for _ in 0..ATTEMPTS {
         let members = async { Probe::open(&connect, &address).await?.servers().await };
@@ -256,7 +242,7 @@ async fn ask(connect: Connect, claimant: Peer, record: Option<IdRecord>, own: Pe
                 let id = by_address.or_else(|| members.iter().find(|member| member.id == own.id))?.id;
                 let addresses: Vec<String> = members.into_iter().map(|member| member.address).collect();
                 // The address may lead to this server itself, or to another founder that is alone.
-                return (addresses.len() > 1).then_some(Claim { id, addresses, claimant, record });
+                return (addresses.len() > 1).then_some(ClusterClaim { id, addresses, claimant, record });
             }
             Err(error) => tracing::debug!(address, %error, "a server that has connected does not answer"),
         }
