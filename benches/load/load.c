@@ -1,16 +1,17 @@
 /*
- * Load generator of `make bench`. Each client has its own connection to the leader, and executes one
+ * Load generator of the benchmarks. Each client has its own connection to the leader, and executes one
  * operation after the other. It also has its own thread, unless the workload has a fixed number of clients.
  *
- *     load [-r RATE] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
+ *     load [-r RATE] [-n COUNT] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
  *
- * The addresses are those of the servers 1, 2, ... The database must be new. The program creates the tables,
- * and prints "begin" and "end" when the measured time begins and ends. Then it waits for the last operations,
- * checks that the database contains all acknowledged writes, and prints one JSON object. Exit code 1 means
- * that an answer was wrong or a write is lost.
+ * The addresses are those of the servers 1, 2, ... Most workloads need a new database. The program creates
+ * the tables, and prints "begin" and "end" when the measured time begins and ends. Then it waits for the last
+ * operations, checks that the database contains all acknowledged writes, and prints one JSON object. Exit
+ * code 1 means that an answer was wrong or a write is lost. The measured time ends early on SIGTERM, or when
+ * each thread has done COUNT operations in it.
  *
- * An operation that is refused because of another writer (SQLITE_BUSY) is repeated after a pause that grows
- * from 50 us to 12.8 ms and is random, as in a patient program; the pauses are part of its latency. Latencies
+ * An operation that is refused because of another writer (SQLITE_BUSY) is retried after a random backoff that
+ * grows from 50 us to 12.8 ms, as a program would do it; the backoff is part of its latency. Latencies
  * include all operations that were under way in the measured time, and the throughput all that ended in it.
  *
  * Its requests go through c-tests/wire_client.c, or through via_client.c or via_sqlite.c in its place.
@@ -39,7 +40,7 @@
 #include "load.h"
 
 enum { THREADS_MAX = 1024, STACK_SIZE = 256 << 10 };
-enum { TIMEOUT_MS = 60000, LEADER_WAIT_MS = 120000, DRAIN_MS = 20000 };
+enum { TIMEOUT_MS = 60000, LEADER_WAIT_MS = 600000, DRAIN_MS = 20000 };
 enum { PAUSE_MIN_US = 50, PAUSE_DOUBLINGS = 8 };
 enum { WARMING_UP, MEASURED, OVER };
 
@@ -49,7 +50,10 @@ static const char *database;
 static atomic_int phase;
 static unsigned client_count, thread_count;
 static double offered_rate; /* 0: a closed loop */
-static double started_at_us, measured_from_us, measured_until_us;
+static uint64_t operation_limit = UINT64_MAX;
+static atomic_uint threads_at_limit;
+static double started_at_us, measured_from_us;
+static _Atomic double measured_until_us;
 
 static double now_us(void)
 {
@@ -58,11 +62,17 @@ static double now_us(void)
     return (double)time.tv_sec * 1e6 + (double)time.tv_nsec / 1e3;
 }
 
-static void sleep_until(double us)
+static struct timespec timespec_of(double us)
 {
     struct timespec time;
     time.tv_sec = (time_t)(us / 1e6);
     time.tv_nsec = (long)((us - (double)time.tv_sec * 1e6) * 1e3);
+    return time;
+}
+
+static void sleep_until(double us)
+{
+    struct timespec time = timespec_of(us);
     clock_nanosleep(CLOCK_MONOTONIC, TIMER_ABSTIME, &time, NULL);
 }
 
@@ -131,7 +141,8 @@ static int reconnect(struct client *client)
                 return 1;
             wire_close(&client->wire);
         }
-        sleep_us(20000);
+        /* A single client may measure the time until the first answer. */
+        sleep_us(client_count == 1 ? 1000 : 20000);
     }
     return 0;
 }
@@ -157,7 +168,7 @@ static void pause_busy(struct client *client, int attempt)
     sleep_us(longest * (0.5 + (double)(next_random(client) % 1000) / 2000));
 }
 
-/* Repeats an operation until it succeeds. Returns 0 if this takes too long after the measured time. */
+/* Retries an operation until it succeeds. Returns 0 if this takes too long after the measured time. */
 static int operate_until_done(struct client *client)
 {
     int attempt;
@@ -201,7 +212,7 @@ static void *run_clients(void *arg)
 {
     struct client *first = arg;
     unsigned own = (client_count - first->index + thread_count - 1) / thread_count;
-    uint64_t turn;
+    uint64_t turn, measured = 0;
     /* By default a sleep may take 50 us longer, which an open loop would count as latency. */
     if (offered_rate > 0)
         prctl(PR_SET_TIMERSLACK, 1UL);
@@ -220,6 +231,11 @@ static void *run_clients(void *arg)
         if ((offered_rate > 0 ? begin : now) >= measured_from_us)
             note_latency(client, now - begin);
         client->done += done && now >= measured_from_us && now < measured_until_us;
+        if (now >= measured_from_us && ++measured == operation_limit) {
+            if (atomic_fetch_add(&threads_at_limit, 1) + 1 == thread_count)
+                kill(getpid(), SIGUSR1);
+            return NULL;
+        }
     }
 }
 
@@ -371,6 +387,17 @@ static void say(const char *word)
     fflush(stdout);
 }
 
+/* Waits for the end of the measured time, which one of these blocked signals brings forward. */
+static void wait_for_end(const sigset_t *signals)
+{
+    double left_us;
+    while ((left_us = measured_until_us - now_us()) > 0) {
+        struct timespec time = timespec_of(left_us);
+        if (sigtimedwait(signals, NULL, &time) > 0)
+            measured_until_us = now_us();
+    }
+}
+
 /* Runs the clients, and prints the first members of the result. */
 static void run(struct client *clients, double warm_up_ms, double duration_ms)
 {
@@ -379,6 +406,11 @@ static void run(struct client *clients, double warm_up_ms, double duration_ms)
     double processor;
     uint64_t done = 0, busy = 0, surroundings = 0;
     unsigned i, measured = clients->workload->beside ? 1 : client_count;
+    sigset_t signals;
+    sigemptyset(&signals);
+    sigaddset(&signals, SIGTERM);
+    sigaddset(&signals, SIGUSR1);
+    pthread_sigmask(SIG_BLOCK, &signals, NULL);
     pthread_attr_init(&attributes);
     pthread_attr_setstacksize(&attributes, STACK_SIZE);
     started_at_us = now_us();
@@ -391,7 +423,7 @@ static void run(struct client *clients, double warm_up_ms, double duration_ms)
     processor = processor_us();
     atomic_store(&phase, MEASURED);
     say("begin");
-    sleep_until(measured_until_us);
+    wait_for_end(&signals);
     atomic_store(&phase, OVER);
     processor = processor_us() - processor;
     say("end");
@@ -403,14 +435,14 @@ static void run(struct client *clients, double warm_up_ms, double duration_ms)
     }
     printf("{\"seconds\": %.6f, \"done\": %" PRIu64 ", \"busy\": %" PRIu64 ", \"beside\": %" PRIu64
            ", \"load_cpu_us\": %.0f, ",
-           duration_ms / 1e3, done, busy, surroundings, processor);
+           (measured_until_us - measured_from_us) / 1e6, done, busy, surroundings, processor);
     print_latencies(clients, measured);
 }
 
 static int usage(void)
 {
-    fprintf(stderr, "usage: load [-r RATE] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...\n"
-                    "workloads:");
+    fprintf(stderr, "usage: load [-r RATE] [-n COUNT] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE "
+                    "ADDRESS...\nworkloads:");
     print_workloads();
     fprintf(stderr, "\n");
     return 2;
@@ -421,12 +453,13 @@ int main(int argc, char **argv)
     const struct workload *workload;
     struct client *clients;
     unsigned i;
-    if (argc > 2 && strcmp(argv[1], "-r") == 0) {
-        offered_rate = atof(argv[2]);
-        if (!(offered_rate > 0))
+    for (; argc > 2 && argv[1][0] == '-'; argc -= 2, argv += 2) {
+        if (strcmp(argv[1], "-r") == 0 && atof(argv[2]) > 0)
+            offered_rate = atof(argv[2]);
+        else if (strcmp(argv[1], "-n") == 0 && atoll(argv[2]) > 0)
+            operation_limit = (uint64_t)atoll(argv[2]);
+        else
             return usage();
-        argc -= 2;
-        argv += 2;
     }
     workload = argc > 6 ? find_workload(argv[1]) : NULL;
     thread_count = argc > 6 ? (unsigned)atoi(argv[2]) : 0;
@@ -449,7 +482,7 @@ int main(int argc, char **argv)
     }
     prepare(clients);
     run(clients, atof(argv[3]), atof(argv[4]));
-    for (i = 0; i < database_count(workload); i++)
+    for (i = 0; workload->held != NULL && i < database_count(workload); i++)
         compare(&clients[i]);
     print_writes(clients, client_count);
     print_refusals(clients, client_count);

@@ -12,7 +12,7 @@ enum { STATEMENTS_MAX = 8, COLUMNS_MAX = 16, CODES_MAX = 16, KEYS_MAX = 20 };
 /* Result of an operation. */
 enum outcome {
     DONE,   /* all answers were correct */
-    BUSY,   /* refused without an effect, because another client writes; is repeated */
+    BUSY,   /* refused without an effect, because another client writes; is retried */
     REFUSED /* any other refusal, or a broken connection; the client searches for the leader */
 };
 
@@ -24,7 +24,7 @@ struct client {
     struct wire_client wire;
     uint32_t statements[STATEMENTS_MAX];
     uint64_t random;     /* state of the generator */
-    uint64_t operations; /* started so far, without repetitions */
+    uint64_t operations; /* started so far, without retries */
     int64_t last_id;     /* greatest row id of this client, or last revision that it read */
     uint64_t rows;       /* rows that the current operation has read so far */
     int64_t sum;         /* of their first column */
@@ -53,7 +53,8 @@ struct workload {
     const char *const *schema;                 /* statements before the load, ends with NULL */
     const char *statements[STATEMENTS_MAX];    /* prepared by every client */
     enum outcome (*operate)(struct client *client);
-    /* Query for one row, with the expected sum of `written`, and of `written_sum` or NULL. */
+    /* Query for one row, with the expected sum of `written`, and of `written_sum` or NULL. A workload without
+     * this query can continue in a database that it has used before. */
     const char *held;
     /* Whether only the first client writes and is measured, while the others produce load. */
     int beside;

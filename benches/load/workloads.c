@@ -21,6 +21,7 @@ enum {
     BATCH_ROWS = 100,
     TRANSACTION_ROWS = 10,
     UPSERT_KEYS = 5000,
+    SMALL_ROWS = 1000,
     LARGE_SIZE = 64 << 10,
     JOINED_ROWS = 2000,
     KINE_KEYS = KEYS_MAX,    /* of each client */
@@ -505,6 +506,40 @@ static enum outcome juju(struct client *client)
     return role < JUJU_WRITERS ? juju_write(client, model, role) : juju_poll(client, model);
 }
 
+/* ---- a large database, which store.sh grows and uses in many runs ---- */
+
+static const char *const STORE_SCHEMA[] = {
+    "CREATE TABLE IF NOT EXISTS small (id INTEGER PRIMARY KEY, number INTEGER)",
+    "CREATE TABLE IF NOT EXISTS filler (id INTEGER PRIMARY KEY, dense BLOB, sparse BLOB)",
+    NULL,
+};
+static const char *const NO_SCHEMA[] = {NULL};
+/* Half of these bytes can be compressed. */
+#define FILL(rows, half) \
+    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < " #rows ") " \
+    "INSERT INTO filler (dense, sparse) SELECT randomblob(" #half "), zeroblob(" #half ") FROM n"
+
+static enum outcome fill(struct client *client)
+{
+    return change(client, 0, 0, NULL, -1);
+}
+
+static enum outcome replace_small(struct client *client)
+{
+    struct wire_value values[2];
+    values[0] = integer((int64_t)client->operations % SMALL_ROWS + 1);
+    values[1] = integer((int64_t)client->operations);
+    return change(client, 0, 2, values, 1);
+}
+
+static enum outcome read_small(struct client *client)
+{
+    enum outcome outcome = query(client, 0, 0, NULL);
+    if (outcome == DONE)
+        expect_read(client, 1, 1, 0);
+    return outcome;
+}
+
 /* ---- list of all workloads ---- */
 
 #define TEN_ROWS "(?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?), (?, ?)"
@@ -561,6 +596,10 @@ static const struct workload WORKLOADS[] = {
      1, 0, 0},
     {"juju", JUJU_SCHEMA, JUJU_STATEMENTS, juju, JUJU_HELD, 0, JUJU_CLIENTS, JUJU_MODELS},
     {"juju-4", JUJU_SCHEMA, JUJU_STATEMENTS, juju, JUJU_HELD, 0, JUJU_CLIENTS, 4},
+    {"fill-1mb", STORE_SCHEMA, {FILL(250, 2000)}, fill, NULL, 0, 0, 0},
+    {"fill-40kb", STORE_SCHEMA, {FILL(1, 20000)}, fill, NULL, 0, 0, 0},
+    {"replace-small", STORE_SCHEMA, {"REPLACE INTO small VALUES (?, ?)"}, replace_small, NULL, 0, 0, 0},
+    {"read-small", NO_SCHEMA, {"SELECT id FROM small WHERE id = 1"}, read_small, NULL, 0, 0, 0},
 };
 
 const struct workload *find_workload(const char *name)

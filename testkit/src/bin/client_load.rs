@@ -1,10 +1,10 @@
-//! Load for benches/client/client.sh through the Rust client: the work of main.go in that folder.
+//! Load for benches/load/client.sh through the Rust client: the work of go/main.go in that folder.
 //!
 //! ```text
 //! client_load ADDRESS WORKLOAD CLIENTS SECONDS [MODE]
 //! ```
 //!
-//! MODE says where to read: `leader`, `linearizable`, `any`, or a greatest age in milliseconds.
+//! MODE says where to read: `leader`, `linearizable`, `any`, or a maximum staleness in milliseconds.
 //!
 //! Prints the calls in a second, and the median and the 99th percentile of their time in microseconds.
 
@@ -57,7 +57,8 @@ fn main() {
     let [address, workload, clients, seconds, ..] = &arguments[..] else {
         panic!("usage: client_load ADDRESS WORKLOAD CLIENTS SECONDS [MODE]")
     };
-    let (clients, seconds): (usize, u64) = (clients.parse().unwrap(), seconds.parse().unwrap());
+    let clients: usize = clients.parse().unwrap();
+    let seconds: u64 = seconds.parse().unwrap();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let db = Client::builder([address]).pool_size(clients).build().database("bench");
         let db = db.with_read_mode(match arguments.get(4).map_or("leader", String::as_str) {

@@ -32,8 +32,7 @@ NODE_3=127.0.0.1:$(free_port)
 NEVER=100000000
 MANY=10000000
 cc -std=gnu99 -O2 -Wall -Wextra -Iinclude -o "$WORK/member" c-tests/member.c "$OUR_LIBRARY_PATH/libdqlite.so.0"
-cc -std=gnu99 -O2 -Wall -Wextra -o "$WORK/store" c-tests/compare/store.c c-tests/wire_client.c
-cc -std=gnu11 -O2 -pthread -o "$WORK/load" benches/load/load.c benches/load/workloads.c c-tests/wire_client.c
+. benches/load/load.sh
 
 use() {
     case $1 in
@@ -47,15 +46,17 @@ member() {
     start "$(basename "$3")" "$WORK/member" "$1" "$2" "$3" 0 "${4:-0}" "${5:-0}"
 }
 
+# store WORKLOAD COUNT SECONDS: one client of node 1, until it has done COUNT operations or the time is over.
 store() {
-    timeout -k 5 1800 "$WORK/store" "$@"
+    timeout -k 5 1800 "$WORK/load" -n "$2" "$1" 1 0 $(($3 * 1000)) store "$NODE_1"
 }
 
 # As member, for a directory with data: $milliseconds is the time until the first answer.
 first_answer() {
     since=$(date +%s%N)
     member "$@"
-    milliseconds=$(store first "$2" "$since")
+    store read-small 1 "$NEVER" > /dev/null
+    milliseconds=$((($(date +%s%N) - since) / 1000000))
     expect_library "$PID"
 }
 
@@ -99,8 +100,11 @@ note_peak() {
     note "$1" "$2.peak" $(($(kilobytes "$PID" VmHWM) / 1024))
 }
 
-# note_latencies LIBRARY NAME "COUNT MEDIAN P99 P99.9 WORST"
+# note_latencies LIBRARY NAME OUTPUT_OF_LOAD
 note_latencies() {
+    set -- "$1" "$2" "$(echo "$3" | figures samples p50_us p99_us p999_us max_us \
+        | awk '{ printf "%d %.2f %.2f %.2f %.2f", $1, $2 / 1000, $3 / 1000, $4 / 1000, $5 / 1000 }')"
+    [ -n "$3" ] || fail "$1, $2: the writes have failed"
     say "$1, $2: $3 (writes; median, p99, p99.9, worst in ms)"
     # The numbers are separate words.
     # shellcheck disable=SC2086
@@ -129,7 +133,7 @@ make_log() {
     say "writing a log of $ENTRIES entries"
     use this
     new_node 1 "$NODE_1" "$WORK/log" "$NEVER" "$NEVER"
-    store write "$NODE_1" "$ENTRIES" "$NEVER" > /dev/null
+    store replace-small "$ENTRIES" "$NEVER" > /dev/null
     end "$PID"
 }
 
@@ -138,10 +142,10 @@ make_data() {
     say "filling a database of $2 MB"
     use this
     new_node 1 "$NODE_1" "$WORK/$1" 64 64
-    store grow "$NODE_1" "$2"
+    store fill-1mb $((($2 * 1000 + 1023) / 1024)) "$NEVER" > /dev/null
     for _ in 1 2; do
         wait_for_quiet "$WORK/$1"
-        store write "$NODE_1" 200 "$NEVER" > /dev/null
+        store replace-small 200 "$NEVER" > /dev/null
     done
     wait_for_quiet "$WORK/$1"
     end "$PID"
@@ -169,22 +173,22 @@ measure_snapshot() {
     copy data copy
     use "$1"
     first_answer 1 "$NODE_1" "$WORK/copy" "$NEVER" "$NEVER"
-    note_latencies "$1" quiet "$(store write "$NODE_1" "$MANY" $((LENGTH / 20 + 1)))"
+    note_latencies "$1" quiet "$(store replace-small "$MANY" $((LENGTH / 20 + 1)))"
     end "$PID"
     # With the default settings, this library might take no snapshot in this time.
     first_answer 1 "$NODE_1" "$WORK/copy" 1024 1024
     before=$(snapshots_of "$WORK/copy")
-    note_latencies "$1" snapshot "$(store write "$NODE_1" "$MANY" $((LENGTH / 10 + 1)))"
+    note_latencies "$1" snapshot "$(store replace-small "$MANY" $((LENGTH / 10 + 1)))"
     [ "$(snapshots_of "$WORK/copy")" != "$before" ] || fail "no snapshot was taken"
     note_peak "$1" snapshot
     end "$PID"
 }
 
-# cluster REQUEST: to the leader, node 1.
+# cluster REQUEST [ADDRESS]: to the leader, node 1.
 cluster() {
     PYTHONPATH=tests/system/support PYTHONDONTWRITEBYTECODE=1 timeout -k 5 600 python3 -c "
 from cluster import Client, STANDBY, VOTER
-with Client('$NODE_1', 500) as client:
+with Client('${2:-$NODE_1}', 500) as client:
     client.$1"
 }
 
@@ -203,7 +207,7 @@ measure_install() {
     cluster "add(2, '$NODE_2')"
     cluster "assign(2, VOTER)"
     cluster "add(3, '$NODE_3')"
-    start writer "$WORK/store" write "$NODE_1" "$MANY" "$NEVER"
+    start writer "$WORK/load" replace-small 1 0 "$NEVER" store "$NODE_1"
     writer=$PID
     sleep 1
     since=$(date +%s%N)
@@ -258,9 +262,9 @@ measure_small_writes() {
     rm -rf "$WORK/copy"
     use "$1"
     new_node 1 "$NODE_1" "$WORK/copy"
-    store write "$NODE_1" "$WRITES" "$NEVER" > /dev/null
+    store replace-small "$WRITES" "$NEVER" > /dev/null
     before=$(kilobytes "$PID" VmRSS)
-    store write "$NODE_1" "$WRITES" "$NEVER" > /dev/null
+    store replace-small "$WRITES" "$NEVER" > /dev/null
     note "$1" small $((($(kilobytes "$PID" VmRSS) - before) * 1024 / WRITES))
     end "$PID"
 }
@@ -277,7 +281,7 @@ disk_bytes() {
 insert_rows() {
     written=$(disk_bytes)
     result=$("$WORK/load" insert "$1" 0 $(($2 * 1000)) store "$NODE_1") || fail "inserts of $1 clients"
-    rows=$(echo "$result" | sed -n 's/.*"done": \([0-9]*\).*/\1/p')
+    rows=$(echo "$result" | figures done)
     written=$(($(disk_bytes) - written))
 }
 
@@ -308,7 +312,7 @@ note_per_byte() {
 }
 
 note_memory() {
-    bytes=$(($(store pages "$3") * 4096))
+    bytes=$(($(cluster "open('store'); print(client.query('PRAGMA page_count')[0][0])" "$3") * 4096))
     say "$1: $((bytes / 1000000)) MB of data"
     note_per_byte "$1" resident "$(kilobytes "$2" VmRSS)" "$bytes"
     note_per_byte "$1" resident.peak "$(kilobytes "$2" VmHWM)" "$bytes"
@@ -320,12 +324,12 @@ measure_memory() {
     use this
     new_node 1 "$NODE_1" "$WORK/this.data"
     ours=$PID
-    start ours.writer "$WORK/store" insert "$NODE_1" $((LENGTH * 25)) 25
+    start ours.writer "$WORK/load" -r 25 -n $((LENGTH * 25)) fill-40kb 1 0 "$NEVER" store "$NODE_1"
     writer=$PID
     use C
     new_node 1 "$NODE_2" "$WORK/C.data"
     theirs=$PID
-    store insert "$NODE_2" $((LENGTH * 25)) 25
+    timeout -k 5 1800 "$WORK/load" -r 25 -n $((LENGTH * 25)) fill-40kb 1 0 "$NEVER" store "$NODE_2" > /dev/null
     wait_for_end "$writer" 60 0
     note_memory this "$ours" "$NODE_1"
     note_memory C "$theirs" "$NODE_2"

@@ -1,4 +1,4 @@
-// Load for client.sh through go-dqlite: the work of client.rs beside it.
+// Load for client.sh through go-dqlite: the work of testkit/src/bin/client_load.rs.
 //
 //	go_load ADDRESS WORKLOAD CLIENTS SECONDS text|prepared
 //
@@ -57,10 +57,6 @@ const (
 
 func call(workload string, number int) {
 	switch workload {
-	case "create":
-		exec("CREATE TABLE rows (id INTEGER PRIMARY KEY, value TEXT)")
-		exec("WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 1000) " +
-			"INSERT INTO rows SELECT i, printf('%.*c', 100, 'x') FROM n")
 	case "insert":
 		exec(insert, strings.Repeat("x", 100))
 	case "read":
@@ -111,10 +107,6 @@ func main() {
 	check(err)
 	db.SetMaxOpenConns(clients)
 	db.SetMaxIdleConns(clients)
-	if workload == "create" {
-		call(workload, 0)
-		return
-	}
 	if os.Args[5] == "prepared" {
 		for _, text := range []string{insert, read, page, first, second} {
 			prepared[text], err = db.PrepareContext(ctx, text)

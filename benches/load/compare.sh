@@ -14,7 +14,7 @@ ADDRESS=127.0.0.1:$(free_port)
 ROUNDS=${COMPARE_ROUNDS:-3}
 cc -std=gnu99 -O2 -Wall -Wextra -Iinclude -o "$WORK/host" c-tests/host.c c-tests/wire_client.c \
     "$LIBRARY_PATH/libdqlite.so.0"
-cc -std=gnu99 -O2 -Wall -Wextra -o "$WORK/latency" c-tests/compare/latency.c c-tests/wire_client.c
+. benches/load/load.sh
 mkfifo "$WORK/input"
 
 # In kilobytes. The C library up to 1.13 needs libraft beside it.
@@ -28,7 +28,15 @@ stripped_size() {
     echo $((total / 1024))
 }
 
-# Prints: memory in kilobytes, then what latency prints.
+# latency WORKLOAD KEY...
+latency() {
+    workload=$1
+    shift
+    timeout -k 5 120 "$WORK/load" -n "${COMPARE_COUNT:-3000}" "$workload" 1 100 120000 "$workload" "$ADDRESS" \
+        | figures "$@"
+}
+
+# Prints: memory in kilobytes, median and 99th percentile of inserts, median of reads.
 measure() {
     rm -rf "$WORK/data"
     start host sh -c 'exec "$1" "$2" "$3" < "$4"' - "$WORK/host" "$ADDRESS" "$WORK/data" "$WORK/input"
@@ -37,7 +45,8 @@ measure() {
     expect_library "$PID"
     sleep 1
     memory=$(sed -n 's/^VmRSS:[^0-9]*\([0-9]*\) kB/\1/p' "/proc/$PID/status")
-    echo "$memory $(timeout -k 5 120 "$WORK/latency" "$ADDRESS" "${COMPARE_COUNT:-3000}")"
+    inserts=$(latency insert p50_us p99_us) && reads=$(latency read p50_us) || fail "the load has failed"
+    echo "$memory $inserts $reads"
     exec 3>&-
     wait_for_end "$PID" 20 0
 }
