@@ -6,7 +6,8 @@ use dqlite::internals::raft::{
 };
 use std::collections::BTreeMap;
 
-type Verdict = Result<(), String>;
+/// Result of a check, with the violation as its error.
+type Checked = Result<(), String>;
 
 /// Committed entry, and the term of the first server that reported it as committed.
 #[derive(Debug, Clone)]
@@ -68,7 +69,7 @@ impl Checker {
         self.committed.len() as u64
     }
 
-    /// Returns the size of the committed entries behind `from` up to `to`, with headers of 16 bytes.
+    /// Returns the size of the committed entries after `from` up to `to`, with headers of 16 bytes.
     pub fn size_between(&self, from: Index, to: Index) -> u64 {
         let committed = &self.committed[from.0 as usize..to.0 as usize];
         committed.iter().map(|committed| committed.entry.payload.len() as u64 + 16).sum()
@@ -85,7 +86,7 @@ impl Checker {
 
     /// Checks *election safety*, that a term has at most one leader, and *leader completeness*, that a leader
     /// has all entries that were committed in earlier terms.
-    pub fn became_leader(&mut self, node: usize, raft: &Raft) -> Verdict {
+    pub fn became_leader(&mut self, node: usize, raft: &Raft) -> Checked {
         let status = raft.status();
         let term = status.term;
         if let Some(other) = self.leaders.insert(term, node)
@@ -117,7 +118,7 @@ impl Checker {
     }
 
     /// Checks that the term and vote in a message are durable.
-    pub fn sent<S>(&mut self, node: usize, to: ServerId, message: &Message, disk: &Disk<S>) -> Verdict {
+    pub fn sent<S>(&mut self, node: usize, to: ServerId, message: &Message, disk: &Disk<S>) -> Checked {
         let (pre_vote, vote) = match message {
             Message::RequestVote(request) => (request.pre_vote, None),
             Message::RequestVoteResult(result) => {
@@ -147,7 +148,7 @@ impl Checker {
     }
 
     /// Checks that entries are on disk when a server wants to read them back.
-    pub fn evicted(&self, node: usize, raft: &Raft, (first, last): (Index, Index), disk: &Disk) -> Verdict {
+    pub fn evicted(&self, node: usize, raft: &Raft, (first, last): (Index, Index), disk: &Disk) -> Checked {
         for index in (first.0..=last.0).map(Index) {
             let term = raft.term_at(index);
             if index.0 < disk.first && disk.holds(index.0, Term(0)) {
@@ -162,7 +163,7 @@ impl Checker {
     }
 
     /// Checks that a server votes only once in each term, also after restarts.
-    fn voted(&mut self, node: usize, term: Term, candidate: ServerId) -> Verdict {
+    fn voted(&mut self, node: usize, term: Term, candidate: ServerId) -> Checked {
         match self.votes.insert((node, term), candidate) {
             Some(other) if other != candidate => {
                 Err(format!("server {} voted for {other} and for {candidate} in term {term}", node + 1))
@@ -173,7 +174,7 @@ impl Checker {
 
     /// Checks that an entry is durable on a server if the newest leader regards it as stored there
     /// (`matchIndex` in figure 3.1 of the dissertation). Only a later leader may have had it removed.
-    pub fn matched(&self, leader: &Raft, id: ServerId, holds: impl Fn(u64, Term) -> bool) -> Verdict {
+    pub fn matched(&self, leader: &Raft, id: ServerId, holds: impl Fn(u64, Term) -> bool) -> Checked {
         let status = leader.status();
         if !self.leaders.contains_key(&status.term) || status.term < self.highest_term() {
             return Ok(());
@@ -197,7 +198,7 @@ impl Checker {
         first: Index,
         entries: &[Entry],
         before: Option<Term>,
-    ) -> Verdict {
+    ) -> Checked {
         let mut previous = before;
         for (index, entry) in (first.0..).map(Index).zip(entries) {
             let known = self.appended.entry((index, entry.term)).or_insert_with(|| Appended {
@@ -229,7 +230,7 @@ impl Checker {
 
     /// Checks a change of the configuration: no other change is uncommitted, and the leader has committed an
     /// entry of its term, unless it is the only voter.
-    pub fn changed(&self, raft: &Raft, first: Index, configuration: &Configuration) -> Verdict {
+    pub fn changed(&self, raft: &Raft, first: Index, configuration: &Configuration) -> Checked {
         let status = raft.status();
         let committed = raft.term_at(status.commit_index).is_none_or(|term| term == status.term);
         if !committed && configuration.voters().count() > 1 {
@@ -256,7 +257,7 @@ impl Checker {
         disk: &Disk<S>,
         (from, up_to): (Index, Index),
         leads: Option<(&Configuration, &[&Disk<S>])>,
-    ) -> Verdict {
+    ) -> Checked {
         let term = raft.status().term;
         for index in (from.0..=up_to.0).map(Index) {
             let Some(entry) = disk.entry_of(raft, index) else {
@@ -285,7 +286,7 @@ impl Checker {
 
     /// Checks that a snapshot contains exactly the entries that were committed at its index, and the
     /// configuration at that index.
-    pub fn captured(&self, node: usize, point: &SnapshotPoint, list: &[u64]) -> Verdict {
+    pub fn captured(&self, node: usize, point: &SnapshotPoint, list: &[u64]) -> Checked {
         let older = self.changes.partition_point(|index| *index <= point.index);
         let change = older.checked_sub(1).map(|last| self.changes[last].0 as usize - 1);
         let change = change.map(|position| &self.committed[position].entry.payload);
@@ -299,7 +300,7 @@ impl Checker {
     }
 
     /// Checks that an installed snapshot contains only committed values.
-    pub fn installed(&self, node: usize, list: &[u64]) -> Verdict {
+    pub fn installed(&self, node: usize, list: &[u64]) -> Checked {
         if self.list.starts_with(list) {
             return Ok(());
         }
@@ -314,7 +315,7 @@ fn durable_on_a_quorum<S: Clone + Default>(
     configuration: &Configuration,
     index: Index,
     disks: &[&Disk<S>],
-) -> Verdict {
+) -> Checked {
     let Some(term) = raft.term_at(index) else {
         return Err(format!("entry {index} is committed and was dropped"));
     };

@@ -104,7 +104,7 @@ impl<S: Clone + Default> Disk<S> {
     /// installations fail without an effect. If it is only full of its own log, no commands fit, but
     /// everything else does. Terms and votes always fit.
     pub fn finish_sync(&mut self, full: bool, full_of_log: bool, random: &mut Random) -> Vec<Event> {
-        let fits_through = self.fits_through.filter(|_| full_of_log);
+        let fits_through = if full_of_log { self.fits_through } else { None };
         let mut events = Vec::new();
         for _ in 0..std::mem::take(&mut self.syncing) {
             let event = match self.queue.pop_front().expect("the sync covers what is in the queue") {
@@ -128,7 +128,7 @@ impl<S: Clone + Default> Disk<S> {
         events
     }
 
-    /// Drops an append and all appends behind it for lack of space. Some entries of the first one may be
+    /// Drops an append and all appends after it for lack of space. Some entries of the first one may be
     /// stored.
     fn drop_appends(
         &mut self,
@@ -185,7 +185,7 @@ impl<S: Clone + Default> Disk<S> {
     }
 
     /// Stores a snapshot of the own log. The last `trailing` entries before its end stay in the log, and all
-    /// behind the index that a follower needs.
+    /// after the index that a follower needs.
     pub fn store_snapshot(
         &mut self,
         point: SnapshotPoint,

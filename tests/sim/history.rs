@@ -1,7 +1,7 @@
 //! History of the clients' operations. Checks that it is linearizable, for a list that is only appended to.
 //!
 //! Each append has its own value, so the final list shows the order of the appends. A read that saw `n`
-//! values belongs behind the n-th append. This order is the only possible one, and must not contradict real
+//! values belongs after the n-th append. This order is the only possible one, and must not contradict real
 //! time.
 
 use std::collections::BTreeMap;
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_read_must_not_go_back_behind_another_read() {
+    fn a_read_must_not_go_back_before_another_read() {
         let mut history = History::default();
         history.invoke(1, Operation::Append { value: 10 });
         for (time, seen) in [(2, 1), (4, 0)] {

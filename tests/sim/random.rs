@@ -1,4 +1,4 @@
-//! Random numbers of a simulation, which depend only on the seed.
+//! Random numbers for all tests, which depend only on the seed.
 
 /// Generator of random numbers (SplitMix64).
 #[derive(Debug, Clone)]
@@ -17,9 +17,13 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
+    pub fn below(&mut self, end: u64) -> u64 {
+        self.draw() % end
+    }
+
     /// Returns a number from `low` to `high`, both included.
     pub fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.draw() % (high - low + 1)
+        low + self.below(high - low + 1)
     }
 
     /// Returns true with a probability of `chance` in a thousand.

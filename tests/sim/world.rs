@@ -60,7 +60,7 @@ const UNEQUAL_LATENCIES_EVERY: u64 = 3;
 /// * `Fault`: a random fault begins. `Restart`: a server starts again. `Blink`: a process crashes and starts
 ///   again at once.
 /// * `Suppose`: a copy of the world must recover, although some of its servers never return. With `again`,
-///   this is repeated later.
+///   this is retried later.
 /// * `Recover`: all faults end. `CheckRecovery`: the cluster must have recovered, or gets more time.
 #[derive(Debug, Clone)]
 enum Event {

@@ -45,7 +45,7 @@ fn word(bytes: &[u8], at: usize) -> Option<usize> {
     bytes.get(at..)?.first_chunk().map(|word| u32::from_le_bytes(*word) as usize)
 }
 
-/// Corrects the checksums of a segment: a change behind a wrong one is never looked at. Returns `None` at the
+/// Corrects the checksums of a segment: a change after a wrong one is never looked at. Returns `None` at the
 /// end of what has the form of a batch.
 fn correct_segment(content: &mut [u8]) -> Option<()> {
     let mut begin = 8;

@@ -56,7 +56,9 @@ pub fn responses(bytes: &[u8]) {
     while let Some((header, body)) = next_frame(&mut bytes) {
         for format in [ClusterFormat::V0, ClusterFormat::V1] {
             if let Ok(Response::Rows(mut rows)) = Response::decode(header, body.clone(), format) {
-                let (_, _, mut row) = (rows.size(), rows.end(), Vec::new());
+                let _ = rows.size();
+                let _ = rows.end();
+                let mut row = Vec::new();
                 while let Ok(RowsStep::Row) = rows.step(&mut row) {
                     assert_eq!(row.len(), rows.columns.len());
                     row.clear();

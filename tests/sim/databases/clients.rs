@@ -66,7 +66,7 @@ struct Running {
 
 /// Transaction of several requests.
 struct Transaction {
-    left: Vec<Step>,
+    left: Vec<Action>,
     values: Vec<u64>,
     /// Whether COMMIT was sent.
     committing: bool,
@@ -75,7 +75,7 @@ struct Transaction {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Step {
+enum Action {
     Begin { immediate: bool },
     Look,
     Insert,
@@ -96,7 +96,7 @@ enum Work {
     Schema,
     /// Fails, or changes nothing.
     Nothing,
-    Step(Step),
+    InTransaction(Action),
 }
 
 enum Reply {
@@ -229,7 +229,8 @@ impl World {
             Ok(connection) => {
                 let period = running.resources.leadership.current_period();
                 let home = Home { node, session, period, database, prepared: None, notified: false };
-                (self.clients[number].home, self.clients[number].connection) = (Some(home), Some(connection));
+                self.clients[number].home = Some(home);
+                self.clients[number].connection = Some(connection);
                 true
             }
             Err(failure) => {
@@ -241,19 +242,19 @@ impl World {
 
     fn next_work(&mut self, number: usize) -> Work {
         if let Some(transaction) = &mut self.clients[number].transaction {
-            return Work::Step(transaction.left.remove(0));
+            return Work::InTransaction(transaction.left.remove(0));
         }
         if self.random.permille(self.settings.interactive) && !self.recovering {
             let immediate = self.random.permille(600);
-            let mut left = vec![Step::Begin { immediate }];
+            let mut left = vec![Action::Begin { immediate }];
             for _ in 0..self.random.between(0, 3) {
-                left.push(self.random.one_of(&[Step::Look, Step::Insert, Step::Insert]));
+                left.push(self.random.one_of(&[Action::Look, Action::Insert, Action::Insert]));
             }
-            left.push(if self.random.permille(800) { Step::Commit } else { Step::Rollback });
+            left.push(if self.random.permille(800) { Action::Commit } else { Action::Rollback });
             let first = left.remove(0);
             self.clients[number].transaction =
                 Some(Transaction { left, values: Vec::new(), committing: false, seen: None });
-            return Work::Step(first);
+            return Work::InTransaction(first);
         }
         match self.random.between(0, if self.recovering { 49 } else { 99 }) {
             0..=49 => {
@@ -293,7 +294,7 @@ impl World {
                 }
             }
             Work::Claim(key) => Call::Exec(format!("INSERT INTO claims VALUES ({key}, {})", home.session)),
-            Work::Read | Work::Step(Step::Look) => {
+            Work::Read | Work::InTransaction(Action::Look) => {
                 Call::Query(String::from_utf8_lossy(Observation::sql()).into_owned(), true)
             }
             Work::Prepare => Call::Prepare,
@@ -314,19 +315,21 @@ impl World {
                 true => "INSERT INTO log VALUES (NULL, 1, 2, NULL)".into(),
                 false => "UPDATE accounts SET balance = 0 WHERE id > 1000".into(),
             }),
-            Work::Step(Step::Insert) => {
+            Work::InTransaction(Action::Insert) => {
                 let value = self.number();
                 self.fates[home.database].insert(value, Fate::Unknown);
                 Call::Exec(self.insert_sql(value))
             }
-            Work::Step(Step::Begin { immediate: true }) => Call::Exec("BEGIN IMMEDIATE".into()),
-            Work::Step(Step::Begin { immediate: false }) => Call::Exec(match self.random.permille(300) {
-                // Needs the write lane, and then only reads.
-                true => "BEGIN; CREATE TABLE IF NOT EXISTS log(a)".into(),
-                false => "BEGIN".into(),
-            }),
-            Work::Step(Step::Commit) => Call::Exec("COMMIT".into()),
-            Work::Step(Step::Rollback) => Call::Exec("ROLLBACK".into()),
+            Work::InTransaction(Action::Begin { immediate: true }) => Call::Exec("BEGIN IMMEDIATE".into()),
+            Work::InTransaction(Action::Begin { immediate: false }) => {
+                Call::Exec(match self.random.permille(300) {
+                    // Needs the write lane, and then only reads.
+                    true => "BEGIN; CREATE TABLE IF NOT EXISTS log(a)".into(),
+                    false => "BEGIN".into(),
+                })
+            }
+            Work::InTransaction(Action::Commit) => Call::Exec("COMMIT".into()),
+            Work::InTransaction(Action::Rollback) => Call::Exec("ROLLBACK".into()),
         }
     }
 
@@ -337,9 +340,11 @@ impl World {
         if let Work::Insert(values) = &work {
             self.fates[home.database].extend(values.iter().map(|value| (*value, Fate::Unknown)));
         }
-        if let (Work::Step(step), Some(transaction)) = (&work, &mut self.clients[number].transaction) {
-            transaction.committing = matches!(step, Step::Commit);
-            if matches!(step, Step::Insert) {
+        if let (Work::InTransaction(action), Some(transaction)) =
+            (&work, &mut self.clients[number].transaction)
+        {
+            transaction.committing = matches!(action, Action::Commit);
+            if matches!(action, Action::Insert) {
                 transaction.values.push(value);
             }
         }
@@ -426,14 +431,16 @@ impl World {
         }
         match (&running.work, reply) {
             (Work::Insert(values), _) => self.decide(home.database, values, Fate::Acknowledged),
-            (Work::Step(Step::Commit), _) => {
+            (Work::InTransaction(Action::Commit), _) => {
                 let values = self.clients[number].transaction.as_ref().map(|t| t.values.clone());
                 self.decide(home.database, &values.unwrap_or_default(), Fate::Acknowledged);
             }
-            (Work::Step(Step::Rollback), _) => self.refuse_transaction(number),
+            (Work::InTransaction(Action::Rollback), _) => self.refuse_transaction(number),
             (Work::Claim(key), _) => self.check_claimed(home.database, *key),
             (Work::Read, Reply::Saw(seen)) => self.check_read(home.database, running.floor, &seen),
-            (Work::Step(Step::Look), Reply::Saw(seen)) => self.check_look(number, home.database, seen),
+            (Work::InTransaction(Action::Look), Reply::Saw(seen)) => {
+                self.check_look(number, home.database, seen)
+            }
             (_, Reply::Prepared(id)) => {
                 if let Some(home) = &mut self.clients[number].home {
                     home.prepared = Some(id);
@@ -512,12 +519,12 @@ impl World {
             Work::Insert(values) if values.len() == 1 || *code == failure::CODE_NOT_LEADER => {
                 self.decide(home.database, values, fate);
             }
-            Work::Step(Step::Commit) if fate == Fate::Unknown || *code & 0xff == BUSY => {
+            Work::InTransaction(Action::Commit) if fate == Fate::Unknown || *code & 0xff == BUSY => {
                 // COMMIT was sent, and the session ends.
                 self.clients[number].transaction = None;
                 self.abandon(number);
             }
-            Work::Step(_) => self.abandon(number),
+            Work::InTransaction(_) => self.abandon(number),
             _ => {}
         }
         if fate == Fate::Unknown || *code == failure::CODE_NOT_LEADER {

@@ -2,7 +2,7 @@
 //! connections are those of a node; the questions to the leader travel over the simulated network.
 //!
 //! A read must show a committed state, with everything that any server had applied when the read began, or
-//! its greatest age earlier, and with everything that its client has seen on other servers.
+//! its maximum staleness earlier, and with everything that its client has seen on other servers.
 
 use super::reference::{NAMES, Observation};
 use super::tasks::Sim;
@@ -25,7 +25,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::oneshot;
 
-/// Greatest ages of the readers of each server, in milliseconds.
+/// Maximum staleness of the readers of each server, in milliseconds.
 const AGES_MS: [u64; 4] = [0, 10, 40, ANY_AGE];
 
 /// State of the readers of a world.
@@ -148,7 +148,7 @@ async fn carry(sim: Sim, node: usize, resources: Arc<Resources>, question: Quest
             world.servers[node].running.as_ref().and_then(|own| own.replica().core().status().leader);
         (leader.map(node_of), world.settings.election_ms * 3000)
     };
-    let (leader, patience_us) = sim.with(status).await;
+    let (leader, timeout_us) = sim.with(status).await;
     let travel = async |from, to| {
         let dice = sim.clone();
         let way_us =
@@ -167,7 +167,7 @@ async fn carry(sim: Sim, node: usize, resources: Arc<Resources>, question: Quest
         let answer = answer.await.ok()?;
         travel(leader, node).await.and(answer)
     };
-    match sim.within(patience_us, asking).await.flatten() {
+    match sim.within(timeout_us, asking).await.flatten() {
         Some(answer) if resources.copy.answered(question, answer) => {
             sim.tell(move |world| world.announce(node, answer.position));
         }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
 
 const DATABASE: usize = 0;
-/// Shortest and longest time between two writes, and before a question is repeated.
+/// Shortest and longest time between two writes, and before a question is retried.
 const PAUSE_US: (u64, u64) = (100, 40_000);
 /// Shortest and longest time until a session notices that it must end.
 const NOTICE_US: (u64, u64) = (0, 3000);

@@ -162,7 +162,7 @@ impl Reference {
         &self.states[index.0 as usize][database]
     }
 
-    /// Whether no entry behind `from` up to `to` has changed a database.
+    /// Whether no entry after `from` up to `to` has changed a database.
     pub fn is_unchanged(&self, database: usize, from: Index, to: Index) -> bool {
         let state =
             |index: Index| self.states.get(index.0 as usize).map(|state| Arc::as_ptr(&state[database]));

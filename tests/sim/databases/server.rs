@@ -168,7 +168,7 @@ impl World {
         let (requests, queue) = mpsc::unbounded_channel();
         let vfs = new_vfs(self.settings.checkpoint, self.defect);
         let resources = Arc::new(Resources::new(vfs, Arc::default(), Arc::default(), requests));
-        resources.timeouts.set_busy_ms(if self.settings.patient { 1_000_000 } else { 0 });
+        resources.timeouts.set_busy_ms(if self.settings.writers_wait { 1_000_000 } else { 0 });
         #[allow(unused_mut)]
         let mut core = Raft::new(self.settings.options(node), seed);
         #[cfg(feature = "planted-bugs")]
@@ -464,8 +464,8 @@ impl World {
         let has_failed = !self.recovering && self.random.permille(50);
         self.count(if has_failed { "read back failed" } else { "entries read back" });
         let disk = &self.servers[node].disk;
-        let wanted = (first.0..=last.0).filter(|_| !has_failed);
-        let entries = wanted.map_while(|index| disk.entry(index).cloned()).collect();
+        let stored = (first.0..=last.0).map_while(|index| disk.entry(index).cloned());
+        let entries = if has_failed { Vec::new() } else { stored.collect() };
         self.handle(node, replica::Event::EntriesRead { to, entries });
     }
 

@@ -35,7 +35,7 @@ pub struct Settings {
     /// Number of requests in a thousand that belong to transactions of several requests.
     pub interactive: u64,
     /// Whether writers wait for open transactions of others for ever, instead of not at all.
-    pub patient: bool,
+    pub writers_wait: bool,
     /// Number of committed frames after which databases make a checkpoint.
     pub checkpoint: u32,
     /// Number of readers on each server.
@@ -73,7 +73,7 @@ impl Settings {
             clients,
             think_us: if clients > 8 { (1000, 40_000) } else { (20, random.one_of(&[200, 5000])) },
             interactive: random.one_of(&[0, 30, 150, 400]),
-            patient: random.permille(600),
+            writers_wait: random.permille(600),
             checkpoint: random.one_of(&[1, 10, 100, 1000]) as u32,
             readers: random.between(1, 3) as usize,
             held_us: random.one_of(&[5_000, 100_000]),

@@ -81,9 +81,10 @@ impl World {
         let highest = self.checker.highest_term();
         for node in 0..self.nodes.len() {
             let server = &self.nodes[node];
-            let Some(raft) = server.raft().filter(|_| server.state == ServerState::Leader) else {
+            if server.state != ServerState::Leader {
                 continue;
-            };
+            }
+            let Some(raft) = server.raft() else { continue };
             if raft.status().term < highest
                 && raft.lease_until().is_some_and(|until| self.local_time(node) < until)
             {

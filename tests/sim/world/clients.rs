@@ -28,8 +28,9 @@ impl World {
         self.waits[client] = Some(number);
         let delay = self.random.between(0, 500);
         self.schedule(delay, Event::Ask { client, number, node });
-        let patience = self.random.between(self.settings.election_ms * 500, self.settings.election_ms * 8000);
-        self.schedule(patience, Event::GiveUp { client, number });
+        let timeout_us =
+            self.random.between(self.settings.election_ms * 500, self.settings.election_ms * 8000);
+        self.schedule(timeout_us, Event::GiveUp { client, number });
     }
 
     pub(super) fn client_is_free(&mut self, client: usize) {
@@ -86,7 +87,10 @@ impl World {
         let delay = self.random.between(low, high);
         self.schedule(delay, Event::Admin);
         let node = self.leader_hint;
-        let Some(raft) = self.nodes[node].raft().filter(|_| self.is_running(node)) else { return };
+        if !self.is_running(node) {
+            return;
+        }
+        let Some(raft) = self.nodes[node].raft() else { return };
         let configuration = raft.status().configuration.clone();
         let any = self.random.between(0, self.nodes.len() as u64 - 1) as usize;
         let id = id_of(any);

@@ -188,7 +188,7 @@ impl World {
         } else {
             "end of a log lost"
         });
-        trace!(self, "server {} has lost its log behind index {}", node + 1, disk.last());
+        trace!(self, "server {} has lost its log after index {}", node + 1, disk.last());
         self.lose(node, disk, false);
     }
 
@@ -266,7 +266,8 @@ impl World {
         let newer = server.disk.term > lost.term && raft.status().commit_index >= Index(committed);
         if !raft.has_amnesia() && (same || newer) {
             self.count("older disk that caught up before it was noticed");
-            (self.nodes[node].loss, self.nodes[node].had_loss) = (None, true);
+            self.nodes[node].loss = None;
+            self.nodes[node].had_loss = true;
         }
     }
 
@@ -300,7 +301,10 @@ impl World {
         let receiver = self.nodes[to].raft();
         let relies = receiver.is_none_or(Raft::has_amnesia);
         let Message::AppendEntries(mut append) = message else { return Some(message) };
-        let Some(raft) = sender.filter(|_| relies) else { return Some(Message::AppendEntries(append)) };
+        let raft = match sender {
+            Some(raft) if relies => raft,
+            _ => return Some(Message::AppendEntries(append)),
+        };
         let end = append.prev_index.0 + append.entries.len() as u64;
         let entry = |index| raft.entry(Index(index)).or_else(|| self.nodes[from].disk.entry(index)).cloned();
         let missing: Option<Vec<Entry>> = (end + 1..=raft.status().last_index.0).map(entry).collect();

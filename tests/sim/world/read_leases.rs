@@ -145,7 +145,10 @@ impl World {
 
     /// Makes a leader step down, by a write to another database for which its disk has no space.
     pub(super) fn abdicate(&mut self, node: usize) {
-        let Some(replica) = self.nodes[node].replica.as_ref().filter(|_| !self.recovering) else { return };
+        if self.recovering {
+            return;
+        }
+        let Some(replica) = &self.nodes[node].replica else { return };
         let command = Bytes::from_static(&[0; 16]);
         let void_count = replica.machine().void_count;
         let server = &mut self.nodes[node];

@@ -76,7 +76,8 @@ impl World {
             let votes = known.iter().all(|configuration| configuration.is_voter(id_of(node)));
             if self.random.permille(500) && votes && !self.settings.plain[node] {
                 trace!(self, "server {} hears nothing any more", node + 1);
-                (self.nodes[node].gone, self.nodes[node].deaf) = (false, true);
+                self.nodes[node].gone = false;
+                self.nodes[node].deaf = true;
                 continue;
             }
             trace!(self, "server {} is gone for good", node + 1);

@@ -56,7 +56,7 @@ impl World {
         }
         self.check_space(node);
         if full_of_log {
-            // The store repeats this while there is no space.
+            // The store retries this while there is no space.
             self.report(node, store::Event::SnapshotUrgent);
         }
         self.start_sync(node);

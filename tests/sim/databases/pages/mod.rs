@@ -124,7 +124,7 @@ impl World {
         let was_newest =
             (since.0..=last.0).any(|at| self.reference.at(Index(at), database).hash == state.hash);
         let verdict = match was_newest {
-            false => Err(format!("stale: a page client begins behind entry {since} with version {index}")),
+            false => Err(format!("stale: a page client begins after entry {since} with version {index}")),
             true if state.pages.len() != snapshot.size as usize => Err(format!("a wrong size: {snapshot:?}")),
             true => Ok(()),
         };

@@ -32,7 +32,7 @@ pub struct Process {
     /// Speed of the clock, in thousandths of the true speed.
     rate: u64,
     /// Time for which a request waits for its answer.
-    patience_us: u64,
+    timeout_us: u64,
     think_us: (u64, u64),
     /// Number of transactions in a thousand that write.
     writes: u64,
@@ -65,7 +65,7 @@ impl Process {
             demand: RefCell::default(),
             is_watched: Cell::new(false),
             rate: random.one_of(&[900, 1000, 1100]),
-            patience_us: 3 * election_us,
+            timeout_us: 3 * election_us,
             think_us: (100, random.one_of(&[2000, 10_000])),
             writes: if settings.is_quiet {
                 random.one_of(&[0, 0, 10])
@@ -138,7 +138,7 @@ impl Connection {
         let risk = if matches!(operation, Operation::Commit(_)) { 200 } else { 10 };
         let breaks = self.process.route.has_faults() && sim.permille(risk);
         link.send(operation);
-        let limit_us = if breaks { sim.between((0, 3000)) } else { self.process.patience_us };
+        let limit_us = if breaks { sim.between((0, 3000)) } else { self.process.timeout_us };
         let answer = sim.within(limit_us, link.receive()).await.flatten().ok_or(Attempt::Lost)?;
         if !matches!(answer, Answer::Failed(CODE_NOT_LEADER | CODE_LEADERSHIP_LOST)) {
             self.link = Some(link);
@@ -180,9 +180,12 @@ impl Connection {
             cache.borrow_mut().take_lease(current.version, lease, sent, process.clock());
         }
         process.count(if lease.is_zero() { "read lease refused" } else { "read lease" });
-        let link = self.link.as_mut().filter(|_| !lease.is_zero())?;
+        if lease.is_zero() {
+            return None;
+        }
+        let link = self.link.as_mut()?;
         process.demand.borrow_mut().note_answer(true, process.clock());
-        let recall = sim.within(process.patience_us, link.receive()).await??;
+        let recall = sim.within(process.timeout_us, link.receive()).await??;
         assert!(matches!(recall, Answer::Empty), "{recall:?} in the place of a recall");
         cache.borrow_mut().end_lease();
         Some(())
@@ -195,12 +198,13 @@ impl Connection {
         let cache = &process.cache;
         let database = process.database;
         let since = sim.with(|world| world.reference.last()).await;
-        let mut snapshot = cache.borrow().leased(process.clock()).filter(|_| !waits_for_lock);
-        snapshot.iter().for_each(|_| process.count("page client begins under its lease"));
-        if snapshot.is_none() {
+        let mut snapshot = if waits_for_lock { None } else { cache.borrow().leased(process.clock()) };
+        if snapshot.is_some() {
+            process.count("page client begins under its lease");
+        } else {
             let held = cache.borrow().snapshot();
             let operation = match waits_for_lock {
-                true => Operation::Lock { held: held.version, wait_us: process.patience_us / 2 },
+                true => Operation::Lock { held: held.version, wait_us: process.timeout_us / 2 },
                 false => Operation::Version { held: held.version, max_age_ms: 0 },
             };
             let current = self.current(operation).await?;
@@ -322,7 +326,7 @@ impl Connection {
             };
             match repetition.decide(attempt) {
                 Decision::Repeat => {
-                    process.sim.sleep(process.sim.between((0, process.patience_us / 10))).await
+                    process.sim.sleep(process.sim.between((0, process.timeout_us / 10))).await
                 }
                 Decision::Conflict | Decision::Refused => {
                     process.count("page commit refused");

@@ -35,7 +35,10 @@ pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link
     let mut owes_empty = false;
     loop {
         let due = async {
-            session.lease.as_ref().filter(|_| owes_empty)?.due().await;
+            if !owes_empty {
+                return None;
+            }
+            session.lease.as_ref()?.due().await;
             Some(())
         };
         let operation = tokio::select! {
