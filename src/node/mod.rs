@@ -23,7 +23,7 @@ mod settings;
 mod status;
 mod stopping;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 pub mod threads;
 
 pub use crate::raft::TrailingStrategy;

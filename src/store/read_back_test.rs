@@ -1,4 +1,5 @@
 use super::*;
+use crate::node::testing::wait_until;
 use crate::raft::{Configuration, EntryKind, Role, Seq, Server, ServerId, SnapshotPoint, Term};
 use crate::store::fs::Disk;
 use crate::store::metadata::Metadata;
@@ -279,9 +280,7 @@ fn an_installed_snapshot_leaves_nothing_of_the_old_log_to_read() {
 }
 
 fn wait_for(fs: &TestFs, begin: &str) {
-    while !fs.operations().iter().any(|operation| operation.starts_with(begin)) {
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    wait_until(begin, || fs.operations().iter().any(|operation| operation.starts_with(begin)));
 }
 
 #[test]

@@ -1,5 +1,6 @@
 use super::*;
 use crate::config::SLOW_DISK_MS;
+use crate::node::testing::wait_until;
 use crate::raft::{Configuration, EntryKind, ServerId, SnapshotPoint, Term};
 use crate::store::fs::Disk;
 use crate::store::testing::test_fs::TestFs;
@@ -15,7 +16,7 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const SEGMENT_SIZE: usize = 4096;
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -98,15 +99,6 @@ fn directory() -> tempfile::TempDir {
 
 fn names(dir: &Path) -> BTreeSet<String> {
     fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
-}
-
-/// Waits until a condition is true.
-fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
-    let start = Instant::now();
-    while !condition() {
-        assert!(start.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(2));
-    }
 }
 
 #[test]

@@ -196,7 +196,7 @@ fn every_recorded_message_is_understood_and_encoded_again_to_the_same_bytes() {
 fn no_prefix_of_a_recorded_message_is_a_message() {
     for recorded in load("samples")["messages"].as_array().unwrap() {
         let bytes = complete(recorded);
-        // Behind the header, all prefixes differ by their length only.
+        // After the header, all prefixes differ by their length only.
         for size in (0..bytes.len().min(600)).chain([bytes.len() - 1]) {
             assert_eq!(decode(&bytes[..size]), Ok(None), "{size} bytes of {}", recorded["kind"]);
         }

@@ -47,7 +47,7 @@ pub enum Op {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Step {
+pub struct RecordedStep {
     pub connection: String,
     pub op: Op,
     pub bytes: Vec<u8>,
@@ -61,7 +61,7 @@ pub struct Fixture {
     /// Version of the recorded node.
     pub version: String,
     pub node: NodeSetup,
-    pub steps: Vec<Step>,
+    pub steps: Vec<RecordedStep>,
     /// The recorded node died of it.
     pub died: bool,
     /// The recording ends in the middle of an answer.
@@ -83,7 +83,7 @@ impl Fixture {
     fn load(path: &Path) -> Fixture {
         let json: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
         let text = |value: &Value| value.as_str().unwrap().to_owned();
-        let step = |step: &Value| Step {
+        let step = |step: &Value| RecordedStep {
             connection: text(&step["conn"]),
             op: match step["op"].as_str().unwrap() {
                 "send" => Op::Send,
@@ -110,7 +110,7 @@ impl Fixture {
     }
 
     /// Returns the actions of the client, without the answers that it got.
-    pub fn client_side(&self) -> impl Iterator<Item = &Step> {
+    pub fn client_side(&self) -> impl Iterator<Item = &RecordedStep> {
         self.steps.iter().filter(|step| matches!(step.op, Op::Send | Op::ClientClose))
     }
 }

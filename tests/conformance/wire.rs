@@ -143,7 +143,7 @@ impl Nodes for Cluster<'_> {
     }
 }
 
-/// Nodes 1, 2 and 3 at the recorded address and the two ports behind it; only node 1 is in a cluster.
+/// Nodes 1, 2 and 3 at the recorded address and the two ports after it; only node 1 is in a cluster.
 fn three_nodes(first: &NodeSetup) -> Vec<RunningNode> {
     let (host, port) = first.address.rsplit_once(':').unwrap();
     let port: u64 = port.parse().unwrap();

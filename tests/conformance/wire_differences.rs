@@ -199,7 +199,7 @@ pub const DIFFERENCES: &[Difference] = &[
         instead: Instead::Frame(|_| {
             failure(5, "database is locked: a database for this connection is already open")
         }),
-        why: "every text of SQLITE_BUSY has the words for which programs repeat a transaction",
+        why: "every text of SQLITE_BUSY has the words for which programs retry a transaction",
     },
     Difference {
         case: "busy-timeout",

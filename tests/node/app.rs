@@ -1,81 +1,69 @@
 //! The Rust API of a node: a program adds it to itself, and a cluster comes out.
 
-use crate::support::{PATIENCE, TestNode, free_address};
+use crate::support::*;
 use dqlite::internals::config::TLS_FILES_CHECK_MS;
+use dqlite::internals::store::Inspection;
 use dqlite::{
     Access, Client, Dialer, Event, Events, Node, NodeBuilder, NodeError, Role, Server, blocking, params,
 };
+use std::convert::identity;
 use std::fs;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
 use tokio::time::timeout;
 
 async fn soon<T>(what: &str, happens: impl Future<Output = T>) -> T {
-    timeout(PATIENCE, happens).await.unwrap_or_else(|_| panic!("{what}"))
+    timeout(MAX_WAIT, happens).await.unwrap_or_else(|_| panic!("{what}"))
 }
 
-/// Certificate of a cluster, and the one that replaces it.
-const CERTIFICATE: &str = include_str!("tls/cluster.crt");
-const KEY: &str = include_str!("tls/cluster.key");
-const NEXT_CERTIFICATE: &str = include_str!("tls/next.crt");
-const NEXT_KEY: &str = include_str!("tls/next.key");
-
-struct Place {
-    directory: TempDir,
-    address: SocketAddr,
+/// Prepares servers. Elections on one machine need not take seconds.
+fn servers(count: u64) -> Cluster {
+    Cluster::builder().latency_ms(20).stopped(count)
 }
 
-impl Place {
-    fn new() -> Place {
-        Place { directory: TempDir::new().unwrap(), address: free_address() }
-    }
+fn server() -> TestNode {
+    servers(1).remove(0)
+}
 
-    /// Elections on one machine need not take seconds.
-    fn builder(&self) -> NodeBuilder {
-        Node::builder(self.directory.path(), self.address).network_latency(Duration::from_millis(20))
-    }
+/// Gives a directory these certificates of tests/node/tls, and the key of the first one.
+fn write_certificates(node: &TestNode, names: &[&str]) {
+    let read = |name: &str, suffix| fs::read(tls_file(&format!("{name}.{suffix}"))).unwrap();
+    let certificates: Vec<u8> = names.iter().flat_map(|name| read(name, "crt")).collect();
+    fs::write(node.path("cluster.crt"), certificates).unwrap();
+    fs::write(node.path("cluster.key"), read(names[0], "key")).unwrap();
+}
 
-    fn write_certificates(&self, certificates: &[&str], key: &str) {
-        fs::write(self.directory.path().join("cluster.crt"), certificates.concat()).unwrap();
-        fs::write(self.directory.path().join("cluster.key"), key).unwrap();
-    }
-
-    fn file(&self, name: &str) -> String {
-        fs::read_to_string(self.directory.path().join(name)).unwrap()
-    }
+/// Starts an encrypted node. Returns it with a client that has these rights.
+async fn with_client(server: &TestNode, access: Access) -> (Node, Client) {
+    write_certificates(server, &["cluster"]);
+    let node = server.builder().tls().allow("client", access).start().await.unwrap();
+    let dialer = Dialer::tls_files(tls_file("client-chain.crt"), tls_file("client.key")).unwrap();
+    (node, server.client().dialer(dialer).build())
 }
 
 async fn next_such(events: &mut Events, what: &str, is_such: impl Fn(&Event) -> bool) -> Event {
-    let search = async {
-        loop {
-            let event = events.next().await.unwrap();
-            if is_such(&event) {
-                return event;
-            }
-        }
-    };
-    soon(what, search).await
+    let mut last = None;
+    let search = async { while !is_such(last.insert(events.next().await.unwrap())) {} };
+    soon(what, search).await;
+    last.unwrap()
 }
 
 fn voters(servers: &[Server]) -> usize {
     servers.iter().filter(|server| server.role == Role::Voter).count()
 }
 
-async fn three_voters(node: &Node) {
-    let is_such = |event: &Event| matches!(event, Event::ServersChanged(all) if voters(all) == 3);
-    next_such(&mut node.events(), "three voters", is_such).await;
+async fn wait_for_voters(node: &Node, count: usize) {
+    let is_such = |event: &Event| matches!(event, Event::ServersChanged(all) if voters(all) == count);
+    next_such(&mut node.events(), "the voters", is_such).await;
 }
 
-/// Three places and their running nodes, all of them voters.
-async fn three() -> ([Place; 3], [Node; 3]) {
-    let places = [Place::new(), Place::new(), Place::new()];
-    let first = places[0].builder().start().await.unwrap();
-    let second = places[1].builder().join([places[0].address]).start().await.unwrap();
-    let third = places[2].builder().join([places[0].address, places[1].address]).start().await.unwrap();
-    three_voters(&first).await;
-    (places, [first, second, third])
+/// Starts three nodes, and waits until all of them are voters.
+async fn three(all: &Cluster, set: fn(NodeBuilder) -> NodeBuilder) -> [Node; 3] {
+    let first = set(all[0].builder()).start().await.unwrap();
+    let second = set(all[1].builder()).join([all[0].address]).start().await.unwrap();
+    let third = set(all[2].builder()).join([all[0].address, all[1].address]).start().await.unwrap();
+    wait_for_voters(&first, 3).await;
+    [first, second, third]
 }
 
 async fn sum(node: &Node) -> i64 {
@@ -84,7 +72,8 @@ async fn sum(node: &Node) -> i64 {
 
 #[tokio::test]
 async fn three_nodes_go_on_without_the_leader_which_comes_back_by_itself() {
-    let (places, [first, second, third]) = three().await;
+    let all = servers(3);
+    let [first, second, third] = three(&all, identity).await;
     assert!(first.is_leader());
     // Any node will do: its database follows the leader.
     let db = third.database("app");
@@ -97,16 +86,10 @@ async fn three_nodes_go_on_without_the_leader_which_comes_back_by_itself() {
     let is_other = |event: &Event| matches!(event, Event::LeaderChanged(Some(to)) if *to != address);
     next_such(&mut events, "another leader", is_other).await;
     db.execute("INSERT INTO t VALUES (?)", params![2]).await.unwrap();
+    wait_until("the directory is free", || Inspection::of(all[0].directory.path()));
+    wait_until("the address is free", || std::net::TcpListener::bind(all[0].address));
     // Neither the others nor any setting are named again.
-    let first = soon("the directory is free", async {
-        loop {
-            match Node::builder(places[0].directory.path(), places[0].address).start().await {
-                Ok(node) => return node,
-                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-            }
-        }
-    });
-    let first = first.await;
+    let first = Node::builder(all[0].directory.path(), all[0].address).start().await.unwrap();
     assert_eq!((sum(&first).await, sum(&second).await), (3, 3));
     for node in [first, second, third] {
         node.stop().await.unwrap();
@@ -115,7 +98,8 @@ async fn three_nodes_go_on_without_the_leader_which_comes_back_by_itself() {
 
 #[tokio::test]
 async fn a_node_that_stops_hands_its_leadership_over() {
-    let (places, [first, second, third]) = three().await;
+    let all = servers(3);
+    let [first, second, third] = three(&all, identity).await;
     let mut events = second.events();
     let address = first.address().to_owned();
     first.stop().await.unwrap();
@@ -123,20 +107,15 @@ async fn a_node_that_stops_hands_its_leadership_over() {
     let is_other = |event: &Event| matches!(event, Event::LeaderChanged(to) if *to != Some(address.clone()));
     let event = next_such(&mut events, "another leader", is_other).await;
     assert!(matches!(event, Event::LeaderChanged(Some(_))), "there was an election timeout");
-    assert_eq!(places[0].file("cluster.yaml").matches("Role: 0").count(), 3);
+    assert_eq!(all[0].file("cluster.yaml").matches("Role: 0").count(), 3);
     drop((second, third));
 }
 
 #[tokio::test]
 async fn the_last_server_of_a_cluster_stops_without_waiting_for_the_others() {
-    let places = [Place::new(), Place::new(), Place::new()];
     // The last leader still believes in its leadership when it stops. An election timeout is at least 30 s.
-    let latency = Duration::from_secs(2);
-    let start = |place: &Place| Node::builder(place.directory.path(), place.address).network_latency(latency);
-    let first = start(&places[0]).start().await.unwrap();
-    let second = start(&places[1]).join([places[0].address]).start().await.unwrap();
-    let third = start(&places[2]).join([places[0].address]).start().await.unwrap();
-    three_voters(&first).await;
+    let all = Cluster::builder().latency_ms(2000).stopped(3);
+    let [first, second, third] = three(&all, identity).await;
     let begin = Instant::now();
     for node in [second, third, first] {
         node.stop().await.unwrap();
@@ -146,15 +125,14 @@ async fn the_last_server_of_a_cluster_stops_without_waiting_for_the_others() {
 
 #[tokio::test]
 async fn hosts_may_have_names() {
-    let places = [Place::new(), Place::new()];
-    let reserved = [(); 2].map(|()| crate::support::ReservedPort::of_localhost());
-    let [first, second] = reserved.each_ref().map(|reserved| format!("localhost:{}", reserved.port));
-    let founder = Node::builder(places[0].directory.path(), &first).start().await.unwrap();
-    let joiner = Node::builder(places[1].directory.path(), &second).join([&first]).start().await.unwrap();
+    let all = servers(2);
+    let reserved = [(); 2].map(|()| reserve_port());
+    let [first, second] = reserved.each_ref().map(|(port, _)| format!("localhost:{port}"));
+    let founder = Node::builder(all[0].directory.path(), &first).start().await.unwrap();
+    let joiner = Node::builder(all[1].directory.path(), &second).join([&first]).start().await.unwrap();
     joiner.database("app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
     // The leader has reached the other one at its name.
-    let is_such = |event: &Event| matches!(event, Event::ServersChanged(all) if voters(all) == 2);
-    next_such(&mut joiner.events(), "two voters", is_such).await;
+    wait_for_voters(&joiner, 2).await;
     drop((founder, joiner));
 }
 
@@ -171,50 +149,41 @@ fn is_watched(address: SocketAddr) -> bool {
 
 #[tokio::test]
 async fn encrypted_nodes_form_a_cluster_that_refuses_everybody_else() {
-    let places = [Place::new(), Place::new()];
-    places.iter().for_each(|place| place.write_certificates(&[CERTIFICATE], KEY));
-    let first = places[0].builder().tls().start().await.unwrap();
-    let second = places[1].builder().tls().join([places[0].address]).start().await.unwrap();
+    let all = servers(2);
+    all.iter().for_each(|one| write_certificates(one, &["cluster"]));
+    let first = all[0].builder().tls().start().await.unwrap();
+    let second = all[1].builder().tls().join([all[0].address]).start().await.unwrap();
     second.database("app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
-    let plain = Client::builder([places[0].address.to_string()]).timeout(Duration::from_secs(1)).build();
-    let error = plain.leader().await.unwrap_err().to_string();
-    assert!(error.contains("the server encrypts its connections"), "{error}");
-    assert!(is_watched(places[0].address), "a host that vanishes would keep its locks");
-    let dialer = Dialer::tls(places[1].directory.path()).unwrap();
-    let encrypted = Client::builder([places[0].address.to_string()]).dialer(dialer).build();
+    let plain = all[0].client().timeout(Duration::from_secs(1)).build();
+    assert_error(plain.leader().await, "the server encrypts its connections");
+    assert!(is_watched(all[0].address), "a host that vanishes would keep its locks");
+    let dialer = Dialer::tls(all[1].directory.path()).unwrap();
+    let encrypted = all[0].client().dialer(dialer).build();
     let count = encrypted.database("app").query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap();
     assert_eq!(count, [0]);
-    let stranger = Place::new();
-    let join = stranger.builder().join([places[0].address]).join_timeout(Duration::from_secs(3));
+    let stranger = server();
+    let join = stranger.builder().join([all[0].address]).join_timeout(Duration::from_secs(3));
     let error = join.start().await.err().unwrap();
     assert!(matches!(&error, NodeError::Join(text) if text.contains("certificate")), "{error}");
     second.stop().await.unwrap();
     first.stop().await.unwrap();
-    places[0].builder().tls().start().await.unwrap();
+    all[0].builder().tls().start().await.unwrap();
     let error = stranger.builder().tls().start().await.err().unwrap();
     assert!(matches!(&error, NodeError::Directory(text) if text.contains("cluster.crt")), "{error}");
 }
 
 #[tokio::test]
 async fn a_cluster_under_load_gets_another_certificate_and_no_request_fails() {
-    let places = [Place::new(), Place::new(), Place::new()];
-    places.iter().for_each(|place| place.write_certificates(&[CERTIFICATE], KEY));
-    let first = places[0].builder().tls().start().await.unwrap();
-    let second = places[1].builder().tls().join([places[0].address]).start().await.unwrap();
-    let third = places[2].builder().tls().join([places[0].address]).start().await.unwrap();
-    three_voters(&first).await;
+    let all = servers(3);
+    all.iter().for_each(|one| write_certificates(one, &["cluster"]));
+    let [first, second, third] = three(&all, NodeBuilder::tls).await;
     first.database("app").execute("CREATE TABLE t (n INTEGER)", params![]).await.unwrap();
-    let dialer = Dialer::tls(places[0].directory.path()).unwrap();
+    let dialer = Dialer::tls(all[0].directory.path()).unwrap();
     // Each client has connections of its own.
-    let client =
-        || Client::builder(places.iter().map(|place| place.address.to_string())).dialer(dialer.clone());
+    let client = || all.client().dialer(dialer.clone());
     let steps = async {
-        for (certificates, key) in [
-            (&[CERTIFICATE, NEXT_CERTIFICATE][..], KEY),
-            (&[NEXT_CERTIFICATE, CERTIFICATE], NEXT_KEY),
-            (&[NEXT_CERTIFICATE], NEXT_KEY),
-        ] {
-            places.iter().for_each(|place| place.write_certificates(certificates, key));
+        for names in [&["cluster", "next"][..], &["next", "cluster"], &["next"]] {
+            all.iter().for_each(|one| write_certificates(one, names));
             tokio::time::sleep(2 * Duration::from_millis(TLS_FILES_CHECK_MS)).await;
         }
     };
@@ -229,15 +198,15 @@ async fn a_cluster_under_load_gets_another_certificate_and_no_request_fails() {
         }
     }
     assert!(count > 0);
-    let old = Place::new();
-    old.write_certificates(&[CERTIFICATE, NEXT_CERTIFICATE], KEY);
+    let old = server();
+    write_certificates(&old, &["cluster", "next"]);
     let old = Dialer::tls(old.directory.path()).unwrap();
-    let old = Client::builder([places[0].address.to_string()]).dialer(old).timeout(Duration::from_secs(1));
+    let old = all[0].client().dialer(old).timeout(Duration::from_secs(1));
     assert!(old.build().leader().await.is_err());
     // Servers that return use the new certificate among themselves.
     second.stop().await.unwrap();
     third.stop().await.unwrap();
-    let second = places[1].builder().tls().start().await.unwrap();
+    let second = all[1].builder().tls().start().await.unwrap();
     let total = sum(&second).await as u64;
     assert!((count..=count + 1).contains(&total), "{count} requests succeeded, and {total} rows exist");
     drop(first);
@@ -245,14 +214,9 @@ async fn a_cluster_under_load_gets_another_certificate_and_no_request_fails() {
 
 #[tokio::test]
 async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
-    let place = Place::new();
-    let own = Place::new();
-    place.write_certificates(&[CERTIFICATE], KEY);
-    own.write_certificates(&[include_str!("tls/client.crt"), CERTIFICATE], include_str!("tls/client.key"));
-    let node = place.builder().tls().allow("client", Access::ReadOnly).start().await.unwrap();
+    let host = server();
+    let (node, client) = with_client(&host, Access::ReadOnly).await;
     node.database("app").execute_batch("CREATE TABLE t (n); INSERT INTO t VALUES (1)").await.unwrap();
-    let dialer = Dialer::tls(own.directory.path()).unwrap();
-    let client = Client::builder([place.address.to_string()]).dialer(dialer).build();
     let db = client.database("app");
     assert_eq!(db.query_as::<i64>("SELECT n FROM t", params![]).await.unwrap(), [1]);
     let refused =
@@ -266,17 +230,9 @@ async fn a_client_with_a_certificate_of_its_own_has_the_rights_of_its_name() {
 #[tokio::test]
 async fn the_right_dump_copies_and_follows_and_only_admin_writes_the_schema_table() {
     for access in [Access::Dump, Access::ReadWrite] {
-        let place = Place::new();
-        let own = Place::new();
-        place.write_certificates(&[CERTIFICATE], KEY);
-        own.write_certificates(
-            &[include_str!("tls/client.crt"), CERTIFICATE],
-            include_str!("tls/client.key"),
-        );
-        let node = place.builder().tls().allow("client", access).start().await.unwrap();
+        let host = server();
+        let (node, client) = with_client(&host, access).await;
         node.database("app").execute_batch("CREATE VIRTUAL TABLE f USING fts5(a)").await.unwrap();
-        let dialer = Dialer::tls(own.directory.path()).unwrap();
-        let client = Client::builder([place.address.to_string()]).dialer(dialer).build();
         let db = client.database("app");
         let mut copy = db.dump().await.unwrap();
         let mut changes = db.changes(copy.position().unwrap());
@@ -295,16 +251,16 @@ async fn the_right_dump_copies_and_follows_and_only_admin_writes_the_schema_tabl
 
 #[tokio::test]
 async fn with_port_0_the_kernel_chooses_a_port_that_later_starts_use_again() {
-    let [place, other] = [Place::new(), Place::new()];
-    let host = place.address.ip();
-    let any_port = |place: &Place| Node::builder(place.directory.path(), format!("{host}:0"));
-    let first = any_port(&place).metrics_on(format!("{host}:0")).start().await.unwrap();
+    let [host, other] = [server(), server()];
+    let ip = host.address.ip();
+    let any_port = |one: &TestNode| Node::builder(one.directory.path(), format!("{ip}:0"));
+    let first = any_port(&host).metrics_on(format!("{ip}:0")).start().await.unwrap();
     let address = first.address().to_owned();
-    let joining = || any_port(&other).listen_on(format!("{host}:0")).join([&address]);
+    let joining = || any_port(&other).listen_on(format!("{ip}:0")).join([&address]);
     let second = joining().start().await.unwrap();
     second.database("app").execute("CREATE TABLE t (n)", params![]).await.unwrap();
-    let servers = Client::new([second.address()]).servers().await.unwrap();
-    let addresses: Vec<String> = servers.into_iter().map(|server| server.address).collect();
+    let listed = Client::new([second.address()]).servers().await.unwrap();
+    let addresses: Vec<String> = listed.into_iter().map(|server| server.address).collect();
     assert_eq!(addresses, [first.address(), second.address()]);
     assert_eq!(crate::metrics::ask(first.metrics_address().unwrap(), "GET /healthz").0, 200);
     second.stop().await.unwrap();
@@ -315,8 +271,8 @@ async fn with_port_0_the_kernel_chooses_a_port_that_later_starts_use_again() {
 
 #[test]
 fn a_program_without_a_runtime_has_blocking_functions_for_the_same() {
-    let place = Place::new();
-    let node = place.builder().start_blocking().unwrap();
+    let host = server();
+    let node = host.builder().start_blocking().unwrap();
     let db = blocking::Database::new(node.database("app")).unwrap();
     db.execute_batch("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (0)").unwrap();
     std::thread::scope(|scope| {
@@ -336,21 +292,21 @@ fn a_program_without_a_runtime_has_blocking_functions_for_the_same() {
 
 #[tokio::test]
 async fn a_founder_tells_its_leadership_and_the_end() {
-    let place = Place::new();
-    let node = place.builder().start().await.unwrap();
+    let host = server();
+    let node = host.builder().start().await.unwrap();
     let mut events = node.events();
     next_such(&mut events, "servers", |event| matches!(event, Event::ServersChanged(all) if all.len() == 1))
         .await;
     next_such(&mut events, "leadership", |event| *event == Event::LeadershipGained).await;
-    assert_eq!((node.leader(), node.is_leader()), (Some(place.address.to_string()), true));
+    assert_eq!((node.leader(), node.is_leader()), (Some(host.address.to_string()), true));
     node.stop().await.unwrap();
     soon("the end of the events", async { while events.next().await.is_some() {} }).await;
 }
 
 #[tokio::test]
 async fn a_server_without_a_cluster_to_join_says_so_and_keeps_its_id() {
-    let founder = Place::new();
-    let joiner = Place::new();
+    let founder = server();
+    let joiner = server();
     let join = || joiner.builder().join([founder.address]);
     let error = join().join_timeout(Duration::from_secs(3)).start().await.err().unwrap();
     assert!(
@@ -362,36 +318,31 @@ async fn a_server_without_a_cluster_to_join_says_so_and_keeps_its_id() {
     // Neither does it need to be told again.
     let second = joiner.builder().start().await.unwrap();
     assert_eq!((joiner.file("info.yaml"), second.servers().len()), (info, 2));
-    assert!(!joiner.directory.path().join("join").exists());
+    assert!(!joiner.has("join"));
     drop((first, second));
 }
 
 #[tokio::test]
 async fn a_server_that_has_founded_a_cluster_refuses_to_join_another() {
-    let place = Place::new();
-    place.builder().start().await.unwrap().stop().await.unwrap();
-    let error = place.builder().join(["127.0.0.1:1"]).start().await.err().unwrap();
+    let host = server();
+    host.builder().start().await.unwrap().stop().await.unwrap();
+    let error = host.builder().join(["127.0.0.1:1"]).start().await.err().unwrap();
     assert!(matches!(&error, NodeError::Setting(text) if text.contains("127.0.0.1:1")), "{error}");
-    place.builder().join([place.address]).start().await.unwrap().stop().await.unwrap();
+    host.builder().join([host.address]).start().await.unwrap().stop().await.unwrap();
 }
 
 #[tokio::test]
 async fn nodes_of_the_c_api_start_fail_and_stop_inside_a_runtime_of_the_host() {
-    let first = Place::new();
-    let second = Place::new();
-    let node = TestNode::start(first.directory.path());
-    assert!(node.node.handover().is_err());
-    node.node.stop().unwrap();
+    let mut node = lone_node();
+    assert!(node.raw().handover().is_err());
+    node.stop();
     // This start fails after it has created its own runtime.
-    fs::write(first.directory.path().join("0000000000000100-0000000000000200"), "damaged").unwrap();
-    let damaged =
-        dqlite::internals::node::RawNode::create(1, &node.address.to_string(), first.directory.path())
-            .unwrap();
-    damaged.set_bind_address(&node.address.to_string()).unwrap();
+    fs::write(node.path("0000000000000100-0000000000000200"), "damaged").unwrap();
+    let damaged = node.create();
     damaged.set_auto_recovery(false).unwrap();
     assert!(damaged.start().is_err());
-    let server = dqlite::internals::member::server::Server::new(second.directory.path());
-    server.set_address(&second.address.to_string());
+    let second = TestNode::new(1);
+    let server = second.c_server();
     server.set_auto_bootstrap(true);
     server.start().unwrap();
     server.stop().unwrap();

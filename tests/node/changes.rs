@@ -1,10 +1,10 @@
 //! The stream of committed changes, as the Rust client receives it from real nodes.
 
-use crate::support::{TestNode, free_address};
+use crate::support::*;
 use dqlite::internals::node::TrailingStrategy;
-use dqlite::{Change, Changes, Client, Database, DumpPiece, Error, Position, Value, params};
+use dqlite::{Change, Changes, Database, DumpPiece, Error, Position, Value, params};
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 const PAGE_SIZE: usize = 4096;
 
@@ -51,202 +51,160 @@ async fn all(changes: &mut Changes) -> Vec<Change> {
     found
 }
 
-fn runtime() -> tokio::runtime::Runtime {
-    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap()
+#[tokio::test]
+async fn a_copy_with_the_changes_after_it_is_the_database_at_each_position() {
+    let node = lone_node();
+    let client = node.client().build();
+    let db = client.database("app");
+    let other = client.database("other");
+    db.execute_batch("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)").await.unwrap();
+    other.execute_batch("CREATE TABLE t (n)").await.unwrap();
+    let mut copy = Copy::take(&db).await;
+    let mut changes = db.changes(copy.position);
+    let begin = SystemTime::now();
+    let mut copies = BTreeMap::new();
+    for round in 0..20i64 {
+        for size in [9000, 100] {
+            let values: [Value; 1] = [Value::Integer(size)];
+            db.execute("INSERT INTO t (b) VALUES (randomblob(?))", values).await.unwrap();
+        }
+        other.execute("INSERT INTO t VALUES (?)", params![round]).await.unwrap();
+        if round % 7 == 6 {
+            db.execute("DELETE FROM t WHERE n % 3 > 0", params![]).await.unwrap();
+            db.execute("VACUUM", params![]).await.unwrap();
+        }
+        let now = Copy::take(&db).await;
+        copies.insert(now.position.index, now);
+    }
+    let found = all(&mut changes).await;
+    assert_eq!(found.len(), 20 * 2 + 2 * 2);
+    let end = SystemTime::now();
+    let mut compared = 0;
+    for (number, change) in found.iter().enumerate() {
+        // The copy was taken after transactions of the other database.
+        let next = found.get(number + 1).map_or(u64::MAX, |next| next.position.index);
+        copy.apply(change);
+        for (_, expected) in copies.range(change.position.index..next) {
+            assert!(copy.pages == expected.pages, "different pages at {:?}", change.position);
+            compared += 1;
+        }
+        assert!(begin - Duration::from_millis(5) <= change.time && change.time <= end);
+    }
+    assert_eq!(compared, copies.len());
+
+    // Another stream continues in the middle, and receives changes that come later.
+    let mut rest = db.changes(found[9].position);
+    let again = all(&mut rest).await;
+    let is_same = |(a, b): (&Change, &Change)| a.position == b.position && a.pages == b.pages;
+    assert!(again.len() == found.len() - 10 && again.iter().zip(&found[10..]).all(is_same));
+    assert!(rest.position().index >= copies.keys().next_back().copied().unwrap());
+    let (next, written) = tokio::join!(rest.next(), db.execute("INSERT INTO t (b) VALUES (1)", params![]));
+    written.unwrap();
+    // The stream stops waiting after a second, and the disk may be slower.
+    assert!(next.unwrap().is_some() || rest.next().await.unwrap().is_some());
 }
 
-#[test]
-fn a_copy_with_the_changes_behind_it_is_the_database_at_each_position() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    runtime().block_on(async {
-        let client = Client::new([node.address.to_string()]);
-        let db = client.database("app");
-        let other = client.database("other");
-        db.execute_batch("CREATE TABLE t (n INTEGER PRIMARY KEY, b BLOB)").await.unwrap();
-        other.execute_batch("CREATE TABLE t (n)").await.unwrap();
-        let mut copy = Copy::take(&db).await;
-        let mut changes = db.changes(copy.position);
-        let begin = SystemTime::now();
-        let mut copies = BTreeMap::new();
-        for round in 0..20i64 {
-            for size in [9000, 100] {
-                let values: [Value; 1] = [Value::Integer(size)];
-                db.execute("INSERT INTO t (b) VALUES (randomblob(?))", values).await.unwrap();
-            }
-            other.execute("INSERT INTO t VALUES (?)", params![round]).await.unwrap();
-            if round % 7 == 6 {
-                db.execute("DELETE FROM t WHERE n % 3 > 0", params![]).await.unwrap();
-                db.execute("VACUUM", params![]).await.unwrap();
-            }
-            let now = Copy::take(&db).await;
-            copies.insert(now.position.index, now);
+#[tokio::test]
+async fn a_position_of_another_history_or_before_the_log_is_refused() {
+    let node = lone_node_with(|raw| raw.set_snapshot_params(8, 8, TrailingStrategy::Static));
+    let db = node.database("app");
+    db.execute_batch("CREATE TABLE t (n)").await.unwrap();
+    let Position { index, term } = Copy::take(&db).await.position;
+    let is_unknown = async |index, term| match db.changes(Position { index, term }).next().await {
+        Ok(_) => false,
+        Err(error) => {
+            assert!(error.is_position_unknown(), "{error}");
+            assert!(matches!(error, Error::Sql(_)));
+            true
         }
-        let found = all(&mut changes).await;
-        assert_eq!(found.len(), 20 * 2 + 2 * 2);
-        let end = SystemTime::now();
-        let mut compared = 0;
-        for (number, change) in found.iter().enumerate() {
-            // The copy was taken behind transactions of the other database.
-            let next = found.get(number + 1).map_or(u64::MAX, |next| next.position.index);
-            copy.apply(change);
-            for (_, expected) in copies.range(change.position.index..next) {
-                assert!(copy.pages == expected.pages, "different pages at {:?}", change.position);
-                compared += 1;
-            }
-            assert!(begin - Duration::from_millis(5) <= change.time && change.time <= end);
+    };
+    assert!(!is_unknown(index, term).await);
+    assert!(is_unknown(index, term + 1).await);
+    assert!(is_unknown(index + 1000, term).await, "the leader would have this entry");
+    for n in 0..3000i64 {
+        db.execute("INSERT INTO t VALUES (?)", params![n]).await.unwrap();
+        if n % 100 == 99 && is_unknown(index, term).await {
+            return;
         }
-        assert_eq!(compared, copies.len());
-
-        // Another stream continues in the middle, and receives changes that come later.
-        let mut rest = db.changes(found[9].position);
-        let again = all(&mut rest).await;
-        let is_same = |(a, b): (&Change, &Change)| a.position == b.position && a.pages == b.pages;
-        assert!(again.len() == found.len() - 10 && again.iter().zip(&found[10..]).all(is_same));
-        assert!(rest.position().index >= copies.keys().next_back().copied().unwrap());
-        let (next, written) =
-            tokio::join!(rest.next(), db.execute("INSERT INTO t (b) VALUES (1)", params![]));
-        written.unwrap();
-        // The stream stops waiting after a second, and the disk may be slower.
-        assert!(next.unwrap().is_some() || rest.next().await.unwrap().is_some());
-    });
+    }
+    panic!("the log still has its first entries");
 }
 
-#[test]
-fn a_position_of_another_history_or_before_the_log_is_refused() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| {
-        node.set_snapshot_params(8, 8, TrailingStrategy::Static).unwrap()
-    });
-    runtime().block_on(async {
-        let db = Client::new([node.address.to_string()]).database("app");
-        db.execute_batch("CREATE TABLE t (n)").await.unwrap();
-        let Position { index, term } = Copy::take(&db).await.position;
-        let is_unknown = async |index, term| match db.changes(Position { index, term }).next().await {
-            Ok(_) => false,
-            Err(error) => {
-                assert!(error.is_position_unknown(), "{error}");
-                assert!(matches!(error, Error::Sql(_)));
-                true
-            }
+#[tokio::test]
+async fn changes_that_are_not_in_memory_any_more_are_read_from_the_disk() {
+    let node = lone_node();
+    let db = node.database("app");
+    db.execute_batch("CREATE TABLE t (b)").await.unwrap();
+    let mut copy = Copy::take(&db).await;
+    let mut changes = db.changes(copy.position);
+    for _ in 0..40 {
+        db.execute("INSERT INTO t VALUES (randomblob(1000000))", params![]).await.unwrap();
+    }
+    let found = all(&mut changes).await;
+    assert_eq!(found.len(), 40);
+    found.iter().for_each(|change| copy.apply(change));
+    assert!(copy.pages == Copy::take(&db).await.pages);
+}
+
+#[tokio::test]
+async fn a_position_whose_segment_is_gone_is_refused_so_that_the_client_takes_a_copy() {
+    let node = lone_node_with(|raw| raw.set_snapshot_params(8, 8192, TrailingStrategy::Static));
+    let db = node.database("app");
+    db.execute_batch("CREATE TABLE t (b); INSERT INTO t VALUES (0)").await.unwrap();
+    let position = Copy::take(&db).await.position;
+    let mut writer = node.open("app");
+    writer.write_until_snapshot("UPDATE t SET b = randomblob(1000000)", 0);
+    // The store does this when its disk is full.
+    node.files("0000000000000002-").iter().for_each(|path| std::fs::remove_file(path).unwrap());
+    let error = db.changes(position).next().await.unwrap_err();
+    assert!(error.is_position_unknown(), "{error}");
+}
+
+#[tokio::test]
+async fn a_stream_continues_with_the_next_leader_without_a_gap() {
+    let mut cluster = Cluster::builder().start(&[VOTER; 3]);
+    let db = cluster.client().build().database("app");
+    db.execute_batch("CREATE TABLE t (n)").await.unwrap();
+    let mut copy = Copy::take(&db).await;
+    let mut changes = db.changes(copy.position);
+    for n in 0..30i64 {
+        db.execute("INSERT INTO t VALUES (?)", params![n]).await.unwrap();
+        if n == 10 {
+            cluster[0].stop();
+        }
+        if n % 4 == 3
+            && let Some(change) = changes.next().await.unwrap()
+        {
+            copy.apply(&change);
+        }
+    }
+    all(&mut changes).await.iter().for_each(|change| copy.apply(change));
+    assert!(copy.pages == Copy::take(&db).await.pages);
+}
+
+#[tokio::test]
+async fn a_server_knows_the_digest_after_each_recent_transaction() {
+    let node = lone_node();
+    let address = node.address.to_string();
+    let client = node.client().build();
+    let db = client.database("app");
+    let other = client.database("other");
+    let mut copies = Vec::new();
+    for table in 0..5 {
+        for db in [&db, &other] {
+            db.execute_batch(&format!("CREATE TABLE t{table} (n)")).await.unwrap();
+        }
+        copies.push(Copy::take(&db).await);
+    }
+    let newest = copies.pop().unwrap().position.index;
+    for Copy { position, pages } in copies {
+        let part = |(number, page): (u32, &Vec<u8>)| {
+            dqlite::tooling::digests::digest_part(number, page[..].try_into().unwrap())
         };
-        assert!(!is_unknown(index, term).await);
-        assert!(is_unknown(index, term + 1).await);
-        assert!(is_unknown(index + 1000, term).await, "the leader would have this entry");
-        for n in 0..3000i64 {
-            db.execute("INSERT INTO t VALUES (?)", params![n]).await.unwrap();
-            if n % 100 == 99 && is_unknown(index, term).await {
-                return;
-            }
-        }
-        panic!("the log still has its first entries");
-    });
-}
-
-#[test]
-fn changes_that_are_not_in_memory_any_more_are_read_from_the_disk() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    runtime().block_on(async {
-        let db = Client::new([node.address.to_string()]).database("app");
-        db.execute_batch("CREATE TABLE t (b)").await.unwrap();
-        let mut copy = Copy::take(&db).await;
-        let mut changes = db.changes(copy.position);
-        for _ in 0..40 {
-            db.execute("INSERT INTO t VALUES (randomblob(1000000))", params![]).await.unwrap();
-        }
-        let found = all(&mut changes).await;
-        assert_eq!(found.len(), 40);
-        found.iter().for_each(|change| copy.apply(change));
-        assert!(copy.pages == Copy::take(&db).await.pages);
-    });
-}
-
-#[test]
-fn a_position_whose_segment_is_gone_is_refused_so_that_the_client_takes_a_copy() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| {
-        node.set_snapshot_params(8, 8192, TrailingStrategy::Static).unwrap()
-    });
-    runtime().block_on(async {
-        let db = Client::new([node.address.to_string()]).database("app");
-        db.execute_batch("CREATE TABLE t (b); INSERT INTO t VALUES (0)").await.unwrap();
-        let position = Copy::take(&db).await.position;
-        let mut writer = node.open("app");
-        while writer.integer("SELECT snapshot_index FROM dqlite_status") == 0 {
-            writer.exec("UPDATE t SET b = randomblob(1000000)").unwrap();
-        }
-        // The store does this when its disk is full.
-        for file in std::fs::read_dir(directory.path()).unwrap().map(Result::unwrap) {
-            if file.file_name().to_string_lossy().starts_with("0000000000000002-") {
-                std::fs::remove_file(file.path()).unwrap();
-            }
-        }
-        let error = db.changes(position).next().await.unwrap_err();
-        assert!(error.is_position_unknown(), "{error}");
-    });
-}
-
-#[test]
-fn a_stream_continues_with_the_next_leader_without_a_gap() {
-    let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let mut nodes: Vec<TestNode> = (1..)
-        .zip(&directories)
-        .map(|(id, directory)| TestNode::start_member(id, free_address(), directory.path(), |_| {}))
-        .collect();
-    let addresses: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
-    runtime().block_on(async {
-        let client = Client::new(addresses);
-        for (id, node) in (2..).zip(&nodes[1..]) {
-            client.add(id, &node.address.to_string()).await.unwrap();
-            client.assign(id, dqlite::Role::Voter).await.unwrap();
-        }
-        let db = client.database("app");
-        db.execute_batch("CREATE TABLE t (n)").await.unwrap();
-        let mut copy = Copy::take(&db).await;
-        let mut changes = db.changes(copy.position);
-        for n in 0..30i64 {
-            db.execute("INSERT INTO t VALUES (?)", params![n]).await.unwrap();
-            if n == 10 {
-                nodes.remove(0).node.stop().unwrap();
-            }
-            if n % 4 == 3
-                && let Some(change) = changes.next().await.unwrap()
-            {
-                copy.apply(&change);
-            }
-        }
-        all(&mut changes).await.iter().for_each(|change| copy.apply(change));
-        assert!(copy.pages == Copy::take(&db).await.pages);
-    });
-}
-
-#[test]
-fn a_server_knows_the_digest_behind_each_recent_transaction() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    runtime().block_on(async {
-        let address = node.address.to_string();
-        let client = Client::new([address.clone()]);
-        let db = client.database("app");
-        let other = client.database("other");
-        let mut copies = Vec::new();
-        for table in 0..5 {
-            for db in [&db, &other] {
-                db.execute_batch(&format!("CREATE TABLE t{table} (n)")).await.unwrap();
-            }
-            copies.push(Copy::take(&db).await);
-        }
-        let newest = copies.pop().unwrap().position.index;
-        for Copy { position, pages } in copies {
-            let part = |(number, page): (u32, &Vec<u8>)| {
-                dqlite::tooling::digests::digest_part(number, page[..].try_into().unwrap())
-            };
-            let digest = (1..).zip(&pages).map(part).fold(0, u64::wrapping_add);
-            assert_eq!(client.past_digest(&address, "app", position.index).await.unwrap(), Some(digest));
-        }
-        for (name, index) in [("app", newest), ("app", u64::MAX), ("app", 0), ("none", newest - 1)] {
-            assert_eq!(client.past_digest(&address, name, index).await.unwrap(), None, "{name} {index}");
-        }
-    });
+        let digest = (1..).zip(&pages).map(part).fold(0, u64::wrapping_add);
+        assert_eq!(client.past_digest(&address, "app", position.index).await.unwrap(), Some(digest));
+    }
+    for (name, index) in [("app", newest), ("app", u64::MAX), ("app", 0), ("none", newest - 1)] {
+        assert_eq!(client.past_digest(&address, name, index).await.unwrap(), None, "{name} {index}");
+    }
 }

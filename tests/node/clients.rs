@@ -1,42 +1,25 @@
 //! Clients that close a part of their connection, or all of it, while their requests are under way.
 
-use crate::support::{Client, Failure, PATIENCE, TestNode, text};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::Response;
+use crate::support::*;
 use std::net::Shutdown;
-use std::time::{Duration, Instant};
-
-const ENDLESS: &str =
-    "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
-
-fn node() -> (tempfile::TempDir, TestNode) {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    (directory, node)
-}
-
-fn exec(sql: &str) -> Request {
-    Request::ExecSql(text(sql, &[]))
-}
-
-fn open() -> Request {
-    Request::Open { name: "test.db".into(), flags: 0, vfs: Default::default() }
-}
 
 /// Sends requests and closes the sending side.
-fn send_all(client: &mut Client, requests: impl IntoIterator<Item = Request>) {
+fn send_all(client: &mut RawClient, requests: impl IntoIterator<Item = Request>) {
     requests.into_iter().for_each(|request| client.send(request).unwrap());
     client.stream.shutdown(Shutdown::Write).unwrap();
 }
 
 #[test]
 fn a_client_that_closes_its_sending_side_gets_all_its_answers() {
-    let (_directory, node) = node();
+    let node = lone_node();
     node.open("test.db").exec("CREATE TABLE t (n INTEGER)").unwrap();
     let mut client = node.connect();
     let transaction = ["BEGIN", "INSERT INTO t VALUES (1)", "INSERT INTO t VALUES (2)", "COMMIT"];
-    let query = Request::QuerySql(text("SELECT n FROM t ORDER BY n", &[]));
-    let requests = [Request::Leader, open()].into_iter().chain(transaction.map(exec)).chain([query]);
+    let query = query_sql("SELECT n FROM t ORDER BY n");
+    let requests = [Request::Leader, open_request("test.db")]
+        .into_iter()
+        .chain(transaction.map(exec_sql))
+        .chain([query]);
     send_all(&mut client, requests);
     assert!(matches!(client.receive(), Ok(Response::Server { .. })));
     assert!(matches!(client.receive(), Ok(Response::Db { .. })));
@@ -44,18 +27,18 @@ fn a_client_that_closes_its_sending_side_gets_all_its_answers() {
         assert!(matches!(client.receive(), Ok(Response::Result(_))));
     }
     assert_eq!(client.receive_rows().unwrap().len(), 2);
-    assert!(client.receive().is_err(), "the connection ends behind the last answer");
+    assert!(client.receive().is_err(), "the connection ends after the last answer");
 }
 
 #[test]
 fn a_write_of_a_half_closed_client_waits_for_its_turn_as_any_other() {
-    let (_directory, node) = node();
-    node.node.set_busy_timeout(30_000).unwrap();
+    let node = lone_node();
+    node.raw().set_busy_timeout(30_000).unwrap();
     let mut holder = node.open("test.db");
     holder.exec("CREATE TABLE t (n INTEGER); BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
     let mut client = node.open("test.db");
-    send_all(&mut client, [exec("INSERT INTO t VALUES (2)")]);
-    std::thread::sleep(Duration::from_millis(200));
+    send_all(&mut client, [exec_sql("INSERT INTO t VALUES (2)")]);
+    holder.wait_for_waiters(1);
     holder.exec("COMMIT").unwrap();
     assert!(matches!(client.receive(), Ok(Response::Result(_))));
     assert_eq!(holder.integer("SELECT count(*) FROM t"), 2);
@@ -63,32 +46,28 @@ fn a_write_of_a_half_closed_client_waits_for_its_turn_as_any_other() {
 
 #[test]
 fn requests_sent_right_before_the_client_closes_are_executed() {
-    let (_directory, node) = node();
-    node.node.set_busy_timeout(30_000).unwrap();
+    let node = lone_node();
+    node.raw().set_busy_timeout(30_000).unwrap();
     let mut other = node.open("test.db");
     other.exec("CREATE TABLE t (n INTEGER)").unwrap();
     for _ in 0..20 {
         let mut client = node.open("test.db");
         client.exec("BEGIN; INSERT INTO t VALUES (1)").unwrap();
-        client.send(exec("COMMIT")).unwrap();
+        client.send(exec_sql("COMMIT")).unwrap();
     }
-    let begin = Instant::now();
-    while other.integer("SELECT count(*) FROM t") < 20 {
-        assert!(begin.elapsed() < PATIENCE, "a COMMIT was not executed");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+    other.wait_for("SELECT count(*) FROM t", 20);
 }
 
 #[test]
 fn a_client_that_closes_in_its_transaction_leaves_no_lock() {
-    let (_directory, node) = node();
-    node.node.set_busy_timeout(30_000).unwrap();
+    let node = lone_node();
+    node.raw().set_busy_timeout(30_000).unwrap();
     let mut other = node.open("test.db");
     other.exec("CREATE TABLE t (n INTEGER)").unwrap();
     let mut client = node.open("test.db");
     client.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
     // Its rows are under way when it closes: the kernel refuses them.
-    client.send(Request::QuerySql(text(&ENDLESS.replace("count(*)", "i, randomblob(1000)"), &[]))).unwrap();
+    client.send(query_sql(&ENDLESS.replace("count(*)", "i, randomblob(1000)"))).unwrap();
     assert!(matches!(client.receive(), Ok(Response::Rows(_))));
     drop(client);
     other.exec("INSERT INTO t VALUES (2)").unwrap();
@@ -96,14 +75,13 @@ fn a_client_that_closes_in_its_transaction_leaves_no_lock() {
 }
 
 /// A node on which readers may stay while some hundred pages are written, and a database of a hundred.
-fn node_with_pages() -> (tempfile::TempDir, TestNode, Client) {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_pinned_pages_max(200).unwrap());
+fn node_with_pages() -> (TestNode, RawClient) {
+    let node = lone_node_with(|raw| raw.set_pinned_pages_max(200));
     let mut writer = node.open("test.db");
     writer.exec("CREATE TABLE t (n INTEGER, pad BLOB)").unwrap();
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)";
     writer.exec(&format!("INSERT INTO t {rows} SELECT 0, zeroblob(3500) FROM n")).unwrap();
-    (directory, node, writer)
+    (node, writer)
 }
 
 fn lost_view() -> Failure {
@@ -113,7 +91,7 @@ fn lost_view() -> Failure {
 
 #[test]
 fn a_silent_read_transaction_is_told_that_its_view_is_gone_and_can_begin_anew() {
-    let (_directory, node, mut writer) = node_with_pages();
+    let (node, mut writer) = node_with_pages();
     let mut reader = node.open("test.db");
     reader.exec("BEGIN; PRAGMA cache_size = 1").unwrap();
     assert_eq!(reader.integer("SELECT sum(n) FROM t"), 0);
@@ -128,7 +106,7 @@ fn a_silent_read_transaction_is_told_that_its_view_is_gone_and_can_begin_anew() 
 
 #[test]
 fn a_transaction_that_could_have_written_is_told_that_its_view_is_gone_like_a_reader() {
-    let (_directory, node, mut writer) = node_with_pages();
+    let (node, mut writer) = node_with_pages();
     let mut reader = node.open("test.db");
     reader.exec("PRAGMA cache_size = 1; BEGIN; CREATE TABLE IF NOT EXISTS t (n INTEGER)").unwrap();
     assert_eq!(reader.integer("SELECT sum(n) FROM t"), 0);
@@ -142,12 +120,12 @@ fn a_transaction_that_could_have_written_is_told_that_its_view_is_gone_like_a_re
 
 #[test]
 fn a_query_whose_rows_were_not_taken_ends_with_an_error_instead_of_other_rows() {
-    let (_directory, node, mut writer) = node_with_pages();
+    let (node, mut writer) = node_with_pages();
     let mut reader = node.open("test.db");
     // More rows than buffers of sockets hold.
     let query = "SELECT a.n, b.n, zeroblob(1000) FROM t a, t b, t c LIMIT 100000";
     reader.exec("PRAGMA cache_size = 1").unwrap();
-    reader.send(Request::QuerySql(text(query, &[]))).unwrap();
+    reader.send(query_sql(query)).unwrap();
     assert!(matches!(reader.receive(), Ok(Response::Rows(_))));
     for _ in 0..20 {
         writer.exec("UPDATE t SET n = n + 1").unwrap();
@@ -158,17 +136,16 @@ fn a_query_whose_rows_were_not_taken_ends_with_an_error_instead_of_other_rows() 
 
 #[test]
 fn a_transaction_whose_client_is_silent_for_too_long_is_rolled_back_and_its_client_told() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_transaction_timeout(1000).unwrap());
-    node.node.set_busy_timeout(30_000).unwrap();
+    let node = lone_node_with(|raw| raw.set_transaction_timeout(1000));
+    node.raw().set_busy_timeout(30_000).unwrap();
     let mut silent = node.open("test.db");
     silent.exec("CREATE TABLE t (n INTEGER)").unwrap();
     let mut idle = node.open("test.db");
     silent.exec("BEGIN; INSERT INTO t VALUES (1)").unwrap();
     node.open("test.db").exec("INSERT INTO t VALUES (2)").unwrap();
     // What it goes on to send is refused, and nothing of it happens outside of the transaction.
-    silent.send(exec("INSERT INTO t VALUES (3)")).unwrap();
-    silent.send(exec("COMMIT")).unwrap();
+    silent.send(exec_sql("INSERT INTO t VALUES (3)")).unwrap();
+    silent.send(exec_sql("COMMIT")).unwrap();
     let message = "the transaction was rolled back: its client was silent for too long".into();
     assert_eq!(silent.receive().unwrap_err(), Failure { code: 516, message });
     assert!(silent.receive().is_err(), "the connection goes on");
@@ -177,6 +154,7 @@ fn a_transaction_whose_client_is_silent_for_too_long_is_rolled_back_and_its_clie
     idle.exec("BEGIN IMMEDIATE").unwrap();
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_millis(2000) {
+        std::thread::sleep(Duration::from_millis(10));
         idle.exec("INSERT INTO t VALUES (0)").unwrap();
     }
     idle.exec("COMMIT").unwrap();

@@ -1,70 +1,36 @@
 //! State of a connection, batches and exact values, through the client of this crate.
 
-use crate::support::{Cell, TestNode, free_address, text};
+use crate::migrations::{LIBRARY, count};
+use crate::support::*;
 use dqlite::blocking::{Connection, Database};
 use dqlite::internals::wire::options::{ConnectionState, Options};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::{ExecResult, Response};
-use dqlite::{Client, Error, Role, Value, params};
-use std::time::Duration;
+use dqlite::internals::wire::response::ExecResult;
+use dqlite::{Error, Value, params};
 
-const LIBRARY: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY);
-    CREATE TABLE book (author REFERENCES author ON DELETE CASCADE);
-    INSERT INTO author VALUES (1), (2); INSERT INTO book VALUES (1), (2), (2)";
 const REBUILD: &str =
     "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT id, '' FROM author;
     DROP TABLE author; ALTER TABLE new RENAME TO author";
-const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n";
 
-/// Cluster of one or two voters with the tables of [`LIBRARY`].
-struct Library {
-    nodes: Vec<TestNode>,
-    db: Database,
-    runtime: tokio::runtime::Runtime,
-    admin: Client,
-    _directories: Vec<tempfile::TempDir>,
+/// Starts a cluster of one or two voters with the tables of [`LIBRARY`].
+fn library(voters: usize) -> (Cluster, Database) {
+    let cluster = Cluster::builder().start(&vec![VOTER; voters]);
+    let db = Database::new(cluster.client().build().database("app")).unwrap();
+    db.execute_batch(LIBRARY).unwrap();
+    (cluster, db)
 }
 
-impl Library {
-    fn start(voters: u64) -> Library {
-        let directories: Vec<_> = (0..voters).map(|_| tempfile::tempdir().unwrap()).collect();
-        let start =
-            |id| TestNode::start_member(id, free_address(), directories[id as usize - 1].path(), |_| {});
-        let nodes: Vec<TestNode> = (1..=voters).map(start).collect();
-        let client = || Client::new(nodes.iter().map(|node| node.address.to_string()));
-        let runtime = tokio::runtime::Runtime::new().unwrap();
-        let admin = client();
-        for (id, node) in (1..).zip(&nodes).skip(1) {
-            runtime.block_on(admin.add(id, &node.address.to_string())).unwrap();
-            runtime.block_on(admin.assign(id, Role::Voter)).unwrap();
-        }
-        let db = Database::new(client().database("app")).unwrap();
-        db.execute_batch(LIBRARY).unwrap();
-        Library { nodes, db, runtime, admin, _directories: directories }
-    }
-
-    fn change_leader(&self) {
-        self.runtime.block_on(self.admin.transfer(None)).unwrap();
-    }
-
-    fn count(&self, table: &str) -> i64 {
-        self.db.query_as(&format!("SELECT count(*) FROM {table}"), params![]).unwrap()[0]
-    }
+fn change_leader(cluster: &Cluster) {
+    let leader = cluster.leader_index();
+    cluster.transfer(leader, 1 - leader);
 }
 
 fn number(connection: &mut Connection, sql: &str) -> Result<i64, Error> {
     connection.query_as(sql, params![]).map(|numbers| numbers[0])
 }
 
-#[track_caller]
-fn assert_says<T: std::fmt::Debug>(result: Result<T, Error>, words: &str) {
-    let text = result.unwrap_err().to_string();
-    assert!(text.contains(words), "{text}");
-}
-
 #[test]
 fn a_table_is_rebuilt_in_a_batch_without_losing_its_children() {
-    let library = Library::start(1);
+    let (_cluster, db) = library(1);
     for batch in [
         format!("PRAGMA foreign_keys = OFF; {REBUILD}"),
         format!("PRAGMA journal_mode; DELETE FROM book WHERE 0; PRAGMA foreign_keys(0); {REBUILD}; VACUUM"),
@@ -72,32 +38,31 @@ fn a_table_is_rebuilt_in_a_batch_without_losing_its_children() {
             "PRAGMA foreign_keys=0; BEGIN; {REBUILD}; PRAGMA foreign_key_check; COMMIT; PRAGMA foreign_keys=1"
         ),
     ] {
-        library.db.execute_batch(&batch).unwrap();
-        assert_eq!(library.count("book"), 3, "{batch}");
-        assert_eq!(library.db.query_as::<i64>("PRAGMA foreign_keys", params![]).unwrap(), [1], "{batch}");
+        db.execute_batch(&batch).unwrap();
+        assert_eq!(count(&db, "book"), 3, "{batch}");
+        assert_eq!(db.query_as::<i64>("PRAGMA foreign_keys", params![]).unwrap(), [1], "{batch}");
     }
 }
 
 #[test]
 fn a_batch_that_fails_says_whether_a_part_is_committed() {
-    let library = Library::start(1);
-    let error =
-        library.db.execute_batch("PRAGMA foreign_keys = 0; DELETE FROM book; SELECT missing").unwrap_err();
+    let (_cluster, db) = library(1);
+    let error = db.execute_batch("PRAGMA foreign_keys = 0; DELETE FROM book; SELECT missing").unwrap_err();
     assert_eq!(error.sql().unwrap().message, "no such column: missing");
-    assert_says(library.db.execute_batch("BEGIN; DELETE FROM book"), "left a transaction open");
-    assert_eq!(library.count("book"), 3);
+    assert_error(db.execute_batch("BEGIN; DELETE FROM book"), "left a transaction open");
+    assert_eq!(count(&db, "book"), 3);
     let script = "INSERT INTO book VALUES (1); BEGIN; DELETE FROM book; SELECT missing; COMMIT";
-    assert_says(library.db.execute_batch(script), "earlier statements of the batch are committed");
-    assert_eq!(library.count("book"), 4);
+    assert_error(db.execute_batch(script), "earlier statements of the batch are committed");
+    assert_eq!(count(&db, "book"), 4);
 
-    let writer = library.db.begin().unwrap();
-    library.db.execute_batch("SELECT 1; SELECT * FROM book").expect("reads need no lock");
+    let writer = db.begin().unwrap();
+    db.execute_batch("SELECT 1; SELECT * FROM book").expect("reads need no lock");
     writer.rollback();
 }
 
 #[test]
 fn the_pool_refuses_what_it_would_forget_and_accepts_what_changes_nothing() {
-    let Library { db, nodes, .. } = &Library::start(1);
+    let (cluster, db) = library(1);
     for sql in [
         "PRAGMA foreign_keys = OFF",
         "pragma main.query_only(1);",
@@ -110,7 +75,7 @@ fn the_pool_refuses_what_it_would_forget_and_accepts_what_changes_nothing() {
     ] {
         for result in [db.execute(sql, []).map(drop), db.query(sql, []).map(drop), db.execute_batch(sql)] {
             assert!(matches!(result, Err(Error::Misuse(_))), "{sql}: {result:?}");
-            assert_says(result, "use `connection()`, or `setup`");
+            assert_error(result, "use `connection()`, or `setup`");
         }
     }
     for sql in
@@ -120,8 +85,7 @@ fn the_pool_refuses_what_it_would_forget_and_accepts_what_changes_nothing() {
         db.query(sql, []).unwrap();
         db.execute_batch(&format!("{sql}; PRAGMA query_only = 0")).unwrap();
     }
-    let client = Client::builder([nodes[0].address.to_string()])
-        .setup("PRAGMA secure_delete = 1; PRAGMA foreign_keys = 0");
+    let client = cluster.client().setup("PRAGMA secure_delete = 1; PRAGMA foreign_keys = 0");
     let db = Database::new(client.build().database("app")).unwrap();
     db.execute("PRAGMA foreign_keys = OFF", []).unwrap();
     assert_eq!(number(&mut db.connection(), "PRAGMA foreign_keys").unwrap(), 0);
@@ -129,19 +93,19 @@ fn the_pool_refuses_what_it_would_forget_and_accepts_what_changes_nothing() {
 
 #[test]
 fn the_pool_never_returns_the_row_id_of_an_older_insert() {
-    let Library { db, .. } = &Library::start(1);
+    let (_cluster, db) = library(1);
     let row_id = || db.query_as::<i64>("SELECT last_insert_rowid()", []);
     db.execute("INSERT INTO author VALUES (5)", []).unwrap();
     assert_eq!(row_id().unwrap(), [5]);
     let reader = db.begin_read().unwrap();
     db.execute("INSERT INTO author VALUES (6)", []).unwrap();
     reader.commit().unwrap();
-    assert_says(row_id(), "those of another connection");
+    assert_error(row_id(), "those of another connection");
 }
 
 #[test]
 fn the_journal_mode_of_most_programs_is_accepted_everywhere() {
-    let Library { db, .. } = &Library::start(1);
+    let (_cluster, db) = library(1);
     let sql = "PRAGMA journal_mode=WAL";
     db.execute(sql, []).unwrap();
     db.execute_batch(&format!("{sql}; PRAGMA foreign_keys = ON; DELETE FROM book")).unwrap();
@@ -151,35 +115,35 @@ fn the_journal_mode_of_most_programs_is_accepted_everywhere() {
 
 #[test]
 fn settings_and_the_row_id_outlive_a_leader_and_other_losses_are_reported() {
-    let library = Library::start(2);
-    let mut connection = library.db.connection();
+    let (cluster, db) = library(2);
+    let mut connection = db.connection();
     connection.execute_batch("PRAGMA foreign_keys = OFF; INSERT INTO author VALUES (7), (8)").unwrap();
     connection.execute_batch("BEGIN; PRAGMA foreign_keys = ON; DELETE FROM book WHERE author = 2").unwrap();
-    library.change_leader();
+    change_leader(&cluster);
     for sql in ["DELETE FROM book", "SELECT 1", "COMMIT"] {
         assert!(matches!(connection.execute(sql, []), Err(Error::NotCommitted(_))), "{sql}");
     }
     assert!(!connection.is_in_transaction());
     assert_eq!(number(&mut connection, "SELECT last_insert_rowid()").unwrap(), 8);
-    assert_says(number(&mut connection, "SELECT changes()"), "changes() was lost");
+    assert_error(number(&mut connection, "SELECT changes()"), "changes() was lost");
     connection.execute_batch(REBUILD).unwrap();
-    assert_eq!(library.count("book"), 3);
+    assert_eq!(count(&db, "book"), 3);
 
     connection.execute_batch("ATTACH '' AS other; CREATE TEMP TABLE book (a)").unwrap();
-    library.change_leader();
-    assert_says(number(&mut connection, "SELECT 1"), "were lost with the connection");
-    assert_says(connection.execute("DELETE FROM \"Book\"", []), "write main.book");
+    change_leader(&cluster);
+    assert_error(number(&mut connection, "SELECT 1"), "were lost with the connection");
+    assert_error(connection.execute("DELETE FROM \"Book\"", []), "write main.book");
     assert_eq!(number(&mut connection, "SELECT count(*) FROM main.book").unwrap(), 3);
     connection.execute_batch("CREATE TEMP TABLE book (a); DELETE FROM book; DROP TABLE book").unwrap();
     connection.execute("PRAGMA query_only = 1", []).unwrap();
-    library.change_leader();
+    change_leader(&cluster);
     assert_eq!(connection.execute("DELETE FROM book", []).unwrap_err().sql().unwrap().code, 8);
-    assert_eq!(library.count("book"), 3);
+    assert_eq!(count(&db, "book"), 3);
 }
 
 #[test]
 fn a_lost_temporary_table_never_lets_a_statement_reach_the_table_that_it_hid() {
-    let library = Library::start(2);
+    let (cluster, db) = library(2);
     let create = "CREATE TEMP TABLE book (a)";
     let renamed = "CREATE TEMP TABLE other (a); ALTER TABLE other RENAME TO book";
     for (before, after) in [
@@ -189,19 +153,19 @@ fn a_lost_temporary_table_never_lets_a_statement_reach_the_table_that_it_hid() {
         (create, &["BEGIN", "SAVEPOINT s", create, "ROLLBACK TO s", "COMMIT"]),
         (create, &["BEGIN", create, "another leader", "ROLLBACK"]),
     ] {
-        let mut connection = library.db.connection();
+        let mut connection = db.connection();
         for sql in before.split(';') {
             connection.execute(sql, []).unwrap();
         }
-        library.change_leader();
-        assert_says(number(&mut connection, "SELECT 1"), "were lost with the connection");
+        change_leader(&cluster);
+        assert_error(number(&mut connection, "SELECT 1"), "were lost with the connection");
         for sql in after {
             match *sql {
-                "another leader" => library.change_leader(),
+                "another leader" => change_leader(&cluster),
                 sql => drop(connection.execute(sql, []).unwrap()),
             }
         }
-        assert_says(connection.execute("DELETE FROM book", []), "write main.book");
+        assert_error(connection.execute("DELETE FROM book", []), "write main.book");
         connection.execute_batch("CREATE TEMP TABLE book (a); DELETE FROM book; DROP TABLE book").unwrap();
         assert_eq!(number(&mut connection, "SELECT count(*) FROM book").unwrap(), 3, "{after:?}");
     }
@@ -209,17 +173,17 @@ fn a_lost_temporary_table_never_lets_a_statement_reach_the_table_that_it_hid() {
 
 #[test]
 fn a_dropped_stream_keeps_the_transaction_and_a_dropped_call_frees_its_lock() {
-    let library = Library::start(1);
-    library.runtime.block_on(async {
-        let db = library.admin.database("app");
+    let (cluster, db) = library(1);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let db = cluster.client().build().database("app");
         let mut connection = db.connection();
         connection.execute_batch("PRAGMA foreign_keys = OFF; BEGIN; DELETE FROM author").await.unwrap();
-        let mut rows = connection.stream(ENDLESS, []).await.unwrap();
+        let mut rows = connection.stream(ENDLESS_ROWS, []).await.unwrap();
         assert_eq!(rows.columns().collect::<Vec<_>>(), ["i"]);
         rows.next().await.unwrap().unwrap();
         assert_eq!(connection.query_as::<i64>("SELECT count(*) FROM author", []).await.unwrap(), [0]);
 
-        let call = connection.execute(ENDLESS, []);
+        let call = connection.execute(ENDLESS_ROWS, []);
         assert!(tokio::time::timeout(Duration::from_millis(50), call).await.is_err());
         assert!(connection.is_transaction_lost());
         db.execute("INSERT INTO author VALUES (3)", []).await.unwrap();
@@ -227,14 +191,14 @@ fn a_dropped_stream_keeps_the_transaction_and_a_dropped_call_frees_its_lock() {
         assert_eq!(connection.execute("DELETE FROM author", []).await.unwrap().rows_affected, 3);
 
         connection.set_timeout(Duration::from_millis(50));
-        assert!(matches!(connection.execute(ENDLESS, []).await, Err(Error::NotCommitted(_))));
+        assert!(matches!(connection.execute(ENDLESS_ROWS, []).await, Err(Error::NotCommitted(_))));
     });
-    assert_eq!(library.count("book"), 3);
+    assert_eq!(count(&db, "book"), 3);
 }
 
 #[test]
 fn values_are_exact_for_this_client_and_those_of_c_for_others() {
-    let Library { db, nodes, .. } = &Library::start(1);
+    let (cluster, db) = library(1);
     db.execute("CREATE TABLE t (done BOOLEAN, due DATETIME, at DATE, note TEXT)", []).unwrap();
     let values = params![None::<bool>, "", None::<i64>, "a\0b"];
     db.execute("INSERT INTO t VALUES (?, ?, ?, ?)", &values).unwrap();
@@ -245,7 +209,7 @@ fn values_are_exact_for_this_client_and_those_of_c_for_others() {
     assert!(row.is_boolean(0) && row.is_date(2));
     assert_eq!((row.text_bytes(2), row.text_bytes(3).unwrap()), (None, "a\0b".into()));
 
-    let mut other = nodes[0].open("app");
+    let mut other = cluster[0].open("app");
     let empty = || Cell::Iso8601("".into());
     assert_eq!(
         other.query("SELECT * FROM t").unwrap(),
@@ -257,23 +221,23 @@ fn values_are_exact_for_this_client_and_those_of_c_for_others() {
 
 #[test]
 fn the_state_is_reported_before_the_response_and_only_when_it_has_changed() {
-    let library = Library::start(1);
-    let mut client = library.nodes[0].open("app");
+    let (cluster, db) = library(1);
+    let mut client = cluster[0].open("app");
     let options = Options { reports_state: true, ..Options::default() };
     let granted = client.call(Request::Options { options, last_insert_id: -4 }).unwrap();
     assert!(matches!(granted, Response::Options(granted) if granted == options));
     assert_eq!(client.integer("SELECT last_insert_rowid()"), -4);
     let sql = "BEGIN; INSERT INTO author VALUES (9); SELECT missing";
     let counters = ExecResult { last_insert_id: 9, rows_affected: 1 };
-    let state = client.call(Request::ExecSql(text(sql, &[]))).unwrap();
+    let state = client.call(exec_sql(sql)).unwrap();
     let expected = ConnectionState { counters, is_in_transaction: true };
     assert!(matches!(state, Response::State(state) if state == expected));
     assert_eq!(client.receive().unwrap_err().code, 1);
 
     // The state precedes more rows than fit into one write.
     client.stream.shutdown(std::net::Shutdown::Both).unwrap();
-    let mut connection = library.db.connection();
-    let sql = format!("INSERT INTO author SELECT i + 10 FROM ({ENDLESS} LIMIT 9000) RETURNING id");
+    let mut connection = db.connection();
+    let sql = format!("INSERT INTO author SELECT i + 10 FROM ({ENDLESS_ROWS} LIMIT 9000) RETURNING id");
     assert_eq!(connection.query(&sql, []).unwrap().len(), 9000);
     assert_eq!((connection.last_insert_id(), connection.changes()), (9010, 9000));
 }

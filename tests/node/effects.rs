@@ -1,24 +1,12 @@
 //! Effects of requests: those that were refused or failed have none, acknowledged ones have all of theirs.
 
-use crate::support::{Cell, Client, Failure, TestNode};
-use dqlite::internals::wire::request::{Request, Statement};
-use dqlite::internals::wire::response::Response;
-use dqlite::internals::wire::tuple::{Params, Schema};
+use crate::support::*;
 
-fn prepare(client: &mut Client, sql: &str) -> u32 {
-    let request = Request::Prepare { db: 0, sql: sql.to_owned().into(), schema: Schema::V0 };
-    match client.call(request).unwrap() {
-        Response::Stmt(stmt) => stmt.id,
-        other => panic!("{sql}: {other:?}"),
-    }
+fn exec_prepared(client: &mut RawClient, statement: u32) -> Result<(), Failure> {
+    client.call(Request::Exec(prepared(statement))).map(drop)
 }
 
-fn exec_prepared(client: &mut Client, statement: u32) -> Result<(), Failure> {
-    let params = Params::from_values::<bytes::Bytes>(std::iter::empty());
-    client.call(Request::Exec(Statement { db: 0, statement, schema: Schema::V0, params })).map(drop)
-}
-
-fn integers(client: &mut Client, sql: &str) -> Vec<i64> {
+fn integers(client: &mut RawClient, sql: &str) -> Vec<i64> {
     let integer = |row: &Vec<Cell>| match row[0] {
         Cell::Integer(n) => n,
         ref other => panic!("{sql}: {other:?}"),
@@ -28,14 +16,13 @@ fn integers(client: &mut Client, sql: &str) -> Vec<i64> {
 
 #[test]
 fn a_prepared_statement_that_had_nothing_to_do_writes_when_it_has() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     let mut other = node.open("test.db");
-    let drop = prepare(&mut client, "DROP TABLE IF EXISTS t");
+    let drop = client.prepare("DROP TABLE IF EXISTS t");
     other.exec("CREATE TABLE t(a)").unwrap();
-    let create = prepare(&mut client, "CREATE TABLE IF NOT EXISTS t(a)");
-    let reindex = prepare(&mut client, "REINDEX");
+    let create = client.prepare("CREATE TABLE IF NOT EXISTS t(a)");
+    let reindex = client.prepare("REINDEX");
     other.exec("CREATE INDEX i ON t(a); INSERT INTO t VALUES (1)").unwrap();
     for statement in [reindex, drop, create] {
         exec_prepared(&mut client, statement).unwrap();
@@ -45,8 +32,7 @@ fn a_prepared_statement_that_had_nothing_to_do_writes_when_it_has() {
 
 #[test]
 fn pragmas_act_when_they_are_executed_and_never_in_a_statement_that_is_refused() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     for (pragma, value) in
         [("foreign_keys", 0), ("recursive_triggers", 1), ("cache_size", 7), ("temp_store", 2)]
@@ -61,7 +47,7 @@ fn pragmas_act_when_they_are_executed_and_never_in_a_statement_that_is_refused()
         drop(client.query(&format!("EXPLAIN {set}")));
         drop(client.query(&format!("EXPLAIN QUERY PLAN {set}")));
         drop(client.exec(&format!("EXPLAIN {set}")));
-        let statement = prepare(&mut client, &set);
+        let statement = client.prepare(&set);
         assert_eq!(client.integer(&get), before, "{pragma}");
         for _ in 0..2 {
             exec_prepared(&mut client, statement).unwrap();
@@ -75,7 +61,7 @@ fn pragmas_act_when_they_are_executed_and_never_in_a_statement_that_is_refused()
 }
 
 /// A client with a database of its own, of which a table with one row is known.
-fn with_row(node: &TestNode, name: &str) -> Client {
+fn with_row(node: &TestNode, name: &str) -> RawClient {
     let mut client = node.open(name);
     client.exec("CREATE TABLE t(a); INSERT INTO t VALUES(1)").unwrap();
     client
@@ -83,8 +69,7 @@ fn with_row(node: &TestNode, name: &str) -> Client {
 
 #[test]
 fn a_database_is_deleted_by_nothing_but_the_commit_of_a_transaction_that_only_deletes_it() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let begin = "BEGIN IMMEDIATE; PRAGMA delete_database";
     for (name, sql, tables) in [
         ("more", format!("{begin}; CREATE TABLE u(a); COMMIT"), 2),
@@ -108,7 +93,7 @@ fn a_database_is_deleted_by_nothing_but_the_commit_of_a_transaction_that_only_de
         let mut client = with_row(&node, name);
         client.exec(before).unwrap();
         drop(client.query("EXPLAIN PRAGMA delete_database"));
-        prepare(&mut client, "PRAGMA delete_database");
+        client.prepare("PRAGMA delete_database");
         client.query("SELECT 1; PRAGMA delete_database").unwrap_err();
         if name != "explained" {
             let alone = "PRAGMA delete_database must be the only statement run in the transaction.";
@@ -123,8 +108,7 @@ fn a_database_is_deleted_by_nothing_but_the_commit_of_a_transaction_that_only_de
 
 #[test]
 fn an_exec_whose_commit_fails_leaves_no_transaction_open() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     let mut other = node.open("test.db");
     let child = "CREATE TABLE child(a REFERENCES parent(id) DEFERRABLE INITIALLY DEFERRED)";
@@ -134,7 +118,7 @@ fn an_exec_whose_commit_fails_leaves_no_transaction_open() {
     client.exec(&format!("{tables}; {child}; {trigger}")).unwrap();
     for sql in ["INSERT INTO t VALUES(7)", "INSERT INTO t VALUES(7) RETURNING a"] {
         assert_eq!(client.exec(sql).unwrap_err().code, 787, "{sql}");
-        let statement = prepare(&mut client, sql);
+        let statement = client.prepare(sql);
         assert_eq!(exec_prepared(&mut client, statement).unwrap_err().code, 787, "{sql}");
         assert_eq!(client.query(sql).unwrap_err().code, 787, "{sql}");
         other.exec("INSERT INTO o VALUES(1)").unwrap();
@@ -150,8 +134,7 @@ fn an_exec_whose_commit_fails_leaves_no_transaction_open() {
 
 #[test]
 fn a_statement_that_rolls_its_transaction_back_leaves_none_open() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     let mut other = node.open("test.db");
     let trigger =
@@ -175,8 +158,7 @@ fn a_statement_that_rolls_its_transaction_back_leaves_none_open() {
 
 #[test]
 fn optimize_has_its_effect_however_it_is_asked_for() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let rows = |count| {
         format!(
             "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count}) \

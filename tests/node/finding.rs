@@ -1,51 +1,25 @@
 //! Clients and nodes find their cluster and stay with it: through every role, after it has grown, and while
 //! one of two servers is stopped.
 
+use crate::clock::{expire, has_run};
 use crate::metrics::ask;
-use crate::support::{PATIENCE, TestNode, free_address};
+use crate::support::*;
 use dqlite::internals::wire::options::{OPTIONS_FORMAT, Options};
-use dqlite::{Cause, Client, Dialer, Error, Node, NodeBuilder, Role, blocking, params};
-use std::net::SocketAddr;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use dqlite::{Cause, Dialer, Error, Node, Role, params};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-struct Place {
-    directory: TempDir,
-    address: SocketAddr,
-    metrics: SocketAddr,
+fn servers(count: u64) -> Cluster {
+    Cluster::builder().latency_ms(50).stopped(count)
 }
 
-impl Place {
-    fn new() -> Place {
-        Place { directory: TempDir::new().unwrap(), address: free_address(), metrics: free_address() }
-    }
-
-    fn builder(&self) -> NodeBuilder {
-        let builder = Node::builder(self.directory.path(), self.address).metrics_on(self.metrics);
-        builder.network_latency(Duration::from_millis(50)).roles(3, 1)
-    }
-
-    fn join(&self, other: &Place) -> Node {
-        self.builder().join([other.address]).start_blocking().unwrap()
-    }
-
-    fn database(&self) -> blocking::Database {
-        let client = Client::builder([self.address.to_string()]).timeout(PATIENCE).build();
-        blocking::Database::new(client.database("app")).unwrap()
-    }
-
-    fn is_ready(&self) -> bool {
-        ask(self.metrics, "GET /readyz").0 == 200
-    }
+/// Starts a node that joins these others, or founds a cluster without any.
+fn start(server: &TestNode, others: &[TestNode]) -> Node {
+    let builder = server.builder().roles(3, 1).metrics_on(free_address());
+    builder.join(others.iter().map(|other| other.address)).start_blocking().unwrap()
 }
 
-fn wait_until(what: &str, holds: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !holds() {
-        assert!(Instant::now() < deadline, "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+fn is_ready(node: &Node) -> bool {
+    ask(node.metrics_address().unwrap(), "GET /readyz").0 == 200
 }
 
 fn count(node: &Node, role: Role) -> usize {
@@ -54,37 +28,35 @@ fn count(node: &Node, role: Role) -> usize {
 
 #[test]
 fn servers_of_every_role_lead_to_the_leader_and_are_ready_only_with_a_majority() {
-    let places: [Place; 6] = std::array::from_fn(|_| Place::new());
-    let mut nodes = vec![places[0].builder().start_blocking().unwrap()];
-    nodes.extend(places[1..4].iter().map(|place| place.join(&places[0])));
+    let all = servers(6);
+    let mut nodes = vec![start(&all[0], &[])];
+    nodes.extend(all[1..4].iter().map(|one| start(one, &all[..1])));
     let has_roles = || (count(&nodes[0], Role::Voter), count(&nodes[0], Role::Standby)) == (3, 1);
     wait_until("three voters and a stand-by", has_roles);
     let standby = nodes[0].servers().iter().position(|server| server.role == Role::Standby).unwrap();
     // Neither of these spares ever gets a message of a leader.
-    nodes.push(places[4].join(&places[standby]));
-    nodes.push(places[5].join(&places[4]));
-    places[0].database().execute("CREATE TABLE t (n)", params![]).unwrap();
-    for place in &places {
-        place.database().execute("INSERT INTO t VALUES (1)", params![]).unwrap();
-        wait_until("ready", || place.is_ready());
+    nodes.push(start(&all[4], &all[standby..=standby]));
+    nodes.push(start(&all[5], &all[4..=4]));
+    all[0].blocking("app").execute("CREATE TABLE t (n)", params![]).unwrap();
+    for (one, node) in all.iter().zip(&nodes) {
+        one.blocking("app").execute("INSERT INTO t VALUES (1)", params![]).unwrap();
+        wait_until("ready", || is_ready(node));
     }
     // Without a handover, like a crash. The spares and one voter are left.
     let lost = (0..3).filter(|position| *position != standby).take(2).chain([standby]);
     let mut nodes: Vec<_> = nodes.into_iter().map(Some).collect();
     let lost: Vec<_> = lost.map(|position| nodes[position].take()).collect();
     drop(lost);
-    for (place, _) in places.iter().zip(&nodes).filter(|(_, node)| node.is_some()) {
-        wait_until("not ready", || !place.is_ready());
-    }
+    nodes.iter().flatten().for_each(|node| wait_until("not ready", || !is_ready(node)));
 }
 
 #[test]
 fn a_client_that_keeps_its_connection_learns_the_servers_that_join() {
-    let places = [Place::new(), Place::new(), Place::new()];
-    let first = places[0].builder().start_blocking().unwrap();
-    let db = places[0].database();
+    let all = servers(3);
+    let first = start(&all[0], &[]);
+    let db = all[0].blocking("app");
     db.execute("CREATE TABLE t (n)", params![]).unwrap();
-    let _others = [places[1].join(&places[0]), places[2].join(&places[0])];
+    let _others = [start(&all[1], &all[..1]), start(&all[2], &all[..1])];
     wait_until("three voters", || count(&first, Role::Voter) == 3);
     // This is longer than a client uses its list without asking.
     std::thread::sleep(Duration::from_millis(2100));
@@ -95,26 +67,26 @@ fn a_client_that_keeps_its_connection_learns_the_servers_that_join() {
 
 #[test]
 fn either_of_two_voters_stops_while_the_other_writes_and_gets_its_vote_back() {
-    let places = [Place::new(), Place::new()];
-    let mut nodes = [places[0].builder().start_blocking().unwrap(), places[1].join(&places[0])];
-    places[0].database().execute("CREATE TABLE t (n)", params![]).unwrap();
+    let all = servers(2);
+    let mut nodes = [start(&all[0], &[]), start(&all[1], &all[..1])];
+    all[0].blocking("app").execute("CREATE TABLE t (n)", params![]).unwrap();
     for stops_leader in [true, false] {
         let is_settled = |node: &Node| count(node, Role::Voter) == 2 && node.leader().is_some();
         wait_until("two voters", || nodes.iter().all(is_settled));
         // The new configuration is committed before this write.
-        places[0].database().execute("INSERT INTO t VALUES (1)", params![]).unwrap();
+        all[0].blocking("app").execute("INSERT INTO t VALUES (1)", params![]).unwrap();
         let stopped = nodes.iter().position(|node| node.is_leader() == stops_leader).unwrap();
         nodes[stopped].stop_blocking().unwrap();
         assert_eq!(count(&nodes[1 - stopped], Role::Voter), 1);
-        places[1 - stopped].database().execute("INSERT INTO t VALUES (1)", params![]).unwrap();
-        nodes[stopped] = places[stopped].builder().start_blocking().unwrap();
+        all[1 - stopped].blocking("app").execute("INSERT INTO t VALUES (1)", params![]).unwrap();
+        nodes[stopped] = start(&all[stopped], &[]);
     }
-    let rows = places[0].database().query_as::<i64>("SELECT count(*) FROM t", params![]);
+    let rows = all[0].blocking("app").query_as::<i64>("SELECT count(*) FROM t", params![]);
     assert_eq!(rows.unwrap(), [4]);
 }
 
 /// Connects like a client whose node is of an earlier release, and does not limit waits for it.
-async fn dial_without_patience(address: String) -> std::io::Result<tokio::io::DuplexStream> {
+async fn dial_without_wait_limits(address: String) -> std::io::Result<tokio::io::DuplexStream> {
     let stream = tokio::net::TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let (mut from_node, mut to_node) = stream.into_split();
@@ -135,44 +107,33 @@ async fn dial_without_patience(address: String) -> std::io::Result<tokio::io::Du
 }
 
 #[tokio::test]
-async fn a_call_whose_time_ends_behind_a_transaction_says_so_with_an_earlier_release_too() {
-    let place = Place::new();
-    let node = place.builder().busy_timeout(PATIENCE).start().await.unwrap();
-    let db = node.database("app");
-    db.execute("CREATE TABLE t (n)", params![]).await.unwrap();
-    let _open = db.begin().await.unwrap();
-    let client = Client::builder([place.address.to_string()]).dialer(Dialer::new(dial_without_patience));
-    let hasty = client.build().database("app").with_timeout(Duration::from_millis(500));
-    let deadline = Instant::now() + PATIENCE;
-    // On a busy machine, the node may not have the statement or the explanation in time.
-    loop {
-        let write = hasty.execute("INSERT INTO t VALUES (1)", params![]).await.unwrap_err();
-        let begin = hasty.begin().await.err().unwrap();
-        if matches!((&write, &begin), (Error::Unknown(Cause::Locked), Error::NotCommitted(Cause::Locked))) {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{write}; {begin}");
-    }
-    let endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
-    let error = hasty.query(endless, params![]).await.unwrap_err();
+async fn a_call_whose_time_ends_waiting_for_a_transaction_says_so_with_an_earlier_release_too() {
+    const LIMIT: Duration = Duration::from_millis(100);
+    let node = lone_node_with(|raw| raw.set_busy_timeout(u32::MAX >> 1));
+    let mut holder = node.open("app");
+    holder.exec("CREATE TABLE t (n); BEGIN IMMEDIATE").unwrap();
+    let client = node.client().dialer(Dialer::new(dial_without_wait_limits)).timeout(LIMIT);
+    let db = client.build().database("app");
+    let write = db.execute("INSERT INTO t VALUES (1)", params![]);
+    let error = expire(LIMIT, write, has_run(&node, "INSERT", LIMIT)).await.unwrap_err();
+    assert!(matches!(error, Error::Unknown(Cause::Locked)), "{error}");
+    let error = expire(LIMIT, db.begin(), has_run(&node, "BEGIN", LIMIT)).await.err().unwrap();
+    assert!(matches!(error, Error::NotCommitted(Cause::Locked)), "{error}");
+    let error = expire(LIMIT, db.query(ENDLESS, params![]), has_run(&node, "WITH", LIMIT)).await.unwrap_err();
     assert!(matches!(error, Error::NotCommitted(Cause::Timeout)), "{error}");
 }
 
 #[test]
 fn names_that_are_not_utf_8_have_series_of_their_own() {
-    use dqlite::internals::wire::request::Request;
-    let place = Place::new();
-    let set = |node: &dqlite::internals::node::RawNode| {
-        node.set_metrics_address(&place.metrics.to_string()).unwrap();
-    };
-    let node = TestNode::start_with(place.directory.path(), set);
+    let metrics = free_address();
+    let node = lone_node_with(|raw| raw.set_metrics_address(&metrics.to_string()));
     let names: [&[u8]; 4] = [b"a\xfe", b"a\xff", "a\u{fffd}".as_bytes(), b"a\x1b[2J\r"];
     for name in names {
         let mut client = node.connect();
         client.call(Request::Open { name: name.into(), flags: 0, vfs: "".into() }).unwrap();
         client.exec("CREATE TABLE t (n)").unwrap();
     }
-    let (_, text) = ask(place.metrics, "GET /metrics");
+    let (_, text) = ask(metrics, "GET /metrics");
     let sizes = text.lines().filter(|line| line.starts_with("dqlite_database_size_bytes{"));
     assert_eq!(sizes.collect::<std::collections::BTreeSet<_>>().len(), names.len(), "{text}");
     assert!(!text.contains(['\x1b', '\r']), "{text:?}");

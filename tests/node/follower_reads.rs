@@ -1,15 +1,11 @@
-//! Reads on any node: linearizable, of a greatest age, and of any age.
+//! Follower reads: linearizable, with a maximum staleness, and of any age.
 
-use crate::cluster::{Cluster, SPARE, STANDBY, VOTER};
-use crate::support::{self, PATIENCE};
-use dqlite::internals::wire::failure::{self, Failure};
-use dqlite::internals::wire::pages::{Operation, PageRequest, Version};
+use crate::support::*;
+use dqlite::internals::wire::failure;
+use dqlite::internals::wire::pages::{Operation, Version};
 use dqlite::internals::wire::reads::{ANY_AGE, Freshness, ReadRequest};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::Response;
 use dqlite::internals::wire::tuple::Value;
-use dqlite::{Access, Client, Dialer, Error, Node, ReadMode, Watch, blocking, params};
-use std::time::{Duration, Instant};
+use dqlite::{Access, Dialer, Error, ReadMode, Watch, blocking, params};
 
 const NAME: &str = "test.db";
 const HOUR: ReadMode = ReadMode::MaxAge(Duration::from_secs(3600));
@@ -17,15 +13,9 @@ const MODES: [ReadMode; 3] = [ReadMode::Linearizable, HOUR, ReadMode::AnyAge];
 
 /// Starts a cluster with a table `t` that has one row.
 fn cluster_of(roles: &[u64]) -> Cluster {
-    let cluster = Cluster::with_roles(roles, |_, _| {});
+    let cluster = Cluster::with_roles(roles);
     cluster.exec("BEGIN; CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY); REPLACE INTO t VALUES (0); COMMIT");
     cluster
-}
-
-/// Returns the database of a new client that names only this member.
-fn database(cluster: &Cluster, member: usize) -> blocking::Database {
-    let client = Client::builder([cluster.members[member].address.to_string()]).timeout(PATIENCE).build();
-    blocking::Database::new(client.database(NAME)).unwrap()
 }
 
 fn integer(db: &blocking::Database, sql: &str) -> i64 {
@@ -41,48 +31,32 @@ fn executor(db: &blocking::Database) -> usize {
     integer(db, "SELECT id FROM dqlite_status") as usize - 1
 }
 
-fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
-    let begin = Instant::now();
-    loop {
-        if let Some(result) = attempt() {
-            return result;
-        }
-        assert!(begin.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(10));
-    }
-}
-
-fn is(error: &support::Failure, known: Failure) -> bool {
+fn is(error: &Failure, known: failure::Failure) -> bool {
     (error.code, &*error.message) == (known.code, known.text)
 }
 
 /// Sends LOCAL to a member.
-fn local(
-    cluster: &Cluster,
-    member: usize,
-    max_age_ms: u64,
-    seen: u64,
-) -> Result<support::Client, support::Failure> {
-    let mut client = support::Client::connect(cluster.members[member].address).unwrap();
+fn local(node: &TestNode, max_age_ms: u64, seen: u64) -> Result<RawClient, Failure> {
+    let mut client = node.connect();
     let freshness = Freshness { max_age_ms, seen };
     client.call(Request::Reads(ReadRequest::Local { freshness, name: NAME.into() }))?;
     Ok(client)
 }
 
 /// Opens the database on exactly this member, as soon as it can read.
-fn reader(cluster: &Cluster, member: usize, max_age_ms: u64) -> support::Client {
-    let mut client = until("the member reads", || local(cluster, member, max_age_ms, 0).ok());
+fn reader(node: &TestNode, max_age_ms: u64) -> RawClient {
+    let mut client = wait_until("the member reads", || local(node, max_age_ms, 0).ok());
     client.open(NAME).unwrap();
     client
 }
 
-fn refuses(cluster: &Cluster, member: usize, max_age_ms: u64, seen: u64, why: Failure) {
-    until(why.text, || local(cluster, member, max_age_ms, seen).err().filter(|error| is(error, why)));
+fn refuses(node: &TestNode, max_age_ms: u64, seen: u64, why: failure::Failure) {
+    wait_until(why.text, || local(node, max_age_ms, seen).err().filter(|error| is(error, why)));
 }
 
-/// Counts the rows of `t`. Repeats the query while the node has no leader, as after an election.
-fn count(reader: &mut support::Client) -> i64 {
-    until("a read succeeds", || match reader.query("SELECT count(*) FROM t") {
+/// Counts the rows of `t`. Retries the query while the node has no leader, as after an election.
+fn count(reader: &mut RawClient) -> i64 {
+    wait_until("a read succeeds", || match reader.query("SELECT count(*) FROM t") {
         Err(error) if error.code == failure::CODE_NOT_LEADER => None,
         result => match result.unwrap()[0][0] {
             Value::Integer(count) => Some(count),
@@ -91,20 +65,13 @@ fn count(reader: &mut support::Client) -> i64 {
     })
 }
 
-fn stop_all_but(cluster: &mut Cluster, survivor: usize) {
-    let others = cluster.members.iter_mut().enumerate().filter(|(place, _)| *place != survivor);
-    others.for_each(|(_, member)| member.stop());
-}
-
 #[test]
 fn every_node_reads_each_acknowledged_write_also_across_a_transfer_and_in_disk_mode() {
-    let cluster = Cluster::with_roles(&[VOTER, VOTER, VOTER, STANDBY], |id, node| {
-        if id % 2 == 0 {
-            node.enable_disk_mode().unwrap();
-        }
-    });
+    let cluster = Cluster::quick()
+        .with(|raw| if raw.id() % 2 == 0 { raw.enable_disk_mode() } else { Ok(()) })
+        .start(&[VOTER, VOTER, VOTER, STANDBY]);
     cluster.exec("CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY, filler)");
-    let mut readers: Vec<_> = (0..4).map(|member| reader(&cluster, member, 0)).collect();
+    let mut readers: Vec<_> = (0..4).map(|member| reader(&cluster[member], 0)).collect();
     for n in 1..=40 {
         cluster.exec(&format!("REPLACE INTO t VALUES ({n}, randomblob(200000))"));
         for reader in &mut readers {
@@ -119,7 +86,7 @@ fn every_node_reads_each_acknowledged_write_also_across_a_transfer_and_in_disk_m
 #[test]
 fn a_handle_reads_on_its_first_address_and_never_misses_a_write_of_its_client() {
     let cluster = cluster_of(&[VOTER, STANDBY]);
-    let db = database(&cluster, 1);
+    let db = cluster[1].blocking(NAME);
     let handles = MODES.map(|mode| db.with_read_mode(mode));
     for n in 1..=30 {
         db.execute("INSERT INTO t VALUES (?)", params![n]).unwrap();
@@ -129,7 +96,7 @@ fn a_handle_reads_on_its_first_address_and_never_misses_a_write_of_its_client() 
     cluster.exec("REPLACE INTO t VALUES (-1)");
     assert_eq!([rows(&db), rows(&handles[2])], [32, 32]);
     for handle in &handles {
-        until("the stand-by answers", || (executor(handle) == 1).then_some(()));
+        wait_until("the stand-by answers", || executor(handle) == 1);
         assert_eq!(executor(&handle.with_read_mode(ReadMode::Leader)), 0);
     }
 }
@@ -137,47 +104,36 @@ fn a_handle_reads_on_its_first_address_and_never_misses_a_write_of_its_client() 
 #[test]
 fn a_read_after_a_wait_sees_the_commit_that_has_ended_the_wait() {
     let cluster = cluster_of(&[VOTER, STANDBY]);
-    let db = database(&cluster, 1).with_read_mode(ReadMode::AnyAge);
+    let db = cluster[1].blocking(NAME).with_read_mode(ReadMode::AnyAge);
     let mut watch = Watch::new();
     for n in 1..=10 {
         cluster.exec(&format!("REPLACE INTO t VALUES ({n})"));
         db.changed(&mut watch).unwrap();
         assert_eq!(rows(&db), n + 1);
     }
-    let refused = reader(&cluster, 1, ANY_AGE).query("PRAGMA dqlite_wait").unwrap_err();
+    let refused = reader(&cluster[1], ANY_AGE).query("PRAGMA dqlite_wait").unwrap_err();
     assert!(is(&refused, failure::WAIT_ON_COPY), "{refused:?}");
 }
 
 #[tokio::test]
 async fn an_embedded_node_reads_its_own_copy_and_certificates_keep_their_rights() {
-    let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let addresses = [(); 3].map(|()| support::free_address().to_string());
-    let start = |place: usize| {
-        let folder = folders[place].path();
-        std::fs::write(folder.join("cluster.crt"), include_str!("tls/cluster.crt")).unwrap();
-        std::fs::write(folder.join("cluster.key"), include_str!("tls/cluster.key")).unwrap();
-        let builder =
-            Node::builder(folder, &addresses[place]).cluster(addresses.clone()).join_timeout(PATIENCE);
-        builder.tls().allow("client", Access::Dump).start()
+    let all = Cluster::builder().stopped(3);
+    let start = |number: usize| {
+        let builder = all[number].listing(&all).allow("client", Access::Dump);
+        builder.tls_files(tls_file("cluster.crt"), tls_file("cluster.key")).start()
     };
     let nodes = tokio::try_join!(start(0), start(1), start(2)).unwrap();
     let nodes = [nodes.0, nodes.1, nodes.2];
     nodes[0].database(NAME).execute("CREATE TABLE t (n)", params![]).await.unwrap();
     for node in &nodes {
-        let db = node.database(NAME).with_read_mode(ReadMode::Linearizable);
-        let begin = Instant::now();
-        let executor = async || db.query_as::<String>("SELECT address FROM dqlite_status", params![]).await;
-        while executor().await.unwrap() != [node.address()] {
-            assert!(begin.elapsed() < PATIENCE, "{} never answers", node.address());
-        }
+        let db = blocking::Database::new(node.database(NAME).with_read_mode(ReadMode::Linearizable)).unwrap();
+        let executor =
+            move || db.query_one::<String>("SELECT address FROM dqlite_status", params![]).unwrap();
+        let address = node.address().to_owned();
+        tokio::task::spawn_blocking(move || wait_for_text(&[&address], executor)).await.unwrap();
     }
-    let certificate = folders[0].path().join("own.crt");
-    let key = folders[0].path().join("own.key");
-    std::fs::write(&certificate, [include_str!("tls/client.crt"), include_str!("tls/cluster.crt")].concat())
-        .unwrap();
-    std::fs::write(&key, include_str!("tls/client.key")).unwrap();
-    let client = Client::builder([&addresses[1]]).dialer(Dialer::tls_files(&certificate, &key).unwrap());
-    let db = client.timeout(PATIENCE).build().database(NAME).with_read_mode(HOUR);
+    let dialer = Dialer::tls_files(tls_file("client-chain.crt"), tls_file("client.key")).unwrap();
+    let db = all[1].client().dialer(dialer).build().database(NAME).with_read_mode(HOUR);
     assert_eq!(db.query("SELECT 1", params![]).await.unwrap_err().sql().map(|error| error.code), Some(23));
     assert!(db.dump().await.unwrap().next().await.unwrap().is_some());
     for node in nodes {
@@ -189,7 +145,7 @@ async fn an_embedded_node_reads_its_own_copy_and_certificates_keep_their_rights(
 fn a_handle_with_a_read_mode_writes_nothing_and_creates_no_database_even_on_the_leader() {
     let cluster = cluster_of(&[VOTER, STANDBY]);
     for (member, mode) in [0, 1].into_iter().flat_map(|member| MODES.map(|mode| (member, mode))) {
-        let db = database(&cluster, member).with_read_mode(mode);
+        let db = cluster[member].blocking(NAME).with_read_mode(mode);
         let mut tx = db.begin().unwrap();
         for refused in [
             tx.execute("INSERT INTO t VALUES (1)", params![]).map(drop),
@@ -201,8 +157,7 @@ fn a_handle_with_a_read_mode_writes_nothing_and_creates_no_database_even_on_the_
             let Err(Error::Sql(error)) = refused else { panic!("{refused:?}") };
             assert_eq!((error.code, &*error.message), (8, failure::COPY_IS_READ_ONLY.text));
         }
-        let client = Client::builder([cluster.members[member].address.to_string()]).timeout(PATIENCE).build();
-        let missing = blocking::Database::new(client.database("missing").with_read_mode(mode)).unwrap();
+        let missing = cluster[member].blocking("missing").with_read_mode(mode);
         let error = missing.query("SELECT 1", params![]).unwrap_err();
         assert_eq!(error.sql().map(|error| error.code), Some(1002), "{error}");
         assert_eq!(integer(&db, "SELECT count(*) FROM dqlite_databases"), 1);
@@ -214,39 +169,37 @@ fn a_handle_with_a_read_mode_writes_nothing_and_creates_no_database_even_on_the_
 fn without_a_majority_only_a_copy_that_is_young_enough_and_not_behind_the_client_is_read() {
     let mut cluster = cluster_of(&[VOTER, VOTER, VOTER]);
     let survivor = (cluster.leader_index() + 1) % 3;
-    let mut patient = reader(&cluster, survivor, 3_600_000);
-    let mut newest = reader(&cluster, survivor, 0);
-    assert_eq!([count(&mut patient), count(&mut newest)], [1, 1]);
-    stop_all_but(&mut cluster, survivor);
+    let mut stale = reader(&cluster[survivor], 3_600_000);
+    let mut newest = reader(&cluster[survivor], 0);
+    assert_eq!([count(&mut stale), count(&mut newest)], [1, 1]);
+    cluster.stop_all_but(survivor);
     assert!(is(&newest.query("SELECT 1 FROM t").unwrap_err(), failure::COPY_UNCONFIRMED));
-    assert_eq!(count(&mut patient), 1);
-    refuses(&cluster, survivor, 100, 0, failure::COPY_UNCONFIRMED);
-    refuses(&cluster, survivor, ANY_AGE, 1000, failure::COPY_OLDER_THAN_SEEN);
-    assert_eq!(rows(&database(&cluster, survivor).with_read_mode(ReadMode::AnyAge)), 1);
-    let dumped = local(&cluster, survivor, ANY_AGE, 0).unwrap().call(Request::Dump { name: NAME.into() });
-    assert!(matches!(dumped, Ok(Response::Files(files)) if files[0].1.len() == 3 * 4096));
+    assert_eq!(count(&mut stale), 1);
+    refuses(&cluster[survivor], 100, 0, failure::COPY_UNCONFIRMED);
+    refuses(&cluster[survivor], ANY_AGE, 1000, failure::COPY_OLDER_THAN_SEEN);
+    assert_eq!(rows(&cluster[survivor].blocking(NAME).with_read_mode(ReadMode::AnyAge)), 1);
+    assert_eq!(local(&cluster[survivor], ANY_AGE, 0).unwrap().dump(NAME).unwrap().len(), 3 * 4096);
 }
 
 #[test]
-fn a_page_client_with_a_greatest_age_gets_the_current_pages_of_a_node_without_a_leader() {
+fn a_page_client_with_a_maximum_staleness_gets_the_current_pages_of_a_node_without_a_leader() {
     let mut cluster = cluster_of(&[VOTER, STANDBY]);
-    let mut client = cluster.members[1].node.as_ref().unwrap().connect();
-    let mut call = |name: &'static str, operation| {
-        client.call(Request::Pages(PageRequest { name: name.into(), operation }))
-    };
+    let mut client = cluster[1].connect();
+    let mut call = |name: &'static str, operation| client.call(page_request(name, operation));
     let version = |held, max_age_ms| Operation::Version { held, max_age_ms };
     let mut current =
-        |name, held, max_age_ms| match until("a version", || call(name, version(held, max_age_ms)).ok()) {
+        |name, held, max_age_ms| match wait_until("a version", || call(name, version(held, max_age_ms)).ok())
+        {
             Response::Version(current) => current,
             other => panic!("{other:?}"),
         };
     assert!(!current("missing", Version::NONE, ANY_AGE).exists);
     let old = current(NAME, Version::NONE, 1000).version;
     cluster.exec("INSERT INTO t VALUES (1)");
-    let new = until("the change arrives", || {
+    let new = wait_until("the change arrives", || {
         Some(current(NAME, old, 1).version).filter(|new| new.digest != old.digest)
     });
-    cluster.members[0].stop();
+    cluster[0].stop();
     assert_eq!(current(NAME, new, ANY_AGE).version.digest, new.digest);
     let read = |version| Operation::Read { version, first: 1, count: 9 };
     assert!(matches!(call(NAME, read(new)), Ok(Response::Pages(pages)) if pages.len() == 3 * 4096));
@@ -268,58 +221,56 @@ fn a_page_client_with_a_greatest_age_gets_the_current_pages_of_a_node_without_a_
 fn a_node_that_restarts_alone_shows_what_it_had_applied_and_nothing_that_is_uncommitted() {
     let mut cluster = cluster_of(&[VOTER, VOTER, VOTER]);
     let survivor = cluster.leader_index();
-    let mut writer = cluster.members[survivor].node.as_ref().unwrap().connect();
-    assert_eq!(count(&mut reader(&cluster, survivor, 0)), 1);
+    let mut writer = cluster[survivor].connect();
+    assert_eq!(count(&mut reader(&cluster[survivor], 0)), 1);
     let is_open = writer.open(NAME).and_then(|()| writer.exec("BEGIN IMMEDIATE")).is_ok();
-    stop_all_but(&mut cluster, survivor);
+    cluster.stop_all_but(survivor);
     if is_open {
         // It reaches the log of the leader, and no other.
         writer.exec("INSERT INTO t VALUES (1); COMMIT").unwrap_err();
     }
     for _ in 0..2 {
-        cluster.members[survivor].stop();
-        cluster.members[survivor].start();
-        assert_eq!(count(&mut reader(&cluster, survivor, ANY_AGE)), 1);
-        refuses(&cluster, survivor, 3_600_000, 0, failure::COPY_UNCONFIRMED);
+        cluster[survivor].restart();
+        assert_eq!(count(&mut reader(&cluster[survivor], ANY_AGE)), 1);
+        refuses(&cluster[survivor], 3_600_000, 0, failure::COPY_UNCONFIRMED);
     }
     // Without this file and without a snapshot, nothing is known to be committed.
-    cluster.members[survivor].stop();
-    std::fs::remove_file(cluster.members[survivor].directory.path().join("committed")).unwrap();
-    cluster.members[survivor].start();
-    refuses(&cluster, survivor, ANY_AGE, 0, failure::DATABASE_NOT_HERE);
+    cluster[survivor].stop();
+    std::fs::remove_file(cluster[survivor].path("committed")).unwrap();
+    cluster[survivor].start();
+    refuses(&cluster[survivor], ANY_AGE, 0, failure::DATABASE_NOT_HERE);
 }
 
 #[test]
 fn a_client_leaves_a_node_that_fails_or_has_no_copy() {
     let mut cluster = cluster_of(&[VOTER, STANDBY, STANDBY, SPARE]);
-    refuses(&cluster, 3, ANY_AGE, 0, failure::NO_COPY);
-    let handles = [1, 2].map(|member| database(&cluster, member).with_read_mode(ReadMode::AnyAge));
+    refuses(&cluster[3], ANY_AGE, 0, failure::NO_COPY);
+    let handles = [1, 2].map(|member| cluster[member].blocking(NAME).with_read_mode(ReadMode::AnyAge));
     for (member, db) in (1..).zip(&handles) {
-        until("the first address answers", || (executor(db) == member).then_some(()));
+        wait_until("the first address answers", || executor(db) == member);
     }
-    cluster.members[1].stop();
+    cluster[1].stop();
     assert_ne!(executor(&handles[0]), 1);
-    cluster.on_leader(|leader| leader.call(Request::Assign { id: 3, role: Some(SPARE) }));
-    refuses(&cluster, 2, ANY_AGE, 0, failure::NO_COPY);
+    cluster.on_leader(|leader| leader.assign(3, SPARE));
+    refuses(&cluster[2], ANY_AGE, 0, failure::NO_COPY);
     assert_eq!(executor(&handles[1]), 0);
-    cluster.members[1].start();
-    until("the client returns", || (executor(&handles[0]) == 1).then_some(()));
+    cluster[1].start();
+    wait_until("the client returns", || executor(&handles[0]) == 1);
 }
 
 #[test]
 fn a_reader_follows_changes_of_the_schema_and_a_database_that_is_deleted_and_created_again() {
     let cluster = cluster_of(&[VOTER, STANDBY]);
-    let mut reader = reader(&cluster, 1, 0);
+    let mut reader = reader(&cluster[1], 0);
     assert_eq!(count(&mut reader), 1);
     cluster.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
     // The leader forgets the database, so the next one begins with the same schema cookie.
-    let mut leader = cluster.members[0].node.as_ref().unwrap().connect();
-    let dump = Request::Dump { name: NAME.into() };
-    until("the leader forgets the database", || leader.call(dump.clone()).err());
+    let mut leader = cluster[0].connect();
+    wait_until("the leader forgets the database", || leader.dump(NAME).is_err());
     cluster.exec("BEGIN; CREATE TABLE t (a, b); INSERT INTO t VALUES (5, 6), (7, 8); COMMIT");
-    let db = database(&cluster, 1).with_read_mode(ReadMode::Linearizable);
+    let db = cluster[1].blocking(NAME).with_read_mode(ReadMode::Linearizable);
     assert_eq!([count(&mut reader), rows(&db)], [2, 2]);
-    let columns = until("a read succeeds", || reader.query("SELECT * FROM t").ok());
+    let columns = wait_until("a read succeeds", || reader.query("SELECT * FROM t").ok());
     assert_eq!(columns[1], [Value::Integer(7), Value::Integer(8)]);
     cluster.exec("ALTER TABLE t ADD COLUMN c DEFAULT 9");
     assert_eq!(integer(&db, "SELECT sum(c) FROM t"), 18);
@@ -330,23 +281,21 @@ fn a_reader_follows_changes_of_the_schema_and_a_database_that_is_deleted_and_cre
 
 #[test]
 fn an_open_read_keeps_its_state_while_entries_are_applied_and_does_not_delay_a_snapshot() {
-    let cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, node| node.set_segment_size(1 << 16).unwrap());
+    let cluster = Cluster::quick().with(|raw| raw.set_segment_size(1 << 16)).start(&[VOTER, STANDBY]);
     cluster.exec("CREATE TABLE t (n PRIMARY KEY); CREATE TABLE other (n); INSERT INTO other VALUES (1)");
-    let mut open = reader(&cluster, 1, ANY_AGE);
-    let mut newest = reader(&cluster, 1, 0);
+    let mut open = reader(&cluster[1], ANY_AGE);
+    let mut newest = reader(&cluster[1], 0);
     open.exec("BEGIN").unwrap();
     assert_eq!(count(&mut open), 0);
     cluster.exec("INSERT INTO t VALUES (0)");
     assert_eq!([count(&mut newest), count(&mut open)], [1, 0]);
-    cluster.on_leader(|leader| leader.call(Request::Assign { id: 2, role: Some(SPARE) }));
-    let mut written = 1;
-    let mut leader = cluster.members[0].node.as_ref().unwrap().open(NAME);
+    cluster.on_leader(|leader| leader.assign(2, SPARE));
+
+    let mut leader = cluster[0].open(NAME);
     let left_at = leader.integer("SELECT last_index FROM dqlite_status");
-    while leader.integer("SELECT snapshot_index FROM dqlite_status") < left_at + 200 {
-        leader.exec(&format!("INSERT INTO t VALUES ({written})")).unwrap();
-        written += 1;
-    }
-    cluster.on_leader(|leader| leader.call(Request::Assign { id: 2, role: Some(STANDBY) }));
+    leader.write_until_snapshot(&"INSERT INTO t SELECT count(*) FROM t;".repeat(20), left_at + 200);
+    let written = leader.integer("SELECT count(*) FROM t");
+    cluster.on_leader(|leader| leader.assign(2, STANDBY));
     assert_eq!(count(&mut newest), written);
     assert!(is(&open.query("SELECT n FROM other").unwrap_err(), failure::VIEW_LOST));
     open.exec("ROLLBACK").unwrap();

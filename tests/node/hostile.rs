@@ -1,23 +1,22 @@
 //! Statements of one client that must not end the process, whatever they nest or pass. Each may fail.
 
+use crate::support::*;
 use dqlite::internals::wire::tuple::Value;
 use parking_lot::Mutex;
-
-use crate::support::{Client, PATIENCE, TestNode};
 
 /// Held by each test. They compute for long or fill the memory, and must not slow each other down.
 static TURN: Mutex<()> = Mutex::new(());
 
 /// Returns a client that waits for statements which take a minute on a slow machine.
-fn patient(node: &TestNode, database: &str) -> Client {
+fn open_for_long(node: &TestNode, database: &str) -> RawClient {
     let client = node.open(database);
-    client.stream.set_read_timeout(Some(15 * PATIENCE)).unwrap();
+    client.stream.set_read_timeout(Some(15 * MAX_WAIT)).unwrap();
     client
 }
 
 /// Runs `sql` and makes sure that the node still serves others.
-fn survives(node: &TestNode, what: &str, run: impl FnOnce(&mut Client)) {
-    run(&mut patient(node, "hostile"));
+fn survives(node: &TestNode, what: &str, run: impl FnOnce(&mut RawClient)) {
+    run(&mut open_for_long(node, "hostile"));
     assert_eq!(node.open("other").integer("SELECT 7"), 7, "{what}");
 }
 
@@ -28,8 +27,7 @@ fn text(value: String) -> Value<bytes::Bytes> {
 #[test]
 fn statements_that_recurse_end_with_an_error_or_a_result() {
     let _turn = TURN.lock();
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let steps = |step: &str| format!("replace(hex(zeroblob(400000)), '00', '{step}')");
     for (what, sql) in [
         ("a JSON path of objects", format!("SELECT json_set('{{}}', '$' || {}, 1)", steps(".a"))),
@@ -68,8 +66,7 @@ fn chain(count: usize) -> String {
 #[test]
 fn definitions_that_refer_to_each_other_end_with_an_error_or_a_result() {
     let _turn = TURN.lock();
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     survives(&node, "views", |client| {
         let views = (1..1000).map(|i| format!("CREATE VIEW v{i} AS SELECT (SELECT x FROM v{}) AS x;", i - 1));
         let first = "BEGIN; CREATE VIEW v0 AS SELECT 1 AS x;";
@@ -116,8 +113,7 @@ fn without_memory_for_a_row_the_statement_fails_and_others_are_served() {
     if !has_little_memory("without_memory_for_a_row_the_statement_fails_and_others_are_served") {
         return;
     }
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     for sql in ["SELECT zeroblob(900000000)", "SELECT zeroblob(900000000), zeroblob(900000000)"] {
         survives(&node, sql, |client| {
             let code = client.query(sql).unwrap_err().code;
@@ -131,13 +127,12 @@ fn without_memory_for_a_transaction_it_fails_and_all_others_stand() {
     if !has_little_memory("without_memory_for_a_transaction_it_fails_and_all_others_stand") {
         return;
     }
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let insert = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
                   INSERT INTO t SELECT zeroblob(4000) FROM n LIMIT 60000";
     let mut tables = Vec::new();
     let failure = loop {
-        let mut client = patient(&node, &format!("{}.db", tables.len()));
+        let mut client = open_for_long(&node, &format!("{}.db", tables.len()));
         client.exec("CREATE TABLE t (x)").unwrap();
         let inserted = client.exec(insert);
         tables.push((client, if inserted.is_ok() { 60_000 } else { 0 }));

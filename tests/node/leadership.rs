@@ -1,27 +1,19 @@
 //! Answers to clients when leadership ends, for every kind of request and every way of losing it, and the
 //! data that they find afterwards. The rule: "leadership lost" (10506) only if a part of the request may have
-//! reached a log, and "not leader" (10250) only if none has, so that a client may repeat the request.
+//! reached a log, and "not leader" (10250) only if none has, so that a client may retry the request.
 
-use crate::cluster::Cluster;
-use crate::support::{Client, Failure, PATIENCE, text};
-use bytes::Bytes;
+use crate::support::*;
 use dqlite::Position;
-use dqlite::internals::wire::request::{Request, Server, Statement};
-use dqlite::internals::wire::response::Response;
-use dqlite::internals::wire::tuple::{Params, Schema};
+use dqlite::internals::wire::request::Server;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
 
 const NOT_LEADER: &str = "10250 not leader";
 const LOST: &str = "10506 leadership lost";
 const NO_DATABASE: &str = "12 no database opened";
-/// Computes for ever.
-const ENDLESS: &str =
-    "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT count(*) FROM c";
 /// Returns rows for ever, large ones, so that the buffers of the socket are soon full.
-const ENDLESS_ROWS: &str =
+const LARGE_ROWS: &str =
     "WITH RECURSIVE c(n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM c) SELECT n, zeroblob(100000) FROM c";
 
 /// An answer in a few words.
@@ -45,7 +37,7 @@ fn brief(answer: Result<Response, Failure>) -> String {
 }
 
 /// The answer that ends a result, however many frames come before it.
-fn last(client: &mut Client) -> String {
+fn last(client: &mut RawClient) -> String {
     loop {
         let answer = brief(client.receive());
         if answer != "rows" {
@@ -54,51 +46,15 @@ fn last(client: &mut Client) -> String {
     }
 }
 
-fn exec_sql(sql: &str) -> Request {
-    Request::ExecSql(text(sql, &[]))
-}
-
-fn query_sql(sql: &str) -> Request {
-    Request::QuerySql(text(sql, &[]))
-}
-
-fn open(name: &str) -> Request {
-    Request::Open { name: name.to_owned().into(), flags: 0, vfs: Bytes::new() }
-}
-
-fn prepare(sql: &str) -> Request {
-    Request::Prepare { db: 0, sql: sql.to_owned().into(), schema: Schema::V0 }
-}
-
 fn changes(index: u64, term: u64) -> Request {
     Request::Changes { after: Position { index, term }, wait_ms: 0, name: "test.db".into() }
 }
 
-fn prepared(statement: u32) -> Statement {
-    Statement {
-        db: 0,
-        statement,
-        params: Params::from_values::<Bytes>(std::iter::empty()),
-        schema: Schema::V0,
-    }
-}
-
 /// A client of `address` with a database of its own that has a table `t`.
-fn client_of(address: SocketAddr, name: &str) -> Client {
-    let mut client = Client::connect(address).unwrap();
-    client.open(name).unwrap();
+fn client_of(address: SocketAddr, name: &str) -> RawClient {
+    let mut client = RawClient::open_at(address, name).unwrap();
     client.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER)").unwrap();
     client
-}
-
-fn send(client: &mut Client, request: Request) {
-    client.send(request).unwrap();
-}
-
-fn transfer(cluster: &Cluster, from: usize, to: usize) {
-    let id = cluster.members[to].id;
-    let mut client = Client::connect(cluster.members[from].address).unwrap();
-    assert_eq!(brief(client.call(Request::Transfer { id })), "empty");
 }
 
 /// Every kind of request, its answer by a follower, and its answer by a server that leads again, on a
@@ -107,7 +63,7 @@ fn every_request(leader: u64) -> Vec<(Request, &'static str, &'static str)> {
     let known = Server { id: leader, address: "127.0.0.1:1".into() };
     vec![
         (Request::Client { id: 7 }, "welcome", "welcome"),
-        (prepare("SELECT 1"), NOT_LEADER, NO_DATABASE),
+        (prepare_request("SELECT 1"), NOT_LEADER, NO_DATABASE),
         (Request::Exec(prepared(0)), NOT_LEADER, NO_DATABASE),
         (Request::Query(prepared(0)), NOT_LEADER, NO_DATABASE),
         (Request::Finalize { db: 0, statement: 0 }, NO_DATABASE, NO_DATABASE),
@@ -127,7 +83,7 @@ fn every_request(leader: u64) -> Vec<(Request, &'static str, &'static str)> {
         (Request::Describe { format: 0 }, "weight 0", "weight 0"),
         (Request::Weight { weight: 0 }, "empty", "empty"),
         // The last one, since it ends the state that the others are asked in.
-        (open("test.db"), NOT_LEADER, "database 0"),
+        (open_request("test.db"), NOT_LEADER, "database 0"),
     ]
 }
 
@@ -138,22 +94,22 @@ fn every_request_is_answered_as_the_leadership_it_belongs_to_demands() {
     let here = cluster.leader_index();
     let there = (here + 1) % 3;
     let aside = (here + 2) % 3;
-    let id = cluster.members[here].id;
+    let id = cluster[here].id;
 
-    let mut stranger = Client::connect(cluster.members[aside].address).unwrap();
-    let mut writer = client_of(cluster.members[here].address, "test.db");
-    let mut reader = client_of(cluster.members[here].address, "test.db");
-    assert_eq!(brief(writer.call(prepare("INSERT INTO t VALUES (1)"))), "statement 0");
+    let mut stranger = cluster[aside].connect();
+    let mut writer = client_of(cluster[here].address, "test.db");
+    let mut reader = client_of(cluster[here].address, "test.db");
+    assert_eq!(brief(writer.call(prepare_request("INSERT INTO t VALUES (1)"))), "statement 0");
     writer.exec("BEGIN IMMEDIATE").unwrap();
     assert_eq!(brief(writer.call(Request::Exec(prepared(0)))), "done");
-    assert_eq!(brief(reader.call(prepare("SELECT n FROM t"))), "statement 0");
+    assert_eq!(brief(reader.call(prepare_request("SELECT n FROM t"))), "statement 0");
     reader.exec("BEGIN").unwrap();
     reader.query("SELECT count(*) FROM t").unwrap();
 
-    transfer(&cluster, here, there);
+    cluster.transfer(here, there);
     cluster.exec("INSERT INTO t VALUES (2)");
     cluster.converge();
-    let now = format!("leader {}", cluster.members[there].id);
+    let now = format!("leader {}", cluster[there].id);
     for (who, client) in [("stranger", &mut stranger), ("writer", &mut writer), ("reader", &mut reader)] {
         assert_eq!(brief(client.call(Request::Leader)), now, "{who}");
         for (request, by_follower, _) in every_request(id) {
@@ -162,7 +118,7 @@ fn every_request_is_answered_as_the_leadership_it_belongs_to_demands() {
         }
     }
 
-    transfer(&cluster, there, here);
+    cluster.transfer(there, here);
     cluster.exec("INSERT INTO t VALUES (2)");
     for (who, client) in [("writer", &mut writer), ("reader", &mut reader)] {
         assert_eq!(brief(client.call(Request::Leader)), format!("leader {id}"), "{who}");
@@ -171,7 +127,7 @@ fn every_request_is_answered_as_the_leadership_it_belongs_to_demands() {
             assert_eq!(brief(client.call(request)), by_leader, "{what}");
         }
         assert_eq!(brief(client.call(Request::Exec(prepared(0)))), "12 no statement with the given id");
-        assert_eq!(brief(client.call(prepare("SELECT 1"))), "statement 0", "{who}");
+        assert_eq!(brief(client.call(prepare_request("SELECT 1"))), "statement 0", "{who}");
         // The transaction is gone, the connection is not.
         assert_eq!(client.exec("COMMIT").unwrap_err().message, "cannot commit - no transaction is active");
         assert_eq!(client.integer("SELECT sum(n) FROM t"), 4, "{who}");
@@ -180,32 +136,32 @@ fn every_request_is_answered_as_the_leadership_it_belongs_to_demands() {
 
 /// Requests that are in flight when leadership ends, each on a connection and a database of its own.
 struct InFlight {
-    cases: Vec<(&'static str, Client, &'static str)>,
+    cases: Vec<(&'static str, RawClient, &'static str)>,
     address: SocketAddr,
 }
 
 impl InFlight {
-    fn client(&self, name: &str) -> Client {
+    fn client(&self, name: &str) -> RawClient {
         client_of(self.address, name)
     }
 
-    fn add(&mut self, name: &'static str, mut client: Client, request: Request, expected: &'static str) {
-        send(&mut client, request);
+    fn add(&mut self, name: &'static str, mut client: RawClient, request: Request, expected: &'static str) {
+        client.send(request).unwrap();
         self.cases.push((name, client, expected));
     }
 
     /// Adds requests that only the end of the leadership stops. No part of them can have reached a log.
-    fn add_what_never_ends(&mut self) -> Vec<Client> {
+    fn add_what_never_ends(&mut self) -> Vec<RawClient> {
         self.add("long read", self.client("long read"), query_sql(ENDLESS), NOT_LEADER);
         let long_write = format!("INSERT INTO t {ENDLESS}");
         self.add("long write", self.client("long write"), exec_sql(&long_write), NOT_LEADER);
         let mut in_transaction = self.client("long write of a transaction");
         in_transaction.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
         self.add("long write of a transaction", in_transaction, exec_sql(&long_write), NOT_LEADER);
-        self.add("rows nobody takes", self.client("rows nobody takes"), query_sql(ENDLESS_ROWS), NOT_LEADER);
+        self.add("rows nobody takes", self.client("rows nobody takes"), query_sql(LARGE_ROWS), NOT_LEADER);
         let mut holder = self.client("rows nobody takes and a transaction");
         holder.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
-        self.add("rows nobody takes and a transaction", holder, query_sql(ENDLESS_ROWS), NOT_LEADER);
+        self.add("rows nobody takes and a transaction", holder, query_sql(LARGE_ROWS), NOT_LEADER);
         let mut holder = self.client("queue");
         let queued = self.client("queue");
         holder.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
@@ -220,12 +176,8 @@ impl InFlight {
 /// All of them together: a database holds nothing of what was refused with "not leader".
 fn nothing_of_what_was_refused_is_there(cluster: &Cluster, refused: &[&str]) {
     for name in refused {
-        let rows = cluster.on_leader(|_| {
-            let leader = cluster.members[cluster.leader_index()].address;
-            let mut client = Client::connect(leader).unwrap();
-            client.open(name)?;
-            client.query("SELECT n FROM t")
-        });
+        let rows = cluster
+            .on_leader(|_| RawClient::open_at(cluster.leader().address, name)?.query("SELECT n FROM t"));
         assert!(rows.is_empty(), "{name}: {rows:?}");
     }
 }
@@ -235,29 +187,20 @@ fn what_a_transfer_cuts_off_is_told_so_and_holds_nobody_up() {
     let cluster = Cluster::with_latency(3, 100);
     cluster.exec("CREATE TABLE t (n INTEGER)");
     let here = cluster.leader_index();
-    let address = cluster.members[here].address;
+    let address = cluster[here].address;
     let mut in_flight = InFlight { cases: Vec::new(), address };
     let _holders = in_flight.add_what_never_ends();
     std::thread::sleep(Duration::from_millis(300));
 
-    transfer(&cluster, here, (here + 1) % 3);
+    cluster.transfer(here, (here + 1) % 3);
     // The old leader follows although some clients have taken nothing yet.
     for name in ["test.db", "rows nobody takes and a transaction"] {
-        let mut leader = client_of(cluster.members[(here + 1) % 3].address, name);
+        let mut leader = client_of(cluster[(here + 1) % 3].address, name);
         leader.exec("CREATE TABLE u (n INTEGER)").unwrap();
     }
     cluster.converge();
-    let begin = Instant::now();
-    let applied = |client: &mut Client| {
-        let dump = client.call(Request::Dump { name: "rows nobody takes and a transaction".into() });
-        let Ok(Response::Files(files)) = dump else { panic!("{dump:?}") };
-        files[0].1.clone()
-    };
-    let [mut old, mut new] =
-        [address, cluster.members[(here + 1) % 3].address].map(|a| Client::connect(a).unwrap());
-    while applied(&mut old) != applied(&mut new) {
-        assert!(begin.elapsed() < PATIENCE, "a client that does not read keeps its node from following");
-    }
+    let applied = |node: &TestNode| node.connect().dump("rows nobody takes and a transaction").unwrap();
+    wait_until("the old leader follows", || applied(&cluster[here]) == applied(&cluster[(here + 1) % 3]));
     let mut refused = Vec::new();
     for (name, mut client, expected) in in_flight.cases {
         assert_eq!(last(&mut client), expected, "{name}");
@@ -281,21 +224,21 @@ fn without_a_quorum() -> [Case; 12] {
     [
         ("EXEC_SQL", None, exec_sql(insert), LOST),
         ("several statements", None, exec_sql(several), LOST),
-        ("EXEC", Some(prepare(insert)), Request::Exec(prepared(0)), LOST),
+        ("EXEC", Some(prepare_request(insert)), Request::Exec(prepared(0)), LOST),
         ("COMMIT", Some(exec_sql("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)")), exec_sql("COMMIT"), LOST),
         ("QUERY_SQL", None, query_sql("INSERT INTO t VALUES (1) RETURNING n"), LOST),
         ("read", None, query_sql("SELECT n FROM t"), NOT_LEADER),
-        ("prepared read", Some(prepare("SELECT n FROM t")), Request::Query(prepared(0)), NOT_LEADER),
+        ("prepared read", Some(prepare_request("SELECT n FROM t")), Request::Query(prepared(0)), NOT_LEADER),
         // Another leader may have written what these do not find here.
         (
             "nothing to change",
-            Some(prepare("UPDATE t SET n = 2 WHERE n = 9")),
+            Some(prepare_request("UPDATE t SET n = 2 WHERE n = 9")),
             Request::Exec(prepared(0)),
             NOT_LEADER,
         ),
         ("no such table", None, exec_sql("INSERT INTO missing VALUES (1)"), NOT_LEADER),
         ("BEGIN", None, exec_sql("BEGIN IMMEDIATE"), NOT_LEADER),
-        ("PREPARE", None, prepare("SELECT n FROM t"), NOT_LEADER),
+        ("PREPARE", None, prepare_request("SELECT n FROM t"), NOT_LEADER),
         ("ADD", None, Request::Add(added), "10506 server has lost leadership"),
     ]
 }
@@ -305,7 +248,7 @@ fn requests_in_flight_when_the_quorum_is_lost_are_told_whether_they_may_have_hap
     let mut cluster = Cluster::with_latency(3, 200);
     cluster.exec("CREATE TABLE t (n INTEGER)");
     let here = cluster.leader_index();
-    let address = cluster.members[here].address;
+    let address = cluster[here].address;
     let mut in_flight = InFlight { cases: Vec::new(), address };
     let mut idle = in_flight.client("idle transaction");
     idle.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
@@ -315,20 +258,15 @@ fn requests_in_flight_when_the_quorum_is_lost_are_told_whether_they_may_have_hap
         (name, client, request, expected)
     });
     let _holders = in_flight.add_what_never_ends();
-    for other in 1..3 {
-        cluster.members[(here + other) % 3].stop();
-    }
+    cluster.stop_all_but(here);
     // No lease any more, but still the leader.
     std::thread::sleep(Duration::from_millis(300));
-    let mut observer = Client::connect(address).unwrap();
+    let mut observer = RawClient::connect(address).unwrap();
     for (name, client, request, expected) in later {
         // The configuration counts from the moment when it is in the log.
         let changes = matches!(request, Request::Add(_));
         in_flight.add(name, client, request, expected);
-        let begin = Instant::now();
-        while changes && brief(observer.call(Request::Cluster { format: 1 })) != "4 servers" {
-            assert!(begin.elapsed() < PATIENCE, "the change is not in the log");
-        }
+        wait_until("the change is in the log", || !changes || observer.servers().unwrap().len() == 4);
     }
 
     let mut refused = vec!["idle transaction"];
@@ -344,7 +282,7 @@ fn requests_in_flight_when_the_quorum_is_lost_are_told_whether_they_may_have_hap
         assert_eq!(brief(client.call(exec_sql("COMMIT"))), NOT_LEADER, "{name}");
     }
     for other in 1..3 {
-        cluster.members[(here + other) % 3].start();
+        cluster[(here + other) % 3].start();
     }
     nothing_of_what_was_refused_is_there(&cluster, &refused);
 }
@@ -355,24 +293,24 @@ fn a_transfer_that_fails_delays_requests_and_fails_none() {
     let mut cluster = Cluster::with_latency(3, 300);
     cluster.exec("CREATE TABLE t (n INTEGER)");
     let here = cluster.leader_index();
-    let address = cluster.members[here].address;
+    let address = cluster[here].address;
     let gone = (here + 1) % 3;
-    cluster.members[gone].stop();
+    cluster[gone].stop();
     let [mut writer, mut committing, mut reader] =
         ["test.db", "commit", "test.db"].map(|n| client_of(address, n));
     committing.exec("BEGIN IMMEDIATE; INSERT INTO t VALUES (1)").unwrap();
-    let [mut operator, mut other, mut opening] = [(); 3].map(|()| Client::connect(address).unwrap());
-    send(&mut operator, Request::Transfer { id: cluster.members[gone].id });
+    let [mut operator, mut other, mut opening] = [(); 3].map(|()| RawClient::connect(address).unwrap());
+    operator.send(Request::Transfer { id: cluster[gone].id }).unwrap();
     std::thread::sleep(Duration::from_millis(100));
 
     let again = Request::Transfer { id: 0 };
     assert_eq!(brief(other.call(again)), "10250 server is not the leader");
     assert_eq!(brief(other.call(Request::Remove { id: 99 })), "10250 server is not the leader");
-    assert_eq!(brief(other.call(Request::Leader)), format!("leader {}", cluster.members[here].id));
-    send(&mut writer, exec_sql("INSERT INTO t VALUES (1)"));
-    send(&mut committing, exec_sql("COMMIT"));
-    send(&mut reader, query_sql("SELECT count(*) FROM t"));
-    send(&mut opening, open("test.db"));
+    assert_eq!(brief(other.call(Request::Leader)), format!("leader {}", cluster[here].id));
+    writer.send(exec_sql("INSERT INTO t VALUES (1)")).unwrap();
+    committing.send(exec_sql("COMMIT")).unwrap();
+    reader.send(query_sql("SELECT count(*) FROM t")).unwrap();
+    opening.send(open_request("test.db")).unwrap();
     assert_eq!(brief(operator.receive()), "1 leadership transfer failed");
     assert_eq!(brief(writer.receive()), "done");
     assert_eq!(brief(committing.receive()), "done");
@@ -385,7 +323,7 @@ fn a_transfer_that_fails_delays_requests_and_fails_none() {
 struct Following {
     nodes: Vec<SocketAddr>,
     leader: Option<SocketAddr>,
-    connection: Option<Client>,
+    connection: Option<RawClient>,
 }
 
 const ATTEMPTS: usize = 3;
@@ -393,19 +331,15 @@ const GIVEN_UP_ON: [u64; 5] = [10250, 10506, 12, 0, u64::MAX];
 
 impl Following {
     /// Asks one node, which must name itself.
-    fn probe(&self, node: SocketAddr) -> Result<Client, Option<SocketAddr>> {
-        let mut client = Client::connect(node).map_err(|_| None)?;
-        match client.call(Request::Leader) {
-            Ok(Response::Server { address, .. }) if !address.is_empty() => {
-                let address = String::from_utf8(address.to_vec()).unwrap().parse().unwrap();
-                if address == node { Ok(client) } else { Err(Some(address)) }
-            }
-            _ => Err(None),
-        }
+    fn probe(&self, node: SocketAddr) -> Result<RawClient, Option<SocketAddr>> {
+        let mut client = RawClient::connect(node).map_err(|_| None)?;
+        let (_, address) = client.leader().map_err(|_| None)?;
+        let address = address.parse().map_err(|_| None)?;
+        if address == node { Ok(client) } else { Err(Some(address)) }
     }
 
     /// The last leader first, then all. If nobody named the leader, Go would wait and ask them all again.
-    fn connect(&mut self) -> Result<Client, Failure> {
+    fn connect(&mut self) -> Result<RawClient, Failure> {
         let first = self.leader.take();
         for node in first.into_iter().chain(self.nodes.clone()) {
             let found = match self.probe(node) {
@@ -421,7 +355,7 @@ impl Following {
         panic!("nobody names the leader")
     }
 
-    fn attempt<T>(&mut self, request: impl Fn(&mut Client) -> Result<T, Failure>) -> Result<T, Failure> {
+    fn attempt<T>(&mut self, request: impl Fn(&mut RawClient) -> Result<T, Failure>) -> Result<T, Failure> {
         let mut client = match self.connection.take() {
             Some(client) => client,
             None => self.connect()?,
@@ -436,7 +370,7 @@ impl Following {
     /// Returns the result that the application sees, and the failures of earlier attempts.
     fn call<T>(
         &mut self,
-        request: impl Fn(&mut Client) -> Result<T, Failure>,
+        request: impl Fn(&mut RawClient) -> Result<T, Failure>,
     ) -> (Result<T, Failure>, Vec<Failure>) {
         let mut failures = Vec::new();
         loop {
@@ -485,14 +419,14 @@ fn read_until(stop: &AtomicBool, mut client: Following) {
 /// Asks a node that hands over, all the time: it names a leader at any moment, and whoever it refuses finds
 /// the new one.
 fn ask_until(stop: &AtomicBool, cluster: &Cluster, from: usize, to: usize) {
-    let [from, to] = [from, to].map(|n| &cluster.members[n]);
+    let [from, to] = [from, to].map(|n| &cluster[n]);
     let names = [from, to].map(|member| format!("leader {}", member.id));
     while !stop.load(Ordering::Relaxed) {
-        let mut client = Client::connect(from.address).unwrap();
+        let mut client = from.connect();
         let named = brief(client.call(Request::Leader));
         assert!(names.contains(&named), "the old leader names {named}");
-        if brief(client.call(open("test.db"))) == NOT_LEADER {
-            let mut new = Client::connect(to.address).unwrap();
+        if brief(client.call(open_request("test.db"))) == NOT_LEADER {
+            let mut new = to.connect();
             assert_eq!(brief(new.call(Request::Leader)), names[1], "refused too early");
         }
     }
@@ -511,11 +445,12 @@ fn gaps_ms(mut acknowledged: Vec<(Instant, SocketAddr)>) -> Vec<f64> {
 #[test]
 fn clients_that_follow_the_leader_see_no_failure_when_it_is_transferred() {
     let setting = |name, default| std::env::var(name).map_or(default, |text| text.parse().unwrap());
-    let (transfers, writers): (usize, usize) = (setting("TRANSFERS", 8), setting("WRITERS", 2));
+    let transfers: usize = setting("TRANSFERS", 8);
+    let writers: usize = setting("WRITERS", 2);
     let measured = std::env::var_os("TRANSFERS").is_some();
     let cluster = Cluster::with_latency(3, 2000);
     cluster.exec("CREATE TABLE t (n INTEGER)");
-    let nodes: Vec<SocketAddr> = cluster.members.iter().map(|m| m.address).collect();
+    let nodes: Vec<SocketAddr> = cluster.iter().map(|m| m.address).collect();
     let client = || Following { nodes: nodes.clone(), leader: None, connection: None };
     let stop = AtomicBool::new(false);
     let acknowledged = Acknowledged::default();
@@ -528,9 +463,9 @@ fn clients_that_follow_the_leader_see_no_failure_when_it_is_transferred() {
         scope.spawn(|| read_until(&stop, client()));
         let wait_for_a_write = |leader: usize| {
             std::thread::sleep(Duration::from_millis(150));
-            let leader = cluster.members[leader].address;
+            let leader = cluster[leader].address;
             let last = || acknowledged.lock().unwrap_or_else(PoisonError::into_inner).last().copied();
-            while last().is_none_or(|(_, by)| by != leader) {}
+            wait_until("a write on the leader", || last().is_some_and(|(_, by)| by == leader));
         };
         let mut here = cluster.leader_index();
         for _ in 0..transfers {
@@ -543,7 +478,7 @@ fn clients_that_follow_the_leader_see_no_failure_when_it_is_transferred() {
                     scope.spawn(|| ask_until(&handed_over, &cluster, here, there));
                 }
                 let begin = Instant::now();
-                transfer(&cluster, here, there);
+                cluster.transfer(here, there);
                 answered.push(begin.elapsed().as_secs_f64() * 1000.0);
             });
             here = there;

@@ -36,7 +36,7 @@ fn the_examples_for_migrations_rows_and_waiting_run() {
         let lines = rest.lines().take_while(|line| *line != "```");
         assert!(source.contains(&lines.map(|line| format!("    {line}\n")).collect::<String>()), "{heading}");
     }
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     migrations(&db).unwrap();
     db.execute("INSERT INTO people VALUES (1, 'Ada', 36)", params![]).unwrap();
     assert_eq!(rows(&db).unwrap(), (1, Some(36)));

@@ -1,21 +1,17 @@
 //! Metrics and state of a node over HTTP, and what strangers can do there.
 
-use crate::support::{Client, PATIENCE, TestNode, free_address};
-use dqlite::internals::node::RawNode;
+use crate::support::*;
 use dqlite::internals::raft::message::{AppendEntries, Message};
 use dqlite::internals::raft::{Index, Stamp, Term};
 use dqlite::internals::wire::raft::encode;
-use dqlite::internals::wire::request::{Request, Server};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
-use std::time::Instant;
-use tempfile::TempDir;
 
 fn connect(address: SocketAddr) -> TcpStream {
     let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
     stream
 }
 
@@ -30,13 +26,14 @@ pub fn ask(address: SocketAddr, request: &str) -> (u16, String) {
     (header.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
-fn start(directory: &Path, id: u64) -> (TestNode, SocketAddr) {
+fn start(id: u64) -> (TestNode, SocketAddr) {
     let metrics = free_address();
-    let set = |node: &RawNode| node.set_metrics_address(&metrics.to_string()).unwrap();
-    (TestNode::start_member(id, free_address(), directory, set), metrics)
+    let mut node = TestNode::new(id);
+    node.start_with(|raw| raw.set_metrics_address(&metrics.to_string()));
+    (node, metrics)
 }
 
-/// Returns the text behind labels, which are `{name="value",...}` with escaped values.
+/// Returns the text after labels, which are `{name="value",...}` with escaped values.
 fn skip_labels(line: &str) -> Option<&str> {
     let Some(mut rest) = line.strip_prefix('{') else { return Some(line) };
     loop {
@@ -94,8 +91,7 @@ fn document(name: &str) -> String {
 
 #[test]
 fn the_documents_name_all_metrics_and_the_board_only_those_that_exist() {
-    let directory = TempDir::new().unwrap();
-    let (node, address) = start(directory.path(), 1);
+    let (node, address) = start(1);
     let mut client = node.open("odd \"name\" \\ {x}, y=\"1\"\n");
     client.exec("CREATE TABLE t (n)").unwrap();
     let (status, text) = ask(address, "GET /metrics");
@@ -134,10 +130,8 @@ fn documented_order(text: &str) -> Vec<String> {
 
 #[test]
 fn a_node_is_healthy_while_it_works_and_ready_once_it_knows_a_leader() {
-    let first = TempDir::new().unwrap();
-    let second = TempDir::new().unwrap();
-    let (_leader, leading) = start(first.path(), 1);
-    let (_stranger, alone) = start(second.path(), 2);
+    let (_leader, leading) = start(1);
+    let (_stranger, alone) = start(2);
     for address in [leading, alone] {
         assert_eq!(ask(address, "GET /healthz"), (200, "ok\n".into()));
     }
@@ -151,11 +145,10 @@ fn a_node_is_healthy_while_it_works_and_ready_once_it_knows_a_leader() {
 
 #[test]
 fn a_node_is_not_ready_while_it_lacks_many_entries() {
-    let directory = TempDir::new().unwrap();
-    let (node, address) = start(directory.path(), 2);
+    let (node, address) = start(2);
     // The test is a leader whose entries do not arrive.
     let mut leader = node.connect();
-    leader.send(Request::Connect(Server { id: 1, address: free_address().to_string().into() })).unwrap();
+    leader.send(Request::Connect(server_at(1, free_address()))).unwrap();
     let term = Term(1);
     let last = Index(5000);
     let entries = Vec::new();
@@ -168,21 +161,17 @@ fn a_node_is_not_ready_while_it_lacks_many_entries() {
         stamp: Stamp(0),
     };
     let heartbeat = encode(Message::AppendEntries(heartbeat)).head;
-    let deadline = Instant::now() + PATIENCE;
-    loop {
+    wait_for_text(&["this server lacks 5000 entries\n"], || {
         leader.stream.write_all(&heartbeat).unwrap();
-        let answer = ask(address, "GET /readyz");
-        assert!(answer.0 == 503 && Instant::now() < deadline, "{answer:?}");
-        if answer.1 == "this server lacks 5000 entries\n" {
-            break;
-        }
-    }
+        let (status, text) = ask(address, "GET /readyz");
+        assert_eq!(status, 503, "{text}");
+        text
+    });
 }
 
 #[test]
 fn strangers_at_the_address_for_metrics_delay_only_each_other_and_not_for_long() {
-    let directory = TempDir::new().unwrap();
-    let (node, address) = start(directory.path(), 1);
+    let (node, address) = start(1);
     let mut endless = connect(address);
     let _ = endless.write_all(&[b'x'; 100_000]);
     let mut answer = Vec::new();
@@ -190,7 +179,7 @@ fn strangers_at_the_address_for_metrics_delay_only_each_other_and_not_for_long()
     let _ = endless.read_to_end(&mut answer);
     assert!(answer.is_empty() || answer.starts_with(b"HTTP/1.1 431 "));
     let silent: Vec<_> = (0..10).map(|_| connect(address)).collect();
-    let mut client: Client = node.open("test.db");
+    let mut client: RawClient = node.open("test.db");
     client.exec("CREATE TABLE t (n)").unwrap();
     assert_eq!(ask(address, "GET /healthz").0, 200);
     drop(silent);
@@ -198,12 +187,11 @@ fn strangers_at_the_address_for_metrics_delay_only_each_other_and_not_for_long()
 
 #[test]
 fn the_address_for_metrics_is_free_again_after_a_stop_and_is_refused_if_it_is_in_use() {
-    let directory = TempDir::new().unwrap();
-    let (node, address) = start(directory.path(), 1);
-    let other = RawNode::create(2, "127.0.0.1:1", directory.path()).unwrap();
-    assert!(node.node.set_metrics_address("127.0.0.1:0").is_err(), "the node runs");
+    let (node, address) = start(1);
+    let other = RawNode::create(2, "127.0.0.1:1", node.directory.path()).unwrap();
+    assert!(node.raw().set_metrics_address("127.0.0.1:0").is_err(), "the node runs");
     assert!(other.set_metrics_address("nowhere").is_err());
     assert!(other.set_metrics_address(&address.to_string()).is_err());
-    node.node.stop().unwrap();
+    node.raw().stop().unwrap();
     other.set_metrics_address(&address.to_string()).unwrap();
 }

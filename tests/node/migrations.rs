@@ -1,34 +1,30 @@
 //! Numbered migrations of the Rust client.
 
-use crate::cluster::Cluster;
-use crate::support::{PATIENCE, TestNode};
+use crate::support::*;
 use dqlite::blocking::Database;
-use dqlite::{Client, Error, MigrationError, params};
-use tempfile::TempDir;
+use dqlite::{Error, MigrationError, params};
 
-const LIBRARY: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY);
+pub const LIBRARY: &str = "CREATE TABLE author (id INTEGER PRIMARY KEY);
     CREATE TABLE book (author REFERENCES author ON DELETE CASCADE);
     INSERT INTO author VALUES (1), (2); INSERT INTO book VALUES (1), (2), (2)";
 const REBUILD: &str =
     "CREATE TABLE new (id INTEGER PRIMARY KEY, name); INSERT INTO new SELECT id, '' FROM author;
     ; /* old */ drop table author; ALTER TABLE new RENAME TO author";
 
-pub fn start() -> (TempDir, TestNode, Database) {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
-    let db = Database::new(Client::new([node.address.to_string()]).database("app")).unwrap();
-    (directory, node, db)
+pub fn start() -> (TestNode, Database) {
+    let node = lone_node();
+    let db = node.blocking("app");
+    (node, db)
 }
 
-fn count(db: &Database, table: &str) -> i64 {
+pub fn count(db: &Database, table: &str) -> i64 {
     db.query_one(&format!("SELECT count(*) FROM {table}"), params![]).unwrap()
 }
 
 #[tokio::test]
 async fn programs_that_start_at_once_apply_each_migration_once_while_the_leader_changes() {
     let cluster = Cluster::with_latency(3, 100);
-    let addresses = || cluster.members.iter().map(|member| member.address.to_string());
-    let client = || Client::new(addresses()).with_timeout(PATIENCE);
+    let client = || cluster.client().build();
     let mut all = vec![(1, "CREATE TABLE t (n)".to_owned())];
     all.extend((2..=20).map(|n| (n * 10, format!("INSERT INTO t VALUES ({n}); CREATE TABLE t{n} (n)"))));
     let mut programs = tokio::task::JoinSet::new();
@@ -40,7 +36,7 @@ async fn programs_that_start_at_once_apply_each_migration_once_while_the_leader_
     let db = client().database("app");
     let mut watch = dqlite::Watch::new();
     while db.query("SELECT * FROM t3", params![]).await.is_err() {
-        db.changed(&mut watch).await.unwrap();
+        assert!(db.changed_within(&mut watch, MAX_WAIT).await.unwrap(), "no migration is applied");
     }
     // An election may disturb the transfer, and changes the leader as well.
     let _ = client().transfer(None).await;
@@ -50,7 +46,7 @@ async fn programs_that_start_at_once_apply_each_migration_once_while_the_leader_
 
 #[test]
 fn a_migration_that_fails_has_no_effect_and_those_before_it_stay() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     let second = "BEGIN; DELETE FROM book; COMMIT; INSERT INTO author VALUES (1)";
     let error = db.migrate(&[(1, LIBRARY), (2, second)]).unwrap_err();
     assert!(error.to_string().starts_with("migration 2: UNIQUE"), "{error}");
@@ -66,7 +62,7 @@ fn a_migration_that_fails_has_no_effect_and_those_before_it_stay() {
 
 #[test]
 fn a_history_that_differs_from_the_list_is_noticed_before_anything_is_applied() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     let first = (1, LIBRARY);
     let third = (3, "SELECT 1");
     let last = (9, "DELETE FROM book");
@@ -85,7 +81,7 @@ fn a_history_that_differs_from_the_list_is_noticed_before_anything_is_applied() 
 
 #[test]
 fn a_table_is_rebuilt_without_losing_the_rows_that_refer_to_it() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     let recipe = format!(
         "PRAGMA foreign_keys=OFF; BEGIN; {REBUILD}; PRAGMA foreign_key_check; COMMIT; PRAGMA foreign_keys=ON"
     );
@@ -99,8 +95,8 @@ fn a_table_is_rebuilt_without_losing_the_rows_that_refer_to_it() {
 
 #[test]
 fn a_migration_gets_the_foreign_keys_that_it_asks_for() {
-    let (_directory, node, _) = start();
-    let client = Client::builder([node.address.to_string()]).setup("PRAGMA foreign_keys = OFF").build();
+    let (node, _) = start();
+    let client = node.client().setup("PRAGMA foreign_keys = OFF").build();
     let db = Database::new(client.database("app")).unwrap();
     db.migrate(&[(1, LIBRARY), (2, "PRAGMA foreign_keys = ON; DELETE FROM author WHERE id = 2")]).unwrap();
     assert_eq!(count(&db, "book"), 1);

@@ -1,61 +1,28 @@
 //! Members that return with their directories at other addresses, and copies of directories.
 
-use crate::addresses::copy_of;
-use crate::support::{PATIENCE, free_address};
-use dqlite::internals::member::server::Server;
-use dqlite::{Client, Node, NodeBuilder, Role, params};
-use std::fs;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
-use tokio::time::sleep;
+use crate::support::*;
+use dqlite::{Node, NodeBuilder, Role, params};
+use std::convert::identity;
 
 type Settings = fn(NodeBuilder) -> NodeBuilder;
 
-/// Machines of a cluster, all with the same list of addresses.
-struct Site {
-    directories: Vec<TempDir>,
-    addresses: Vec<String>,
+/// Nodes of the Rust API that all have the same list of addresses.
+struct Listed {
     nodes: Vec<Option<Node>>,
+    servers: Cluster,
     settings: Settings,
     rows: i64,
 }
 
-fn address() -> String {
-    free_address().to_string()
-}
-
-fn builder(directory: &TempDir, address: &str) -> NodeBuilder {
-    Node::builder(directory.path(), address)
-        .network_latency(Duration::from_millis(100))
-        .join_timeout(PATIENCE)
-}
-
-async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    let begin = Instant::now();
-    while !holds().await {
-        assert!(begin.elapsed() < PATIENCE, "{what}");
-        sleep(Duration::from_millis(20)).await;
-    }
-}
-
-fn file(directory: &TempDir, name: &str) -> String {
-    fs::read_to_string(directory.path().join(name)).unwrap_or_default()
-}
-
-impl Site {
-    async fn of(size: usize, settings: Settings) -> Site {
-        let directories = (0..size).map(|_| TempDir::new().unwrap()).collect();
-        let addresses = (0..size).map(|_| address()).collect();
-        let nodes = (0..size).map(|_| None).collect();
-        let mut site = Site { directories, addresses, nodes, settings, rows: 0 };
-        site.start_all().await;
-        site.node(0)
-            .database("app")
-            .execute_batch("CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY)")
-            .await
-            .unwrap();
-        site.is_whole().await;
-        site
+impl Listed {
+    async fn of(size: u64, settings: Settings) -> Listed {
+        let servers = Cluster::builder().latency_ms(100).stopped(size);
+        let mut listed = Listed { nodes: Vec::new(), servers, settings, rows: 0 };
+        listed.start_all().await;
+        let db = listed.node(0).database("app");
+        db.execute_batch("CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY)").await.unwrap();
+        listed.is_whole().await;
+        listed
     }
 
     fn node(&self, number: usize) -> &Node {
@@ -64,10 +31,9 @@ impl Site {
 
     /// Starts all nodes that do not run, at the same moment.
     async fn start_all(&mut self) {
-        let start = |number: usize| {
-            let builder = builder(&self.directories[number], &self.addresses[number]);
-            (number, tokio::spawn((self.settings)(builder.cluster(&self.addresses)).start()))
-        };
+        self.nodes.resize_with(self.servers.len(), || None);
+        let start =
+            |n: usize| (n, tokio::spawn((self.settings)(self.servers[n].listing(&self.servers)).start()));
         let starts: Vec<_> = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_none()).map(start).collect();
         for (number, start) in starts {
             self.nodes[number] = Some(start.await.unwrap().unwrap());
@@ -75,124 +41,101 @@ impl Site {
     }
 
     /// Restarts nodes at new addresses.
-    async fn relocate(&mut self, moves: &[(usize, String)]) {
+    async fn relocate(&mut self, moves: &[(usize, std::net::SocketAddr)]) {
         for (number, address) in moves {
             self.nodes[*number].take().unwrap().stop().await.unwrap();
-            self.addresses[*number].clone_from(address);
+            self.servers[*number].address = *address;
         }
         self.start_all().await;
     }
 
     /// Waits until every node has the current addresses, also in its files, and has read a new row.
     async fn is_whole(&mut self) {
-        for (number, directory) in self.directories.iter().enumerate() {
-            let is_current = |server: &dqlite::Server| {
-                self.nodes
-                    .iter()
-                    .flatten()
-                    .any(|node| (node.id(), node.address()) == (server.id, &server.address))
-            };
-            until("the addresses", async || self.node(number).servers().iter().all(is_current)).await;
-            assert_eq!(self.node(number).servers().len(), self.nodes.len());
-            assert!(file(directory, "info.yaml").contains(&self.addresses[number]));
-            let is_stored = |address: &String| file(directory, "cluster.yaml").contains(address);
-            until("the addresses in the file", async || self.addresses.iter().all(is_stored)).await;
+        let nodes = || self.nodes.iter().flatten();
+        let is_current = |server: &dqlite::Server| {
+            nodes().any(|node| (node.id(), node.address()) == (server.id, &server.address))
+        };
+        for (node, server) in nodes().zip(self.servers.iter()) {
+            wait_until("the addresses", || node.servers().iter().all(is_current));
+            assert_eq!(node.servers().len(), self.nodes.len());
+            assert!(server.file("info.yaml").contains(&server.address.to_string()));
+            wait_for_list(server, "cluster.yaml", &self.servers);
         }
         self.rows += 1;
-        let insert = "INSERT OR REPLACE INTO t VALUES (?)";
-        self.node(0).database("app").execute(insert, params![self.rows]).await.unwrap();
-        for node in self.nodes.iter().flatten() {
-            let rows: Vec<i64> =
-                node.database("app").query_as("SELECT count(*) FROM t", params![]).await.unwrap();
-            assert_eq!(rows, [self.rows]);
+        self.node(0).database("app").execute("REPLACE INTO t VALUES (?)", params![self.rows]).await.unwrap();
+        for db in nodes().map(|node| node.database("app")) {
+            assert_eq!(db.query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap(), [self.rows]);
         }
     }
 }
 
+/// Waits until a file of a server has the addresses of these servers.
+fn wait_for_list(server: &TestNode, name: &str, listed: &[TestNode]) {
+    wait_until(name, || listed.iter().all(|one| server.file(name).contains(&one.address.to_string())));
+}
+
 #[tokio::test]
 async fn encrypted_servers_swap_their_addresses_and_move_all_at_once() {
-    let tls =
-        |builder: NodeBuilder| builder.tls_files("tests/node/tls/cluster.crt", "tests/node/tls/cluster.key");
-    let mut site = Site::of(3, tls).await;
-    let [a, b] = [0, 1].map(|number| site.addresses[number].clone());
-    for moves in [vec![(0, b), (1, a)], (0..3).map(|number| (number, address())).collect()] {
-        site.relocate(&moves).await;
-        site.is_whole().await;
+    let tls = |builder: NodeBuilder| builder.tls_files(tls_file("cluster.crt"), tls_file("cluster.key"));
+    let mut listed = Listed::of(3, tls).await;
+    let swap = vec![(0, listed.servers[1].address), (1, listed.servers[0].address)];
+    for moves in [swap, (0..3).map(|number| (number, free_address())).collect()] {
+        listed.relocate(&moves).await;
+        listed.is_whole().await;
     }
 }
 
 #[tokio::test]
 async fn a_spare_and_the_only_voter_move() {
-    let mut site = Site::of(1, NodeBuilder::without_role_management).await;
-    site.directories.push(TempDir::new().unwrap());
-    site.addresses.push(address());
-    site.nodes.push(None);
-    site.start_all().await;
-    assert_eq!(site.node(1).servers()[1].role, Role::Spare);
+    let mut listed = Listed::of(1, NodeBuilder::without_role_management).await;
+    let spare = listed.servers.settings.node(2);
+    listed.servers.push(spare);
+    listed.start_all().await;
+    assert_eq!(listed.node(1).servers()[1].role, Role::Spare);
     for number in [1, 0] {
-        site.relocate(&[(number, address())]).await;
-        let client = Client::builder(&site.addresses).build();
-        let has_it = |server: &dqlite::Server| server.address == site.addresses[number];
-        until("the new address", async || client.servers().await.is_ok_and(|all| all.iter().any(has_it)))
-            .await;
-        let is_stored = || file(&site.directories[number], "cluster.yaml").contains(&site.addresses[number]);
-        until("the stored list", async || is_stored()).await;
+        let address = free_address();
+        listed.relocate(&[(number, address)]).await;
+        wait_for_text(&[&address.to_string()], || format!("{:?}", listed.servers[0].connect().servers()));
+        wait_for_list(&listed.servers[number], "cluster.yaml", &listed.servers[number..=number]);
     }
 }
 
 #[tokio::test]
 async fn a_copy_is_refused_beside_its_original_and_also_while_that_is_down() {
     for size in [1, 3] {
-        let mut site = Site::of(size, |builder| builder).await;
-        let copy = copy_of(site.directories[0].path());
-        let elsewhere = address();
-        let refusal = async || builder(&copy, &elsewhere).start().await.err().unwrap().to_string();
-        assert!(refusal().await.starts_with("a copy: "));
-        site.nodes[0].take().unwrap().stop().await.unwrap();
-        assert!(refusal().await.contains(&site.addresses[0]));
+        let mut listed = Listed::of(size, identity).await;
+        let copy = listed.servers[0].copy();
+        assert!(copy.builder().start().await.err().unwrap().to_string().starts_with("a copy: "));
+        listed.nodes[0].take().unwrap().stop().await.unwrap();
+        assert_error(copy.builder().start().await, &listed.servers[0].address.to_string());
         // The advice works.
-        fs::remove_file(copy.path().join("copied")).unwrap();
-        site.directories[0] = copy;
-        site.addresses[0] = elsewhere;
-        site.start_all().await;
-        let leader = || site.node(0).leader();
-        until("a leader", async || leader().is_some()).await;
+        std::fs::remove_file(copy.path("copied")).unwrap();
+        listed.servers[0] = copy;
+        listed.start_all().await;
+        wait_until("a leader", || listed.node(0).leader());
     }
 }
 
-#[tokio::test]
-async fn servers_of_the_c_api_move_if_their_list_says_so() {
-    let directories = [(); 3].map(|()| TempDir::new().unwrap());
+#[test]
+fn servers_of_the_c_api_move_if_their_list_says_so() {
+    let mut all = Cluster::builder().stopped(3);
     for round in 1..=2 {
-        let addresses = [(); 3].map(|()| address());
-        let starts = [0, 1, 2].map(|number| {
-            let server = Server::new(directories[number].path());
-            server.set_address(&addresses[number]);
-            server.set_cluster(addresses.to_vec());
-            tokio::task::spawn_blocking(move || {
-                // On a busy machine, the others may need longer than the time limit of a start.
-                let begin = Instant::now();
-                while let Err(error) = server.start() {
-                    assert!(begin.elapsed() < PATIENCE, "{error}");
-                }
-                server
-            })
+        all.iter_mut().for_each(|one| one.address = free_address());
+        let servers: Vec<_> = all.iter().map(TestNode::c_server).collect();
+        std::thread::scope(|scope| {
+            for server in &servers {
+                server.set_cluster(all.addresses());
+                server.set_join_timeout(MAX_WAIT);
+                scope.spawn(|| server.start().unwrap());
+            }
         });
-        let mut servers = Vec::new();
-        for start in starts {
-            servers.push(start.await.unwrap());
-        }
-        let database = Client::builder(&addresses).build().database("app");
+        let db = dqlite::blocking::Database::new(all.client().build().database("app")).unwrap();
         let insert = format!("CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY); REPLACE INTO t VALUES ({round})");
-        database.execute_batch(&insert).await.unwrap();
-        assert_eq!(database.query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap(), [round]);
-        for (directory, own) in directories.iter().zip(&addresses) {
-            assert!(file(directory, "server-info").contains(own));
-            until("the list", async || {
-                addresses.iter().all(|one| file(directory, "node-store").contains(one))
-            })
-            .await;
+        db.execute_batch(&insert).unwrap();
+        assert_eq!(db.query_as::<i64>("SELECT count(*) FROM t", params![]).unwrap(), [round]);
+        for one in all.iter() {
+            assert!(one.file("server-info").contains(&one.address.to_string()));
+            wait_for_list(one, "node-store", &all);
         }
-        tokio::task::spawn_blocking(move || drop(servers)).await.unwrap();
     }
 }

@@ -1,54 +1,42 @@
 //! Outcome of commits whose answer is lost, through the client of this crate and on the wire.
 
-use crate::cluster::{Cluster, VOTER};
+use crate::clock::{expire, has_run};
 use crate::saboteur::{Fault, Saboteur, executes, nth};
-use crate::support::{self, Cell, PATIENCE, TestNode, text};
+use crate::support::*;
 use dqlite::internals::wire::options::Options;
 use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket, Tracking};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::{ExecResult, Response};
-use dqlite::{Cause, Client, Database, Error, blocking, params};
+use dqlite::internals::wire::response::ExecResult;
+use dqlite::{Cause, Database, Error, blocking, params};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
 
+/// Time limit of calls whose clock the test controls.
+const LIMIT: Duration = Duration::from_secs(1);
 const INSERT: &str = "INSERT INTO t VALUES (?1), (?1)";
 const ENDLESS_INSERT: &str =
     "INSERT INTO t WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n";
 
 /// Cluster with the table `t`, and a proxy in front of it.
-struct Stage {
+struct Proxied {
     cluster: Arc<Mutex<Cluster>>,
     saboteur: Saboteur,
 }
 
-impl Stage {
-    fn new(voters: u64) -> Stage {
-        Stage::of(Cluster::of(voters))
+impl Proxied {
+    fn new(cluster: Cluster) -> Proxied {
+        cluster.exec("CREATE TABLE IF NOT EXISTS t (n CHECK (n >= 0))");
+        Proxied { cluster: Arc::new(Mutex::new(cluster)), saboteur: Saboteur::default() }
     }
 
     /// Starts one node that takes snapshots often, and keeps so many entries before them.
-    fn with_log<const TRAILING: u32>() -> Stage {
-        Stage::of(Cluster::with_roles(&[VOTER], |_, node| {
-            node.set_snapshot_params(1, TRAILING, Default::default()).unwrap();
-            node.set_segment_size(64 << 10).unwrap();
-        }))
-    }
-
-    fn of(cluster: Cluster) -> Stage {
-        cluster.exec("CREATE TABLE IF NOT EXISTS t (n CHECK (n >= 0))");
-        Stage { cluster: Arc::new(Mutex::new(cluster)), saboteur: Saboteur::default() }
+    fn with_log<const TRAILING: u32>() -> Proxied {
+        let builder = Cluster::quick().with(|raw| raw.set_snapshot_params(1, TRAILING, Default::default()));
+        Proxied::new(builder.with(|raw| raw.set_segment_size(64 << 10)).start(&[VOTER]))
     }
 
     /// Returns the database of a new client.
     fn database(&self) -> Database {
-        let addresses: Vec<String> =
-            self.cluster.lock().unwrap().members.iter().map(|member| member.address.to_string()).collect();
-        Client::builder(addresses)
-            .dialer(self.saboteur.dialer())
-            .timeout(PATIENCE)
-            .build()
-            .database("test.db")
+        self.cluster.lock().unwrap().client().dialer(self.saboteur.dialer()).build().database("test.db")
     }
 
     fn blocking(&self) -> blocking::Database {
@@ -76,41 +64,34 @@ impl Stage {
     }
 }
 
-fn transfer(cluster: &mut Cluster) {
-    let old = cluster.leader_index();
-    while cluster.leader_index() == old {
-        let _ = cluster.members[old].node.as_ref().unwrap().connect().call(Request::Transfer { id: 0 });
+/// Moves the leadership of a cluster that has no elections, by one transfer for each of these positions.
+fn transfer(cluster: &Cluster, path: &[usize]) {
+    for hop in path.windows(2) {
+        cluster.transfer(hop[0], hop[1]);
+        wait_until("the new leader serves", || cluster[hop[1]].connect().open("test.db"));
     }
-}
-
-fn stop_leader(cluster: &mut Cluster) {
-    let leader = cluster.leader_index();
-    cluster.members[leader].stop();
 }
 
 /// Restarts the only node after it has stored so many snapshots with later entries.
 fn restart_after(cluster: &mut Cluster, snapshots: usize) {
-    let mut client = cluster.members[0].node.as_ref().unwrap().open("other");
-    let begin = Instant::now();
+    let mut client = cluster[0].open("other");
     client.exec("CREATE TABLE IF NOT EXISTS filler (n)").unwrap();
     for _ in 0..snapshots {
         let newest = client.integer("SELECT applied_index FROM dqlite_status");
-        while client.integer("SELECT snapshot_index FROM dqlite_status") <= newest {
-            assert!(begin.elapsed() < PATIENCE, "no snapshot");
-            client.exec("DELETE FROM filler; INSERT INTO filler VALUES (zeroblob(1000000))").unwrap();
-        }
+        client.write_until_snapshot(
+            "DELETE FROM filler; INSERT INTO filler VALUES (zeroblob(1000000))",
+            newest,
+        );
     }
-    cluster.members[0].stop();
-    cluster.members[0].start();
+    cluster[0].restart();
 }
 
-/// Repeats a transaction as a program must: only if it is known not to be committed.
-fn repeated<T>(mut transaction: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
-    loop {
-        match transaction() {
-            Err(Error::NotCommitted(_)) => {}
-            result => return result,
-        }
+/// Retries a transaction as a program must: only if it is known not to be committed. The proxy breaks one
+/// request, so the second attempt must succeed.
+fn retried<T>(mut transaction: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+    match transaction() {
+        Err(Error::NotCommitted(_)) => transaction(),
+        result => result,
     }
 }
 
@@ -124,7 +105,7 @@ fn counted(done: dqlite::Executed) -> i64 {
 
 fn in_transaction(db: Database, value: i64, begin: &str, end: &str) -> Result<i64, Error> {
     let mut connection = blocking::Database::new(db).unwrap().connection();
-    repeated(|| {
+    retried(|| {
         if connection.is_in_transaction() {
             connection.execute("ROLLBACK", params![])?;
         }
@@ -157,7 +138,7 @@ const PATHS: [(&str, Path); 10] = [
     }),
     ("transaction", |db, value| {
         let db = blocking::Database::new(db).unwrap();
-        repeated(|| {
+        retried(|| {
             let mut transaction = db.begin()?;
             let done = transaction.execute(INSERT, params![value])?;
             transaction.commit().map(|()| counted(done))
@@ -184,7 +165,7 @@ const PATHS: [(&str, Path); 10] = [
 
 #[test]
 fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connection_breaks() {
-    let stage = Stage::new(1);
+    let proxied = Proxied::new(Cluster::of(1));
     let mut value = 0;
     let is_sql = |request: &Request| executes(request) || matches!(request, Request::Prepare { .. });
     for (name, path) in PATHS {
@@ -192,10 +173,11 @@ fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connecti
             for step in 1.. {
                 value += 1;
                 let what = format!("{name}, {fault:?} at request {step}");
-                stage.saboteur.trap(nth(step, is_sql), fault, || {});
-                let row_id = path(stage.database(), value).unwrap_or_else(|error| panic!("{what}: {error}"));
-                let has_broken = stage.saboteur.disarm();
-                stage.assert_once(value, row_id, &what);
+                proxied.saboteur.trap(nth(step, is_sql), fault, || {});
+                let row_id =
+                    path(proxied.database(), value).unwrap_or_else(|error| panic!("{what}: {error}"));
+                let has_broken = proxied.saboteur.disarm();
+                proxied.assert_once(value, row_id, &what);
                 if !has_broken {
                     break;
                 }
@@ -205,107 +187,105 @@ fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connecti
 }
 
 #[test]
-fn the_question_is_repeated_if_it_is_lost_too() {
-    let stage = Stage::new(1);
+fn the_question_is_retried_if_it_is_lost_too() {
+    let proxied = Proxied::new(Cluster::of(1));
     for (value, fault) in [(1, Fault::Delay), (2, Fault::LoseAnswer)] {
-        stage.saboteur.trap(executes, fault, || {});
+        proxied.saboteur.trap(executes, fault, || {});
         for fault in [Fault::Delay, Fault::Cut, Fault::LoseAnswer] {
-            stage.saboteur.trap(|request| matches!(request, Request::Outcome(_)), fault, || {});
+            proxied.saboteur.trap(|request| matches!(request, Request::Outcome(_)), fault, || {});
         }
-        let done = stage.blocking().execute(INSERT, params![value]).unwrap();
-        assert!(stage.saboteur.disarm());
-        stage.assert_once(value, counted(done), "");
+        let done = proxied.blocking().execute(INSERT, params![value]).unwrap();
+        assert!(proxied.saboteur.disarm());
+        proxied.assert_once(value, counted(done), "");
     }
 }
 
 #[test]
 fn the_next_leader_knows_the_outcome_and_the_result() {
-    let stage = Stage::new(3);
-    let there_and_back = |cluster: &mut Cluster| {
-        let old = cluster.leader_index();
-        transfer(cluster);
-        let id = cluster.members[old].id;
-        while cluster.leader_index() != old {
-            cluster.on_leader(|leader| Ok(leader.call(Request::Transfer { id }).is_ok()));
-        }
+    let check = |proxied: &Proxied, value| {
+        let done = proxied.blocking().execute(INSERT, params![value]).unwrap();
+        assert!(proxied.saboteur.disarm());
+        proxied.assert_once(value, counted(done), &format!("event {value}"));
     };
-    type Event = fn(&mut Cluster);
-    let events: [(Fault, Event); 5] = [
-        (Fault::LoseAnswer, transfer),
-        (Fault::Delay, transfer),
-        (Fault::Delay, there_and_back),
-        (Fault::Silence, transfer),
-        (Fault::LoseAnswer, stop_leader),
+    // The election timeout is longer than the test.
+    let proxied = Proxied::new(Cluster::with_latency(3, 2000));
+    let events: [(Fault, &[usize]); 4] = [
+        (Fault::LoseAnswer, &[0, 1]),
+        (Fault::Delay, &[1, 2]),
+        (Fault::Delay, &[2, 0, 2]),
+        (Fault::Silence, &[2, 1]),
     ];
-    for (value, (fault, event)) in (1..).zip(events) {
-        stage.during_next(fault, event);
-        let done = stage.blocking().execute(INSERT, params![value]).unwrap();
-        assert!(stage.saboteur.disarm());
-        stage.assert_once(value, counted(done), &format!("event {value}"));
+    for (value, (fault, path)) in (1..).zip(events) {
+        proxied.during_next(fault, |cluster| transfer(cluster, path));
+        check(&proxied, value);
     }
+    let proxied = Proxied::new(Cluster::of(3));
+    proxied.during_next(Fault::LoseAnswer, |cluster| _ = cluster.stop_leader());
+    check(&proxied, 5);
 }
 
 #[test]
 fn after_a_restart_from_a_newer_snapshot_the_outcome_is_known_as_far_as_the_log_reaches_back() {
-    let stage = Stage::with_log::<8192>();
+    let proxied = Proxied::with_log::<8192>();
     for (value, fault) in [(1, Fault::LoseAnswer), (2, Fault::Delay)] {
-        stage.during_next(fault, |cluster| restart_after(cluster, 1));
-        let done = stage.blocking().execute(INSERT, params![value]).unwrap();
-        stage.assert_once(value, counted(done), "");
+        proxied.during_next(fault, |cluster| restart_after(cluster, 1));
+        let done = proxied.blocking().execute(INSERT, params![value]).unwrap();
+        proxied.assert_once(value, counted(done), "");
     }
-    let stage = Stage::with_log::<4>();
-    stage.during_next(Fault::LoseAnswer, |cluster| restart_after(cluster, 3));
-    let error = stage.blocking().execute(INSERT, params![3]).unwrap_err();
+    let proxied = Proxied::with_log::<4>();
+    proxied.during_next(Fault::LoseAnswer, |cluster| restart_after(cluster, 3));
+    let error = proxied.blocking().execute(INSERT, params![3]).unwrap_err();
     assert!(matches!(error, Error::Unknown(_)) && error.to_string().contains("too short"), "{error}");
-    assert_eq!(stage.integer("SELECT count(*) FROM t WHERE n = 3"), 2);
+    assert_eq!(proxied.integer("SELECT count(*) FROM t WHERE n = 3"), 2);
 }
 
 #[test]
-fn with_a_leader_that_does_not_know_the_question_the_outcome_is_unknown_and_nothing_is_repeated() {
-    let stage = Stage::new(1);
-    stage.saboteur.hides_outcomes.store(true, Ordering::SeqCst);
-    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
-    let error = stage.blocking().execute(INSERT, params![1]).unwrap_err();
+fn with_a_leader_that_does_not_know_the_question_the_outcome_is_unknown_and_nothing_is_retried() {
+    let proxied = Proxied::new(Cluster::of(1));
+    proxied.saboteur.hides_outcomes.store(true, Ordering::SeqCst);
+    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    let error = proxied.blocking().execute(INSERT, params![1]).unwrap_err();
     assert!(matches!(error, Error::Unknown(_)) && error.to_string().contains("C dqlite"), "{error}");
-    assert_eq!(stage.integer("SELECT count(*) FROM t"), 2);
+    assert_eq!(proxied.integer("SELECT count(*) FROM t"), 2);
 }
 
-#[test]
-fn without_an_answer_the_outcome_is_unknown_at_the_time_limit() {
-    let stage = Stage::new(1);
-    stage.saboteur.drops_questions.store(true, Ordering::SeqCst);
-    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
-    let db = blocking::Database::new(stage.database().with_timeout(Duration::from_secs(1))).unwrap();
-    // On a busy machine, the time may be over before the statement is sent.
-    let error = repeated(|| db.execute(INSERT, params![1])).unwrap_err();
+#[tokio::test]
+async fn without_an_answer_the_outcome_is_unknown_at_the_time_limit() {
+    let proxied = Proxied::new(Cluster::of(1));
+    proxied.saboteur.drops_questions.store(true, Ordering::SeqCst);
+    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    let db = proxied.database().with_timeout(LIMIT);
+    let saboteur = proxied.saboteur.clone();
+    let has_asked = move || saboteur.has_dropped_question.load(Ordering::SeqCst);
+    let error = expire(LIMIT, db.execute(INSERT, params![1]), has_asked).await.unwrap_err();
     assert!(matches!(error, Error::Unknown(_)), "{error}");
 }
 
 #[test]
-fn a_statement_that_has_failed_and_kept_some_rows_is_neither_a_success_nor_repeated() {
-    let stage = Stage::new(1);
-    let mut connection = stage.blocking().connection();
-    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
+fn a_statement_that_has_failed_and_kept_some_rows_is_neither_a_success_nor_retried() {
+    let proxied = Proxied::new(Cluster::of(1));
+    let mut connection = proxied.blocking().connection();
+    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
     let error = connection.execute("INSERT OR FAIL INTO t VALUES (1), (-1), (1)", params![]).unwrap_err();
     assert!(matches!(&error, Error::Sql(error) if error.code == 275), "{error}");
     assert_eq!((connection.last_insert_id(), connection.changes()), (1, 1));
-    assert_eq!(stage.integer("SELECT count(*) FROM t"), 1);
+    assert_eq!(proxied.integer("SELECT count(*) FROM t"), 1);
 }
 
 #[test]
 fn temporary_tables_are_reported_as_lost_after_a_commit_without_an_answer() {
-    let stage = Stage::new(1);
-    let mut connection = stage.blocking().connection();
+    let proxied = Proxied::new(Cluster::of(1));
+    let mut connection = proxied.blocking().connection();
     connection.execute_batch("BEGIN; CREATE TEMP TABLE t (n); INSERT INTO main.t VALUES (1)").unwrap();
-    stage.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
     connection.execute("COMMIT", params![]).unwrap();
     let error = connection.execute("DELETE FROM t", params![]).unwrap_err();
     assert!(error.to_string().contains("temporary"), "{error}");
-    assert_eq!(stage.integer("SELECT count(*) FROM t"), 1);
+    assert_eq!(proxied.integer("SELECT count(*) FROM t"), 1);
 }
 
 /// Opens a connection whose requests have ids.
-fn tracked(node: &TestNode) -> (support::Client, Tracking) {
+fn tracked(node: &TestNode) -> (RawClient, Tracking) {
     let mut client = node.open("app");
     let options = Options { tracks_commits: true, ..Options::default() };
     let Response::Tracking(tracking) = client.call(Request::Options { options, last_insert_id: 0 }).unwrap()
@@ -316,8 +296,8 @@ fn tracked(node: &TestNode) -> (support::Client, Tracking) {
     (client, tracking)
 }
 
-/// Sends a request, and returns the response behind TRACKING.
-fn call(client: &mut support::Client, request: Request) -> Result<Response, support::Failure> {
+/// Sends a request, and returns the response after TRACKING.
+fn call(client: &mut RawClient, request: Request) -> Result<Response, Failure> {
     match client.call(request)? {
         Response::Tracking(_) => client.receive(),
         response => Ok(response),
@@ -333,13 +313,12 @@ fn ask(node: &TestNode, ticket: Ticket) -> Outcome {
 
 #[test]
 fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let (mut client, tracking) = tracked(&node);
     let texts =
         ["CREATE TABLE t (n)", "nonsense", "INSERT INTO t VALUES (1), (2)", "DELETE FROM t; SELECT x"];
     for sql in texts {
-        let _ = call(&mut client, Request::ExecSql(text(sql, &[])));
+        let _ = call(&mut client, exec_sql(sql));
         let guess = Ticket { first_id: tracking.first_id + 1, id: 1, ..tracking.ticket(0) };
         assert_eq!(ask(&node, guess), Outcome::NotCommitted);
     }
@@ -352,7 +331,7 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
     let no = Outcome::NotCommitted;
     let outcomes = [1, 2, 3, 4, 5].map(|number| ask(&node, tracking.ticket(number)));
     assert_eq!(outcomes, [committed(0, 0, done), no, committed(2, 2, done), committed(2, 2, part), no]);
-    assert_eq!(client.call(Request::Leader).unwrap_err(), support::disconnected());
+    assert_eq!(client.call(Request::Leader).unwrap_err(), disconnected());
     // An index that the cluster has not reached belongs to another history.
     assert_eq!(ask(&node, Ticket { index: u64::MAX, ..tracking.ticket(5) }), Outcome::Forgotten);
     assert_ne!(tracked(&node).1.first_id, tracking.first_id);
@@ -361,8 +340,7 @@ fn each_request_has_its_own_outcome_and_only_the_first_id_ends_a_connection() {
 
 #[test]
 fn a_client_that_does_not_ask_for_ids_gets_no_further_frames() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("app");
     let options = Options { limits_waits: true, ..Options::default() };
     assert!(matches!(client.call(Request::Options { options, last_insert_id: 0 }), Ok(Response::Options(_))));
@@ -370,38 +348,29 @@ fn a_client_that_does_not_ask_for_ids_gets_no_further_frames() {
     assert!(matches!(client.call(Request::Leader), Ok(Response::Server { .. })));
 }
 
-#[test]
-fn a_statement_whose_time_is_over_is_stopped_and_not_committed() {
-    let stage = Stage::new(1);
-    let db = blocking::Database::new(stage.database().with_timeout(Duration::from_millis(300))).unwrap();
-    let begin = Instant::now();
-    // On a busy machine, the question may take longer than it is allowed to.
-    while !matches!(db.execute(ENDLESS_INSERT, params![]), Err(Error::NotCommitted(Cause::Timeout))) {
-        assert!(begin.elapsed() < PATIENCE);
-    }
-    assert_eq!(stage.blocking().execute(INSERT, params![1]).map(counted).unwrap(), 2);
+#[tokio::test]
+async fn a_statement_whose_time_is_over_is_stopped_and_not_committed() {
+    let node = lone_node();
+    let db = node.database("app");
+    db.execute("CREATE TABLE t (n)", params![]).await.unwrap();
+    let hasty = db.with_timeout(LIMIT);
+    let call = hasty.execute(ENDLESS_INSERT, params![]);
+    let error = expire(LIMIT, call, has_run(&node, "INSERT", Duration::from_millis(20))).await.unwrap_err();
+    assert!(matches!(error, Error::NotCommitted(Cause::Timeout)), "{error}");
+    assert_eq!(db.execute(INSERT, params![1]).await.map(counted).unwrap(), 2);
 }
 
 #[test]
 fn the_question_ends_a_statement_that_runs_or_waits_for_the_lane() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_busy_timeout(u32::MAX >> 1).unwrap());
+    let node = lone_node_with(|raw| raw.set_busy_timeout(u32::MAX >> 1));
     let mut observer = node.open("app");
     observer.exec("CREATE TABLE t (n)").unwrap();
     let clients = [ENDLESS_INSERT, "INSERT INTO t VALUES (1)"].map(|sql| {
         let (mut client, tracking) = tracked(&node);
-        client.send(Request::ExecSql(text(sql, &[]))).unwrap();
-        let begin = Instant::now();
-        let running = "SELECT count(*) FROM dqlite_statements WHERE ";
-        let state = if sql == ENDLESS_INSERT {
-            "sql LIKE 'INSERT%' AND running_ms > 50"
-        } else {
-            "waits_for = 'lane'"
-        };
-        while observer.integer(&format!("{running}{state}")) == 0 {
-            assert!(begin.elapsed() < PATIENCE);
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        client.send(exec_sql(sql)).unwrap();
+        let is_endless = sql == ENDLESS_INSERT;
+        let state = if is_endless { "sql LIKE 'INSERT%' AND running_ms > 50" } else { "waits_for = 'lane'" };
+        observer.wait_for(&format!("SELECT count(*) FROM dqlite_statements WHERE {state}"), 1);
         (client, tracking)
     });
     for (_, tracking) in clients.iter().rev() {

@@ -3,10 +3,7 @@
 
 use std::fmt::Write;
 
-#[path = "../sim/random.rs"]
-mod random;
-
-use random::Random;
+use crate::support::Random;
 
 /// All tables and views have the columns `id`, `a`, `b` and `c`, so any expression fits any of them.
 const SCHEMA: [&str; 7] = [

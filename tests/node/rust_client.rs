@@ -1,9 +1,8 @@
 //! The client of this crate with real nodes.
 
-use crate::support::{TestNode, free_address};
-use dqlite::{Client, Database, DumpPiece, Error, Role, Server, Value, YamlStore, params};
+use crate::support::*;
+use dqlite::{Client, DumpPiece, Error, Role, Server, Value, YamlStore, params};
 use serde::Deserialize;
-use std::path::Path;
 
 #[derive(Debug, PartialEq, Deserialize)]
 struct Visit {
@@ -12,39 +11,27 @@ struct Visit {
     photo: Option<Vec<u8>>,
 }
 
-/// Starts a node, and runs the test with a database of it. A node must not start within a runtime.
-fn with_database<F: Future<Output = ()>>(test: impl FnOnce(Database) -> F) {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(test(Client::new([node.address.to_string()]).database("app")));
-}
-
-#[test]
-fn every_kind_of_statement_and_row_works_with_a_real_node() {
-    with_database(work_with_visits);
-}
-
-#[test]
-fn a_write_whose_time_ends_behind_an_open_transaction_says_so_and_is_not_committed() {
-    for busy_timeout_ms in [0, 1000, 60_000] {
-        let directory = tempfile::tempdir().unwrap();
-        let node = TestNode::start(directory.path());
-        node.node.set_busy_timeout(busy_timeout_ms).unwrap();
+#[tokio::test]
+async fn a_write_whose_time_ends_waiting_for_an_open_transaction_says_so_and_is_not_committed() {
+    let check = async |busy_timeout_ms| {
+        let node = lone_node();
+        node.raw().set_busy_timeout(busy_timeout_ms).unwrap();
         let mut holder = node.open("app");
         holder.exec("CREATE TABLE t (n); BEGIN IMMEDIATE").unwrap();
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        let db = Client::new([node.address.to_string()]).database("app");
-        let impatient = db.with_timeout(std::time::Duration::from_secs(3));
-        let error = runtime.block_on(impatient.execute("INSERT INTO t VALUES (1)", params![])).unwrap_err();
+        let db = node.database("app").with_timeout(Duration::from_secs(3));
+        let error = db.execute("INSERT INTO t VALUES (1)", params![]).await.unwrap_err();
         assert!(matches!(error, Error::NotCommitted(_)), "{busy_timeout_ms} ms: {error}");
         assert!(error.to_string().contains("open transaction of another client"), "{error}");
         holder.exec("COMMIT").unwrap();
         assert_eq!(holder.integer("SELECT count(*) FROM t"), 0);
-    }
+    };
+    tokio::join!(check(0), check(1000), check(60_000));
 }
 
-async fn work_with_visits(db: Database) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_kind_of_statement_and_row_works_with_a_real_node() {
+    let node = lone_node();
+    let db = node.database("app");
     db.execute_batch("CREATE TABLE visits (at TEXT, who TEXT, photo BLOB); CREATE INDEX i ON visits (at)")
         .await
         .unwrap();
@@ -80,18 +67,16 @@ async fn work_with_visits(db: Database) {
     assert_eq!(values, [Value::Null, Value::Float(1.5), Value::Text("x".into()), blob, Value::Integer(7)]);
 }
 
-#[test]
-fn a_dropped_transaction_leaves_no_lock_and_a_dropped_stream_no_statement() {
-    with_database(drop_transactions_and_streams);
-}
-
-async fn drop_transactions_and_streams(db: Database) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dropped_transaction_leaves_no_lock_and_a_dropped_stream_no_statement() {
+    let node = lone_node();
+    let db = node.database("app");
     db.execute("CREATE TABLE t (a)", params![]).await.unwrap();
-    const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT i FROM n";
+
     for round in 0..20 {
         let mut tx = db.begin().await.unwrap();
         tx.execute("INSERT INTO t VALUES (1)", params![]).await.unwrap();
-        let mut rows = tx.stream(ENDLESS, params![]).await.unwrap();
+        let mut rows = tx.stream(ENDLESS_ROWS, params![]).await.unwrap();
         for expected in 1..1000 {
             assert_eq!(rows.next().await.unwrap().unwrap().get::<i64>(0).unwrap(), expected);
         }
@@ -100,7 +85,7 @@ async fn drop_transactions_and_streams(db: Database) {
             tx.execute("INSERT INTO t VALUES (2)", params![]).await.unwrap();
             tx.commit().await.unwrap();
         }
-        let mut rows = db.stream(ENDLESS, params![]).await.unwrap();
+        let mut rows = db.stream(ENDLESS_ROWS, params![]).await.unwrap();
         rows.next().await.unwrap().unwrap();
         if round % 3 == 0 {
             rows.stop().await;
@@ -109,12 +94,10 @@ async fn drop_transactions_and_streams(db: Database) {
     assert_eq!(db.query_as::<i64>("SELECT count(*) FROM t", params![]).await.unwrap(), [20]);
 }
 
-#[test]
-fn a_dump_is_received_in_pieces_and_leaves_its_connection_for_others() {
-    with_database(dump);
-}
-
-async fn dump(db: Database) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dump_is_received_in_pieces_and_leaves_its_connection_for_others() {
+    let node = lone_node();
+    let db = node.database("app");
     assert!(matches!(db.dump().await, Err(Error::Sql(_))), "the database does not exist");
     db.execute("CREATE TABLE t (a)", params![]).await.unwrap();
     db.execute("INSERT INTO t VALUES (zeroblob(5000000))", params![]).await.unwrap();
@@ -138,21 +121,13 @@ async fn dump(db: Database) {
     assert_eq!(size, 5_000_000, "the copy is older than the deletion");
 }
 
-#[test]
-fn a_cluster_is_formed_administered_and_found_again_through_the_client() {
-    let directory = tempfile::tempdir().unwrap();
-    let start = |id: u64| {
-        let data = directory.path().join(id.to_string());
-        std::fs::create_dir(&data).unwrap();
-        TestNode::start_member(id, free_address(), &data, |_| {})
-    };
-    let nodes: Vec<TestNode> = (1..=3).map(start).collect();
-    let addresses: Vec<String> = nodes.iter().map(|node| node.address.to_string()).collect();
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(administer(&addresses, &directory.path().join("cluster.yaml")));
-}
-
-async fn administer(addresses: &[String], list: &Path) {
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_is_formed_administered_and_found_again_through_the_client() {
+    let mut cluster = Cluster::builder().stopped(3);
+    cluster.iter_mut().for_each(TestNode::start);
+    let addresses = cluster.addresses();
+    let directory = TempDir::new().unwrap();
+    let list = &directory.path().join("cluster.yaml");
     let client = Client::builder(&addresses[..1]).store(YamlStore::new(list)).build();
     for id in [2, 3] {
         client.add(id, &addresses[id as usize - 1]).await.unwrap();
@@ -189,8 +164,8 @@ async fn example(addresses: [String; 1]) {
     }
 }
 
-#[test]
-fn the_example_of_the_manual_runs() {
+#[tokio::test]
+async fn the_example_of_the_manual_runs() {
     let page = include_str!("../../docs/embedding.md");
     let source = include_str!("rust_client.rs");
     let lines = page.lines().skip_while(|line| !line.starts_with("let client = Client::new"));
@@ -201,15 +176,10 @@ fn the_example_of_the_manual_runs() {
         "docs/embedding.md has another example"
     );
 
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(async {
-        let db = Client::new([node.address.to_string()]).database("mydb");
-        db.execute_batch("CREATE TABLE account (id, balance); INSERT INTO account VALUES (1, 7)")
-            .await
-            .unwrap();
-        example([node.address.to_string()]).await;
-        assert_eq!(db.query_as::<i64>("SELECT balance FROM account", params![]).await.unwrap(), [2]);
-    });
+    let node = lone_node();
+
+    let db = node.database("mydb");
+    db.execute_batch("CREATE TABLE account (id, balance); INSERT INTO account VALUES (1, 7)").await.unwrap();
+    example([node.address.to_string()]).await;
+    assert_eq!(db.query_as::<i64>("SELECT balance FROM account", params![]).await.unwrap(), [2]);
 }

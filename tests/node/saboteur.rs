@@ -1,8 +1,8 @@
 //! Proxy between a client of this crate and its nodes, which breaks connections at chosen requests.
 
+use crate::support::*;
 use dqlite::Dialer;
-use dqlite::internals::wire::frame::{HEADER_SIZE, Header};
-use dqlite::internals::wire::request::Request;
+use dqlite::internals::wire::frame::HEADER_SIZE;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -47,6 +47,8 @@ pub struct Saboteur {
     pub hides_outcomes: Arc<AtomicBool>,
     /// Whether OUTCOME never reaches a node, as if there were no leader.
     pub drops_questions: Arc<AtomicBool>,
+    /// Whether that has happened.
+    pub has_dropped_question: Arc<AtomicBool>,
 }
 
 /// Whether a request executes SQL.
@@ -122,13 +124,14 @@ impl Saboteur {
                 frame[HEADER_SIZE] ^= 0x55;
             }
             if matches!(request, Request::Outcome(_)) && self.drops_questions.load(Ordering::SeqCst) {
+                self.has_dropped_question.store(true, Ordering::SeqCst);
                 continue;
             }
             if executes(&request) {
                 self.deliver_late();
             }
             let mut state = self.state.lock().unwrap();
-            // PATIENCE has no answer that could be lost.
+            // The request `Patience` has no answer that could be lost.
             let is_answered = !matches!(request, Request::Patience { .. });
             let Some(trap) = state.traps.pop_front_if(|trap| is_answered && (trap.is_for)(&request)) else {
                 drop(state);
@@ -149,14 +152,9 @@ impl Saboteur {
     }
 }
 
-fn read_request(mut client: &UnixStream) -> io::Result<(Request, Vec<u8>)> {
-    let mut head = [0; HEADER_SIZE];
-    client.read_exact(&mut head)?;
-    let header = Header::decode(head);
-    let mut body = vec![0; header.body_size() as usize];
-    client.read_exact(&mut body)?;
-    let frame = [&head[..], &body].concat();
-    Ok((Request::decode(header, body.into()).unwrap(), frame))
+fn read_request(client: &UnixStream) -> io::Result<(Request, Vec<u8>)> {
+    let (header, frame) = read_frame(client)?;
+    Ok((Request::decode(header, frame[HEADER_SIZE..].to_vec().into()).unwrap(), frame))
 }
 
 /// Passes answers on, until the one for which a trap was sprung.

@@ -1,18 +1,12 @@
 //! Large schemas, and schemas that clients write themselves with `writable_schema`.
 
-use crate::support::{Client, TestNode};
-
-fn node() -> (tempfile::TempDir, TestNode) {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
-    (directory, node)
-}
+use crate::support::*;
 
 fn joined(count: usize, separator: &str, item: impl Fn(usize) -> String) -> String {
     (1..=count).map(item).collect::<Vec<_>>().join(separator)
 }
 
-fn assert_too_deep(client: &mut Client, sql: &str) {
+fn assert_too_deep(client: &mut RawClient, sql: &str) {
     let failure = client.exec(sql).unwrap_err();
     assert!(failure.code == 1 && failure.message.contains("nested too deeply"), "{failure:?}");
 }
@@ -24,7 +18,7 @@ fn sum() -> String {
 
 #[test]
 fn wide_statements_and_schemas_have_no_limit() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let columns = joined(60, ", ", |n| format!("coalesce(a, {n}) AS column_{n}"));
     let views = joined(300, ";", |n| format!("CREATE VIEW report{n} AS SELECT {columns} FROM t"));
@@ -46,7 +40,7 @@ fn wide_statements_and_schemas_have_no_limit() {
 
 #[test]
 fn the_statement_that_makes_a_chain_too_deep_is_undone_and_the_longest_chain_can_be_used() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let sum = sum();
     client.exec("CREATE TABLE v0(x); CREATE TABLE t(c0); BEGIN; INSERT INTO v0 VALUES (0)").unwrap();
@@ -68,7 +62,7 @@ fn the_statement_that_makes_a_chain_too_deep_is_undone_and_the_longest_chain_can
 
 #[test]
 fn a_column_is_changed_as_the_manual_of_alter_table_describes_it() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let mut other = node.open("test.db");
     client.exec("CREATE TABLE t(a NOT NULL)").unwrap();
@@ -86,7 +80,7 @@ fn a_column_is_changed_as_the_manual_of_alter_table_describes_it() {
 
 #[test]
 fn a_full_text_table_is_loaded_as_in_a_dump_of_sqlite3() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut source = node.open("source.db");
     source.exec("CREATE VIRTUAL TABLE f USING fts5(a); INSERT INTO f VALUES ('one two'), ('three')").unwrap();
     let mut dump =
@@ -114,7 +108,7 @@ fn a_full_text_table_is_loaded_as_in_a_dump_of_sqlite3() {
 
 #[test]
 fn deep_definitions_cannot_be_written_into_the_schema_table() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let sum = sum();
     client.exec("CREATE TABLE t(x); CREATE TABLE v0(x); PRAGMA writable_schema = ON").unwrap();
@@ -157,7 +151,7 @@ fn deep_definitions_cannot_be_written_into_the_schema_table() {
 
 #[test]
 fn views_whose_rows_were_deleted_do_not_continue_a_chain_in_the_cache_of_a_connection() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let sum = sum();
     client.exec("BEGIN; CREATE TABLE v0(x); PRAGMA writable_schema = ON").unwrap();
@@ -171,7 +165,7 @@ fn views_whose_rows_were_deleted_do_not_continue_a_chain_in_the_cache_of_a_conne
 
 #[test]
 fn a_malformed_schema_can_be_repaired_on_a_new_connection() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let write = |sql: &str| format!("PRAGMA writable_schema = ON; UPDATE sqlite_master SET sql = '{sql}'");
     let script = format!("CREATE TABLE t(a); INSERT INTO t VALUES (7); {}", write("CREATE TABLE t(a"));
     node.open("test.db").exec(&script).unwrap();
@@ -184,7 +178,7 @@ fn a_malformed_schema_can_be_repaired_on_a_new_connection() {
 
 #[test]
 fn asking_for_the_journal_mode_wal_succeeds_and_waits_for_no_writer() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let mut writer = node.open("test.db");
     client.exec("PRAGMA journal_mode=WAL; CREATE TABLE t(a)").unwrap();

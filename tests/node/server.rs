@@ -1,32 +1,35 @@
 //! `dqlite_server`: servers that found, join, leave and find their cluster again by themselves.
 
-use crate::support::{Client, PATIENCE, TestNode, free_address};
+use crate::support::*;
 use dqlite::internals::member::server::{Error, Server};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::Response;
 use std::fs;
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
 
 const BOOTSTRAP_ID: u64 = 3_297_041_220_608_546_238;
 
+/// A `dqlite_server` with its address and directory.
 struct TestServer {
     server: Server,
-    address: SocketAddr,
-    directory: TempDir,
+    home: TestNode,
+}
+
+impl std::ops::Deref for TestServer {
+    type Target = TestNode;
+
+    fn deref(&self) -> &TestNode {
+        &self.home
+    }
 }
 
 impl TestServer {
     fn new() -> TestServer {
-        let address = free_address();
-        let directory = TempDir::new().unwrap();
-        let server = new_server(directory.path(), address);
-        TestServer { server, address, directory }
+        let home = TestNode::new(1);
+        let server = home.c_server();
+        server.set_refresh_period(Duration::from_millis(20));
+        TestServer { server, home }
     }
 
     /// Runs, as a cluster of its own.
@@ -45,14 +48,6 @@ impl TestServer {
         joiner
     }
 
-    fn path(&self, name: &str) -> std::path::PathBuf {
-        self.directory.path().join(name)
-    }
-
-    fn file(&self, name: &str) -> String {
-        fs::read_to_string(self.path(name)).unwrap()
-    }
-
     fn node_store(&self) -> String {
         self.file("node-store")
     }
@@ -63,13 +58,6 @@ impl TestServer {
     }
 }
 
-fn new_server(directory: &Path, address: SocketAddr) -> Server {
-    let server = Server::new(directory);
-    server.set_address(&address.to_string());
-    server.set_refresh_period(Duration::from_millis(20));
-    server
-}
-
 /// Three servers, of which the first is the only voter.
 fn three() -> [TestServer; 3] {
     let founder = TestServer::founder();
@@ -78,23 +66,13 @@ fn three() -> [TestServer; 3] {
     [founder, second, third]
 }
 
-fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let begin = Instant::now();
-    while !is_so() {
-        assert!(begin.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(5));
-    }
-}
-
 #[test]
 fn a_founder_is_the_only_voter_and_writes_down_who_it_is() {
     let founder = TestServer::founder();
     assert_eq!(founder.server.id(), BOOTSTRAP_ID);
     assert_eq!(founder.file("server-info"), format!("v1\n{}\n{BOOTSTRAP_ID}\n", founder.address));
     assert_eq!(founder.node_store(), format!("v1\n{}", founder.entry("voter")));
-    let mut client = Client::connect(founder.address).unwrap();
-    client.open("test.db").unwrap();
-    client.exec("CREATE TABLE t (n INTEGER)").unwrap();
+    founder.open("test.db").exec("CREATE TABLE t (n INTEGER)").unwrap();
 }
 
 #[test]
@@ -106,8 +84,8 @@ fn joiners_are_spares_and_all_hear_of_all() {
     // What became of the file does not matter.
     fs::remove_file(founder.path("node-store")).unwrap();
     fs::write(second.path("node-store"), "damaged").unwrap();
-    let stores = || fs::read_to_string(founder.path("node-store")).is_ok_and(|store| store == all);
-    wait_until("written again", || stores() && second.node_store() == all);
+
+    wait_until("written again", || founder.node_store() == all && second.node_store() == all);
 }
 
 #[test]
@@ -127,14 +105,10 @@ fn a_follower_comes_back_with_its_id_and_goes_on_refreshing() {
 #[test]
 fn a_leader_comes_back_and_serves_what_it_had() {
     let [founder, second, third] = three();
-    let mut client = Client::connect(founder.address).unwrap();
-    client.open("test.db").unwrap();
-    client.exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (7)").unwrap();
+    founder.open("test.db").exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (7)").unwrap();
     founder.server.stop().unwrap();
     founder.server.start().unwrap();
-    let mut client = Client::connect(founder.address).unwrap();
-    client.open("test.db").unwrap();
-    assert_eq!(client.integer("SELECT n FROM t"), 7);
+    assert_eq!(founder.open("test.db").integer("SELECT n FROM t"), 7);
     for server in [third, second, founder] {
         server.server.stop().unwrap();
     }
@@ -147,18 +121,15 @@ fn another_object_on_the_same_directory_is_the_same_server() {
     let elsewhere = free_address();
     second.server.stop().unwrap();
     // Neither asked to join again, nor at the address of its first start.
-    let again = new_server(second.directory.path(), elsewhere);
+    let again = second.c_server();
+    again.set_address(&elsewhere.to_string());
     again.start().unwrap();
     assert_eq!(again.id(), id);
-    assert!(Client::connect(elsewhere).is_err());
-    let mut client = Client::connect(founder.address).unwrap();
-    match client.call(Request::Cluster { format: 1 }).unwrap() {
-        Response::Servers(servers) => assert_eq!(servers.len(), 3),
-        other => panic!("{other:?}"),
-    }
+    assert!(RawClient::connect(elsewhere).is_err());
+    assert_eq!(founder.connect().servers().unwrap().len(), 3);
     // And the founder, asked to found again.
     founder.server.stop().unwrap();
-    let again = new_server(founder.directory.path(), founder.address);
+    let again = founder.c_server();
     again.set_auto_bootstrap(true);
     again.start().unwrap();
     assert_eq!(again.id(), BOOTSTRAP_ID);
@@ -179,9 +150,9 @@ fn servers_that_lost_their_list_find_each_other_by_what_they_were_told() {
 #[test]
 fn a_cluster_of_voters_starts_again_when_its_servers_start_at_the_same_time() {
     let servers = three();
-    let mut leader = Client::connect(servers[0].address).unwrap();
+    let mut leader = servers[0].connect();
     for server in &servers[1..] {
-        leader.call(Request::Assign { id: server.server.id(), role: Some(0) }).unwrap();
+        leader.assign(server.server.id(), VOTER).unwrap();
     }
     wait_until("voters", || servers.iter().all(|server| server.node_store().matches("voter").count() == 3));
     for server in &servers {
@@ -209,39 +180,32 @@ fn three_servers_with_role_management_become_three_voters() {
     wait_until("three voters", || servers[0].node_store().matches("voter").count() == 3);
     // The loss of any of them, the first one too, leaves a cluster that goes on.
     servers[0].server.stop().unwrap();
-    wait_until("another leader", || {
-        let mut client = Client::connect(servers[1].address).unwrap();
-        match client.call(Request::Leader).unwrap() {
-            Response::Server { id, .. } => id != 0 && id != BOOTSTRAP_ID,
-            other => panic!("{other:?}"),
-        }
-    });
+    wait_until("another leader", || ![0, BOOTSTRAP_ID].contains(&servers[1].leader_id()));
 }
 
 #[test]
 fn a_directory_with_the_data_of_another_node_is_refused() {
     let founder = TestServer::founder();
-    let server = TestServer::new();
-    let node = TestNode::start(server.directory.path());
-    node.node.stop().unwrap();
+    let mut server = TestServer::new();
+    let address = std::mem::replace(&mut server.home.address, free_address());
+    server.home.start();
+    server.home.stop();
+    let former = std::mem::replace(&mut server.home.address, address);
     server.server.set_auto_bootstrap(true);
     let text = refused(&server);
-    assert!(
-        text.contains("no server-info") && text.contains(&format!("1 at \"{}\"", node.address)),
-        "{text}"
-    );
+    assert!(text.contains("no server-info") && text.contains(&format!("1 at \"{}\"", former)), "{text}");
     server.server.set_auto_bootstrap(false);
     server.server.add_auto_join(vec![founder.address.to_string()]);
     refused(&server);
-    assert!(!server.path("server-info").exists());
+    assert!(!server.has("server-info"));
     // The node is as it was.
-    TestNode::start(server.directory.path());
+    server.home.start();
 }
 
 /// The text of a start that must fail, and that must leave nothing running.
 fn refused(server: &TestServer) -> String {
     let error = server.server.start().unwrap_err();
-    assert!(Client::connect(server.address).is_err(), "{error}");
+    assert!(RawClient::connect(server.address).is_err(), "{error}");
     assert!(matches!(server.server.stop(), Err(Error::NotRunning)));
     error.to_string()
 }
@@ -313,11 +277,10 @@ fn a_cluster_that_refuses_ends_the_start_at_once() {
     let second = TestServer::joiner(&[&founder]);
     second.server.stop().unwrap();
     // A server that lost its directory takes the same address with a new id.
-    let directory = TempDir::new().unwrap();
-    let server = new_server(directory.path(), second.address);
+    let empty = TestNode::new(1).at(second.address);
+    let server = empty.c_server();
     server.add_auto_join(vec![founder.address.to_string()]);
-    let text = server.start().unwrap_err().to_string();
-    assert!(text.contains("server address already in use"), "{text}");
+    assert_error(server.start(), "server address already in use");
 }
 
 #[test]
@@ -391,29 +354,26 @@ fn servers_listen_elsewhere_and_are_reached_through_the_function_of_the_host() {
 
 #[test]
 fn a_server_that_is_dropped_while_it_runs_stops() {
-    let TestServer { server, address, directory } = TestServer::founder();
+    let TestServer { server, home } = TestServer::founder();
     drop(server);
-    assert!(Client::connect(address).is_err());
-    let again = new_server(directory.path(), address);
-    again.start().unwrap();
+    assert!(RawClient::connect(home.address).is_err());
+    home.c_server().start().unwrap();
 }
 
 #[test]
 fn addresses_may_be_of_version_6() {
     let address: SocketAddr = std::net::TcpListener::bind("[::1]:0").unwrap().local_addr().unwrap();
-    let directory = TempDir::new().unwrap();
-    let server = new_server(directory.path(), address);
+    let home = TestNode::new(1).at(address);
+    let server = home.c_server();
     server.set_auto_bootstrap(true);
     server.start().unwrap();
 }
 
 #[tokio::test]
 async fn servers_with_host_names_encrypt_and_have_metrics() {
-    let directories = [(); 3].map(|()| TempDir::new().unwrap());
-    let [certificate, key] = ["cluster.crt", "cluster.key"].map(|name| directories[2].path().join(name));
-    fs::write(&certificate, include_str!("tls/cluster.crt")).unwrap();
-    fs::write(&key, include_str!("tls/cluster.key")).unwrap();
-    let [first, second] = [0, 1].map(|n| Server::new(directories[n].path()));
+    let homes = Cluster::builder().stopped(2);
+    let [certificate, key] = ["cluster.crt", "cluster.key"].map(tls_file);
+    let [first, second] = [0, 1].map(|n| homes[n].c_server());
     for server in [&first, &second] {
         server.set_address("localhost:0");
         server.set_tls(&certificate, &key);
@@ -422,11 +382,11 @@ async fn servers_with_host_names_encrypt_and_have_metrics() {
     first.set_metrics_address(&metrics.to_string());
     first.set_auto_bootstrap(true);
     first.start().unwrap();
-    let info = fs::read_to_string(directories[0].path().join("server-info")).unwrap();
+    let info = homes[0].file("server-info");
     let address = info.lines().nth(1).unwrap();
     second.add_auto_join(vec![address.to_owned()]);
     second.start().unwrap();
-    let dialer = dqlite::Dialer::tls(directories[2].path()).unwrap();
+    let dialer = dqlite::Dialer::tls_files(&certificate, &key).unwrap();
     let client = dqlite::Client::builder([address]).dialer(dialer).build();
     assert!(client.servers().await.unwrap().iter().all(|server| server.address.starts_with("localhost:")));
     // A voter must have caught up, so the leader has reached it by its name.

@@ -1,53 +1,36 @@
 //! Promises of a single node to its clients, over real sockets.
 
-use crate::support::{Client, Failure, PATIENCE, TestNode, disconnected, text};
+use crate::support::*;
 use bytes::Bytes;
-use dqlite::internals::wire::request::{Request, Statement};
-use dqlite::internals::wire::response::Response;
-use dqlite::internals::wire::tuple::{Params, Schema, Value};
+use dqlite::internals::wire::tuple::Value;
 use std::io::{Read, Write};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-fn node() -> (TempDir, TestNode) {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
-    (directory, node)
+/// Retries a statement for as long as the database is locked.
+fn exec_when_unlocked(client: &mut RawClient, sql: &str) {
+    wait_until(sql, || client.exec(sql).inspect_err(|refused| assert_eq!(refused.code, 5, "{refused:?}")));
 }
-
-fn failure(code: u64, message: &str) -> Failure {
-    Failure { code, message: message.into() }
-}
-
-/// A query that runs for many seconds unless something stops it.
-const ENDLESS: &str = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 2000000000) \
-                       SELECT count(*) FROM n";
 
 #[test]
 fn what_was_written_is_there_after_a_restart() {
-    let directory = TempDir::new().unwrap();
+    let mut node = TestNode::new(1);
     for run in 0..3 {
-        let node = TestNode::start(directory.path());
+        node.start();
         let mut client = node.open("test.db");
         client.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER)").unwrap();
         assert_eq!(client.integer("SELECT count(*) FROM t"), run * 10);
         for _ in 0..10 {
             client.exec("INSERT INTO t VALUES (1)").unwrap();
         }
-        node.node.stop().unwrap();
+        node.raw().stop().unwrap();
     }
 }
 
 #[test]
 fn snapshots_and_trailing_entries_bring_every_database_back() {
-    let directory = TempDir::new().unwrap();
-    let few = |node: &dqlite::internals::node::RawNode| {
-        node.set_snapshot_params(8, 16, Default::default()).unwrap()
-    };
+    let mut node = TestNode::new(1);
     for run in 0..4 {
-        let node = TestNode::start_with(directory.path(), few);
+        node.start_with(|raw| raw.set_snapshot_params(8, 16, Default::default()));
         for name in ["a.db", "b.db"] {
             let mut client = node.open(name);
             client.exec("CREATE TABLE IF NOT EXISTS t (n INTEGER, pad BLOB)").unwrap();
@@ -57,18 +40,20 @@ fn snapshots_and_trailing_entries_bring_every_database_back() {
             }
             assert_eq!(client.text("PRAGMA integrity_check"), "ok");
         }
-        node.node.stop().unwrap();
+        node.raw().stop().unwrap();
     }
-    let names = std::fs::read_dir(directory.path()).unwrap().map(|e| e.unwrap().file_name());
-    let snapshots = names.filter(|n| n.to_string_lossy().ends_with(".meta")).count();
-    assert_eq!(snapshots, 2, "two snapshots are kept");
+    assert_eq!(
+        node.files("snapshot-").iter().filter(|path| path.extension() == Some("meta".as_ref())).count(),
+        2,
+        "two snapshots are kept"
+    );
 }
 
 #[test]
 fn independent_writers_never_meet_a_locked_database() {
-    let (_directory, node) = node();
+    let node = lone_node();
     // Without it, a writer is refused when a statement of another one takes 400 ms, as on a busy machine.
-    node.node.set_busy_timeout(30_000).unwrap();
+    node.raw().set_busy_timeout(30_000).unwrap();
     node.open("test.db").exec("CREATE TABLE t (writer INTEGER, n INTEGER, PRIMARY KEY (writer, n))").unwrap();
     std::thread::scope(|scope| {
         for writer in 0..8 {
@@ -90,7 +75,7 @@ fn independent_writers_never_meet_a_locked_database() {
 
 #[test]
 fn readers_see_whole_transactions_only() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut writer = node.open("test.db");
     writer
         .exec("CREATE TABLE t (id INTEGER PRIMARY KEY, v INTEGER); INSERT INTO t VALUES (1, 0), (2, 0)")
@@ -113,9 +98,7 @@ fn readers_see_whole_transactions_only() {
                     for _ in 0..150 {
                         let sql = "BEGIN IMMEDIATE; UPDATE t SET v = v + 1 WHERE id = 1; \
                                    UPDATE t SET v = v - 1 WHERE id = 2; COMMIT";
-                        while let Err(refused) = writer.exec(sql) {
-                            assert_eq!(refused.code, 5, "{refused:?}");
-                        }
+                        exec_when_unlocked(&mut writer, sql);
                     }
                 });
             }
@@ -127,7 +110,7 @@ fn readers_see_whole_transactions_only() {
 
 #[test]
 fn transactions_span_requests_and_roll_back_when_the_client_leaves() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut a = node.open("test.db");
     let mut b = node.open("test.db");
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
@@ -135,24 +118,20 @@ fn transactions_span_requests_and_roll_back_when_the_client_leaves() {
     a.exec("INSERT INTO t VALUES (1)").unwrap();
     assert_eq!(a.integer("SELECT count(*) FROM t"), 1);
     assert_eq!(b.integer("SELECT count(*) FROM t"), 0);
-    assert_eq!(b.exec("INSERT INTO t VALUES (2)"), Err(failure(5, "database is locked")));
+    assert_eq!(b.exec("INSERT INTO t VALUES (2)"), Err(Failure::new(5, "database is locked")));
     a.exec("ROLLBACK").unwrap();
     b.exec("INSERT INTO t VALUES (2)").unwrap();
     a.exec("BEGIN IMMEDIATE").unwrap();
     a.exec("INSERT INTO t VALUES (3)").unwrap();
     drop(a);
-    let patience = Instant::now() + PATIENCE;
-    while let Err(refused) = b.exec("INSERT INTO t VALUES (4)") {
-        assert_eq!(refused.code, 5);
-        assert!(Instant::now() < patience, "the lock of a client that left was never released");
-    }
+    exec_when_unlocked(&mut b, "INSERT INTO t VALUES (4)");
     assert_eq!(b.integer("SELECT sum(n) FROM t"), 6);
 }
 
 #[test]
 fn a_writer_waits_for_an_open_transaction_up_to_the_busy_timeout() {
-    let (_directory, node) = node();
-    node.node.set_busy_timeout(300).unwrap();
+    let node = lone_node();
+    node.raw().set_busy_timeout(300).unwrap();
     let mut a = node.open("test.db");
     let mut b = node.open("test.db");
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
@@ -162,23 +141,23 @@ fn a_writer_waits_for_an_open_transaction_up_to_the_busy_timeout() {
     assert!(code == 5 && message.starts_with("database is locked: "), "{message}");
     assert!(message.contains("open transaction of another client"), "{message}");
     assert!(begin.elapsed() >= Duration::from_millis(300));
-    node.node.set_busy_timeout(30_000).unwrap();
-    b.send(Request::ExecSql(text("INSERT INTO t VALUES (3)", &[]))).unwrap();
-    std::thread::sleep(Duration::from_millis(50));
+    node.raw().set_busy_timeout(30_000).unwrap();
+    b.send(exec_sql("INSERT INTO t VALUES (3)")).unwrap();
+    a.wait_for_waiters(1);
     a.exec("COMMIT").unwrap();
     assert!(matches!(b.receive(), Ok(Response::Result(_))));
 }
 
 #[test]
 fn a_read_transaction_behind_the_last_commit_cannot_write() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut a = node.open("test.db");
     let mut b = node.open("test.db");
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
     a.exec("BEGIN").unwrap();
     assert_eq!(a.integer("SELECT count(*) FROM t"), 0);
     b.exec("INSERT INTO t VALUES (1)").unwrap();
-    assert_eq!(a.exec("INSERT INTO t VALUES (2)"), Err(failure(517, "database is locked")));
+    assert_eq!(a.exec("INSERT INTO t VALUES (2)"), Err(Failure::new(517, "database is locked")));
     a.exec("ROLLBACK").unwrap();
     a.exec("BEGIN").unwrap();
     assert_eq!(a.integer("SELECT count(*) FROM t"), 1);
@@ -189,11 +168,11 @@ fn a_read_transaction_behind_the_last_commit_cannot_write() {
 
 #[test]
 fn exec_of_a_statement_that_returns_rows_leaves_nothing_behind() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut a = node.open("test.db");
     let mut b = node.open("test.db");
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
-    let refused = failure(1, "rows yielded when none expected for EXEC request");
+    let refused = Failure::new(1, "rows yielded when none expected for EXEC request");
     assert_eq!(a.exec("INSERT INTO t VALUES (1) RETURNING n"), Err(refused.clone()));
     assert_eq!(b.integer("SELECT count(*) FROM t"), 0);
     b.exec("INSERT INTO t VALUES (2)").unwrap();
@@ -207,7 +186,7 @@ fn exec_of_a_statement_that_returns_rows_leaves_nothing_behind() {
 
 #[test]
 fn rows_of_returning_are_written_and_returned() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut a = node.open("test.db");
     let mut b = node.open("test.db");
     a.exec("CREATE TABLE t (n INTEGER)").unwrap();
@@ -219,7 +198,7 @@ fn rows_of_returning_are_written_and_returned() {
 
 #[test]
 fn parameters_of_several_statements_are_taken_from_left_to_right() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (a, b)").unwrap();
     let values = [1, 2, 3].map(Value::Integer);
@@ -233,31 +212,25 @@ fn parameters_of_several_statements_are_taken_from_left_to_right() {
 
 #[test]
 fn statement_ids_are_reused_and_unknown_ones_refused() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
-    let prepare = |client: &mut Client, sql: &'static str| match client
-        .call(Request::Prepare { db: 0, sql: sql.into(), schema: Schema::V0 })
-        .unwrap()
-    {
-        Response::Stmt(stmt) => stmt.id,
-        other => panic!("{other:?}"),
-    };
-    assert_eq!([prepare(&mut client, "SELECT 1"), prepare(&mut client, "SELECT 2")], [0, 1]);
+
+    assert_eq!([client.prepare("SELECT 1"), client.prepare("SELECT 2")], [0, 1]);
     client.call(Request::Finalize { db: 0, statement: 0 }).unwrap();
-    let unknown = failure(12, "no statement with the given id");
+    let unknown = Failure::new(12, "no statement with the given id");
     for statement in [0, 2, u32::MAX] {
-        let query = Statement { db: 0, statement, schema: Schema::V0, params: Params::none() };
-        assert_eq!(client.call(Request::Query(query)).unwrap_err(), unknown);
+        assert_eq!(client.call(Request::Query(prepared(statement))).unwrap_err(), unknown);
     }
-    assert_eq!(prepare(&mut client, "SELECT 3"), 0);
+    assert_eq!(client.prepare("SELECT 3"), 0);
 }
 
 #[test]
 fn an_interrupt_stops_a_running_query_and_the_connection_goes_on() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
-    client.send(Request::QuerySql(text(ENDLESS, &[]))).unwrap();
-    std::thread::sleep(Duration::from_millis(100));
+    client.send(query_sql(ENDLESS)).unwrap();
+    node.open("other")
+        .wait_for("SELECT count(*) FROM dqlite_statements WHERE sql LIKE 'WITH%' AND running_ms > 20", 1);
     client.send(Request::Interrupt { db: 0 }).unwrap();
     assert!(matches!(client.receive(), Ok(Response::Empty)));
     assert_eq!(client.integer("SELECT 1"), 1);
@@ -265,10 +238,10 @@ fn an_interrupt_stops_a_running_query_and_the_connection_goes_on() {
 
 #[test]
 fn an_interrupt_between_rows_ends_the_result() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let sql = ENDLESS.replace("count(*)", "i, randomblob(1000)");
-    client.send(Request::QuerySql(text(&sql, &[]))).unwrap();
+    client.send(query_sql(&sql)).unwrap();
     assert!(matches!(client.receive(), Ok(Response::Rows(_))));
     client.send(Request::Interrupt { db: 0 }).unwrap();
     while !matches!(client.receive().unwrap(), Response::Empty) {}
@@ -277,13 +250,13 @@ fn an_interrupt_between_rows_ends_the_result() {
 
 #[test]
 fn long_queries_hold_up_neither_writes_nor_other_reads() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut writer = node.open("test.db");
     writer.exec("CREATE TABLE t (n INTEGER)").unwrap();
     // Four times the number of client workers.
-    let mut long: Vec<Client> = (0..16).map(|_| node.open("test.db")).collect();
+    let mut long: Vec<RawClient> = (0..16).map(|_| node.open("test.db")).collect();
     for client in &mut long {
-        client.send(Request::QuerySql(text(ENDLESS, &[]))).unwrap();
+        client.send(query_sql(ENDLESS)).unwrap();
     }
     for n in 0..10 {
         writer.exec("INSERT INTO t VALUES (1)").unwrap();
@@ -296,25 +269,25 @@ fn long_queries_hold_up_neither_writes_nor_other_reads() {
         assert_eq!(nothing.kind(), std::io::ErrorKind::WouldBlock, "the long query is over already");
     }
     // They have no end; a stop interrupts them.
-    node.node.stop().unwrap();
+    node.raw().stop().unwrap();
 }
 
 #[test]
 fn a_client_that_leaves_ends_its_query() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     let mut other = node.open("test.db");
     // The query itself is one of them.
-    let mut running = || other.integer("SELECT count(*) FROM dqlite_statements");
-    client.send(Request::QuerySql(text(ENDLESS, &[]))).unwrap();
-    while running() == 1 {}
+    let running = "SELECT count(*) FROM dqlite_statements";
+    client.send(query_sql(ENDLESS)).unwrap();
+    other.wait_for(running, 2);
     drop(client);
-    while running() == 2 {}
+    other.wait_for(running, 1);
 }
 
 #[test]
 fn a_deleted_database_is_empty_and_can_be_used_again() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (1)").unwrap();
     client.exec("BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT").unwrap();
@@ -327,7 +300,7 @@ fn a_deleted_database_is_empty_and_can_be_used_again() {
 
 #[test]
 fn reserved_database_names_are_refused_with_a_reason() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let long = "n".repeat(600);
     for name in ["", ":memory:", "x-wal", "x-journal", &long] {
         let mut client = node.connect();
@@ -345,18 +318,17 @@ fn reserved_database_names_are_refused_with_a_reason() {
 
 #[test]
 fn the_wal_stays_bounded_under_many_writers() {
-    let (_directory, node) = node();
-    node.node.set_busy_timeout(60_000).unwrap();
+    let node = lone_node();
+    node.raw().set_busy_timeout(60_000).unwrap();
     node.open("test.db").exec("CREATE TABLE t (n INTEGER, pad BLOB)").unwrap();
-    let written = Arc::new(AtomicU64::new(0));
+
     std::thread::scope(|scope| {
         for _ in 0..6 {
             let mut client = node.open("test.db");
-            let written = written.clone();
             scope.spawn(move || {
                 for n in 0..150 {
                     client.exec(&format!("INSERT INTO t VALUES ({n}, randomblob(12000))")).unwrap();
-                    written.fetch_add(1, Ordering::Relaxed);
+
                     client.integer("SELECT count(*) FROM t");
                 }
             });
@@ -364,12 +336,12 @@ fn the_wal_stays_bounded_under_many_writers() {
     });
     let mut client = node.open("test.db");
     assert_eq!(client.text("PRAGMA integrity_check"), "ok");
-    assert_eq!(client.integer("SELECT count(*) FROM t") as u64, written.load(Ordering::Relaxed));
+    assert_eq!(client.integer("SELECT count(*) FROM t"), 6 * 150);
 }
 
 #[test]
 fn broken_streams_close_their_own_connection_only() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut good = node.open("test.db");
     let word = 1u64.to_le_bytes();
     let header = |words: u32, kind: u8| [&words.to_le_bytes()[..], &[kind, 0, 0, 0]].concat();
@@ -391,43 +363,34 @@ fn broken_streams_close_their_own_connection_only() {
 
 #[test]
 fn random_bytes_never_stop_the_node() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut random = 0x9e37_79b9_7f4a_7c15u64;
     for _ in 0..300 {
         let mut stream = std::net::TcpStream::connect(node.address).unwrap();
         let mut bytes = 1u64.to_le_bytes().to_vec();
         for _ in 0..8 {
             random = random.wrapping_mul(6364136223846793005).wrapping_add(1442695040888963407);
-            // A plausible header before each body, so that the decoders behind it are reached.
-            bytes.extend([
-                (random >> 8) as u8 % 6,
-                0,
-                0,
-                0,
-                (random >> 16) as u8 % 22,
-                (random >> 24) as u8 % 3,
-                0,
-                0,
-            ]);
+            // A plausible header before each body, so that the decoders of the bodies are reached.
+            let [_, words, kind, schema, ..] = random.to_le_bytes();
+            bytes.extend([words % 6, 0, 0, 0, kind % 22, schema % 3, 0, 0]);
             bytes.extend(random.to_le_bytes().repeat(3));
         }
         let _ = stream.write_all(&bytes);
     }
     assert_eq!(node.open("test.db").integer("SELECT 1"), 1);
-    node.node.stop().unwrap();
+    node.raw().stop().unwrap();
 }
 
 #[test]
 fn a_node_is_started_once_and_says_so() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
-    assert_eq!(node.node.start().unwrap_err().message, "couldn't lock the raft directory");
-    let address = crate::support::free_address().to_string();
-    let second = dqlite::internals::node::RawNode::create(1, &address, directory.path()).unwrap();
+    let node = lone_node();
+    assert_eq!(node.raw().start().unwrap_err().message, "couldn't lock the raft directory");
+    let address = free_address().to_string();
+    let second = RawNode::create(1, &address, node.directory.path()).unwrap();
     assert!(second.start().unwrap_err().message.contains("bind address"));
     second.set_bind_address(&address).unwrap();
     assert_eq!(second.start().unwrap_err().message, "couldn't lock the raft directory");
-    node.node.stop().unwrap();
+    node.raw().stop().unwrap();
     second.start().unwrap();
     second.stop().unwrap();
     for error in [second.start().unwrap_err(), second.stop().unwrap_err()] {
@@ -437,11 +400,11 @@ fn a_node_is_started_once_and_says_so() {
 
 #[test]
 fn a_transaction_too_large_for_one_log_entry_is_refused_and_leaves_nothing() {
-    let (_directory, node) = node();
+    let node = lone_node();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (data BLOB)").unwrap();
     let refused = client.exec("INSERT INTO t VALUES (zeroblob(300000000)), (zeroblob(300000000))");
-    assert_eq!(refused, Err(failure(13, "database or disk is full")));
+    assert_eq!(refused, Err(Failure::new(13, "database or disk is full")));
     assert_eq!(client.integer("SELECT count(*) FROM t"), 0);
     client.exec("INSERT INTO t VALUES (zeroblob(1000000))").unwrap();
     assert_eq!(client.text("PRAGMA integrity_check"), "ok");
@@ -449,31 +412,25 @@ fn a_transaction_too_large_for_one_log_entry_is_refused_and_leaves_nothing() {
 
 #[test]
 fn a_start_that_sets_acknowledged_entries_aside_says_so() {
-    let directory = TempDir::new().unwrap();
-    let start = || TestNode::start_with(directory.path(), |node| node.set_segment_size(8 << 10).unwrap());
-    let node = start();
+    let mut node = Cluster::builder().with(|raw| raw.set_segment_size(8 << 10)).node(1).started();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (n INTEGER)").unwrap();
     for n in 0..20 {
         client.exec(&format!("INSERT INTO t VALUES ({n})")).unwrap();
     }
-    assert!(node.node.warnings().iter().all(|warning| !warning.is_urgent));
-    node.node.stop().unwrap();
-    let names = std::fs::read_dir(directory.path()).unwrap().map(|entry| entry.unwrap().path());
-    let is_closed =
-        |path: &std::path::PathBuf| path.file_name().unwrap().to_str().unwrap().starts_with("0000");
-    let last = names.filter(is_closed).max().unwrap();
+    assert!(node.raw().warnings().iter().all(|warning| !warning.is_urgent));
+    node.stop();
+    let last = node.files("0000").into_iter().max().unwrap();
     let mut bytes = std::fs::read(&last).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     std::fs::write(&last, bytes).unwrap();
-    let node = start();
-    let warning = node.node.warnings().pop().unwrap().text;
+    node.start();
+    let warning = node.raw().warnings().pop().unwrap().text;
     let name = last.file_name().unwrap().to_str().unwrap();
     assert!(warning.starts_with("acknowledged writes may be lost") && warning.contains(name), "{warning}");
     assert!(node.open("test.db").integer("SELECT count(*) FROM t") < 20);
-    node.node.stop().unwrap();
     // Once is enough.
-    let node = start();
-    assert!(node.node.warnings().iter().all(|warning| !warning.is_urgent));
+    node.restart();
+    assert!(node.raw().warnings().iter().all(|warning| !warning.is_urgent));
 }

@@ -7,21 +7,19 @@
 //! sets the number of nodes: see `make sqllogictest`. The results in the files are not used, because they are
 //! rounded and sorted.
 //!
-//! The crate `sqllogictest` cannot read the collection. It refuses a comment behind a condition, and it gives
+//! The crate `sqllogictest` cannot read the collection. It refuses a comment after a condition, and it gives
 //! the condition of a `halt` to the next statement.
 
 use crate::random_sql;
-use crate::support::{self, Cell, Client, Failure, TestNode, free_address};
+use crate::support::*;
 use bytes::BytesMut;
-use dqlite::internals::wire::request::{Request, Server, Statement};
-use dqlite::internals::wire::response::Response;
+use dqlite::internals::wire::request::Statement;
 use dqlite::internals::wire::rows::{RowsEnd, RowsStep};
 use dqlite::internals::wire::tuple::{Params, Schema, Value};
 use rusqlite::fallible_iterator::FallibleIterator;
 use rusqlite::types::ValueRef;
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
 
 /// Network latency that the nodes assume. Elections begin after 15 times as long, so a busy machine causes
 /// none.
@@ -55,8 +53,7 @@ impl Record<'_> {
         let statement = 0;
         let schema = Schema::V1;
         if !self.is_prepared() {
-            let text = support::text(self.sql, &[]);
-            return vec![if self.is_query { Request::QuerySql(text) } else { Request::ExecSql(text) }];
+            return vec![if self.is_query { query_sql(self.sql) } else { exec_sql(self.sql) }];
         }
         let bound = Statement { db, statement, schema, params: Params::none() };
         vec![
@@ -79,9 +76,9 @@ fn records(text: &str) -> Vec<Record<'_>> {
         let mut is_skipped = false;
         line += block.matches('\n').count() + 2;
         while !rest.is_empty() {
-            let (command, behind) = rest.split_once('\n').unwrap_or((rest, ""));
-            rest = behind;
-            number = number + 1;
+            let (command, after) = rest.split_once('\n').unwrap_or((rest, ""));
+            rest = after;
+            number += 1;
             let mut words = command.split_whitespace();
             match words.next() {
                 Some("onlyif") => is_skipped |= words.next() != Some("sqlite"),
@@ -125,7 +122,7 @@ fn string(bytes: &[u8]) -> String {
 }
 
 /// Connection to the leader.
-struct Replicated(Client);
+struct Replicated(RawClient);
 
 impl Replicated {
     /// Sends several statements at once: on a busy machine, every answer that is waited for takes long.
@@ -275,24 +272,6 @@ fn find(directory: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// Starts a cluster of voters, of which the first is the leader.
-fn start(size: u64, directory: &Path) -> Vec<TestNode> {
-    let nodes = (1..=size).map(|id| {
-        let data = directory.join(id.to_string());
-        std::fs::create_dir(&data).unwrap();
-        TestNode::start_member(id, free_address(), &data, |node| {
-            node.set_network_latency_ms(LATENCY_MS).unwrap();
-        })
-    });
-    let nodes: Vec<TestNode> = nodes.collect();
-    let mut leader = nodes[0].connect();
-    for (id, node) in (1..).zip(&nodes).skip(1) {
-        leader.call(Request::Add(Server { id, address: node.address.to_string().into() })).unwrap();
-        leader.call(Request::Assign { id, role: Some(0) }).unwrap();
-    }
-    nodes
-}
-
 /// Returns a setting from the environment. An empty one counts as none.
 fn setting(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -304,17 +283,14 @@ fn play_all(directory: &Path) -> Totals {
     let mut files = Vec::new();
     find(directory, &mut files);
 
-    let data = tempfile::tempdir().unwrap();
-    let nodes = start(size, data.path());
+    let mut nodes = Cluster::builder().latency_ms(LATENCY_MS).start(&vec![VOTER; size]);
     let begin = Instant::now();
     let mut totals = Totals::default();
     for file in &files {
         totals.play(file, &nodes[0]);
         println!("{} s, {}: {totals:?}", begin.elapsed().as_secs(), file.display());
     }
-    for node in &nodes {
-        node.node.stop().unwrap();
-    }
+    nodes.iter_mut().for_each(TestNode::stop);
     println!("sqllogictest: {} files on {size} nodes: {totals:?}", files.len());
     assert!(totals.queries > 0 && totals.statements > 0, "{} has no statements", directory.display());
     assert_eq!(totals.differences, 0, "statements with other results than those of plain SQLite");

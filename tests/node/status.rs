@@ -1,25 +1,19 @@
 //! Tables that a node has about itself: through SQL on the leader, and through CLUSTER on every server.
 
-use crate::cluster::{Cluster, SPARE, STANDBY, VOTER};
-use crate::support::{Cell, Client, PATIENCE, TestNode, text};
-use crate::tables::{shown, table, wait_for, wait_for_explanation};
-use dqlite::internals::node::RawNode;
-use dqlite::internals::wire::request::{Request, STATUS_TABLES};
+use crate::support::*;
+use dqlite::internals::wire::request::STATUS_TABLES;
 use std::net::TcpStream;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
 
 #[test]
 fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (n); INSERT INTO t VALUES (1)").unwrap();
     let address = node.address.to_string();
     assert_eq!(client.text("SELECT address FROM dqlite_status WHERE state = 'leader' AND id = 1"), address);
-    wait_for(&mut client, "SELECT applied_index = last_index AND last_index > 2 FROM dqlite_status", "1");
+    client.wait_for("SELECT applied_index = last_index AND last_index > 2 FROM dqlite_status", 1);
     assert_eq!(client.text("SELECT role FROM dqlite_servers WHERE leader AND lag = 0"), "voter");
     let own = client.stream.local_addr().unwrap().to_string();
     let sql = "SELECT address FROM dqlite_connections WHERE database = 'test.db' AND busy";
@@ -42,8 +36,7 @@ fn a_client_reads_with_sql_what_its_node_knows_about_itself() {
 
 #[test]
 fn the_documents_describe_exactly_the_columns_of_each_table() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     for name in STATUS_TABLES {
         let section = include_str!("../../docs/status.md").split(&format!("\n## {name}\n")).nth(1).unwrap();
         let rows = section.split("|---|---|\n").nth(1).unwrap().lines().take_while(|line| !line.is_empty());
@@ -56,9 +49,9 @@ fn the_documents_describe_exactly_the_columns_of_each_table() {
 #[test]
 fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
     // The leader steps down only after an election timeout, which is longer than this test.
-    let mut cluster = Cluster::with_latency(2, 20_000);
+    let mut cluster = Cluster::with_latency(2, 4000);
     cluster.exec("CREATE TABLE t (n)");
-    let leader = cluster.members[0].node.as_ref().unwrap();
+    let leader = &cluster[0];
     let mut client = leader.open("test.db");
     let mut operator = leader.connect();
     for condition in [
@@ -73,61 +66,53 @@ fn the_columns_tell_how_far_a_transaction_has_come_that_waits_for_a_server() {
         "total_ms > 0 AND total_ms >= longest_us / 1000 FROM dqlite_latency WHERE stage = 'request'",
         "number = 1 AND level = 'info' AND julianday('now') - julianday(time) < 1 FROM dqlite_events",
     ] {
-        wait_for(&mut client, &format!("SELECT {condition}"), "1");
+        client.wait_for(&format!("SELECT {condition}"), 1);
     }
-    cluster.members[1].stop();
-    client.send(Request::ExecSql(text("INSERT INTO t VALUES (1)", &[]))).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        let pending: Vec<_> = table(&mut operator, "dqlite_databases")[0][3..5].iter().map(shown).collect();
-        let status = table(&mut operator, "dqlite_status").remove(0);
-        let last = &status[7];
-        let stored = &status[8];
-        let committed = &status[9];
-        if pending == ["1", "4096"] && stored == last && committed != last {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{pending:?} {status:?}");
-    }
+    cluster[1].stop();
+    client.send(exec_sql("INSERT INTO t VALUES (1)")).unwrap();
+    wait_until("the entry is stored and not committed", || {
+        let status = operator.table("dqlite_status").remove(0);
+        let [last, stored, committed] = [7, 8, 9].map(|column| &status[column]);
+        operator.table("dqlite_databases")[0][3..5] == ["1", "4096"] && stored == last && committed != last
+    });
 }
 
 #[test]
 fn the_leader_tells_the_lag_of_a_server_in_entries_bytes_and_time() {
-    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, _| {});
-    let mut client = cluster.members[0].node.as_ref().unwrap().open("test.db");
+    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY]);
+    let mut client = cluster[0].open("test.db");
     client.exec("CREATE TABLE t (n)").unwrap();
     let is_level = "SELECT match_index >= (SELECT first_index FROM dqlite_digests) AND lag = 0 \
                     FROM dqlite_servers WHERE id = 2";
-    wait_for(&mut client, is_level, "1");
-    cluster.members[1].stop();
+    client.wait_for(is_level, 1);
+    cluster[1].stop();
     let begin = Instant::now();
     client.exec("INSERT INTO t VALUES (1); INSERT INTO t VALUES (2)").unwrap();
     let of_stand_by = |value: &str| format!("SELECT {value} FROM dqlite_servers WHERE id = 2");
-    wait_for(&mut client, &of_stand_by("lag >= 2 AND lag_size / 4096 = 2 AND lag_ms > 100"), "1");
+    client.wait_for(&of_stand_by("lag >= 2 AND lag_size / 4096 = 2 AND lag_ms > 100"), 1);
     assert!(client.integer(&of_stand_by("lag_ms")) <= 1 + begin.elapsed().as_millis() as i64);
-    cluster.members[1].start();
-    wait_for(&mut client, &of_stand_by("lag + lag_size + lag_ms"), "0");
+    cluster[1].start();
+    client.wait_for(&of_stand_by("lag + lag_size + lag_ms"), 0);
 }
 
 #[test]
 fn a_statement_that_waits_for_another_writer_is_listed_with_its_text() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_busy_timeout(60_000).unwrap());
+    let node = lone_node_with(|raw| raw.set_busy_timeout(60_000));
     let mut holder = node.open("test.db");
     holder.exec("CREATE TABLE t (n)").unwrap();
     holder.exec("BEGIN IMMEDIATE").unwrap();
     let mut waiting = node.open("test.db");
-    let sql = "SELECT sql || ' waits for ' || waits_for FROM dqlite_statements WHERE database = 'test.db' \
-               ORDER BY connection DESC LIMIT 1";
+    let sql = "SELECT count(*) FROM dqlite_statements WHERE database = 'test.db' \
+               AND sql = 'INSERT INTO t VALUES (7)' AND waits_for = 'lane'";
     std::thread::scope(|scope| {
         scope.spawn(|| waiting.exec("INSERT INTO t VALUES (7)").unwrap());
-        wait_for(&mut holder, sql, "INSERT INTO t VALUES (7) waits for lane");
+        holder.wait_for(sql, 1);
         let own = "SELECT waits_for IS NULL AND execution_ms <= running_ms AND lane_ms + commit_ms = 0 \
                    FROM dqlite_statements WHERE sql LIKE 'SELECT waits_for IS NULL%'";
         assert_eq!(holder.integer(own), 1, "a statement also sees itself");
         holder.exec("COMMIT").unwrap();
     });
-    wait_for(&mut holder, "SELECT count(*) FROM dqlite_statements", "1");
+    holder.wait_for("SELECT count(*) FROM dqlite_statements", 1);
 }
 
 #[test]
@@ -135,13 +120,11 @@ fn a_slow_request_is_an_event_with_its_stages_and_its_text_unless_that_is_hidden
     let sql = "WITH RECURSIVE c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c WHERE n < 300000) \
                SELECT max(n) FROM c";
     for shows_sql in [true, false] {
-        let directory = TempDir::new().unwrap();
-        let set = |node: &RawNode| node.set_slow_requests(1, shows_sql).unwrap();
-        let node = TestNode::start_with(directory.path(), set);
+        let node = lone_node_with(|raw| raw.set_slow_requests(1, shows_sql));
         let mut client = node.open("test.db");
         client.query(sql).unwrap();
-        let events = table(&mut client, "dqlite_events");
-        let slow = events.iter().map(|row| shown(&row[3])).find(|text| text.starts_with("slow request"));
+        let events = client.table("dqlite_events");
+        let slow = events.iter().map(|row| row[3].clone()).find(|text| text.starts_with("slow request"));
         let slow = slow.expect("the request is reported before its answer");
         assert!(slow.starts_with("slow request to test.db: ") && slow.contains(" ms in SQLite"), "{slow}");
         assert_eq!(slow.ends_with(sql), shows_sql, "{slow}");
@@ -152,18 +135,17 @@ fn a_slow_request_is_an_event_with_its_stages_and_its_text_unless_that_is_hidden
 
 #[test]
 fn the_stages_of_a_write_are_measured_and_a_read_has_only_one() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     client.exec("CREATE TABLE t (n)").unwrap();
-    let counts = |client: &mut Client| -> Vec<(String, i64)> {
-        let rows = table(client, "dqlite_latency");
-        let ordered = |row: &Vec<Cell>| {
-            let numbers: Vec<u64> = row[3..].iter().filter_map(|cell| shown(cell).parse().ok()).collect();
+    let counts = |client: &mut RawClient| -> Vec<(String, i64)> {
+        let rows = client.table("dqlite_latency");
+        let ordered = |row: &Vec<String>| {
+            let numbers: Vec<u64> = row[3..].iter().filter_map(|cell| cell.parse().ok()).collect();
             numbers.is_sorted()
         };
         assert!(rows.iter().all(ordered), "{rows:?}");
-        rows.iter().map(|row| (shown(&row[0]), shown(&row[1]).parse().unwrap())).collect()
+        rows.iter().map(|row| (row[0].clone(), row[1].parse().unwrap())).collect()
     };
     let grown = |before: &[(String, i64)], after: &[(String, i64)]| -> Vec<String> {
         let grown = before.iter().zip(after).filter(|(before, after)| after.1 > before.1);
@@ -180,8 +162,7 @@ fn the_stages_of_a_write_are_measured_and_a_read_has_only_one() {
 
 #[test]
 fn tables_about_a_node_are_no_part_of_a_database_and_give_way_to_its_own() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut client = node.open("test.db");
     assert_eq!(client.integer("SELECT count(*) FROM sqlite_schema"), 0);
     assert_eq!(client.integer("SELECT count(*) FROM pragma_table_list WHERE name LIKE 'dqlite%'"), 0);
@@ -193,51 +174,42 @@ fn tables_about_a_node_are_no_part_of_a_database_and_give_way_to_its_own() {
     client.exec("CREATE TABLE dqlite_status (own); INSERT INTO dqlite_status VALUES ('mine')").unwrap();
     assert_eq!(client.text("SELECT own FROM dqlite_status"), "mine");
     assert_eq!(client.text("PRAGMA integrity_check"), "ok");
-    assert_eq!(table(&mut client, "dqlite_status").len(), 1, "operators still read that of the node");
+    assert_eq!(client.table("dqlite_status").len(), 1, "operators still read that of the node");
 }
 
 #[test]
 fn every_server_reports_whether_it_leads_or_not() {
-    let cluster = Cluster::with_roles(&[VOTER, VOTER, SPARE], |_, _| {});
+    let cluster = Cluster::with_roles(&[VOTER, VOTER, SPARE]);
     cluster.on_leader(|leader| leader.exec("CREATE TABLE t (n)"));
     let mut terms = Vec::new();
-    for member in &cluster.members[..2] {
-        let mut client = Client::connect(member.address).unwrap();
-        let status = table(&mut client, "dqlite_status");
-        assert_eq!((status.len(), shown(&status[0][0])), (1, member.id.to_string()));
-        terms.push(shown(&status[0][4]));
-        let servers = table(&mut client, "dqlite_servers");
-        let roles: Vec<_> = servers.iter().map(|row| shown(&row[2])).collect();
+    for member in &cluster[..2] {
+        let mut client = member.connect();
+        let status = client.table("dqlite_status");
+        assert_eq!((status.len(), status[0][0].clone()), (1, member.id.to_string()));
+        terms.push(status[0][4].clone());
+        let servers = client.table("dqlite_servers");
+        let roles: Vec<_> = servers.iter().map(|row| row[2].clone()).collect();
         assert_eq!(roles, ["voter", "voter", "spare"]);
         let other = &servers[2 - member.id as usize];
-        assert!(
-            shown(&other[4]).parse::<u64>().unwrap() < 60_000,
-            "it hears from the other voter: {other:?}"
-        );
-        assert!(table(&mut client, "dqlite_events").len() > 1);
+        assert!(other[4].parse::<u64>().unwrap() < 60_000, "it hears from the other voter: {other:?}");
+        assert!(client.table("dqlite_events").len() > 1);
     }
     assert_eq!(terms[0], terms[1]);
 }
 
 #[test]
 fn a_stand_by_without_its_voter_says_that_it_must_not_lead() {
-    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY], |_, _| {});
-    let address = cluster.members[1].address;
-    let mut stand_by = Client::connect(address).unwrap();
-    let deadline = Instant::now() + PATIENCE;
-    while table(&mut stand_by, "dqlite_servers").len() < 2 {
-        assert!(Instant::now() < deadline, "the stand-by gets no configuration");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-    cluster.members[0].stop();
-    wait_for_explanation(address, &["Server 1", "led in term", "it is no voter. Voters: server 1"]);
+    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY]);
+    wait_until("the configuration", || cluster[1].connect().table("dqlite_servers").len() == 2);
+    cluster[0].stop();
+    cluster[1].wait_for_explanation(&["Server 1", "led in term", "it is no voter. Voters: server 1"]);
 }
 
 #[test]
 fn a_server_that_was_removed_says_so_or_that_the_others_still_have_a_leader() {
     let cluster = Cluster::of(3);
     cluster.on_leader(|leader| leader.call(Request::Remove { id: 3 }).map(drop));
-    wait_for_explanation(cluster.members[2].address, &["removed"]);
+    cluster[2].wait_for_explanation(&["removed"]);
 }
 
 #[test]
@@ -247,17 +219,11 @@ fn a_server_that_hears_others_but_cannot_reach_them_names_the_error() {
         let is_open = !IS_CUT.load(Ordering::Relaxed);
         is_open.then(|| TcpStream::connect(address).ok()).flatten().map(OwnedFd::from)
     }
-    let set: fn(u64, &RawNode) = |id, node| {
-        if id == 2 {
-            node.set_connect_func(Some(Box::new(connect))).unwrap();
-        }
-    };
-    let mut cluster = Cluster::with_roles(&[VOTER, VOTER], set);
-    cluster.members[1].stop();
+    let builder = Cluster::quick()
+        .with(|raw| if raw.id() == 2 { raw.set_connect_func(Some(Box::new(connect))) } else { Ok(()) });
+    let mut cluster = builder.start(&[VOTER, VOTER]);
+    cluster[1].stop();
     IS_CUT.store(true, Ordering::Relaxed);
-    cluster.members[1].start();
-    wait_for_explanation(
-        cluster.members[1].address,
-        &["did not answer: no connection to", "connect function"],
-    );
+    cluster[1].start();
+    cluster[1].wait_for_explanation(&["did not answer: no connection to", "connect function"]);
 }

@@ -1,8 +1,7 @@
 //! Attacks of strangers, who reach the port and claim to be another server. The node must refuse everything
 //! that the messages themselves show to be wrong.
 
-use crate::cluster::Cluster;
-use crate::support::{Client, PATIENCE, free_address};
+use crate::support::*;
 use bytes::{BufMut, Bytes, BytesMut};
 use dqlite::internals::config::{
     CONFIGURATION_SIZE_MAX, INBOUND_CONNECTIONS_MAX, INBOUND_PER_SERVER_MAX, PAGE_SIZE,
@@ -12,21 +11,19 @@ use dqlite::internals::raft::message::{
     TimeoutNow,
 };
 use dqlite::internals::raft::{
-    Configuration, Entry, EntryKind, Index, Role, Server as Member, ServerId, SnapshotData, Stamp, Term,
+    Configuration, Entry, EntryKind, Index, Role, Server, ServerId, SnapshotData, Stamp, Term,
 };
 use dqlite::internals::wire::handshake::Protocol;
 use dqlite::internals::wire::raft::encode;
-use dqlite::internals::wire::request::{Request, Server};
+
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
-use std::time::{Duration, Instant};
 
 /// A connection that says to be from the server `id`.
 fn stranger(cluster: &Cluster, member: usize, id: u64) -> TcpStream {
     let mut greeting = BytesMut::from(&Protocol::Current.encode()[..]);
-    let address = Bytes::from(free_address().to_string());
-    Request::Connect(Server { id, address }).encode(&mut greeting).unwrap();
-    let mut stream = TcpStream::connect(cluster.members[member].address).unwrap();
+    Request::Connect(server_at(id, free_address())).encode(&mut greeting).unwrap();
+    let mut stream = TcpStream::connect(cluster[member].address).unwrap();
     stream.write_all(&greeting).unwrap();
     stream
 }
@@ -40,7 +37,7 @@ fn bytes_of(message: Message, content: &[u8]) -> Vec<u8> {
 
 /// A snapshot of a cluster of these servers, far ahead of everybody.
 fn snapshot(ids: &[u64], content: &[u8]) -> Vec<u8> {
-    let server = |id: &u64| Member { id: ServerId(*id), address: format!("s{id}"), role: Role::Voter };
+    let server = |id: &u64| Server { id: ServerId(*id), address: format!("s{id}"), role: Role::Voter };
     snapshot_with(Configuration { servers: ids.iter().map(server).collect() }, content)
 }
 
@@ -84,11 +81,11 @@ fn append(term: u64, prev: (u64, u64), kind: EntryKind, payload: &[u8]) -> Messa
 fn closed_after(mut stream: TcpStream, bytes: &[u8]) {
     // It may be closed before the end.
     let _ = stream.write_all(bytes);
-    assert!(is_closed(&mut stream, PATIENCE), "it stays open");
+    assert!(is_closed(&mut stream, MAX_WAIT), "it stays open");
 }
 
-fn is_closed(stream: &mut TcpStream, patience: Duration) -> bool {
-    stream.set_read_timeout(Some(patience)).unwrap();
+fn is_closed(stream: &mut TcpStream, max_wait: Duration) -> bool {
+    stream.set_read_timeout(Some(max_wait)).unwrap();
     match stream.read(&mut [0]) {
         Ok(read) => read == 0,
         Err(error) => !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut),
@@ -99,8 +96,7 @@ fn is_closed(stream: &mut TcpStream, patience: Duration) -> bool {
 /// follows nobody.
 fn one_with_a_row() -> Cluster {
     let cluster = Cluster::of(1);
-    let spare = Server { id: 5, address: free_address().to_string().into() };
-    cluster.on_leader(|leader| leader.call(Request::Add(spare.clone())));
+    cluster.on_leader(|leader| leader.add(5, free_address()));
     cluster.exec("CREATE TABLE t (n INTEGER); INSERT INTO t VALUES (1)");
     cluster
 }
@@ -108,8 +104,7 @@ fn one_with_a_row() -> Cluster {
 /// The row is there, also after another start, and another one can be added.
 fn is_whole(mut cluster: Cluster) {
     cluster.exec("INSERT INTO t VALUES (2)");
-    cluster.members[0].stop();
-    cluster.members[0].start();
+    cluster[0].restart();
     assert_eq!(cluster.integer("SELECT count(*) FROM t WHERE n = 1"), 1);
 }
 
@@ -154,8 +149,7 @@ fn messages_of(term: u64) -> Vec<Message> {
 #[test]
 fn messages_of_a_last_term_end_no_leadership() {
     let cluster = one_with_a_row();
-    let mut client = Client::connect(cluster.members[0].address).unwrap();
-    client.open("test.db").unwrap();
+    let mut client = cluster[0].open("test.db");
     client.exec("BEGIN").unwrap();
     client.exec("INSERT INTO t VALUES (2)").unwrap();
     for term in [u64::MAX / 2 - 1, u64::MAX / 2, u64::MAX - 1, u64::MAX] {
@@ -163,7 +157,7 @@ fn messages_of_a_last_term_end_no_leadership() {
         for message in messages_of(term) {
             stream.write_all(&bytes_of(message, &[])).unwrap();
         }
-        // Behind the others, and known to have arrived when the connection ends.
+        // After the others, and known to have arrived when the connection ends.
         closed_after(stream, &[0xff; 16]);
     }
     // A transaction lives as long as the leadership under which it began.
@@ -235,8 +229,8 @@ fn commands_that_cannot_be_applied_are_not_stored() {
 #[test]
 fn configurations_that_no_cluster_can_live_with_are_not_stored() {
     let cluster = one_with_a_row();
-    let server = |id, address: String, role| Member { id: ServerId(id), address, role };
-    let own = cluster.members[0].address.to_string();
+    let server = |id, address: String, role| Server { id: ServerId(id), address, role };
+    let own = cluster[0].address.to_string();
     let long = "n".repeat(CONFIGURATION_SIZE_MAX as usize);
     for servers in [
         vec![],
@@ -316,16 +310,12 @@ fn a_flood_of_strangers_costs_a_bounded_number_of_connections_and_no_member_its_
     let one = (0..INBOUND_PER_SERVER_MAX + 3).map(|_| stranger(&cluster, 1, 9)).collect::<Vec<_>>();
     cluster.exec("INSERT INTO t VALUES (2)");
     cluster.converge();
-    let closed_of = |streams: Vec<TcpStream>, expected: usize| {
-        let begin = Instant::now();
-        let mut streams = streams;
-        let mut closed = 0;
-        while closed < expected {
-            let before = streams.len();
+    let closed_of = |mut streams: Vec<TcpStream>, expected: usize| {
+        let open_max = streams.len() - expected;
+        wait_until("closed connections", || {
             streams.retain_mut(|stream| !is_closed(stream, Duration::from_millis(1)));
-            closed += before - streams.len();
-            assert!(begin.elapsed() < PATIENCE, "{closed} of {expected} are closed");
-        }
+            streams.len() <= open_max
+        });
     };
     closed_of(flood, 100);
     closed_of(one, 3);

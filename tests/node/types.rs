@@ -2,6 +2,7 @@
 //! and JSON functions say what a stored value means.
 
 use crate::migrations::start;
+use crate::support::*;
 use dqlite::blocking::Database;
 use dqlite::{Error, Json, ToValue, Value, named_params, params};
 use serde::Deserialize;
@@ -14,15 +15,9 @@ fn read<T: DeserializeOwned>(db: &Database, expression: &str) -> Result<T, Error
     db.query_one(&format!("SELECT {expression} AS it"), params![])
 }
 
-#[track_caller]
-fn assert_says<T: Debug>(result: Result<T, Error>, words: &str) {
-    let text = result.unwrap_err().to_string();
-    assert!(text.contains(words), "{text}");
-}
-
 #[test]
 fn one_row_is_asked_for_with_named_parameters_on_every_handle() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     db.execute_batch("CREATE TABLE t (n, data); INSERT INTO t VALUES (1, x'0102'), (2, NULL)").unwrap();
     macro_rules! check {
         ($handle:expr) => {
@@ -31,8 +26,8 @@ fn one_row_is_asked_for_with_named_parameters_on_every_handle() {
             assert_eq!($handle.query_one::<(i64, String)>(sql, &from(2, 9)).unwrap(), (2, "a".into()));
             assert_eq!($handle.query_optional::<(i64, Value)>(sql, from(3, 9)).unwrap(), None);
             assert!(matches!($handle.query_one::<(i64, Value)>(sql, from(3, 9)), Err(Error::NoRows)));
-            assert_says($handle.query_optional::<(i64, Value)>(sql, from(1, 2)), "has 2 rows");
-            assert_says($handle.execute("DELETE FROM t WHERE n = :n", named_params! {}), ":n has no value");
+            assert_error($handle.query_optional::<(i64, Value)>(sql, from(1, 2)), "has 2 rows");
+            assert_error($handle.execute("DELETE FROM t WHERE n = :n", named_params! {}), ":n has no value");
         };
     }
     let mut transaction = db.begin_read().unwrap();
@@ -66,7 +61,7 @@ fn assert_stored<T: ToValue + DeserializeOwned + PartialEq + Debug>(
 
 #[test]
 fn dates_and_times_are_stored_as_rusqlite_stores_them_and_mean_the_same_to_sqlite() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     db.execute("CREATE TABLE t (id INTEGER PRIMARY KEY, plain, declared DATETIME)", []).unwrap();
     let utc = "2024-02-29 23:05:07.250";
     let day = "2024-02-29 00:00:00.000";
@@ -98,7 +93,7 @@ fn dates_and_times_are_stored_as_rusqlite_stores_them_and_mean_the_same_to_sqlit
 
 #[test]
 fn every_form_of_sqlites_date_functions_is_read_as_sqlite_reads_it() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     type Instants =
         (i64, chrono::DateTime<chrono::Utc>, jiff::Timestamp, time::OffsetDateTime, time::UtcDateTime);
     let sql = "WITH RECURSIVE
@@ -119,20 +114,20 @@ fn every_form_of_sqlites_date_functions_is_read_as_sqlite_reads_it() {
         "2024-02-29"
     );
     for wrong in ["'2023-02-29 00:00:00'", "'soon'", "1709168523000", "NULL", "'12:00'", "1e300"] {
-        assert_says(read::<chrono::NaiveDateTime>(&db, wrong), "column it: ");
-        assert_says(read::<jiff::Timestamp>(&db, wrong), "column it: ");
-        assert_says(read::<time::OffsetDateTime>(&db, wrong), "column it: ");
+        assert_error(read::<chrono::NaiveDateTime>(&db, wrong), "column it: ");
+        assert_error(read::<jiff::Timestamp>(&db, wrong), "column it: ");
+        assert_error(read::<time::OffsetDateTime>(&db, wrong), "column it: ");
     }
 }
 
 #[test]
 fn a_uuid_is_a_blob_of_16_bytes_and_is_also_read_from_text() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     let id = uuid::Uuid::from_u128(0x67e55044_10b1_426f_9247_bb680e5fe0c8);
     let row: (String, uuid::Uuid) = db.query_one("SELECT quote(?1), ?1", params![id]).unwrap();
     assert_eq!(row, ("X'67E5504410B1426F9247BB680E5FE0C8'".into(), id));
     assert_eq!(read::<uuid::Uuid>(&db, &format!("'{id}'")).unwrap(), id);
-    assert_says(read::<uuid::Uuid>(&db, "x'01'"), "column it: ");
+    assert_error(read::<uuid::Uuid>(&db, "x'01'"), "column it: ");
 }
 
 #[test]
@@ -148,7 +143,7 @@ fn json_text_is_parsed_wherever_a_type_asks_for_json() {
         list: Vec<i64>,
         text: String,
     }
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     for value in [json!({"a": [1, 2.5, null]}), json!("5"), json!(5), json!(null), json!(u64::MAX)] {
         assert_eq!(db.query_one::<serde_json::Value>("SELECT json(?)", params![value]).unwrap(), value);
     }
@@ -158,9 +153,9 @@ fn json_text_is_parsed_wherever_a_type_asks_for_json() {
         Note { any: json!({"x": 7}), point: Point { x: 7 }, list: vec![1, 7], text: r#"{"x":7}"#.into() };
     assert_eq!(db.query_one::<Note>(sql, params![point]).unwrap(), note);
     assert_eq!(db.query_one::<Json<Point>>("SELECT ?", params![point]).unwrap().0, note.point);
-    assert_says(read::<serde_json::Value>(&db, "'{broken'"), "column it: the value is no JSON");
-    assert_says(read::<Json<Point>>(&db, "'{}'"), "column it: missing field `x`");
-    assert_says(Value::json(&BTreeMap::from([([1], 1)])), "no JSON");
+    assert_error(read::<serde_json::Value>(&db, "'{broken'"), "column it: the value is no JSON");
+    assert_error(read::<Json<Point>>(&db, "'{}'"), "column it: missing field `x`");
+    assert_error(Value::json(&BTreeMap::from([([1], 1)])), "no JSON");
     // No type says which columns of such a row have JSON.
     let row = json!({"name": "Ada", "it": "[1]"});
     assert_eq!(read::<serde_json::Value>(&db, "'Ada' AS name, '[1]'").unwrap(), row);
@@ -169,11 +164,11 @@ fn json_text_is_parsed_wherever_a_type_asks_for_json() {
 
 #[test]
 fn bytes_are_neither_cut_nor_taken_for_wider_numbers() {
-    let (_directory, _node, db) = start();
+    let (_node, db) = start();
     assert_eq!(read::<([u8; 2],)>(&db, "x'0102'").unwrap().0, [1, 2]);
-    assert_says(read::<([u8; 2],)>(&db, "x'010203'"), "column it: invalid length 3");
+    assert_error(read::<([u8; 2],)>(&db, "x'010203'"), "column it: invalid length 3");
     assert_eq!(read::<Vec<u8>>(&db, "CAST(x'610062' AS TEXT)").unwrap(), b"a\0b");
-    assert_says(read::<(Vec<i64>,)>(&db, "x'0102'"), "column it: the value is a list of bytes");
+    assert_error(read::<(Vec<i64>,)>(&db, "x'0102'"), "column it: the value is a list of bytes");
     assert_eq!(read::<(BTreeSet<i64>,)>(&db, "'[2,1]'").unwrap().0, BTreeSet::from([1, 2]));
     assert_eq!(read::<((f64, f64),)>(&db, "'[1.5,2.5]'").unwrap().0, (1.5, 2.5));
 }

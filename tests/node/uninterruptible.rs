@@ -1,12 +1,12 @@
 //! Work that SQLite cannot interrupt, and that lasts until a test ends it.
 
+use crate::support::*;
 use parking_lot::Mutex;
 use rusqlite::ffi;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Once};
-use std::time::Duration;
 
 /// Work of this kind, which ends with this object at the latest. Connections opened after it was created can
 /// do it.
@@ -47,9 +47,7 @@ impl Uninterruptible {
 
     /// Waits until so many statements do the work, or have done it.
     pub fn wait_until_begun(&self, count: usize) {
-        while self.work.begun.load(Ordering::SeqCst) < count {
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        wait_until("the work begins", || self.work.begun.load(Ordering::SeqCst) >= count);
     }
 
     pub fn end(&self) {

@@ -1,45 +1,39 @@
 //! Waiting for the next commit: `PRAGMA dqlite_wait`, and `Database::changed`.
 
-use crate::cluster::{Cluster, Member};
-use crate::support::{Cell, Client, PATIENCE, TestNode, text};
-use crate::tables::wait_for;
-use dqlite::internals::wire::request::{Request, Statement};
-use dqlite::internals::wire::response::Response;
+use crate::support::*;
+use dqlite::internals::wire::request::Statement;
 use dqlite::internals::wire::tuple::{Params, Schema};
 use dqlite::{ReadMode, Watch, params};
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
 use tokio::time::timeout;
 
 const NOW: &str = "PRAGMA dqlite_wait";
 const DELETE: &str = "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT";
 
-fn start() -> (TempDir, TestNode, Client) {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+fn start() -> (TestNode, RawClient) {
+    let node = lone_node();
     let mut writer = node.open("app");
     writer.exec("CREATE TABLE t (n); INSERT INTO t VALUES (0)").unwrap();
-    (directory, node, writer)
+    (node, writer)
 }
 
 /// Sends a wait for the next commit, and checks that no answer comes at first. Returns the index seen.
-fn begin_wait(client: &mut Client) -> i64 {
+fn begin_wait(client: &mut RawClient) -> i64 {
     let seen = client.integer(NOW);
-    client.send(Request::QuerySql(text(&format!("{NOW}={seen}"), &[]))).unwrap();
+    client.send(query_sql(&format!("{NOW}={seen}"))).unwrap();
     client.stream.set_read_timeout(Some(Duration::from_millis(30))).unwrap();
     assert!(client.stream.peek(&mut [0]).is_err(), "it waits");
-    client.stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    client.stream.set_read_timeout(Some(MAX_WAIT)).unwrap();
     seen
 }
 
-fn index(client: &mut Client) -> i64 {
+fn index(client: &mut RawClient) -> i64 {
     let Cell::Integer(index) = client.receive_rows().unwrap()[0][0] else { panic!("no integer") };
     index
 }
 
 #[test]
 fn a_waiter_wakes_for_commits_of_its_database_and_for_nothing_else() {
-    let (_directory, node, mut writer) = start();
+    let (node, mut writer) = start();
     let mut waiter = node.open("app");
     let seen = waiter.integer(NOW);
     node.open("other").exec("CREATE TABLE t (n)").unwrap();
@@ -63,7 +57,7 @@ fn a_waiter_wakes_for_commits_of_its_database_and_for_nothing_else() {
 
 #[test]
 fn the_pragma_can_be_prepared_and_executed_without_rows() {
-    let (_directory, node, mut writer) = start();
+    let (node, mut writer) = start();
     let mut waiter = node.open("app");
     let seen = waiter.integer(NOW);
     let first = format!("pragma Main.DQLITE_WAIT ( '{seen}, 1' );");
@@ -85,7 +79,7 @@ fn the_pragma_can_be_prepared_and_executed_without_rows() {
 
 #[test]
 fn a_wait_that_cannot_work_is_refused() {
-    let (_directory, node, mut client) = start();
+    let (node, mut client) = start();
     assert_eq!(node.connect().query(NOW).unwrap_err().message, "no database opened");
     for (sql, words) in [
         ("PRAGMA dqlite_wait='soon'", "two whole numbers"),
@@ -102,23 +96,23 @@ fn a_wait_that_cannot_work_is_refused() {
 
 #[test]
 fn a_wait_ends_when_its_client_interrupts_it_or_goes() {
-    let (_directory, node, mut other) = start();
+    let (node, mut other) = start();
     let mut waiter = node.open("app");
     // A wait that reaches its time limit instead has a row.
     let seen = begin_wait(&mut waiter);
     assert!(matches!(waiter.call(Request::Interrupt { db: 0 }), Ok(Response::Empty)));
-    waiter.send(Request::ExecSql(text(&format!("{NOW}={seen}"), &[]))).unwrap();
+    waiter.send(exec_sql(&format!("{NOW}={seen}"))).unwrap();
     assert_eq!(waiter.call(Request::Interrupt { db: 0 }).unwrap_err().code, 9);
     assert!(matches!(waiter.receive(), Ok(Response::Empty)));
     begin_wait(&mut waiter);
     assert_eq!(other.integer("SELECT count(*) FROM dqlite_statements"), 1, "a waiter executes nothing");
-    // Each of these would wait for ten seconds, which together is longer than the patience of the test.
+    // Each of these would wait for ten seconds, which together is longer than the longest wait of the test.
     for _ in 0..20 {
-        waiter.send(Request::QuerySql(text(&format!("{NOW}={seen}"), &[]))).unwrap();
+        waiter.send(query_sql(&format!("{NOW}={seen}"))).unwrap();
     }
     waiter.stream.shutdown(std::net::Shutdown::Write).unwrap();
     (0..=20).for_each(|_| assert_eq!(index(&mut waiter), seen));
-    wait_for(&mut other, "SELECT count(*) FROM dqlite_connections", "1");
+    other.wait_for("SELECT count(*) FROM dqlite_connections", 1);
 }
 
 #[test]
@@ -128,45 +122,33 @@ fn the_index_means_the_same_on_the_next_leader_and_after_a_snapshot() {
     let (seen, refusal) = cluster.on_leader(|waiter| {
         let seen = waiter.query(NOW)?.remove(0).remove(0);
         let Cell::Integer(seen) = seen else { panic!("no integer") };
-        waiter.send(Request::QuerySql(text(&format!("{NOW}={seen}"), &[])))?;
-        Client::connect(waiter.stream.peer_addr()?)?.call(Request::Transfer { id: 0 })?;
+        waiter.send(query_sql(&format!("{NOW}={seen}")))?;
+        RawClient::connect(waiter.stream.peer_addr()?)?.call(Request::Transfer { id: 0 })?;
         Ok((seen, waiter.receive_rows()))
     });
     assert_eq!(refusal.unwrap_err().code, 10250);
     assert_eq!(cluster.integer(NOW), seen);
     cluster.exec("INSERT INTO t VALUES (1)");
     let last = cluster.integer(NOW);
-    let has_snapshot = |member: &Member| {
-        let mut files =
-            std::fs::read_dir(member.directory.path()).unwrap().map(|file| file.unwrap().file_name());
-        files.any(|name| {
-            name.to_string_lossy().starts_with("snapshot-") && !name.to_string_lossy().contains('.')
-        })
-    };
-    while !cluster.members.iter().all(has_snapshot) {
-        cluster.on_leader(|leader| write(Client::connect(leader.stream.peer_addr()?)?));
-    }
-    cluster.members.iter_mut().for_each(|member| member.stop());
-    cluster.members.iter_mut().for_each(|member| member.start());
+    wait_until("snapshots", || {
+        let writes = format!("CREATE TABLE IF NOT EXISTS t (n);{}", "INSERT INTO t VALUES (1);".repeat(32));
+        cluster.on_leader(|leader| RawClient::open_at(leader.stream.peer_addr()?, "other")?.exec(&writes));
+        cluster.iter().all(|node| !node.snapshots().is_empty())
+    });
+    cluster.iter_mut().for_each(TestNode::stop);
+    cluster.iter_mut().for_each(TestNode::start);
     // The snapshot has forgotten when the database was changed, so its own index stands for that.
     assert!(last > seen && cluster.integer(&format!("{NOW}={seen}")) > last);
-}
-
-/// Commits several transactions to another database.
-fn write(mut client: Client) -> Result<(), crate::support::Failure> {
-    client.open("other")?;
-    client
-        .exec(&format!("CREATE TABLE IF NOT EXISTS t (n);{}", "INSERT INTO t VALUES (1);".repeat(32)))
-        .map(drop)
 }
 
 #[tokio::test]
 async fn waiters_take_nothing_from_the_pool_and_miss_no_commit_when_the_leader_changes() {
     let mut cluster = Cluster::with_latency(3, 50);
-    let addresses = cluster.members.iter().map(|member| member.address.to_string());
-    let client = dqlite::Client::builder(addresses.clone().rev()).pool_size(1).timeout(PATIENCE).build();
+
+    let client =
+        dqlite::Client::builder(cluster.addresses().into_iter().rev()).pool_size(1).timeout(MAX_WAIT).build();
     // Writes of the same client would keep its reads on a follower fresh, also without the wait.
-    let writer = dqlite::Client::new(addresses).with_timeout(PATIENCE).database("app");
+    let writer = cluster.client().build().database("app");
     let db = client.database("app");
     writer.execute("PRAGMA user_version = 0", params![]).await.unwrap();
     let (reports, mut reported) = tokio::sync::mpsc::unbounded_channel();
@@ -187,15 +169,12 @@ async fn waiters_take_nothing_from_the_pool_and_miss_no_commit_when_the_leader_c
     }
     for round in 0..6 {
         for _ in 0..4 {
-            assert_eq!(timeout(PATIENCE, reported.recv()).await.unwrap(), Some(round));
+            assert_eq!(timeout(MAX_WAIT, reported.recv()).await.unwrap(), Some(round));
         }
         match round {
             // An election may disturb a transfer, and changes the leader as well.
             1 | 2 => drop(client.transfer(None).await),
-            4 => {
-                let leader = cluster.leader_index();
-                cluster.members[leader].stop();
-            }
+            4 => _ = cluster.stop_leader(),
             _ => {}
         }
         writer.execute(&format!("PRAGMA user_version = {}", round + 1), params![]).await.unwrap();
@@ -204,8 +183,8 @@ async fn waiters_take_nothing_from_the_pool_and_miss_no_commit_when_the_leader_c
 
 #[tokio::test]
 async fn a_watch_outlives_a_dropped_wait_and_an_error_and_begins_anew_with_another_database() {
-    let (directory, node, mut writer) = start();
-    let client = dqlite::Client::new([node.address.to_string()]);
+    let (mut node, mut writer) = start();
+    let client = node.client().build();
     let db = client.database("app");
     let mut watch = Watch::new();
     let short = Duration::from_millis(30);
@@ -213,10 +192,10 @@ async fn a_watch_outlives_a_dropped_wait_and_an_error_and_begins_anew_with_anoth
     assert!(timeout(short, db.changed(&mut watch)).await.is_err());
     assert!(!db.changed_within(&mut watch, short).await.unwrap());
     writer.exec("DELETE FROM t").unwrap();
-    node.node.stop().unwrap();
+    node.raw().stop().unwrap();
     let error = db.with_timeout(short).changed(&mut watch).await.unwrap_err();
     assert!(matches!(error, dqlite::Error::NotCommitted(_)), "{error}");
-    let _node = TestNode::start_member(1, node.address, directory.path(), |_| {});
+    node.start();
     assert!(db.changed_within(&mut watch, Duration::ZERO).await.unwrap());
     assert!(!db.changed_within(&mut watch, Duration::ZERO).await.unwrap());
     assert!(client.database("other").changed_within(&mut watch, Duration::ZERO).await.unwrap());

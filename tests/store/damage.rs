@@ -5,7 +5,7 @@
 //!
 //! * **The last batch of the last open segment that has one** may be missing, and nothing else, when a byte
 //!   of it is flipped: a power cut in the middle of its write leaves the same picture.
-//! * **An open segment that was cut short** ends with the last batch it still holds: closing cuts it behind
+//! * **An open segment that was cut short** ends with the last batch it still holds: closing cuts it after
 //!   its last batch before it is renamed, and nothing in the file tells how many there were.
 //! * **Metadata** has no checksum: a flipped byte may show as another term or vote. Entries and snapshot are
 //!   the same, or the start is refused.
@@ -13,6 +13,7 @@
 //!   is gone looks like such a one. The store gives it out as it is; `db::snapshot` checks its structure.
 //! * **Snapshot data of no bytes** does not count, as in C: then an older snapshot and the log have it all.
 
+use crate::random::Random;
 use dqlite::internals::store::fs::{Existing, File, Fs};
 use dqlite::internals::store::{AutoRecovery, Directory, Error, Loaded};
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,7 +33,7 @@ const PLACES: [usize; 3] = [64, 16, 40];
 const BYTES: usize = 40 << 20;
 /// Cost of decompressing a byte in a build for tests, in bytes read.
 const COMPRESSED_COST: usize = 20;
-/// Zeros that are left behind the last batch of an open segment: reading 8 MiB of them takes long.
+/// Zeros that are left after the last batch of an open segment: reading 8 MiB of them takes long.
 const ZEROS: usize = 4096;
 
 /// Names and contents.
@@ -114,18 +115,6 @@ impl File for Handle {
     }
 }
 
-/// Random numbers, always the same ones (SplitMix64).
-struct Random(u64);
-
-impl Random {
-    fn below(&mut self, limit: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (mixed ^ (mixed >> 31)) % limit
-    }
-}
-
 #[derive(Debug, Clone, Copy)]
 enum Damage {
     Flip { at: usize, mask: u8 },
@@ -202,11 +191,11 @@ fn apply(content: &[u8], damage: Damage) -> Vec<u8> {
 /// Whether every entry up to the same last one is there, if need be as an older snapshot.
 fn is_complete(loaded: &Loaded, sound: &Loaded) -> bool {
     let snapshot = |loaded: &Loaded| loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.point.index.0);
-    let behind = loaded.entries.len().min(sound.entries.len());
+    let common = loaded.entries.len().min(sound.entries.len());
     loaded.next_index() == sound.next_index()
         && loaded.first_index.0 <= snapshot(loaded) + 1
         && snapshot(loaded) <= snapshot(sound)
-        && loaded.entries[loaded.entries.len() - behind..] == sound.entries[sound.entries.len() - behind..]
+        && loaded.entries[loaded.entries.len() - common..] == sound.entries[sound.entries.len() - common..]
 }
 
 /// Returns the first difference between two loaded directories, if there is any.
@@ -259,7 +248,7 @@ fn is_raw(content: &[u8]) -> bool {
 fn a_damaged_directory_is_refused_or_has_the_same_history() {
     let _alone = crate::forbid_other_children();
     let dir = tempfile::tempdir().unwrap();
-    let mut random = Random(7);
+    let mut random = Random::new(7);
     let mut tried = 0;
     let mut refused = 0;
     let factor = std::env::var("DAMAGE").map_or(1, |factor| factor.parse().unwrap());

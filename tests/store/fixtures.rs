@@ -232,7 +232,7 @@ const VARIANTS: &[(&str, Outcome)] = &[
         "open-middle-batch-corrupt",
         Refused {
             text: "load open segment open-1: entries batch 21 starting at byte",
-            why: "C drops 20 durable entries behind the bad batch without a word",
+            why: "C drops 20 durable entries after the bad batch without a word",
         },
     ),
     ("open-short-7-bytes", Better { last: 42, why: "C refuses; no batch ever fitted in this file" }),
@@ -366,7 +366,7 @@ fn table_of_differences() -> Vec<String> {
             Same { .. } | SameRefusal => ("the same".into(), String::new()),
             Better { why, .. } | Refused { why, .. } => (here, (*why).to_owned()),
             Tidier { removed, .. } => {
-                (here, format!("a segment behind the gap is removed, which C may stumble over: {removed}"))
+                (here, format!("a segment after the gap is removed, which C may stumble over: {removed}"))
             }
         };
         rows.push(format!("| {name} | {what} | {in_c} | {here} | {why} |"));

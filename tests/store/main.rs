@@ -4,6 +4,9 @@
 
 mod damage;
 mod fixtures;
+#[allow(dead_code)]
+#[path = "../sim/random.rs"]
+mod random;
 mod replay;
 
 use std::path::Path;

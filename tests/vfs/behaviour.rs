@@ -526,7 +526,7 @@ fn pages_around_the_pending_byte_keep_their_content() {
     let follower = Bench::new();
     let writer = leader.connect();
     leader.commit(&writer, "CREATE TABLE t(a INTEGER PRIMARY KEY, b)");
-    // Pretend the database is large: SQLite allocates pages behind the declared size and never reads the
+    // Pretend the database is large: SQLite allocates pages beyond the declared size and never reads the
     // others.
     for size in [PENDING - 2, 5 * (PENDING - 1) - 2] {
         let mut pages: Vec<Page> = leader.database.capture().pages.into_pages().collect();

@@ -72,7 +72,7 @@ struct History {
 
 impl History {
     fn new(seed: u64) -> History {
-        let mut random = Random(seed);
+        let mut random = Random::new(seed);
         let thresholds = [random.below(3), random.below(3)].map(|i| [1, 30, 5000][i as usize]);
         // Each of the four combinations of memory and disk mode.
         let on_disk = [seed & 1 == 1, seed & 2 == 2];
@@ -129,7 +129,7 @@ impl History {
             }
             _ => {
                 let value = self.random.below(1000) as i64;
-                let pad = if self.random.chance(2) { 60_000 } else { self.random.below(400) };
+                let pad = if self.random.below(100) < 2 { 60_000 } else { self.random.below(400) };
                 content.rows.insert(key, value);
                 format!("REPLACE INTO m VALUES({key}, {value}, randomblob({pad}))")
             }
@@ -142,19 +142,19 @@ impl History {
         let before = content.clone();
         let mut sql = self.change(&mut content);
         let mut lasts = true;
-        if self.random.chance(30) || sql.contains(';') {
+        if self.random.below(100) < 30 || sql.contains(';') {
             sql = format!("BEGIN IMMEDIATE; {sql}");
             for _ in 0..self.random.below(4) {
                 let kept = content.clone();
                 let step = self.change(&mut content);
-                if self.random.chance(40) {
+                if self.random.below(100) < 40 {
                     sql = format!("{sql}; SAVEPOINT s; {step}; ROLLBACK TO s; RELEASE s");
                     content = kept;
                 } else {
                     sql = format!("{sql}; {step}");
                 }
             }
-            lasts = !self.random.chance(20);
+            lasts = !self.random.below(100) < 20;
             sql.push_str(if lasts { "; COMMIT" } else { "; ROLLBACK" });
         }
         let leader = &self.nodes[0];
@@ -173,7 +173,7 @@ impl History {
         let connection = self.random.below(4) as usize;
         self.nodes[0].check(connection, &self.committed);
         self.nodes[1].check(connection, &self.committed);
-        if self.random.chance(30) {
+        if self.random.below(100) < 30 {
             let speculative = &self.nodes[0].connections[connection];
             speculative.set_view(View::Speculative).unwrap();
             check(speculative, &self.newest());
@@ -182,7 +182,7 @@ impl History {
     }
 
     fn step(&mut self) {
-        if self.random.chance(30) {
+        if self.random.below(100) < 30 {
             self.nodes.iter().for_each(|node| node.bench.vfs.move_all_pages().unwrap());
         }
         match self.random.below(100) {
@@ -206,7 +206,7 @@ impl History {
                 let node = self.random.below(2) as usize;
                 self.nodes[node].bench.database.checkpoint();
             }
-            96 if self.random.chance(20) => {
+            96 if self.random.below(100) < 20 => {
                 // The follower gets a snapshot.
                 let image = self.nodes[0].bench.database.capture();
                 self.nodes[1].bench.database.restore(image).unwrap();
@@ -255,7 +255,7 @@ fn every_view_of_leader_and_follower_agrees_with_the_model_at_every_moment() {
 fn random_sql_gives_what_plain_sqlite_gives() {
     for seed in seeds(10) {
         println!("seed {seed}");
-        let mut sql = Sql { random: Random(seed), in_transaction: false };
+        let mut sql = Sql { random: Random::new(seed), in_transaction: false };
         let leader = Bench::with_threshold(100);
         let follower = Bench::with_threshold(40);
         let writer = leader.connect();
@@ -274,7 +274,7 @@ fn random_sql_gives_what_plain_sqlite_gives() {
             leader.take();
             assert_eq!(writer.autocommit(), plain.is_autocommit(), "statement {i}: {statement}");
             sql.in_transaction = !writer.autocommit();
-            if sql.random.chance(30) {
+            if sql.random.below(100) < 30 {
                 while let Some(transaction) = leader.taken.borrow_mut().pop_front() {
                     leader.database.publish_next(transaction.id).unwrap();
                     follower.database.append(&transaction.pages).unwrap();
@@ -323,7 +323,7 @@ struct Executed {
 
 impl Storm {
     fn write(&self, connections: &[VfsConnection], count: u64, queue: mpsc::SyncSender<Executed>) {
-        let mut random = Random(7);
+        let mut random = Random::new(7);
         let mut row = 0;
         for _ in 0..count {
             if random.below(300) == 0 {

@@ -193,7 +193,7 @@ fn a_follower_takes_the_view_from_its_readers_too() {
 /// All rows have the same value, in whatever state: a mixture of two states shows.
 fn read_slowly(connection: &VfsConnection, random: &mut Random) -> Result<(), Error> {
     let sql: &[u8] =
-        if random.chance(50) { b"SELECT v FROM t" } else { b"SELECT v FROM t ORDER BY rowid DESC" };
+        if random.below(100) < 50 { b"SELECT v FROM t" } else { b"SELECT v FROM t ORDER BY rowid DESC" };
     let mut query = connection.prepare(sql)?.statement.unwrap();
     let mut rows = 0;
     let mut first = None;
@@ -201,7 +201,7 @@ fn read_slowly(connection: &VfsConnection, random: &mut Random) -> Result<(), Er
         let Value::Integer(value) = query.value(0)? else { panic!("not a number") };
         assert_eq!(*first.get_or_insert(value), value, "two states in one view");
         rows += 1;
-        if random.chance(2) {
+        if random.below(100) < 2 {
             std::thread::sleep(std::time::Duration::from_micros(random.below(3000)));
         }
     }
@@ -210,9 +210,9 @@ fn read_slowly(connection: &VfsConnection, random: &mut Random) -> Result<(), Er
 }
 
 fn read_until(stop: &AtomicBool, connection: &VfsConnection, seed: u64, counts: &[AtomicUsize; 2]) {
-    let mut random = Random(seed);
+    let mut random = Random::new(seed);
     while !stop.load(Ordering::Relaxed) {
-        let in_transaction = random.chance(50);
+        let in_transaction = random.below(100) < 50;
         if in_transaction {
             connection.execute(b"BEGIN").unwrap();
         }
@@ -245,13 +245,13 @@ fn readers_under_full_load_see_one_state_or_are_told_that_theirs_is_gone() {
             let counts = &counts;
             scope.spawn(move || read_until(stop, connection, seed as u64, counts));
         }
-        let mut random = Random(42);
+        let mut random = Random::new(42);
         let enough = |counts: &[AtomicUsize; 2]| counts.iter().all(|c| c.load(Ordering::Relaxed) >= 100);
         let begin = std::time::Instant::now();
         while !enough(&counts) && begin.elapsed().as_secs() < 60 {
             bench.commit(&writer, "UPDATE t SET v = v + 1");
             assert!(bench.database.frame_count() <= 2 * LIMIT + ROWS + 2);
-            if random.chance(10) {
+            if random.below(100) < 10 {
                 std::thread::sleep(std::time::Duration::from_micros(random.below(2000)));
             }
         }

@@ -1,36 +1,31 @@
 //! `--max-age`: the shell and `backup` on the copy of one node.
 
-use crate::cluster::Cluster;
-use crate::served::wait_until;
-use crate::{code, fed, run, shown, text};
-use std::process::Command;
+use crate::support::*;
+use crate::{assert_ends, code, fed, program, run, shown, text};
 
 #[test]
 fn a_node_without_a_majority_is_read_and_backed_up_with_any_age_and_with_no_other() {
     let mut cluster = Cluster::of(3);
     cluster.exec("BEGIN; CREATE TABLE IF NOT EXISTS t (n PRIMARY KEY); REPLACE INTO t VALUES (42); COMMIT");
     let survivor = (cluster.leader_index() + 1) % 3;
-    let address = cluster.members[survivor].address.to_string();
+    let address = cluster[survivor].address.to_string();
     let shell = |age, database, sql| run(&["-s", &address, "--max-age", age, database, sql]);
     for age in ["0", "500ms", "any"] {
         let read = || text(&shell(age, "test.db", "SELECT address, n FROM dqlite_status, t"));
         wait_until("the named node answers", || read().trim() == format!("{address}|42"));
-        let refused = shell(age, "test.db", "DELETE FROM t");
-        assert!(code(&refused) == 1 && text(&refused).contains("cannot write"), "{}", text(&refused));
+        assert_ends(&shell(age, "test.db", "DELETE FROM t"), 1, "cannot write");
     }
     assert_eq!(code(&shell("soon", "test.db", "SELECT 1")), 2);
     let missing = shell("0", "typo", "SELECT 1");
-    assert!(code(&missing) == 1 && text(&missing).contains("does not exist"), "{}", text(&missing));
+    assert_ends(&missing, 1, "does not exist");
 
-    (0..3).filter(|place| *place != survivor).for_each(|place| cluster.members[place].stop());
-    cluster.members[survivor].stop();
-    cluster.members[survivor].start();
-    let mut script = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-    script.args(["-s", &address, "--max-age", "any", "test.db"]);
-    let dumped = fed(script, ".open test.db\n.dump\n");
+    cluster.stop_all_but(survivor);
+    cluster[survivor].restart();
+    let dumped =
+        fed(program().args(["-s", &address, "--max-age", "any", "test.db"]), ".open test.db\n.dump\n");
     assert!(code(&dumped) == 0 && text(&dumped).contains("VALUES(42)"), "{}", text(&dumped));
     let missing = shell("any", "typo", "SELECT 1");
-    assert!(code(&missing) == 1 && text(&missing).contains("no committed state"), "{}", text(&missing));
+    assert_ends(&missing, 1, "no committed state");
 
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("copy.db");

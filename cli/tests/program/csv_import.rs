@@ -1,13 +1,14 @@
 //! `.import` with a node: files as people save them, and rows that the table refuses.
 
-use crate::shell::{Site, utf16};
-use crate::{code, text};
+use crate::scene::Scene;
+use crate::shell::utf16;
+use crate::{assert_ends, code, text};
 
 const TABLE: &str = ".headers on\nSELECT * FROM t";
 
 #[test]
 fn a_file_has_the_same_rows_however_it_was_saved() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let expected = "name|price\nZoë|2,5\na;b|\n";
     let mut forms = Vec::new();
     for (separator, end) in [(",", "\n"), (";", "\r\n"), ("\t", "\r"), ("|", "\n")] {
@@ -20,16 +21,16 @@ fn a_file_has_the_same_rows_however_it_was_saved() {
         forms.push(file.trim_end_matches(end).into());
     }
     for (number, form) in forms.iter().enumerate() {
-        site.write("saved.csv", form);
+        scene.write("saved.csv", form);
         let script =
             format!(".import saved.csv t\n{TABLE}; DELETE FROM t;\n.import --skip 1 saved.csv t\n{TABLE}");
-        assert_eq!(site.rows(&format!("db{number}"), script), expected.repeat(2), "{number}");
+        assert_eq!(scene.rows(&format!("db{number}"), script), expected.repeat(2), "{number}");
     }
 }
 
 #[test]
 fn an_ambiguous_file_imports_nothing_until_the_option_of_the_message_settles_it() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     // More rows than one transaction has.
     let rows = "1,a\n".repeat(6000);
     for (number, (above, last, line, option, expected)) in [
@@ -42,26 +43,26 @@ fn an_ambiguous_file_imports_nothing_until_the_option_of_the_message_settles_it(
     .enumerate()
     {
         let database = format!("db{number}");
-        site.write("a.csv", [format!("{above}id,note\n{rows}").as_bytes(), last].concat());
-        let output = site.shell(&database, ".import a.csv t");
+        scene.write("a.csv", [format!("{above}id,note\n{rows}").as_bytes(), last].concat());
+        let output = scene.shell(&database, ".import a.csv t");
         let has_cause = text(&output).contains(&format!("a.csv:{line}: ")) && text(&output).contains(option);
         assert!(code(&output) == 1 && has_cause, "{}", text(&output));
         let script = format!(".import {option} a.csv t\nSELECT count(*), max(id), note FROM t");
-        assert_eq!(site.rows(&database, script), format!("6001|2|{expected}\n"));
+        assert_eq!(scene.rows(&database, script), format!("6001|2|{expected}\n"));
     }
 }
 
 #[test]
 fn a_pipe_is_imported_up_to_its_first_problem() {
-    let site = Site::new();
-    let output = site.shell_behind(r"printf 'a\n1\n2\n\377\n3\n' |", "app", Some(".import /dev/stdin t"));
-    assert!(code(&output) == 1 && text(&output).contains("/dev/stdin:4: "), "{}", text(&output));
-    assert_eq!(site.rows("app", TABLE), "a\n1\n2\n");
+    let scene = Scene::serving(&[]);
+    let output = scene.shell_after(r"printf 'a\n1\n2\n\377\n3\n' |", "app", Some(".import /dev/stdin t"));
+    assert_ends(&output, 1, "/dev/stdin:4: ");
+    assert_eq!(scene.rows("app", TABLE), "a\n1\n2\n");
 }
 
 #[test]
 fn empty_lines_count_as_in_sqlite3() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     for (number, (file, before)) in [
         ("note\na\n\nb\n\n", ".import --csv"),
         ("Report\n\n\"the\nnote\",id\n1,a\n", ".import --csv --skip 2"),
@@ -71,15 +72,16 @@ fn empty_lines_count_as_in_sqlite3() {
     .into_iter()
     .enumerate()
     {
-        site.write("a.csv", file);
-        site.assert_as_in_sqlite3(&format!("db{number}"), &format!("{before} a.csv t\n.mode quote\n{TABLE}"));
+        scene.write("a.csv", file);
+        scene
+            .assert_as_in_sqlite3(&format!("db{number}"), &format!("{before} a.csv t\n.mode quote\n{TABLE}"));
     }
 }
 
 #[test]
 fn each_row_that_the_table_accepts_is_imported_once() {
-    let site = Site::new();
-    site.write(
+    let scene = Scene::serving(&[]);
+    scene.write(
         "a.csv",
         (1..=40).map(|id| format!("{id},{}\r\n", if id % 16 == 7 { 0 } else { id })).collect::<String>(),
     );
@@ -104,50 +106,48 @@ fn each_row_that_the_table_accepts_is_imported_once() {
     .enumerate()
     {
         let database = format!("db{number}");
-        let output = site.shell(&database, format!("{schema}\n.import a.csv t"));
+        let output = scene.shell(&database, format!("{schema}\n.import a.csv t"));
         let is_reported =
             [7, 23, 39].iter().all(|line| text(&output).contains(&format!("a.csv:{line}: {state}: ")));
         assert!(code(&output) == 1 && is_reported && text(&output).lines().count() == 4, "{}", text(&output));
-        let counts = site.rows(&database, "SELECT count(id), count(DISTINCT id) FROM t");
+        let counts = scene.rows(&database, "SELECT count(id), count(DISTINCT id) FROM t");
         assert_eq!(counts, format!("{count}|{count}\n"), "{schema}");
     }
 }
 
 #[test]
 fn a_deferred_foreign_key_may_refer_to_a_much_later_row() {
-    let site = Site::new();
-    site.rows(
+    let scene = Scene::serving(&[]);
+    scene.rows(
         "app",
         "CREATE TABLE t (id INTEGER PRIMARY KEY, boss REFERENCES t DEFERRABLE INITIALLY DEFERRED)",
     );
     let file = |boss: u32| (1..=6000).map(|id| format!("{id},{boss}\n")).collect::<String>();
-    site.write("a.csv", file(6001));
-    let refusal = text(&site.shell("app", ".import a.csv t"));
+    scene.write("a.csv", file(6001));
+    let refusal = text(&scene.shell("app", ".import a.csv t"));
     assert!(refusal.contains("FOREIGN KEY") && refusal.contains("from line 1 on are missing"), "{refusal}");
-    site.write("a.csv", file(6000));
-    assert_eq!(site.rows("app", ".import a.csv t\nSELECT count(*) FROM t"), "6000\n");
+    scene.write("a.csv", file(6000));
+    assert_eq!(scene.rows("app", ".import a.csv t\nSELECT count(*) FROM t"), "6000\n");
 }
 
 #[test]
 fn rows_go_into_the_transaction_and_the_temporary_tables_of_the_user() {
-    let site = Site::new();
-    site.write("a.csv", "1,a\n2,b\n");
+    let scene = Scene::serving(&[]);
+    scene.write("a.csv", "1,a\n2,b\n");
     let script = "CREATE TEMP TABLE t (a, b);\n.import a.csv t\nBEGIN;\n.import a.csv t\n\
                   SELECT count(*) FROM t;\nROLLBACK;\n.import --schema temp a.csv u\n\
                   SELECT count(*) FROM t, temp.u;";
-    assert_eq!(site.rows("app", script), "4\n2\n");
-    assert_eq!(site.rows("app", ".tables"), "");
+    assert_eq!(scene.rows("app", script), "4\n2\n");
+    assert_eq!(scene.rows("app", ".tables"), "");
 }
 
 #[test]
 fn a_space_before_a_quote_is_named_as_the_cause() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     for file in ["a, b\n1, \"x, y\"\n", "a; b\n1; \"x \"\"z\"\"; y\"\n"] {
-        site.write("a.csv", file);
-        let output = site.shell("app", ".import a.csv t");
-        let has_cause = text(&output).contains("a.csv:2: a space stands before a quote");
-        assert!(code(&output) == 1 && has_cause, "{}", text(&output));
+        scene.write("a.csv", file);
+        assert_ends(&scene.shell("app", ".import a.csv t"), 1, "a.csv:2: a space stands before a quote");
     }
-    site.write("a.csv", "a,b,c\n1, \"x\",\"y, z\"\n");
-    assert_eq!(site.rows("app", ".import a.csv t\nSELECT * FROM t"), "1| \"x\"|y, z\n");
+    scene.write("a.csv", "a,b,c\n1, \"x\",\"y, z\"\n");
+    assert_eq!(scene.rows("app", ".import a.csv t\nSELECT * FROM t"), "1| \"x\"|y, z\n");
 }

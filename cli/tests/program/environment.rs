@@ -1,25 +1,25 @@
 //! Options from the environment, units, and mistyped commands.
 
+use crate::support::*;
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
-use tempfile::TempDir;
-
-use crate::support::TestNode;
 use crate::{code, text};
 
 /// Returns the exit code and all output.
 fn run(variables: &[(&str, &str)], arguments: &[&str]) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-    let output =
-        command.envs(variables.iter().copied()).args(arguments).stdin(Stdio::null()).output().unwrap();
+    let output = crate::program()
+        .envs(variables.iter().copied())
+        .args(arguments)
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
     (code(&output), text(&output))
 }
 
 #[test]
 fn options_come_from_the_environment_and_the_command_line_wins() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let address = node.address.to_string();
     let servers = ("DQLITE_SERVERS", address.as_str());
     let all = [servers, ("DQLITE_FORMAT", "csv"), ("DQLITE_TIMEOUT", "1.5m"), ("DQLITE_CERT", "")];
@@ -70,8 +70,7 @@ fn every_option_of_serve_has_a_variable_and_is_in_the_manual() {
 
 #[test]
 fn a_database_may_have_the_name_of_a_command_that_takes_no_servers() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let address = node.address.to_string();
     assert_eq!(run(&[], &["probe", "-s", &address, "SELECT 7"]), (0, "7\n".into()));
     assert_eq!(run(&[], &["certificate", "SELECT 7", &format!("--servers={address}")]), (0, "7\n".into()));
@@ -87,8 +86,7 @@ fn a_switch_may_be_given_twice() {
 
 #[test]
 fn a_mistyped_command_gets_a_suggestion_and_a_database_may_still_have_its_name() {
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let address = node.address.to_string();
     let servers = [("DQLITE_SERVERS", address.as_str())];
     for (variables, arguments, meant) in [

@@ -4,14 +4,9 @@
 #![allow(clippy::unwrap_used)]
 
 // Nodes inside this process, as the tests of the library run them. These tests need only a part of it.
-#[allow(dead_code)]
-#[path = "../../../tests/node/cluster.rs"]
-mod cluster;
-#[allow(dead_code)]
-#[path = "../../../tests/node/support.rs"]
+#[allow(dead_code, unused_imports)]
+#[path = "../../../tests/node/support/mod.rs"]
 mod support;
-#[path = "../../../tests/node/tables.rs"]
-mod tables;
 
 mod backup;
 mod copies;
@@ -22,6 +17,7 @@ mod lost_disks;
 mod random_database;
 mod readiness;
 mod recovery;
+mod scene;
 mod served;
 mod serving;
 mod shell;
@@ -36,14 +32,29 @@ use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::time::Duration;
-use tempfile::TempDir;
+use support::*;
 
-fn run(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_dqlite")).args(arguments).output().expect("the program runs")
+fn program() -> Command {
+    Command::new(env!("CARGO_BIN_EXE_dqlite"))
 }
 
-fn fed(mut command: Command, typed: &str) -> Output {
+/// Copies a file or a directory. A copy by this process would end its locks on the files.
+fn copy(from: impl AsRef<Path>, to: impl AsRef<Path>) {
+    assert!(Command::new("cp").arg("-a").args([from.as_ref(), to.as_ref()]).status().unwrap().success());
+}
+
+/// Checks the exit code and a part of the output, and returns all output.
+#[track_caller]
+fn assert_ends(output: &Output, expected: i32, words: &str) -> String {
+    assert!(code(output) == expected && text(output).contains(words), "{}: {}", code(output), text(output));
+    text(output)
+}
+
+fn run(arguments: &[&str]) -> Output {
+    program().args(arguments).output().expect("the program runs")
+}
+
+fn fed(command: &mut Command, typed: &str) -> Output {
     let piped = || Stdio::piped();
     let mut child = command.stdin(piped()).stdout(piped()).stderr(piped()).spawn().expect("it runs");
     // It may end without reading.
@@ -55,9 +66,7 @@ fn fed(mut command: Command, typed: &str) -> Output {
 fn run_on_a_terminal(arguments: &[&str], typed: &str) -> Output {
     let words = [&[env!("CARGO_BIN_EXE_dqlite")], arguments].concat();
     let quoted: Vec<_> = words.iter().map(|word| format!("'{word}'")).collect();
-    let mut script = Command::new("script");
-    script.args(["-qec", &quoted.join(" "), "/dev/null"]);
-    fed(script, typed)
+    fed(Command::new("script").args(["-qec", &quoted.join(" "), "/dev/null"]), typed)
 }
 
 fn code(output: &Output) -> i32 {
@@ -75,9 +84,10 @@ fn json(arguments: &[&str]) -> (i32, Value) {
     (code(&output), value.unwrap_or_else(|e| panic!("{arguments:?}: {e}: {}", text(&output))))
 }
 
+const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/conformance/datadir");
+
 fn fixtures() -> Vec<String> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/conformance/datadir");
-    let entries = fs::read_dir(root).unwrap().map(|entry| entry.unwrap());
+    let entries = fs::read_dir(FIXTURES).unwrap().map(|entry| entry.unwrap());
     let folders = entries.filter(|entry| entry.path().is_dir());
     let mut names: Vec<_> = folders.map(|entry| entry.file_name().into_string().unwrap()).collect();
     names.sort();
@@ -86,9 +96,9 @@ fn fixtures() -> Vec<String> {
 
 fn unpack(name: &str) -> TempDir {
     let dir = tempfile::tempdir().unwrap();
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/conformance/datadir");
+
     let mut tar = Command::new("tar");
-    tar.arg("--zstd").arg("-xf").arg(root.join(name).join("data.tar.zst")).arg("-C").arg(dir.path());
+    tar.arg("--zstd").arg("-xf").arg(format!("{FIXTURES}/{name}/data.tar.zst")).arg("-C").arg(dir.path());
     assert!(tar.status().expect("tar and zstd are installed by `make deps`").success());
     dir
 }
@@ -139,7 +149,7 @@ fn version_and_help_go_to_standard_output() {
     let help = run(&["--help"]);
     assert!(help.status.success());
     assert!(text(&help).contains("  dqlite check "), "{}", text(&help));
-    // Also behind a command, whatever else is missing.
+    // Also after a command, whatever else is missing.
     for command in ["check", "repair", "recover"] {
         let told = run(&[command, "--version"]);
         assert_eq!((told.status.success(), text(&told)), (true, expected.clone()), "{command}");
@@ -218,8 +228,7 @@ fn a_command_whose_output_is_lost_ends_with_1_and_without_a_panic() {
     let dir = directory(1);
     let path = shown(&dir);
     let told = |output: Stdio| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-        let done = command.args(["check", &path]).stdout(output).output().unwrap();
+        let done = program().args(["check", &path]).stdout(output).output().unwrap();
         (code(&done), text(&done))
     };
     let (reader, writer) = std::io::pipe().unwrap();
@@ -240,13 +249,12 @@ fn nobody_can_change_a_file_while_it_is_loaded() {
     let cluster = TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.set_nonblocking(true).unwrap();
     let address = cluster.local_addr().unwrap().to_string();
-    let mut load = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-    let mut load = load.args(["load", "-s", &address, "app", &shown(&file)]).spawn().unwrap();
+    let mut load = program().args(["load", "-s", &address, "app", &shown(&file)]).spawn().unwrap();
     // It has read the file when it connects.
-    while cluster.accept().is_err() {
+    wait_until("its connection", || {
         assert_eq!(load.try_wait().unwrap(), None, "it still runs");
-        std::thread::sleep(Duration::from_millis(10));
-    }
+        cluster.accept().map(drop)
+    });
     let written = other.execute_batch("INSERT INTO t VALUES (1)");
     load.kill().unwrap();
     load.wait().unwrap();
@@ -319,8 +327,7 @@ fn check_says_in_words_what_to_do() {
     ] {
         let dir = unpack(name);
         let output = run(&["check", &shown(&dir)]);
-        assert_eq!(code(&output), code_expected, "{name}");
-        assert!(text(&output).contains(verdict), "{name}: {}", text(&output));
+        assert_ends(&output, code_expected, verdict);
         assert!(text(&output).contains(advice), "{name}: {}", text(&output));
     }
 }
@@ -359,8 +366,7 @@ fn a_directory_in_use_is_left_alone_by_every_command() {
         &["recover", "--from", path, "--server", "1@a:1", "--yes"],
     ] {
         let output = run(arguments);
-        assert_eq!(code(&output), 2, "{arguments:?}");
-        assert!(text(&output).contains("a running node uses it"), "{}", text(&output));
+        assert_ends(&output, 2, "a running node uses it");
         assert_eq!(json(arguments).0, 2);
     }
     assert_eq!(image(dir.path()), before);
@@ -373,8 +379,7 @@ fn repair_keeps_what_is_sound_and_deletes_nothing() {
         let before = image(dir.path());
         let done = run(&["repair", &shown(&dir), "--yes"]);
         let Some(keeps) = keeps else {
-            assert_eq!(code(&done), 1, "{variant}");
-            assert!(text(&done).contains("nothing can be kept"), "{variant}: {}", text(&done));
+            assert_ends(&done, 1, "nothing can be kept");
             assert_eq!(image(dir.path()), before, "{variant}: nothing was changed");
             continue;
         };
@@ -400,21 +405,10 @@ fn repair_changes_nothing_without_consent() {
     let dir = unpack("variant-open-middle-batch-corrupt");
     let before = image(dir.path());
     let output = run(&["repair", &shown(&dir)]);
-    assert_eq!(code(&output), 1);
-    assert!(text(&output).contains("cut open-1 before its damage: entries batch 21"), "{}", text(&output));
+    assert_ends(&output, 1, "cut open-1 before its damage: entries batch 21");
     let (code, planned) = json(&["repair", &shown(&dir)]);
     assert_eq!((code, &planned["result"], &planned["last_index"]), (1, &"planned".into(), &21.into()));
     assert_eq!(image(dir.path()), before);
-}
-
-/// Directories that a command would change, and the command.
-fn to_be_consented(directory: &TempDir, command: &str) -> Vec<String> {
-    let path = shown(directory);
-    let words: &[&str] = match command {
-        "repair" => &["repair", &path],
-        _ => &["recover", "--from", &path, "--server", "1@a:1"],
-    };
-    words.iter().map(|word| (*word).to_owned()).collect()
 }
 
 #[test]
@@ -424,28 +418,26 @@ fn only_yes_typed_on_a_terminal_is_consent() {
             "repair" => unpack("variant-open-middle-batch-corrupt"),
             _ => directory(2),
         };
-        let arguments = to_be_consented(&dir, command);
-        let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
+        let path = shown(&dir);
+        let arguments = match command {
+            "repair" => vec!["repair", &path],
+            _ => vec!["recover", "--from", &path, "--server", "1@a:1"],
+        };
         let before = image(dir.path());
         for typed in ["", "\n", "n\n", "no\n", "y\n", "YES\n", "yes please\n", "\nyes\n"] {
             let output = run_on_a_terminal(&arguments, typed);
-            assert_eq!(code(&output), 1, "{command}, {typed:?}: {}", text(&output));
-            assert!(text(&output).contains("Type yes: "), "{command}, {typed:?}: {}", text(&output));
+            assert_ends(&output, 1, "Type yes: ");
             assert!(text(&output).contains("Nothing was changed."), "{command}: {}", text(&output));
             assert_eq!(image(dir.path()), before, "{command}, {typed:?}");
         }
         // Nobody is there to read the question.
         for typed in ["", "yes\n"] {
-            let mut program = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-            program.args(&arguments);
-            let output = fed(program, typed);
-            assert_eq!(code(&output), 1, "{command}, {typed:?}");
-            assert!(text(&output).contains("the same command with --yes"), "{}", text(&output));
+            let output = fed(program().args(&arguments), typed);
+            assert_ends(&output, 1, "the same command with --yes");
             assert_eq!(image(dir.path()), before, "{command}, {typed:?}");
         }
         let output = run_on_a_terminal(&arguments, "yes\n");
-        assert_eq!(code(&output), 0, "{command}: {}", text(&output));
-        assert!(text(&output).contains("Done"), "{command}: {}", text(&output));
+        assert_ends(&output, 0, "Done");
         assert_ne!(image(dir.path()), before, "{command}");
     }
 }
@@ -509,10 +501,8 @@ fn recover_works_as_the_manual_shows_it() {
     for (name, entries) in [("node2", 3), ("node3", 2)] {
         fs::rename(directory(entries).keep(), folder.path().join(name)).unwrap();
     }
-    let mut command = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-    command.current_dir(&folder).arg("recover").args(arguments.split(' ')).arg("--yes");
-    let done = command.output().unwrap();
-    assert_eq!(code(&done), 0, "{}", text(&done));
+    let done = program().current_dir(&folder).arg("recover").args(arguments.split(' ')).arg("--yes").output();
+    assert_ends(&done.unwrap(), 0, "");
     let (_, found) = json(&["check", &shown(folder.path().join("node2"))]);
     assert_eq!(found["servers"].as_array().unwrap().len(), arguments.matches("--server").count());
 }
@@ -536,9 +526,7 @@ fn recover_refuses_to_lose_what_another_directory_has() {
         (&["--from", &nothing_path], "none of the directories"),
     ];
     for (arguments, expected) in cases {
-        let output = run(&[&["recover", "--server", "1@a:1", "--yes"], arguments].concat());
-        assert_eq!(code(&output), 1, "{arguments:?}");
-        assert!(text(&output).contains(expected), "{arguments:?}: {}", text(&output));
+        assert_ends(&run(&[&["recover", "--server", "1@a:1", "--yes"], arguments].concat()), 1, expected);
     }
     assert_eq!([image(stale.path()), image(fresh.path())], before);
 }

@@ -1,5 +1,6 @@
 //! Random databases with everything that a copy can lose, and their content as plain SQLite reads it.
 
+use crate::support::Random;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -80,30 +81,34 @@ const TEXT_ROW: &str = r#"INSERT INTO "@" (rowid, body) VALUES (#, 'red fox #')"
 
 /// Creates the database of a seed. Three consecutive seeds have all kinds of virtual tables.
 pub fn create(path: &Path, seed: u64) {
-    let mut maker =
-        Maker { db: Connection::open(path).unwrap(), state: seed, is_utf8: seed % 3 != 2, names: 0 };
-    let page_size = 512 << maker.below(8);
+    let mut maker = Maker {
+        db: Connection::open(path).unwrap(),
+        random: Random::new(seed),
+        is_utf8: seed % 3 != 2,
+        names: 0,
+    };
+    let page_size = 512 << maker.random.below(8);
     let encoding = if maker.is_utf8 { "UTF-8" } else { maker.pick(&["UTF-16le", "UTF-16be"]) };
-    let vacuum = maker.below(3);
-    let version = maker.below(3);
-    let id = maker.next() as i32;
+    let vacuum = maker.random.below(3);
+    let version = maker.random.below(3);
+    let id = maker.random.draw() as i32;
     maker.execute(&format!(
         "PRAGMA page_size = {page_size}; PRAGMA encoding = '{encoding}'; PRAGMA auto_vacuum = {vacuum};
          PRAGMA synchronous = OFF; PRAGMA user_version = {version}; PRAGMA application_id = {id}; BEGIN"
     ));
-    for shape in 0..5 + maker.below(3) {
+    for shape in 0..5 + maker.random.below(3) {
         maker.table(shape);
     }
     for (schema, row) in VIRTUAL_TABLES.iter().cycle().skip((seed % 3 * 3) as usize).take(4) {
         let name = maker.name();
         let mut id = 0;
         maker.execute(&schema.replace('@', &name));
-        for _ in 0..maker.below(120) {
-            id += 1 + maker.below(3);
+        for _ in 0..maker.random.below(120) {
+            id += 1 + maker.random.below(3);
             maker.execute(&row.replace('#', &id.to_string()).replace('@', &name));
         }
     }
-    if maker.below(2) == 0 {
+    if maker.random.below(2) == 0 {
         maker.execute("ANALYZE");
     }
     maker.execute("COMMIT");
@@ -111,26 +116,14 @@ pub fn create(path: &Path, seed: u64) {
 
 struct Maker {
     db: Connection,
-    state: u64,
+    random: Random,
     is_utf8: bool,
     names: u64,
 }
 
 impl Maker {
-    /// Returns the next number of SplitMix64.
-    fn next(&mut self) -> u64 {
-        self.state = self.state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (self.state ^ self.state >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ mixed >> 31
-    }
-
-    fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
-    }
-
     fn pick(&mut self, texts: &[&'static str]) -> &'static str {
-        texts[self.below(texts.len() as u64) as usize]
+        self.random.one_of(texts)
     }
 
     /// Returns a new name, for use between double quotes.
@@ -145,7 +138,7 @@ impl Maker {
 
     /// Returns a value as SQL. `?1` is a random REAL.
     fn value(&mut self) -> &'static str {
-        match self.below(8) {
+        match self.random.below(8) {
             0 | 1 => "?1",
             2 if self.is_utf8 => "CAST(x'ff00c341' AS TEXT)",
             _ => self.pick(&VALUES),
@@ -164,12 +157,12 @@ impl Maker {
             _ => (format!("(id INTEGER PRIMARY KEY DESC, {columns}, UNIQUE (id, {a}))"), "id"),
         };
         self.execute(&format!("CREATE TABLE {table} {definition};"));
-        let mut number = self.below(4) as i64 - 3;
-        for _ in 0..self.below(4) * self.below(40) {
-            number += 1 + self.below(5) as i64 / 4;
+        let mut number = self.random.below(4) as i64 - 3;
+        for _ in 0..self.random.below(4) * self.random.below(40) {
+            number += 1 + self.random.below(5) as i64 / 4;
             let one = self.value();
             let other = self.value();
-            let real = f64::from_bits(self.next());
+            let real = f64::from_bits(self.random.draw());
             let sql = format!("INSERT INTO {table} ({id}, {a}, {b}) VALUES (?2, {one}, {other})");
             self.db.execute(&sql, (real, number)).unwrap();
         }

@@ -1,12 +1,12 @@
 //! Servers that the cluster cannot count on: what `serve`, `status` and `drain` say, and the alarm about
 //! commits that the cluster has lost.
 
-use crate::served::{Served, sql, wait_until};
+use crate::served::{Served, sql};
+use crate::support::*;
 use crate::{code, run, shown, text};
 use rustix::process::Signal;
 use std::fs;
 use std::path::Path;
-use std::process::Command;
 
 /// Starts a cluster. Returns its nodes, the leader first, and the list of their addresses.
 fn cluster(path: &Path, count: usize, options: &[&str]) -> (Vec<Served>, String) {
@@ -79,7 +79,7 @@ fn commits_that_a_leader_lacks_are_kept_with_an_alarm_until_they_are_moved_away(
     wait_until("the row on all servers", || sql(&list, "SELECT max(lag) FROM dqlite_servers") == "0");
     lagging.kill();
     rolled_back.kill();
-    assert!(Command::new("cp").arg("-a").args([&rolled_back.directory, &copy]).status().unwrap().success());
+    crate::copy(&rolled_back.directory, &copy);
     rolled_back.start().unwrap();
     sql(&list, "INSERT INTO t VALUES ('lost')");
     let read = ["-s", &witness.address, "--max-age", "any", "app", "SELECT count(*) FROM t"];

@@ -1,13 +1,12 @@
 //! Recoveries and repairs by an operator who does exactly what the program prints.
 
-use crate::served::{Served, sql, wait_until};
-use crate::support::free_address;
-use crate::{code, directory, image, json, run, shown, text, unpack};
+use crate::served::{Served, sql};
+use crate::support::*;
+use crate::{assert_ends, code, directory, image, json, run, shown, text, unpack};
 use dqlite::internals::member::server::Server;
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use tempfile::TempDir;
 
 /// Runs a command in a shell that finds the program.
 fn shell(command: &str) {
@@ -62,9 +61,7 @@ fn recover(servers: &[(&Path, &str)], more: &[&str]) -> String {
     });
     let arguments: Vec<String> = arguments.collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let done = run(&[&["recover", "--yes"], &arguments[..], more].concat());
-    assert_eq!(code(&done), 0, "{}", text(&done));
-    text(&done)
+    assert_ends(&run(&[&["recover", "--yes"], &arguments[..], more].concat()), 0, "")
 }
 
 /// Kills the nodes, and recovers them for new addresses.
@@ -113,7 +110,7 @@ fn a_plain_copy_of_the_recovered_directory_becomes_the_server_of_its_address_onc
     let kept = done["keep"].as_str().unwrap();
     for node in nodes.iter().filter(|node| shown(&node.directory) != kept) {
         fs::remove_dir_all(&node.directory).unwrap();
-        assert!(Command::new("cp").args(["-a", kept, &shown(&node.directory)]).status().unwrap().success());
+        crate::copy(kept, &node.directory);
     }
     let refusal = Served::new(kept, &[]).start().unwrap_err();
     assert!(nodes.iter().all(|node| refusal.contains(&node.address)), "{refusal}");
@@ -239,7 +236,7 @@ fn a_list_with_a_mistake_changes_nothing() {
     assert!(text(&reconfigure()).contains("No such file"));
     for (address, cause) in [("10.0.0.1", "port"), ("10.0.0.1.:1", "host"), ("[::]:1", "all interfaces")] {
         let done = run(&["recover", "--from", &path, "--server", &format!("1@{address}"), "--yes"]);
-        assert!(code(&done) == 2 && text(&done).contains(cause), "{}", text(&done));
+        assert_ends(&done, 2, cause);
         fs::write(&list, format!("- ID: 1\n  Address: '{address}'\n")).unwrap();
         assert!(text(&reconfigure()).contains(cause), "{address}");
     }
@@ -250,8 +247,7 @@ fn a_list_with_a_mistake_changes_nothing() {
         ("# none\n", "has no servers"),
     ] {
         fs::write(&list, content).unwrap();
-        let done = reconfigure();
-        assert!(code(&done) == 1 && text(&done).contains(cause), "{}", text(&done));
+        assert_ends(&reconfigure(), 1, cause);
     }
     assert_eq!(image(dir.path()), before);
 }
@@ -276,7 +272,7 @@ fn directories_of_two_clusters_are_refused_whichever_has_the_newer_log() {
         "--server=2@10.0.0.2:1",
         "--yes",
     ]);
-    assert!(code(&done) == 1 && text(&done).contains("no server in common"), "{}", text(&done));
+    assert_ends(&done, 1, "no server in common");
     assert_eq!([image(ours.path()), image(theirs.path())], before);
 }
 
@@ -366,7 +362,8 @@ fn each_file_has_a_code_that_never_changes() {
 fn no_text_of_the_product_advises_to_erase_a_directory() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut findings = Vec::new();
-    for (path, content) in [image(&root.join("src")), image(&root.join("cli/src"))].concat() {
+    let folders = ["src", "cli/src", "client/src", "protocol/src", "extension/vfs/src"];
+    for (path, content) in folders.iter().flat_map(|folder| image(&root.join(folder))) {
         let content = String::from_utf8_lossy(&content);
         let code = content.split("#[cfg(test)]").next().unwrap().lines();
         let code = code.filter(|line| !line.trim_start().starts_with("//"));

@@ -1,11 +1,10 @@
 //! Processes of `dqlite serve`, which are killed when they are dropped.
 
-use crate::support::{PATIENCE, free_address};
-use crate::{code, run, shown, text};
+use crate::support::*;
+use crate::{assert_ends, run, shown};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::{Child, Command, Stdio};
 use tempfile::NamedTempFile;
 
 /// Node with its command line, which stays the same at each start, as in a service.
@@ -19,20 +18,9 @@ pub struct Served {
     log: NamedTempFile,
 }
 
-/// Waits until something holds.
-pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !holds() {
-        assert!(begin.elapsed() < PATIENCE, "{what}");
-        std::thread::sleep(Duration::from_millis(20));
-    }
-}
-
 /// Executes SQL in the database `app`, and returns the output.
 pub fn sql(address: &str, sql: &str) -> String {
-    let output = run(&["-s", address, "app", sql]);
-    assert_eq!(code(&output), 0, "{sql}: {}", text(&output));
-    text(&output).trim().to_owned()
+    assert_ends(&run(&["-s", address, "app", sql]), 0, "").trim().to_owned()
 }
 
 impl Served {
@@ -48,18 +36,34 @@ impl Served {
         }
     }
 
-    /// Starts the node. Returns its output when it is ready, or as an error when it has ended.
-    pub fn start(&mut self) -> Result<String, String> {
+    /// Starts the process, and waits for nothing.
+    pub fn spawn(&mut self) {
         self.kill();
         let log = File::create(self.log.path()).unwrap();
         let mut command = Command::new("sh");
         command.args(["-c", &format!("{}; exec \"$0\" \"$@\"", self.prelude), env!("CARGO_BIN_EXE_dqlite")]);
         command.args(["serve", "--dir", &shown(&self.directory), "--address", &self.address]);
         command.args(&self.options).stdout(log.try_clone().unwrap()).stderr(log);
-        let process = self.process.insert(command.spawn().unwrap());
-        let output = || fs::read_to_string(self.log.path()).unwrap();
-        wait_until("a start", || process.try_wait().unwrap().is_some() || output().contains("is ready at"));
-        if output().contains("is ready at") { Ok(output()) } else { Err(output()) }
+        self.process = Some(command.stdin(Stdio::null()).spawn().unwrap());
+    }
+
+    /// Starts the node. Returns its output when it is ready, or as an error when it has ended.
+    pub fn start(&mut self) -> Result<String, String> {
+        self.spawn();
+        wait_until("a start", || !self.is_running() || self.output().contains("is ready at"));
+        if self.output().contains("is ready at") { Ok(self.output()) } else { Err(self.output()) }
+    }
+
+    pub fn is_running(&mut self) -> bool {
+        self.process.as_mut().is_some_and(|process| process.try_wait().unwrap().is_none())
+    }
+
+    fn output(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    pub fn open(&self, database: &str) -> RawClient {
+        RawClient::open_at(self.address.parse().unwrap(), database).unwrap()
     }
 
     /// Sends a signal to the process.
@@ -81,5 +85,8 @@ impl Served {
 impl Drop for Served {
     fn drop(&mut self) {
         self.kill();
+        if std::thread::panicking() {
+            eprintln!("log of {}:\n{}", self.address, self.output());
+        }
     }
 }

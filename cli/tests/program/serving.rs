@@ -1,20 +1,17 @@
 //! `dqlite serve`: where it listens, its limits, and its warnings about certificates.
 
-use crate::served::{Served, sql, wait_until};
-use crate::support::{Client, ReservedPort, free_address};
+use crate::served::{Served, sql};
+use crate::support::*;
 use crate::{run, shown, text};
 use std::fs;
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
 
 #[test]
 fn a_name_listens_only_where_it_resolves_to() {
     let folder = TempDir::new().unwrap();
     let mut node = Served::new(&folder, &[]);
-    let reserved = ReservedPort::of_localhost();
-    let port = reserved.port;
+    let (port, _reserved) = reserve_port();
     node.address = format!("localhost:{port}");
     node.start().unwrap();
     assert_eq!(sql(&format!("127.0.0.1:{port}"), "SELECT 1"), "1");
@@ -41,11 +38,7 @@ fn the_soft_limit_of_descriptors_rises_to_the_hard_one_and_the_id_is_also_a_text
     node.prelude = "ulimit -S -n 100 && ulimit -H -n 900";
     let output = node.start().unwrap();
     assert!(output.contains(r#""id":3297041220608546238,"id_text":"3297041220608546238""#), "{output}");
-    let clients = (0..200).map(|_| {
-        let mut client = Client::connect(node.address.parse().unwrap()).unwrap();
-        client.open("app").unwrap();
-        client
-    });
+    let clients = (0..200).map(|_| node.open("app"));
     assert_eq!(clients.collect::<Vec<_>>().len(), 200);
 }
 
@@ -55,8 +48,7 @@ fn the_timeouts_of_writes_and_transactions_are_options() {
     let mut node = Served::new(&folder, &["--busy-timeout", "6500ms"]);
     let blocked_write = |node: &Served| {
         sql(&node.address, "CREATE TABLE IF NOT EXISTS t (v)");
-        let [mut idle, mut other] = [(); 2].map(|()| Client::connect(node.address.parse().unwrap()).unwrap());
-        idle.open("app").and_then(|()| other.open("app")).unwrap();
+        let [mut idle, mut other] = [node.open("app"), node.open("app")];
         idle.exec("BEGIN IMMEDIATE").unwrap();
         let begin = Instant::now();
         (other.exec("INSERT INTO t VALUES (1)").map(drop).map_err(|failure| failure.code), begin.elapsed())

@@ -3,55 +3,30 @@
 use std::fs;
 use std::process::{Command, Output};
 
-use tempfile::TempDir;
+use crate::scene::Scene;
+use crate::{assert_ends, code, run_on_a_terminal, text};
 
-use crate::support::TestNode;
-use crate::{code, run_on_a_terminal, text};
-
-/// Node with a directory for files.
-pub struct Site {
-    node: TestNode,
-    directory: TempDir,
-}
-
-impl Site {
-    pub fn new() -> Site {
-        let directory = tempfile::tempdir().unwrap();
-        fs::create_dir(directory.path().join("node")).unwrap();
-        Site { node: TestNode::start(&directory.path().join("node")), directory }
-    }
-
-    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
-        fs::write(self.directory.path().join(name), content).unwrap();
-    }
-
-    fn read(&self, name: &str) -> String {
-        fs::read_to_string(self.directory.path().join(name)).unwrap()
-    }
-
+impl Scene {
     /// Runs a program with a script as its standard input.
-    fn feed(&self, program: &str, arguments: &[&str], script: &[u8]) -> Output {
+    pub fn feed(&self, command: &mut Command, script: impl AsRef<[u8]>) -> Output {
         self.write("input", script);
-        let input = fs::File::open(self.directory.path().join("input")).unwrap();
-        Command::new(program).args(arguments).current_dir(&self.directory).stdin(input).output().unwrap()
+        let input = fs::File::open(self.path("input")).unwrap();
+        command.current_dir(self.path("")).stdin(input).output().unwrap()
     }
 
     pub fn shell(&self, database: &str, script: impl AsRef<[u8]>) -> Output {
-        let arguments = ["-s", &self.node.address.to_string(), database];
-        self.feed(env!("CARGO_BIN_EXE_dqlite"), &arguments, script.as_ref())
+        self.feed(&mut self.client(&[], &[database]), script)
     }
 
     /// Runs the shell with a shell command in front of it, which ends with a pipe or with `exec`.
-    pub fn shell_behind(&self, before: &str, database: &str, argument: Option<&str>) -> Output {
-        let line = format!("{before} \"$@\"");
-        let address = self.node.address.to_string();
-        let arguments = ["-c", &line, "sh", env!("CARGO_BIN_EXE_dqlite"), "-s", &address, database];
-        self.feed("sh", &[&arguments[..], argument.as_slice()].concat(), b"")
+    pub fn shell_after(&self, before: &str, database: &str, argument: Option<&str>) -> Output {
+        let mut command = self.command(&["sh", "-c", &format!("{before} \"$@\""), "sh"]);
+        command.args(["-s", &self.server.address, database]).args(argument).output().unwrap()
     }
 
     pub fn sqlite3(&self, database: &str, script: impl AsRef<[u8]>) -> Output {
         let arguments = ["-bail", "-init", "/dev/null", "-cmd", "PRAGMA foreign_keys=ON", database];
-        self.feed("sqlite3", &arguments, script.as_ref())
+        self.feed(Command::new("sqlite3").args(arguments), script)
     }
 
     /// Returns the output of a script that must succeed without a message.
@@ -78,7 +53,7 @@ pub fn utf16(text: &str, unit: fn(u16) -> [u8; 2]) -> Vec<u8> {
 
 #[test]
 fn scripts_do_what_they_do_in_sqlite3() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let schema =
         "CREATE TABLE shelf (id INTEGER PRIMARY KEY, name); INSERT INTO shelf VALUES (1, 'a'), (2, 'A');
         CREATE TABLE book (shelf REFERENCES shelf ON DELETE CASCADE); INSERT INTO book VALUES (1), (2);";
@@ -100,15 +75,15 @@ fn scripts_do_what_they_do_in_sqlite3() {
     ];
     for (number, script) in scripts.iter().enumerate() {
         for step in [schema, script, "SELECT * FROM shelf; SELECT * FROM book;"] {
-            site.assert_as_in_sqlite3(&format!("db{number}"), step);
+            scene.assert_as_in_sqlite3(&format!("db{number}"), step);
         }
     }
 }
 
 #[test]
 fn a_transaction_that_ends_with_its_script_is_reported() {
-    let site = Site::new();
-    site.rows("app", "CREATE TABLE t (a UNIQUE)");
+    let scene = Scene::serving(&[]);
+    scene.rows("app", "CREATE TABLE t (a UNIQUE)");
     for (end, expected) in [
         ("", 0),
         (".quit", 0),
@@ -117,19 +92,19 @@ fn a_transaction_that_ends_with_its_script_is_reported() {
         ("INSERT OR ROLLBACK INTO t VALUES (1);", 1),
     ] {
         for begin in ["BEGIN", "SAVEPOINT a"] {
-            let output = site.shell("app", format!("{begin};\nINSERT INTO t VALUES (1);\n{end}"));
+            let output = scene.shell("app", format!("{begin};\nINSERT INTO t VALUES (1);\n{end}"));
             assert_eq!((code(&output), text(&output).matches("rolled back").count()), (expected, 1), "{end}");
-            assert_eq!(site.rows("app", "SELECT count(*) FROM t"), "0\n");
+            assert_eq!(scene.rows("app", "SELECT count(*) FROM t"), "0\n");
         }
     }
 }
 
 #[test]
 fn a_script_has_the_same_result_however_it_was_saved() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let script = ".mode tabs\n-- a remark\nCREATE TABLE t (\na);\nINSERT INTO t VALUES ('é\nz');\n\
                   SELECT hex(a), hex(sql) FROM t, sqlite_master;\n";
-    let expected = site.rows("clean", script);
+    let expected = scene.rows("clean", script);
     let windows = script.replace('\n', "\r\n");
     let forms = [
         format!("\u{feff}{windows}").into_bytes(),
@@ -138,19 +113,19 @@ fn a_script_has_the_same_result_however_it_was_saved() {
         utf16(script, u16::to_be_bytes),
     ];
     for (number, form) in forms.iter().enumerate() {
-        site.write("saved.sql", form);
-        assert_eq!(site.rows(&format!("input{number}"), form), expected, "{number}");
-        assert_eq!(site.rows(&format!("file{number}"), ".read saved.sql"), expected, "{number}");
+        scene.write("saved.sql", form);
+        assert_eq!(scene.rows(&format!("input{number}"), form), expected, "{number}");
+        assert_eq!(scene.rows(&format!("file{number}"), ".read saved.sql"), expected, "{number}");
     }
-    site.write("saved.sql", encoding_rs::WINDOWS_1252.encode(&windows).0);
-    let refusal = text(&site.shell("latin", ".read saved.sql"));
+    scene.write("saved.sql", encoding_rs::WINDOWS_1252.encode(&windows).0);
+    let refusal = text(&scene.shell("latin", ".read saved.sql"));
     assert!(refusal.contains("saved.sql:5:") && refusal.contains("--encoding windows-1252"), "{refusal}");
-    assert_eq!(site.rows("latin", ".read --encoding windows-1252 saved.sql"), expected, "nothing ran twice");
+    assert_eq!(scene.rows("latin", ".read --encoding windows-1252 saved.sql"), expected, "nothing ran twice");
 }
 
 #[test]
 fn a_dump_of_sqlite3_loads() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let content = "CREATE TABLE t (id INTEGER PRIMARY KEY AUTOINCREMENT, a); CREATE INDEX i ON t(a);
         INSERT INTO t(a) VALUES (CAST(x'61ff27' AS TEXT)), ('a' || char(13, 10)), (x'00'),
             (1e999), (''), (NULL);
@@ -159,16 +134,16 @@ fn a_dump_of_sqlite3_loads() {
         CREATE TRIGGER copy AFTER INSERT ON t BEGIN INSERT INTO words VALUES (new.a); END; ANALYZE;\n.dump";
     let questions = "SELECT id, typeof(a), hex(a) FROM t; SELECT id FROM boxes WHERE low < 3;
         INSERT INTO t(a) VALUES ('grey fox'); SELECT body FROM words('fox'); SELECT * FROM sqlite_sequence;";
-    let dump = site.sqlite3("app", content).stdout;
-    let loaded = site.shell("app", [&dump, questions.as_bytes()].concat());
+    let dump = scene.sqlite3("app", content).stdout;
+    let loaded = scene.shell("app", [&dump, questions.as_bytes()].concat());
     assert_eq!(code(&loaded), 0, "{}", text(&loaded));
-    assert_eq!(String::from_utf8_lossy(&loaded.stdout), text(&site.sqlite3("app", questions)));
-    site.assert_as_in_sqlite3("app", questions);
+    assert_eq!(String::from_utf8_lossy(&loaded.stdout), text(&scene.sqlite3("app", questions)));
+    scene.assert_as_in_sqlite3("app", questions);
 }
 
 #[test]
 fn formats_and_their_settings_are_those_of_sqlite3() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let query =
         "SELECT 1 AS id, 'é' AS name, NULL AS none, '' AS empty UNION ALL SELECT 22222, 'longer', 2.5, 'x';";
     for settings in [
@@ -184,17 +159,17 @@ fn formats_and_their_settings_are_those_of_sqlite3() {
         ".nullvalue ''\n.separator \"\\t\" \"|\\n\"\n.print a  'b  c'",
         ".separator ;\n.mode tabs",
     ] {
-        site.assert_as_in_sqlite3("app", &format!("{settings}\n{query}"));
+        scene.assert_as_in_sqlite3("app", &format!("{settings}\n{query}"));
     }
     for mode in ["box", "column"] {
-        site.assert_as_in_sqlite3("app", &format!(".mode {mode}\nVALUES ('a\nb', 1), ('c', 2);"));
+        scene.assert_as_in_sqlite3("app", &format!(".mode {mode}\nVALUES ('a\nb', 1), ('c', 2);"));
     }
 }
 
 #[test]
 fn null_and_empty_texts_stay_apart_in_columns_of_every_type() {
-    let site = Site::new();
-    site.rows(
+    let scene = Scene::serving(&[]);
+    scene.rows(
         "app",
         "CREATE TABLE t (a BOOLEAN, b DATETIME, c); INSERT INTO t VALUES (NULL, '', 'x' || char(0))",
     );
@@ -204,14 +179,14 @@ fn null_and_empty_texts_stay_apart_in_columns_of_every_type() {
         ("json", "[{\"a\":null,\"b\":\"\",\"c\":\"x\\u0000\"}]\n"),
         ("insert t", "INSERT INTO \"t\" VALUES(NULL,'',CAST(X'7800' AS TEXT));\n"),
     ] {
-        assert_eq!(site.rows("app", format!(".mode {mode}\nSELECT * FROM t")), expected);
+        assert_eq!(scene.rows("app", format!(".mode {mode}\nSELECT * FROM t")), expected);
     }
 }
 
 #[test]
 fn commands_show_the_content_and_redirect_results() {
-    let site = Site::new();
-    site.rows("first", "CREATE TABLE a_b (x); CREATE TABLE axb (x); CREATE INDEX i ON axb(x) -- last");
+    let scene = Scene::serving(&[]);
+    scene.rows("first", "CREATE TABLE a_b (x); CREATE TABLE axb (x); CREATE INDEX i ON axb(x) -- last");
     for (script, expected) in [
         ("CREATE TEMP TABLE t (x);\n.tables\n.schema t", "a_b\naxb\ntemp.t\nCREATE TEMP TABLE t (x);\n"),
         (".tables a_b\n.tables %xb;", "a_b\naxb\n"),
@@ -220,39 +195,39 @@ fn commands_show_the_content_and_redirect_results() {
         (".open 'the second'\nCREATE TABLE c (x);\n.tables\n.databases", "c\nfirst\nthe second\n"),
         (".output all\nSELECT 1;\nSELECT 2;\n.output\nSELECT 3;\n.once one\nSELECT 4;\nSELECT 5;", "3\n5\n"),
     ] {
-        assert_eq!(site.rows("first", script), expected, "{script}");
+        assert_eq!(scene.rows("first", script), expected, "{script}");
     }
-    assert_eq!([site.read("all"), site.read("one")], ["1\n2\n", "4\n"]);
-    assert_eq!(code(&site.shell("first", ".output /dev/full\nSELECT 1;")), 1);
+    assert_eq!([scene.read("all"), scene.read("one")], ["1\n2\n", "4\n"]);
+    assert_eq!(code(&scene.shell("first", ".output /dev/full\nSELECT 1;")), 1);
 }
 
 #[test]
 fn dump_replaces_no_file_of_the_user() {
-    let site = Site::new();
-    site.write("notes", "mine");
-    site.rows(
+    let scene = Scene::serving(&[]);
+    scene.write("notes", "mine");
+    scene.rows(
         "notes",
         "CREATE TABLE a (x); CREATE TABLE notes (x); CREATE TABLE \"b:1\" (x); CREATE TABLE c (x)",
     );
-    assert_eq!(site.rows("notes", ".dump a notes").matches("CREATE TABLE").count(), 2);
-    assert_eq!(site.rows("notes", ".dump 'b:1' notes").matches("CREATE TABLE").count(), 2);
-    let refusal = site.shell("notes", format!(".dump {} notes", site.node.address));
-    assert!(code(&refusal) == 1 && text(&refusal).contains("was not replaced"), "{}", text(&refusal));
-    assert_eq!(site.read("notes"), "mine");
+    assert_eq!(scene.rows("notes", ".dump a notes").matches("CREATE TABLE").count(), 2);
+    assert_eq!(scene.rows("notes", ".dump 'b:1' notes").matches("CREATE TABLE").count(), 2);
+    let refusal = scene.shell("notes", format!(".dump {} notes", scene.server.address));
+    assert_ends(&refusal, 1, "was not replaced");
+    assert_eq!(scene.read("notes"), "mine");
 }
 
 #[test]
 fn names_and_values_stay_text_in_a_terminal() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let name = "x\x1b[2J\nforged";
-    let address = site.node.address.to_string();
-    site.rows(name, "CREATE TABLE t (a)");
+    let address = scene.server.address.clone();
+    scene.rows(name, "CREATE TABLE t (a)");
     let schema = format!(
         "CREATE TABLE \"{name}\" (\"{name}\"); INSERT INTO \"{name}\" VALUES ('\x1b[2J\u{9b}');
          CREATE VIEW v AS SELECT * FROM \"{name}\";
          CREATE TRIGGER no INSTEAD OF DELETE ON v BEGIN SELECT raise(ABORT, '{name}'); END"
     );
-    site.rows("app", schema);
+    scene.rows("app", schema);
     let modes = ["table", "box", "column", "markdown", "line", "csv", "tabs", "tabular", "json", "insert"];
     let queries = modes.map(|mode| format!(".headers on\n.mode {mode}\nSELECT * FROM v"));
     let lists = [".tables", ".databases", "DELETE FROM v"];
@@ -264,19 +239,19 @@ fn names_and_values_stay_text_in_a_terminal() {
         );
         assert!(!lists.contains(&command) || !shown.contains("\nforged"), "{shown:?}");
     }
-    assert_eq!(site.rows("app", "SELECT * FROM v"), "\x1b[2J\u{9b}\n", "a pipe gets the bytes");
+    assert_eq!(scene.rows("app", "SELECT * FROM v"), "\x1b[2J\u{9b}\n", "a pipe gets the bytes");
 }
 
 #[test]
 fn endless_input_is_refused_within_a_gigabyte() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     for (input, argument, cause) in [
         ("cat /dev/zero", None, "NUL"),
         ("(echo \"SELECT '\"; yes $(printf %09999d))", None, "line 1: the statement is too long"),
         ("cat /dev/zero", Some(".import /dev/stdin t"), "the row is too long"),
     ] {
-        let output = site.shell_behind(&format!("ulimit -v 1000000; {input} |"), "app", argument);
-        assert!(code(&output) == 1 && text(&output).contains(cause), "{input}: {}", text(&output));
+        let output = scene.shell_after(&format!("ulimit -v 1000000; {input} |"), "app", argument);
+        assert_ends(&output, 1, cause);
     }
 }
 
@@ -285,25 +260,24 @@ fn watch_prints_a_result_whenever_a_commit_changes_it() {
     use std::io::{BufRead, BufReader};
     use std::process::Stdio;
 
-    let site = Site::new();
-    site.rows("app", "CREATE TABLE t (n); CREATE TABLE other (n);");
-    let mut shell = Command::new(env!("CARGO_BIN_EXE_dqlite"));
-    shell.args(["-s", &site.node.address.to_string(), "app", ".watch SELECT 'it''s', count(*) FROM t;"]);
+    let scene = Scene::serving(&[]);
+    scene.rows("app", "CREATE TABLE t (n); CREATE TABLE other (n);");
+    let mut shell = scene.client(&[], &["app", ".watch SELECT 'it''s', count(*) FROM t;"]);
     let mut shell = shell.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(shell.stdout.take().unwrap()).lines().map(Result::unwrap);
     for count in 0..3 {
         assert_eq!(lines.next().unwrap(), format!("it's|{count}"));
         let last = if count < 2 { "INSERT INTO t VALUES (1);" } else { "DROP TABLE t;" };
-        site.rows("app", format!("INSERT INTO other VALUES (1); {last}"));
+        scene.rows("app", format!("INSERT INTO other VALUES (1); {last}"));
     }
     assert_eq!(lines.next(), None);
     let output = shell.wait_with_output().unwrap();
-    assert!(code(&output) == 1 && text(&output).contains("no such table: t"), "{}", text(&output));
+    assert_ends(&output, 1, "no such table: t");
     for (script, words) in [
         (".watch", "one statement that only reads"),
         (".watch DELETE FROM other", "one statement that only reads"),
         ("BEGIN;\n.watch SELECT 1", "sees no later commits"),
     ] {
-        assert!(text(&site.shell("app", script)).contains(words), "{script}");
+        assert!(text(&scene.shell("app", script)).contains(words), "{script}");
     }
 }

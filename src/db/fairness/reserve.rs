@@ -273,12 +273,7 @@ impl Wake for Woken {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn wait_until(what: impl Fn() -> bool) {
-        while !what() {
-            thread::sleep(Duration::from_millis(1));
-        }
-    }
+    use crate::node::testing::wait_until;
 
     #[test]
     fn the_reserve_serves_while_all_others_are_stuck_and_no_call_gets_it_stuck() {
@@ -286,7 +281,7 @@ mod tests {
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
         let reserve = Arc::<Reserve>::default();
         runtime.spawn(reserve.clone().watch());
-        wait_until(|| reserve.watcher.lock().is_some());
+        wait_until("the reserve", || reserve.watcher.lock().is_some());
         let (go, gone) = mpsc::channel::<()>();
         let gone = Arc::new(Mutex::new(gone));
         let stuck: Vec<_> = (0..8)
@@ -296,7 +291,7 @@ mod tests {
                 runtime.spawn(async move { reserve.call(false, || gone.lock().recv().is_err()) })
             })
             .collect();
-        wait_until(|| reserve.is_in_use());
+        wait_until("the reserve", || reserve.is_in_use());
         for _ in 0..100 {
             let reserve = reserve.clone();
             runtime.block_on(runtime.spawn(async move { reserve.call(false, || ()) })).unwrap();
@@ -304,7 +299,7 @@ mod tests {
         assert!(stuck.iter().all(|task| !task.is_finished()));
         drop(go);
         stuck.into_iter().for_each(|task| assert!(runtime.block_on(task).unwrap()));
-        wait_until(|| !reserve.is_in_use());
+        wait_until("the reserve", || !reserve.is_in_use());
         reserve.end();
     }
 
@@ -351,10 +346,10 @@ mod tests {
         let reserve = Arc::<Reserve>::default();
         let watch = runtime.spawn(reserve.clone().watch());
         for _ in 0..2 {
-            wait_until(|| reserve.asleep.load(Ordering::SeqCst));
+            wait_until("the reserve", || reserve.asleep.load(Ordering::SeqCst));
             reserve.call(false, || ());
         }
-        wait_until(|| reserve.asleep.load(Ordering::SeqCst));
+        wait_until("the reserve", || reserve.asleep.load(Ordering::SeqCst));
         reserve.end();
         runtime.block_on(watch).unwrap();
     }

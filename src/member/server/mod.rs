@@ -50,6 +50,7 @@ struct Settings {
     bind_address: Option<String>,
     auto_bootstrap: bool,
     auto_join: Vec<String>,
+    join_timeout: Duration,
     member: Setup,
 }
 
@@ -125,6 +126,7 @@ impl Server {
             bind_address: None,
             auto_bootstrap: false,
             auto_join: Vec::new(),
+            join_timeout: Duration::from_millis(SERVER_JOIN_TIMEOUT_MS),
             member: Setup::new(Connect::TcpWithNames),
         };
         Server {
@@ -203,6 +205,12 @@ impl Server {
         self.settings.lock().member.refresh_period = period;
     }
 
+    /// Sets the time in which a start must reach the leader.
+    #[cfg(feature = "internals")]
+    pub fn set_join_timeout(&self, timeout: Duration) {
+        self.settings.lock().join_timeout = timeout;
+    }
+
     /// Returns the id of the server, or 0 before the first start has determined it.
     pub fn id(&self) -> u64 {
         self.id.load(Ordering::Relaxed)
@@ -231,7 +239,7 @@ impl Server {
         let store = Box::new(move |servers: &[_]| files.write_node_store(servers));
         // Servers that have moved must find each other before they elect a leader.
         let attempts = if started.identity.former_address.is_some() { 2 } else { 1 };
-        let join_timeout = Some(Duration::from_millis(attempts * SERVER_JOIN_TIMEOUT_MS));
+        let join_timeout = Some(attempts * settings.join_timeout);
         // If this fails, the node is dropped, which stops it.
         let contact = started.contact(store, settings.auto_join, join_timeout, None).map_err(Error::Join)?;
         self.process.store(std::process::id(), Ordering::Relaxed);

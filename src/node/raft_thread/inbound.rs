@@ -339,7 +339,7 @@ fn check(membership: &Membership, from: &Peer, message: &Message) -> Result<(), 
 mod tests {
     use super::*;
     use crate::node::membership::admissions::Ground;
-    use crate::node::testing::{NoSpools, PATIENCE, configuration, peer};
+    use crate::node::testing::{MAX_WAIT, NoSpools, configuration, peer};
     use crate::raft::message::{AppendEntries, InstallSnapshot, SnapshotData, TimeoutNow};
     use crate::raft::{Index, Role, Stamp, Term};
     use crate::wire::raft::encode;
@@ -377,7 +377,7 @@ mod tests {
     /// Returns the sender of the next message and its term, or `None` and whether the server of a closed
     /// connection has no other one.
     async fn next(receivers: &mut Receivers) -> (u64, Result<u64, bool>) {
-        match timeout(PATIENCE, receivers.next()).await.expect("an event") {
+        match timeout(MAX_WAIT, receivers.next()).await.expect("an event") {
             Received::Message(from, message) => (from.id.0, Ok(message.term().0)),
             Received::Part(id) => (id.0, Ok(0)),
             Received::Closed(number, peer, _) => (peer.id.0, Err(receivers.remove(number, &peer))),
@@ -509,7 +509,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
         };
-        timeout(PATIENCE, both_arrive).await.expect("two incomplete messages");
+        timeout(MAX_WAIT, both_arrive).await.expect("two incomplete messages");
         let _member = connect(&mut receivers, 2, &command);
         assert_eq!(next(&mut receivers).await, (7, Err(true)));
         assert_eq!(receivers.large.0.lock().len(), 2);

@@ -1,6 +1,6 @@
 //! Cluster for tests of the tasks that change it.
 
-use super::{NodeWithoutRaft, PATIENCE, next_frame, peer, set_leader};
+use super::{MAX_WAIT, NodeWithoutRaft, next_frame, peer, set_leader};
 use crate::net::connect::{Connect, Connector};
 use crate::net::framed::ReadBuffer;
 use crate::net::stream::Detached;
@@ -81,7 +81,7 @@ impl Cluster {
                 }
             }
         };
-        timeout(PATIENCE, next).await.expect("a change")
+        timeout(MAX_WAIT, next).await.expect("a change")
     }
 
     fn record(&self, step: String) {
@@ -165,7 +165,7 @@ async fn serve(cluster: Arc<Cluster>, address: String, socket: UnixStream) {
     let mut received = ReadBuffer::new();
     while received.next_version().is_none() {
         stream.readable().await.unwrap();
-        // A failed read is repeated, or fails again when the first frame is read.
+        // A failed read is retried, or fails again when the first frame is read.
         let _ = received.try_fill(&stream);
     }
     while let Some((header, body)) = next_frame(&stream, &mut received).await {

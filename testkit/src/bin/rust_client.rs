@@ -10,7 +10,7 @@
 //! it compares this with the tables: a committed number is there once, one that was not committed is missing,
 //! and of no number are there two. Reads must not fail, and never go back in time.
 //!
-//! The counters have no keys that would show a repetition. No increment may fail, and each counter must equal
+//! The counters have no keys that would show a retry. No increment may fail, and each counter must equal
 //! the number of its increments.
 
 // A broken promise ends the program.

@@ -15,7 +15,7 @@ use dqlite::internals::node::{RawNode, TrailingStrategy};
 
 /// Two or three entries of a page fit.
 const SEGMENT_SIZE: usize = 12 << 10;
-/// Entries between two snapshots, and kept behind one.
+/// Entries between two snapshots, and kept before one.
 const SNAPSHOT_ENTRIES: u32 = 5;
 
 fn main() -> Result<(), Box<dyn Error>> {

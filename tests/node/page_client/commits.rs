@@ -6,7 +6,6 @@ use dqlite::internals::wire::pages::Operation;
 
 use super::proxy::Cut;
 use super::*;
-use crate::cluster::Cluster;
 
 #[test]
 fn a_commit_happens_once_wherever_its_connection_is_cut() {
@@ -34,7 +33,7 @@ fn a_commit_that_is_damaged_on_its_way_is_sent_again() {
 }
 
 #[test]
-fn a_repeated_commit_tells_the_truth_if_another_writer_came_between() {
+fn a_retried_commit_tells_the_truth_if_another_writer_came_between() {
     let served = Proxied::start();
     let mut writer = served.session("");
     let node = served.node.address;
@@ -145,11 +144,11 @@ fn threads_that_share_a_cache_lose_no_update_and_read_their_own() {
 fn open_transactions_go_on_with_the_next_leader() {
     let mut cluster = Cluster::with_latency(3, 60);
     cluster.exec(SCHEMA);
-    let leader = cluster.leader_index();
+
     // The client learns the other servers from this one.
-    let mut writer = session(&[cluster.members[leader].address], "");
+    let mut writer = session(&[cluster.leader().address], "");
     let written = begin_write(&mut writer);
-    cluster.members[leader].stop();
+    cluster.stop_leader();
     page(&mut writer, 100).unwrap();
     commit(&mut writer, written).unwrap();
     assert_eq!(counter(&mut writer), 1);

@@ -5,8 +5,6 @@ use dqlite::Access;
 use super::proxy::Old;
 use super::*;
 
-const CERTIFICATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/node/tls");
-
 #[test]
 fn a_leader_without_pages_is_named_at_once_and_later_waited_for() {
     for old in [Old::Servers, Old::Failure] {
@@ -28,14 +26,14 @@ fn without_a_leader_each_step_has_its_code_and_a_busy_handler_does_not_multiply_
     let mut writer = served.session("lease=0&timeout=2");
     reader.begin_read().unwrap();
     let written = begin_write(&mut writer);
-    served.node.node.stop().unwrap();
+    served.node.raw().stop().unwrap();
     assert_fails(page(&mut reader, 100), 266, &served.proxy.address.to_string());
     reader.end();
     assert_fails(commit(&mut writer, written), 778, "nothing was committed");
     let begin = Instant::now();
     for _ in 0..100 {
         assert_fails(reader.begin_read(), 261, "no leader has answered within 2s");
-        assert!(begin.elapsed() < PATIENCE);
+        assert!(begin.elapsed() < MAX_WAIT);
     }
 }
 
@@ -57,34 +55,27 @@ fn servers_of_two_clusters_and_reserved_names_are_refused_at_once() {
 
 #[test]
 fn a_certificate_decides_what_a_client_may_do() {
-    let directory = TempDir::new().unwrap();
-    let own = TempDir::new().unwrap();
-    let file = |name: &str| std::path::Path::new(CERTIFICATES).join(name);
-    let chain = ["client.crt", "cluster.crt"].map(|name| std::fs::read(file(name)).unwrap()).concat();
-    std::fs::write(own.path().join("client.crt"), chain).unwrap();
-    let plain = TestNode::start(directory.path());
-    plain.open(NAME).exec(SCHEMA).unwrap();
-    let address = plain.address;
-    plain.node.stop().unwrap();
-    drop(plain);
-    let node = TestNode::start_member(1, address, directory.path(), |node| {
-        node.set_tls(&file("cluster.crt"), &file("cluster.key")).unwrap();
-        node.set_tls_access("client", Access::ReadWrite).unwrap();
-    });
+    let mut node = lone_node();
+    node.open(NAME).exec(SCHEMA).unwrap();
+    node.stop();
+    node.start_with(|raw| encrypt(raw, Access::ReadWrite));
     let with = |certificate: &str, key: &str| {
-        session(&[node.address], &format!("cert={certificate}&key={CERTIFICATES}/{key}"))
+        session(
+            &[node.address],
+            &format!("cert={}&key={}", tls_file(certificate).display(), tls_file(key).display()),
+        )
     };
-    let mut admin = with(&format!("{CERTIFICATES}/cluster.crt"), "cluster.key");
+    let mut admin = with("cluster.crt", "cluster.key");
     let (size, last) = begin_write(&mut admin);
     let mut pages: Vec<_> = (1..size).map(|number| (number, page(&mut admin, number).unwrap())).collect();
     pages.push((size, last));
     admin.commit(size, &pages.iter().map(|(number, page)| (*number, page)).collect::<Vec<_>>()).unwrap();
-    let mut client = with(own.path().join("client.crt").to_str().unwrap(), "client.key");
+    let mut client = with("client-chain.crt", "client.key");
     assert_eq!(counter(&mut client), 1);
     client.begin_read().unwrap();
     assert_fails(client.lock(), 8, "right admin");
     assert_fails(session(&[node.address], "").begin_read(), 14, "cert= and key=");
-    assert_fails(with(&format!("{CERTIFICATES}/next.crt"), "next.key").begin_read(), 14, "certificate");
+    assert_fails(with("next.crt", "next.key").begin_read(), 14, "certificate");
     let options = Options::parse(NAME, [("servers", "@none"), ("cert", "/none.crt"), ("key", "/none.key")]);
     assert_fails(Session::open(&options.unwrap()).map(drop), 14, "/none.crt");
 }

@@ -5,41 +5,35 @@ mod failures;
 mod proxy;
 mod reads;
 
+use crate::support::*;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
 
-use dqlite::internals::node::RawNode;
 use dqlite::internals::pages::{Error, Options, PAGE_SIZE, Page, Session, View};
-use tempfile::TempDir;
 
-use crate::support::{Client, PATIENCE, TestNode, free_address};
 use proxy::Proxy;
 
 const NAME: &str = "test.db";
 const SCHEMA: &str = "BEGIN; CREATE TABLE IF NOT EXISTS other (n); CREATE TABLE IF NOT EXISTS big (b); \
     INSERT OR IGNORE INTO big (rowid, b) VALUES (1, zeroblob(1000000)); COMMIT";
-/// Place of the counter in its page, behind the number of the next page.
+/// Place of the counter in its page, after the number of the next page.
 const COUNTER: usize = 4;
 
 /// Node that clients know by the address of its proxy.
 struct Proxied {
     node: TestNode,
     proxy: Proxy,
-    _directory: TempDir,
 }
 
 impl Proxied {
     fn start() -> Proxied {
-        let directory = TempDir::new().unwrap();
-        let address = free_address();
-        let proxy = Proxy::to(address);
-        let node = RawNode::create(1, &proxy.address.to_string(), directory.path()).unwrap();
-        node.set_bind_address(&address.to_string()).unwrap();
-        node.set_busy_timeout(60_000).unwrap();
-        node.start().unwrap();
-        let node = TestNode { node, address };
+        let mut node = TestNode::new(1);
+        let proxy = Proxy::to(node.address);
+        let raw = RawNode::create(1, &proxy.address.to_string(), node.directory.path()).unwrap();
+        raw.set_bind_address(&node.address.to_string()).unwrap();
+        raw.set_busy_timeout(60_000).unwrap();
+        node.run(raw);
         node.open(NAME).exec(SCHEMA).unwrap();
-        Proxied { node, proxy, _directory: directory }
+        Proxied { node, proxy }
     }
 
     fn session(&self, query: &str) -> Session {
@@ -53,14 +47,12 @@ impl Proxied {
 }
 
 fn write(node: SocketAddr) {
-    let mut client = Client::connect(node).unwrap();
-    client.open(NAME).unwrap();
-    client.exec("INSERT INTO other VALUES (1)").unwrap();
+    RawClient::open_at(node, NAME).unwrap().exec("INSERT INTO other VALUES (1)").unwrap();
 }
 
 fn session(servers: &[SocketAddr], query: &str) -> Session {
     let servers: Vec<_> = servers.iter().map(SocketAddr::to_string).collect();
-    let query = format!("{query}&servers={}&timeout={}", servers.join(","), PATIENCE.as_secs());
+    let query = format!("{query}&servers={}&timeout={}", servers.join(","), MAX_WAIT.as_secs());
     let parameters = query.split('&').filter_map(|pair| pair.split_once('='));
     Session::open(&Options::parse(NAME, parameters).unwrap()).unwrap()
 }
@@ -80,7 +72,7 @@ fn counter(session: &mut Session) -> u8 {
 
 /// Begins a write transaction as SQLite does with a busy handler. Returns the page with the next count.
 fn begin_write(session: &mut Session) -> (u32, Page) {
-    assert!(session.wait_for_lock(PATIENCE).unwrap());
+    assert!(session.wait_for_lock(MAX_WAIT).unwrap());
     let size = session.begin_read().unwrap().size;
     session.lock().unwrap();
     let mut page = page(session, size).unwrap();
@@ -97,14 +89,6 @@ fn commit(session: &mut Session, (size, page): (u32, Page)) -> Result<View, Erro
 fn increment(session: &mut Session) -> Result<View, Error> {
     let written = begin_write(session);
     commit(session, written)
-}
-
-fn wait_until(what: &str, mut is_reached: impl FnMut() -> bool) {
-    let begin = Instant::now();
-    while !is_reached() {
-        assert!(begin.elapsed() < PATIENCE, "waited in vain for {what}");
-        std::thread::sleep(Duration::from_millis(1));
-    }
 }
 
 #[track_caller]

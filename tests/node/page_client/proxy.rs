@@ -1,5 +1,7 @@
 //! Proxy in front of a node, which counts the requests of page clients and spoils chosen ones.
 
+use crate::support::*;
+use dqlite::internals::wire::response::ClusterFormat;
 use std::collections::VecDeque;
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -7,11 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use bytes::{Bytes, BytesMut};
-use dqlite::internals::wire::frame::{HEADER_SIZE, Header};
+use dqlite::internals::wire::frame::HEADER_SIZE;
 use dqlite::internals::wire::pages::{Operation, PageRequest};
-use dqlite::internals::wire::request::Request;
-
-use crate::support::free_address;
 
 /// Fate of a COMMIT. Each one ends the connection of the client without an answer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +50,10 @@ pub struct State {
     pub is_down: bool,
     /// Whether the next request of a page client is dropped, and its connection stays open.
     pub swallows: bool,
+    /// Whether the answers on a connection end with the first lease, so that it is never recalled.
+    pub keeps_leases: bool,
+    /// Whether a client has got such a lease.
+    pub has_kept_lease: bool,
 }
 
 pub struct Proxy {
@@ -96,27 +99,29 @@ impl Drop for Proxy {
     }
 }
 
-fn frame(mut stream: &TcpStream) -> io::Result<(Header, Vec<u8>)> {
-    let mut frame = vec![0; HEADER_SIZE];
-    stream.read_exact(&mut frame)?;
-    let header = Header::decode(*frame.first_chunk().unwrap());
-    frame.resize(HEADER_SIZE + header.body_size() as usize, 0);
-    stream.read_exact(&mut frame[HEADER_SIZE..])?;
-    Ok((header, frame))
-}
-
 /// Forwards answers until the connection ends. After `cut` is set, it forwards that many bytes of the next.
-fn answer(node: &TcpStream, mut client: &TcpStream, cut: &Mutex<Option<usize>>) -> io::Result<()> {
+fn answer(
+    node: &TcpStream,
+    mut client: &TcpStream,
+    cut: &Mutex<Option<usize>>,
+    state: &Mutex<State>,
+) -> io::Result<()> {
     loop {
-        let (_, answer) = frame(node).inspect_err(|_| drop(client.shutdown(Shutdown::Read)))?;
+        let (header, answer) = read_frame(node).inspect_err(|_| drop(client.shutdown(Shutdown::Read)))?;
         match *cut.lock().unwrap() {
             Some(size) => return client.write_all(&answer[..size]),
             None => client.write_all(&answer)?,
         }
+        let mut state = state.lock().unwrap();
+        let decode = || Response::decode(header, answer[HEADER_SIZE..].to_vec().into(), ClusterFormat::V1);
+        if state.keeps_leases && matches!(decode(), Ok(Response::Version(current)) if current.lease_us > 0) {
+            state.has_kept_lease = true;
+            return Ok(());
+        }
     }
 }
 
-fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
+fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State>>) -> io::Result<()> {
     [client, node].iter().try_for_each(|stream| stream.set_nodelay(true))?;
     let mut protocol = [0; 8];
     client.read_exact(&mut protocol)?;
@@ -125,9 +130,10 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Mutex<State>) -
     let from = node.try_clone()?;
     let to = client.try_clone()?;
     let cut = answer_cut.clone();
-    let answering = std::thread::spawn(move || answer(&from, &to, &cut));
+    let shared = state.clone();
+    let answering = std::thread::spawn(move || answer(&from, &to, &cut, &shared));
     let (cut, request) = loop {
-        let (header, mut request) = frame(client)?;
+        let (header, mut request) = read_frame(client)?;
         let mut state = state.lock().unwrap();
         if state.is_down {
             return Ok(());

@@ -1,11 +1,8 @@
-//! Cache, read-ahead, leases and greatest age.
+//! Cache, read-ahead, leases and maximum staleness.
 
 use dqlite::internals::wire::pages::Operation;
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::Response;
 
 use super::*;
-use crate::cluster::Cluster;
 
 fn is_read(operation: &Operation) -> bool {
     matches!(operation, Operation::Read { .. })
@@ -21,15 +18,12 @@ fn scan(served: &Proxied, session: &mut Session) -> usize {
     let size = session.begin_read().unwrap().size;
     let pages: Vec<u8> = (1..=size).flat_map(|number| page(session, number).unwrap()).collect();
     session.end();
-    let Ok(Response::Files(files)) = served.node.connect().call(Request::Dump { name: NAME.into() }) else {
-        panic!("no dump")
-    };
-    assert!(files[0].1 == pages);
+    assert!(served.node.connect().dump(NAME).unwrap() == pages);
     served.proxy.count(is_read) - before
 }
 
 /// Reads until a transaction sends nothing.
-fn await_lease(served: &Proxied, session: &mut Session) {
+fn wait_for_lease(served: &Proxied, session: &mut Session) {
     wait_until("a lease", || {
         let before = served.proxy.count(is_version);
         counter(session);
@@ -89,7 +83,7 @@ fn a_reader_with_a_lease_sends_nothing_and_still_sees_every_commit() {
     let mut reader = served.session("");
     let mut without = served.session("lease=0");
     for _ in 0..5 {
-        await_lease(&served, &mut reader);
+        wait_for_lease(&served, &mut reader);
         let before = (reader.begin_read().unwrap().serial, served.proxy.count(is_version));
         counter(&mut without);
         assert_eq!(served.proxy.count(is_version), before.1 + 1);
@@ -103,31 +97,31 @@ fn a_reader_with_a_lease_sends_nothing_and_still_sees_every_commit() {
 #[test]
 fn a_lease_that_nobody_uses_is_returned() {
     let served = Proxied::start();
-    // A process that is slow enough loses a lease before it can return it.
-    wait_until("a return", || {
-        let mut reader = served.session("");
-        await_lease(&served, &mut reader);
-        drop(reader);
-        std::thread::sleep(Duration::from_millis(200));
-        served.proxy.state().seen.last() == Some(&Operation::Unlock)
+    served.proxy.state().keeps_leases = true;
+    let mut reader = served.session("");
+    wait_until("a lease", || {
+        counter(&mut reader);
+        served.proxy.state().has_kept_lease
     });
+    drop(reader);
+    wait_until("its return", || served.proxy.state().seen.last() == Some(&Operation::Unlock));
 }
 
 #[test]
-fn a_cache_answers_until_its_greatest_age_also_without_a_server() {
+fn a_cache_answers_until_its_maximum_staleness_also_without_a_server() {
     let served = Proxied::start();
     let sessions = ["max_age=1h", "max_age=any", "max_age=20&timeout=3"].map(|query| served.session(query));
-    let [mut patient, mut any, mut hasty] = sessions;
-    assert_eq!([&mut patient, &mut any, &mut hasty].map(counter), [0; 3]);
-    assert_fails(patient.wait_for_lock(PATIENCE), 8, "max_age");
+    let [mut stale, mut any, mut fresh] = sessions;
+    assert_eq!([&mut stale, &mut any, &mut fresh].map(counter), [0; 3]);
+    assert_fails(stale.wait_for_lock(MAX_WAIT), 8, "max_age");
     increment(&mut served.session("")).unwrap();
     std::thread::sleep(Duration::from_millis(20));
-    assert_eq!([counter(&mut patient), counter(&mut hasty)], [0, 1]);
+    assert_eq!([counter(&mut stale), counter(&mut fresh)], [0, 1]);
     wait_until("a refresh", || counter(&mut any) == 1);
     served.proxy.state().is_down = true;
     std::thread::sleep(Duration::from_millis(20));
-    assert_fails(hasty.begin_read(), 261, "no leader");
-    assert_eq!([counter(&mut patient), counter(&mut any)], [0, 1]);
+    assert_fails(fresh.begin_read(), 261, "no leader");
+    assert_eq!([counter(&mut stale), counter(&mut any)], [0, 1]);
 }
 
 #[test]
@@ -135,10 +129,10 @@ fn without_a_majority_a_node_serves_those_who_accept_its_age() {
     let mut cluster = Cluster::of(3);
     cluster.exec(SCHEMA);
     cluster.converge();
-    let servers: Vec<_> = cluster.members.iter().map(|member| member.address).collect();
+    let servers: Vec<_> = cluster.iter().map(|member| member.address).collect();
     let leader = cluster.leader_index();
-    cluster.members[(leader + 1) % 3].stop();
-    cluster.members[leader].stop();
+    cluster[(leader + 1) % 3].stop();
+    cluster[leader].stop();
     assert_eq!(counter(&mut session(&servers, "max_age=any")), 0);
     wait_until("the age to pass", || {
         let refusal = session(&servers, "max_age=1&timeout=1").begin_read().err();

@@ -1,8 +1,6 @@
-//! The conditional commit, and its repetition.
+//! The conditional commit, and its retry.
 
 use super::*;
-use crate::cluster::Cluster;
-use crate::support::TestNode;
 use dqlite::internals::wire::pages::Changed;
 
 const COUNTER: &str = "CREATE TABLE t (x); INSERT INTO t VALUES (0)";
@@ -18,8 +16,7 @@ fn outcome(cluster: &Cluster, commit: &Commit) -> Result<Committed, Failure> {
 
 #[test]
 fn a_commit_on_an_old_version_is_refused_even_if_the_pages_are_the_same_again() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut sql = node.open(NAME);
     let mut client = node.connect();
     client.write(COUNTER).unwrap();
@@ -40,9 +37,8 @@ fn a_commit_on_an_old_version_is_refused_even_if_the_pages_are_the_same_again() 
 }
 
 #[test]
-fn a_repeated_commit_is_not_executed_again_whatever_has_happened_since() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+fn a_retried_commit_is_not_executed_again_whatever_has_happened_since() {
+    let node = lone_node();
     let mut sql = node.open(NAME);
     let mut client = node.connect();
     let mut done = vec![client.write(COUNTER).unwrap(), client.write(INCREMENT).unwrap()];
@@ -71,24 +67,17 @@ fn a_repeated_commit_is_not_executed_again_whatever_has_happened_since() {
 #[test]
 fn a_restart_keeps_the_ids_of_the_log_and_forgets_those_before_a_snapshot() {
     let mut cluster = Cluster::of(1);
-    let restart = |cluster: &mut Cluster| {
-        cluster.members[0].stop();
-        cluster.members[0].start();
-    };
+
     let (created, _) = cluster.on_leader(|leader| leader.write(COUNTER));
     let (first, committed) = cluster.on_leader(|leader| leader.write(INCREMENT));
-    restart(&mut cluster);
+    cluster[0].restart();
     assert_eq!(outcome(&cluster, &first), Ok(committed));
     cluster.exec("UPDATE t SET x = 0");
-    let mut other = cluster.members[0].node.as_ref().unwrap().open("other");
+    let mut other = cluster[0].open("other");
     other.exec(&format!("CREATE TABLE t (x); {}", insert_pages(50))).unwrap();
-    let begin = Instant::now();
-    while other.integer("SELECT snapshot_index FROM dqlite_status") == 0 {
-        other.exec("UPDATE t SET x = randomblob(4000)").unwrap();
-        assert!(begin.elapsed() < PATIENCE, "no snapshot");
-    }
+    other.write_until_snapshot("UPDATE t SET x = randomblob(4000)", 0);
     assert_eq!(outcome(&cluster, &first), Ok(committed), "taking a snapshot forgets nothing");
-    restart(&mut cluster);
+    cluster[0].restart();
     for commit in [&created, &first] {
         assert_eq!(outcome(&cluster, commit), refusal(failure::FORGOTTEN));
     }
@@ -111,37 +100,35 @@ fn the_next_leader_knows_the_outcome_and_accepts_a_commit_that_was_prepared_befo
     let loser = prepare("UPDATE t SET x = 7");
     let committed = outcome(&cluster, &winner).unwrap();
     let next = prepare(INCREMENT);
-    let leader = cluster.leader_index();
-    cluster.members[leader].stop();
+    let leader = cluster.stop_leader();
     assert_eq!(outcome(&cluster, &winner), Ok(committed));
     assert_eq!(outcome(&cluster, &loser), refusal(failure::VERSION_OLD));
     outcome(&cluster, &next).unwrap();
     assert_eq!(cluster.integer("SELECT x FROM t"), 2);
-    cluster.members[leader].start();
+    cluster[leader].start();
     cluster.converge();
 }
 
 #[test]
 fn page_writers_and_sql_writers_lose_no_increment() {
     const ROUNDS: i64 = 25;
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.set_busy_timeout(60_000).unwrap());
+    let node = lone_node_with(|raw| raw.set_busy_timeout(60_000));
     node.open(NAME).exec(COUNTER).unwrap();
-    let optimistic = |client: &mut Client| loop {
-        let commit = client.transaction(INCREMENT);
-        // Two copies at the same time.
-        let mut other = node.connect();
-        other.send(request(Operation::Commit(commit.clone()))).unwrap();
-        let one = client.commit(&commit);
-        let two = other.receive();
-        assert_eq!(one.is_ok(), two.is_ok(), "{one:?} {two:?}");
-        if one.map_err(|refused| assert_eq!(refused.code, 517)).is_ok() {
-            break;
-        }
+    let optimistic = |client: &mut RawClient| {
+        wait_until("a commit without a conflict", || {
+            let commit = client.transaction(INCREMENT);
+            // Two copies at the same time.
+            let mut other = node.connect();
+            other.send(request(Operation::Commit(commit.clone()))).unwrap();
+            let one = client.commit(&commit);
+            let two = other.receive();
+            assert_eq!(one.is_ok(), two.is_ok(), "{one:?} {two:?}");
+            one.map(drop).inspect_err(|refused| assert_eq!(refused.code, 517))
+        })
     };
-    let locking = |client: &mut Client| drop(client.write(INCREMENT).unwrap());
-    let by_sql = |client: &mut Client| assert_eq!(client.exec(INCREMENT).unwrap().rows_affected, 1);
-    let writers: [&(dyn Fn(&mut Client) + Sync); 5] = [&optimistic, &locking, &locking, &by_sql, &by_sql];
+    let locking = |client: &mut RawClient| drop(client.write(INCREMENT).unwrap());
+    let by_sql = |client: &mut RawClient| assert_eq!(client.exec(INCREMENT).unwrap().rows_affected, 1);
+    let writers: [&(dyn Fn(&mut RawClient) + Sync); 5] = [&optimistic, &locking, &locking, &by_sql, &by_sql];
     std::thread::scope(|scope| {
         for write in writers {
             let mut client = node.open(NAME);

@@ -1,42 +1,30 @@
 //! Transactions of page clients while the leadership ends in order.
 
 use super::*;
-use crate::cluster::{Cluster, SPARE};
-use crate::support::TestNode;
 use dqlite::internals::wire::pages::Changed;
-use std::net::SocketAddr;
 
 /// Time after which a leader does not wait for the holder of a lock any more.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Calls `end`, which ends the leadership, while a page client holds the lock. The client must be able to
 /// commit, and another one must get neither a lock nor "locked". Returns the failure of that one.
-fn end_under_a_lock(leader: SocketAddr, end: impl FnOnce() + Send) -> Failure {
-    let connect = || Client::connect(leader).unwrap();
-    let mut holder = connect();
+fn end_under_a_lock(leader: &TestNode, end: impl FnOnce() + Send) -> Failure {
+    let mut holder = leader.connect();
     let base = holder.lock(Version::NONE, LONG_WAIT_US).unwrap().version;
     let commit = holder.transaction_on(base, "CREATE TABLE t AS SELECT 7 AS x").unwrap();
-    let mut watcher = connect();
-    watcher.open(NAME).unwrap();
-    let mut newcomer = connect();
-    let mut ask = |operation| newcomer.call(Request::Pages(PageRequest { name: "other".into(), operation }));
+    let mut watcher = leader.open(NAME);
+    let mut newcomer = leader.connect();
+    let mut ask = |operation| newcomer.call(page_request("other", operation));
     std::thread::scope(|scope| {
         let refused = scope.spawn(|| {
-            loop {
-                let lock = ask(Operation::Lock { held: base, wait_us: 0 });
-                if let Err(failure) = lock.and_then(|_| ask(Operation::Unlock)) {
-                    return failure;
-                }
-                std::thread::sleep(Duration::from_millis(2));
-            }
+            wait_until("a refusal", || {
+                ask(Operation::Lock { held: base, wait_us: 0 }).and_then(|_| ask(Operation::Unlock)).err()
+            })
         });
         let begin = Instant::now();
         scope.spawn(end);
         let paused = "SELECT 1 FROM dqlite_statements WHERE waits_for = 'leadership' AND running_ms > 50";
-        while watcher.query(paused).is_ok_and(|rows| rows.is_empty()) {
-            assert!(begin.elapsed() < PATIENCE);
-            std::thread::sleep(Duration::from_millis(2));
-        }
+        wait_until("the newcomer waits", || !watcher.query(paused).is_ok_and(|rows| rows.is_empty()));
         let committed = holder.commit(&commit);
         assert!(committed.is_ok() || begin.elapsed() >= DRAIN_TIMEOUT, "{committed:?}");
         refused.join().unwrap()
@@ -47,8 +35,8 @@ fn end_under_a_lock(leader: SocketAddr, end: impl FnOnce() + Send) -> Failure {
 fn an_order_that_ends_the_leadership_lets_the_holder_of_the_lock_commit() {
     for order in [Request::Transfer { id: 2 }, Request::Assign { id: 1, role: Some(SPARE) }] {
         let cluster = Cluster::with_latency(2, 1000);
-        let leader = cluster.members[0].address;
-        let end = || drop(Client::connect(leader).unwrap().call(order).unwrap());
+        let leader = &cluster[0];
+        let end = || drop(leader.connect().call(order).unwrap());
         assert_eq!(end_under_a_lock(leader, end).code, failure::CODE_NOT_LEADER);
     }
 }
@@ -56,22 +44,21 @@ fn an_order_that_ends_the_leadership_lets_the_holder_of_the_lock_commit() {
 #[test]
 fn a_handover_and_a_stop_let_the_holder_of_the_lock_commit() {
     let cluster = Cluster::with_latency(2, 1000);
-    let leader = cluster.members[0].node.as_ref().unwrap();
+    let leader = &cluster[0];
     // The server keeps its vote, which the result reports.
-    let refused = end_under_a_lock(leader.address, || drop(leader.node.handover()));
+    let refused = end_under_a_lock(leader, || drop(leader.raw().handover()));
     assert_eq!(refused.code, failure::CODE_NOT_LEADER);
 
-    let directory = tempfile::tempdir().unwrap();
-    let lone = TestNode::start(directory.path());
-    assert_ne!(end_under_a_lock(lone.address, || lone.node.stop().unwrap()).code, 5);
+    let lone = lone_node();
+    assert_ne!(end_under_a_lock(&lone, || lone.raw().stop().unwrap()).code, 5);
 }
 
 #[test]
 fn the_next_leader_has_the_versions_that_page_clients_have_read_on_the_last_one() {
     let cluster = Cluster::with_latency(2, 1000);
-    let connect = |position: usize| Client::connect(cluster.members[position].address).unwrap();
+
     cluster.exec(&format!("CREATE TABLE t (x); {}", insert_pages(20)));
-    let mut client = connect(0);
+    let mut client = cluster[0].connect();
     let mut states = Vec::new();
     for (number, sql) in
         ["UPDATE t SET x = 1", &insert_pages(5), "VACUUM", "DELETE FROM t"].iter().enumerate()
@@ -86,7 +73,7 @@ fn the_next_leader_has_the_versions_that_page_clients_have_read_on_the_last_one(
     let changes: Vec<_> = states.iter().map(|(version, _)| client.version(*version).changed).collect();
     assert!(!changes.contains(&Changed::All));
     client.call(Request::Transfer { id: 2 }).unwrap();
-    let mut client = connect(1);
+    let mut client = cluster[1].connect();
     for ((version, file), changed) in states.iter().zip(changes) {
         assert!(client.file(*version).unwrap() == *file, "{version:?}");
         assert_eq!(client.version(*version).changed, changed);
@@ -97,5 +84,9 @@ fn the_next_leader_has_the_versions_that_page_clients_have_read_on_the_last_one(
     });
     cluster.on_leader(|leader| leader.write("CREATE TABLE u (x)"));
     client.call(Request::Transfer { id: 1 }).unwrap();
-    assert_eq!(connect(0).version(states[0].0).changed, Changed::All, "its schema cookies begin anew");
+    assert_eq!(
+        cluster[0].connect().version(states[0].0).changed,
+        Changed::All,
+        "its schema cookies begin anew"
+    );
 }

@@ -1,7 +1,6 @@
 //! Commits that the leader refuses because of their pages.
 
 use super::*;
-use crate::support::{TestNode, disconnected};
 use dqlite::internals::wire::pages::LOCK_BYTE_PAGE;
 use std::io::Write;
 
@@ -25,8 +24,7 @@ fn with_numbers(commit: &Commit, numbers: &[u32]) -> Commit {
 
 #[test]
 fn each_malformed_commit_is_refused_with_its_reason_and_changes_nothing() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut sql = node.open(NAME);
     let mut client = node.connect();
     let good = client.transaction("CREATE TABLE t (x); CREATE TABLE u (x)");
@@ -68,8 +66,7 @@ fn each_malformed_commit_is_refused_with_its_reason_and_changes_nothing() {
 
 #[test]
 fn a_schema_that_would_exhaust_the_stack_of_the_node_is_refused() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut sql = node.open(NAME);
     let mut client = node.connect();
     // CREATE VIEW would take longer with each view.
@@ -89,8 +86,7 @@ fn a_schema_that_would_exhaust_the_stack_of_the_node_is_refused() {
 
 #[test]
 fn a_commit_with_stray_bytes_is_refused_and_its_connection_ends() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let commit = node.connect().transaction("CREATE TABLE t AS SELECT 7 AS x");
     let mut frame = bytes::BytesMut::new();
     let mut checksum = commit.encode_head(NAME.as_bytes(), &mut frame).unwrap();

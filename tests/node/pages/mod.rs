@@ -7,20 +7,17 @@ mod malformed;
 mod rights;
 mod versions;
 
-use crate::support::{Client, Failure, PATIENCE};
+use crate::support::*;
 use bytes::Bytes;
 use dqlite::internals::config::PAGE_SIZE;
 use dqlite::internals::wire::failure;
-use dqlite::internals::wire::pages::{Commit, Committed, Current, Operation, PageRequest, Version};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::Response;
+use dqlite::internals::wire::pages::{Commit, Committed, Current, Operation, Version};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
 
 const NAME: &str = "test.db";
 const LONG_WAIT_US: u64 = 60_000_000;
 
-impl Client {
+impl RawClient {
     fn pages(&mut self, operation: Operation) -> Result<Response, Failure> {
         self.call(request(operation))
     }
@@ -91,29 +88,15 @@ impl Client {
         self.commit(&commit).map(|committed| (commit, committed))
     }
 
-    fn dump(&mut self) -> Bytes {
-        let Ok(Response::Files(files)) = self.call(Request::Dump { name: NAME.into() }) else { panic!() };
-        files[0].1.clone()
-    }
-
     fn delete_database(&mut self) {
         for sql in ["BEGIN IMMEDIATE", "PRAGMA delete_database", "COMMIT"] {
             self.exec(sql).unwrap();
         }
     }
-
-    /// Waits until a query returns this integer.
-    fn wait_for(&mut self, sql: &str, expected: i64) {
-        let begin = Instant::now();
-        while self.integer(sql) != expected {
-            assert!(begin.elapsed() < PATIENCE, "{sql}");
-            std::thread::sleep(Duration::from_millis(2));
-        }
-    }
 }
 
 fn request(operation: Operation) -> Request {
-    Request::Pages(PageRequest { name: NAME.into(), operation })
+    page_request(NAME, operation)
 }
 
 /// Returns a database file after plain SQLite has executed SQL on it.
@@ -136,5 +119,5 @@ fn insert_pages(count: usize) -> String {
 }
 
 fn refusal<T>(expected: failure::Failure) -> Result<T, Failure> {
-    Err(Failure { code: expected.code, message: expected.text.into() })
+    Err(Failure::new(expected.code, expected.text))
 }

@@ -1,8 +1,6 @@
 //! VERSION and READ, and the history that answers them.
 
 use super::*;
-use crate::cluster::Cluster;
-use crate::support::TestNode;
 use dqlite::internals::wire::pages::{Changed, READ_PAGES_MAX};
 
 /// Writes in turns as a SQL client and as a page client. Every earlier version must keep its pages, and a
@@ -24,7 +22,7 @@ fn check_history(node: &TestNode) {
             _ => Some(client.write(statement).unwrap().1.version().unwrap()),
         };
         let current = client.version(Version::NONE);
-        let file = sql.dump().to_vec();
+        let file = sql.dump(NAME).unwrap().to_vec();
         assert!(expected.is_none_or(|expected| expected == current.version), "{statement}");
         assert_eq!((current.size as usize * PAGE_SIZE, current.exists), (file.len(), true));
         assert_eq!(sql.text("PRAGMA integrity_check"), "ok");
@@ -42,36 +40,28 @@ fn check_history(node: &TestNode) {
 
 #[test]
 fn every_version_in_the_history_keeps_its_pages_and_knows_what_has_changed() {
-    let directory = tempfile::tempdir().unwrap();
-    check_history(&TestNode::start(directory.path()));
+    check_history(&lone_node());
 }
 
 #[test]
 fn the_history_works_in_disk_mode() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start_with(directory.path(), |node| node.enable_disk_mode().unwrap());
+    let node = lone_node_with(|raw| raw.enable_disk_mode());
     // Pages leave memory only beyond 16 MiB.
     node.open("large").exec(&format!("CREATE TABLE t (x); {}", insert_pages(4500))).unwrap();
     check_history(&node);
     let mut client = node.connect();
-    let mut ask =
-        |operation| client.call(Request::Pages(PageRequest { name: "large".into(), operation })).unwrap();
+    let mut ask = |operation| client.call(page_request("large", operation)).unwrap();
     let Response::Version(current) = ask(Operation::Version { held: Version::NONE, max_age_ms: 0 }) else {
         panic!()
     };
     let read = ask(Operation::Read { version: current.version, first: 1, count: u32::MAX });
-    let Ok(Response::Files(files)) = node.connect().call(Request::Dump { name: "large".into() }) else {
-        panic!()
-    };
-    assert!(
-        matches!(read, Response::Pages(pages) if pages == files[0].1[..READ_PAGES_MAX as usize * PAGE_SIZE])
-    );
+    let file = node.connect().dump("large").unwrap();
+    assert!(matches!(read, Response::Pages(pages) if pages == file[..READ_PAGES_MAX as usize * PAGE_SIZE]));
 }
 
 #[test]
 fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_is_lost() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut sql = node.open(NAME);
     let mut client = node.connect();
     sql.exec(&format!("CREATE TABLE t (x); {}", insert_pages(1000))).unwrap();
@@ -80,7 +70,7 @@ fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_i
     assert_eq!(old.changed, Changed::All);
     let mut recent = old.version;
     let mut neighbour = node.connect();
-    let mut ask = |operation| neighbour.call(Request::Pages(PageRequest { name: "quiet".into(), operation }));
+    let mut ask = |operation| neighbour.call(page_request("quiet", operation));
     node.open("quiet").exec("CREATE TABLE t (x)").unwrap();
     let Ok(Response::Version(quiet)) = ask(Operation::Version { held: Version::NONE, max_age_ms: 0 }) else {
         panic!()
@@ -101,8 +91,7 @@ fn nothing_is_recorded_without_a_page_client_and_a_version_outside_the_history_i
 
 #[test]
 fn a_database_that_is_new_or_deleted_is_one_empty_page_and_is_not_created_by_reading() {
-    let directory = tempfile::tempdir().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let mut sql = node.open(NAME);
     let mut client = node.connect();
     let new = client.version(Version::NONE);
@@ -132,16 +121,15 @@ fn a_database_that_is_new_or_deleted_is_one_empty_page_and_is_not_created_by_rea
 #[test]
 fn followers_and_reserved_names_are_refused() {
     let cluster = Cluster::of(2);
-    let ask = |client: &mut Client, name: &'static str| {
+    let ask = |client: &mut RawClient, name: &'static str| {
         let operation = Operation::Version { held: Version::NONE, max_age_ms: 0 };
-        client.call(Request::Pages(PageRequest { name: name.into(), operation })).map(drop)
+        client.call(page_request(name, operation)).map(drop)
     };
     let code = cluster.on_leader(|leader| match ask(leader, "app-wal") {
         Err(refused) if refused.code != failure::CODE_NOT_LEADER => Ok(refused.code),
         other => other.map(|()| 0),
     });
     assert_eq!(code, 14);
-    let answers =
-        cluster.members.iter().map(|member| ask(&mut Client::connect(member.address).unwrap(), NAME));
+    let answers = cluster.iter().map(|member| ask(&mut member.connect(), NAME));
     assert!(answers.into_iter().any(|answer| answer == refusal(failure::NOT_LEADER)));
 }

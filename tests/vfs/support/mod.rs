@@ -2,7 +2,12 @@
 
 #![allow(dead_code)] // each test file uses its own part
 
+#[allow(dead_code)]
+#[path = "../../sim/random.rs"]
+mod random;
 pub mod sql;
+
+pub use random::Random;
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -157,25 +162,4 @@ pub fn create_big(table: &str, pages: u32) -> String {
          WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {pages}) \
          SELECT i, randomblob(3500) x FROM n"
     )
-}
-
-/// A generator whose stream never changes (SplitMix64).
-pub struct Random(pub u64);
-
-impl Random {
-    pub fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-
-    pub fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
 }

@@ -11,8 +11,7 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{ServerConfig, crypto, version};
 
 use super::mock::{Answer, Mock, Request};
-use super::scene::{Scene, exec};
-use crate::support::{TestNode, free_address};
+use crate::scene::{Scene, exec, with_value};
 
 const PLACE: &str = "s3://b/a&b <ü>+%41";
 
@@ -26,12 +25,6 @@ fn machine(mock: &Mock) -> Scene {
     let mut scene = without_keys(mock);
     scene.variables.extend([("AWS_ACCESS_KEY_ID", "key".into()), ("AWS_SECRET_ACCESS_KEY", "secret".into())]);
     scene
-}
-
-fn node_of(scene: &Scene, value: &str) -> TestNode {
-    let node = scene.node("node", free_address());
-    exec(&node, "app", &format!("CREATE TABLE t (v); INSERT INTO t VALUES ('{value}')"));
-    node
 }
 
 fn is_put(request: &Request, name: &str) -> bool {
@@ -49,7 +42,7 @@ fn no_answer_of_a_gateway_counts_as_stored_or_as_a_whole_file() {
     let mock = Mock::start(None);
     mock.state.lock().objects.insert(format!("{}/", &PLACE[7..]), Vec::new());
     let scene = machine(&mock);
-    let node = node_of(&scene, "a");
+    let node = with_value("a");
     let backup = scene.follow(&node, PLACE, &[]).after("copied");
     let login = format!("{}/login", mock.url);
     let mut pages = vec![Answer::new(200, "<html>Soon</html>"), Answer::new(302, "").with("location", login)];
@@ -71,7 +64,7 @@ fn no_answer_of_a_gateway_counts_as_stored_or_as_a_whole_file() {
 fn a_large_copy_is_sent_in_parts_and_a_refusal_in_the_middle_of_one_is_shown() {
     let mock = Mock::start(None);
     let scene = machine(&mock);
-    let node = node_of(&scene, "a");
+    let node = with_value("a");
     exec(&node, "app", "CREATE TABLE large AS SELECT randomblob(6000000) AS b");
     mock.hook(|request, _| {
         is_put(request, "copy-").then(|| Answer { cut: Some(999), ..Answer::error(400, "Quota") })
@@ -95,7 +88,7 @@ fn writers_on_two_machines_exclude_each_other_and_one_that_was_replaced_stores_n
     let mock = Mock::start(None);
     let first = machine(&mock);
     let second = machine(&mock);
-    let node = node_of(&first, "a");
+    let node = with_value("a");
     drop(first.follow(&node, PLACE, &[]).after("copied"));
     let backup = first.follow(&node, PLACE, &[]).after("continued");
     assert!(!backup.output().contains("last writer"), "its own machine knows that the last one is dead");
@@ -126,7 +119,7 @@ fn a_server_without_conditional_writes_gets_a_backup_and_a_warning() {
         (!request.header("if-none-match").is_empty()).then(|| Answer::error(501, "NotImplemented"))
     });
     let scene = machine(&mock);
-    let node = node_of(&scene, "a");
+    let node = with_value("a");
     assert!(scene.follow(&node, PLACE, &[]).after("copied").stop().contains("no conditional writes"));
     assert_eq!(scene.newest(PLACE), "a");
 }
@@ -251,9 +244,7 @@ fn credentials_come_from_a_profile_a_web_identity_a_container_or_an_instance() {
             fs::write(scene.path(name), content).unwrap();
         }
         // Another thread may fork while this one has a file open for writing, which then cannot be executed.
-        assert!(
-            Command::new("cp").args([scene.path("text"), scene.path("print")]).status().unwrap().success()
-        );
+        crate::copy(scene.path("text"), scene.path("print"));
         fs::set_permissions(scene.path("print"), fs::Permissions::from_mode(0o700)).unwrap();
         let services = [("AWS_EC2_METADATA_SERVICE_ENDPOINT", "MOCK"), ("AWS_ENDPOINT_URL_STS", "MOCK/sts")];
         let with_url = |(name, value): &(&'static str, &str)| (*name, value.replace("MOCK", &mock.url));

@@ -1,28 +1,17 @@
 //! Continuous backups in directories, and the files that `backup` and `restore --at` write.
 
+use crate::support::*;
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
-use std::time::{Duration, Instant};
 
 use dqlite::internals::node::TrailingStrategy;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::scene::{Scene, exec, wait_until};
-use crate::support::{TestNode, free_address};
-
-/// Returns a node whose database `app` has the table `t` with one value.
-fn with_value(scene: &Scene, name: &str, address: std::net::SocketAddr, value: &str) -> TestNode {
-    let node = scene.node(name, address);
-    exec(&node, "app", &format!("CREATE TABLE t (v); INSERT INTO t VALUES ('{value}')"));
-    node
-}
-
-fn end(node: TestNode) {
-    node.node.stop().unwrap();
-}
+use crate::copy;
+use crate::scene::{Scene, exec, with_value};
 
 /// Returns the names of the files in a directory that begin with this text, in order.
 fn files(directory: &Path, beginning: &str) -> Vec<String> {
@@ -38,7 +27,7 @@ fn files(directory: &Path, beginning: &str) -> Vec<String> {
 fn with_version_1() -> Scene {
     let scene = Scene::new();
     let fixture = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/backup-version-1");
-    assert!(Command::new("cp").args(["-r", fixture]).arg(scene.path("old")).status().unwrap().success());
+    copy(fixture, scene.path("old"));
     scene
 }
 
@@ -112,7 +101,7 @@ fn a_file_is_replaced_only_with_consent_and_a_link_stays_a_link() {
 #[test]
 fn pipes_are_refused_and_databases_may_be_called_list_or_verify() {
     let scene = with_version_1();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     let address = node.address.to_string();
     assert!(Command::new("mkfifo").arg(scene.path("pipe")).status().unwrap().success());
     symlink("pipe", scene.path("link")).unwrap();
@@ -137,9 +126,9 @@ fn pipes_are_refused_and_databases_may_be_called_list_or_verify() {
 #[test]
 fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
     let scene = Scene::new();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     let arguments = ["app", "--continuous", "backup", "--store-every", "1h"];
-    let backup = scene.start(&["nohup"], node.address, &arguments).after("copied");
+    let backup = scene.start(&["nohup"], &node.address.to_string(), &arguments).after("copied");
     backup.signal(Signal::HUP);
     // A stop takes a second at most, because that is how long the backup waits for changes.
     std::thread::sleep(Duration::from_millis(1500));
@@ -147,7 +136,7 @@ fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
     assert!(backup.stop().contains("\"stopped\""));
     assert_eq!(scene.newest("backup"), "a,b");
     exec(&node, "app", "INSERT INTO t VALUES ('c')");
-    let backup = scene.start(&[], node.address, &arguments).after("continued");
+    let backup = scene.start(&[], &node.address.to_string(), &arguments).after("continued");
     scene.follow(&node, "backup", &[]).fails("another backup is writing");
     exec(&node, "app", "INSERT INTO t VALUES ('d')");
     backup.stop();
@@ -158,21 +147,18 @@ fn sigterm_stores_what_was_committed_and_sighup_under_nohup_does_nothing() {
 #[test]
 fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewritten_every_page() {
     let scene = Scene::new();
-    let address = free_address();
-    let node = with_value(&scene, "right", address, "right");
+    let mut node = with_value("right");
     // Only a copy of the directory has the same id.
-    let has_id = || node.open("app").integer("SELECT count(cluster_id) FROM dqlite_status") == 1;
-    wait_until(|| "the id".into(), has_id);
-    end(node);
-    let mut copy = std::process::Command::new("cp");
-    assert!(copy.arg("-r").args([scene.path("right"), scene.path("other")]).status().unwrap().success());
-    let node = scene.node("right", address);
+    node.open("app").wait_for("SELECT count(cluster_id) FROM dqlite_status", 1);
+    node.stop();
+    let mut other = node.copy().at(node.address);
+    node.start();
     let backup = scene.follow(&node, "backup", &["--store-every", "100ms"]).after("copied");
     exec(&node, "app", "UPDATE t SET v = 'RIGHT'");
-    wait_until(|| "the change".into(), || scene.newest("backup") == "RIGHT");
+    wait_until("the change", || scene.newest("backup") == "RIGHT");
     backup.signal(Signal::STOP);
-    end(node);
-    let other = scene.node("other", address);
+    node.stop();
+    other.start();
     for value in ["OTHER", "later", "LATER"] {
         exec(&other, "app", &format!("UPDATE t SET v = '{value}'"));
     }
@@ -180,8 +166,8 @@ fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewrit
     backup.fails("another content at index");
     scene.follow(&other, "backup", &[]).fails("another content at index");
     assert_eq!(scene.newest("backup"), "RIGHT");
-    end(other);
-    let node = scene.node("right", address);
+    other.stop();
+    node.start();
     exec(&node, "app", "UPDATE t SET v = 'again'");
     scene.follow(&node, "backup", &[]).after("continued").stop();
     assert_eq!(scene.newest("backup"), "again");
@@ -190,32 +176,26 @@ fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewrit
 }
 
 /// Returns a node that keeps only the last few entries of its log.
-fn forgetful(scene: &Scene, name: &str) -> TestNode {
-    fs::create_dir(scene.path(name)).unwrap();
-    let node = TestNode::start_with(&scene.path(name), |node| {
-        node.set_snapshot_params(8, 8, TrailingStrategy::Static).unwrap();
-    });
+fn forgetful() -> TestNode {
+    let node = lone_node_with(|raw| raw.set_snapshot_params(8, 8, TrailingStrategy::Static));
     exec(&node, "app", "CREATE TABLE t (v); INSERT INTO t VALUES (0)");
     node
 }
 
-/// Counts up by 100, and waits for a snapshot behind the first half of that.
+/// Counts up by 100, and waits for a snapshot after the first half of that.
 fn outrun(node: &TestNode) {
     (0..100).for_each(|_| exec(node, "app", "UPDATE t SET v = v + 1"));
     let sql = "SELECT last_index - snapshot_index FROM dqlite_status";
-    wait_until(
-        || "a snapshot".into(),
-        || {
-            exec(node, "other", "CREATE TABLE IF NOT EXISTS t (v); INSERT INTO t VALUES (1)");
-            node.open("app").integer(sql) < 30
-        },
-    );
+    wait_until("a snapshot", || {
+        exec(node, "other", "CREATE TABLE IF NOT EXISTS t (v); INSERT INTO t VALUES (1)");
+        node.open("app").integer(sql) < 30
+    });
 }
 
 #[test]
 fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     let scene = Scene::new();
-    let node = forgetful(&scene, "node");
+    let node = forgetful();
     scene.follow(&node, "backup", &[]).after("copied").stop();
     outrun(&node);
     scene.follow(&node, "backup", &[]).after("gap").after("copied").stop();
@@ -225,7 +205,7 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     assert_eq!((code, found["ranges"].as_array().unwrap().len(), &found["problems"]), (1, 2, &json!([])));
     let inside = (found["gaps"][0]["after"]["index"].as_u64().unwrap() + 1).to_string();
     assert!(scene.run(&["restore", "backup", "--index", &inside, "state.db"]).1.contains("a gap between"));
-    let other = forgetful(&scene, "other");
+    let mut other = forgetful();
     exec(&other, "app", "UPDATE t SET v = 1000");
     scene.follow(&other, "backup", &[]).fails("belongs to another cluster");
     // Earlier releases record no id.
@@ -236,16 +216,15 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     (0..3).for_each(|_| outrun(&other));
     scene.follow(&other, "backup", &[]).fails("another content at index");
     // After a restart it knows neither that entry nor that digest.
-    let address = other.address;
-    end(other);
-    scene.follow(&scene.node("other", address), "backup", &[]).fails("an earlier run has found that");
+    other.restart();
+    scene.follow(&other, "backup", &[]).fails("an earlier run has found that");
     assert_eq!(scene.newest("backup"), "100");
 }
 
 #[test]
 fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
     let scene = Scene::new();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     scene.follow(&node, "backup", &[]).after("copied").stop();
     fs::write(scene.path("backup").join(&files(&scene.path("backup"), "copy-")[0]), "damaged").unwrap();
     let mut backup =
@@ -262,7 +241,7 @@ fn a_backup_that_finds_itself_damaged_says_so_and_begins_with_a_copy() {
 #[test]
 fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
     let scene = Scene::new();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     scene.follow(&node, "backup", &[]).after("copied").stop();
     let steps = [
         "INSERT INTO t VALUES (zeroblob(50000)); DELETE FROM t; VACUUM",
@@ -279,28 +258,19 @@ fn a_database_that_shrinks_or_is_deleted_and_created_again_keeps_its_history() {
 #[test]
 fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused() {
     let scene = Scene::new();
-    let address = free_address();
     let now = || jiff::Timestamp::now().to_string();
-    let node = with_value(&scene, "node", address, "a");
+    let mut node = with_value("a");
     scene.follow(&node, "backup", &[]).after("copied").stop();
     exec(&node, "app", "INSERT INTO t VALUES ('b')");
     std::thread::sleep(Duration::from_millis(2500));
     let between = now();
     exec(&node, "app", "DELETE FROM t");
     // The node that has committed the transactions knows their times.
-    assert!(
-        Command::new("cp")
-            .arg("-r")
-            .args(["backup", "timed"].map(|name| scene.path(name)))
-            .status()
-            .unwrap()
-            .success()
-    );
+    copy(scene.path("backup"), scene.path("timed"));
     scene.follow(&node, "timed", &[]).after("continued").stop();
     assert_eq!(scene.run(&["restore", "timed", "--at", &between, "timed.db"]).0, 0);
     assert_eq!(scene.query("timed.db", "SELECT group_concat(v) FROM t"), "a,b");
-    end(node);
-    let node = scene.node("node", address);
+    node.restart();
     exec(&node, "app", "INSERT INTO t VALUES ('c')");
     scene.follow(&node, "backup", &[]).after("continued").stop();
     let (code, text) = scene.run(&["restore", "backup", "--at", &between, "state.db"]);
@@ -321,9 +291,9 @@ fn a_time_among_transactions_that_a_restarted_node_has_applied_again_is_refused(
 }
 
 #[test]
-fn a_backup_that_connects_just_behind_a_deletion_keeps_its_history() {
+fn a_backup_that_connects_just_after_a_deletion_keeps_its_history() {
     let scene = Scene::new();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     let mut backup = scene.follow(&node, "backup", &[]).after("copied");
     for _ in 0..3 {
         backup.stop();
@@ -340,9 +310,9 @@ fn a_backup_that_connects_just_behind_a_deletion_keeps_its_history() {
 fn the_first_copies_of_many_databases_do_not_wait_for_each_other() {
     const COUNT: usize = 40;
     let scene = Scene::new();
-    let node = scene.node("node", free_address());
+    let node = lone_node();
     (0..COUNT).for_each(|number| exec(&node, &format!("app{number}"), "CREATE TABLE t (v)"));
-    let mut backup = scene.start(&[], node.address, &["--all", "--continuous", "all"]);
+    let mut backup = scene.start(&[], &node.address.to_string(), &["--all", "--continuous", "all"]);
     let mut copied_at = |count| {
         backup.says("\"copied\"", count);
         Instant::now()
@@ -357,7 +327,7 @@ fn the_first_copies_of_many_databases_do_not_wait_for_each_other() {
 #[test]
 fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
     let scene = with_version_1();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     let address = node.address.to_string();
     scene.follow(&node, "s3:/bucket/x", &[]).fails("s3://BUCKET/PREFIX");
     assert!(!scene.path("s3:").exists());
@@ -378,7 +348,7 @@ fn mistyped_places_are_explained_and_only_a_leftover_is_overwritten() {
 #[test]
 fn a_link_file_is_neither_replaced_by_a_copy_nor_taken_for_a_database() {
     let scene = with_version_1();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     let address = node.address.to_string();
     let link = format!("file:app?vfs=dqlite&servers={address}\n");
     fs::write(scene.path("link.db"), &link).unwrap();
@@ -397,9 +367,10 @@ fn a_link_file_is_neither_replaced_by_a_copy_nor_taken_for_a_database() {
 #[test]
 fn one_command_follows_all_databases_also_those_that_come_later() {
     let scene = Scene::new();
-    let node = with_value(&scene, "node", free_address(), "a");
+    let node = with_value("a");
     exec(&node, "without tables", "CREATE TABLE t (v); DROP TABLE t");
-    let mut backup = scene.start(&[], node.address, &["--all", "--continuous", "all"]).after("copied");
+    let mut backup =
+        scene.start(&[], &node.address.to_string(), &["--all", "--continuous", "all"]).after("copied");
     exec(&node, "format", "CREATE TABLE t AS SELECT 'b' AS v");
     backup.says("\"copied\"", 2);
     exec(&node, "app", "INSERT INTO t VALUES ('c')");

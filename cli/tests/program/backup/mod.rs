@@ -4,4 +4,3 @@
 mod bucket;
 mod directory;
 mod mock;
-mod scene;

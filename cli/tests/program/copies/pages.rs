@@ -1,14 +1,10 @@
 //! Copies of the pages of a file: exact, in pieces, and interrupted.
 
 use std::process::Child;
-use std::time::{Duration, Instant};
 
-use dqlite::internals::wire::pages::{Operation, PageRequest, Version};
-use dqlite::internals::wire::request::Request;
-use dqlite::internals::wire::response::Response;
+use dqlite::internals::wire::pages::{Operation, Version};
 
 use super::*;
-use crate::support::{Client, PATIENCE};
 
 const PAGE_SIZE: usize = 4096;
 /// Table of about 100 pages whose row ids have gaps, and free pages.
@@ -17,23 +13,16 @@ const ROWS: &str = "CREATE TABLE t (a, b); CREATE INDEX i ON t (a);
     INSERT INTO t SELECT i, randomblob(1200) FROM n; DELETE FROM t WHERE a < 30; PRAGMA user_version = 4";
 const PIECES: &str = "--piece-pages=5";
 
-impl Site {
-    fn connect(&self, database: &str) -> Client {
-        let mut client = Client::connect(self.node.address.parse().unwrap()).unwrap();
-        client.open(database).unwrap();
-        client
-    }
-
+impl Scene {
     fn page_commits(&self) -> i64 {
-        self.connect("other").integer("SELECT page_commits FROM dqlite_status")
+        self.server.open("other").integer("SELECT page_commits FROM dqlite_status")
     }
 
     /// Checks that a database has the bytes of a file, but for journal mode, counters and schema cookie.
     #[track_caller]
     fn assert_exact(&self, file: &Path, database: &str) {
-        let dump = self.connect(database).call(Request::Dump { name: database.to_owned().into() });
-        let Ok(Response::Files(files)) = dump else { panic!("{dump:?}") };
-        let [mut wanted, mut found] = [fs::read(file).unwrap(), files[0].1.to_vec()];
+        let dump = self.server.open(database).dump(database).unwrap();
+        let [mut wanted, mut found] = [fs::read(file).unwrap(), dump.to_vec()];
         for bytes in [18..20, 24..28, 40..44, 92..96] {
             wanted[bytes.clone()].fill(0);
             found[bytes].fill(0);
@@ -44,27 +33,18 @@ impl Site {
     /// Starts a copy into `app`, and lets it commit piece by piece until that has at least 20 pages. Returns
     /// the program, and the connection whose lock stops it.
     #[allow(clippy::zombie_processes)] // The caller waits for the program.
-    fn stop_halfway(&self, verb: &str, file: &str) -> (Child, Client) {
-        let request = |operation| Request::Pages(PageRequest { name: "app".into(), operation });
+    fn stop_halfway(&self, verb: &str, file: &str) -> (Child, RawClient) {
+        let request = |operation| page_request("app", operation);
         let lock = || request(Operation::Lock { held: Version::NONE, wait_us: 60_000_000 });
-        let mut holder = self.connect("app");
-        let mut next = self.connect("app");
-        let mut watcher = self.connect("app");
-        let mut wait_for_waiters = |count| {
-            let begin = Instant::now();
-            while watcher.integer("SELECT count(*) FROM dqlite_statements WHERE waits_for = 'lane'") != count
-            {
-                assert!(begin.elapsed() < PATIENCE, "the copy does not wait for the lock");
-                std::thread::sleep(Duration::from_millis(1));
-            }
-        };
+        let [mut holder, mut next, mut watcher] = [(); 3].map(|()| self.server.open("app"));
+
         holder.call(lock()).unwrap();
-        let mut command = self.command(&[verb], &["app", file, PIECES, "--timeout=2m"]);
+        let mut command = self.client(&[verb], &["app", file, PIECES, "--timeout=2m"]);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         loop {
-            wait_for_waiters(1);
+            watcher.wait_for_waiters(1);
             next.send(lock()).unwrap();
-            wait_for_waiters(2);
+            watcher.wait_for_waiters(2);
             holder.call(request(Operation::Unlock)).unwrap();
             let Ok(Response::Version(current)) = next.receive() else { panic!("no lock") };
             std::mem::swap(&mut holder, &mut next);
@@ -77,8 +57,8 @@ impl Site {
 
 #[test]
 fn a_schema_that_only_its_program_understands_is_copied_exactly() {
-    let site = Site::new();
-    let program = Connection::open(site.path("file")).unwrap();
+    let scene = Scene::serving(&[]);
+    let program = Connection::open(scene.path("file")).unwrap();
     program.create_collation("backwards", |a, b| b.cmp(a)).unwrap();
     let sql = "CREATE TABLE names (n TEXT COLLATE backwards PRIMARY KEY) WITHOUT ROWID;
         INSERT INTO names VALUES ('a'), ('c'), ('b'); CREATE INDEX computed ON t (abs(a));
@@ -87,101 +67,105 @@ fn a_schema_that_only_its_program_understands_is_copied_exactly() {
         UPDATE sqlite_master SET type = 'table', sql = 'CREATE VIRTUAL TABLE v USING own (a)'
         WHERE name = 'v'";
     program.execute_batch(&format!("{ROWS}; {sql}")).unwrap();
-    site.shell("used", "CREATE TABLE old (a); INSERT INTO old VALUES (zeroblob(2000000))");
-    let mut reader = site.connect("used");
+    scene.sql("used", "CREATE TABLE old (a); INSERT INTO old VALUES (zeroblob(2000000))");
+    let mut reader = scene.server.open("used");
     assert_eq!(reader.integer("SELECT count(*) FROM old"), 1);
     for (verb, database, way) in
         [("restore", "used", "--json"), ("load", "new", "--json"), ("load", "pieces", PIECES)]
     {
-        assert_says(&site.bring(verb, &[database, "file", way], 0), "not checked completely");
-        site.assert_exact(&site.path("file"), database);
+        assert_says(&scene.bring(verb, &[database, "file", way], 0), "not checked completely");
+        scene.assert_exact(&scene.path("file"), database);
     }
     assert_eq!(reader.integer("SELECT min(rowid) FROM t"), 30);
-    let commits = site.page_commits();
-    assert_says(&site.bring("load", &["new", "file", "--json"], 0), r#""tables":3,"rows":274,"skipped":274"#);
-    site.bring("restore", &["used", "file"], 0);
-    assert_eq!(site.page_commits(), commits, "a repetition writes nothing");
-    site.shell("full", "CREATE TABLE other (a)");
-    assert_says(&site.bring("load", &["full", "file"], 1), "not copied, because the database is not empty");
+    let commits = scene.page_commits();
+    assert_says(
+        &scene.bring("load", &["new", "file", "--json"], 0),
+        r#""tables":3,"rows":274,"skipped":274"#,
+    );
+    scene.bring("restore", &["used", "file"], 0);
+    assert_eq!(scene.page_commits(), commits, "a second run writes nothing");
+    scene.sql("full", "CREATE TABLE other (a)");
+    assert_says(&scene.bring("load", &["full", "file"], 1), "not copied, because the database is not empty");
 }
 
 #[test]
 fn encoding_and_auto_vacuum_are_carried_over_and_another_page_size_is_converted() {
-    let site = Site::new();
-    let wide = site.file("wide", &format!("PRAGMA encoding = 'UTF-16be'; PRAGMA auto_vacuum = FULL; {ROWS}"));
-    let mut early = site.connect("wide");
+    let scene = Scene::serving(&[]);
+    let wide =
+        scene.file("wide", &format!("PRAGMA encoding = 'UTF-16be'; PRAGMA auto_vacuum = FULL; {ROWS}"));
+    let mut early = scene.server.open("wide");
     assert_eq!(early.integer("SELECT count(*) FROM sqlite_master"), 0);
-    assert_says(&site.bring("restore", &["wide", "wide", PIECES, "--json"], 0), r#""notes":[]"#);
-    site.assert_exact(&wide, "wide");
+    assert_says(&scene.bring("restore", &["wide", "wide", PIECES, "--json"], 0), r#""notes":[]"#);
+    scene.assert_exact(&wide, "wide");
     assert_eq!(early.text("SELECT name FROM sqlite_master WHERE type = 'table'"), "t");
     early.exec("DELETE FROM t WHERE a > 100").unwrap();
     assert_eq!(early.text("PRAGMA integrity_check"), "ok");
     // Connections that are open could not read another encoding.
-    site.shell("narrow", "CREATE TABLE old (a)");
-    assert_says(&site.bring("restore", &["narrow", "wide"], 0), "encoding is not carried over");
+    scene.sql("narrow", "CREATE TABLE old (a)");
+    assert_says(&scene.bring("restore", &["narrow", "wide"], 0), "encoding is not carried over");
     for (name, settings) in
         [("small", "page_size = 1024"), ("large", "page_size = 65536; PRAGMA journal_mode = WAL")]
     {
         let file =
-            site.file(name, &format!("PRAGMA {settings}; {ROWS}; CREATE TABLE bare AS SELECT a FROM t"));
-        site.file(name, "DELETE FROM bare WHERE a % 2");
-        let commits = site.page_commits();
-        assert_says(&site.bring("load", &[name, name], 0), "page size is not carried over");
-        assert_eq!(site.page_commits(), commits + 1);
-        assert_same(&file, &site.backup(name));
+            scene.file(name, &format!("PRAGMA {settings}; {ROWS}; CREATE TABLE bare AS SELECT a FROM t"));
+        scene.file(name, "DELETE FROM bare WHERE a % 2");
+        let commits = scene.page_commits();
+        assert_says(&scene.bring("load", &[name, name], 0), "page size is not carried over");
+        assert_eq!(scene.page_commits(), commits + 1);
+        assert_same(&file, &scene.backup(name));
     }
-    let program = Connection::open(site.path("small")).unwrap();
+    let program = Connection::open(scene.path("small")).unwrap();
     program.create_collation("backwards", |a, b| b.cmp(a)).unwrap();
     program.execute_batch("CREATE INDEX own ON t (a COLLATE backwards)").unwrap();
-    assert_says(&site.bring("restore", &["refused", "small"], 1), "VACUUM INTO");
+    assert_says(&scene.bring("restore", &["refused", "small"], 1), "VACUUM INTO");
 }
 
 #[test]
 fn a_file_in_use_is_copied_with_its_write_ahead_log() {
-    let site = Site::new();
-    let live = Connection::open(site.path("file")).unwrap();
+    let scene = Scene::serving(&[]);
+    let live = Connection::open(scene.path("file")).unwrap();
     live.execute_batch(&format!("PRAGMA journal_mode = WAL; {ROWS}; BEGIN; DELETE FROM t")).unwrap();
-    site.bring("restore", &["app", "file"], 0);
-    assert_eq!(site.page_commits(), 1);
+    scene.bring("restore", &["app", "file"], 0);
+    assert_eq!(scene.page_commits(), 1);
     drop(live);
-    assert_same(&site.path("file"), &site.backup("app"));
+    assert_same(&scene.path("file"), &scene.backup("app"));
 }
 
 #[test]
 fn nobody_sees_a_part_of_a_copy_that_is_killed_and_the_next_run_continues_it() {
     for verb in ["restore", "load"] {
-        let site = Site::new();
-        let file = site.file("file", ROWS);
-        let (mut child, holder) = site.stop_halfway(verb, "file");
+        let scene = Scene::serving(&[]);
+        let file = scene.file("file", ROWS);
+        let (mut child, holder) = scene.stop_halfway(verb, "file");
         child.kill().and_then(|()| child.wait()).unwrap();
         let sql = "SELECT count(*) FROM sqlite_master; PRAGMA user_version; PRAGMA integrity_check";
-        assert_eq!(site.shell("app", sql), "0\n0\nok\n");
+        assert_eq!(scene.sql("app", sql), "0\n0\nok\n");
         drop(holder);
-        site.bring(verb, &["app", "file", PIECES], 0);
-        site.assert_exact(&file, "app");
+        scene.bring(verb, &["app", "file", PIECES], 0);
+        scene.assert_exact(&file, "app");
         let pages = fs::metadata(&file).unwrap().len() as usize / PAGE_SIZE;
-        assert_eq!(site.page_commits() as usize, (pages - 1).div_ceil(5), "no piece is sent twice");
+        assert_eq!(scene.page_commits() as usize, (pages - 1).div_ceil(5), "no piece is sent twice");
     }
 }
 
 #[test]
 fn the_pieces_of_another_file_are_not_continued() {
-    let site = Site::new();
-    let [_, second] = ["first", "second"].map(|name| site.file(name, ROWS));
-    let (mut child, holder) = site.stop_halfway("load", "first");
+    let scene = Scene::serving(&[]);
+    let [_, second] = ["first", "second"].map(|name| scene.file(name, ROWS));
+    let (mut child, holder) = scene.stop_halfway("load", "first");
     child.kill().and_then(|()| child.wait()).unwrap();
     drop(holder);
-    site.bring("load", &["app", "second", PIECES], 0);
-    site.assert_exact(&second, "app");
+    scene.bring("load", &["app", "second", PIECES], 0);
+    scene.assert_exact(&second, "app");
 }
 
 #[test]
 fn a_table_that_another_client_creates_between_two_pieces_stays() {
     for (verb, expected) in [("restore", 1), ("load", 0)] {
-        let site = Site::new();
-        site.file("file", ROWS);
-        let (child, holder) = site.stop_halfway(verb, "file");
-        let mut writer = site.connect("app");
+        let scene = Scene::serving(&[]);
+        scene.file("file", ROWS);
+        let (child, holder) = scene.stop_halfway(verb, "file");
+        let mut writer = scene.server.open("app");
         kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
         drop(holder);
         let written = writer.exec("CREATE TABLE mine AS SELECT zeroblob(9000) AS a");
@@ -190,53 +174,53 @@ fn a_table_that_another_client_creates_between_two_pieces_stays() {
         written.unwrap();
         assert_eq!(code(&output), expected, "{}", text(&output));
         let sql = "SELECT group_concat(name) FROM sqlite_master WHERE type = 'table'; PRAGMA integrity_check";
-        assert_eq!(site.shell("app", sql), if verb == "load" { "mine,t\nok\n" } else { "mine\nok\n" });
+        assert_eq!(scene.sql("app", sql), if verb == "load" { "mine,t\nok\n" } else { "mine\nok\n" });
     }
 }
 
 #[test]
 fn a_schema_in_newer_syntax_has_every_way_out_of_a_cluster_and_back() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let newer = "CREATE VIEW v AS SELECT 1; CREATE TRIGGER g AFTER DELETE ON t BEGIN SELECT 1; END;
         PRAGMA writable_schema = ON;
         UPDATE sqlite_master SET sql = replace(sql, 'SELECT 1', 'SELECT sum(1 IN FUTURE SYNTAX)')";
     let table = "UPDATE sqlite_master SET sql = sql || ' FUTURE' WHERE tbl_name = 't' AND rootpage";
-    let file = site.file("file", &format!("PRAGMA journal_mode = WAL; {ROWS}; {newer}; {table}"));
+    let file = scene.file("file", &format!("PRAGMA journal_mode = WAL; {ROWS}; {newer}; {table}"));
     let assert_unchecked = |output: &str| {
         assert_says(output, "table t (unknown table option: FUTURE), view v (near");
         assert!(!output.contains("damaged"), "{output}");
     };
-    assert_unchecked(&site.bring("restore", &["app", "file"], 0));
-    site.assert_exact(&file, "app");
-    assert_unchecked(&text(&site.command(&["backup"], &["app", "copy"]).output().unwrap()));
-    let state = site.follow("app", || {});
-    for copy in [site.path("copy"), state] {
+    assert_unchecked(&scene.bring("restore", &["app", "file"], 0));
+    scene.assert_exact(&file, "app");
+    assert_unchecked(&text(&scene.client(&["backup"], &["app", "copy"]).output().unwrap()));
+    let state = scene.archived("app", || {});
+    for copy in [scene.path("copy"), state] {
         assert!(fs::read(copy).unwrap()[100..] == fs::read(&file).unwrap()[100..]);
     }
-    let place = shown(site.path("app.archive"));
+    let place = shown(scene.path("app.archive"));
     let verified = succeeded(crate::run(&["backup", "verify", &place, "--json"]));
     assert_unchecked(&String::from_utf8(verified).unwrap());
-    assert_says(&site.bring("restore", &["other", "file", "--sql"], 1), "not SQLite version 3.");
+    assert_says(&scene.bring("restore", &["other", "file", "--sql"], 1), "not SQLite version 3.");
 
     // Nothing replaces it without consent. Views and triggers survive a change of the page size.
-    site.file("small", &format!("PRAGMA page_size = 1024; {ROWS}; {newer}"));
-    assert_eq!(code(&site.command(&["restore"], &["app", "small"]).output().unwrap()), 1);
-    site.bring("load", &["app", "small"], 1);
-    site.assert_exact(&file, "app");
-    assert_says(&site.bring("restore", &["app", "small"], 0), "Not checked: view v");
-    let earlier = site.file("earlier", ROWS);
-    site.bring("restore", &["app", "earlier"], 0);
-    assert_same(&earlier, &site.backup("app"));
+    scene.file("small", &format!("PRAGMA page_size = 1024; {ROWS}; {newer}"));
+    assert_eq!(code(&scene.client(&["restore"], &["app", "small"]).output().unwrap()), 1);
+    scene.bring("load", &["app", "small"], 1);
+    scene.assert_exact(&file, "app");
+    assert_says(&scene.bring("restore", &["app", "small"], 0), "Not checked: view v");
+    let earlier = scene.file("earlier", ROWS);
+    scene.bring("restore", &["app", "earlier"], 0);
+    assert_same(&earlier, &scene.backup("app"));
 }
 
 #[test]
 fn a_schema_that_is_not_utf_8_is_copied_exactly() {
-    let site = Site::new();
+    let scene = Scene::serving(&[]);
     let latin = "PRAGMA writable_schema = ON;
         UPDATE sqlite_master SET sql = replace(sql, ' b)', ' gr' || x'f6' || 'sse)') WHERE name = 't'";
-    let file = site.file("file", &format!("{ROWS}; {latin}"));
-    site.bring("restore", &["app", "file"], 0);
-    site.assert_exact(&file, "app");
-    site.backup("app");
-    assert_says(&site.bring("restore", &["other", "file", "--sql"], 1), "not UTF-8");
+    let file = scene.file("file", &format!("{ROWS}; {latin}"));
+    scene.bring("restore", &["app", "file"], 0);
+    scene.assert_exact(&file, "app");
+    scene.backup("app");
+    assert_says(&scene.bring("restore", &["other", "file", "--sql"], 1), "not UTF-8");
 }

@@ -1,18 +1,16 @@
 //! Commands for running clusters: two clusters, large ids, odd names, and short time limits.
 
-use crate::cluster::{Cluster, SPARE, STANDBY, VOTER};
-use crate::support::TestNode;
-use crate::{code, json, run, text};
+use crate::support::*;
+use crate::{assert_ends, code, json, program, run, text};
+use std::fs;
 use std::net::TcpListener;
-use std::time::{Duration, Instant};
-use tempfile::TempDir;
+use std::process::{Child, Stdio};
 
 #[test]
 fn two_clusters_are_named_in_the_first_line_and_the_one_with_most_servers_is_used() {
     let large = Cluster::with_latency(2, 300);
     let lone = Cluster::with_latency(1, 300);
-    let [first, second, other] =
-        [&large.members[0], &large.members[1], &lone.members[0]].map(|member| member.address.to_string());
+    let [first, second, other] = [&large[0], &large[1], &lone[0]].map(|member| member.address.to_string());
     let most = format!("{other},{first},{second}");
     let tie = format!("{other},{first}");
     for servers in [&most, &tie] {
@@ -27,8 +25,7 @@ fn two_clusters_are_named_in_the_first_line_and_the_one_with_most_servers_is_use
     assert_eq!(json(&["status", "-s", &first]).1["two_clusters"], false);
 
     for refused in [&["-s", &tie, "test.db", "CREATE TABLE t (n)"][..], &["transfer", "-s", &tie]] {
-        let output = run(refused);
-        assert!(code(&output) == 1 && text(&output).contains("two clusters"), "{}", text(&output));
+        assert_ends(&run(refused), 1, "two clusters");
     }
     assert_eq!(code(&run(&["-s", &most, "test.db", "CREATE TABLE t (n)"])), 0);
     let tables = "SELECT count(*) FROM sqlite_schema";
@@ -39,8 +36,8 @@ fn two_clusters_are_named_in_the_first_line_and_the_one_with_most_servers_is_use
 fn an_id_with_all_64_bits_is_the_same_number_everywhere() {
     let id = u64::MAX - 4;
     let mut cluster = Cluster::with_latency(1, 300);
-    cluster.join_as(id, VOTER);
-    let address = cluster.members[0].address.to_string();
+    cluster.join(id, VOTER);
+    let address = cluster[0].address.to_string();
     let digits = id.to_string();
     assert_eq!(code(&run(&["transfer", "-s", &address, &digits])), 0);
     for sql in [
@@ -63,15 +60,13 @@ fn an_id_with_all_64_bits_is_the_same_number_everywhere() {
 
 #[test]
 fn names_and_addresses_that_clients_chose_stay_text() {
-    use dqlite::internals::wire::request::{Request, Server};
-    let directory = TempDir::new().unwrap();
-    let node = TestNode::start(directory.path());
+    let node = lone_node();
     let address = node.address.to_string();
     let odd = "x\x1b[2J\u{9b}\nforged";
     let mut client = node.open(odd);
     client.exec("CREATE TABLE t (n)").unwrap();
     // Nothing listens at this abstract socket.
-    client.call(Request::Add(Server { id: 2, address: format!("@{odd}").into() })).unwrap();
+    client.add(2, format!("@{odd}")).unwrap();
     let tables = ["databases", "connections", "digests", "servers", "events"];
     let tables = tables.map(|table| vec!["status", "--table", table]);
     for command in tables.into_iter().chain([vec!["status"], vec!["describe", "1"], vec!["remove", "2"]]) {
@@ -81,14 +76,31 @@ fn names_and_addresses_that_clients_chose_stay_text() {
     }
 }
 
+/// Waits for the end of a process. Returns its time by a clock that only runs while all its threads sleep. So
+/// the time for which it has chosen to wait counts, and the time for which a busy machine delays it does not.
+fn time_asleep(child: &mut Child) -> Duration {
+    const TICK: Duration = Duration::from_millis(20);
+    let mut asleep = Duration::ZERO;
+    while child.try_wait().unwrap().is_none() && asleep < MAX_WAIT {
+        let threads = fs::read_dir(format!("/proc/{}/task", child.id())).unwrap().flatten();
+        let mut states =
+            threads.map(|thread| fs::read_to_string(thread.path().join("stat")).unwrap_or_default());
+        if states.all(|state| state.contains(") S ")) {
+            asleep += TICK;
+        }
+        std::thread::sleep(TICK);
+    }
+    asleep
+}
+
 #[test]
 fn commands_keep_a_short_time_limit_without_a_leader() {
     // The only voter accepts connections and says nothing, as a paused process does.
-    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY, SPARE], |_, _| {});
+    let mut cluster = Cluster::with_roles(&[VOTER, STANDBY, SPARE]);
     cluster.exec("CREATE TABLE t (n)");
-    cluster.members[0].stop();
-    let _silent = TcpListener::bind(cluster.members[0].address).unwrap();
-    let servers = format!("{},{}", cluster.members[0].address, cluster.members[1].address);
+    cluster[0].stop();
+    let _silent = TcpListener::bind(cluster[0].address).unwrap();
+    let servers = format!("{},{}", cluster[0].address, cluster[1].address);
     let commands: [&[&str]; 5] = [
         &["status"],
         &["status", "--table", "events"],
@@ -100,14 +112,15 @@ fn commands_keep_a_short_time_limit_without_a_leader() {
         for command in commands {
             let servers = &servers;
             scope.spawn(move || {
-                // A busy machine only adds time, so the fastest of some runs counts.
-                let is_in_time = |_| {
-                    let begun = Instant::now();
-                    let output = run(&[command, &["-s", servers, "--timeout", "1"]].concat());
-                    assert_eq!(code(&output), 1, "{command:?}: {}", text(&output));
-                    begun.elapsed() < Duration::from_millis(1900)
-                };
-                assert!((0..10).any(is_in_time), "{command:?}");
+                let mut started = program();
+                started.args(command).args(["-s", servers, "--timeout", "1"]);
+                let mut child = started.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+                let asleep = time_asleep(&mut child);
+                let said = assert_ends(&child.wait_with_output().unwrap(), 1, "");
+                assert!(
+                    asleep < Duration::from_millis(1500),
+                    "{command:?} has waited for {asleep:?}: {said}"
+                );
             });
         }
     });

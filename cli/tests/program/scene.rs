@@ -1,51 +1,67 @@
 //! A directory in which the program runs, in the foreground or as a continuous backup.
 
+use crate::served::Served;
+use crate::support::*;
 use std::fs::{self, File};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
-use tempfile::TempDir;
-
-use crate::support::TestNode;
-
-/// Time limit for anything that a test waits for. A lease alone takes 12 seconds to expire.
-const PATIENCE: Duration = Duration::from_secs(90);
 
 /// Working directory and environment of the program. Two of them are like two machines.
 pub struct Scene {
+    /// Server of the commands that name none, if [`Scene::serving`] has started it.
+    pub server: Served,
     directory: TempDir,
     pub variables: Vec<(&'static str, String)>,
-}
-
-pub fn wait_until(what: impl Fn() -> String, mut is_done: impl FnMut() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
-    while !is_done() {
-        assert!(Instant::now() < deadline, "waited in vain for {}", what());
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    /// Options of all clients of the server.
+    pub options: Vec<&'static str>,
 }
 
 pub fn exec(node: &TestNode, database: &str, sql: &str) {
     node.open(database).exec(sql).unwrap();
 }
 
+/// Starts a node whose database `app` has the table `t` with one value.
+pub fn with_value(value: &str) -> TestNode {
+    let node = lone_node();
+    exec(&node, "app", &format!("CREATE TABLE t (v); INSERT INTO t VALUES ('{value}')"));
+    node
+}
+
 impl Scene {
     pub fn new() -> Scene {
-        Scene { directory: tempfile::tempdir().unwrap(), variables: Vec::new() }
+        let directory = tempfile::tempdir().unwrap();
+        let server = Served::new(directory.path().join("server"), &[]);
+        Scene { server, directory, variables: Vec::new(), options: Vec::new() }
+    }
+
+    /// Returns a scene whose server runs with these options.
+    pub fn serving(options: &[&str]) -> Scene {
+        let mut scene = Scene::new();
+        scene.server = Served::new(scene.path("server"), options);
+        scene.server.start().unwrap();
+        scene
+    }
+
+    pub fn write(&self, name: &str, content: impl AsRef<[u8]>) {
+        fs::write(self.path(name), content).unwrap();
+    }
+
+    pub fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap()
+    }
+
+    /// Returns the program as a client of the server: with a verb, or with none for the shell.
+    pub fn client(&self, verb: &[&str], arguments: &[&str]) -> Command {
+        let mut command = self.command(&[]);
+        command.args(verb).args(["-s", &self.server.address]).args(&self.options).args(arguments);
+        command
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
-    }
-
-    /// Starts a cluster of one node in a directory with this name.
-    pub fn node(&self, name: &str, address: SocketAddr) -> TestNode {
-        fs::create_dir_all(self.path(name)).unwrap();
-        TestNode::start_member(1, address, &self.path(name), |_| {})
     }
 
     /// Returns a command that runs these words, the last of which is the program.
@@ -88,14 +104,14 @@ impl Scene {
 
     /// Starts a continuous backup of the database `app`.
     pub fn follow(&self, node: &TestNode, place: &str, more: &[&str]) -> Backup {
-        self.start(&[], node.address, &[&["app", "--continuous", place], more].concat())
+        self.start(&[], &node.address.to_string(), &[&["app", "--continuous", place], more].concat())
     }
 
-    pub fn start(&self, before: &[&str], address: SocketAddr, arguments: &[&str]) -> Backup {
+    pub fn start(&self, before: &[&str], address: &str, arguments: &[&str]) -> Backup {
         let (log, path): (File, _) =
             tempfile::NamedTempFile::new_in(&self.directory).unwrap().keep().unwrap();
         let mut command = self.command(before);
-        command.args(["backup", "--json", "-s", &address.to_string()]).args(arguments);
+        command.args(["backup", "--json", "-s", address]).args(arguments);
         Backup { child: command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap(), log: path }
     }
 }
@@ -113,14 +129,12 @@ impl Backup {
 
     /// Waits until the output has a text this many times.
     pub fn says(&mut self, text: &str, times: usize) {
-        let log = self.log.clone();
-        let what = || format!("{text:?} in: {}", fs::read_to_string(&log).unwrap());
-        wait_until(what, || {
+        let said = wait_until(text, || {
             let has_ended = self.child.try_wait().unwrap().is_some();
-            let is_said = self.output().matches(text).count() >= times;
-            assert!(is_said || !has_ended, "it has ended without {}", what());
-            is_said
+            let output = self.output();
+            if has_ended || output.matches(text).count() >= times { Ok(output) } else { Err(output) }
         });
+        assert!(said.matches(text).count() >= times, "it has ended without {text:?} in: {said}");
     }
 
     /// Waits for an event, and returns the backup.
@@ -134,10 +148,7 @@ impl Backup {
     }
 
     fn wait(&mut self) -> ExitStatus {
-        let log = self.log.clone();
-        let what = || format!("the end of: {}", fs::read_to_string(&log).unwrap());
-        wait_until(what, || self.child.try_wait().unwrap().is_some());
-        self.child.wait().unwrap()
+        wait_until("the end of the backup", || self.child.try_wait().unwrap().ok_or_else(|| self.output()))
     }
 
     /// Stops it with SIGTERM, and returns its output.
