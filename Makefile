@@ -223,10 +223,10 @@ peers: deps stage ## Measure other Raft libraries and hiqlite beside this one: 2
 	@CARGO='$(CARGO)' sh benches/peers/peers.sh
 
 compare: deps stage ## Measure size, memory and latency beside Debian's C library
-	@sh c-tests/compare/compare.sh
+	@sh benches/load/compare.sh
 
 compare-store: deps stage ## Measure start, snapshots and memory beside Debian's C library: 50 minutes (STORE_PARTS=, STORE_MB=)
-	@sh c-tests/compare/store.sh
+	@sh benches/load/store.sh
 
 faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, FAULT_SEED=)
 	@$(FULL_SIZE) tests/system/faults/test_chaos.py -k 'counted_faults or stalled'

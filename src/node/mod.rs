@@ -24,7 +24,7 @@ mod shared;
 mod status;
 mod stopping;
 #[cfg(test)]
-mod testing;
+pub(crate) mod testing;
 pub mod threads;
 
 pub use crate::raft::TrailingStrategy;
