@@ -372,8 +372,8 @@ impl Sender<'_> {
             // The entries of a probe are sent again when an answer is overdue, not with every heartbeat.
             let pipeline = progress.mode == Mode::Pipeline;
             let with_entries = may_send || (again && !pipeline);
-            let prev = if with_entries || pipeline { prev } else { None };
-            let Some((prev_index, prev_term)) = prev else {
+            let send_from = if with_entries || pipeline { prev } else { None };
+            let Some((prev_index, prev_term)) = send_from else {
                 // The entries that the server needs are only in the snapshot. A heartbeat shows whether the
                 // server is active, which is worth knowing before a snapshot is sent. Its `prev_index` is an
                 // entry of this term, so that a C server that accepts it has no other leader's entries after
