@@ -97,11 +97,8 @@ impl Encoding {
         let mut bytes = Vec::new();
         match value {
             Value::Text(digits) => {
-                let digit = |byte: u8| char::from(byte).to_digit(16).unwrap_or(0) as u8;
                 bytes.push(b'b');
-                bytes.extend(
-                    digits.as_bytes().chunks_exact(2).map(|pair| digit(pair[0]) << 4 | digit(pair[1])),
-                );
+                bytes.extend(hex::decode(digits).unwrap_or_default());
             }
             Value::Blob(text) => {
                 for decoded in char::decode_utf16(text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]))) {

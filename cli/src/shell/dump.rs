@@ -184,9 +184,5 @@ fn with_replacements(plain: &str) -> String {
 }
 
 fn blob(bytes: &[u8]) -> String {
-    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
-    format!(
-        "X'{}'",
-        digits.map(|digit| char::from(b"0123456789ABCDEF"[usize::from(digit)])).collect::<String>()
-    )
+    format!("X'{}'", hex::encode_upper(bytes))
 }

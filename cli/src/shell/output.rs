@@ -11,7 +11,7 @@ use super::grid::{Grid, Style};
 use super::screen::{one_line, printable};
 use crate::output::json_text;
 use crate::output::table::width;
-use crate::quoting::{identifier, real_literal};
+use crate::quoting::{self, identifier, real_literal};
 
 /// Kind of format.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -262,12 +262,6 @@ fn float(number: f64) -> String {
     }
 }
 
-/// Returns bytes as hexadecimal digits.
-pub fn hex(bytes: &[u8]) -> String {
-    let digit = |number: u8| char::from(b"0123456789abcdef"[usize::from(number)]);
-    bytes.iter().flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]).collect()
-}
-
 fn plain(field: &Field) -> Cow<'_, [u8]> {
     match field {
         Field::Raw(text) => text.into(),
@@ -283,7 +277,7 @@ fn json(field: &Field) -> String {
         Field::Value(Value::Integer(number), _) => number.to_string(),
         Field::Value(Value::Float(number), _) => float(*number),
         Field::Value(Value::Text(text), _) => json_text(text),
-        Field::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex(bytes)),
+        Field::Value(Value::Blob(bytes), _) => format!("\"{}\"", hex::encode(bytes)),
         // JSON has no bytes. One that is not UTF-8 becomes a lone surrogate, as in Python.
         Field::Raw(text) => {
             let mut escaped = String::new();
@@ -304,7 +298,7 @@ fn literal(value: &Value) -> String {
         Value::Integer(number) => number.to_string(),
         Value::Float(number) => real_literal(*number),
         Value::Text(text) => text_literal(text.as_bytes()),
-        Value::Blob(bytes) => format!("X'{}'", hex(bytes)),
+        Value::Blob(bytes) => format!("X'{}'", hex::encode(bytes)),
     }
 }
 
@@ -312,10 +306,8 @@ fn literal(value: &Value) -> String {
 fn text_literal(text: &[u8]) -> String {
     match std::str::from_utf8(text) {
         // SQLite reads no text after a NUL, and sqlite3 removes carriage returns at the ends of lines.
-        Ok(text) if !text.contains('\0') && !text.contains("\r\n") => {
-            format!("'{}'", text.replace('\'', "''"))
-        }
-        _ => format!("CAST(X'{}' AS TEXT)", hex(text)),
+        Ok(text) if !text.contains('\0') && !text.contains("\r\n") => quoting::text(text),
+        _ => format!("CAST(X'{}' AS TEXT)", hex::encode(text)),
     }
 }
 

@@ -8,7 +8,6 @@ use std::ffi::CStr;
 
 use dqlite::tooling::sql_text::{first_words, is_complete};
 
-use super::output::hex;
 use super::text::{BYTE_ORDER_MARK, Problem};
 
 /// Largest size of a statement in bytes. With the client's copy, it fits into 1 GB of memory.
@@ -277,7 +276,7 @@ fn with_texts_as_bytes(mut text: &[u8]) -> Option<String> {
         match str::from_utf8(&value) {
             Ok(_) => sql.extend_from_slice(&text[..text.len() - rest.len()]),
             // Unlike a CAST, this has no affinity.
-            Err(_) => sql.extend_from_slice(format!("(X'{}'||'')", hex(&value)).as_bytes()),
+            Err(_) => sql.extend_from_slice(format!("(X'{}'||'')", hex::encode(&value)).as_bytes()),
         }
         text = rest;
         token = Token::Other;
