@@ -19,7 +19,7 @@ use super::existing::{self, RowIds};
 use super::full_text::{self, Changes};
 use super::pages::{Copied, Copy, Way, with_reason};
 use super::plan::{self, Plan, TableProgress};
-use super::rows::{Batch, CONSTRAINT, Inserter};
+use super::rows::{Batch, Inserter};
 use super::schema::{MISSING_PARENTS, VirtualRows, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, about, begin};
@@ -579,7 +579,7 @@ fn remedy(code: i32) -> &'static str {
             "To leave such rows out, run the command again with --conflicts skip. To keep them, load the \
              file into a new database"
         }
-        CONSTRAINT
+        ffi::SQLITE_CONSTRAINT
         | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
         | ffi::SQLITE_CONSTRAINT_UNIQUE
         | ffi::SQLITE_CONSTRAINT_ROWID

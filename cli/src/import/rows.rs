@@ -15,8 +15,6 @@ use crate::quoting::identifier;
 const PARAMETERS: usize = 255;
 /// Number for servers that accept more. The client keeps statements of this length prepared.
 const MANY_PARAMETERS: usize = 4096;
-/// Code of SQLite for a row that the table refuses.
-pub const CONSTRAINT: i32 = 19;
 
 /// Rows of a table.
 #[derive(Default, Clone)]
@@ -104,14 +102,15 @@ pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     })
 }
 
-/// Returns the number of parameters that the leader accepts in a statement. The next leader may have another
-/// release.
-async fn parameters_max(transaction: &mut Transaction) -> Result<usize, Error> {
-    // Releases before 1.12 take the beginning of a longer list for an empty one.
-    let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
-    let sql = format!("SELECT {}", ["?"; 256].join(","));
-    let last: Option<i64> = transaction.query(&sql, &values).await?[0].get(255)?;
-    Ok(if last == Some(256) { MANY_PARAMETERS } else { PARAMETERS })
+/// Returns the number of rows of a table that fit into a statement. `accepts_many` says whether the leader
+/// accepts more than [`PARAMETERS`].
+pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Result<usize, Failure> {
+    let parameters = if accepts_many { MANY_PARAMETERS } else { PARAMETERS };
+    if columns > parameters {
+        let text = "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
+        return Err(Failure::Text(format!("{table} {text}")));
+    }
+    Ok(parameters / columns)
 }
 
 /// Writer of the rows of one table.
@@ -157,16 +156,13 @@ impl Inserter {
         Ok(())
     }
 
-    /// Returns the number of rows that fit into a statement.
+    /// Returns the number of rows that fit into a statement. The next leader may have another release.
     async fn rows_max(&self, transaction: &mut Transaction) -> Result<usize, Failure> {
-        match parameters_max(transaction).await? / self.columns {
-            0 => {
-                let text =
-                    "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
-                Err(Failure::Text(format!("{} {text}", self.table)))
-            }
-            rows_max => Ok(rows_max),
-        }
+        // Releases before 1.12 take the beginning of a longer list for an empty one.
+        let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
+        let sql = format!("SELECT {}", ["?"; 256].join(","));
+        let last: Option<i64> = transaction.query(&sql, &values).await?[0].get(255)?;
+        rows_per_statement(&self.table, self.columns, last == Some(256))
     }
 
     /// Returns the rows of the statement that begins with this one.

@@ -7,21 +7,16 @@
 use std::ops::Range;
 
 use dqlite::{Connection, Error, SqlError, Value, params};
+use rusqlite::ffi;
 
 use crate::failure::Failure;
+use crate::import::rows::rows_per_statement;
 use crate::shell::screen::warn;
 
-/// Number of parameters that every release of dqlite accepts in a statement.
-const PARAMETERS: usize = 255;
-/// Number for servers that accept more. The client keeps statements of this length prepared.
-const MANY_PARAMETERS: usize = 4096;
 /// Number of times in a row that a transaction is retried after it was lost with its leader.
 const RETRIES_MAX: usize = 10;
 /// Codes of SQLite for a row that the table refuses.
-const CONSTRAINT: i32 = 19;
-const MISMATCH: i32 = 20;
-const CONSTRAINT_FOREIGNKEY: i32 = 787;
-const CONSTRAINT_TRIGGER: i32 = 1811;
+const ROW_REFUSALS: [i32; 2] = [ffi::SQLITE_CONSTRAINT, ffi::SQLITE_MISMATCH];
 
 /// Rows with their lines in the file. A blob stands for a text that the protocol cannot express.
 #[derive(Default)]
@@ -72,20 +67,16 @@ pub struct Writer<'a> {
 
 impl<'a> Writer<'a> {
     pub fn new(connection: &'a mut Connection, file: &'a str, table: &'a str, columns: usize) -> Writer<'a> {
-        let is_nested = connection.is_in_transaction();
-        let open_line = 1;
-        let refused = 0;
-        let stored_with_error = 0;
         Writer {
+            is_nested: connection.is_in_transaction(),
             connection,
             file,
             table,
             columns,
-            is_nested,
             deferred: None,
-            open_line,
-            refused,
-            stored_with_error,
+            open_line: 1,
+            refused: 0,
+            stored_with_error: 0,
         }
     }
 
@@ -174,7 +165,7 @@ impl<'a> Writer<'a> {
             }
             for row in together {
                 let Some(refusal) = self.insert(rows, row..row + 1).await? else { continue };
-                let is_stored = refusal.code == CONSTRAINT_TRIGGER
+                let is_stored = refusal.code == ffi::SQLITE_CONSTRAINT_TRIGGER
                     && self.connection.query_as::<i64>("SELECT changes()", params![]).await? == [1];
                 refused.push(Refused { row, reason: refusal.message, is_stored });
             }
@@ -183,7 +174,8 @@ impl<'a> Writer<'a> {
             self.deferred = match self.connection.execute("COMMIT", params![]).await {
                 Ok(_) => None,
                 Err(Error::Sql(refusal))
-                    if refusal.code == CONSTRAINT_FOREIGNKEY && self.connection.is_in_transaction() =>
+                    if refusal.code == ffi::SQLITE_CONSTRAINT_FOREIGNKEY
+                        && self.connection.is_in_transaction() =>
                 {
                     Some(refusal)
                 }
@@ -198,14 +190,7 @@ impl<'a> Writer<'a> {
         // Releases before 1.12 take the beginning of a longer list for an empty one.
         let values: Vec<Value> = (1..=256).map(Value::Integer).collect();
         let last: Vec<Option<i64>> = self.connection.query_as("SELECT ?256", &values).await?;
-        match if last == [Some(256)] { MANY_PARAMETERS } else { PARAMETERS } / self.columns {
-            0 => {
-                let text =
-                    "has more columns than the leader accepts: update the servers to dqlite 1.12 or later";
-                Err(Stop::Failed(format!("{} {text}", self.table).into()))
-            }
-            rows_max => Ok(rows_max),
-        }
+        rows_per_statement(self.table, self.columns, last == [Some(256)]).map_err(Stop::Failed)
     }
 
     /// Returns whether the table has accepted the rows. After FAIL, SQLite itself would keep the first ones.
@@ -235,7 +220,7 @@ impl<'a> Writer<'a> {
         sql.push(')');
         match self.connection.execute(&sql, values).await {
             Ok(_) => Ok(None),
-            Err(Error::Sql(refusal)) if [CONSTRAINT, MISMATCH].contains(&(refusal.code & 0xff)) => {
+            Err(Error::Sql(refusal)) if ROW_REFUSALS.contains(&(refusal.code & 0xff)) => {
                 let is_open = self.connection.is_in_transaction();
                 if is_open { Ok(Some(refusal)) } else { Err(Stop::RolledBack(range, refusal)) }
             }
