@@ -229,9 +229,9 @@ impl Load {
     async fn add_through_sql(&self, path: &Path, mut loaded: Loaded) -> Result<Loaded, Failure> {
         let source = &self.source;
         let identity = source.identity()?;
-        retry(async |_| self.read(async |reader| self.check_nulls(reader).await).await).await?;
+        self.read(async |reader| self.check_nulls(reader).await).await?;
         if self.conflicts == Conflicts::Stop && !self.duplicates {
-            retry(async |_| self.read(async |reader| self.check_overlap(reader).await).await).await?;
+            self.read(async |reader| self.check_overlap(reader).await).await?;
         }
         let plan = retry(async |_| self.prepare(&identity, path).await).await?;
         let mut pace = Pace { progress: self.progress("loading"), sent: 0, shortest: Duration::MAX };
@@ -248,10 +248,8 @@ impl Load {
         drop(pace);
         let _progress = self.progress("comparing");
         // The checks run before `finish` drops the plan, so a load that is interrupted here can continue.
-        let compared =
-            retry(async |_| self.read(async |reader| self.compare(reader, &plan).await).await).await?;
-        let is_copy =
-            retry(async |_| self.read(async |reader| self.is_copy(reader, &plan).await).await).await?;
+        let compared = self.read(async |reader| self.compare(reader, &plan).await).await?;
+        let is_copy = self.read(async |reader| self.is_copy(reader, &plan).await).await?;
         let checked = self.check_references(&plan).await;
         let stale = retry(async |may_be_done| self.finish(&plan, may_be_done).await).await?;
         if !compared.differences.is_empty() {
@@ -301,15 +299,18 @@ impl Load {
         Ok(())
     }
 
-    /// Does some work in a transaction that keeps no writer waiting.
+    /// Does some work in a transaction that keeps no writer waiting, with [`retry`].
     async fn read<T>(
         &self,
-        work: impl AsyncFnOnce(&mut Transaction) -> Result<T, Failure>,
+        work: impl AsyncFn(&mut Transaction) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let mut reader = self.db.begin_read().await.map_err(|error| explain(&error))?;
-        let result = work(&mut reader).await;
-        reader.rollback().await;
-        result
+        let attempt = async |_| {
+            let mut reader = self.db.begin_read().await.map_err(|error| explain(&error))?;
+            let result = work(&mut reader).await;
+            reader.rollback().await;
+            result
+        };
+        retry(attempt).await
     }
 
     /// Refuses a new load if the database has some rows of the file, but not all. Only the user knows whether
@@ -359,7 +360,7 @@ impl Load {
     /// Decides how a table gets its rows.
     async fn route<'a>(&self, table: &'a Table, step: TableProgress) -> Result<Route<'a>, Failure> {
         let find = async |reader: &mut Transaction| existing::row_ids(reader, table).await;
-        let row_ids = if step.is_new { RowIds::Key } else { retry(async |_| self.read(&find).await).await? };
+        let row_ids = if step.is_new { RowIds::Key } else { self.read(find).await? };
         let inserter = match row_ids {
             RowIds::Kept | RowIds::Key if self.conflicts == Conflicts::Skip && !step.is_new => {
                 Inserter::of_free_row_ids(table)
@@ -382,7 +383,7 @@ impl Load {
         let mut presence = Vec::new();
         if !step.is_new && !plan.duplicates && !self.duplicates {
             let find = async |reader: &mut Transaction| compare::presence(reader, &self.source, table).await;
-            presence = retry(async |_| self.read(&find).await).await?;
+            presence = self.read(find).await?;
         }
         let mut statement = self.source.rows(table, *row_ids != RowIds::Omitted, step.rows)?;
         let mut rows = statement.query([]).map_err(unreadable)?;
