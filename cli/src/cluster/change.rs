@@ -5,6 +5,7 @@ use std::cell::Cell;
 use std::future::Future;
 use std::time::{Duration, Instant};
 
+use dqlite::tooling::data_directory::{ServerId, is_wildcard};
 use dqlite::tooling::role_management as roles;
 use dqlite::{Cause, Client, Error, Role, Server};
 use serde::Serialize;
@@ -282,6 +283,17 @@ pub fn has_majority<'a>(members: impl Iterator<Item = &'a Member>) -> bool {
     online > all / 2
 }
 
+/// Refuses an address at which other servers cannot reach a node.
+pub fn refuse_wildcard(address: &str) -> Result<(), String> {
+    if is_wildcard(address) {
+        return Err(format!(
+            "{address} means all interfaces of a machine, and other servers cannot connect to it. Name the \
+             address at which they reach the node"
+        ));
+    }
+    Ok(())
+}
+
 /// Returns the member with this id or address.
 pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member, String> {
     let servers: Vec<Server> = survey.members.iter().map(|member| member.server.clone()).collect();
@@ -292,7 +304,7 @@ pub fn member<'a>(survey: &'a Survey, wanted: &str) -> Result<&'a Member, String
 /// Returns the members as the rules of role management see them.
 pub fn for_role_management(survey: &Survey) -> Vec<roles::Member> {
     let member = |member: &Member| roles::Member {
-        id: dqlite::tooling::data_directory::ServerId(member.server.id),
+        id: ServerId(member.server.id),
         role: member.server.role.into(),
         online: member.view().map(|view| roles::Metadata {
             failure_domain: view.metadata.failure_domain,

@@ -69,7 +69,8 @@ impl Transfer {
     async fn transfer(&self, change: &mut Change<'_>) -> Result<(), String> {
         let (survey, leader) = change.survey().await?;
         let Some(wanted) = &self.server else { return change.lead_elsewhere(&survey, &leader).await };
-        let Server { id, address, role } = &member(&survey, wanted)?.server;
+        let Member { server, answer, .. } = member(&survey, wanted)?;
+        let Server { id, address, role } = server;
         if leader.id == *id {
             change.tell(format!("{address} is the leader already."));
             return Ok(());
@@ -81,14 +82,14 @@ impl Transfer {
                 role_name(*role)
             ));
         }
-        if let Err(reason) = &member(&survey, wanted)?.answer {
+        if let Err(reason) = answer {
             return Err(format!(
                 "{address} does not answer, so {} still leads: {reason}. Start it first, or name no server: \
                  then any voter that answers takes over",
                 leader.address
             ));
         }
-        change.lead(&member(&survey, wanted)?.server).await
+        change.lead(server).await
     }
 }
 
@@ -285,24 +286,19 @@ impl Describe {
         }
         let leader = view.leader.as_ref().map_or("none", |leader| &leader.address);
         let text = |label: &str, value: String| vec![label.to_owned(), printable(&value)];
-        let servers =
-            view.servers.iter().map(|other| text("", format!("{} {}", other.address, role_name(other.role))));
-        print!(
-            "{}",
-            aligned(
-                [
-                    text("address", server.address.clone()),
-                    text("id", server.id.to_string()),
-                    text("role", role_name(server.role).to_owned()),
-                    text("failure domain", view.metadata.failure_domain.to_string()),
-                    text("weight", view.metadata.weight.to_string()),
-                    text("its leader", leader.to_owned()),
-                    text("its servers", String::new()),
-                ]
-                .into_iter()
-                .chain(servers)
-            )
-        );
+        let mut rows = vec![
+            text("address", server.address.clone()),
+            text("id", server.id.to_string()),
+            text("role", role_name(server.role).to_owned()),
+            text("failure domain", view.metadata.failure_domain.to_string()),
+            text("weight", view.metadata.weight.to_string()),
+            text("its leader", leader.to_owned()),
+            text("its servers", String::new()),
+        ];
+        for other in &view.servers {
+            rows.push(text("", format!("{} {}", other.address, role_name(other.role))));
+        }
+        print!("{}", aligned(rows));
         Outcome::Good
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::cluster::reports::Report;
+use crate::cluster::reports::{Report, text_of};
 
 /// Ids that servers have told, by their addresses.
 #[derive(Default)]
@@ -16,10 +16,9 @@ struct Told {
 impl ClusterIds {
     /// Collects the ids. Servers of C and of 0.1.0 tell none.
     pub fn of(reports: &[Report]) -> ClusterIds {
-        let told = |Report { address, rows }: &Report| {
-            let row = rows.as_ref().ok()?.first()?;
-            let is_settled = row.get::<String>("cluster_id_state").ok()? == "settled";
-            Some((address.clone(), Told { id: row.get("cluster_id").ok()?, is_settled }))
+        let told = |report: &Report| {
+            let is_settled = text_of(report, "cluster_id_state")? == "settled";
+            Some((report.address.clone(), Told { id: text_of(report, "cluster_id")?, is_settled }))
         };
         ClusterIds(reports.iter().filter_map(told).collect())
     }

@@ -1,13 +1,12 @@
 //! `dqlite add`, `remove`, `assign` and `reconfigure`: the servers of a cluster and their roles.
 
-use dqlite::tooling::data_directory::is_wildcard;
 use dqlite::tooling::role_management::{RoleChange, Targets, next_change};
 use dqlite::{Role, Server};
 use tokio::time::sleep;
 
 use crate::cluster::arguments::{address, positive, role_name};
 use crate::cluster::change::{
-    Change, ChangeArguments, for_role_management, has_majority, member, reason, run,
+    Change, ChangeArguments, for_role_management, has_majority, member, reason, refuse_wildcard, run,
 };
 use crate::cluster::duties::ROLE_PERIOD;
 use crate::cluster::status::{REMOVED, belongs_to, voters};
@@ -98,12 +97,7 @@ impl Add {
 
     async fn add(&self, change: &mut Change<'_>) -> Result<(), String> {
         let Add { id, address, role, .. } = self;
-        if is_wildcard(address) {
-            return Err(format!(
-                "{address} means all interfaces of a machine, and other servers cannot connect to it. Name \
-                 the address at which they reach the node"
-            ));
-        }
+        refuse_wildcard(address)?;
         let (survey, _) = change.survey().await?;
         for Member { server, .. } in &survey.members {
             let known = format!("{} is in the cluster already, as server {}", server.address, server.id);

@@ -1,10 +1,9 @@
 //! `dqlite move`: another address for a server.
 
-use dqlite::tooling::data_directory::is_wildcard;
 use dqlite::{Client, Error, Server, ServerView};
 
 use crate::cluster::arguments::address;
-use crate::cluster::change::{Change, ChangeArguments, member, reason, run};
+use crate::cluster::change::{Change, ChangeArguments, member, reason, refuse_wildcard, run};
 use crate::cluster::survey::{Member, Survey, ask};
 use crate::output::Outcome;
 
@@ -54,12 +53,7 @@ impl Move {
 
     async fn execute(&self, change: &mut Change<'_>) -> Result<(), String> {
         let address = &self.address;
-        if is_wildcard(address) {
-            return Err(format!(
-                "{address} means all interfaces of a machine, and other servers cannot connect to it. Name \
-                 the address at which they reach the node"
-            ));
-        }
+        refuse_wildcard(address)?;
         let survey = match change.survey().await {
             Ok((survey, _)) => survey,
             Err(_) if self.force => change.survey_without_leader().await?,

@@ -87,9 +87,7 @@ pub fn print(reports: &[Report], is_json: bool) -> Outcome {
 
 /// Returns the versions of servers by their addresses, from the tables `status`.
 pub fn versions(reports: &[Report]) -> HashMap<String, String> {
-    let version = |Report { address, rows }: &Report| {
-        Some((address.clone(), rows.as_ref().ok()?.first()?.get("version").ok()?))
-    };
+    let version = |report: &Report| Some((report.address.clone(), text_of(report, "version")?));
     reports.iter().filter_map(version).collect()
 }
 
@@ -138,12 +136,11 @@ pub fn lags(reports: &[Report]) -> HashMap<u64, u64> {
 
 /// Returns what servers say about their leader, by the tables `status`.
 pub fn explanations(reports: &[Report]) -> Vec<Explanation> {
-    let explain = |Report { address, rows }: &Report| {
-        let row = rows.as_ref().ok()?.first()?;
+    let explain = |report: &Report| {
         let sentences =
-            ["belief", "asked", "answers", "heard", "waits_for"].map(|name| row.get::<String>(name));
+            ["belief", "asked", "answers", "heard", "waits_for"].map(|name| text_of(report, name));
         let text = sentences.into_iter().flatten().collect::<Vec<_>>().join(" ");
-        (!text.is_empty()).then(|| Explanation { address: address.clone(), text })
+        (!text.is_empty()).then(|| Explanation { address: report.address.clone(), text })
     };
     reports.iter().filter_map(explain).collect()
 }
