@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use clap::builder::TypedValueParser;
 use dqlite::{Database, Error, params};
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -29,7 +28,8 @@ pub struct Arguments {
     #[arg(default_value = "bench")]
     database: String,
     /// Number of clients that work at the same time
-    #[arg(long, value_name = "NUMBER", default_value_t = 16, value_parser = up_to(1000))]
+    #[arg(long, value_name = "NUMBER", default_value_t = 16)]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=1000))]
     clients: u64,
     /// Time for the writes, and again for the reads: seconds, or as in 2m
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration)]
@@ -40,11 +40,6 @@ pub struct Arguments {
     /// Print the result as one JSON object
     #[arg(long)]
     json: bool,
-}
-
-/// Returns the parser of a number from 1 to this one.
-fn up_to(highest: u64) -> impl TypedValueParser<Value = u64> {
-    clap::value_parser!(u64).range(1..=highest)
 }
 
 /// Parses the duration. The time of every request is kept, so it has a limit.

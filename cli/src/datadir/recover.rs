@@ -272,10 +272,7 @@ fn candidates(arguments: &Arguments) -> Result<Vec<Candidate>, Outcome> {
         if candidates.iter().any(|candidate| real(&candidate.directory) == real(directory)) {
             return Err(refuse(options, &format!("{} is given twice", directory.display())));
         }
-        let found = match Inspection::of(directory) {
-            Ok(found) => found,
-            Err(error) => return Err(unreadable(directory, &error, options.json)),
-        };
+        let found = Inspection::of(directory).map_err(|error| unreadable(directory, &error, options.json))?;
         let contents = intact(directory, found).map_err(|problem| refuse(options, &problem))?;
         if contents.last_index > Index(0) {
             let identity = Identity::of(directory);

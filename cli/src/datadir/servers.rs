@@ -70,12 +70,7 @@ pub fn check_addresses(new: &Configuration, old: Option<&Configuration>) -> Resu
 
 /// Converts a configuration to the servers of the files beside the log.
 pub fn listed(configuration: &Configuration) -> Vec<dqlite::Server> {
-    let listed = |server: &Server| dqlite::Server {
-        id: server.id.0,
-        address: server.address.clone(),
-        role: server.role.into(),
-    };
-    configuration.servers.iter().map(listed).collect()
+    configuration.servers.iter().cloned().map(dqlite::Server::from).collect()
 }
 
 #[cfg(test)]

@@ -26,6 +26,7 @@ use super::schema::{Object, VirtualRows, key};
 use super::source::{Kind, Source, Table};
 use super::target::{self, Method, NEEDS_WRITABLE_SCHEMA};
 use crate::failure::Failure;
+use crate::files::beside;
 use crate::quoting::identifier;
 
 /// Name of the table.
@@ -238,8 +239,7 @@ async fn check_is_writable(transaction: &mut Transaction, table: &str) -> Result
 /// Returns the checksum by which early 0.1.0 recognises a file, unless a write-ahead log has a part of
 /// the content.
 fn checksum(path: &Path) -> Option<String> {
-    let mut log = path.canonicalize().ok()?.into_os_string();
-    log.push("-wal");
+    let log = beside(&path.canonicalize().ok()?, "-wal");
     if std::fs::metadata(log).is_ok_and(|log| log.len() > 0) {
         return None;
     }

@@ -36,8 +36,7 @@ impl Shell {
                 self.client.add(id, address).await?;
             }
             [".assign", server, role] => {
-                let roles = [Role::Voter, Role::Standby, Role::Spare];
-                let wanted = roles.into_iter().find(|known| role_name(*known) == role);
+                let wanted = Role::ALL.into_iter().find(|known| role_name(*known) == role);
                 let wanted = wanted.ok_or_else(|| format!("{role} is not voter, stand-by or spare"))?;
                 let servers = self.client.servers().await?;
                 self.client.assign(find(&servers, server)?.id, wanted).await?;

@@ -1,6 +1,5 @@
 //! Shell in a terminal: lines with history, statements of several lines, and Ctrl-C.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use rustyline::completion::Completer;
@@ -86,16 +85,12 @@ fn prompt(session: &Session, leader: &mut String) -> String {
     one_line(&format!("{}@{leader}{star}> ", connection.database().name()))
 }
 
-fn history_path() -> Option<PathBuf> {
-    std::env::home_dir().map(|home| home.join(".dqlite_history"))
-}
-
 fn converse(
     session: &mut Session,
     mut editor: Editor<Keys, FileHistory>,
     mut leader: String,
 ) -> Result<(), Failure> {
-    let history = history_path();
+    let history = std::env::home_dir().map(|home| home.join(".dqlite_history"));
     if let Some(path) = &history {
         // The first shell of a user has none.
         let _ = editor.load_history(path);

@@ -14,11 +14,7 @@ use crate::files::create;
 pub struct Directory(pub PathBuf);
 
 /// Locked file. NFS passes the lock of a file on to its server, but not that of a directory.
-struct LockedFile {
-    _file: File,
-}
-
-impl Lock for LockedFile {
+impl Lock for File {
     fn confirm(&self) -> io::Result<()> {
         Ok(())
     }
@@ -39,7 +35,7 @@ impl Storage for Directory {
     fn lock(&self, _: &File, _: &dyn Fn(&str)) -> io::Result<Box<dyn Lock>> {
         let file = create(&self.0.join(LOCK))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Ok(Box::new(LockedFile { _file: file })),
+            Ok(()) => Ok(Box::new(file)),
             Err(Errno::WOULDBLOCK) => Err(io::Error::other("another backup is writing to it")),
             Err(error) => Err(io::Error::other(format!("its file system cannot lock a file: {error}"))),
         }

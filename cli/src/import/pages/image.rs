@@ -10,6 +10,7 @@ use dqlite::tooling::page_copy::{LOCK_BYTE_PAGE, PAGE_SIZE};
 use rusqlite::Connection;
 
 use super::header::{Header, Page};
+use crate::files::beside;
 use crate::import::source::Source;
 use crate::sqlite_file;
 
@@ -32,8 +33,7 @@ impl Image {
         let page_size = source.page_size;
         let page_count = Some(source.page_count);
         // While a transaction reads a file whose write-ahead log is empty, nobody writes to the file itself.
-        let mut log = path.canonicalize().map_err(|error| error.to_string())?.into_os_string();
-        log.push("-wal");
+        let log = beside(&path.canonicalize().map_err(|error| error.to_string())?, "-wal");
         let has_log = match std::fs::metadata(log) {
             Ok(log) => log.len() > 0,
             Err(error) => error.kind() != io::ErrorKind::NotFound,
