@@ -33,9 +33,12 @@ pub fn program_name() -> String {
 /// Characters that a terminal executes, or that break or reorder the line, become escapes such as `\n` and
 /// `\u{1b}`.
 pub fn printable(text: &str) -> String {
-    let is_active =
-        |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.chars().map(|c| if is_active(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+/// Whether a terminal executes a character. The two ranges break or reorder a line.
+pub fn is_active(c: char) -> bool {
+    c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
 /// Prints a value as JSON in one line.

@@ -47,11 +47,7 @@ impl Write for Destination {
 /// Returns a text in which control characters other than LF and tab, and bytes that are not UTF-8, are
 /// escapes such as `\x1b`.
 pub fn printable(bytes: &[u8]) -> Cow<'_, str> {
-    let is_escaped = |c: char| {
-        // These two ranges break or reorder a line.
-        c.is_control() && c != '\n' && c != '\t'
-            || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
-    };
+    let is_escaped = |c: char| crate::output::is_active(c) && c != '\n' && c != '\t';
     if let Ok(text) = str::from_utf8(bytes)
         && !text.contains(is_escaped)
     {
