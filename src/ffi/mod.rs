@@ -31,8 +31,10 @@ mod tracing;
 mod version;
 mod vfs_compat;
 
-use std::ffi::{CStr, CString, c_char, c_int};
+use std::ffi::{CStr, CString, OsStr, c_char, c_int};
+use std::os::unix::ffi::OsStrExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
@@ -176,7 +178,16 @@ unsafe fn text<'a>(pointer: *const c_char, name: &str) -> Result<&'a str, Failur
     std::str::from_utf8(bytes).map_err(|_| Failure::misuse(format!("{name} is not valid UTF-8")))
 }
 
-/// Converts a text argument that may contain any bytes, such as a path. It must not be NULL.
+/// Converts a text argument that is a path. It must not be NULL.
+///
+/// # Safety
+/// `pointer` must follow the module's contract for texts.
+unsafe fn path<'a>(pointer: *const c_char, name: &str) -> Result<&'a Path, Failure> {
+    // SAFETY: guaranteed by the caller.
+    Ok(Path::new(OsStr::from_bytes(unsafe { bytes(pointer, name) }?)))
+}
+
+/// Converts a text argument that may contain any bytes. It must not be NULL.
 ///
 /// # Safety
 /// `pointer` must follow the module's contract for texts.

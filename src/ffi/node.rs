@@ -4,9 +4,7 @@
 //! that the caller can get this text. Such a handle contains no node, and only `errmsg` and `destroy` accept
 //! it.
 
-use std::ffi::{OsStr, c_char, c_int, c_uint, c_ulonglong, c_void};
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::ffi::{c_char, c_int, c_uint, c_ulonglong, c_void};
 
 use parking_lot::Mutex;
 
@@ -14,7 +12,7 @@ use super::connect::connect_func;
 use super::node_info::{NodeId, NodeInfo, NodeInfoExt, read_infos, read_infos_ext};
 use super::process::run_starting_threads;
 use super::tracing::enable_if_asked;
-use super::{Failure, Handle, OK, ShownText, bytes, catch, give, guarded, object, take, text};
+use super::{Failure, Handle, OK, ShownText, catch, give, guarded, object, path, take, text};
 use crate::node::{self, RawNode, TrailingStrategy, Warning};
 use crate::trace::tell;
 
@@ -129,7 +127,7 @@ pub unsafe extern "C" fn dqlite_node_create(
             // SAFETY: the module's contract for texts.
             let address = unsafe { text(address, "address") }?;
             // SAFETY: the module's contract for texts.
-            let data_dir = Path::new(OsStr::from_bytes(unsafe { bytes(data_dir, "data_dir") }?));
+            let data_dir = unsafe { path(data_dir, "data_dir") }?;
             Ok(RawNode::create(id, address, data_dir)?)
         });
         let code = created.as_ref().err().map_or(OK, |failure| failure.code);

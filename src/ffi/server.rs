@@ -1,9 +1,7 @@
 //! `dqlite_server`: C API of [`Server`]. The text of an error stays in the handle. It is also written to the
 //! log, because programs for the C library cannot ask for it.
 
-use std::ffi::{OsStr, c_char, c_int, c_uint, c_void};
-use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::ffi::{c_char, c_int, c_uint, c_void};
 
 use parking_lot::Mutex;
 
@@ -13,7 +11,7 @@ use super::node_info::NodeId;
 use super::process::run_starting_threads;
 use super::tls::{access_named, files};
 use super::tracing::enable_if_asked;
-use super::{Failure, Handle, OK, ShownText, bytes, catch, give, guarded, object, take, text};
+use super::{Failure, Handle, OK, ShownText, catch, give, guarded, object, take, text};
 use crate::member::server::{self, Server};
 
 /// A server: a node that creates or joins its cluster by itself. It remembers the other servers in files of
@@ -80,7 +78,7 @@ pub unsafe extern "C" fn dqlite_server_create(path: *const c_char, server: *mut 
             return Err(Failure::misuse("server is NULL"));
         }
         // SAFETY: the module's contract for texts.
-        let path = Path::new(OsStr::from_bytes(unsafe { bytes(path, "path") }?));
+        let path = unsafe { super::path(path, "path") }?;
         let handle = ServerHandle {
             server: Server::new(path),
             last_failure: Mutex::default(),

@@ -1,11 +1,10 @@
 //! Encrypted connections of a `dqlite_node`. The files are described in `net::tls`.
 
-use std::ffi::{OsStr, c_char, c_int};
-use std::os::unix::ffi::OsStrExt;
+use std::ffi::{c_char, c_int};
 use std::path::Path;
 
 use super::node::{NodeHandle, call};
-use super::{Failure, bytes, text};
+use super::{Failure, path, text};
 use crate::node::Access;
 
 /// Encrypts all connections of the node with TLS, those of clients too, and refuses everybody without a
@@ -43,11 +42,10 @@ pub(super) unsafe fn files<'a>(
     key: *const c_char,
 ) -> Result<(&'a Path, &'a Path), Failure> {
     // SAFETY: guaranteed by the caller.
-    let certificate = unsafe { bytes(certificate, "certificate") }?;
+    let certificate = unsafe { path(certificate, "certificate") }?;
     // SAFETY: guaranteed by the caller.
-    let key = unsafe { bytes(key, "key") }?;
-    let path = |bytes| Path::new(OsStr::from_bytes(bytes));
-    Ok((path(certificate), path(key)))
+    let key = unsafe { path(key, "key") }?;
+    Ok((certificate, key))
 }
 
 /// Accepts clients whose certificate contains the DNS name `name` and is signed with the key of the node.
