@@ -29,7 +29,7 @@ install_template = sed -e 's|@PREFIX@|$(PREFIX)|' -e 's|@LIBDIR@|$(LIBDIR)|' -e 
 # Runs the system tests of a file at their full size, with new seeds.
 CAMPAIGN      = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 
-.PHONY: all help install install-strip cowsql install-cowsql install-systemd stage book demo demo-django demo-c deb dist deb-swap lxd incus test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
+.PHONY: all help install install-strip cowsql install-cowsql install-systemd stage book demo demo-django demo-mount demo-c deb dist deb-swap lxd incus test check torture fuzz mutants nightly sqllogictest sqlite-suites sim-long sim-databases kill9 client-faults waiters faults chaos mixed architectures read-times failover go bench copies peers compare compare-store fix deps deps-build clean
 
 all: ## Build the shared and the static library, the program and the SQLite extension, optimised (LIBRARIES_ONLY=1)
 	@sh packaging/require-rust.sh $(if $(WITH_PROGRAM),program,libraries) $(CARGO)
@@ -97,10 +97,10 @@ install-cowsql: ## Install what `make cowsql` has built: libcowsql.so.0, cowsql.
 install-systemd: ## Install the units for systemd, their user, and their settings unless these exist (DESTDIR=, PREFIX=, SYSCONFDIR=)
 	install -d $(DESTDIR)$(PREFIX)/lib/systemd/system $(DESTDIR)$(SYSCONFDIR)/default
 	install -D -m 644 packaging/systemd/dqlite.sysusers $(DESTDIR)$(PREFIX)/lib/sysusers.d/dqlite.conf
-	for unit in dqlite.service dqlite-backup@.service; do file=$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit; \
+	for unit in dqlite.service dqlite-backup@.service dqlite-mount.service; do file=$(DESTDIR)$(PREFIX)/lib/systemd/system/$$unit; \
 		sed -e 's|/usr/bin/|$(BINDIR)/|' -e 's|/etc/|$(SYSCONFDIR)/|g' packaging/systemd/$$unit > $$file \
 		&& chmod 644 $$file || exit 1; done
-	for name in dqlite dqlite-backup; do file=$(DESTDIR)$(SYSCONFDIR)/default/$$name; \
+	for name in dqlite dqlite-backup dqlite-mount; do file=$(DESTDIR)$(SYSCONFDIR)/default/$$name; \
 		[ -e $$file ] || install -m 644 packaging/systemd/$$name.env $$file || exit 1; done
 
 stage: cowsql ## Build, and install into build/stage, for the tests and the demo
@@ -129,6 +129,10 @@ demo: deps-build ## Kill the leader of three nodes three times while clients wri
 demo-django: deps-build stage ## Run an unchanged Django site under gunicorn, and kill the leader ten times while people log in and post
 	@python3 -m venv build/django && build/django/bin/pip -q --disable-pip-version-check install -r examples/django/requirements.txt
 	@build/django/bin/python examples/django/demo.py build/stage/bin/dqlite
+
+# Root mounts in a namespace of its own, and other users with fusermount3.
+demo-mount: deps-build stage ## Run two unchanged instances of Gitea on two mounts, and kill the leader ten times while people open issues (GITEA=)
+	@GITEA='$(GITEA)' $$([ "$$(id -u)" != 0 ] || echo unshare --mount) python3 examples/mount/gitea_demo.py build/stage/bin/dqlite
 
 demo-c: deps-build stage ## Run a small C program with a database inside, kill it, and show that the data is still there
 	@sh examples/c/demo.sh

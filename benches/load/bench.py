@@ -12,6 +12,7 @@ import json
 import os
 import pathlib
 import platform
+import re
 import resource
 import shutil
 import signal
@@ -21,6 +22,7 @@ import tempfile
 import threading
 import time
 
+import mounts
 import publish
 import report
 import scenarios
@@ -34,7 +36,7 @@ BESIDE_CLIENTS = [1, 17]
 # Each of these replaces the rows of the table by all combinations of workloads, clients and nodes.
 MATRIX = "BENCH_LONG BENCH_WORKLOADS BENCH_CLIENTS BENCH_NODES BENCH_RATE BENCH_ROUND_TRIP_MS"
 # No target compares these rows of the table with the earlier release.
-WITHOUT_BASE = ["scan", "program-read", "program-insert", "failover"]
+WITHOUT_BASE = ["scan", "program-read", "program-insert", "mount-read", "mount-insert", "failover"]
 # Longest time that a cell may need after its measured time, because the last operations may wait for sixteen
 # long SELECTs.
 PATIENCE_S = 400
@@ -67,6 +69,10 @@ class Settings:
         if self.is_table:
             self.workloads = list(dict.fromkeys(row.workload.partition("@")[0] for row in table.ROWS))
             self.nodes = [table.NODES]
+        on_mount = [workload for workload in self.workloads if workload.startswith("mount-")]
+        if on_mount and (reason := mounts.obstacle()):
+            say(f"skipped: {' '.join(on_mount)}: {reason}")
+            self.workloads = [workload for workload in self.workloads if workload not in on_mount]
         if prefix := os.environ.get("BENCH_PREFIX"):
             library_named(f"{OURS}={prefix}")
         default = f"{OURS} {C} {SQLITE}" if self.is_table else f"{OURS} {C}"
@@ -96,7 +102,7 @@ class Settings:
     def libraries_of(self, workload, round):
         """Returns the libraries that can do a workload. Every second round has them in reverse order."""
         without = {BASE} if self.is_table and workload in WITHOUT_BASE else set()
-        if workload.startswith(("client-", "program-")):
+        if workload.startswith(("client-", "program-", "mount-")):
             without.add(C)
         if workload.startswith("client-") or workload in scenarios.SCENARIOS:
             without.add(SQLITE)
@@ -159,10 +165,10 @@ def usage(cluster):
     return {member.id: Usage(member.process.pid) for member in cluster.members}
 
 
-def record(settings, leader, name):
-    """Starts `perf record` on the leader for the measured time."""
-    output = f"build/bench/{leader.library}-{name}.perf"
-    command = ["perf", "record", "-q", *settings.perf.split(), "-o", output, "-p", str(leader.process.pid)]
+def record(settings, process, name):
+    """Starts `perf record` on a process for the measured time."""
+    output = f"build/bench/{name}.perf"
+    command = ["perf", "record", "-q", *settings.perf.split(), "-o", output, "-p", str(process.pid)]
     return subprocess.Popen([*command, "--", "sleep", str(settings.seconds)])
 
 
@@ -178,29 +184,48 @@ class Files:
         pass
 
 
-def load_command(settings, cluster, library, workload, clients, rate):
+@contextlib.contextmanager
+def mounted(cluster, library, workload):
+    """Yields a mount of the cluster in a namespace of its own, or None if the cell needs none."""
+    if library == SQLITE or not workload.startswith("mount-"):
+        yield None
+        return
+    program = pathlib.Path(LIBRARIES[library]).parent / "bin/dqlite"
+    servers = ",".join(member.address for member in cluster.members)
+    with contextlib.closing(mounts.Namespace()) as namespace:
+        mount = mounts.Mount(program, tempfile.mkdtemp(dir=cluster.directory), servers, enter=namespace.enter)
+        try:
+            yield mount.start()
+        finally:
+            mount.kill()
+
+
+def load_command(settings, cluster, mount, library, workload, clients, rate):
     """Returns the command line of the load generator."""
     program, name = [os.environ["LOAD"]], f"{workload.replace('@', '-').rstrip('%')}-{clients}"
     addresses = [member.address for member in cluster.members]
     if library == SQLITE:
         program = [f"{program[0]}-sqlite"]
         addresses = [pathlib.Path(cluster.directory).resolve().as_uri() + "/{}"]
+    elif mount:
+        program = [*mount.enter, f"{program[0]}-sqlite"]
+        addresses = [mount.db.as_uri() + "/{}"]
     elif workload.startswith("program-"):
         program = ["env", f"LOAD_EXTENSION={LIBRARIES[library]}/dqlite/vfs", f"{program[0]}-sqlite"]
         addresses = ["file:{}?vfs=dqlite&servers=" + ",".join(addresses)]
     elif workload.startswith("client-"):
         program = ["env", f"LD_LIBRARY_PATH={LIBRARIES[library]}", f"{program[0]}-client"]
         addresses = [",".join(addresses)]
-    workload = workload.partition("@")[0].removeprefix("program-").removeprefix("client-")
+    workload = re.sub(r"^(program|client|mount)-", "", workload.partition("@")[0])
     times_ms = [str(settings.warm_up_ms), str(settings.seconds * 1000)]
     options = ["-r", str(rate)] if rate else []
     return [*program, *options, workload, str(clients), *times_ms, name, *addresses]
 
 
-def measure(settings, cluster, library, workload, clients, rate):
+def measure(settings, cluster, mount, library, workload, clients, rate):
     """Measures one cell. Members of the result that end in _op are averages per operation."""
     leader = cluster.leader().id if cluster.members else None
-    command = load_command(settings, cluster, library, workload, clients, rate)
+    command = load_command(settings, cluster, mount, library, workload, clients, rate)
     errors = tempfile.TemporaryFile("w+")
     load = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=errors, text=True)
     patience = threading.Timer(settings.seconds + PATIENCE_S, load.kill)
@@ -210,7 +235,8 @@ def measure(settings, cluster, library, workload, clients, rate):
         if load.stdout.readline().strip() == mark:
             samples.append((usage(cluster), device_bytes(cluster.directory)))
             if mark == "begin" and leader and settings.perf is not None:
-                perf = record(settings, cluster.member(leader), f"{workload}-{clients}")
+                profiled = mount or cluster.member(leader)
+                perf = record(settings, profiled.process, f"{library}-{workload}-{clients}")
     output = load.stdout.read()
     status = load.wait()
     patience.cancel()
@@ -328,7 +354,9 @@ class Run:
             for name, clients in self.settings.cells_of(workload):
                 cells, rate = {}, self.offered_rate(round, nodes, name)
                 for library in libraries if rate != 0 else []:
-                    cells[library] = measure(self.settings, clusters[library], library, name, clients, rate)
+                    cluster = clusters[library]
+                    with mounted(cluster, library, name) as mount:
+                        cells[library] = measure(self.settings, cluster, mount, library, name, clients, rate)
                     self.note(round, nodes, name, clients, library, cells[library])
                     if "failed" not in cells[library]:
                         scenarios.settle(clusters[library])

@@ -13,7 +13,8 @@
 #     BENCH_SECONDS    1.5, the measured time of a cell; BENCH_WARM_UP_MS (300) before it
 #     BENCH_DIR        where the data directories are made, for example /dev/shm for a tmpfs; build without it
 #     BENCH_RESULTS    build/bench/results.json
-#     BENCH_PERF       options of `perf record`, which then writes profiles of the leader to build/bench
+#     BENCH_PERF       options of `perf record`, which then writes profiles of the leader, or of the mount,
+#                      to build/bench
 #     BENCH_LIBRARIES  ours C sqlite; NAME=PREFIX is the library of another installation
 #
 # With one of the following, it measures all their combinations instead, 5 s after 1000 ms, and sqlite only
@@ -22,7 +23,8 @@
 #     BENCH_LONG       1: takes about two hours, and also measures the execution without a log (execute.rs)
 #     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside juju juju-4
 #                      (workloads.c), and memory start failover (scenarios.py). client-read is read through
-#                      the C client, and program-read through the SQLite extension; likewise the others.
+#                      the C client, program-read through the SQLite extension, and mount-read through
+#                      `dqlite mount`; likewise the others.
 #     BENCH_CLIENTS    1 4 16 64; beside has 1 and 17: a writer, and sixteen long SELECTs beside it
 #     BENCH_NODES      1 3
 #     BENCH_RATE       operations a second that an open loop offers, or with % a part of C's highest rate

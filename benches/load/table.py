@@ -35,6 +35,8 @@ ROWS = [
     Row("juju-4", 64, "the same on 4 databases"),
     Row("program-read", 1, "SQLite program: read one row by key"),
     Row("program-insert", 1, "SQLite program: insert one row"),
+    Row("mount-read", 1, "program on a mount: read one row by key"),
+    Row("mount-insert", 1, "program on a mount: insert one row"),
     Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
     Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
     Row("failover", 0, "no writes after the leader is killed", " ms"),

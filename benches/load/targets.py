@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from table import BASE, OPEN_READ, OURS, READING, C, Results, number
+from table import BASE, OPEN_READ, OURS, READING, SQLITE, C, Results, number
 
 
 class Side(NamedTuple):
@@ -52,6 +52,8 @@ TARGETS = [
     *(beside(BASE, "insert", clients, 0.95) for clients in (1, 64)),
     *(beside(BASE, "read", clients, 0.95) for clients in (1, 16, 64)),
     beside(BASE, "memory", 0, 1 / 0.95, "value"),
+    beside(SQLITE, "mount-read", 1, 0.1),
+    Target("mount-insert / extension", Side("mount-insert", 1, OURS), Side("program-insert", 1, OURS), 0.6),
     beside(READING, "start", 0, 5, "value"),
 ]
 

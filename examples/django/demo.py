@@ -6,27 +6,22 @@ Its posts are flat pages, which clients add through the admin.
 Usage: demo.py PROGRAM [KILLS], where PROGRAM is `dqlite`, with a Python that has requirements.txt.
 """
 
-import json
 import os
-import signal
-import socket
 import subprocess
 import sys
-import tempfile
 import threading
-import time
 import urllib.error
 import urllib.parse
 import urllib.request
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
 from http.cookiejar import CookieJar
 from pathlib import Path
 
+sys.path.insert(0, str(Path(__file__).parents[1]))
+from three_nodes import TIMEOUT_S, ThreeNodes, play, wait_until
+
 AUTHORS = 4
 POSTS_PER_LOGIN = 25
-PATIENCE_S = 90
 PASSWORD = "only for this demo"
 # The options are those that Django's manual advises for a SQLite file with several writers.
 SETTINGS = """
@@ -36,82 +31,21 @@ DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 2
 """
 
 
-def wait_until(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        if time.monotonic() > deadline:
-            raise TimeoutError(f"waited {PATIENCE_S} s for {what}")
-        time.sleep(0.1)
-
-
-def free_addresses(count: int) -> list[str]:
-    """Returns ports below those of outgoing connections, which could take the port of a killed node."""
-    first = int(os.environ.get("PORT_FIRST", "9400"))
-    free: list[str] = []
-    for port in range(first, first + 100):
-        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            free.append(f"127.0.0.1:{port}")
-    return free[:count]
-
-
-class Deployment:
+class Deployment(ThreeNodes):
     """The nodes and the web server, in one directory."""
 
     def __init__(self, program: str, directory: Path) -> None:
-        self.program = program
-        self.directory = directory
-        self.web, *self.nodes = free_addresses(4)
-        self.servers = ",".join(self.nodes)
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-
-    def start(self, address: str, *command: str) -> None:
-        with (self.directory / f"{address}.log").open("ab") as log:
-            self.processes[address] = subprocess.Popen(
-                command, cwd=self.directory, stdout=log, stderr=log, start_new_session=True
-            )
-
-    def kill(self, address: str) -> None:
-        process = self.processes.pop(address)
-        if process.poll() is None:
-            os.killpg(process.pid, signal.SIGKILL)
-        process.wait()
-
-    def run(self, *command: str) -> str:
-        environment = os.environ | {"DJANGO_SUPERUSER_PASSWORD": PASSWORD}
-        return subprocess.run(
-            command, cwd=self.directory, env=environment, capture_output=True, text=True, check=True,
-            timeout=PATIENCE_S,
-        ).stdout
-
-    def start_node(self, address: str) -> None:
-        self.start(address, self.program, "serve", "--dir", f"node-{self.nodes.index(address)}",
-                   "--address", address, "--cluster", self.servers)
-
-    def leader(self) -> str:
-        """Returns the address of the leader, as soon as all three nodes answer and agree."""
-        found: list[str] = []
-
-        def ask() -> bool:
-            try:
-                status = self.run(self.program, "status", "--json", "-s", self.servers)
-            except subprocess.CalledProcessError:
-                return False
-            found.append(json.loads(status)["leader"])
-            return True
-
-        wait_until("a whole cluster", ask)
-        return found[0]
+        super().__init__(program, directory, others=1)
+        self.web = self.others[0]
 
     def manage(self, *arguments: str) -> str:
         return self.run(self.program, "run", "--", sys.executable, "manage.py", *arguments)
 
     def create(self) -> None:
-        for address in self.nodes:
-            self.start_node(address)
+        self.start_nodes()
         self.run(sys.executable, "-m", "django", "startproject", "mysite", ".")
         with (self.directory / "mysite/settings.py").open("a") as settings:
             settings.write(SETTINGS)
-        self.leader()
         print(f"$ dqlite link -s {self.servers} app db.sqlite3")
         self.run(self.program, "link", "-s", self.servers, "app", "db.sqlite3")
         print("$ dqlite run -- python manage.py migrate")
@@ -137,7 +71,7 @@ class Browser:
         token = next((each.value for each in self.cookies if each.name == "csrftoken"), None)
         body = None if form is None else urllib.parse.urlencode({**form, "csrfmiddlewaretoken": token}).encode()
         try:
-            with self.opener.open(f"http://{self.address}{path}", body, PATIENCE_S) as answer:
+            with self.opener.open(f"http://{self.address}{path}", body, TIMEOUT_S) as answer:
                 return int(answer.status)
         except urllib.error.HTTPError as answer:
             return answer.code
@@ -220,16 +154,12 @@ class Visitors:
 
 def report(site: Deployment, visitors: Visitors) -> bool:
     """Compares the database, as the leader itself reads it, with the answers of the site."""
-
-    def query(sql: str) -> list[str]:
-        return site.run(site.program, "-s", site.servers, "app", sql).split()
-
-    stored = Counter(query("SELECT url FROM django_flatpage"))
+    stored = Counter(site.query("app", "SELECT url FROM django_flatpage"))
     acknowledged = visitors.acknowledged()
     lost = len(acknowledged - stored.keys())
     doubled = stored.total() - len(stored)
     unacknowledged = len(stored.keys() - acknowledged)
-    integrity = " ".join(query("PRAGMA integrity_check"))
+    integrity = " ".join(site.query("app", "PRAGMA integrity_check"))
     for name, results in [("logins", visitors.logins), ("migrations", visitors.migrations),
                           ("posts", [is_accepted for _, is_accepted in visitors.posts])]:
         print(f"{name}: {sum(results)} succeeded, {results.count(False)} ended with an error")
@@ -255,23 +185,6 @@ def demonstrate(site: Deployment, kills: int) -> bool:
     return report(site, visitors)
 
 
-def main() -> int:
-    if len(sys.argv) not in (2, 3):
-        sys.exit(__doc__)
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
-    with tempfile.TemporaryDirectory(prefix="dqlite-django-") as directory:
-        site = Deployment(os.path.abspath(sys.argv[1]), Path(directory))
-        try:
-            return 0 if demonstrate(site, int(sys.argv[2]) if sys.argv[2:] else 10) else 1
-        except (subprocess.SubprocessError, TimeoutError) as error:
-            print(error, getattr(error, "stderr", None) or "", file=sys.stderr)
-            for log in sorted(Path(directory).glob("*.log")):
-                print(f"{log.name}:", *log.read_text().splitlines()[-20:], sep="\n", file=sys.stderr)
-            return 1
-        finally:
-            for address in list(site.processes):
-                site.kill(address)
-
-
 if __name__ == "__main__":
-    sys.exit(main())
+    os.environ["DJANGO_SUPERUSER_PASSWORD"] = PASSWORD
+    sys.exit(play(Deployment, demonstrate, __doc__))

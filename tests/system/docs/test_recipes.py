@@ -1,20 +1,23 @@
-"""The recipes of docs/sqlite.md as they stand there, and the demo with Django."""
+"""The recipes of docs/sqlite.md and docs/mount.md as they stand there, and their demos."""
 
 import os
 import re
 import shutil
+import sys
 import textwrap
 
 import pytest
 
-from harness import ROOT, SUPPORT
+from cluster import wait_for
+from harness import ROOT, SUPPORT, downloaded
 
-FILES = {"python": "hello.py", "js": "hello.js", "go": "main.go", "c": "hello.c"}
+FILES = {"python": "hello.py", "js": "hello.js", "go": "main.go", "c": "hello.c", "java": "Hello.java"}
+GITEA = "1.25.5"
 
 
-def blocks(heading):
+def blocks(heading, page="docs/sqlite.md"):
     """The blocks of code below a heading of the page, by their languages."""
-    section = re.split(r"(?m)^#+ ", (ROOT / "docs/sqlite.md").read_text())
+    section = re.split(r"(?m)^#+ ", (ROOT / page).read_text())
     (text,) = [each for each in section if each.startswith(f"{heading}\n")]
     return dict(re.findall(r"(?ms)^```(\w+)\n(.*?)^```", text))
 
@@ -103,3 +106,99 @@ def test_django(django, run, stage, serve, work):
 @pytest.mark.timeout(900)
 def test_demo_with_django(django, run, stage, setting):
     run(django, "examples/django/demo.py", stage.program, setting("DJANGO_KILLS", 1, long=10))
+
+
+@pytest.mark.long
+def test_a_bind_mount_keeps_a_link_in_place(mount_host, run, stage, serve, work):
+    cook = Cook(run, stage, serve, work)
+    mount_host.output("sh", "-c", blocks("Link files")["sh"].removeprefix("sudo "))
+    for command in "rm db.sqlite3", "mv db.sqlite3 other", "touch new && mv new db.sqlite3":
+        assert "busy" in mount_host.refusal("sh", "-c", command)
+    mount_host.output(stage.program, "run", "sqlite3", "db.sqlite3", "INSERT INTO greetings VALUES ('bound')")
+    assert cook.greetings() == ["run", "bound"]
+
+
+@pytest.fixture
+def on_mount(mount_host, run, stage, serve, work):
+    """on_mount(heading) follows a recipe of docs/mount.md, after its first commands. Returns the cluster."""
+    cluster = serve(1)
+    mount_host.output("mount", "-t", "tmpfs", "tmpfs", "/mnt")
+    common = {"ALL": cluster.servers, "PATH": f"{stage.program.parent}:{os.environ['PATH']}"}
+    *preparing, mounting, using = blocks("Programs with SQLite built in", "docs/mount.md")["sh"].splitlines()
+
+    def shell(commands):
+        return [*mount_host.enter, "sh", "-euc", commands.replace("sudo ", "")]
+
+    run(*shell("\n".join(preparing)), env=common | {"USER": "root"})
+    run.start(*shell(mounting.removesuffix("&")), env=common)
+    wait_for("the mount", lambda: mount_host.attempt("test", "-d", "/mnt/dqlite/db").returncode == 0)
+    run(*shell(using))
+
+    def follow(heading, edit=lambda commands: commands, **environment):
+        recipe = blocks(heading, "docs/mount.md")
+        for language in recipe.keys() & FILES.keys():
+            (work / FILES[language]).write_text(recipe[language])
+        run(*shell(edit(recipe["sh"])), cwd=work, env=common | environment)
+        return cluster
+
+    return follow
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_go_without_cgo_on_a_mount(on_mount):
+    if not shutil.which("go"):
+        pytest.skip("there is no Go here")
+    cluster = on_mount(
+        "Go without cgo",
+        lambda commands: commands.replace("go mod tidy", "go get modernc.org/sqlite@v1.64.0"),
+        GOFLAGS="-buildvcs=false '-gcflags=modernc.org/...=-N -l -dwarf=false'",
+        GOTOOLCHAIN="local",
+    )
+    assert cluster.query("SELECT text FROM greetings", "app") == [("mount",), ("Go",)]
+
+
+@pytest.mark.long
+def test_java_on_a_mount(on_mount):
+    if not shutil.which("mvn"):
+        pytest.skip("there is no Maven here")
+    assert on_mount("Java").query("SELECT text FROM greetings", "app") == [("mount",), ("Java",)]
+
+
+@pytest.fixture
+def gitea(run):
+    if found := shutil.which(os.environ.get("GITEA") or "gitea"):
+        return found
+    if not shutil.which("micromamba"):
+        pytest.skip("there is no Gitea here, and no micromamba to install it")
+
+    def fetch(folder):
+        run("micromamba", "create", "-y", "-q", "-p", folder / "env", "-c", "conda-forge", f"gitea={GITEA}")
+
+    return downloaded(f"gitea-{GITEA}", fetch) / "env/bin/gitea"
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+def test_gitea_moves_to_a_mount(on_mount, gitea, run, work):
+    database = blocks("Gitea", "docs/mount.md")["ini"]
+    general = f"WORK_PATH = {work}\nI_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n"
+    general += "[security]\nINSTALL_LOCK = true\n[server]\nOFFLINE_MODE = true\n"
+    (work / "app.ini").write_text(general + database.replace("/mnt/dqlite/db/gitea", "data/gitea.db"))
+    command = f"{gitea} --config {work}/app.ini"
+    create = f"{command} admin user create --random-password"
+    first = f"{command} migrate; {create} --username=ada --email=ada@example.com"
+    run("sh", "-ec", first, env={"HOME": work})
+    (work / "app.ini").write_text(general + database)
+    more = f"{create} --username=bob --email=bob@example.com"
+    cluster = on_mount("Gitea", lambda commands: commands.replace("gitea web", more), HOME=work)
+    assert cluster.query("SELECT name FROM user ORDER BY id", "gitea") == [("ada",), ("bob",)]
+
+
+@pytest.mark.long
+@pytest.mark.takes(60)
+@pytest.mark.timeout(900)
+def test_demo_with_gitea(mount_host, gitea, run, stage, setting):
+    demo = [sys.executable, "examples/mount/gitea_demo.py", stage.program, setting("GITEA_KILLS", 10)]
+    run(*mount_host.enter, *demo, env={"GITEA": gitea})
+    assert "fuse.dqlite" not in mount_host.output("cat", "/proc/self/mounts")

@@ -4,10 +4,10 @@
 
 Clusters of three and five nodes take turns, or all have one node for each library, `ours` or `C`. Each goes
 through all faults (faults.py) on all kinds of victims, in random order, sometimes two at a time. The first
-half leaves the processes alone, so that they get old. Clients (workloads.py, page_clients.py) run during each fault. Checked
-are their histories; that writes go on during a fault that leaves a majority alone; that the cluster is whole
-again within WHOLE_S: writes go on, all nodes vote and have what is new; then, that all hold the same
-databases; and that descriptors and memory of the nodes do not grow.
+half leaves the processes alone, so that they get old. Clients (workloads.py, page_clients.py,
+mount_clients.py) run during each fault. Checked are their histories; that writes go on during a fault that
+leaves a majority alone; that the cluster is whole again within WHOLE_S: writes go on, all nodes vote and have
+what is new; then, that all hold the same databases; and that descriptors and memory of the nodes do not grow.
 
 The seed sets the faults, their order, who is hit together, and for how long. CHAOS_ONLY, a regular
 expression, leaves out faults whose names it does not match. A run of LONG rounds fails if a branch of the
@@ -28,6 +28,7 @@ from collections import Counter, defaultdict
 from cluster import C, OURS, Cluster, wait_for
 from disk_faults import LoopDisk
 from faults import ALL, FOLLOWER, KINDS, LEADER, MOST, choose, status, votes
+from mount_clients import MOUNTS, MountClients
 from network import Switch
 from page_clients import PageClients
 from registers import Undecided
@@ -41,7 +42,7 @@ LONG = 2
 WARM, DESCRIPTORS_GROWTH, MEMORY_GROWTH_MB = 6, 8, 32
 COUNT = int(os.environ.get("CHAOS_COUNT", "0"))
 # Further kinds of clients. Each is made for a round, begins before each fault and ends after it.
-GUESTS = (PageClients,)
+GUESTS = (PageClients, MountClients) if MOUNTS else (PageClients,)
 BRANCHES += [branch for guest in GUESTS for branch in guest.BRANCHES]
 
 

@@ -7,15 +7,20 @@ import pytest
 
 
 @pytest.fixture
-def chaos(scenario, cc, work, namespaces, loop_disks, setting):
-    """CHAOS_LIBRARIES="ours C ours" mixes in the C library."""
+def chaos(request, scenario, cc, work, namespaces, loop_disks, setting):
+    """CHAOS_LIBRARIES="ours C ours" mixes in the C library. CHAOS_MOUNTS is the number of mounts, up to 3."""
+    libraries = os.environ.get("CHAOS_LIBRARIES", "").split()
+    # A mount does not start while a C server leads.
+    mounts = 0 if "C" in libraries else setting("CHAOS_MOUNTS", 0, long=2)
+    if mounts:
+        request.getfixturevalue("fuse")
     cc("host_faults.so", "-shared", "-fPIC", "c-tests/host_faults.c", "-ldl")
     (work / "host_faults").mkdir()
     # The time in which a cluster must be whole again. In the gate, other tests run beside it.
     common = {"HOST_FAULTS": work / "host_faults", "CHAOS_WHOLE_S": setting("CHAOS_WHOLE_S", 30, campaign=10)}
+    common["CHAOS_MOUNTS"] = mounts
 
     def play(minutes, seed, **env):
-        libraries = os.environ.get("CHAOS_LIBRARIES", "").split()
         limit_s = minutes * 60 + 300
         scenario("chaos.py", minutes, seed, *libraries, enter=namespaces, env=common | env, seconds=limit_s)
 

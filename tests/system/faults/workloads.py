@@ -16,6 +16,7 @@ import time
 from collections import Counter
 
 import follower_readers
+import replay
 import transactions
 from cluster import BUSY, BUSY_RECOVERY, OURS, Client, Refused, Session, Work, wait_for
 from registers import NEVER, Operation, contradiction
@@ -169,6 +170,46 @@ class ReadWrite(Transactions):
         return transactions.chained(self.history)
 
 
+class Replay:
+    """Transactions that must leave the same rows as they do on a plain file."""
+
+    name = "replay"
+
+    def __init__(self, reached):
+        self.reached = reached
+        self.ids = itertools.count(1)
+        self.history = {}
+
+    def begin(self, cluster):
+        cluster.exec(replay.SCHEMA)
+        self.history = {}
+
+    def operate(self, client, name, begin):
+        id = next(self.ids)
+        outcome = ABORTED
+        try:
+            client.exec(random.choice(("BEGIN", "BEGIN IMMEDIATE")))
+            for statement in replay.statements(id):
+                client.exec(statement)
+            outcome = UNKNOWN
+            client.exec("COMMIT")
+            outcome = DONE
+            self.reached("replay: done")
+        except Refused as error:
+            if error.code in NOT_DONE:
+                outcome = ABORTED
+            with contextlib.suppress(Refused):
+                client.exec("ROLLBACK")
+            raise
+        finally:
+            end = time.monotonic() if outcome == DONE else NEVER
+            self.history[id] = replay.Attempt(begin, end, outcome, name)
+
+    def check(self, cluster):
+        replay.check(self.history, cluster.query(replay.CONTENT))
+        return len(self.history)
+
+
 class Registers:
     """Single reads, blind writes and compare-and-sets."""
 
@@ -223,9 +264,10 @@ class Registers:
         return sum(map(len, self.history.values()))
 
 
-WORKLOADS = (Append, Set, ReadWrite, Registers)
+WORKLOADS = (Append, Set, ReadWrite, Replay, Registers)
 BRANCHES = [
     *(f"{workload.name}: {what}" for workload in WORKLOADS[:3] for what in ("done", "rolled back")),
+    "replay: done",
     *(f"register: {what}" for what in ("read", "write", "cas", "cas of another value")),
     *("without an answer", "without an answer, and had happened", "ahead: answered", "ahead: refused"),
     *(f"bank: {what}" for what in ("a row", "without an answer", "a look at a leader", "a rush")),

@@ -15,3 +15,4 @@ def test_their_commands_run_a_cluster(run, stage, work, namespaces, python_with,
 def test_the_schema_of_kubernetes_accepts_them(run, python_with):
     validate = python_with(YAML, "kubernetes-validate==1.37.0").parent / "kubernetes-validate"
     assert run(validate, "--strict", "packaging/containers/kubernetes.yaml").count("passed for resource") == 3
+    assert "passed for resource" in run(validate, "--strict", "packaging/containers/kubernetes-mount.yaml")

@@ -143,6 +143,14 @@ def test_cluster_of_the_program(program, serve, run):
     assert "Sound" in run(program, "check", lost.directory)
 
 
+def test_the_program_mounts(program, mount_host, serve):
+    cluster = serve(1)
+    mount = mount_host.mount(cluster.servers, program=program)
+    mount_host.connect(mount.db / "app").exec("CREATE TABLE t AS SELECT 1 AS a")
+    mount.stop()
+    assert cluster.query("SELECT a FROM t", "app") == [(1,)]
+
+
 def test_image_of_the_program_runs_the_pods(program, run, work, namespaces, python_with):
     if not shutil.which("buildah"):
         pytest.skip("buildah is missing (make deps)")

@@ -12,6 +12,7 @@ from harness import PATIENCE, ROOT
 from harness.processes import succeeds
 
 NODE, BACKUP = "dqlite.service", "dqlite-backup@.service"
+MOUNT = "dqlite-mount.service"
 
 
 class Machine:
@@ -31,7 +32,7 @@ class Machine:
             assert count == 1, variable
         (self.settings / name).write_text(text)
 
-    def start(self, unit, instance="", **environment):
+    def start(self, unit, instance="", enter=(), **environment):
         text = (self.units / unit).read_text().replace("%i", instance).replace("=/var/", f"={self.root}/var/")
         entries = re.findall(r"(?m)^(\w+)=(.*)", text)
         for key, value in entries:
@@ -43,17 +44,23 @@ class Machine:
                     environment |= dict(re.findall(r"(?m)^(\w+)=(.*)", file.read_text()))
             elif parent := {"StateDirectory": "var/lib", "CacheDirectory": "var/cache"}.get(key):
                 (self.root / parent / value).mkdir(parents=True, exist_ok=True)
-        words = dict(entries)["ExecStart"].split()
-        command = [re.sub(r"\$\{(\w+)\}", lambda name: environment[name[1]], word) for word in words]
-        with open(self.root / f"node-{instance}.log", "a") as log:
-            return self.run.start(*command, env=environment, cwd=self.root, stdout=log, stderr=log)
 
-    def start_node(self):
-        """Starts the node, and waits until it has told systemd that it is ready."""
+        def command(key):
+            words = dict(entries)[key].lstrip("-").split()
+            return [re.sub(r"\$\{(\w+)\}", lambda name: environment[name[1]], word) for word in words]
+
+        if "ExecStartPre" in dict(entries):
+            self.run.start(*enter, *command("ExecStartPre")).wait()
+        with open(self.root / f"node-{instance}.log", "a") as log:
+            streams = {"stdout": log, "stderr": log}
+            return self.run.start(*enter, *command("ExecStart"), env=environment, cwd=self.root, **streams)
+
+    def start_ready(self, unit, enter=()):
+        """Starts a unit, and waits until it has told systemd that it is ready."""
         with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
             manager.bind(f"\0{self.root}")
             manager.settimeout(60 * PATIENCE)
-            process = self.start(NODE, NOTIFY_SOCKET=f"@{self.root}")
+            process = self.start(unit, enter=enter, NOTIFY_SOCKET=f"@{self.root}")
             while manager.recv(4096) != b"READY=1":
                 pass
         return process
@@ -67,7 +74,7 @@ def machine(run, stage, work):
 def test_systemd_accepts_the_files(machine, run):
     if not shutil.which("systemd-analyze"):
         pytest.skip("systemd is not installed (make deps)")
-    units = [machine.units / NODE, machine.units / BACKUP.replace("@", "@app")]
+    units = [machine.units / NODE, machine.units / BACKUP.replace("@", "@app"), machine.units / MOUNT]
     # It only warns of keys and values that it does not know.
     assert "dqlite" not in run("systemd-analyze", "verify", "--man=no", *units)
     users = machine.root / "lib/sysusers.d/dqlite.conf"
@@ -75,7 +82,7 @@ def test_systemd_accepts_the_files(machine, run):
 
 
 def test_the_settings_name_options_and_survive_an_installation(machine, run, stage):
-    for name, command in ("dqlite", "serve"), ("dqlite-backup", "backup"):
+    for name, command in ("dqlite", "serve"), ("dqlite-backup", "backup"), ("dqlite-mount", "mount"):
         options = run(stage.program, command, "--help")
         for variable in re.findall(r"DQLITE_(\w+)", (machine.settings / name).read_text()):
             assert re.search(rf"--{variable.lower().replace('_', '-')}\s", options), variable
@@ -99,7 +106,7 @@ def test_a_node_and_its_backups_run_with_tls(machine, run, stage, work, free_add
     def sql(text):
         return run(dqlite, "-s", address, "my-app", text, env=tls, cwd=work)
 
-    node = machine.start_node()
+    node = machine.start_ready(NODE)
     sql("CREATE TABLE t AS SELECT 1 AS a")
     backups = [machine.start(BACKUP, instance) for instance in ("my-app", "all")]
     places = [work / "var/lib/dqlite-backup" / name for name in ("my-app", "all/my-app")]
@@ -113,8 +120,28 @@ def test_a_node_and_its_backups_run_with_tls(machine, run, stage, work, free_add
         assert run("sqlite3", work / "copy.db", "SELECT a FROM t") == "2\n"
     node.terminate()
     assert node.wait() == 0 and (work / "var/lib/dqlite/info.yaml").exists()
-    machine.start_node()
+    machine.start_ready(NODE)
     assert sql("SELECT a FROM t") == "2\n"
+
+
+@pytest.mark.long
+def test_the_mount_is_ready_for_its_programs_also_after_a_crash(machine, mount_host, serve, work):
+    cluster = serve(1)
+    settings = {"DQLITE_OWNER": "0:0", "DQLITE_MODE": "660", "DQLITE_PARAMETER": "cache_size=1MiB"}
+    machine.edit("dqlite-mount", DQLITE_SERVERS=cluster.servers, MOUNT_DIR=work / "mnt/dqlite", **settings)
+    database = work / "mnt/dqlite/db/app"
+    mount = machine.start_ready(MOUNT, mount_host.enter)
+    mount_host.output("sqlite3", database, "CREATE TABLE t AS SELECT 1 AS a")
+    mount.kill()
+    mount.wait()
+    mount = machine.start_ready(MOUNT, mount_host.enter)
+    assert mount_host.output("sqlite3", database, "SELECT a FROM t") == "1"
+    assert mount_host.output("stat", "-L", "-c", "%a", database) == "660"
+    mount.terminate()
+    assert mount.wait() == 0
+    machine.edit("dqlite-mount", DQLITE_MODE="wrong")
+    status = machine.start(MOUNT, enter=mount_host.enter).wait()
+    assert f"RestartPreventExitStatus={status}\n" in (machine.units / MOUNT).read_text()
 
 
 def test_a_wrong_setting_ends_with_the_code_that_prevents_a_restart(machine):

@@ -24,12 +24,15 @@ def apsw_python(python_with):
 def program(stage, run, work, vfs):
     """program(FILE, servers, *arguments) runs a Python program of this folder in `work`, below `dqlite run`.
 
-    With `python`, it runs without the preloaded library.
+    With `python`, it runs without the preloaded library, and so it does with a `mount`, which it then uses.
     """
 
-    def play(file, servers, *arguments, python=None, env=None, **options):
+    def play(file, servers, *arguments, python=None, mount=None, enter=(), env=None, **options):
         command = [python] if python else [stage.program, "run", "--", sys.executable]
         settings = {"SERVERS": servers, "DQLITE": stage.program, "VFS": vfs, "PYTHONPATH": HERE}
-        return run(*command, HERE / file, *arguments, env=settings | (env or {}), cwd=work, **options)
+        if mount:
+            command = [*mount.enter, python or sys.executable]
+            settings["MOUNTED"] = mount.db
+        return run(*enter, *command, HERE / file, *arguments, env=settings | (env or {}), cwd=work, **options)
 
     return play

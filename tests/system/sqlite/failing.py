@@ -1,13 +1,16 @@
-"""failing.py SEED ADDRESS: fails each request of a transaction in turn, with each failure of a cluster.
+"""failing.py SEED ADDRESS WAY: fails each request of a transaction in turn, with each failure of a cluster.
 
 The node is at SERVERS, and tells its clients ADDRESS, where the proxy is. The program reacts to an error in
 each ordinary way. The database must then equal a plain file with the statements that were reported as
 committed. ctypes is the driver, because it can repeat a step.
+
+WAY is "extension" or "mount". For mounts, it must run in a mount namespace of its own.
 """
 
 import ctypes
 import dataclasses
 import itertools
+import os
 import random
 import sqlite3
 import sys
@@ -17,9 +20,11 @@ from failing_proxy import Fault, Proxy
 from linked import SERVERS
 
 from cluster import Client, wait_for
+from mounts import UNKNOWN_COMMIT, Mount
 
 ROW, DONE, BUSY, UNKNOWN = 100, 101, 5, 10506
 PATIENCE_S = 120
+SHORT_TIMEOUT = "50ms"
 ROWS = 12
 SCHEMA = f"""
     CREATE TABLE t (id INTEGER PRIMARY KEY, n, pad); CREATE TABLE other (a);
@@ -66,6 +71,10 @@ class Program:
         self.unknown = []
         self.codes = []
         uri = f"file:failing?vfs=dqlite&servers={address}&cache_size=0&lease=0&timeout={timeout}"
+        self.mount = mounts.get(timeout)
+        if self.mount:
+            uri = f"file:{self.mount.db}/failing"
+            self.log_size = self.mount.log_size()
         assert library.sqlite3_open_v2(uri.encode(), ctypes.byref(self.db), 0x46, None) == 0
         library.sqlite3_extended_result_codes(self.db, 1)
 
@@ -125,10 +134,18 @@ class Program:
         assert code & 0xFF not in (11, 26), f"{sql}: the code {code} says that the database is damaged"
         if code & 0xFF == BUSY:
             assert self.is_in_transaction() == was_in_transaction, f"{sql}: {code} has ended the transaction"
-        if code == UNKNOWN:
+        if self.is_unknown(code):
             self.unknown.append([*self.pending, sql] if is_write(sql) else self.pending)
         if not self.is_in_transaction():
             self.pending = []
+
+    def is_unknown(self, code):
+        """Whether a failed commit may have happened. With a mount, only its log says so."""
+        if not self.mount:
+            return code == UNKNOWN
+        logged = self.mount.logged(self.log_size)
+        self.log_size = self.mount.log_size()
+        return UNKNOWN_COMMIT in logged
 
 
 def is_write(sql):
@@ -166,7 +183,7 @@ def compare(program):
 def attempt(statements, position, fault, reaction):
     """Returns the codes that the program has got, or None if it has sent fewer requests."""
     # A program that gives up for lack of time is as right as one that gets the planted failure.
-    program = Program(reaction, "50ms" if fault.lasts else PATIENCE_S)
+    program = Program(reaction, SHORT_TIMEOUT if fault.lasts else PATIENCE_S)
     proxy.plant(position, fault)
     try:
         program.run(statements)
@@ -203,7 +220,14 @@ def connect():
     return client.socket.close()
 
 
-seed, address = sys.argv[1:]
+def start_mount(timeout):
+    options = ["--timeout", timeout, "-p", "cache_size=0", "-p", "lease=0"]
+    directory = f"mount-{seed}-{timeout}"
+    os.mkdir(directory)
+    return Mount(os.environ["DQLITE"], directory, address, *options).start()
+
+
+seed, address, way = sys.argv[1:]
 choose = random.Random(int(seed))
 proxy = Proxy(address, SERVERS, write_elsewhere)
 node = wait_for("the node to lead", connect)
@@ -211,6 +235,8 @@ node.open("failing")
 node.exec(SCHEMA)
 oracle = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
 oracle.executescript(SCHEMA)
+timeouts = [SHORT_TIMEOUT, PATIENCE_S] if way == "mount" else []
+mounts = {timeout: start_mount(timeout) for timeout in timeouts}
 seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
 choose.shuffle(writes)
@@ -218,5 +244,5 @@ scan, check, listing = READS
 fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
 fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
 print(dict(seen))
-# Conflicts, failed fetches, failed commits, and an interrupted check have all happened.
-assert {9, 266, 517, 778} <= seen.keys()
+# Conflicts, failed fetches, failed commits, and with the extension an interrupted check have all happened.
+assert ({5, 266, 778} if mounts else {9, 266, 517, 778}) <= seen.keys()

@@ -6,6 +6,8 @@ import uuid
 from pathlib import Path
 
 SERVERS = os.environ["SERVERS"]
+# The directory with the databases of a mount, if that is tested in place of the extension.
+MOUNTED = os.environ.get("MOUNTED")
 
 
 def new_name():
@@ -17,10 +19,16 @@ def uri(name, more=""):
 
 
 def link(path=None, name=None, more=""):
-    """Writes a link file, by default to a new database with the name of the file. Returns its path."""
+    """Writes a link file, by default to a new database with the name of the file. Returns its path.
+
+    With a mount, it is a symbolic link, and `more` has no effect.
+    """
     name = name or new_name()
     path = path or name
-    Path(os.fsdecode(path)).write_text(uri(name, more) + "\n")
+    if MOUNTED:
+        os.symlink(f"{MOUNTED}/{name}", path)
+    else:
+        Path(os.fsdecode(path)).write_text(uri(name, more) + "\n")
     return path
 
 

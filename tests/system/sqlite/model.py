@@ -1,19 +1,23 @@
 """model.py SEED STEPS NAME [shrink]: gives random SQL to connections of a WAL file and of a cluster, and compares.
 
-It uses APSW with the extension if that is installed, and otherwise the module sqlite3 below `dqlite run`.
+It uses the program DRIVER if that is set, or APSW if that is installed, or the module sqlite3. They reach the
+cluster through the mount MOUNTED, or else through the extension. BUSY_TIMEOUT_MS is their busy timeout.
 With "shrink" it also makes the database smaller, which old C servers cannot follow.
 """
 
+import importlib.util
 import itertools
 import os
 import random
+import subprocess
 import sys
 
-from linked import link, on_the_wire
+from linked import MOUNTED, link, on_the_wire
 
-try:
-    import apsw
-except ImportError:
+if "DRIVER" in os.environ:
+    from driven import Connection as connect
+    from driven import Error
+elif importlib.util.find_spec("apsw") is None:
     import sqlite3
 
     Error, serialize = sqlite3.Error, sqlite3.Connection.serialize
@@ -21,11 +25,14 @@ except ImportError:
     def connect(path):
         return sqlite3.connect(path, timeout=0, isolation_level=None)
 else:
+    import apsw
+
     Error, connect = apsw.Error, apsw.Connection
-    loader = connect("")
-    loader.enable_load_extension(True)
-    loader.load_extension(os.environ["VFS"])
-    loader.close()
+    if not MOUNTED:
+        loader = connect("")
+        loader.enable_load_extension(True)
+        loader.load_extension(os.environ["VFS"])
+        loader.close()
 
     def serialize(db):
         return db.serialize("main")
@@ -74,14 +81,19 @@ def outcome(call):
     try:
         return call()
     except Error as error:
-        return getattr(error, "sqlite_errorcode", None) or error.extendedresult
+        code = getattr(error, "sqlite_errorcode", None) or error.extendedresult
+        # A mount cannot choose the extended code.
+        return code & 0xFF if MOUNTED else code
 
 
 class Side:
     """The connections to one database, each with a cursor that may stay open across commits."""
 
     def __init__(self, path):
+        self.path = path
         self.connections = [connect(path) for _ in range(CONNECTIONS)]
+        for number in range(CONNECTIONS):
+            self.execute(number, f"PRAGMA busy_timeout = {os.environ.get('BUSY_TIMEOUT_MS', '0')}")
         self.cursors = [db.cursor() for db in self.connections]
         for sql in "PRAGMA journal_mode=WAL", *(f"CREATE TABLE {t}(k INTEGER PRIMARY KEY, v)" for t in "ab"):
             self.execute(0, sql)
@@ -97,6 +109,12 @@ class Side:
         self.cursors[number].close()
         self.cursors[number] = self.connections[number].cursor()
         return None
+
+    def image(self):
+        if not MOUNTED:
+            return serialize(self.connections[0])
+        self.execute(0, "PRAGMA wal_checkpoint(TRUNCATE)")
+        return subprocess.run(["cat", self.path], stdout=subprocess.PIPE, check=True).stdout
 
 
 def main(seed, steps, name, may_shrink):
@@ -132,8 +150,9 @@ def main(seed, steps, name, may_shrink):
     for sql in "PRAGMA integrity_check", "SELECT * FROM a", "SELECT * FROM b":
         assert sides[0].execute(0, sql) == sides[1].execute(0, sql), sql
     assert on_the_wire(name, "PRAGMA integrity_check") == "ok"
-    images = [serialize(side.connections[0]) for side in sides]
+    images = [side.image() for side in sides]
     assert images[0][100:] == images[1][100:], "the pages differ from those of the file"
+    print("SQLite", sides[1].execute(0, "SELECT sqlite_version()")[0][0])
 
 
 main(int(sys.argv[1]), int(sys.argv[2]), sys.argv[3], "shrink" in sys.argv[4:])

@@ -1,7 +1,8 @@
 """redirect.py SUITE [ARGUMENT...]: runs a suite that others wrote, with its databases moved.
 
 Each database that the suite would create, in a file or in memory, becomes a link to a new database of the
-cluster, or without SERVERS an empty WAL file. The outcomes of the tests go to outcomes.json.
+cluster, or without SERVERS an empty WAL file. With MOUNTED, it becomes a symbolic link to a new database in
+that directory. The outcomes of the tests go to outcomes.json.
 """
 
 import contextlib
@@ -16,6 +17,8 @@ from pathlib import Path
 from urllib.parse import parse_qs, unquote, urlsplit
 
 START = Path.cwd()
+MOUNTED = os.environ.get("MOUNTED")
+plain_connect = sqlite3.connect
 outcomes = {}
 
 
@@ -26,6 +29,20 @@ def wal_file():
 
 
 EMPTY = wal_file()
+
+
+def create(path):
+    """Raises FileExistsError if the suite has a database there already."""
+    database = uuid.uuid4().hex
+    if MOUNTED:
+        os.symlink(f"{MOUNTED}/{database}", path)
+        # Like the WAL file, it must exist.
+        with contextlib.closing(plain_connect(path)) as db:
+            db.execute("PRAGMA user_version = 0")
+        return
+    link = f"file:{database}?vfs=dqlite&servers={os.environ['SERVERS']}\n".encode()
+    with open(path, "xb") as file:
+        file.write(link if os.environ["SERVERS"] else EMPTY)
 
 
 def prepare(name):
@@ -40,21 +57,17 @@ def prepare(name):
             if ":memory:" in parts.path or parse_qs(parts.query).keys() & {"mode", "vfs"}:
                 return name
             path = unquote(parts.path, errors="surrogateescape")
-        link = f"file:{uuid.uuid4().hex}?vfs=dqlite&servers={os.environ['SERVERS']}\n".encode()
-        with open(path, "xb") as file:
-            file.write(link if os.environ["SERVERS"] else EMPTY)
+        create(path)
         with open(START / "moved", "a") as counter:
             counter.write(".")
     return name
 
 
 def redirect_sqlite3():
-    real = sqlite3.connect
-
     def connect(*arguments, **options):
         if "database" in options:
             options["database"] = prepare(options["database"])
-        return real(*map(prepare, arguments[:1]), *arguments[1:], **options)
+        return plain_connect(*map(prepare, arguments[:1]), *arguments[1:], **options)
 
     sqlite3.connect = sqlite3.dbapi2.connect = connect
 
@@ -106,7 +119,7 @@ def apsw(*left_out):
             names = arguments[:1] if "vfs" in options else map(prepare, arguments[:1])
             super().__init__(*names, *arguments[1:], **options)
 
-    if os.environ["SERVERS"]:
+    if os.environ["SERVERS"] and not MOUNTED:
         with contextlib.closing(apsw.Connection("")) as loader:
             loader.enable_load_extension(True)
             loader.load_extension(os.environ["VFS"])

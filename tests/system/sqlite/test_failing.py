@@ -1,5 +1,6 @@
 """Whatever request of a transaction fails, and however the program reacts, it is told the truth."""
 
+import sys
 from pathlib import Path
 
 import pytest
@@ -8,7 +9,11 @@ from harness import SUPPORT
 
 
 @pytest.mark.takes(40)
-def test_each_request_fails_in_turn(program, stage, run, work, free_address, seed, setting):
+@pytest.mark.parametrize("way", ["extension", pytest.param("mount", marks=pytest.mark.long)])
+@pytest.mark.timeout(900)
+def test_each_request_fails_in_turn(way, request, program, stage, run, work, free_address, seed, setting):
+    enter = request.getfixturevalue("mount_host").enter if way == "mount" else ()
+    python = sys.executable if way == "mount" else None
     first = seed("FAILING_SEED")
     for number in range(first, first + setting("FAILING_ROUNDS", 1, long=4)):
         proxy = free_address()
@@ -17,4 +22,4 @@ def test_each_request_fails_in_turn(program, stage, run, work, free_address, see
             stage.program, "serve", "--dir", work / f"node{number}", "--address", proxy, "--listen", node
         )
         env = {"PYTHONPATH": f"{Path(__file__).parent}:{SUPPORT}", "DQLITE_VFS_QUIET": 1}
-        program("failing.py", node, number, proxy, env=env)
+        program("failing.py", node, number, proxy, way, python=python, enter=enter, env=env)

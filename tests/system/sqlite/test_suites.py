@@ -1,10 +1,12 @@
-"""Suites that others wrote. Each runs on WAL files and on a cluster; differences.toml explains what differs."""
+"""Suites that others wrote. Each runs on WAL files, and on a cluster through the extension or a mount.
+
+differences.toml explains what differs.
+"""
 
 import importlib.util
 import json
 import os
 import re
-import shutil
 import sys
 import tarfile
 import tomllib
@@ -13,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, locked
+from harness import downloaded
 
 HERE = Path(__file__).parent
 DIFFERENCES = tomllib.loads((HERE / "differences.toml").read_text())
@@ -21,17 +23,26 @@ SQLALCHEMY = "2.0.59"
 SQLALCHEMY_TESTS = ["test/dialect/sqlite", "test/dialect/test_suite.py", "test/engine/test_transaction.py"]
 
 
+@pytest.fixture(params=["extension", pytest.param("mount", marks=pytest.mark.long)])
+def mounting(request):
+    """A `MountHost` if the test is to use a mount, and None for the extension."""
+    return request.getfixturevalue("mount_host") if request.param == "mount" else None
+
+
 @pytest.fixture
-def compare(serve, stage, run, vfs, work):
+def compare(mounting, serve, stage, run, vfs, work):
     """compare(suite, python, passed_min, *arguments) runs a suite of redirect.py twice."""
 
     def play(suite, python, passed_min, *arguments):
         results = []
         for place, servers in ("file", ""), ("cluster", serve(1).servers):
             (work / place).mkdir()
-            preloading = [stage.program, "run"] if servers and suite != "apsw" else []
+            prefix = [stage.program, "run"] if servers and suite != "apsw" else []
             env = {"SERVERS": servers, "VFS": vfs}
-            run(*preloading, python, HERE / "redirect.py", suite, *arguments, env=env, cwd=work / place)
+            if servers and mounting:
+                prefix = mounting.enter
+                env["MOUNTED"] = mounting.mount(servers).db
+            run(*prefix, python, HERE / "redirect.py", suite, *arguments, env=env, cwd=work / place)
             results.append(json.loads((work / place / "outcomes.json").read_text()))
         file, cluster = (result["outcomes"] for result in results)
         passed, databases = list(cluster.values()).count("passed"), results[1]["databases"]
@@ -39,23 +50,11 @@ def compare(serve, stage, run, vfs, work):
         print(
             f"{suite}: {passed} of {len(cluster)} pass on {databases} databases; these differ: {sorted(different)}"
         )
-        known = DIFFERENCES[suite]
+        known = DIFFERENCES[f"{suite}-mount" if mounting else suite]
         assert not {name for name in different if not any(fnmatchcase(name, pattern) for pattern in known)}
         assert passed >= passed_min and databases >= 50
 
     return play
-
-
-def downloaded(name, fetch):
-    """Returns a folder of build/suites, which `fetch` fills the first time."""
-    folder = BUILD / "suites" / name
-    with locked(BUILD / f"suites/{name}.lock"):
-        if not (folder / "complete").exists():
-            shutil.rmtree(folder, ignore_errors=True)
-            folder.mkdir(parents=True)
-            fetch(folder)
-            (folder / "complete").touch()
-    return folder
 
 
 @pytest.mark.takes(20)
@@ -94,7 +93,7 @@ def test_apsw(compare, apsw_python):
 
 @pytest.mark.campaign
 @pytest.mark.timeout(7200)
-def test_sqllogictest(serve, program):
+def test_sqllogictest(mounting, serve, program):
     """The smallest file of each folder below SQLLOGICTEST_DIR, or with SQLLOGICTEST_FILES those that match."""
     if not (top := os.environ.get("SQLLOGICTEST_DIR")):
         pytest.skip("SQLLOGICTEST_DIR names no copy of the collection")
@@ -105,5 +104,6 @@ def test_sqllogictest(serve, program):
         files = {file.parent: file for file in files}.values()
     assert files
     servers = serve(1).servers
+    mount = mounting.mount(servers) if mounting else None
     for file in files:
-        program("sqllogictest.py", servers, file)
+        program("sqllogictest.py", servers, file, mount=mount)

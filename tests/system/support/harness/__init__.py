@@ -2,7 +2,8 @@
 
 import fcntl
 import os
-from collections.abc import Iterator
+import shutil
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -22,3 +23,15 @@ def locked(path: Path, kind: int = fcntl.LOCK_EX) -> Iterator[None]:
     with open(path, "a") as file:
         fcntl.flock(file, kind)
         yield
+
+
+def downloaded(name: str, fetch: Callable[[Path], object]) -> Path:
+    """Returns a folder of build/suites, which `fetch` fills the first time."""
+    folder = BUILD / "suites" / name
+    with locked(BUILD / f"suites/{name}.lock"):
+        if not (folder / "complete").exists():
+            shutil.rmtree(folder, ignore_errors=True)
+            folder.mkdir(parents=True)
+            fetch(folder)
+            (folder / "complete").touch()
+    return folder

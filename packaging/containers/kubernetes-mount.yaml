@@ -1,0 +1,81 @@
+# An unchanged Gitea with its database in the cluster of kubernetes.yaml, whose image and secret it uses. The
+# mount runs in a sidecar, which must be privileged to pass its mount on. Needs Kubernetes 1.29.
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: gitea
+spec:
+  serviceName: gitea
+  replicas: 1
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: gitea
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/name: gitea
+    spec:
+      terminationGracePeriodSeconds: 60
+      # Service links are variables whose names begin with DQLITE_, as those of options do.
+      enableServiceLinks: false
+      automountServiceAccountToken: false
+      securityContext:
+        fsGroup: 1000
+      initContainers:
+        # The mount is below the root of the volume: no container starts with a dead mount as a volume.
+        - name: mount-point
+          image: gitea/gitea:1.25.5-rootless
+          command: [mkdir, -p, /mnt/dqlite]
+          volumeMounts:
+            - {name: mnt, mountPath: /mnt}
+        - name: mount
+          image: dqlite
+          imagePullPolicy: IfNotPresent
+          restartPolicy: Always
+          args: [mount, --allow-other, "--owner=1000:1000", /mnt/dqlite]
+          env:
+            - {name: DQLITE_SERVERS, value: "dqlite-0.dqlite:9001,dqlite-1.dqlite:9001,dqlite-2.dqlite:9001"}
+            - {name: DQLITE_CERT, value: /tls/tls.crt}
+            - {name: DQLITE_KEY, value: /tls/tls.key}
+          securityContext: {privileged: true, runAsUser: 0}
+          volumeMounts:
+            - {name: mnt, mountPath: /mnt, mountPropagation: Bidirectional}
+            - {name: tls, mountPath: /tls, readOnly: true}
+        - name: wait-for-mount
+          image: gitea/gitea:1.25.5-rootless
+          command: [sh, -c, "until test -d /mnt/dqlite/db; do sleep 1; done"]
+          volumeMounts:
+            - {name: mnt, mountPath: /mnt, mountPropagation: HostToContainer}
+      containers:
+        - name: gitea
+          image: gitea/gitea:1.25.5-rootless
+          env:
+            - {name: GITEA__database__DB_TYPE, value: sqlite3}
+            - {name: GITEA__database__PATH, value: /mnt/dqlite/db/gitea}
+            - {name: GITEA__database__SQLITE_TIMEOUT, value: "20000"}
+            - {name: GITEA__security__INSTALL_LOCK, value: "true"}
+          ports:
+            - {name: http, containerPort: 3000}
+          # Connections do not outlive the mount. This request reads the database, so it then restarts Gitea.
+          livenessProbe:
+            httpGet: {path: "/api/v1/repos/search?limit=1", port: http}
+            initialDelaySeconds: 60
+            timeoutSeconds: 10
+            failureThreshold: 6
+          volumeMounts:
+            - {name: mnt, mountPath: /mnt, mountPropagation: HostToContainer}
+            # Repositories and settings are files, which are not replicated.
+            - {name: data, mountPath: /var/lib/gitea}
+            - {name: data, mountPath: /etc/gitea, subPath: config}
+      volumes:
+        - name: mnt
+          emptyDir: {}
+        - name: tls
+          secret: {secretName: dqlite, defaultMode: 0400}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 10Gi}

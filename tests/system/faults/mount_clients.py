@@ -1,0 +1,211 @@
+"""The pools of chaos.py: unchanged SQLite programs on CHAOS_MOUNTS mounts, and one below `dqlite run`.
+
+They use the database of the SQL clients, and run the same workloads into the same histories. Meanwhile the
+kernel is made to write back and to evict their WAL-indexes. Programs and mounts are paused, and some are
+killed and stay away until the fault is over.
+"""
+
+import contextlib
+import os
+import random
+import signal
+import subprocess
+import threading
+import time
+from collections import Counter
+from pathlib import Path
+
+from page_clients import TIMEOUT_S
+from workloads import LEADERSHIP_LOST, LOOK
+
+from cluster import BUSY, LIBRARIES, OURS, Refused, Work
+from mounts import UNKNOWN_COMMIT, Mount
+from pools import Pool
+
+MOUNTS = int(os.environ.get("CHAOS_MOUNTS", "0"))
+# The second one has room for two pages.
+OPTIONS = ((), ("-p", "cache_size=9kB"), ("-p", "lease=0"))
+WRITERS = 3
+BUSY_TIMEOUT_S = 1.0
+CORRUPT, NOTADB, IOERR_CORRUPTFS = 11, 26, 8458
+
+
+class PooledClient:
+    """A connection of a pool. Like a `Client`, it fails with BUSY only if nothing was committed."""
+
+    def __init__(self, program, connection):
+        self.program = program
+        self.connection = connection
+        self.is_open = False
+
+    def open(self):
+        self.is_open = False
+        self.run(lambda _: self.connection.open(self.program.path, BUSY_TIMEOUT_S), "the open")
+        self.is_open = True
+        # With the small cache, transactions write frames before their commit.
+        self.exec(f"PRAGMA cache_size = {random.choice((2, 2000))}")
+
+    def run(self, call, sql):
+        mount = self.program.mount
+        log_size = mount.log_size() if mount else 0
+        try:
+            return call(sql)
+        except OSError:
+            assert self.program.is_hit, f"{self.program.name} has ended at {sql}"
+            raise
+        except Refused as error:
+            is_damage = error.code & 0xFF in (CORRUPT, NOTADB) or error.code == IOERR_CORRUPTFS
+            assert not is_damage, f"{self.program.name} got {error} for {sql}"
+            if mount:
+                is_unknown = self.program.is_hit or UNKNOWN_COMMIT in mount.logged(log_size)
+            else:
+                is_unknown = error.code == LEADERSHIP_LOST
+            if sql != "ROLLBACK":
+                self.program.count(f"code {error.code}")
+            raise Refused(LEADERSHIP_LOST if is_unknown else BUSY, str(error)) from None
+
+    def exec(self, sql):
+        changed = self.run(self.connection.exec, sql)
+        if sql == "COMMIT":
+            self.program.count("commits")
+        return changed
+
+    def query(self, sql):
+        return self.run(self.connection.query, sql)
+
+
+class Program:
+    """A pool during one fault, on a mount or on a link file."""
+
+    def __init__(self, name, path, mount=None, prefix=()):
+        self.name = name
+        self.path = path
+        self.mount = mount
+        # Whether it or its mount was killed.
+        self.is_hit = False
+        self.counts = Counter()
+        self.lock = threading.Lock()
+        self.pool = Pool(WRITERS + 2, prefix)
+        self.presser, *connections = self.pool.connections
+        self.reader, *self.writers = (PooledClient(self, connection) for connection in connections)
+
+    def count(self, what, number=1):
+        with self.lock:
+            self.counts[f"pools {'on mounts' if self.mount else 'below dqlite run'}: {what}"] += number
+
+
+class MountClients:
+    """Guest of chaos.py."""
+
+    BRANCHES = (
+        *(f"mounts: {what}" for what in ("a transaction", "a look", "a write-back", "an eviction")),
+        *(f"mounts: {what}" for what in ("paused", "killed", "pool killed")),
+    )
+
+    def __init__(self, cluster, bank, workloads, reached):
+        self.bank = bank
+        self.workloads = workloads
+        self.reached = reached
+        self.database = cluster.database
+        self.dqlite = Path(LIBRARIES[OURS]).parent / "bin/dqlite"
+        self.link = Path(cluster.directory, "link")
+        self.stopping = threading.Event()
+        self.programs = []
+        self.work = []
+        servers = ",".join(member.address for member in cluster.members)
+        timeout = f"--timeout={TIMEOUT_S:.0f}"
+        link = [self.dqlite, "link", "-s", servers, timeout, self.database, self.link]
+        subprocess.run(link, check=True, stdout=subprocess.DEVNULL)
+        self.mounts = []
+        for number, options in enumerate(OPTIONS[:MOUNTS], start=1):
+            directory = Path(cluster.directory, f"mount{number}")
+            directory.mkdir()
+            self.mounts.append(Mount(self.dqlite, directory, servers, timeout, *options).start())
+
+    def begin(self):
+        self.stopping.clear()
+        on_mounts = [Program(mount.directory.name, mount.db / self.database, mount) for mount in self.mounts]
+        self.programs = [*on_mounts, Program("dqlite run", self.link, prefix=[self.dqlite, "run", "--"])]
+        self.work = [Work(lambda: self.disturb(on_mounts))]
+        self.work += [Work(lambda program=program: self.press_memory(program)) for program in on_mounts]
+        for program in self.programs:
+            self.work.append(Work(lambda client=program.reader: self.use(client, self.look)))
+            self.work += [Work(lambda client=each: self.use(client, self.write)) for each in program.writers]
+
+    def use(self, client, operation):
+        with contextlib.suppress(OSError):
+            while not self.stopping.wait(random.uniform(0, 0.2)):
+                with contextlib.suppress(Refused):
+                    if not client.is_open or random.random() < 0.03:
+                        client.open()
+                    operation(client)
+
+    def write(self, client):
+        random.choice(self.workloads).operate(client, client.program.name, time.monotonic())
+        if client.program.mount:
+            self.reached("mounts: a transaction")
+
+    def look(self, client):
+        for _ in range(8):
+            known = self.bank.known()
+            self.bank.judge(client.query(LOOK), known, client.program.name)
+            client.program.count("looks at the bank")
+        if client.program.mount:
+            self.reached("mounts: a look")
+
+    def press_memory(self, program):
+        with contextlib.suppress(OSError):
+            while not self.stopping.wait(random.uniform(0, 0.5)):
+                counts = program.presser.order("press memory", 0.2)
+                for what, branch in ("write-backs", "a write-back"), ("evictions", "an eviction"):
+                    program.count(what, counts[what])
+                    if counts[what]:
+                        self.reached(f"mounts: {branch}")
+
+    def disturb(self, programs):
+        while not self.stopping.wait(random.uniform(0, 2)):
+            program = random.choice(programs)
+            chance = random.random()
+            if chance < 0.06:
+                program.is_hit = True
+                program.mount.kill()
+                self.reached("mounts: killed")
+                # Whatever the program reads from the dead mount must be fresh too.
+                time.sleep(1)
+                program.pool.kill()
+            elif chance < 0.12:
+                program.is_hit = True
+                program.pool.kill()
+                self.reached("mounts: pool killed")
+            else:
+                # Mostly for longer than a read lease.
+                process = random.choice((program.mount.process, program.pool.process))
+                process.send_signal(signal.SIGSTOP)
+                time.sleep(random.uniform(0, 0.5))
+                process.send_signal(signal.SIGCONT)
+                self.reached("mounts: paused")
+
+    def end(self, _restarts_majority):
+        """Returns what it has counted."""
+        self.stopping.set()
+        for work in self.work:
+            work.finish()
+        counts = Counter()
+        for program in self.programs:
+            status = program.pool.close()
+            assert status == 0 or program.is_hit, f"{program.name} has ended with {status}"
+            counts += program.counts
+            if program.mount and not program.mount.is_running():
+                assert program.is_hit and program.mount.process.returncode == -signal.SIGKILL, program.name
+                program.mount.start()
+        return counts
+
+    def close(self):
+        self.stopping.set()
+        for mount in self.mounts:
+            if mount.is_running():
+                mount.kill()
+            subprocess.run(["umount", "--lazy", mount.directory], check=False)
+            assert " panicked at " not in mount.logged(), f"see {mount.log}"
+        for program in self.programs:
+            program.pool.kill()

@@ -1,0 +1,181 @@
+"""What a program on a mount sees when a server, another program or the mount itself fails."""
+
+import signal
+import time
+
+import pytest
+
+from cluster import BUSY, Refused, Work, wait_for
+from mounts import REFUSED_COMMIT, UNKNOWN_COMMIT
+
+IOERR, PROTOCOL, IOERR_WRITE = 10, 15, 778
+VALUE = "SELECT a FROM t"
+
+
+@pytest.fixture
+def cluster_of(serve):
+    def form(count):
+        cluster = serve(count)
+        cluster.database = "app"
+        cluster.exec("CREATE TABLE t AS SELECT 1 AS a")
+        return cluster
+
+    return form
+
+
+def code_of(call, sql):
+    with pytest.raises(Refused) as caught:
+        call(sql)
+    return caught.value.code
+
+
+def begin_writing(db):
+    db.exec("BEGIN IMMEDIATE")
+    db.exec("UPDATE t SET a = a + 1")
+
+
+def test_a_transaction_outlives_the_leader_unless_another_writes(mount_host, cluster_of):
+    cluster = cluster_of(3)
+    first, second = (mount_host.mount(cluster.servers, "--timeout=2m") for _ in range(2))
+    db = mount_host.connect(first.db / "app")
+    other = mount_host.connect(second.db / "app", busy_timeout_s=60)
+
+    begin_writing(db)
+    leader = cluster.leader()
+    leader.kill()
+    db.exec("COMMIT")
+    assert other.query(VALUE) == [(2,)]
+    leader.start()
+
+    begin_writing(db)
+    cluster.leader().kill()
+    other.exec("UPDATE t SET a = 10")
+    assert code_of(db.exec, "COMMIT") == IOERR_WRITE
+    assert REFUSED_COMMIT in first.logged() and UNKNOWN_COMMIT not in first.logged()
+    assert db.query(VALUE) == cluster.query(VALUE) == [(10,)]
+    begin_writing(db)
+    db.exec("COMMIT")
+    assert other.query(VALUE) == [(11,)]
+
+
+@pytest.mark.long
+def test_another_writer_and_an_old_snapshot_give_busy(mount_host, cluster_of):
+    cluster = cluster_of(1)
+    db, other = (mount_host.connect(mount_host.mount(cluster.servers).db / "app") for _ in range(2))
+    begin_writing(other)
+    assert code_of(db.exec, "BEGIN IMMEDIATE") == BUSY
+    db.exec("BEGIN")
+    assert db.query(VALUE) == [(1,)]
+    other.exec("COMMIT")
+    assert code_of(db.exec, "UPDATE t SET a = 10") & 0xFF == BUSY
+    assert db.query(VALUE) == [(1,)]
+    db.exec("ROLLBACK")
+    db.exec("UPDATE t SET a = a + 1")
+    assert other.query(VALUE) == [(3,)]
+
+
+@pytest.mark.long
+def test_without_a_majority_there_are_errors_until_it_returns(mount_host, cluster_of):
+    cluster = cluster_of(3)
+    mount = mount_host.mount(cluster.servers, "--timeout=3s")
+    db = mount_host.connect(mount.db / "app")
+    begin_writing(db)
+    leader = cluster.leader()
+    followers = [member for member in cluster.members if member is not leader]
+    for follower in followers:
+        follower.pause()
+    assert code_of(db.exec, "COMMIT") == IOERR_WRITE
+    assert UNKNOWN_COMMIT in mount.logged() and REFUSED_COMMIT not in mount.logged()
+    for member in cluster.members:
+        member.kill()
+    assert code_of(db.query, VALUE) & 0xFF == IOERR
+    assert 'dqlite: read failed: database "app"' in mount.logged()
+    # A program must not conclude that its database is missing or empty.
+    assert mount_host.output("stat", "-L", "-c", "%s", mount.db / "app") == "8192"
+    assert "timed out" in mount_host.refusal("stat", "-L", mount.db / "unseen")
+    assert "timed out" in mount_host.refusal("cp", mount.db / "app", "copy.db")
+    with pytest.raises(Refused) as caught:
+        mount_host.connect(mount.db / "app").query("SELECT count(*) FROM sqlite_schema")
+    assert caught.value.code & 0xFF in (IOERR, 14), "SQLITE_IOERR or SQLITE_CANTOPEN"
+    for member in cluster.members:
+        member.start()
+    cluster.exec("UPDATE t SET a = 10")
+    db.exec("UPDATE t SET a = a + 1")
+    assert cluster.query(VALUE) == [(11,)]
+
+
+def test_a_killed_program_leaves_neither_changes_nor_a_lock(mount_host, cluster_of):
+    cluster = cluster_of(1)
+    path = mount_host.mount(cluster.servers).db / "app"
+    other = mount_host.connect(path, busy_timeout_s=10)
+    db = mount_host.connect(path)
+    db.exec("PRAGMA cache_size = 2")
+    begin_writing(db)
+    db.exec("INSERT INTO t VALUES (zeroblob(200000))")
+    mount_host.pools[-1].kill()
+    other.exec("UPDATE t SET a = a + 10")
+    assert cluster.query(VALUE) == [(11,)]
+
+
+@pytest.mark.long
+def test_a_program_waits_for_a_paused_mount_and_then_reads_fresh_data(mount_host, cluster_of):
+    cluster = cluster_of(1)
+    mount = mount_host.mount(cluster.servers)
+    db = mount_host.connect(mount.db / "app")
+    # So many reads get a read lease.
+    for _ in range(100):
+        assert db.query(VALUE) == [(1,)]
+    mount.pause()
+    cluster.exec("UPDATE t SET a = 2")
+    rows = []
+    reading = Work(lambda: rows.extend(db.query(VALUE)))
+    time.sleep(1)
+    assert reading.is_alive()
+    mount.resume()
+    reading.finish()
+    assert rows == [(2,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("end", ["kill", "stop"])
+def test_old_connections_fail_after_the_end_of_the_mount_and_new_ones_work(mount_host, cluster_of, end):
+    cluster = cluster_of(1)
+    mount = mount_host.mount(cluster.servers)
+    reader, writer = (mount_host.connect(mount.db / "app") for _ in range(2))
+    assert reader.query(VALUE) == [(1,)]
+    begin_writing(writer)
+    getattr(mount, end)()
+    mount.start()
+    assert ("removed the dead mount" in mount.logged()) == (end == "kill")
+    db = mount_host.connect(mount.db / "app", busy_timeout_s=10)
+    db.exec("UPDATE t SET a = a + 10")
+    for pool, call, sql in zip(mount_host.pools, [reader.query, writer.exec], [VALUE, "COMMIT"]):
+        with pytest.raises((Refused, OSError)) as caught:
+            call(sql)
+        if caught.type is Refused:
+            assert caught.value.code & 0xFF in (IOERR, PROTOCOL)
+        else:
+            assert wait_for("the end of the program", pool.process.poll) == -signal.SIGBUS
+    assert db.query(VALUE) == cluster.query(VALUE) == [(11,)]
+
+
+@pytest.mark.long
+def test_write_backs_and_evictions_cause_no_stale_read(mount_host, cluster_of, setting):
+    """The kernel may write an old header of the WAL-index back after the mount has stored a new one."""
+    cluster = cluster_of(1)
+    path = mount_host.mount(cluster.servers).db / "app"
+    *pressers, first, second = mount_host.pool(4).connections
+    connections = [first.open(path, 10), second.open(path, 10)]
+    seconds = setting("MOUNT_PRESSURE_S", 10, campaign=60)
+    counts = []
+    pressing = [Work(lambda p=p: counts.append(p.order("press memory", seconds))) for p in pressers]
+    value = 1
+    while pressing[0].is_alive():
+        assert connections[value % 2].query("UPDATE t SET a = a + 1 RETURNING a") == [(value + 1,)]
+        value += 1
+        assert connections[value % 2].query(VALUE) == [(value,)]
+    for work in pressing:
+        work.finish()
+    print(f"{value} commits beside {counts}")
+    assert cluster.query(VALUE) == [(value,)]
+    assert all(sum(each[what] for each in counts) for what in ("write-backs", "evictions"))

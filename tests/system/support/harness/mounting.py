@@ -1,0 +1,101 @@
+"""The fixtures for tests of `dqlite mount`. Like fixtures.py, they import the module `cluster` late."""
+
+import subprocess
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import pytest
+
+from harness import PATIENCE
+
+COMMAND_S = 120
+
+
+class MountHost:
+    """A mount namespace for one test, as if it were a machine. `enter` runs a command there."""
+
+    def __init__(self, program: Path, work: Path) -> None:
+        from mounts import Namespace
+
+        self.program = program
+        self.work = work
+        self.namespace = Namespace()
+        self.enter = self.namespace.enter
+        self.mounts = []
+        self.pools = []
+
+    def mount(self, servers: str, *options: object, program: Path | None = None):
+        """Returns a running `Mount` on a new directory."""
+        directory = self.work / f"mount{len(self.mounts) + 1}"
+        directory.mkdir()
+        return self.mount_at(directory, program or self.program, servers, *options)
+
+    def mount_at(self, directory: Path, program: Path, servers: str, *options: object, user: Sequence = ()):
+        """`user` is a command that runs another one as some user."""
+        from mounts import Mount
+
+        mount = Mount(program, directory, servers, *options, enter=[*self.enter, *user])
+        mount.log = self.work / f"mount{len(self.mounts) + 1}.log"
+        self.mounts.append(mount)
+        return mount.start()
+
+    def pool(self, size: int, *prefix: object):
+        from pools import Pool
+
+        self.pools.append(Pool(size, [*self.enter, *prefix]))
+        return self.pools[-1]
+
+    def connect(self, path: object, busy_timeout_s: float = 0):
+        """Returns a connection of CPython in a process of its own, which is the last of `pools`."""
+        return self.pool(1).connections[0].open(path, busy_timeout_s)
+
+    def attempt(self, *command: object) -> subprocess.CompletedProcess:
+        """Runs a command in the directory of the test. Its `stdout` includes standard error."""
+        return subprocess.run(
+            [*self.enter, *map(str, command)],
+            cwd=self.work,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=COMMAND_S * PATIENCE,
+            check=False,
+        )
+
+    def output(self, *command: object) -> str:
+        """Runs a command that must succeed."""
+        done = self.attempt(*command)
+        assert done.returncode == 0, f"{command}: {done.stdout}"
+        return done.stdout.strip()
+
+    def refusal(self, *command: object) -> str:
+        """Runs a command that must fail, and not by a signal."""
+        done = self.attempt(*command)
+        assert done.returncode > 0, f"{command} has ended with {done.returncode}: {done.stdout}"
+        return done.stdout.strip()
+
+    def close(self) -> None:
+        # A program cannot end while it waits for a mount that is paused.
+        for mount in self.mounts:
+            mount.kill()
+        for pool in self.pools:
+            pool.kill()
+            pool.close()
+        self.namespace.close()
+
+
+@pytest.fixture
+def fuse() -> None:
+    """Skips the test if it cannot mount."""
+    from mounts import obstacle
+
+    if reason := obstacle():
+        pytest.skip(reason)
+
+
+@pytest.fixture
+def mount_host(fuse: None, stage, work: Path) -> Iterator[MountHost]:
+    host = MountHost(stage.program, work)
+    yield host
+    host.close()
+    assert not [mount.log for mount in host.mounts if " panicked at " in mount.logged()]

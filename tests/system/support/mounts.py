@@ -1,0 +1,117 @@
+"""Processes of `dqlite mount`, and the mount namespaces that keep them away from the rest of the machine."""
+
+import os
+import re
+import signal
+import subprocess
+import tempfile
+from collections.abc import Sequence
+from pathlib import Path
+
+from cluster import PATIENCE_S, wait_for
+
+AS_ROOT = [] if os.geteuid() == 0 else ["--user", "--map-root-user"]
+UNSHARE = ["unshare", *AS_ROOT, "--mount", "--propagation", "private"]
+# The words with which the log tells the two kinds of failed commits apart.
+UNKNOWN_COMMIT = "dqlite: commit unknown: "
+REFUSED_COMMIT = "dqlite: commit refused: "
+
+
+def obstacle() -> str | None:
+    """Returns why this user cannot mount here, if there is a reason."""
+    if not os.access("/dev/fuse", os.R_OK | os.W_OK):
+        return "/dev/fuse is missing, or this user may not open it"
+    with tempfile.TemporaryDirectory() as place:
+        probe = [*UNSHARE, "mount", "-t", "tmpfs", "tmpfs", place]
+        if subprocess.run(probe, capture_output=True, check=False).returncode != 0:
+            return "this user may not have a mount namespace"
+    return None
+
+
+def without_preloading() -> dict[str, str]:
+    """The environment without the library with which the chaos disturbs nodes."""
+    return {name: value for name, value in os.environ.items() if name != "LD_PRELOAD"}
+
+
+class Namespace:
+    """A mount namespace. It ends with its last process, and all its mounts with it.
+
+    `enter` is a command that runs another one there, in the same working directory.
+    """
+
+    def __init__(self) -> None:
+        command = [*UNSHARE, "sh", "-c", "echo; exec cat"]
+        self.holder = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self.holder.stdout.readline(), "unshare has failed"
+        user = "--user --preserve-credentials" if AS_ROOT else ""
+        script = f'exec nsenter --target {self.holder.pid} --mount {user} env -C "$(pwd -P)" "$@"'
+        self.enter = ["sh", "-c", script, "sh"]
+
+    def close(self) -> None:
+        self.holder.communicate()
+
+
+class Mount:
+    """One process of `dqlite mount`. Its databases are in `db`, and its output is in the file `log`.
+
+    `enter` leads into a namespace. It is empty only if the caller itself runs in one.
+    """
+
+    def __init__(
+        self, program: Path, directory: Path, servers: str, *options: object, enter: Sequence[object] = ()
+    ) -> None:
+        self.directory = Path(directory).absolute()
+        self.db = self.directory / "db"
+        self.log = self.directory.with_suffix(".log")
+        self.enter = [*map(str, enter)]
+        self.command = [*map(str, [program, "mount", "-s", servers, *options, self.directory])]
+        self.process: subprocess.Popen | None = None
+
+    def start(self) -> "Mount":
+        """Starts it, or starts it again, and waits until it serves its directory."""
+        with open(self.log, "ab") as log:
+            self.process = subprocess.Popen(
+                [*self.enter, "setpriv", "--pdeathsig", "KILL", *self.command],
+                env=without_preloading(),
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+            )
+        wait_for(f"the mount of {self.log}", self.answers)
+        return self
+
+    def answers(self) -> bool:
+        assert self.is_running(), f"the mount has ended: {self.log.read_text()[-2000:]}"
+        return subprocess.run([*self.enter, "test", "-d", self.db], check=False).returncode == 0
+
+    def is_running(self) -> bool:
+        return self.process.poll() is None
+
+    def kill(self) -> None:
+        """Leaves a dead mount behind."""
+        self.process.kill()
+        self.process.wait(PATIENCE_S)
+
+    def stop(self) -> None:
+        self.process.terminate()
+        status = self.process.wait(PATIENCE_S)
+        assert status == 0, f"the mount has ended with {status}, see {self.log}"
+
+    def pause(self) -> None:
+        self.process.send_signal(signal.SIGSTOP)
+
+    def resume(self) -> None:
+        self.process.send_signal(signal.SIGCONT)
+
+    def log_size(self) -> int:
+        return self.log.stat().st_size
+
+    def logged(self, since: int = 0) -> str:
+        """The log after an earlier `log_size`."""
+        with open(self.log, "rb") as log:
+            log.seek(since)
+            return log.read().decode(errors="replace")
+
+    def resident_mb(self) -> float:
+        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        return int(re.search(r"RssAnon:\s*(\d+)", status)[1]) / 1024
