@@ -54,6 +54,14 @@ pub mod log_lines {
     pub use crate::trace::install_for_program;
 }
 
+/// Main file of a connection of a program's own SQLite, and the header of its WAL-index.
+pub mod main_file {
+    pub use crate::client::main_file::*;
+    pub use crate::client::pages::before_exit as return_leases;
+    pub use crate::config::DATABASE_NAME_MAX;
+    pub use crate::wal_index::{REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal};
+}
+
 /// Defaults and ranges of the settings of a node.
 pub mod node_settings {
     pub use crate::config::{

@@ -30,6 +30,8 @@ mod dump;
 mod error;
 pub mod leader;
 pub mod link_file;
+#[cfg(target_os = "linux")]
+pub mod main_file;
 mod migration;
 mod nodes;
 mod outcome;

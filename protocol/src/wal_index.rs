@@ -23,12 +23,17 @@ const REGION_FRAMES_MIN: usize = 4062;
 
 const FORMAT_VERSION: u32 = 3_007_000;
 const HEADER_WORDS: usize = 12;
+const UNUSED: usize = 1;
 const CHANGES: usize = 2;
 const FRAMES: usize = 4;
 const PAGES: usize = 5;
 const CHECKPOINTED: usize = 24;
 const CHECKPOINT_TRIED: usize = 32;
 const WORDS_BEFORE_FRAMES: usize = 34;
+/// Size of the headers and of what checkpoints note.
+pub const START_BYTES: usize = 4 * WORDS_BEFORE_FRAMES;
+/// Offsets of the words in there that SQLite does not use. It keeps their values when it writes a header.
+pub const STAMP_OFFSETS: [usize; 3] = [4 * UNUSED, 4 * (HEADER_WORDS + UNUSED), START_BYTES - 4];
 
 /// Source of salts. With one for the whole process, `sqlite3_snapshot_open` takes no header of another state
 /// or connection for the present one.
@@ -62,15 +67,7 @@ impl WalIndex {
     /// so SQLite drops its page cache. With 0 pages, SQLite asks the main file for its size.
     pub fn restart(&self, pages: u32) {
         let Some(words) = self.regions.first() else { return };
-        let salt = NEXT_SALT.fetch_add(1, Relaxed);
-        let page_size = (PAGE_SIZE as u16).to_ne_bytes();
-        let mut header = [0; HEADER_WORDS];
-        header[0] = FORMAT_VERSION;
-        header[3] = u32::from_ne_bytes([1, 0, page_size[0], page_size[1]]);
-        header[PAGES] = pages;
-        // SQLite increments the first word when it restarts the WAL, so the second one does the counting.
-        (header[8], header[9]) = ((salt >> 32) as u32, salt as u32);
-        write_header(words, header);
+        write_header(words, empty_header(pages));
         words[CHECKPOINTED..WORDS_BEFORE_FRAMES].iter().for_each(|word| word.store(0, Relaxed));
     }
 
@@ -109,6 +106,31 @@ impl WalIndex {
             words[position].store(words[FRAMES].load(Relaxed), Relaxed);
         }
     }
+}
+
+/// Returns the first bytes of an index whose WAL is empty, for one that is in the memory of another process.
+/// The stamp is at [`STAMP_OFFSETS`].
+pub fn start_for_empty_wal(pages: u32, stamp: u32) -> [u8; START_BYTES] {
+    let words = [const { AtomicU32::new(0) }; WORDS_BEFORE_FRAMES];
+    let mut header = empty_header(pages);
+    header[UNUSED] = stamp;
+    write_header(&words, header);
+    words[WORDS_BEFORE_FRAMES - 1].store(stamp, Relaxed);
+    std::array::from_fn(|offset| words[offset / 4].load(Relaxed).to_ne_bytes()[offset % 4])
+}
+
+/// Returns the header of an empty WAL with a new salt.
+fn empty_header(pages: u32) -> [u32; HEADER_WORDS] {
+    let salt = NEXT_SALT.fetch_add(1, Relaxed);
+    let page_size = (PAGE_SIZE as u16).to_ne_bytes();
+    let mut header = [0; HEADER_WORDS];
+    header[0] = FORMAT_VERSION;
+    header[3] = u32::from_ne_bytes([1, 0, page_size[0], page_size[1]]);
+    header[PAGES] = pages;
+    // SQLite increments the first word when it restarts the WAL, so the second one does the counting.
+    header[8] = (salt >> 32) as u32;
+    header[9] = salt as u32;
+    header
 }
 
 /// Writes both copies of a header, with the next change counter and with its checksum.

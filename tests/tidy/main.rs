@@ -87,6 +87,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "wire::pages",
             "store",
             "vfs",
+            "wal_index",
             "net",
             "node",
             "client",

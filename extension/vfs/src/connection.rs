@@ -1,13 +1,11 @@
 //! One SQLite connection to a database of a cluster. SQLite sees a database in WAL mode, whose WAL and
-//! WAL-index are private memory, and whose main file is the state at the start of the read transaction.
+//! WAL-index are private memory, and whose main file is a [`MainFile`].
 //!
 //! * The first read lock gets the newest state. If that is another one, the header of the index changes, so
 //!   that SQLite drops its cache and locks again.
 //! * The write lock takes the write lane, without waiting.
 //! * The write that completes a commit frame commits. An error makes SQLite roll back.
 //! * The guard fails the commit if SQLite reports it with frames that were not sent.
-//! * A read that fails ends the transaction for good: all its later reads and its commit fail too. SQLite
-//!   and its extensions sometimes go on after such an error.
 //! * Releasing the last lock marks the WAL as checkpointed.
 //!
 //! It runs on the threads of the program, one at a time.
@@ -15,29 +13,26 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
+use dqlite_client::main_file::codes::{IOERR_LOCK, IOERR_READ, IOERR_WRITE, is_contention};
+use dqlite_client::main_file::first_page::{self, PLACEHOLDER_PAGES};
+use dqlite_client::main_file::{Error, MainFile, PAGE_SIZE, Source, error, page_offset};
+use dqlite_protocol::wal_index::WalIndex;
+
 use super::busy::Writer;
-use super::c_types::{BUSY, BUSY_SNAPSHOT, CANTOPEN, IOERR_LOCK, IOERR_READ, IOERR_WRITE};
-use super::first_page::{self, Cookie, PLACEHOLDER_PAGES};
+use super::c_types::CANTOPEN;
 use super::link::check_not_moved_back;
 use super::memory;
-use super::source::{Error, PAGE_SIZE, Page, Source, View, error};
-use super::wal::{Commit, Wal};
-use dqlite_protocol::wal_index::WalIndex;
+use super::wal::Wal;
 
 /// Memory that the lists of a commit take for each page.
 const COMMIT_BYTES_PER_PAGE: usize = 96;
 
 /// State of a connection.
 pub struct Connection {
-    source: Box<dyn Source>,
-    /// The state for which SQLite has its cache and the header of the index.
-    view: Option<View>,
-    /// Generation of the latest view, also if that is not valid any more.
-    generation: Option<u64>,
+    main: MainFile,
     /// The memory that SQLite maps.
     pub index: WalIndex,
     wal: Wal,
-    cookie: Cookie,
     /// Whether the source has an open read transaction.
     is_reading: bool,
     has_read_lock: bool,
@@ -45,8 +40,6 @@ pub struct Connection {
     /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
     is_relocking: bool,
     writer: Writer,
-    /// Reason for which the transaction has failed for good.
-    failure: Option<Error>,
     /// Whether SQLite has taken the exclusive lock to close the WAL, and still has a lock.
     pub is_leaving_wal: bool,
     /// Name of the database, while the program must not create it and it has not been seen to exist.
@@ -61,18 +54,14 @@ impl Connection {
     /// Returns a connection without a transaction.
     pub fn new(source: Box<dyn Source>) -> Connection {
         Connection {
-            source,
-            view: None,
-            generation: None,
+            main: MainFile::new(source),
             index: WalIndex::default(),
             wal: Wal::default(),
-            cookie: Cookie::default(),
             is_reading: false,
             has_read_lock: false,
             has_write_lock: false,
             is_relocking: false,
             writer: Writer::new(),
-            failure: None,
             is_leaving_wal: false,
             must_exist: None,
             write_warning: None,
@@ -95,13 +84,14 @@ impl Connection {
         if let Some(limit) = self.writer.begin() {
             let start = Instant::now();
             // SQLite counts the time as slept. Whatever has gone wrong comes up again below.
-            if !matches!(self.source.wait_for_lock(limit), Ok(true)) {
+            if !matches!(self.main.source().wait_for_lock(limit), Ok(true)) {
                 std::thread::sleep(limit.saturating_sub(start.elapsed()));
             }
         }
-        let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
-        if let (Some(name), false) = (&self.must_exist, view.exists) {
-            self.source.end();
+        let begun = self.main.begin_read()?;
+        if let (Some(name), false) = (&self.must_exist, begun.view.exists) {
+            self.main.source().end();
+            self.main.forget_view();
             let problem = format!(
                 "the cluster has no database {name:?}, and the program opens it without the right to create \
                  it, as with mode=ro or mode=rw: check the name"
@@ -109,22 +99,13 @@ impl Connection {
             return Err(error(CANTOPEN, problem));
         }
         self.must_exist = None;
-        self.failure = None;
         self.is_reading = true;
-        if self.view != Some(view) {
-            self.adopt(view);
-            self.index.restart(view.size);
+        if begun.has_changed {
+            self.index.restart(begun.view.size);
             self.wal = Wal::default();
             self.is_relocking = true;
         }
         Ok(())
-    }
-
-    fn adopt(&mut self, view: View) {
-        if self.generation.replace(view.generation) != Some(view.generation) {
-            self.cookie.note_gap();
-        }
-        self.view = Some(view);
     }
 
     /// Releases the read lock.
@@ -138,15 +119,14 @@ impl Connection {
         if !self.has_read_lock {
             return Ok(());
         }
-        self.view()?;
-        if let Err(error) = self.source.lock() {
-            if matches!(error.code, BUSY | BUSY_SNAPSHOT) {
+        if let Err(error) = self.main.lock() {
+            if is_contention(&error) {
                 self.writer.refuse();
             }
             return Err(error);
         }
         if let Some(path) = &self.link_path {
-            check_not_moved_back(path).inspect_err(|_| self.source.unlock())?;
+            check_not_moved_back(path).inspect_err(|_| self.main.source().unlock())?;
         }
         // A checkpoint may have restarted the WAL.
         if self.index.frames() == 0 {
@@ -161,7 +141,7 @@ impl Connection {
         if !std::mem::take(&mut self.has_write_lock) {
             return;
         }
-        self.source.unlock();
+        self.main.source().unlock();
         self.wal.end_write();
         if self.index.frames() as usize != self.wal.committed_frames() {
             self.invalidate();
@@ -189,7 +169,7 @@ impl Connection {
 
     /// Says whether the write lock stays between transactions, from the next write on.
     pub fn keep_write_lock(&mut self, keeps: bool) {
-        self.source.keep_lock(keeps);
+        self.main.source().keep_lock(keeps);
     }
 
     fn end_if_unlocked(&mut self) {
@@ -197,20 +177,13 @@ impl Connection {
             self.is_reading = false;
             self.index.mark_checkpointed();
             self.wal.end_read();
-            self.source.end();
+            self.main.source().end();
         }
     }
 
-    /// Makes the rest of the transaction fail, and the next one begin with empty caches. This is for a SQLite
-    /// whose idea of the database differs from that of the cluster.
+    /// Makes the rest of the transaction fail, and the next one begin with empty caches.
     pub fn invalidate(&mut self) {
-        self.view = None;
-        self.cookie.note_gap();
-    }
-
-    fn view(&self) -> Result<View, Error> {
-        let unexplained = || error(IOERR_READ, "the transaction has failed: end it, and begin another");
-        self.view.ok_or_else(|| self.failure.clone().unwrap_or_else(unexplained))
+        self.main.invalidate();
     }
 
     /// Checks that the commit which SQLite is about to report was sent. The order of SQLite's calls is no
@@ -228,12 +201,12 @@ impl Connection {
     /// Frees the index, which SQLite does not use any more.
     pub fn unmap_index(&mut self) {
         self.index = WalIndex::default();
-        self.view = None;
+        self.main.forget_view();
     }
 
     /// Returns the size of the main file.
     pub fn database_bytes(&self) -> u64 {
-        u64::from(self.view.map_or(PLACEHOLDER_PAGES, |view| view.size)) * PAGE_SIZE as u64
+        u64::from(self.main.view().map_or(PLACEHOLDER_PAGES, |view| view.size)) * PAGE_SIZE as u64
     }
 
     /// Reads from the main file. Returns false if it ends before the buffer is full.
@@ -241,10 +214,8 @@ impl Connection {
         if !self.is_reading {
             return self.read_placeholder(offset, buffer);
         }
-        self.read_pages(offset, buffer).inspect_err(|error| {
-            self.invalidate();
-            self.failure = Some(error.clone());
-        })
+        memory::check(0).inspect_err(|error| self.main.fail(error))?;
+        self.main.read(offset, buffer)
     }
 
     fn read_placeholder(&self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
@@ -256,45 +227,15 @@ impl Connection {
         Ok(true)
     }
 
-    fn read_pages(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {
-        memory::check(0)?;
-        while !buffer.is_empty() {
-            let start = (offset % PAGE_SIZE as u64) as usize;
-            let number = u32::try_from(offset / PAGE_SIZE as u64 + 1).unwrap_or(u32::MAX);
-            if number > self.view()?.size {
-                buffer.fill(0);
-                return Ok(false);
-            }
-            let (part, rest) = buffer.split_at_mut(buffer.len().min(PAGE_SIZE - start));
-            if number == 1 {
-                part.copy_from_slice(&self.first_page()?[start..start + part.len()]);
-            } else {
-                self.source.read(number, start, part)?;
-            }
-            offset += part.len() as u64;
-            buffer = rest;
-        }
-        Ok(true)
-    }
-
-    fn first_page(&mut self) -> Result<Page, Error> {
-        let mut page = [0; PAGE_SIZE];
-        self.source.read(1, 0, &mut page)?;
-        self.cookie.show(&mut page);
-        Ok(page)
-    }
-
     /// Returns the size of the WAL.
     pub fn wal_bytes(&self) -> u64 {
         self.wal.bytes()
     }
 
-    /// Reads from the WAL. Returns false if the page of a frame is behind the end of the database.
+    /// Reads from the WAL. Returns false if the page of a frame is past the end of the database.
     pub fn read_wal(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
         match self.wal.read(offset, buffer)? {
-            Some(number) => {
-                self.read_database(u64::from(number.saturating_sub(1)) * PAGE_SIZE as u64, buffer)
-            }
+            Some(number) => self.read_database(page_offset(number), buffer),
             None => Ok(true),
         }
     }
@@ -305,24 +246,11 @@ impl Connection {
             return Err(error(IOERR_WRITE, "SQLite writes without the write lock"));
         }
         let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
-        self.view()?;
+        self.main.view()?;
         memory::check(COMMIT_BYTES_PER_PAGE * (self.wal.frames() - self.wal.committed_frames()))?;
         self.index.reserve(self.wal.frames());
-        let view = self.send(&commit)?;
+        self.main.commit(commit.size, self.wal.pages(&commit))?;
         self.wal.mark_sent(&commit);
-        // SQLite keeps its cache and its schema, which are those of this state.
-        self.view = Some(view);
         Ok(())
-    }
-
-    fn send(&mut self, commit: &Commit) -> Result<View, Error> {
-        let mut first_page;
-        let mut pages = self.wal.pages(commit);
-        if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
-            first_page = *pages[position].1;
-            self.cookie.store(&mut first_page);
-            pages[position].1 = &first_page;
-        }
-        self.source.commit(commit.size, &pages)
     }
 }

@@ -10,17 +10,16 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::{ptr, slice};
 
-use super::c_types::{
-    ABORT, BUSY, BUSY_SNAPSHOT, ERROR, File, IOERR, IOERR_READ, IOERR_SHMMAP, IOERR_SHORT_READ, IOERR_WRITE,
-    Methods, NOTFOUND, OK,
-};
+use dqlite_client::main_file::codes::{IOERR_READ, IOERR_WRITE, is_contention};
+use dqlite_client::main_file::{Error, PAGE_SIZE, error};
+use dqlite_protocol::wal_index::REGION_BYTES;
+
+use super::c_types::{ABORT, ERROR, File, IOERR, IOERR_SHMMAP, IOERR_SHORT_READ, Methods, NOTFOUND, OK};
 use super::connection::Connection;
 use super::pragma::{self, EXCLUSIVE_WARNING, Treatment};
 use super::reasons::{report, warn};
 use super::routines::Routines;
-use super::source::{Error, PAGE_SIZE, error};
 use crate::link_file::VFS_NAME;
-use dqlite_protocol::wal_index::REGION_BYTES;
 
 const LOCK_SHARED: c_int = 1;
 const LOCK_EXCLUSIVE: c_int = 4;
@@ -377,10 +376,9 @@ unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: 
             (INDEX_LOCK_SHARED, FIRST_READ_LOCK..) => connection.lock_for_reading()?,
             (INDEX_UNLOCK_SHARED, FIRST_READ_LOCK..) => connection.unlock_for_reading(),
             (INDEX_LOCK_EXCLUSIVE, WRITE_LOCK) => match connection.lock_for_writing() {
-                // Another writer was faster, as happens with a file: that is not worth a report.
-                Err(Error { code: code @ (BUSY | BUSY_SNAPSHOT), message }) => {
-                    *last_error = message;
-                    return Ok(code);
+                Err(refusal) if is_contention(&refusal) => {
+                    *last_error = refusal.message;
+                    return Ok(refusal.code);
                 }
                 locked => locked?,
             },

@@ -6,9 +6,9 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use super::source::{Error, PAGE_SIZE, error};
 use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_path};
 
 /// `SQLITE_READONLY_DBMOVED`, which a file gives when another one has taken its name.

@@ -7,9 +7,10 @@ use std::alloc::{GlobalAlloc, Layout, System};
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, Ordering};
 
-use super::c_types::IOERR_NOMEM;
-use super::source::{Error, error};
+use dqlite_client::main_file::{Error, error};
 use dqlite_client::pages;
+
+use super::c_types::IOERR_NOMEM;
 
 /// More than a call allocates, apart from what it names in [`check`].
 const RESERVE_LAYOUT: Layout = Layout::new::<[u8; 4 << 20]>();

@@ -6,6 +6,9 @@ use std::ffi::{CStr, OsStr, c_char, c_int};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use dqlite_client::main_file::{Error, error};
+use dqlite_client::pages::{Options, Session};
+
 use super::c_types::{
     CANTOPEN, File, OK, OPEN_CREATE, OPEN_MAIN_DB, OPEN_READONLY, OPEN_READWRITE, OPEN_WAL, Open, Vfs,
 };
@@ -13,10 +16,8 @@ use super::connection::Connection;
 use super::link::{self, Link, Record};
 use super::reasons::{report, warn};
 use super::routines::Routines;
-use super::source::{Error, error};
 use super::{file, memory};
 use crate::link_file::{self, LINK_BYTES_MAX, START_BYTES, Uri, VFS_NAME};
-use dqlite_client::pages::{Options, Session};
 
 /// Parameters with which SQLite takes no locks. It would then never learn of a commit.
 const WITHOUT_LOCKS: [&CStr; 2] = [c"immutable", c"nolock"];

@@ -7,9 +7,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::SystemTime;
 
+use dqlite_client::main_file::Error;
+
 use super::c_types::WARNING;
 use super::routines::Routines;
-use super::source::Error;
 use super::standard_error;
 
 /// A reason is printed once in such a period, because programs and busy handlers repeat calls that fail.

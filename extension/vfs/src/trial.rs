@@ -8,14 +8,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dqlite_client::main_file::{Error, PAGE_SIZE, Page, Source, View, first_page};
 use parking_lot::Mutex;
 
 use super::c_types::{CANTOPEN, File, Open, Vfs};
 use super::connection::Connection;
 use super::opening::Opening;
 use super::routines::Routines;
-use super::source::{Error, PAGE_SIZE, Page, Source, View};
-use super::{first_page, vfs};
+use super::vfs;
 
 const TRIAL_VFS: &CStr = c"dqlite-trial";
 

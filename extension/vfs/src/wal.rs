@@ -11,10 +11,11 @@
 //! frame of a page, which equals the page of the database, so their page numbers are enough. The exception is
 //! the last transaction: after a repeated commit, the client may not know the state that it has led to.
 
-use super::c_types::{FULL, IOERR_WRITE};
-use super::memory;
-use super::source::{Error, PAGE_SIZE, Page, error};
+use dqlite_client::main_file::codes::{FULL, IOERR_WRITE};
+use dqlite_client::main_file::{Error, PAGE_SIZE, Page, error};
 use dqlite_protocol::config::TRANSACTION_PAGES_MAX;
+
+use super::memory;
 
 const HEADER_BYTES: u64 = 32;
 const FRAME_HEADER_BYTES: usize = 24;

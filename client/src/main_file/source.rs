@@ -1,9 +1,8 @@
-//! Where the pages of a connection come from and go to: a cluster, or the memory of the trial.
+//! Where the pages of a connection come from and go to: a cluster, or memory in a trial or a test.
 
 use std::time::Duration;
 
-use dqlite_client::pages::Session;
-pub use dqlite_client::pages::{Error, PAGE_SIZE, Page, View};
+use crate::pages::{Error, Page, Session, View};
 
 /// Transactions of one connection on the pages of a database. [`Session`] describes each method.
 pub trait Source: Send {
@@ -57,9 +56,4 @@ impl Source for Session {
     fn end(&mut self) {
         Session::end(self);
     }
-}
-
-/// Returns an error with one of SQLite's codes.
-pub fn error(code: i32, message: impl Into<String>) -> Error {
-    Error { code, message: message.into() }
 }

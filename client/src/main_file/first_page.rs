@@ -5,7 +5,7 @@
 //! would then write into the wrong b-trees. So whenever the history has a gap, the connection chooses an
 //! offset that makes the cookie higher than any that it has shown, and subtracts it again in commits.
 
-use super::source::{PAGE_SIZE, Page};
+use crate::pages::{PAGE_SIZE, Page};
 
 const COOKIE_OFFSET: usize = 40;
 
@@ -16,7 +16,9 @@ pub fn empty() -> Page {
     page[..16].copy_from_slice(b"SQLite format 3\0");
     page[16..24].copy_from_slice(&[page_size[0], page_size[1], 2, 2, 0, 64, 32, 32]);
     // The counter of changes, the size, and the counter for which the size is valid.
-    (page[27], page[31], page[95]) = (1, 1, 1);
+    for last_byte in [27, 31, 95] {
+        page[last_byte] = 1;
+    }
     // The schema: a leaf without cells.
     page[100..107].copy_from_slice(&[0x0d, 0, 0, 0, 0, page_size[0], page_size[1]]);
     page
@@ -63,8 +65,8 @@ impl Cookie {
     pub fn show(&mut self, page: &mut Page) {
         let stored = cookie(page);
         if std::mem::take(&mut self.is_after_gap) {
-            let behind = self.highest_shown.and_then(|highest| highest.checked_sub(stored));
-            self.offset = behind.map_or(0, |behind| behind.wrapping_add(1));
+            let lag = self.highest_shown.and_then(|highest| highest.checked_sub(stored));
+            self.offset = lag.map_or(0, |lag| lag.wrapping_add(1));
         }
         set_cookie(page, stored.wrapping_add(self.offset));
         self.highest_shown = self.highest_shown.max(Some(cookie(page)));

@@ -1,0 +1,148 @@
+//! Main file of a database of a cluster, as one connection of a program's own SQLite sees it. The extension
+//! and `dqlite mount` build on it; each adds the WAL, the WAL-index and the locks.
+//!
+//! * In a transaction the file is the state of the database at its beginning, or after its last commit.
+//! * A read that fails ends the transaction for good: its later reads, its write lock and its commit fail
+//!   too. SQLite and its extensions sometimes go on after such an error.
+//!
+//! It has no input and output but through its [`Source`].
+
+pub mod codes;
+pub mod first_page;
+mod source;
+
+pub use crate::pages::{Error, PAGE_SIZE, Page, View};
+pub use codes::error;
+pub use source::Source;
+
+use codes::IOERR_READ;
+use first_page::Cookie;
+
+/// Transactions of one SQLite connection.
+pub struct MainFile {
+    source: Box<dyn Source>,
+    /// The state for which SQLite has its cache and the header of the WAL-index.
+    view: Option<View>,
+    /// Generation of the latest view, also if that is not valid any more.
+    generation: Option<u64>,
+    cookie: Cookie,
+    /// Reason for which the transaction has failed for good.
+    failure: Option<Error>,
+}
+
+/// Result of [`MainFile::begin_read`].
+#[derive(Debug, Clone, Copy)]
+pub struct Begun {
+    /// The state that the transaction reads.
+    pub view: View,
+    /// Whether SQLite's cache is that of another state. The caller must then give it an empty WAL.
+    pub has_changed: bool,
+}
+
+impl MainFile {
+    /// Returns a file without a transaction.
+    pub fn new(source: Box<dyn Source>) -> MainFile {
+        MainFile { source, view: None, generation: None, cookie: Cookie::default(), failure: None }
+    }
+
+    /// Returns the source, for the calls that do not depend on the view.
+    pub fn source(&mut self) -> &mut dyn Source {
+        &mut *self.source
+    }
+
+    /// Begins a read transaction on the newest state. [`Source::end`] ends it.
+    #[inline]
+    pub fn begin_read(&mut self) -> Result<Begun, Error> {
+        let view = self.source.begin_read().inspect_err(|_| self.source.end())?;
+        self.failure = None;
+        if self.generation.replace(view.generation) != Some(view.generation) {
+            self.cookie.note_gap();
+        }
+        let has_changed = self.view.replace(view) != Some(view);
+        Ok(Begun { view, has_changed })
+    }
+
+    /// Returns the state that SQLite knows, or the reason for which the transaction has failed.
+    #[inline]
+    pub fn view(&self) -> Result<View, Error> {
+        let unexplained = || error(IOERR_READ, "the transaction has failed: end it, and begin another");
+        self.view.ok_or_else(|| self.failure.clone().unwrap_or_else(unexplained))
+    }
+
+    /// Makes the next transaction report a change, because SQLite has lost its WAL-index.
+    pub fn forget_view(&mut self) {
+        self.view = None;
+    }
+
+    /// Makes the rest of the transaction fail, and the next one begin with empty caches. This is for a SQLite
+    /// whose idea of the database differs from that of the cluster.
+    pub fn invalidate(&mut self) {
+        self.view = None;
+        self.cookie.note_gap();
+    }
+
+    /// Does what [`MainFile::invalidate`] does, and keeps the reason for the calls that fail later.
+    pub fn fail(&mut self, reason: &Error) {
+        self.invalidate();
+        self.failure = Some(reason.clone());
+    }
+
+    /// Reads in a transaction. Returns false if the file ends before the buffer is full; the rest is zeros.
+    pub fn read(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
+        self.read_pages(offset, buffer).inspect_err(|error| self.fail(error))
+    }
+
+    fn read_pages(&mut self, mut offset: u64, mut buffer: &mut [u8]) -> Result<bool, Error> {
+        while !buffer.is_empty() {
+            let start = (offset % PAGE_SIZE as u64) as usize;
+            let number = u32::try_from(offset / PAGE_SIZE as u64 + 1).unwrap_or(u32::MAX);
+            if number > self.view()?.size {
+                buffer.fill(0);
+                return Ok(false);
+            }
+            let (part, rest) = buffer.split_at_mut(buffer.len().min(PAGE_SIZE - start));
+            if number == 1 {
+                part.copy_from_slice(&self.first_page()?[start..start + part.len()]);
+            } else {
+                self.source.read(number, start, part)?;
+            }
+            offset += part.len() as u64;
+            buffer = rest;
+        }
+        Ok(true)
+    }
+
+    fn first_page(&mut self) -> Result<Page, Error> {
+        let mut page = [0; PAGE_SIZE];
+        self.source.read(1, 0, &mut page)?;
+        self.cookie.show(&mut page);
+        Ok(page)
+    }
+
+    /// Takes the write lock for the open transaction, without waiting.
+    pub fn lock(&mut self) -> Result<(), Error> {
+        self.view()?;
+        self.source.lock()
+    }
+
+    /// Commits pages as SQLite has written them, in the order of their frames, and the new size.
+    pub fn commit(&mut self, size: u32, pages: Vec<(u32, &Page)>) -> Result<(), Error> {
+        self.view()?;
+        let mut first_page;
+        // A binding of its own lets the list borrow the changed page.
+        let mut pages = pages;
+        if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
+            first_page = *pages[position].1;
+            self.cookie.store(&mut first_page);
+            pages[position].1 = &first_page;
+        }
+        // SQLite keeps its cache and its schema, which are those of the new state.
+        self.view = Some(self.source.commit(size, &pages)?);
+        Ok(())
+    }
+}
+
+/// Returns the offset of a page in the main file.
+pub fn page_offset(number: u32) -> u64 {
+    u64::from(number.saturating_sub(1)) * PAGE_SIZE as u64
+}
