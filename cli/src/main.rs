@@ -20,6 +20,7 @@ mod failure;
 mod files;
 mod import;
 mod link;
+mod mount;
 mod quoting;
 mod serve;
 mod shell;
@@ -62,6 +63,7 @@ enum Command {
     Bench(bench::Arguments),
     Link(link::create::Arguments),
     Run(link::run::Arguments),
+    Mount(mount::Arguments),
     Check(check::Arguments),
     Repair(repair::Arguments),
     Recover(recover::Arguments),
@@ -96,7 +98,7 @@ const GROUPS: &[(&str, &[&str])] = &[
         ],
     ),
     ("Databases", &["backup", "restore", "load", "bench"]),
-    ("SQLite programs", &["link", "run"]),
+    ("SQLite programs", &["link", "run", "mount"]),
     ("Data directories of nodes that do not run", &["check", "repair", "recover"]),
     ("This program", &["completions"]),
 ];
@@ -119,8 +121,11 @@ fn definition() -> clap::Command {
         // The time limit goes into the link file.
         .mut_subcommand("link", |command| {
             command
-                .mut_arg("timeout", |timeout| timeout.default_value(link::create::DEFAULT_TIMEOUT.0))
+                .mut_arg("timeout", |timeout| timeout.default_value(link::parameters::DEFAULT_TIMEOUT.0))
                 .mut_arg("servers", |servers| servers.required(false).required_unless_present("move_back"))
+        })
+        .mut_subcommand("mount", |command| {
+            command.mut_arg("timeout", |timeout| timeout.default_value(link::parameters::DEFAULT_TIMEOUT.0))
         })
         // Without a cluster, it writes a state of a continuous backup into a file.
         .mut_subcommand("restore", |command| {
@@ -232,6 +237,7 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Link(arguments) => arguments.run(),
         Command::Run(arguments) => arguments.run(),
+        Command::Mount(arguments) => mount::run(&arguments),
         Command::Check(arguments) => check::run(&arguments),
         Command::Repair(arguments) => repair::run(&arguments),
         Command::Recover(arguments) => recover::run(&arguments),

@@ -1,14 +1,14 @@
 //! `dqlite link`: its arguments, and the form that only writes a link file.
 
-use std::path::{Path, PathBuf, absolute};
-use std::time::Duration;
+use std::path::{Path, PathBuf};
 
-use dqlite::tooling::link_files::{COPIES, Options, Session, Uri, VFS_NAME, is_link};
+use dqlite::tooling::link_files::{COPIES, Options, Session, Uri, is_link};
 use serde::Serialize;
 
 use super::access::Access;
 use super::move_back::MoveBack;
 use super::move_in::{Move, Moved};
+use super::parameters::{CLUSTER_PARAMETER, Parameters};
 use super::writing::{DATABASE_START, Prepared, read_start};
 use crate::cluster::arguments::ClusterArguments;
 use crate::files::beside;
@@ -16,9 +16,6 @@ use crate::output::{Outcome, failed, print_json, printable, program_name};
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
        dqlite link [OPTIONS] --move-back <FILE>";
-
-/// Time limit of a link file that states none, as `--timeout` takes it.
-pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 
 /// Puts a link to a database where a SQLite program expects its file
 ///
@@ -35,10 +32,8 @@ pub const DEFAULT_TIMEOUT: (&str, Duration) = ("20s", Duration::from_secs(20));
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Further parameter of the URI: cache_size=256MiB, lease=0, max_age=2s, or mode=ro. The link
-    /// keeps to the cluster that answers now; cluster=ID names that, and cluster=any accepts each
-    #[arg(short = 'p', long = "parameter", value_name = "NAME=VALUE", value_parser = parameter)]
-    parameters: Vec<(String, String)>,
+    #[command(flatten)]
+    parameters: Parameters,
     /// Make it an error to open a copy of the link. Otherwise its first write warns that it changes the
     /// original
     #[arg(long)]
@@ -63,14 +58,6 @@ pub struct Arguments {
     /// Path at which the program expects its database
     #[arg(required_unless_present = "move_back")]
     file: Option<PathBuf>,
-}
-
-fn parameter(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some(("vfs" | "servers" | "cert" | "key" | "timeout", _)) => Err("other options set this one".into()),
-        Some((name, value)) => Ok((name.into(), value.into())),
-        None => Err("expected NAME=VALUE, as in cache_size=256MiB".into()),
-    }
 }
 
 #[derive(Serialize)]
@@ -121,9 +108,9 @@ impl Arguments {
             Session::open(&options).and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
         let (view, cluster) = met.map_err(|error| format!("{}. No link file was written", error.message))?;
         if let Some(cluster) = cluster
-            && self.parameters.iter().all(|(name, _)| name != "cluster")
+            && !self.parameters.names_cluster()
         {
-            uri.set("_cluster", &cluster.to_string());
+            uri.set(CLUSTER_PARAMETER, &cluster.to_string());
         }
         let mut of_move = self.moves.then(OfMove::default);
         if has_data {
@@ -163,32 +150,12 @@ impl Arguments {
         println!("Start your program with: {} run -- PROGRAM", program_name());
     }
 
-    /// Returns the URI. Its paths are absolute, so that the link file can be moved.
+    /// Returns the URI, as the extension will read it.
     fn uri(&self, database: &str) -> Result<Uri, String> {
-        let whole = |path: &Path| {
-            let whole = absolute(path).map_err(|error| format!("{}: {error}", path.display()))?;
-            whole.into_os_string().into_string().map_err(|path| format!("{} is not UTF-8", path.display()))
-        };
-        let server = |server: &String| match server.strip_prefix("file://") {
-            Some(path) => Ok(format!("file://{}", whole(Path::new(path))?)),
-            None => Ok(server.clone()),
-        };
-        let servers = self.cluster.servers().iter().map(server).collect::<Result<Vec<_>, String>>()?;
-        let mut uri = Uri { name: database.into(), parameters: Vec::new() };
-        uri.set("vfs", VFS_NAME);
-        uri.set("servers", &servers.join(","));
-        if let Some((certificate, key)) = self.cluster.tls_files() {
-            uri.set("cert", &whole(certificate)?);
-            uri.set("key", &whole(key)?);
-        }
-        if self.cluster.timeout() != DEFAULT_TIMEOUT.1 {
-            uri.set("timeout", &format!("{}ms", self.cluster.timeout().as_millis().max(1)));
-        }
-        if self.refuse_copies {
+        let mut uri = self.parameters.uri(&self.cluster, database)?;
+        if self.refuse_copies && uri.parameter(COPIES).is_none() {
             uri.set(COPIES, "refuse");
         }
-        let parameters = self.parameters.iter().filter(|(name, value)| name != "cluster" || value != "any");
-        parameters.for_each(|(name, value)| uri.set(name, value));
         Uri::from_link(format!("{uri}\n").as_bytes())
     }
 }

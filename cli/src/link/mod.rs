@@ -6,5 +6,6 @@ mod inherited;
 mod move_back;
 mod move_in;
 mod original;
+pub mod parameters;
 pub mod run;
 mod writing;

@@ -1,7 +1,7 @@
 //! `dqlite serve`: a node that is a program of its own. It hands its duties over when it is told to stop.
 
 mod arguments;
-mod notify;
+pub mod notify;
 mod own_address;
 pub mod probe;
 mod readiness;
@@ -109,7 +109,7 @@ pub fn run(arguments: &Arguments) -> Outcome {
 
 /// Raises the soft limit of file descriptors to the hard one. Each client takes a descriptor, and systemd
 /// starts a service with a soft limit of 1024.
-fn raise_descriptor_limit() {
+pub fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit }) {
         eprintln!("dqlite: cannot raise the limit of file descriptors, which limits the clients: {error}");

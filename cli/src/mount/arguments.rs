@@ -1,0 +1,103 @@
+//! Arguments of `dqlite mount`.
+
+use std::path::PathBuf;
+
+use nix::unistd::{Group, Uid, User, getegid, geteuid};
+
+use super::attributes::Rights;
+use crate::cluster::arguments::ClusterArguments;
+use crate::link::parameters::Parameters;
+
+/// Parameters that have an effect on a mount.
+const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluster"];
+
+/// Shows the databases as files, for programs that have SQLite built in
+///
+/// The databases of the cluster appear as DIR/db/NAME. A program opens such a path, or a symbolic link to it,
+/// with its own unchanged SQLite. Its transactions are strictly serializable, and its first commit creates
+/// the database. The files can be copied, but not removed, renamed or overwritten.
+///
+/// The command needs FUSE. It runs until SIGTERM or SIGINT, and then unmounts. Programs get only general
+/// errors; the reasons go to standard error, also whether a failed commit is refused or unknown. A small file
+/// DIR/db stays beneath the mount, so that no program makes a local database while nothing is mounted.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    pub(super) cluster: ClusterArguments,
+    #[command(flatten)]
+    pub(super) parameters: Parameters,
+    /// Owner of the databases, by name or number. The default is the user who mounts; another one needs
+    /// --allow-other
+    #[arg(long, value_name = "USER[:GROUP]", value_parser = owner)]
+    owner: Option<(u32, u32)>,
+    /// Rights to the databases, as for chmod
+    #[arg(long, value_name = "OCTAL", default_value = "600", value_parser = mode)]
+    mode: u16,
+    /// Admit other users than the one who mounts, as far as owner and mode allow. Unless root mounts,
+    /// /etc/fuse.conf needs the line user_allow_other
+    #[arg(long)]
+    pub(super) allow_other: bool,
+    /// Empty directory on which to mount
+    #[arg(value_name = "DIR")]
+    pub(super) directory: PathBuf,
+}
+
+impl Arguments {
+    /// Returns owner and mode of the databases.
+    pub(super) fn rights(&self) -> Rights {
+        let (user, group) = self.owner.unwrap_or((geteuid().as_raw(), getegid().as_raw()));
+        Rights { user, group, mode: self.mode }
+    }
+
+    /// Fails for an option that would have no effect.
+    pub(super) fn check(&self) -> Result<(), String> {
+        if self.rights().user != geteuid().as_raw() && !self.allow_other {
+            return Err("--owner names another user, whom only --allow-other admits: add it".into());
+        }
+        let names: Vec<&str> = self.parameters.names().collect();
+        for (position, name) in names.iter().enumerate() {
+            if !PARAMETERS.contains(name) {
+                return Err(format!("-p {name} is not for a mount, which takes {}", PARAMETERS.join(", ")));
+            }
+            if names[..position].contains(name) {
+                return Err(format!("-p {name} is given twice: remove one"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Parses a user and a group. The default for the group is that of the user.
+fn owner(text: &str) -> Result<(u32, u32), String> {
+    let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
+    let account = match user.parse() {
+        Ok(number) => User::from_uid(Uid::from_raw(number)),
+        Err(_) => User::from_name(user),
+    };
+    let account = account.ok().flatten();
+    let user_id = user.parse().ok().or(account.as_ref().map(|account| account.uid.as_raw()));
+    let user_id = user_id.ok_or_else(|| format!("there is no user {user:?}: give its number"))?;
+    let group_id = match group {
+        // The user of a container often has no account here, and a group with the same number.
+        None => account.map_or(user_id, |account| account.gid.as_raw()),
+        Some(group) => {
+            let by_name = || Some(Group::from_name(group).ok()??.gid.as_raw());
+            group
+                .parse()
+                .ok()
+                .or_else(by_name)
+                .ok_or_else(|| format!("there is no group {group:?}: give its number"))?
+        }
+    };
+    if user_id == u32::MAX || group_id == u32::MAX {
+        return Err(format!("{} is no valid number of a user or a group", u32::MAX));
+    }
+    Ok((user_id, group_id))
+}
+
+fn mode(text: &str) -> Result<u16, String> {
+    match u16::from_str_radix(text, 8) {
+        Ok(mode @ 0o400..=0o777) => Ok(mode),
+        _ => Err("expected three octal digits that let the owner read, as in 600 or 660".into()),
+    }
+}

@@ -1,0 +1,62 @@
+//! Owners, modes and the other attributes that `stat` shows. The kernel checks the rights by them.
+
+use std::time::SystemTime;
+
+use dqlite::tooling::main_file::PAGE_SIZE;
+use fuser::{FileAttr, FileType, INodeNo};
+
+/// Bits that allow reading, writing and searching, for the owner, the group and the others.
+const READ_BITS: u16 = 0o444;
+const WRITE_BITS: u16 = 0o222;
+const SEARCH_BITS: u16 = 0o111;
+
+/// Owner and mode of a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Rights {
+    pub user: u32,
+    pub group: u32,
+    pub mode: u16,
+}
+
+impl Rights {
+    /// Returns the attributes of a regular file.
+    pub fn file(self, inode: u64, size: u64, modified: SystemTime) -> FileAttr {
+        FileAttr {
+            ino: INodeNo(inode),
+            size,
+            blocks: size.div_ceil(512),
+            atime: modified,
+            mtime: modified,
+            ctime: modified,
+            crtime: modified,
+            kind: FileType::RegularFile,
+            perm: self.mode,
+            nlink: 1,
+            uid: self.user,
+            gid: self.group,
+            rdev: 0,
+            blksize: PAGE_SIZE as u32,
+            flags: 0,
+        }
+    }
+
+    /// Returns the attributes of a symbolic link. Its size is 0, as in `/proc`, because its target changes.
+    pub fn link(self, inode: u64, modified: SystemTime) -> FileAttr {
+        FileAttr { kind: FileType::Symlink, perm: 0o777, ..self.file(inode, 0, modified) }
+    }
+
+    /// Returns the attributes of a directory, which all may enter who may read the databases.
+    pub fn directory(self, inode: u64, modified: SystemTime) -> FileAttr {
+        let perm = self.mode & (READ_BITS | WRITE_BITS) | (self.mode & READ_BITS) >> 2;
+        FileAttr { kind: FileType::Directory, perm, ..self.file(inode, 0, modified) }
+    }
+
+    /// Whether these rights keep out everybody whom a `chmod` or `chown` wants to keep out. It then succeeds
+    /// without an effect, because many programs set a mode at each start.
+    pub fn satisfy(self, user: Option<u32>, group: Option<u32>, mode: Option<u32>) -> bool {
+        let granted = u32::from(self.mode & !SEARCH_BITS);
+        user.is_none_or(|user| user == self.user)
+            && group.is_none_or(|group| group == self.group)
+            && mode.is_none_or(|mode| granted & !mode == 0)
+    }
+}

@@ -1,0 +1,279 @@
+//! WAL of one connection (sqlite.org/fileformat.html), without input and output.
+//!
+//! ```text
+//! file     header (32 bytes) | committed frames | open frames
+//! header   magic (4), version (4), page size (4), counter (4), salts (8), checksum (8)
+//! frame    page number (4), size of the database if it commits or 0 (4), salts (8), checksum (8), page
+//! ```
+//!
+//! A transaction commits at the write that completes a frame with a size, because an error of that write
+//! makes SQLite roll back. Salts and checksums must then hold for all its frames, as recovery would demand.
+//!
+//! The exception is a commit frame without salts. SQLite writes one after it has overwritten a page, and adds
+//! the checksums afterwards. Before 3.50.2 it may forget them after `ROLLBACK TO`, and still report the
+//! commit. So the mount does not wait for them.
+//!
+//! Only the frames of the open and of the last transaction are in memory. Of the others SQLite reads only the
+//! newest frame of a page, which equals the page of the database, so their page numbers are enough.
+
+use std::ops::Range;
+
+use dqlite::tooling::main_file::codes::{FULL, IOERR_WRITE};
+use dqlite::tooling::main_file::{Error, PAGE_SIZE, Page, error};
+use dqlite::tooling::page_copy::TRANSACTION_PAGES_MAX;
+
+pub const HEADER_BYTES: usize = 32;
+pub const FRAME_HEADER_BYTES: usize = 24;
+pub const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_SIZE;
+/// Most frames of a transaction. A page has one frame, apart from the last, which SQLite may write twice.
+const OPEN_FRAMES_MAX: usize = TRANSACTION_PAGES_MAX as usize + 1;
+/// Most frames of the file. Only a query that stays open across many commits comes near it.
+pub const FRAMES_MAX: usize = 4 << 20;
+
+/// Magic number of a WAL whose checksums read little-endian words. The next one is for big-endian words.
+const MAGIC: u32 = 0x377f_0682;
+const HEADER_SALTS: Range<usize> = 16..24;
+const HEADER_CHECKSUM: Range<usize> = 24..32;
+const FRAME_SALTS: Range<usize> = 8..16;
+const FRAME_CHECKSUM: Range<usize> = 16..24;
+
+struct Frame {
+    bytes: Box<[u8; FRAME_BYTES]>,
+    /// End of the part that SQLite writes last: up to 3.53 the page, later the header. The first write to the
+    /// frame tells. The content cannot, because it may be left over from a savepoint that was rolled back.
+    last_part_end: usize,
+}
+
+impl Frame {
+    fn number(&self) -> u32 {
+        word(&*self.bytes, 0)
+    }
+
+    fn size(&self) -> u32 {
+        word(&*self.bytes, 4)
+    }
+
+    fn page(&self) -> &Page {
+        self.bytes.last_chunk().expect("a frame ends with its page")
+    }
+}
+
+/// Transaction whose last frame is complete.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Commit {
+    /// Size of the database in pages.
+    pub size: u32,
+    /// Whether SQLite still has to add the checksums.
+    pub lacks_checksums: bool,
+    frames: usize,
+}
+
+/// Frames of a connection.
+#[derive(Default)]
+pub struct Wal {
+    header: [u8; HEADER_BYTES],
+    /// Page numbers of the committed frames.
+    committed: Vec<u32>,
+    /// Header of the last committed frame, from whose checksum those of the next transaction follow.
+    last_header: [u8; FRAME_HEADER_BYTES],
+    /// Frames at the end of `committed`, until their read transaction ends. After a commit was retried, the
+    /// page client may not know the state that it has led to.
+    last: Vec<Frame>,
+    open: Vec<Frame>,
+    /// Whether the write transaction has committed, and SQLite has not released its lock yet.
+    has_committed: bool,
+}
+
+impl Wal {
+    /// Returns the number of frames that were committed.
+    pub fn committed_frames(&self) -> usize {
+        self.committed.len()
+    }
+
+    /// Whether the open write transaction is in the cluster.
+    pub fn has_committed(&self) -> bool {
+        self.has_committed
+    }
+
+    /// Whether SQLite has begun a commit frame that was not recognised as complete.
+    pub fn has_unsent_commit(&self) -> bool {
+        !self.has_committed && self.open.iter().any(|frame| frame.size() != 0)
+    }
+
+    /// Stores what SQLite writes. Returns the transaction if the write completes it.
+    pub fn write(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
+        if offset == 0 {
+            return self.restart(bytes).map(|()| None);
+        }
+        let (frame, part) = locate(offset, bytes.len()).ok_or_else(|| unexpected(offset, bytes.len()))?;
+        let Some(position) = frame.checked_sub(self.committed.len()) else {
+            return self.correct_checksum(frame, part, bytes).ok_or_else(|| unexpected(offset, bytes.len()));
+        };
+        if position == self.open.len() {
+            self.append(&part)?;
+        }
+        let frame = self.open.get_mut(position).ok_or_else(|| unexpected(offset, bytes.len()))?;
+        let is_complete = part.end == frame.last_part_end;
+        frame.bytes[part].copy_from_slice(bytes);
+        if !is_complete || frame.size() == 0 {
+            return Ok(None);
+        }
+        let lacks_checksums = frame.bytes[FRAME_SALTS.start..FRAME_CHECKSUM.end] == [0; 16];
+        let commit = Commit { size: frame.size(), lacks_checksums, frames: position + 1 };
+        if self.has_committed {
+            return self.take_padding().ok_or_else(|| unexpected(offset, bytes.len()));
+        }
+        if !lacks_checksums && !self.checksums_hold(&self.open[..commit.frames]) {
+            return Err(error(IOERR_WRITE, "the checksums of the frames that SQLite has written are wrong"));
+        }
+        Ok(Some(commit))
+    }
+
+    /// Takes a new header, with which SQLite begins an empty WAL.
+    fn restart(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let header: [u8; HEADER_BYTES] = bytes.try_into().map_err(|_| unexpected(0, bytes.len()))?;
+        if self.has_committed || word(&header, 0) & !1 != MAGIC || word(&header, 8) as usize != PAGE_SIZE {
+            return Err(error(IOERR_WRITE, format!("this is no WAL with pages of {PAGE_SIZE} bytes")));
+        }
+        *self = Wal { header, ..Wal::default() };
+        Ok(())
+    }
+
+    fn append(&mut self, part: &Range<usize>) -> Result<(), Error> {
+        if self.open.len() == OPEN_FRAMES_MAX {
+            let text = format!("a transaction can change at most {TRANSACTION_PAGES_MAX} pages: split it");
+            return Err(error(FULL, text));
+        }
+        if self.committed.len() + self.open.len() >= FRAMES_MAX && !self.has_committed {
+            let text = format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it");
+            return Err(error(FULL, text));
+        }
+        let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };
+        self.open.push(Frame { bytes: Box::new([0; FRAME_BYTES]), last_part_end });
+        Ok(())
+    }
+
+    /// Takes a write to a committed frame. Only the headers of the commit that has just been made may change.
+    fn correct_checksum(&mut self, frame: usize, part: Range<usize>, bytes: &[u8]) -> Option<Option<Commit>> {
+        if !self.has_committed || part.end > FRAME_HEADER_BYTES {
+            return None;
+        }
+        if frame + 1 == self.committed.len() {
+            self.last_header[part].copy_from_slice(bytes);
+        }
+        Some(None)
+    }
+
+    /// Takes a copy of the commit frame. With `psow=0`, SQLite fills the rest of a sector with these.
+    fn take_padding(&mut self) -> Option<Option<Commit>> {
+        let copy = self.open.pop()?;
+        let original = self.last.last()?;
+        if !self.open.is_empty() || copy.bytes[..8] != original.bytes[..8] || copy.page() != original.page() {
+            return None;
+        }
+        self.note_committed(vec![copy]);
+        Some(None)
+    }
+
+    fn checksums_hold(&self, frames: &[Frame]) -> bool {
+        let is_big_endian = word(&self.header, 0) != MAGIC;
+        let mut before = match self.committed.is_empty() {
+            true => &self.header[HEADER_CHECKSUM],
+            false => &self.last_header[FRAME_CHECKSUM],
+        };
+        frames.iter().all(|frame| {
+            let sum = checksum([word(before, 0), word(before, 4)], &frame.bytes[..8], is_big_endian);
+            let sum = checksum(sum, frame.page(), is_big_endian);
+            before = &frame.bytes[FRAME_CHECKSUM];
+            frame.bytes[FRAME_SALTS] == self.header[HEADER_SALTS] && sum == [word(before, 0), word(before, 4)]
+        })
+    }
+
+    /// Returns the pages of a transaction with their numbers, in the order of the frames.
+    pub fn pages(&self, commit: &Commit) -> Vec<(u32, &Page)> {
+        self.open[..commit.frames].iter().map(|frame| (frame.number(), frame.page())).collect()
+    }
+
+    /// Records that the cluster has the transaction, and frees the pages of the one before.
+    pub fn mark_sent(&mut self, commit: &Commit) {
+        let mut frames = std::mem::take(&mut self.open);
+        frames.truncate(commit.frames);
+        self.last = Vec::new();
+        self.note_committed(frames);
+        self.has_committed = true;
+    }
+
+    fn note_committed(&mut self, frames: Vec<Frame>) {
+        for frame in frames {
+            self.committed.push(frame.number());
+            self.last_header.copy_from_slice(&frame.bytes[..FRAME_HEADER_BYTES]);
+            self.last.push(frame);
+        }
+    }
+
+    /// Drops the frames that were not sent.
+    pub fn end_write(&mut self) {
+        self.open = Vec::new();
+        self.has_committed = false;
+    }
+
+    /// Frees the pages of the last commit.
+    pub fn end_read(&mut self) {
+        self.last = Vec::new();
+    }
+
+    /// Fills a buffer of zeros. For a page that is not in memory it returns the page's number instead.
+    pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<Option<u32>, Error> {
+        let length = buffer.len();
+        let in_header =
+            usize::try_from(offset).ok().and_then(|start| self.header.get(start..)?.get(..length));
+        if let Some(bytes) = in_header {
+            buffer.copy_from_slice(bytes);
+            return Ok(None);
+        }
+        let (frame, part) = locate(offset, length).ok_or_else(|| unexpected(offset, length))?;
+        let position = frame.checked_sub(self.committed.len() - self.last.len());
+        let in_memory = position.and_then(|position| self.last.iter().chain(&self.open).nth(position));
+        if part.end <= FRAME_HEADER_BYTES && frame + 1 == self.committed.len() {
+            buffer.copy_from_slice(&self.last_header[part]);
+        } else if let Some(frame) = in_memory {
+            buffer.copy_from_slice(&frame.bytes[part]);
+        } else if part == (FRAME_HEADER_BYTES..FRAME_BYTES) {
+            return self
+                .committed
+                .get(frame)
+                .map(|number| Some(*number))
+                .ok_or_else(|| unexpected(offset, length));
+        } else if part.end > FRAME_HEADER_BYTES {
+            return Err(unexpected(offset, length));
+        }
+        // Other headers stay zeros. SQLite reads one after a commit, to correct checksums that nobody needs.
+        Ok(None)
+    }
+}
+
+/// Continues a checksum of the WAL format over bytes whose length is a multiple of 8.
+pub fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
+    let decode = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
+    for &[a, b, c, d, e, f, g, h] in bytes.as_chunks::<8>().0 {
+        first = first.wrapping_add(decode([a, b, c, d])).wrapping_add(second);
+        second = second.wrapping_add(decode([e, f, g, h])).wrapping_add(first);
+    }
+    [first, second]
+}
+
+fn word(bytes: &[u8], offset: usize) -> u32 {
+    u32::from_be_bytes([0, 1, 2, 3].map(|position| bytes[offset + position]))
+}
+
+/// Returns the frame, counted from 0, and the part of it. `None` unless the bytes are all in one frame.
+fn locate(offset: u64, length: usize) -> Option<(usize, Range<usize>)> {
+    let offset = offset.checked_sub(HEADER_BYTES as u64)?;
+    let start = (offset % FRAME_BYTES as u64) as usize;
+    let frame = (offset / FRAME_BYTES as u64).try_into().ok()?;
+    (length <= FRAME_BYTES - start).then(|| (frame, start..start + length))
+}
+
+fn unexpected(offset: u64, length: usize) -> Error {
+    error(IOERR_WRITE, format!("this SQLite uses its WAL in an unknown way: {length} bytes at {offset}"))
+}
