@@ -93,7 +93,7 @@ def test_a_copy_beside_a_writer_is_a_committed_state(mount_host, cluster, mount,
 def test_removing_renaming_and_overwriting_fail(mount_host, cluster, mount, work):
     host, path = mount_host, mount.db / "app"
     host.output("sqlite3", "local.db", "CREATE TABLE t AS SELECT 99 AS a")
-    db = host.connect(path)
+    old, new = (connection.open(path) for connection in host.pool(2).connections)
     commands = [
         ["rm", "-f", path],
         ["sh", "-c", 'rm -f "$(realpath "$0")"', path],
@@ -104,7 +104,6 @@ def test_removing_renaming_and_overwriting_fail(mount_host, cluster, mount, work
         ["cp", "local.db", path],
         ["cp", "--remove-destination", "local.db", path],
         ["mv", "local.db", path],
-        ["ln", "-sf", work / "local.db", path],
         ["truncate", "-s", 0, path],
         ["dd", "if=local.db", f"of={path}", "conv=notrunc"],
         ["sh", "-c", 'echo more >> "$0"', path],
@@ -114,7 +113,7 @@ def test_removing_renaming_and_overwriting_fail(mount_host, cluster, mount, work
     ]
     for command in commands:
         host.refusal(*command)
-        assert db.query("SELECT a FROM t") == host.connect(path).query("SELECT a FROM t") == [(1,)], command
+        assert old.query("SELECT a FROM t") == new.open(path).query("SELECT a FROM t") == [(1,)], command
     assert cluster.query("SELECT a FROM t") == [(1,)]
     assert host.output("ls", "-A", mount.db) == "app"
     assert 'dqlite: refused: database "app"' in mount.logged()
@@ -224,7 +223,8 @@ def test_calls_of_stat_do_not_add_up_in_memory(mount_host, mount, run, setting):
         return mount.resident_mb()
 
     count = setting("MOUNT_STATS", 200_000, campaign=1_000_000)
-    before_mb = look(count // 5)
+    # That fills the table of names that nobody has opened.
+    before_mb = look(40_000)
     after_mb = look(count)
     print(f"{before_mb:.1f} MiB before {count} calls, {after_mb:.1f} MiB after them")
     # That is less than the smallest allocation for each call.

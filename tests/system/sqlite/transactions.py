@@ -1,4 +1,4 @@
-"""Locks, modes, threads and interfaces of SQLite on a database of a cluster, below `dqlite run`."""
+"""Locks, modes, threads and interfaces of SQLite on a database of a cluster, below `dqlite run` or on a mount."""
 
 import os
 import resource
@@ -6,7 +6,7 @@ import sqlite3
 import threading
 import unittest
 
-from linked import link, on_the_wire
+from linked import MOUNTED, link, on_the_wire
 
 PATIENCE_S = 120
 
@@ -34,6 +34,8 @@ class Transactions(unittest.TestCase):
         local = self.connect(f"{self.name}.local")
         local.executescript("PRAGMA journal_mode=WAL; CREATE TABLE t(a); INSERT INTO t VALUES (0)")
         for first, second in (local, self.connect(f"{self.name}.local")), (self.db, self.connect()):
+            # A mount cannot choose the extended code.
+            outdated = "SQLITE_BUSY" if MOUNTED and first is self.db else "SQLITE_BUSY_SNAPSHOT"
             first.execute("BEGIN IMMEDIATE")
             self.assert_fails("SQLITE_BUSY", second, "BEGIN IMMEDIATE")
             first.execute("UPDATE t SET a = 1")
@@ -41,7 +43,7 @@ class Transactions(unittest.TestCase):
             self.assertEqual(self.value("SELECT a FROM t", second), 0)
             first.execute("COMMIT")
             self.assertEqual(self.value("SELECT a FROM t", second), 0)
-            self.assert_fails("SQLITE_BUSY_SNAPSHOT", second, "UPDATE t SET a = 2")
+            self.assert_fails(outdated, second, "UPDATE t SET a = 2")
             second.execute("ROLLBACK")
             self.assertEqual(self.value("UPDATE t SET a = a + 1 RETURNING a", second), 2)
 
@@ -91,10 +93,16 @@ class Transactions(unittest.TestCase):
         answers |= {"locking_mode=NORMAL": "normal", "mmap_size=1000000": 0, "journal_size_limit=0": 0}
         answers |= {f"wal_checkpoint({mode})": 0 for mode in ("PASSIVE", "FULL", "RESTART", "TRUNCATE")}
         answers |= {"wal_autocheckpoint=1": 1}
+        if MOUNTED:
+            # SQLite answers by itself. Its next statement finds the database in WAL mode again.
+            modes = ("delete", "truncate", "persist", "memory", "off")
+            answers |= {f"journal_mode={mode}": mode for mode in modes}
+            answers |= {"journal_mode=DELETE": "delete", "mmap_size=1000000": 1000000}
         for count, (pragma, answer) in enumerate(answers.items(), start=1):
             for db in self.connect(), self.db:
                 self.assertEqual(self.value(f"PRAGMA {pragma}", db), answer, pragma)
                 db.execute("UPDATE t SET a = a + 1")
+                self.assertEqual(self.value("PRAGMA journal_mode", db), "wal", pragma)
             self.assertEqual(self.value("SELECT a FROM t", self.connect()), 2 * count, pragma)
         self.connect().executescript("PRAGMA page_size=8192; PRAGMA synchronous=OFF; VACUUM")
         self.assertEqual(self.value("PRAGMA page_size"), 4096)

@@ -70,6 +70,7 @@ class Mount:
     def start(self) -> "Mount":
         """Starts it, or starts it again, and waits until it serves its directory."""
         with open(self.log, "ab") as log:
+            log_size = log.tell()
             self.process = subprocess.Popen(
                 [*self.enter, "setpriv", "--pdeathsig", "KILL", *self.command],
                 env=without_preloading(),
@@ -77,12 +78,12 @@ class Mount:
                 stdout=log,
                 stderr=log,
             )
-        wait_for(f"the mount of {self.log}", self.answers)
+        wait_for(f"the mount of {self.log}", lambda: self.is_ready(log_size))
         return self
 
-    def answers(self) -> bool:
+    def is_ready(self, log_size: int) -> bool:
         assert self.is_running(), f"the mount has ended: {self.log.read_text()[-2000:]}"
-        return subprocess.run([*self.enter, "test", "-d", self.db], check=False).returncode == 0
+        return "dqlite: ready: " in self.logged(log_size)
 
     def is_running(self) -> bool:
         return self.process.poll() is None
