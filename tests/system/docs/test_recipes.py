@@ -188,7 +188,7 @@ def test_gitea_moves_to_a_mount(on_mount, gitea, run, work):
     command = f"{gitea} --config {work}/app.ini"
     create = f"{command} admin user create --random-password"
     first = f"{command} migrate; {create} --username=ada --email=ada@example.com"
-    run("sh", "-ec", first, env={"HOME": work})
+    run("sh", "-ec", first, cwd=work, env={"HOME": work})
     (work / "app.ini").write_text(general + database)
     more = f"{create} --username=bob --email=bob@example.com"
     cluster = on_mount("Gitea", lambda commands: commands.replace("gitea web", more), HOME=work)

@@ -24,7 +24,6 @@ from mounts import UNKNOWN_COMMIT, Mount
 
 ROW, DONE, BUSY, UNKNOWN = 100, 101, 5, 10506
 PATIENCE_S = 120
-SHORT_TIMEOUT = "50ms"
 ROWS = 12
 SCHEMA = f"""
     CREATE TABLE t (id INTEGER PRIMARY KEY, n, pad); CREATE TABLE other (a);
@@ -183,7 +182,7 @@ def compare(program):
 def attempt(statements, position, fault, reaction):
     """Returns the codes that the program has got, or None if it has sent fewer requests."""
     # A program that gives up for lack of time is as right as one that gets the planted failure.
-    program = Program(reaction, SHORT_TIMEOUT if fault.lasts else PATIENCE_S)
+    program = Program(reaction, short_timeout if fault.lasts else PATIENCE_S)
     proxy.plant(position, fault)
     try:
         program.run(statements)
@@ -235,7 +234,9 @@ node.open("failing")
 node.exec(SCHEMA)
 oracle = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
 oracle.executescript(SCHEMA)
-timeouts = [SHORT_TIMEOUT, PATIENCE_S] if way == "mount" else []
+# A mount must find the leader in that time when it starts.
+short_timeout = "400ms" if way == "mount" else "50ms"
+timeouts = [short_timeout, PATIENCE_S] if way == "mount" else []
 mounts = {timeout: start_mount(timeout) for timeout in timeouts}
 seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
