@@ -95,7 +95,7 @@ impl MoveBack<'_> {
         let mut partial = Partial::in_place_of(path).map_err(stays)?;
         signals::remove_at_the_end(partial.path.clone())?;
         access.demand_owner(&partial.file, path)?;
-        // The lock is not held during the copy. A writer would wait for it, and commit behind the last look.
+        // The lock is not held during the copy. A writer would wait for it, and commit after the last look.
         let (before, header) = runtime.block_on(lock(&mut PageCopy::new(&db))).map_err(stays)?;
         if header.is_empty() {
             (&partial.file).write_all(&header.with_free_pages(1, 0, 0).0).map_err(unwritable)?;

@@ -1,7 +1,7 @@
 //! `dqlite link --move`: moves a SQLite file into the cluster, and leaves the link in its place.
 //!
 //! The file is locked from the first step to the last, and one rename replaces it. Until then it is the
-//! database of its program, whatever interrupts the command. A repetition finds its pages in the cluster.
+//! database of its program, whatever interrupts the command. A retry finds its pages in the cluster.
 
 use std::path::{Path, PathBuf};
 

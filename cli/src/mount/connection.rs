@@ -44,6 +44,9 @@ const IN_USE_BYTE: u64 = 128;
 const RESERVED_BYTE: u64 = (1 << 30) + 1;
 const SHARED_BYTE: u64 = RESERVED_BYTE + 1;
 
+/// Size of the header, which SQLite reads without a lock when it opens a database.
+const DATABASE_HEADER_BYTES: u64 = 100;
+
 /// Holder of locks, as the kernel names it: a process, or an open file for locks that belong to one.
 pub type Owner = u64;
 
@@ -69,6 +72,8 @@ pub type StoreHeader<'a> = &'a mut dyn FnMut(u32) -> Result<(), Error>;
 /// Use that SQLite makes of the files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
+    /// Nothing was locked, and only the header was read.
+    Opened,
     /// Reads without locks get one state of the database. The first lock ends this mode.
     Snapshot,
     /// SQLite has no WAL open. Page 1 tells it to open one.
@@ -112,7 +117,7 @@ impl Connection {
         Connection {
             main: MainFile::new(source),
             wal: Wal::default(),
-            mode: Mode::BeforeWal,
+            mode: Mode::Opened,
             may_write,
             pages,
             file_user: None,
@@ -132,6 +137,18 @@ impl Connection {
         let view = self.main.begin_read()?.view;
         self.pages = if view.exists { view.size } else { 0 };
         self.mode = Mode::Snapshot;
+        Ok(())
+    }
+
+    /// Takes the snapshot for a file that was opened for writing too, as SQLite does with `immutable=1`.
+    fn take_late_snapshot(&mut self) -> Result<(), Error> {
+        let shown_pages = self.pages;
+        self.take_snapshot()?;
+        // The reader may have asked for the size already, and would take the file for damaged.
+        if self.pages != shown_pages {
+            self.main
+                .fail(&error(IOERR_READ, "it has changed since it was opened without locks: open it again"));
+        }
         Ok(())
     }
 
@@ -175,11 +192,13 @@ impl Connection {
     /// Grants the lock with which SQLite closes the WAL between transactions. That is harmless, because the
     /// next one opens it again. Any other use would bypass the locks of the index.
     fn lock_main_exclusively(&mut self, lock: &Lock, is_user: bool) -> Result<(), Error> {
-        if !is_user || self.holder.is_some_and(|holder| self.has_process_locks && holder != lock.owner) {
+        let is_other = |owner: Owner| owner != lock.owner;
+        if self.file_user.is_some_and(is_other) || self.has_process_locks && self.holder.is_some_and(is_other)
+        {
             return Err(used_by_other_process());
         }
         let has_wal = matches!(self.mode, Mode::Wal | Mode::ClosingWal);
-        if !has_wal || self.holder.is_some() || lock.bytes.contains(&RESERVED_BYTE) {
+        if !is_user || !has_wal || self.holder.is_some() || lock.bytes.contains(&RESERVED_BYTE) {
             let problem = "a database of a cluster has no exclusive locking mode and no rollback journal: \
                 remove locking_mode=EXCLUSIVE from the program's settings";
             return Err(error(IOERR_LOCK, problem));
@@ -245,9 +264,7 @@ impl Connection {
             return Ok(());
         }
         if let Err(error) = self.begin_read() {
-            // With a new header SQLite drops its cache, reads page 1, and so gets the error.
-            self.main.fail(&error);
-            self.needs_restart = true;
+            self.fail_begin(&error);
         }
         self.is_relocking = self.restart_if_needed(store_header)?;
         self.is_reading = true;
@@ -259,6 +276,13 @@ impl Connection {
         self.set_pages(begun.view.size);
         self.needs_restart |= begun.has_changed || self.wal.committed_frames() > RESTART_FRAMES;
         Ok(())
+    }
+
+    /// Lets a transaction without a state begin. With a new header SQLite drops its cache, reads page 1, and
+    /// so gets the error.
+    fn fail_begin(&mut self, reason: &Error) {
+        self.main.fail(reason);
+        self.needs_restart = true;
     }
 
     /// Empties the WAL at the beginning of a transaction, if that is due. Returns whether it was.
@@ -278,10 +302,7 @@ impl Connection {
         if !self.is_reading {
             match self.begin_read() {
                 Err(error) if is_busy(&error) => return Err(error),
-                Err(error) => {
-                    self.main.fail(&error);
-                    self.needs_restart = true;
-                }
+                Err(error) => self.fail_begin(&error),
                 Ok(()) => {}
             }
             self.restart_if_needed(store_header)?;
@@ -375,16 +396,19 @@ impl Connection {
         buffer: &mut [u8],
     ) -> Result<usize, Error> {
         self.has_process_locks |= process.is_some() && process == self.file_user;
+        if self.mode == Mode::Opened && offset.saturating_add(buffer.len() as u64) > DATABASE_HEADER_BYTES {
+            self.take_late_snapshot()?;
+        }
         if self.mode == Mode::Snapshot || self.is_in_transaction(process) {
             self.main.view()?;
             let length = self.main_bytes().saturating_sub(offset).min(buffer.len() as u64) as usize;
             self.main.read(offset, &mut buffer[..length])?;
             return Ok(length);
         }
-        if !matches!(self.mode, Mode::BeforeWal | Mode::AfterWal) || offset >= PAGE_SIZE as u64 {
+        if matches!(self.mode, Mode::Wal | Mode::ClosingWal) || offset >= PAGE_SIZE as u64 {
             return Err(without_locks(IOERR_READ));
         }
-        let page = placeholder(self.mode == Mode::BeforeWal);
+        let page = placeholder(self.mode != Mode::AfterWal);
         let rest = &page[offset as usize..];
         let length = rest.len().min(buffer.len());
         buffer[..length].copy_from_slice(&rest[..length]);
@@ -441,8 +465,8 @@ fn used_by_other_process() -> Error {
 }
 
 fn without_locks(code: i32) -> Error {
-    let problem = "the file is used outside a transaction of this process. A transaction that began before \
-        fork() belongs to the parent. To copy the database, open it for reading only";
+    let problem = "the program uses the file without holding its locks. A transaction that began before \
+        fork() belongs to the parent";
     error(code, problem)
 }
 

@@ -16,12 +16,16 @@ use super::attributes::Rights;
 use super::connection::Connection;
 use super::databases::{Database, Databases, Status};
 use super::file_name::{self, FileName, Part};
-use super::inodes::{DIRECTORY_INODE, Inodes, Node, Offer, ROOT_INODE, common_inode};
+use super::inodes::{DIRECTORY_INODE, Inodes, Node, Offer, ROOT_INODE, Turn, common_inode};
 use super::log;
 use super::open_database::{Identity, OpenDatabase, refuse_overwriting, unreadable};
 
 /// Age at which the status of an offer is asked for again. Programs keep the paths that they have resolved.
 const STATUS_AGE_MAX: Duration = Duration::from_millis(100);
+
+/// Longest wait of a lookup for its turn at a private name, and the time between its attempts.
+const TURN_MAX_WAIT: Duration = Duration::from_secs(1);
+const TURN_POLL_PERIOD: Duration = Duration::from_millis(1);
 
 /// Change of attributes that a program asks for. Times are accepted and have no effect.
 pub struct Change {
@@ -80,27 +84,43 @@ impl Directory {
             ));
         }
         let open = inodes.connection(serial).ok_or(Errno::ESTALE)?;
-        let Identity { shown_inode, modified, opener: (user, group), .. } = open.identity;
-        // A user who may only read the database must write these two, and nobody else may.
-        let private = Rights { user, group, mode: 0o600 };
+        let Identity { shown_inode, modified, companion_rights, .. } = open.identity;
         Ok(match part {
             Part::Main => self.rights.file(shown_inode, open.main_bytes(), modified),
             // Only recovery goes by this size, and must find nothing.
-            Part::Wal => private.file(inode, 0, modified),
-            Part::Index => private.file(inode, open.index.lock().size(), modified),
+            Part::Wal => companion_rights.file(inode, 0, modified),
+            Part::Index => companion_rights.file(inode, open.index.lock().size(), modified),
         })
     }
 
-    /// Returns the inode of a name.
-    pub fn lookup(&self, name: &OsStr) -> Result<u64, Errno> {
+    /// Returns the inode of a name, for a thread of a program.
+    pub fn lookup(&self, name: &OsStr, thread: u32) -> Result<u64, Errno> {
         let name = parse(name)?;
-        let node = self.inodes.lock().lookup(&name).ok_or(Errno::ENOENT)?;
+        let node = self.lookup_in_turn(&name, thread).ok_or(Errno::ENOENT)?;
         if let Node::File(serial, Part::Main) = node
             && !self.offer_exists(serial, &name.database)?
         {
             return Err(Errno::ENOENT);
         }
         Ok(node.inode())
+    }
+
+    /// Returns the file with a name. Waits while another thread seems about to open it.
+    fn lookup_in_turn(&self, name: &FileName, thread: u32) -> Option<Node> {
+        let start = Instant::now();
+        loop {
+            let mut inodes = self.inodes.lock();
+            let node = inodes.lookup(name)?;
+            let Node::File(serial, Part::Main) = node else { return Some(node) };
+            let offer = inodes.offer(serial)?;
+            // The kernel keeps the directory locked while it looks for a missing name, so nobody could open it.
+            let can_wait = offer.status.0.exists && start.elapsed() < TURN_MAX_WAIT;
+            if offer.turn.take(thread, Instant::now()) || !can_wait {
+                return Some(node);
+            }
+            drop(inodes);
+            std::thread::sleep(TURN_POLL_PERIOD);
+        }
     }
 
     fn offer_exists(&self, serial: u64, database: &str) -> Result<bool, Errno> {
@@ -132,7 +152,7 @@ impl Directory {
         let (_, mut status) = self.ask(&database)?;
         status.exists |= own_inode.is_some();
         let shown_inode = own_inode.unwrap_or_else(|| common_inode(&database));
-        let offer = Offer { database, shown_inode, status: (status, Instant::now()) };
+        let offer = Offer { database, shown_inode, status: (status, Instant::now()), turn: Turn::default() };
         let (name, evicted) = self.inodes.lock().add_offer(offer);
         self.drop_from_kernel(evicted);
         Ok(name)
@@ -199,7 +219,10 @@ impl Directory {
         let may_be_sqlite = may_write || flags.0 & libc::O_NOFOLLOW != 0;
         let shown_inode =
             if may_be_sqlite { Node::File(serial, Part::Main).inode() } else { offer.shown_inode };
-        let identity = Identity { serial, shown_inode, modified: status.modified, opener };
+        // A user who may only read the database must still write its index.
+        let (user, group) = opener;
+        let companion_rights = if may_write { self.rights } else { Rights { user, group, mode: 0o600 } };
+        let identity = Identity { serial, shown_inode, modified: status.modified, companion_rights };
         let open = Arc::new(OpenDatabase::new(database, identity, connection));
         if !self.inodes.lock().take_offer(serial, open.clone()) {
             return Err(Errno::ESTALE);

@@ -154,11 +154,12 @@ impl Filesystem for FileSystem {
             .map_err(|missing| io::Error::other(format!("the kernel lacks {missing:?}")))
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let thread = request.pid();
         let name = name.to_owned();
         self.run(move |mount| {
             let inode = match parent.0 {
-                DIRECTORY_INODE => mount.check_running().and_then(|()| mount.directory.lookup(&name)),
+                DIRECTORY_INODE => mount.check_running().and_then(|()| mount.directory.lookup(&name, thread)),
                 _ if name == DIRECTORY_NAME => Ok(DIRECTORY_INODE),
                 _ => Err(Errno::ENOENT),
             };

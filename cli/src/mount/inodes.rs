@@ -9,6 +9,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::file_name::{self, FileName, Part};
 
@@ -16,6 +17,8 @@ pub const ROOT_INODE: u64 = 1;
 pub const DIRECTORY_INODE: u64 = 2;
 /// Most offers, and most links. SQLite's open fails if so many others come between its `readlink` and it.
 const UNOPENED_MAX: usize = 16_384;
+/// Time after its last lookup at which a thread loses its [`Turn`].
+const TURN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// File below the directory of databases. The number is that of its entry in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +58,36 @@ pub struct Offer<S> {
     /// Inode that `stat` shows.
     pub shown_inode: u64,
     pub status: S,
+    pub turn: Turn,
+}
+
+/// Thread that may be about to open a private name.
+///
+/// A program may resolve a path, and then open it on several threads at once. Each SQLite that finds a file
+/// there opens it, and all but one would fail. So the others wait until the name has become a link.
+#[derive(Clone, Copy, Default)]
+pub struct Turn {
+    /// The thread, and the time of its last lookup.
+    last: Option<(u32, Instant)>,
+    /// Whether the turn has passed to another thread. It does so once without a wait: from the thread that has
+    /// resolved the path, or with a goroutine that has moved.
+    has_passed: bool,
+}
+
+impl Turn {
+    /// Notes a lookup. Returns false if the thread has to wait.
+    pub fn take(&mut self, thread: u32, now: Instant) -> bool {
+        if let Some((other, looked_at)) = self.last
+            && other != thread
+        {
+            if self.has_passed && now < looked_at + TURN_TIMEOUT {
+                return false;
+            }
+            self.has_passed = true;
+        }
+        self.last = Some((thread, now));
+        true
+    }
 }
 
 struct Opened<C> {
@@ -184,7 +217,9 @@ mod tests {
     type Table = Inodes<(), &'static str>;
 
     fn offer(table: &mut Table, database: &str) -> String {
-        table.add_offer(Offer { database: database.into(), shown_inode: 0, status: () }).0
+        table
+            .add_offer(Offer { database: database.into(), shown_inode: 0, status: (), turn: Turn::default() })
+            .0
     }
 
     fn lookup(table: &mut Table, name: &str) -> Option<Node> {
@@ -242,6 +277,16 @@ mod tests {
         assert_eq!([table.links.len(), table.link_serials.len(), table.offers.len()], [UNOPENED_MAX; 3]);
         assert_eq!(lookup(table, &kept), Some(Node::Link(serial)));
         assert_eq!(lookup(table, &forgotten), lookup(table, "app"));
+    }
+
+    #[test]
+    fn of_the_threads_of_a_pool_one_at_a_time_finds_a_resolved_name() {
+        let mut turn = Turn::default();
+        let now = Instant::now();
+        let [resolver, first, second] = [1, 2, 3];
+        let taken = [resolver, first, second, resolver, first].map(|thread| turn.take(thread, now));
+        assert_eq!(taken, [true, true, false, false, true]);
+        assert!(turn.take(second, now + TURN_TIMEOUT));
     }
 
     #[test]

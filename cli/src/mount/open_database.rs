@@ -14,6 +14,7 @@ use dqlite::tooling::main_file::{Error, error};
 use fuser::{Errno, INodeNo, Notifier};
 use parking_lot::Mutex;
 
+use super::attributes::Rights;
 use super::connection::{Connection, Lock, LockKind, Owner};
 use super::databases::Database;
 use super::file_name::Part;
@@ -31,8 +32,8 @@ pub struct Identity {
     /// Inode that `fstat` shows.
     pub shown_inode: u64,
     pub modified: SystemTime,
-    /// User and group that have opened it.
-    pub opener: (u32, u32),
+    /// Owner and mode of the WAL and the index.
+    pub companion_rights: Rights,
 }
 
 /// Files of a connection. Only [`OpenDatabase::main_bytes`] and the index never wait for the cluster.

@@ -253,7 +253,7 @@ impl Wal {
 }
 
 /// Continues a checksum of the WAL format over bytes whose length is a multiple of 8.
-pub fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
+fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
     let decode = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
     for &[a, b, c, d, e, f, g, h] in bytes.as_chunks::<8>().0 {
         first = first.wrapping_add(decode([a, b, c, d])).wrapping_add(second);
@@ -277,3 +277,7 @@ fn locate(offset: u64, length: usize) -> Option<(usize, Range<usize>)> {
 fn unexpected(offset: u64, length: usize) -> Error {
     error(IOERR_WRITE, format!("this SQLite uses its WAL in an unknown way: {length} bytes at {offset}"))
 }
+
+#[cfg(test)]
+#[path = "wal_test.rs"]
+pub mod tests;

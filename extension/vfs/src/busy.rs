@@ -1,15 +1,15 @@
 //! Turns the sleep of SQLite's busy handler into a wait in the queue of the write lane.
 //!
 //! A sleeping writer would lose against those in the queue. But `xSleep` does not say for which connection it
-//! sleeps, nor whether a repetition follows, so it must not take the lane. Right after a refused write lock
-//! it only notes the time and returns. The connection spends this time in the queue when SQLite repeats the
+//! sleeps, nor whether a retry follows, so it must not take the lane. Right after a refused write lock
+//! it only notes the time and returns. The connection spends this time in the queue when SQLite retries the
 //! transaction. So the lane is never held while SQLite holds no lock.
 
 use std::cell::Cell;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Longest time between a refusal, the sleep and the repetition. SQLite needs microseconds. If the thread
+/// Longest time between a refusal, the sleep and the retry. SQLite needs microseconds. If the thread
 /// loses its processor for longer, it sleeps or polls as with a file.
 const GAP_MAX: Duration = Duration::from_millis(10);
 
@@ -77,14 +77,16 @@ impl Writer {
         }));
     }
 
-    /// Begins a transaction. Returns how long it may wait in the queue, if it repeats a refused one.
+    /// Begins a transaction. Returns how long it may wait in the queue, if it retries a refused one.
     pub fn begin(&mut self) -> Option<Duration> {
         self.recognised = 0;
-        std::mem::take(&mut self.is_refused).then_some(())?;
+        if !std::mem::take(&mut self.is_refused) {
+            return None;
+        }
         let refusal = take_latest().filter(|refusal| refusal.writer == self.id)?;
         let owed = refusal.owed?;
         self.recognised = refusal.recognised;
-        Some(owed).filter(|owed| !owed.is_zero())
+        if owed.is_zero() { None } else { Some(owed) }
     }
 }
 

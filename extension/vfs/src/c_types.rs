@@ -119,7 +119,7 @@ impl Vfs {
 }
 
 impl File {
-    /// Fills a buffer from the start of the file, with zeros behind its end. Returns whether that worked.
+    /// Fills a buffer from the start of the file, with zeros past its end. Returns whether that worked.
     ///
     /// Files must be read through their VFS: closing a descriptor of our own would release the locks that
     /// other connections of the process hold on a local database.

@@ -1,6 +1,6 @@
 //! Reads the parameters of a URI while SQLite resolves its name.
 //!
-//! SQLite keeps them behind the name, as strings that an empty one ends. Its own functions may read them
+//! SQLite keeps them after the name, as strings that an empty one ends. Its own functions may read them
 //! only in `open`, but a shared cache is chosen before that. Others who resolve a name pass a plain string,
 //! so no page of memory is touched until the kernel has found it readable.
 //!
@@ -13,7 +13,7 @@ use crate::link_file::LINK_BYTES_MAX;
 /// Smallest size of a page of memory.
 const MEMORY_PAGE_BYTES: usize = 4096;
 
-/// Returns the parameters behind a name if they name servers.
+/// Returns the parameters after a name if they name servers.
 ///
 /// # Safety
 ///

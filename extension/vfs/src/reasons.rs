@@ -13,13 +13,13 @@ use super::c_types::WARNING;
 use super::routines::Routines;
 use super::standard_error;
 
-/// A reason is printed once in such a period, because programs and busy handlers repeat calls that fail.
-const REPETITION_PERIOD_S: u64 = 10;
+/// A reason is printed once in such a period, because programs and busy handlers retry calls that fail.
+const QUIET_PERIOD_S: u64 = 10;
 
 /// Reports an error.
 pub fn report(routines: &Routines, error: &Error) {
     let now_s = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-    say(routines, error.code, &error.message, now_s / REPETITION_PERIOD_S);
+    say(routines, error.code, &error.message, now_s / QUIET_PERIOD_S);
 }
 
 /// Reports something that lets the call succeed. It is printed once, not for each connection.

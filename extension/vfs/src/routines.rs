@@ -161,7 +161,7 @@ impl Routines {
     ///
     /// `path` is what SQLite has passed to `open` for a database.
     pub unsafe fn parameters(&self, path: *const c_char) -> Vec<(String, String)> {
-        // SAFETY: both functions return null or a string behind the path.
+        // SAFETY: both functions return null or a string after the path.
         let text = |text: *const c_char| unsafe { CStr::from_ptr(text) }.to_string_lossy().into_owned();
         // SAFETY: promised by the caller.
         let keys = (0..).map(|position| unsafe { (self.uri_key)(path, position) });

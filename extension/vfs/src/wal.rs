@@ -9,7 +9,7 @@
 //! SQLite reads no frame of an ended read transaction, because those are marked as checkpointed. It does read
 //! sent ones while a cursor keeps its read transaction open across commits. But it reads only the newest
 //! frame of a page, which equals the page of the database, so their page numbers are enough. The exception is
-//! the last transaction: after a repeated commit, the client may not know the state that it has led to.
+//! the last transaction: after a retried commit, the client may not know the state that it has led to.
 
 use dqlite_client::main_file::codes::{FULL, IOERR_WRITE};
 use dqlite_client::main_file::{Error, PAGE_SIZE, Page, error};

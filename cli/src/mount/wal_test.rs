@@ -1,0 +1,232 @@
+//! Tests of the WAL, and a writer of frames for those of the connection.
+
+use super::*;
+
+const SALTS: [u8; 8] = [1, 2, 3, 4, 5, 6, 7, 8];
+
+/// Offset and bytes of a write.
+pub type Write = (u64, Vec<u8>);
+
+/// Order in which SQLite writes the parts of a frame.
+#[derive(Debug, Clone, Copy)]
+pub enum Order {
+    HeaderFirst,
+    PageFirst,
+}
+
+pub const ORDERS: [Order; 2] = [Order::HeaderFirst, Order::PageFirst];
+
+/// Position of SQLite in its WAL. A copy is a savepoint.
+#[derive(Clone, Copy)]
+pub struct Writer {
+    order: Order,
+    is_big_endian: bool,
+    pub frames: usize,
+    sum: [u32; 2],
+    /// Whether a page was overwritten, after which frames get no salts and checksums.
+    has_overwritten: bool,
+}
+
+pub fn frame_offset(frame: usize) -> u64 {
+    (HEADER_BYTES + frame * FRAME_BYTES) as u64
+}
+
+pub fn page_of_frame(frame: usize) -> u64 {
+    frame_offset(frame) + FRAME_HEADER_BYTES as u64
+}
+
+fn words(words: &[u32]) -> Vec<u8> {
+    words.iter().flat_map(|word| word.to_be_bytes()).collect()
+}
+
+impl Writer {
+    pub fn new(order: Order) -> Writer {
+        Writer { order, is_big_endian: false, frames: 0, sum: [0; 2], has_overwritten: false }
+    }
+
+    /// Returns the writes of a frame whose page is filled with one byte. The first one begins the file.
+    pub fn frame(&mut self, number: u32, content: u8, size: u32) -> Vec<Write> {
+        let mut writes = Vec::new();
+        if self.frames == 0 {
+            let magic = MAGIC + u32::from(self.is_big_endian);
+            let start = [&words(&[magic, 3_007_000, PAGE_SIZE as u32, 0])[..], &SALTS].concat();
+            self.sum = checksum([0; 2], &start, self.is_big_endian);
+            writes.push((0, [start, words(&self.sum)].concat()));
+        }
+        let page = vec![content; PAGE_SIZE];
+        let mut header = words(&[number, size]);
+        self.sum = checksum(checksum(self.sum, &header, self.is_big_endian), &page, self.is_big_endian);
+        header.extend(if self.has_overwritten {
+            vec![0; 16]
+        } else {
+            [&SALTS[..], &words(&self.sum)].concat()
+        });
+        let mut parts = [(frame_offset(self.frames), header), (page_of_frame(self.frames), page)];
+        if let Order::PageFirst = self.order {
+            parts.reverse();
+        }
+        self.frames += 1;
+        writes.extend(parts);
+        writes
+    }
+
+    fn overwrite(&mut self, frame: usize, content: u8) -> Vec<Write> {
+        self.has_overwritten = true;
+        vec![(page_of_frame(frame), vec![content; PAGE_SIZE])]
+    }
+}
+
+/// Makes writes of which only the last may commit. Returns the numbers and contents of the committed pages.
+fn play(wal: &mut Wal, mut writes: Vec<Write>) -> Result<Option<Vec<(u32, u8)>>, Error> {
+    let (last_offset, last_bytes) = writes.pop().unwrap();
+    for (offset, bytes) in writes {
+        assert_eq!(wal.write(offset, &bytes)?, None, "the write at {offset} has committed");
+    }
+    Ok(wal.write(last_offset, &last_bytes)?.map(|commit| {
+        let pages = wal.pages(&commit).iter().map(|(number, page)| (*number, page[0])).collect();
+        wal.mark_sent(&commit);
+        pages
+    }))
+}
+
+#[test]
+fn the_last_write_of_the_commit_frame_commits_in_both_orders_and_byte_orders() {
+    for order in ORDERS {
+        for is_big_endian in [false, true] {
+            let wal = &mut Wal::default();
+            let mut writer = Writer { is_big_endian, ..Writer::new(order) };
+            let first = [writer.frame(2, 20, 0), writer.frame(3, 30, 3)].concat();
+            assert_eq!(play(wal, first), Ok(Some(vec![(2, 20), (3, 30)])));
+            wal.end_write();
+            wal.end_read();
+            // The checksum of a page of zeros holds before the page is written.
+            assert_eq!(play(wal, writer.frame(2, 0, 3)), Ok(Some(vec![(2, 0)])));
+        }
+    }
+}
+
+#[test]
+fn the_checksum_is_that_of_sqlite() {
+    let directory = tempfile::tempdir().unwrap();
+    let database = rusqlite::Connection::open(directory.path().join("db")).unwrap();
+    let sql =
+        "PRAGMA page_size = 4096; PRAGMA journal_mode = WAL; CREATE TABLE t(x); INSERT INTO t VALUES (1)";
+    database.execute_batch(sql).unwrap();
+    let file = std::fs::read(directory.path().join("db-wal")).unwrap();
+    let wal = &mut Wal::default();
+    wal.write(0, &file[..HEADER_BYTES]).unwrap();
+    let mut commits = 0;
+    for (position, frame) in file[HEADER_BYTES..].chunks(FRAME_BYTES).enumerate() {
+        commits += play(wal, vec![(frame_offset(position), frame.into())]).unwrap().iter().count();
+        if wal.has_committed() {
+            wal.end_write();
+        }
+    }
+    assert_eq!(commits, 2);
+}
+
+#[test]
+fn a_commit_with_any_wrong_byte_is_refused() {
+    for order in ORDERS {
+        let mut writer = Writer::new(order);
+        let writes = [writer.frame(2, 20, 0), writer.frame(3, 30, 3)].concat();
+        for (position, (_, bytes)) in writes.iter().enumerate().skip(1) {
+            for byte in [0, 8, 16, bytes.len() - 1] {
+                let mut damaged = writes.clone();
+                damaged[position].1[byte] ^= 1;
+                assert!(play(&mut Wal::default(), damaged).is_err(), "{order:?}, {position}, {byte}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_commit_over_frames_that_were_rolled_back_has_only_the_new_pages() {
+    for order in ORDERS {
+        for same_content in [false, true] {
+            let wal = &mut Wal::default();
+            let mut writer = Writer::new(order);
+            let mut writes = writer.frame(2, 20, 0);
+            let mut savepoint = writer;
+            writes.extend([writer.frame(3, 30, 0), writer.frame(4, 40, 0)].concat());
+            let content = if same_content { 30 } else { 50 };
+            writes.extend(savepoint.frame(5, content, 5));
+            assert_eq!(play(wal, writes), Ok(Some(vec![(2, 20), (5, content)])));
+        }
+    }
+}
+
+#[test]
+fn a_commit_after_an_overwritten_page_does_not_wait_for_its_checksums() {
+    for order in ORDERS {
+        let wal = &mut Wal::default();
+        let mut writer = Writer::new(order);
+        let writes = [writer.frame(2, 20, 0), writer.overwrite(0, 21), writer.frame(3, 30, 3)].concat();
+        assert_eq!(play(wal, writes), Ok(Some(vec![(2, 21), (3, 30)])));
+
+        let mut corrector = Writer::new(order);
+        let corrected = [corrector.frame(2, 21, 0), corrector.frame(3, 30, 3)].concat();
+        let headers = corrected.into_iter().filter(|(_, bytes)| bytes.len() == FRAME_HEADER_BYTES);
+        assert_eq!(play(wal, headers.collect()), Ok(None), "a corrected checksum is no second commit");
+        assert!(play(wal, writer.overwrite(1, 31)).is_err());
+        wal.end_write();
+        assert_eq!(play(wal, corrector.frame(2, 22, 3)), Ok(Some(vec![(2, 22)])));
+    }
+}
+
+#[test]
+fn an_old_sqlite_that_forgets_the_checksums_after_a_savepoint_still_commits() {
+    let wal = &mut Wal::default();
+    let mut writer = Writer::new(Order::HeaderFirst);
+    let mut writes = writer.frame(2, 20, 0);
+    writes.extend([writer.frame(3, 30, 0), writer.frame(4, 40, 0), writer.frame(5, 50, 0)].concat());
+    writes.extend(writer.overwrite(3, 51));
+    writer.frames = 1;
+    writes.extend(writer.frame(3, 31, 3));
+    assert_eq!(play(wal, writes), Ok(Some(vec![(2, 20), (3, 31)])));
+
+    // It takes the checksum of a frame that was rolled back, and continues from that.
+    let mut sum = [0; 8];
+    assert_eq!(wal.read(frame_offset(2) + 16, &mut sum), Ok(None));
+    wal.end_write();
+    let mut writer = Writer { sum: [word(&sum, 0), word(&sum, 4)], has_overwritten: false, ..writer };
+    assert_eq!(play(wal, writer.frame(2, 22, 3)), Ok(Some(vec![(2, 22)])));
+}
+
+#[test]
+fn copies_of_the_commit_frame_are_no_second_commit() {
+    for order in ORDERS {
+        let wal = &mut Wal::default();
+        let mut writer = Writer::new(order);
+        play(wal, writer.frame(2, 20, 2)).unwrap();
+        let halves =
+            |(offset, bytes): Write| [(offset, bytes[..12].into()), (offset + 12, bytes[12..].into())];
+        assert_eq!(play(wal, writer.frame(2, 20, 2).into_iter().flat_map(halves).collect()), Ok(None));
+        assert_eq!(wal.committed_frames(), 2);
+        assert!(play(wal, { writer }.frame(2, 21, 2)).is_err());
+        wal.end_write();
+        assert_eq!(play(wal, writer.frame(2, 22, 2)), Ok(Some(vec![(2, 22)])));
+    }
+}
+
+#[test]
+fn of_ended_transactions_only_the_page_numbers_stay() {
+    let wal = &mut Wal::default();
+    play(wal, Writer::new(Order::HeaderFirst).frame(7, 70, 7)).unwrap();
+    wal.end_write();
+    let mut page = [0; PAGE_SIZE];
+    assert_eq!((wal.read(page_of_frame(0), &mut page), page[0]), (Ok(None), 70));
+    wal.end_read();
+    assert_eq!(wal.read(page_of_frame(0), &mut page), Ok(Some(7)));
+    assert!(wal.last.is_empty() && wal.read(page_of_frame(1), &mut page).is_err());
+}
+
+#[test]
+fn writes_of_an_unknown_shape_are_refused() {
+    let wal = &mut Wal::default();
+    assert!(wal.write(0, &[0; HEADER_BYTES]).is_err(), "no magic number");
+    assert!(wal.write(0, &words(&[MAGIC, 0, 8192, 0, 0, 0, 0, 0])).is_err(), "another page size");
+    assert!(wal.write(frame_offset(1), &[0; FRAME_HEADER_BYTES]).is_err(), "a gap");
+    assert!(wal.write(frame_offset(0), &[0; FRAME_BYTES + 1]).is_err(), "two frames");
+    assert!(wal.write(u64::MAX, &[0]).is_err());
+}
