@@ -1,6 +1,5 @@
 //! `dqlite mount`: mounts, serves until a signal comes, and unmounts. It runs on the main thread.
 
-use std::ffi::OsStr;
 use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use dqlite::tooling::main_file::return_leases;
-use fuser::{Config, INodeNo, MountOption, Session, SessionACL};
+use fuser::{Config, MountOption, Session, SessionACL};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
@@ -18,7 +17,6 @@ use super::arguments::Arguments;
 use super::databases::Databases;
 use super::directory::Directory;
 use super::file_system::{FileSystem, Mount};
-use super::inodes::DIRECTORY_INODE;
 use super::log;
 use super::mount_point::{DIRECTORY_NAME, MountPoint, SOURCE};
 use crate::output::{Outcome, failed, printable};
@@ -26,8 +24,6 @@ use crate::serve::notify::notify;
 use crate::serve::raise_descriptor_limit;
 
 const DEVICE: &str = "/dev/fuse";
-/// Most names that wait to be dropped from the kernel's cache.
-const OUTDATED_NAMES_MAX: usize = 4096;
 /// Time in which open write transactions may finish after a signal.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 const STOP_POLL_PERIOD: Duration = Duration::from_millis(5);
@@ -81,8 +77,7 @@ fn serve(arguments: &Arguments, databases: Databases) -> Result<(), String> {
         ));
     }
     let mount_point = MountPoint::prepare(&arguments.directory)?;
-    let (outdated_sender, outdated_names) = mpsc::sync_channel(OUTDATED_NAMES_MAX);
-    let mount = Mount::new(Directory::new(databases, arguments.rights(), outdated_sender));
+    let mount = Mount::new(Directory::new(databases, arguments.rights()));
     if !connect(&mount, sender.clone(), &events)? {
         log::say("stopped before anything was mounted");
         return Ok(());
@@ -94,13 +89,7 @@ fn serve(arguments: &Arguments, databases: Databases) -> Result<(), String> {
         Session::new(FileSystem(mount.clone()), &path, &config).map_err(|error| explain(&path, &error))?;
     drop(mount_point);
     let mut unmounter = session.unmount_callable();
-    let kernel = mount.kernel.get_or_init(|| session.notifier()).clone();
-    spawn("dqlite/names", move || {
-        for name in outdated_names {
-            // The kernel may have dropped it already.
-            let _ = kernel.inval_entry(INodeNo(DIRECTORY_INODE), OsStr::new(&name));
-        }
-    })?;
+    mount.kernel.get_or_init(|| session.notifier());
     spawn("dqlite/fuse", move || drop(sender.send(Event::Ended(session.run()))))?;
     log::say(&format!("ready: the databases of the cluster are in {}", path.join(DIRECTORY_NAME).display()));
     notify("READY=1");

@@ -5,7 +5,6 @@
 
 use std::ffi::OsStr;
 use std::sync::Arc;
-use std::sync::mpsc::SyncSender;
 use std::time::{Duration, Instant, SystemTime};
 
 use dqlite::tooling::main_file::{DATABASE_NAME_MAX, PAGE_SIZE};
@@ -44,16 +43,14 @@ pub struct Directory {
     rights: Rights,
     mounted_at: SystemTime,
     inodes: Mutex<Inodes<Observed, Arc<OpenDatabase>>>,
-    /// Takes the private names that the kernel should drop. It would keep them until memory is short.
-    outdated_names: SyncSender<String>,
 }
 
 impl Directory {
-    pub fn new(databases: Databases, rights: Rights, outdated_names: SyncSender<String>) -> Directory {
+    pub fn new(databases: Databases, rights: Rights) -> Directory {
         let mounted_at = SystemTime::now();
         let token_base = mounted_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
         let inodes = Mutex::new(Inodes::new(token_base as u64));
-        Directory { databases, rights, mounted_at, inodes, outdated_names }
+        Directory { databases, rights, mounted_at, inodes }
     }
 
     /// Returns the connection to which an inode belongs, and which of its files it is.
@@ -153,16 +150,7 @@ impl Directory {
         status.exists |= own_inode.is_some();
         let shown_inode = own_inode.unwrap_or_else(|| common_inode(&database));
         let offer = Offer { database, shown_inode, status: (status, Instant::now()), turn: Turn::default() };
-        let (name, evicted) = self.inodes.lock().add_offer(offer);
-        self.drop_from_kernel(evicted);
-        Ok(name)
-    }
-
-    fn drop_from_kernel(&self, name: Option<String>) {
-        if let Some(name) = name {
-            // If the queue is full, the kernel drops the name when it needs the memory.
-            let _ = self.outdated_names.try_send(name);
-        }
+        Ok(self.inodes.lock().add_offer(offer))
     }
 
     /// Creates a database and opens it. Returns the inode.
@@ -237,8 +225,7 @@ impl Directory {
         if part == Part::Index {
             open.release_index();
         }
-        let name = self.inodes.lock().close(open.identity.serial);
-        self.drop_from_kernel(name);
+        self.inodes.lock().close(open.identity.serial);
     }
 
     /// Removes a name. Only a database that nothing was committed to can go.

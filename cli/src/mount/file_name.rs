@@ -3,7 +3,7 @@
 //! ```text
 //! app            link to a new private name of the database "app"
 //! @5f3a@app      private name: the main file of one connection. Its WAL and index end with -wal and -shm
-//! a%2Fb          the database "a/b". An escape also spells a leading @, and the - of a suffix of SQLite
+//! a%2Fb          the database "a/b". An escape also spells a leading @, and the - of a final -shm
 //! ```
 
 use percent_encoding::percent_decode_str;

@@ -28,7 +28,8 @@ use super::mount_point::DIRECTORY_NAME;
 use super::threads::Threads;
 
 /// Time for which the kernel may keep what it knows about the two directories. It may keep nothing else.
-const DIRECTORY_TTL: Duration = Duration::from_secs(3600);
+/// A health check finds a dead mount after this time.
+const DIRECTORY_TTL: Duration = Duration::from_secs(1);
 /// Size that the file system claims to have free, in pages. Programs refuse to start on a full disk.
 const FREE_PAGES: u64 = 1 << 28;
 const NAME_BYTES_MAX: u32 = 255;

@@ -5,6 +5,9 @@
 //!
 //! Every `stat` makes an offer, so the table keeps only the newest offers and links. An unknown private name
 //! counts as the link of its database. For an unknown inode the kernel looks the name up again.
+//!
+//! The kernel keeps outdated names until it needs the memory. Telling it to drop one would wait for the lock of
+//! the directory, where no signal ends a thread: a mount that is killed just then would hang for ever.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -155,17 +158,15 @@ impl<S, C> Inodes<S, C> {
         self.links.get(&serial).or_else(|| Some(&self.opened.get(&serial)?.database)).cloned()
     }
 
-    /// Adds an offer. Returns its name, and the name of the offer that has made room for it.
-    pub fn add_offer(&mut self, offer: Offer<S>) -> (String, Option<String>) {
-        let evicted = if self.offers.len() == UNOPENED_MAX { self.offers.pop_first() } else { None };
+    /// Adds an offer, and returns its name.
+    pub fn add_offer(&mut self, offer: Offer<S>) -> String {
+        if self.offers.len() == UNOPENED_MAX {
+            self.offers.pop_first();
+        }
         self.last_serial += 1;
-        let name = self.private_name(self.last_serial, &offer.database);
+        let name = file_name::private(&offer.database, self.token_base.wrapping_add(self.last_serial));
         self.offers.insert(self.last_serial, offer);
-        (name, evicted.map(|(serial, offer)| self.private_name(serial, &offer.database)))
-    }
-
-    fn private_name(&self, serial: u64, database: &str) -> String {
-        file_name::private(database, self.token_base.wrapping_add(serial))
+        name
     }
 
     /// Returns an offer.
@@ -198,15 +199,13 @@ impl<S, C> Inodes<S, C> {
         Some(&opened.connection)
     }
 
-    /// Counts the close of a file. After the last one of a connection, removes that and returns its name.
-    pub fn close(&mut self, serial: u64) -> Option<String> {
-        let opened = self.opened.get_mut(&serial)?;
+    /// Counts the close of a file. After the last one of a connection, removes that.
+    pub fn close(&mut self, serial: u64) {
+        let Some(opened) = self.opened.get_mut(&serial) else { return };
         opened.files -= 1;
-        if opened.files > 0 {
-            return None;
+        if opened.files == 0 {
+            self.opened.remove(&serial);
         }
-        let opened = self.opened.remove(&serial)?;
-        Some(self.private_name(serial, &opened.database))
     }
 }
 
@@ -217,9 +216,12 @@ mod tests {
     type Table = Inodes<(), &'static str>;
 
     fn offer(table: &mut Table, database: &str) -> String {
-        table
-            .add_offer(Offer { database: database.into(), shown_inode: 0, status: (), turn: Turn::default() })
-            .0
+        table.add_offer(Offer {
+            database: database.into(),
+            shown_inode: 0,
+            status: (),
+            turn: Turn::default(),
+        })
     }
 
     fn lookup(table: &mut Table, name: &str) -> Option<Node> {
@@ -247,7 +249,9 @@ mod tests {
         assert_eq!(lookup(table, &format!("{name}-shm")), Some(Node::File(serial, Part::Index)));
 
         table.open_companion(serial);
-        assert_eq!([table.close(serial), table.close(serial)], [None, Some(name.clone())]);
+        table.close(serial);
+        assert_eq!(table.connection(serial), Some(&"first"));
+        table.close(serial);
         assert_eq!(lookup(table, &name), lookup(table, "app"));
         assert_eq!(lookup(table, &format!("{name}-shm")), None);
     }
