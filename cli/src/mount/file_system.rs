@@ -28,7 +28,8 @@ use super::mount_point::DIRECTORY_NAME;
 use super::threads::Threads;
 
 /// Time for which the kernel may keep what it knows about the two directories. It may keep nothing else.
-const DIRECTORY_TTL: Duration = Duration::from_secs(3600);
+/// A health check finds a dead mount after this time.
+const DIRECTORY_TTL: Duration = Duration::from_secs(1);
 /// Size that the file system claims to have free, in pages. Programs refuse to start on a full disk.
 const FREE_PAGES: u64 = 1 << 28;
 const NAME_BYTES_MAX: u32 = 255;
@@ -154,11 +155,12 @@ impl Filesystem for FileSystem {
             .map_err(|missing| io::Error::other(format!("the kernel lacks {missing:?}")))
     }
 
-    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let thread = request.pid();
         let name = name.to_owned();
         self.run(move |mount| {
             let inode = match parent.0 {
-                DIRECTORY_INODE => mount.check_running().and_then(|()| mount.directory.lookup(&name)),
+                DIRECTORY_INODE => mount.check_running().and_then(|()| mount.directory.lookup(&name, thread)),
                 _ if name == DIRECTORY_NAME => Ok(DIRECTORY_INODE),
                 _ => Err(Errno::ENOENT),
             };

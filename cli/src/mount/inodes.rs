@@ -5,10 +5,14 @@
 //!
 //! Every `stat` makes an offer, so the table keeps only the newest offers and links. An unknown private name
 //! counts as the link of its database. For an unknown inode the kernel looks the name up again.
+//!
+//! The kernel keeps outdated names until it needs the memory. Telling it to drop one would wait for the lock of
+//! the directory, where no signal ends a thread: a mount that is killed just then would hang for ever.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::file_name::{self, FileName, Part};
 
@@ -16,6 +20,8 @@ pub const ROOT_INODE: u64 = 1;
 pub const DIRECTORY_INODE: u64 = 2;
 /// Most offers, and most links. SQLite's open fails if so many others come between its `readlink` and it.
 const UNOPENED_MAX: usize = 16_384;
+/// Time after its last lookup at which a thread loses its [`Turn`].
+const TURN_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// File below the directory of databases. The number is that of its entry in the table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,6 +61,36 @@ pub struct Offer<S> {
     /// Inode that `stat` shows.
     pub shown_inode: u64,
     pub status: S,
+    pub turn: Turn,
+}
+
+/// Thread that may be about to open a private name.
+///
+/// A program may resolve a path, and then open it on several threads at once. Each SQLite that finds a file
+/// there opens it, and all but one would fail. So the others wait until the name has become a link.
+#[derive(Clone, Copy, Default)]
+pub struct Turn {
+    /// The thread, and the time of its last lookup.
+    last: Option<(u32, Instant)>,
+    /// Whether the turn has passed to another thread. It does so once without a wait: from the thread that has
+    /// resolved the path, or with a goroutine that has moved.
+    has_passed: bool,
+}
+
+impl Turn {
+    /// Notes a lookup. Returns false if the thread has to wait.
+    pub fn take(&mut self, thread: u32, now: Instant) -> bool {
+        if let Some((other, looked_at)) = self.last
+            && other != thread
+        {
+            if self.has_passed && now < looked_at + TURN_TIMEOUT {
+                return false;
+            }
+            self.has_passed = true;
+        }
+        self.last = Some((thread, now));
+        true
+    }
 }
 
 struct Opened<C> {
@@ -122,17 +158,15 @@ impl<S, C> Inodes<S, C> {
         self.links.get(&serial).or_else(|| Some(&self.opened.get(&serial)?.database)).cloned()
     }
 
-    /// Adds an offer. Returns its name, and the name of the offer that has made room for it.
-    pub fn add_offer(&mut self, offer: Offer<S>) -> (String, Option<String>) {
-        let evicted = if self.offers.len() == UNOPENED_MAX { self.offers.pop_first() } else { None };
+    /// Adds an offer, and returns its name.
+    pub fn add_offer(&mut self, offer: Offer<S>) -> String {
+        if self.offers.len() == UNOPENED_MAX {
+            self.offers.pop_first();
+        }
         self.last_serial += 1;
-        let name = self.private_name(self.last_serial, &offer.database);
+        let name = file_name::private(&offer.database, self.token_base.wrapping_add(self.last_serial));
         self.offers.insert(self.last_serial, offer);
-        (name, evicted.map(|(serial, offer)| self.private_name(serial, &offer.database)))
-    }
-
-    fn private_name(&self, serial: u64, database: &str) -> String {
-        file_name::private(database, self.token_base.wrapping_add(serial))
+        name
     }
 
     /// Returns an offer.
@@ -165,15 +199,13 @@ impl<S, C> Inodes<S, C> {
         Some(&opened.connection)
     }
 
-    /// Counts the close of a file. After the last one of a connection, removes that and returns its name.
-    pub fn close(&mut self, serial: u64) -> Option<String> {
-        let opened = self.opened.get_mut(&serial)?;
+    /// Counts the close of a file. After the last one of a connection, removes that.
+    pub fn close(&mut self, serial: u64) {
+        let Some(opened) = self.opened.get_mut(&serial) else { return };
         opened.files -= 1;
-        if opened.files > 0 {
-            return None;
+        if opened.files == 0 {
+            self.opened.remove(&serial);
         }
-        let opened = self.opened.remove(&serial)?;
-        Some(self.private_name(serial, &opened.database))
     }
 }
 
@@ -184,7 +216,12 @@ mod tests {
     type Table = Inodes<(), &'static str>;
 
     fn offer(table: &mut Table, database: &str) -> String {
-        table.add_offer(Offer { database: database.into(), shown_inode: 0, status: () }).0
+        table.add_offer(Offer {
+            database: database.into(),
+            shown_inode: 0,
+            status: (),
+            turn: Turn::default(),
+        })
     }
 
     fn lookup(table: &mut Table, name: &str) -> Option<Node> {
@@ -212,7 +249,9 @@ mod tests {
         assert_eq!(lookup(table, &format!("{name}-shm")), Some(Node::File(serial, Part::Index)));
 
         table.open_companion(serial);
-        assert_eq!([table.close(serial), table.close(serial)], [None, Some(name.clone())]);
+        table.close(serial);
+        assert_eq!(table.connection(serial), Some(&"first"));
+        table.close(serial);
         assert_eq!(lookup(table, &name), lookup(table, "app"));
         assert_eq!(lookup(table, &format!("{name}-shm")), None);
     }
@@ -242,6 +281,16 @@ mod tests {
         assert_eq!([table.links.len(), table.link_serials.len(), table.offers.len()], [UNOPENED_MAX; 3]);
         assert_eq!(lookup(table, &kept), Some(Node::Link(serial)));
         assert_eq!(lookup(table, &forgotten), lookup(table, "app"));
+    }
+
+    #[test]
+    fn of_the_threads_of_a_pool_one_at_a_time_finds_a_resolved_name() {
+        let mut turn = Turn::default();
+        let now = Instant::now();
+        let [resolver, first, second] = [1, 2, 3];
+        let taken = [resolver, first, second, resolver, first].map(|thread| turn.take(thread, now));
+        assert_eq!(taken, [true, true, false, false, true]);
+        assert!(turn.take(second, now + TURN_TIMEOUT));
     }
 
     #[test]
