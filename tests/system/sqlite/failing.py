@@ -242,6 +242,9 @@ seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
 choose.shuffle(writes)
 scan, check, listing = READS
+if mounts:
+    # These pragmas hide a failed read, as they do on a file. Only a VFS can prevent that; see docs/mount.md.
+    check = listing = scan
 fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
 fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
 print(dict(seen))

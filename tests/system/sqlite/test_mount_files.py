@@ -196,7 +196,7 @@ def test_shared_cache_and_flock_have_no_effect(mount_host, mount):
 
 
 @pytest.mark.long
-def test_an_immutable_connection_keeps_the_state_of_its_open(mount_host, cluster, mount):
+def test_an_immutable_connection_keeps_one_state(mount_host, cluster, mount):
     cluster.exec(FILL)
     db = mount_host.connect(f"file:{mount.db}/app?immutable=1")
     assert db.query("SELECT a FROM t") == [(1,)]

@@ -57,6 +57,19 @@ class Transactions(unittest.TestCase):
             ROLLBACK TO s; COMMIT""")
         self.assertEqual(on_the_wire(self.name, "SELECT group_concat(a) FROM t"), "1")
 
+    def test_a_commit_is_stored_although_sqlite_has_left_out_its_checksums(self):
+        """SQLite before 3.50.2 does so after it has rolled back frames that it had overwritten."""
+        self.db.executescript("""
+            PRAGMA cache_size = 4; CREATE TABLE u(k INTEGER PRIMARY KEY, v);
+            BEGIN;
+            WITH RECURSIVE n(k) AS (SELECT 1 UNION ALL SELECT k + 1 FROM n LIMIT 20)
+                INSERT INTO u SELECT k, randomblob(3000) FROM n;
+            SAVEPOINT s;
+            INSERT INTO u SELECT k + 100, v FROM u; INSERT INTO u SELECT k + 200, v FROM u WHERE k > 100;
+            UPDATE u SET v = randomblob(3001) WHERE k BETWEEN 105 AND 115; SELECT count(v || '') FROM u;
+            ROLLBACK TO s; INSERT INTO u VALUES (2000, 'kept'); COMMIT""")
+        self.assertEqual(on_the_wire(self.name, "SELECT count(*) FROM u"), "21")
+
     def test_a_writer_that_gives_up_keeps_no_lock(self):
         self.db.execute("BEGIN IMMEDIATE")
         self.assert_fails("SQLITE_BUSY", self.connect(timeout=0.05), "DELETE FROM t")
