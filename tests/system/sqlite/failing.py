@@ -69,6 +69,8 @@ class Program:
         self.committed = []
         self.unknown = []
         self.codes = []
+        # Whether SQLite has rolled writes back without an error.
+        self.is_misled = False
         uri = f"file:failing?vfs=dqlite&servers={address}&cache_size=0&lease=0&timeout={timeout}"
         self.mount = mounts.get(timeout)
         if self.mount:
@@ -104,7 +106,7 @@ class Program:
         while (code := library.sqlite3_step(statement)) != DONE:
             if code == ROW:
                 rows.append(library.sqlite3_column_text(statement, 0).decode())
-                assert rows == READS[sql][: len(rows)], f"{sql} returns {rows}"
+                assert rows == READS[sql][: len(rows)] or self.may_hide_failure(sql), f"{sql} returns {rows}"
                 continue
             self.note_error(sql, code, was_in_transaction)
             was_in_transaction = self.is_in_transaction()
@@ -114,13 +116,22 @@ class Program:
             if (retries := retries - 1) < 0:
                 break
         library.sqlite3_finalize(statement)
-        if code == DONE:
+        if code == DONE and self.may_hide_failure(sql):
+            if self.pending and not self.is_in_transaction():
+                self.pending = []
+                self.is_misled = True
+        elif code == DONE:
             assert self.is_in_transaction() or not was_in_transaction or sql in ("COMMIT", "ROLLBACK"), sql
             assert rows == READS.get(sql, []), f"{sql} returns {rows}"
             self.note_success(sql)
         return code == DONE
 
+    def may_hide_failure(self, sql):
+        """The two pragmas go on after a failed read. Only a VFS can prevent that; see docs/mount.md."""
+        return self.mount and sql.startswith("PRAGMA") and proxy.countdown < 0
+
     def note_success(self, sql):
+        assert not self.is_misled, f"{sql} succeeds after a rollback that nobody has reported"
         if is_write(sql):
             self.pending.append(sql)
         if not self.is_in_transaction():
@@ -129,6 +140,7 @@ class Program:
 
     def note_error(self, sql, code, was_in_transaction):
         self.codes.append(code)
+        self.is_misled = False
         proxy.is_down = False
         assert code & 0xFF not in (11, 26), f"{sql}: the code {code} says that the database is damaged"
         if code & 0xFF == BUSY:
@@ -242,9 +254,6 @@ seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
 choose.shuffle(writes)
 scan, check, listing = READS
-if mounts:
-    # These pragmas hide a failed read, as they do on a file. Only a VFS can prevent that; see docs/mount.md.
-    check = listing = scan
 fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
 fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
 print(dict(seen))

@@ -10,12 +10,14 @@ from harness import SUPPORT
 
 @pytest.mark.takes(40)
 @pytest.mark.parametrize("way", ["extension", pytest.param("mount", marks=pytest.mark.long)])
-@pytest.mark.timeout(900)
+@pytest.mark.timeout(1200)
 def test_each_request_fails_in_turn(way, request, program, stage, run, work, free_address, seed, setting):
     enter = request.getfixturevalue("mount_host").enter if way == "mount" else ()
     python = sys.executable if way == "mount" else None
     first = seed("FAILING_SEED")
-    for number in range(first, first + setting("FAILING_ROUNDS", 1, long=4)):
+    # A round on mounts takes minutes, because they have a longer timeout.
+    rounds = setting("FAILING_ROUNDS", 1, long=1 if way == "mount" else 4, campaign=4)
+    for number in range(first, first + rounds):
         proxy = free_address()
         node = free_address()
         run.start(
