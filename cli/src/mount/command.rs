@@ -72,8 +72,8 @@ fn serve(arguments: &Arguments, databases: Databases) -> Result<(), String> {
     watch_signals(sender.clone())?;
     if !Path::new(DEVICE).exists() {
         return Err(format!(
-            "there is no {DEVICE}: load the module fuse, or give the container this device. `dqlite run` needs \
-             no FUSE"
+            "there is no {DEVICE}: load the module fuse, or give the container this device. `dqlite run` \
+             needs no FUSE"
         ));
     }
     let mount_point = MountPoint::prepare(&arguments.directory)?;

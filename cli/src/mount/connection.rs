@@ -17,6 +17,10 @@
 //! SQLite takes every refusal of a lock for "busy". So a failure that no retry mends is granted the lock, and
 //! comes out at the next read or write.
 //!
+//! After a failed read SQLite rolls back, and then commits each statement by itself. But it hides the errors
+//! of some of its own queries, as in `PRAGMA table_list`, so the program would commit the second half of its
+//! transaction alone. Therefore the first write after a read that has failed under the write lock fails too.
+//!
 //! After `fork`, several processes may use the connection. Only one of them at a time gets locks.
 
 use std::ops::RangeInclusive;
@@ -109,6 +113,8 @@ pub struct Connection {
     needs_restart: bool,
     /// Reason for which the open write transaction cannot commit.
     write_failure: Option<Error>,
+    /// Whether a read has failed in a write transaction, and no write has failed since.
+    has_unreported_rollback: bool,
 }
 
 impl Connection {
@@ -129,6 +135,7 @@ impl Connection {
             is_relocking: false,
             needs_restart: true,
             write_failure: None,
+            has_unreported_rollback: false,
         }
     }
 
@@ -383,6 +390,11 @@ impl Connection {
         self.is_reading && (!self.has_process_locks || process.is_none() || process == self.holder)
     }
 
+    /// Whether SQLite has closed the WAL to change the journal mode. It must not find the file meanwhile.
+    pub fn has_left_wal(&self) -> bool {
+        self.mode == Mode::AfterWal
+    }
+
     /// Whether SQLite is copying frames into the main file, which has their pages already.
     pub fn is_checkpointing(&self) -> bool {
         !self.is_reading && (self.locks & CHECKPOINT_LOCK != 0 || self.mode == Mode::ClosingWal)
@@ -402,7 +414,7 @@ impl Connection {
         if self.mode == Mode::Snapshot || self.is_in_transaction(process) {
             self.main.view()?;
             let length = self.main_bytes().saturating_sub(offset).min(buffer.len() as u64) as usize;
-            self.main.read(offset, &mut buffer[..length])?;
+            self.main.read(offset, &mut buffer[..length]).inspect_err(|_| self.note_failed_read())?;
             return Ok(length);
         }
         if matches!(self.mode, Mode::Wal | Mode::ClosingWal) || offset >= PAGE_SIZE as u64 {
@@ -424,10 +436,15 @@ impl Connection {
             return Err(without_locks(IOERR_READ));
         }
         self.main.view()?;
-        if let Some(number) = self.wal.read(offset, buffer).inspect_err(|error| self.main.fail(error))? {
-            self.main.read(page_offset(number), buffer)?;
-        }
-        Ok(())
+        let read = match self.wal.read(offset, buffer).inspect_err(|error| self.main.fail(error)) {
+            Ok(Some(number)) => self.main.read(page_offset(number), buffer).map(drop),
+            in_memory => in_memory.map(drop),
+        };
+        read.inspect_err(|_| self.note_failed_read())
+    }
+
+    fn note_failed_read(&mut self) {
+        self.has_unreported_rollback |= self.is_writing();
     }
 
     /// Writes to the WAL, and commits if that completes a transaction. After an error nothing is committed,
@@ -435,6 +452,12 @@ impl Connection {
     pub fn write_wal(&mut self, process: Option<Owner>, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         if !self.is_writing() || !self.is_in_transaction(process) {
             return Err(without_locks(IOERR_WRITE));
+        }
+        if std::mem::take(&mut self.has_unreported_rollback) && self.write_failure.is_none() {
+            let problem = "nothing was committed, because a read has failed in an earlier transaction, and \
+                this may be the rest of that one: retry the transaction from its beginning";
+            let reason = self.main.view().err().unwrap_or_else(|| error(IOERR_WRITE, problem));
+            self.write_failure = Some(reason);
         }
         if let Some(failure) = &self.write_failure {
             return Err(failure.clone());

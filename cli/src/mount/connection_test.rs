@@ -386,6 +386,7 @@ fn another_journal_mode_writes_nothing_and_ends_in_the_wal() {
     sqlite.lock_main(Exclusive, SHARED_BYTE).unwrap();
     assert!(sqlite.connection.is_checkpointing());
     sqlite.connection.close_index(PROCESS);
+    assert!(sqlite.connection.has_left_wal());
     assert!(!sqlite.connection.is_checkpointing(), "a write with a rollback journal must not be discarded");
     assert_eq!((sqlite.format_version(), sqlite.read(2)), (1, Err(IOERR_READ)));
     sqlite.lock_main(Unlock, SHARED_BYTE).unwrap();
@@ -467,6 +468,17 @@ fn whichever_request_fails_a_transaction_is_all_or_nothing_and_the_next_one_work
             }
         }
     }
+}
+
+#[test]
+fn after_a_rollback_that_sqlite_may_have_hidden_the_next_write_fails_once() {
+    let mut sqlite = Sqlite::open(Order::HeaderFirst);
+    sqlite.cluster.lock().fault = Some((3, IOERR_READ));
+    sqlite.begin_write();
+    assert_eq!(sqlite.read(2), Err(IOERR_READ));
+    sqlite.end();
+    assert_eq!((careless_transaction(&mut sqlite), sqlite.pages()), (Err(IOERR_WRITE), vec![10, 20, 30]));
+    assert_eq!(careless_transaction(&mut sqlite), Ok(()));
 }
 
 #[test]

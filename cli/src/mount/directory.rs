@@ -94,12 +94,14 @@ impl Directory {
     pub fn lookup(&self, name: &OsStr, thread: u32) -> Result<u64, Errno> {
         let name = parse(name)?;
         let node = self.lookup_in_turn(&name, thread).ok_or(Errno::ENOENT)?;
-        if let Node::File(serial, Part::Main) = node
-            && !self.offer_exists(serial, &name.database)?
-        {
-            return Err(Errno::ENOENT);
-        }
-        Ok(node.inode())
+        let exists = match node {
+            Node::File(serial, Part::Main) => self.offer_exists(serial, &name.database)?,
+            Node::File(_, Part::Wal) => {
+                self.open_file(node.inode()).is_ok_and(|(open, _)| !open.has_left_wal())
+            }
+            _ => true,
+        };
+        if exists { Ok(node.inode()) } else { Err(Errno::ENOENT) }
     }
 
     /// Returns the file with a name. Waits while another thread seems about to open it.
@@ -110,7 +112,7 @@ impl Directory {
             let node = inodes.lookup(name)?;
             let Node::File(serial, Part::Main) = node else { return Some(node) };
             let offer = inodes.offer(serial)?;
-            // The kernel keeps the directory locked while it looks for a missing name, so nobody could open it.
+            // The kernel locks the directory while it looks for a missing name, so nobody could open it.
             let can_wait = offer.status.0.exists && start.elapsed() < TURN_MAX_WAIT;
             if offer.turn.take(thread, Instant::now()) || !can_wait {
                 return Some(node);
@@ -203,7 +205,7 @@ impl Directory {
         if !may_write {
             connection.take_snapshot().map_err(failed)?;
         }
-        // SQLite has resolved the links itself, and needs an inode of its own. `cp` needs the one it has seen.
+        // SQLite has resolved the links itself, and needs an inode of its own. `cp` needs the old one.
         let may_be_sqlite = may_write || flags.0 & libc::O_NOFOLLOW != 0;
         let shown_inode =
             if may_be_sqlite { Node::File(serial, Part::Main).inode() } else { offer.shown_inode };
@@ -240,8 +242,8 @@ impl Directory {
             return Err(Errno::ENOENT);
         }
         if status.pages > 0 {
-            let problem = "it cannot be removed here: drop its tables, or send PRAGMA delete_database with the \
-                shell `dqlite`";
+            let problem = "it cannot be removed here: drop its tables, or send PRAGMA delete_database with \
+                the shell `dqlite`";
             log::refused(&name.database, problem);
             return Err(Errno::EPERM);
         }

@@ -6,8 +6,8 @@
 //! Every `stat` makes an offer, so the table keeps only the newest offers and links. An unknown private name
 //! counts as the link of its database. For an unknown inode the kernel looks the name up again.
 //!
-//! The kernel keeps outdated names until it needs the memory. Telling it to drop one would wait for the lock of
-//! the directory, where no signal ends a thread: a mount that is killed just then would hang for ever.
+//! The kernel keeps outdated names until it needs the memory. Telling it to drop one would wait for the lock
+//! of the directory, where no signal ends a thread: a mount that is killed then would hang for ever.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -72,8 +72,8 @@ pub struct Offer<S> {
 pub struct Turn {
     /// The thread, and the time of its last lookup.
     last: Option<(u32, Instant)>,
-    /// Whether the turn has passed to another thread. It does so once without a wait: from the thread that has
-    /// resolved the path, or with a goroutine that has moved.
+    /// Whether the turn has passed to another thread. It does so once without a wait: from the thread that
+    /// has resolved the path, or with a goroutine that has moved.
     has_passed: bool,
 }
 

@@ -120,8 +120,8 @@ impl OpenDatabase {
     /// Changes a lock.
     pub fn lock(&self, part: Part, lock: &Lock, kernel: &Notifier) -> Result<(), Errno> {
         if !self.is_private() && lock.kind != LockKind::Unlock {
-            let problem = "a program locks it, but has not opened it as SQLite 3.31 and later do. Open it for \
-                writing";
+            let problem = "a program locks it, but has not opened it as SQLite 3.31 and later do. Open it \
+                for writing";
             log::refused(&self.database.name, problem);
             return Err(Errno::ENOLCK);
         }
@@ -141,8 +141,8 @@ impl OpenDatabase {
         Err(Errno::EAGAIN)
     }
 
-    /// Changes the header of the index in the memory of the program, which is waiting for its lock. The kernel
-    /// may first have to finish a read or a write of that page, so the index is not locked meanwhile.
+    /// Changes the header of the index in the memory of the program, which is waiting for its lock. The
+    /// kernel may first have to finish a read or a write of that page, so the index stays unlocked.
     fn store_header(&self, pages: u32, kernel: &Notifier) -> Result<(), Error> {
         let header = self.index.lock().restart(pages);
         let inode = INodeNo(Node::File(self.identity.serial, Part::Index).inode());
@@ -153,6 +153,11 @@ impl OpenDatabase {
     /// Whether a test of these bytes of the index finds a shared lock.
     pub fn seems_locked(&self, owner: Owner, bytes: &RangeInclusive<u64>) -> bool {
         self.with_connection(|connection| connection.seems_locked(owner, bytes))
+    }
+
+    /// Whether the WAL must seem deleted.
+    pub fn has_left_wal(&self) -> bool {
+        self.with_connection(|connection| connection.has_left_wal())
     }
 
     /// Whether a write transaction is open.
