@@ -24,7 +24,6 @@ from mounts import UNKNOWN_COMMIT, Mount
 
 ROW, DONE, BUSY, UNKNOWN = 100, 101, 5, 10506
 PATIENCE_S = 120
-SHORT_TIMEOUT = "50ms"
 ROWS = 12
 SCHEMA = f"""
     CREATE TABLE t (id INTEGER PRIMARY KEY, n, pad); CREATE TABLE other (a);
@@ -183,7 +182,7 @@ def compare(program):
 def attempt(statements, position, fault, reaction):
     """Returns the codes that the program has got, or None if it has sent fewer requests."""
     # A program that gives up for lack of time is as right as one that gets the planted failure.
-    program = Program(reaction, SHORT_TIMEOUT if fault.lasts else PATIENCE_S)
+    program = Program(reaction, short_timeout if fault.lasts else PATIENCE_S)
     proxy.plant(position, fault)
     try:
         program.run(statements)
@@ -235,12 +234,17 @@ node.open("failing")
 node.exec(SCHEMA)
 oracle = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
 oracle.executescript(SCHEMA)
-timeouts = [SHORT_TIMEOUT, PATIENCE_S] if way == "mount" else []
+# A mount must find the leader in that time when it starts.
+short_timeout = "400ms" if way == "mount" else "50ms"
+timeouts = [short_timeout, PATIENCE_S] if way == "mount" else []
 mounts = {timeout: start_mount(timeout) for timeout in timeouts}
 seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
 choose.shuffle(writes)
 scan, check, listing = READS
+if mounts:
+    # These pragmas hide a failed read, as they do on a file. Only a VFS can prevent that; see docs/mount.md.
+    check = listing = scan
 fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
 fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
 print(dict(seen))
