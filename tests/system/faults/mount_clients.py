@@ -60,7 +60,7 @@ class PooledClient:
                 is_unknown = self.program.is_hit or UNKNOWN_COMMIT in mount.logged(log_size)
             else:
                 is_unknown = error.code == LEADERSHIP_LOST
-            if sql != "ROLLBACK":
+            if sql != "ROLLBACK" and not self.program.is_hit:
                 self.program.count(f"code {error.code}")
             raise Refused(LEADERSHIP_LOST if is_unknown else BUSY, str(error)) from None
 
@@ -163,17 +163,21 @@ class MountClients:
                         self.reached(f"mounts: {branch}")
 
     def disturb(self, programs):
+        # At most one kill in each fault, so that the pools work most of the time.
+        fate = random.choice(("mount", "pool", None, None, None))
         while not self.stopping.wait(random.uniform(0, 2)):
             program = random.choice(programs)
-            chance = random.random()
-            if chance < 0.06:
+            victim = fate if random.random() < 0.3 else None
+            if victim:
+                fate = None
+            if victim == "mount":
                 program.is_hit = True
                 program.mount.kill()
                 self.reached("mounts: killed")
                 # Whatever the program reads from the dead mount must be fresh too.
                 time.sleep(1)
                 program.pool.kill()
-            elif chance < 0.12:
+            elif victim == "pool":
                 program.is_hit = True
                 program.pool.kill()
                 self.reached("mounts: pool killed")
