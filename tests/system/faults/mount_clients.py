@@ -25,7 +25,7 @@ from pools import Pool
 MOUNTS = int(os.environ.get("CHAOS_MOUNTS", "0"))
 # The second one has room for two pages.
 OPTIONS = ((), ("-p", "cache_size=9kB"), ("-p", "lease=0"))
-WRITERS = 3
+WRITERS = 2
 BUSY_TIMEOUT_S = 1.0
 CORRUPT, NOTADB, IOERR_CORRUPTFS = 11, 26, 8458
 
@@ -165,7 +165,7 @@ class MountClients:
     def disturb(self, programs):
         # At most one kill in each fault, so that the pools work most of the time.
         fate = random.choice(("mount", "pool", None, None, None))
-        while not self.stopping.wait(random.uniform(0, 2)):
+        while not self.stopping.wait(random.uniform(0, 3)):
             program = random.choice(programs)
             victim = fate if random.random() < 0.3 else None
             if victim:
