@@ -25,6 +25,9 @@ mod execution;
 pub mod link_file;
 #[cfg(target_os = "linux")]
 #[doc(hidden)]
+pub mod main_file;
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
 pub mod pages;
 mod routing;
 mod rules;

@@ -90,6 +90,7 @@ const LAYERS: &[(&str, &[&str])] = &[
             "wire::pages",
             "store",
             "vfs",
+            "wal_index",
             "net",
             "node",
             "client",

@@ -19,18 +19,12 @@ pub const NOWHERE: &CStr = c"/dev/null/nowhere/";
 pub const OK: c_int = 0;
 pub const ERROR: c_int = 1;
 pub const ABORT: c_int = 4;
-pub const BUSY: c_int = 5;
 pub const IOERR: c_int = 10;
 pub const NOTFOUND: c_int = 12;
-pub const FULL: c_int = 13;
 pub const CANTOPEN: c_int = 14;
 pub const WARNING: c_int = 28;
-pub const BUSY_SNAPSHOT: c_int = BUSY | 2 << 8;
-pub const IOERR_READ: c_int = IOERR | 1 << 8;
 pub const IOERR_SHORT_READ: c_int = IOERR | 2 << 8;
-pub const IOERR_WRITE: c_int = IOERR | 3 << 8;
 pub const IOERR_NOMEM: c_int = IOERR | 12 << 8;
-pub const IOERR_LOCK: c_int = IOERR | 15 << 8;
 pub const IOERR_SHMMAP: c_int = IOERR | 21 << 8;
 
 pub const OPEN_READONLY: c_int = 0x1;
@@ -125,7 +119,7 @@ impl Vfs {
 }
 
 impl File {
-    /// Fills a buffer from the start of the file, with zeros behind its end. Returns whether that worked.
+    /// Fills a buffer from the start of the file, with zeros past its end. Returns whether that worked.
     ///
     /// Files must be read through their VFS: closing a descriptor of our own would release the locks that
     /// other connections of the process hold on a local database.

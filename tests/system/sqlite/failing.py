@@ -1,13 +1,16 @@
-"""failing.py SEED ADDRESS: fails each request of a transaction in turn, with each failure of a cluster.
+"""failing.py SEED ADDRESS WAY: fails each request of a transaction in turn, with each failure of a cluster.
 
 The node is at SERVERS, and tells its clients ADDRESS, where the proxy is. The program reacts to an error in
 each ordinary way. The database must then equal a plain file with the statements that were reported as
 committed. ctypes is the driver, because it can repeat a step.
+
+WAY is "extension" or "mount". For mounts, it must run in a mount namespace of its own.
 """
 
 import ctypes
 import dataclasses
 import itertools
+import os
 import random
 import sqlite3
 import sys
@@ -17,6 +20,7 @@ from failing_proxy import Fault, Proxy
 from linked import SERVERS
 
 from cluster import Client, wait_for
+from mounts import UNKNOWN_COMMIT, Mount
 
 ROW, DONE, BUSY, UNKNOWN = 100, 101, 5, 10506
 PATIENCE_S = 120
@@ -65,7 +69,13 @@ class Program:
         self.committed = []
         self.unknown = []
         self.codes = []
+        # Whether SQLite has rolled writes back without an error.
+        self.is_misled = False
         uri = f"file:failing?vfs=dqlite&servers={address}&cache_size=0&lease=0&timeout={timeout}"
+        self.mount = mounts.get(timeout)
+        if self.mount:
+            uri = f"file:{self.mount.db}/failing"
+            self.log_size = self.mount.log_size()
         assert library.sqlite3_open_v2(uri.encode(), ctypes.byref(self.db), 0x46, None) == 0
         library.sqlite3_extended_result_codes(self.db, 1)
 
@@ -96,7 +106,7 @@ class Program:
         while (code := library.sqlite3_step(statement)) != DONE:
             if code == ROW:
                 rows.append(library.sqlite3_column_text(statement, 0).decode())
-                assert rows == READS[sql][: len(rows)], f"{sql} returns {rows}"
+                assert rows == READS[sql][: len(rows)] or self.may_hide_failure(sql), f"{sql} returns {rows}"
                 continue
             self.note_error(sql, code, was_in_transaction)
             was_in_transaction = self.is_in_transaction()
@@ -106,13 +116,22 @@ class Program:
             if (retries := retries - 1) < 0:
                 break
         library.sqlite3_finalize(statement)
-        if code == DONE:
+        if code == DONE and self.may_hide_failure(sql):
+            if self.pending and not self.is_in_transaction():
+                self.pending = []
+                self.is_misled = True
+        elif code == DONE:
             assert self.is_in_transaction() or not was_in_transaction or sql in ("COMMIT", "ROLLBACK"), sql
             assert rows == READS.get(sql, []), f"{sql} returns {rows}"
             self.note_success(sql)
         return code == DONE
 
+    def may_hide_failure(self, sql):
+        """The two pragmas go on after a failed read. Only a VFS can prevent that; see docs/mount.md."""
+        return self.mount and sql.startswith("PRAGMA") and proxy.countdown < 0
+
     def note_success(self, sql):
+        assert not self.is_misled, f"{sql} succeeds after a rollback that nobody has reported"
         if is_write(sql):
             self.pending.append(sql)
         if not self.is_in_transaction():
@@ -121,14 +140,23 @@ class Program:
 
     def note_error(self, sql, code, was_in_transaction):
         self.codes.append(code)
+        self.is_misled = False
         proxy.is_down = False
         assert code & 0xFF not in (11, 26), f"{sql}: the code {code} says that the database is damaged"
         if code & 0xFF == BUSY:
             assert self.is_in_transaction() == was_in_transaction, f"{sql}: {code} has ended the transaction"
-        if code == UNKNOWN:
+        if self.is_unknown(code):
             self.unknown.append([*self.pending, sql] if is_write(sql) else self.pending)
         if not self.is_in_transaction():
             self.pending = []
+
+    def is_unknown(self, code):
+        """Whether a failed commit may have happened. With a mount, only its log says so."""
+        if not self.mount:
+            return code == UNKNOWN
+        logged = self.mount.logged(self.log_size)
+        self.log_size = self.mount.log_size()
+        return UNKNOWN_COMMIT in logged
 
 
 def is_write(sql):
@@ -166,7 +194,7 @@ def compare(program):
 def attempt(statements, position, fault, reaction):
     """Returns the codes that the program has got, or None if it has sent fewer requests."""
     # A program that gives up for lack of time is as right as one that gets the planted failure.
-    program = Program(reaction, "50ms" if fault.lasts else PATIENCE_S)
+    program = Program(reaction, short_timeout if fault.lasts else PATIENCE_S)
     proxy.plant(position, fault)
     try:
         program.run(statements)
@@ -203,7 +231,14 @@ def connect():
     return client.socket.close()
 
 
-seed, address = sys.argv[1:]
+def start_mount(timeout):
+    options = ["--timeout", timeout, "-p", "cache_size=0", "-p", "lease=0"]
+    directory = f"mount-{seed}-{timeout}"
+    os.mkdir(directory)
+    return Mount(os.environ["DQLITE"], directory, address, *options).start()
+
+
+seed, address, way = sys.argv[1:]
 choose = random.Random(int(seed))
 proxy = Proxy(address, SERVERS, write_elsewhere)
 node = wait_for("the node to lead", connect)
@@ -211,6 +246,10 @@ node.open("failing")
 node.exec(SCHEMA)
 oracle = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
 oracle.executescript(SCHEMA)
+# A mount must find the leader in that time when it starts.
+short_timeout = "400ms" if way == "mount" else "50ms"
+timeouts = [short_timeout, PATIENCE_S] if way == "mount" else []
+mounts = {timeout: start_mount(timeout) for timeout in timeouts}
 seen = Counter()
 writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
 choose.shuffle(writes)
@@ -218,5 +257,5 @@ scan, check, listing = READS
 fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
 fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
 print(dict(seen))
-# Conflicts, failed fetches, failed commits, and an interrupted check have all happened.
-assert {9, 266, 517, 778} <= seen.keys()
+# Conflicts, failed fetches, failed commits, and with the extension an interrupted check have all happened.
+assert ({5, 266, 778} if mounts else {9, 266, 517, 778}) <= seen.keys()

@@ -321,9 +321,7 @@ impl Connection {
                 Err(attempt) => attempt,
             };
             match copies.decide(attempt) {
-                Decision::Retry => {
-                    process.sim.sleep(process.sim.between((0, process.timeout_us / 10))).await
-                }
+                Decision::Retry => process.sim.sleep(process.sim.between((0, process.timeout_us / 10))).await,
                 Decision::Conflict | Decision::Refused => {
                     process.count("page commit refused");
                     return Some(Told::Refused);
