@@ -385,8 +385,7 @@ impl Drop for Statement {
 
 /// Whether the first statement of a text begins with one of these keywords.
 fn begins_with(sql: &[u8], keywords: &[&str]) -> bool {
-    let first = tokens::first_word(sql);
-    keywords.iter().any(|word| first.eq_ignore_ascii_case(word.as_bytes()))
+    crate::sql_tokens::is_one_of(tokens::first_word(sql), keywords)
 }
 
 /// Converts the number of a column for SQLite. A number that is too large becomes -1, for which SQLite

@@ -7,8 +7,7 @@ use crate::values::{CallError, Cause, SqlError, Statement, Want};
 use crate::wire::failure;
 use crate::wire::outcome::{Outcome, Receipt};
 use crate::wire::response::{ExecResult, Response};
-
-const SQLITE_CONSTRAINT: u16 = 19;
+use crate::wire::result_code::CONSTRAINT;
 
 /// Outcome that a leader has told, or the reason why none can.
 pub(crate) type Told = Result<Outcome, &'static str>;
@@ -51,7 +50,7 @@ pub(crate) fn settle(
         Receipt::ROWS if matches!(statement.want, Want::Counters | Want::Nothing) => {
             Ok((receipt.counters(), None))
         }
-        code if code & 0xff == SQLITE_CONSTRAINT => {
+        code if u64::from(code) & 0xff == CONSTRAINT => {
             let message = "constraint failed: the statement keeps its earlier changes, as with OR FAIL; \
                 the name of the constraint was lost with the connection to the leader";
             Ok((receipt.counters(), Some(SqlError::new(code.into(), message.as_bytes()))))

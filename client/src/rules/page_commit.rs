@@ -11,10 +11,7 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use crate::values::CallError;
 use crate::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
 use crate::wire::pages::{Commit, Version};
-
-const BUSY: u64 = 5;
-const BUSY_SNAPSHOT: u64 = 517;
-const IOERR: u64 = 10;
+use crate::wire::result_code::{BUSY, BUSY_SNAPSHOT, IOERR};
 
 /// Returns a COMMIT without its pages, with a new id. The kernel gives a parent and its child different ones.
 pub(crate) fn new_commit(base: Version, size: u32, numbers: Vec<u32>) -> io::Result<Commit> {

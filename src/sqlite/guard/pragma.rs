@@ -1,5 +1,8 @@
 //! Rules for the pragmas of clients.
 
+use crate::sql_tokens::is_one_of;
+use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
+
 /// Pragmas on which replication depends. Clients may read but not set them.
 const FIXED: [&str; 4] = ["journal_mode", "page_size", "wal_autocheckpoint", "synchronous"];
 /// Pragmas that clients can neither read nor set.
@@ -9,46 +12,6 @@ const DENIED: [&str; 5] =
 /// temporary files.
 const OF_PROCESS: [&str; 4] =
     ["hard_heap_limit", "soft_heap_limit", "temp_store_directory", "data_store_directory"];
-/// Pragmas whose argument only selects what they report.
-const REPORTS: [&str; 10] = [
-    "foreign_key_check",
-    "foreign_key_list",
-    "index_info",
-    "index_list",
-    "index_xinfo",
-    "integrity_check",
-    "quick_check",
-    "table_info",
-    "table_list",
-    "table_xinfo",
-];
-/// Settings of one connection that programs make before they read.
-const OF_CONNECTION: [&str; 22] = [
-    "analysis_limit",
-    "automatic_index",
-    "cache_size",
-    "cache_spill",
-    "case_sensitive_like",
-    "cell_size_check",
-    "count_changes",
-    "defer_foreign_keys",
-    "empty_result_callbacks",
-    "foreign_keys",
-    "full_column_names",
-    "ignore_check_constraints",
-    "journal_size_limit",
-    "legacy_alter_table",
-    "mmap_size",
-    "query_only",
-    "recursive_triggers",
-    "reverse_unordered_selects",
-    "short_column_names",
-    "temp_store",
-    "threads",
-    "trusted_schema",
-];
-/// Values of `writable_schema` that do not turn it on.
-const OFF: [&str; 4] = ["0", "off", "no", "false"];
 
 /// Kind of a pragma, as far as rights and replication are concerned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,22 +42,20 @@ pub enum Pragma {
 
 impl Pragma {
     pub fn of(name: &[u8], argument: Option<&[u8]>) -> Pragma {
-        let among =
-            |text: &[u8], all: &[&str]| all.iter().any(|one| text.eq_ignore_ascii_case(one.as_bytes()));
-        let is = |names: &[&str]| among(name, names);
+        let is = |names: &[&str]| is_one_of(name, names);
         match argument {
             _ if is(&DENIED) => Pragma::Denied,
             _ if is(&["delete_database"]) => Pragma::DeleteDatabase,
             _ if is(&["optimize"]) => Pragma::Optimize,
             None if is(&["journal_mode"]) => Pragma::JournalMode,
             None => Pragma::Plain,
-            Some(mode) if is(&["journal_mode"]) && among(mode, &["wal"]) => Pragma::JournalModeWal,
+            Some(mode) if is(&["journal_mode"]) && is_one_of(mode, &["wal"]) => Pragma::JournalModeWal,
             Some(_) if is(&FIXED) => Pragma::Denied,
             Some(_) if is(&OF_PROCESS) => Pragma::ProcessSetting,
-            Some(value) if is(&["writable_schema"]) && among(value, &["reset"]) => Pragma::ResetSchema,
-            Some(value) if is(&["writable_schema"]) && among(value, &OFF) => Pragma::Harmless,
+            Some(value) if is(&["writable_schema"]) && is_one_of(value, &["reset"]) => Pragma::ResetSchema,
+            Some(value) if is(&["writable_schema"]) && is_one_of(value, &OFF) => Pragma::Harmless,
             Some(_) if is(&["writable_schema", "schema_version"]) => Pragma::SchemaAccess,
-            Some(_) if is(&REPORTS) || is(&OF_CONNECTION) => Pragma::Harmless,
+            Some(_) if is(&REPORTS) || is(&SILENT_SETTINGS) || is(&ANSWERING_SETTINGS) => Pragma::Harmless,
             Some(_) => Pragma::Setting,
         }
     }

@@ -1,4 +1,4 @@
-//! Kinds of statements, and the comparison of the keywords that tell them.
+//! Kinds of statements.
 
 /// Kind of a statement, as far as it matters for the state of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -22,8 +22,4 @@ pub(crate) enum Kind {
     Drop,
     Vacuum,
     Other,
-}
-
-pub(super) fn is_one_of(word: &[u8], keywords: &[&str]) -> bool {
-    keywords.iter().any(|keyword| word.eq_ignore_ascii_case(keyword.as_bytes()))
 }

@@ -7,9 +7,8 @@
 mod kind;
 mod pragma;
 
-use crate::sql_tokens::{Token, next_token};
+use crate::sql_tokens::{Token, is_one_of, next_token};
 pub(crate) use kind::Kind;
-use kind::is_one_of;
 pub(crate) use pragma::Pragma;
 
 /// Influence of a statement on transactions.

@@ -1,44 +1,14 @@
 //! PRAGMA statements: which of them read, which write to the database, and which change the connection.
 
-use super::kind::{Kind, is_one_of};
-use crate::sql_tokens::{Token, next_token};
+use super::kind::Kind;
+use crate::sql_tokens::pragmas::{ANSWERING_SETTINGS, OFF, REPORTS, SILENT_SETTINGS};
+use crate::sql_tokens::{Token, is_one_of, next_token};
 
-/// Settings of a connection whose PRAGMA returns no row.
-const SILENT_SETTINGS: [&str; 23] = [
-    "auto_vacuum",
-    "automatic_index",
-    "cache_size",
-    "cache_spill",
-    "case_sensitive_like",
-    "cell_size_check",
-    "checkpoint_fullfsync",
-    "count_changes",
-    "defer_foreign_keys",
-    "empty_result_callbacks",
-    "encoding",
-    "foreign_keys",
-    "full_column_names",
-    "fullfsync",
-    "ignore_check_constraints",
-    "legacy_alter_table",
-    "query_only",
-    "recursive_triggers",
-    "reverse_unordered_selects",
-    "short_column_names",
-    "temp_store",
-    "trusted_schema",
-    "writable_schema",
-];
-/// Settings of a connection whose PRAGMA returns the new value.
-const ANSWERING_SETTINGS: [&str; 7] = [
-    "analysis_limit",
-    "busy_timeout",
-    "journal_size_limit",
-    "max_page_count",
-    "mmap_size",
-    "secure_delete",
-    "threads",
-];
+/// Further settings of a connection whose PRAGMA returns no row.
+const OTHER_SILENT_SETTINGS: [&str; 5] =
+    ["auto_vacuum", "checkpoint_fullfsync", "encoding", "fullfsync", "writable_schema"];
+/// Further settings of a connection whose PRAGMA returns the new value.
+const OTHER_ANSWERING_SETTINGS: [&str; 3] = ["busy_timeout", "max_page_count", "secure_delete"];
 /// Settings that each attached database has for itself.
 const SETTINGS_OF_A_SCHEMA: [&str; 7] = [
     "auto_vacuum",
@@ -53,22 +23,9 @@ const SETTINGS_OF_A_SCHEMA: [&str; 7] = [
 const NUMBERS: [&str; 4] = ["application_id", "default_cache_size", "schema_version", "user_version"];
 /// Pragmas that write without an argument, too.
 const ACTIONS: [&str; 4] = ["delete_database", "incremental_vacuum", "optimize", "wal_checkpoint"];
-/// Pragmas that return rows and change nothing, whatever their argument is. Replication determines the
-/// journal mode.
-const INSPECTIONS: [&str; 12] = [
-    "dqlite_wait",
-    "foreign_key_check",
-    "foreign_key_list",
-    "index_info",
-    "index_list",
-    "index_xinfo",
-    "integrity_check",
-    "journal_mode",
-    "quick_check",
-    "table_info",
-    "table_list",
-    "table_xinfo",
-];
+/// Further pragmas that return rows and change nothing, whatever their argument is. Replication determines
+/// the journal mode.
+const OTHER_REPORTS: [&str; 2] = ["dqlite_wait", "journal_mode"];
 /// Settings that SQLite ignores or refuses in a transaction.
 const OUTSIDE_OF_TRANSACTIONS: [&str; 5] =
     ["auto_vacuum", "foreign_keys", "journal_mode", "synchronous", "temp_store"];
@@ -112,7 +69,7 @@ impl<'a> Pragma<'a> {
 
     /// Whether its argument means "off".
     pub(crate) fn turns_off(&self) -> bool {
-        self.argument.is_some_and(|value| is_one_of(value, &["0", "off", "no", "false"]))
+        self.argument.is_some_and(|value| is_one_of(value, &OFF))
     }
 
     /// Whether it has another argument than "off".
@@ -124,8 +81,13 @@ impl<'a> Pragma<'a> {
         self.argument.is_some() && is_one_of(self.name, names)
     }
 
+    fn is_silent_setting(&self) -> bool {
+        self.sets(&SILENT_SETTINGS) || self.sets(&OTHER_SILENT_SETTINGS)
+    }
+
     pub(super) fn kind(&self) -> Kind {
-        if self.sets(&SILENT_SETTINGS) || self.sets(&ANSWERING_SETTINGS) {
+        if self.is_silent_setting() || self.sets(&ANSWERING_SETTINGS) || self.sets(&OTHER_ANSWERING_SETTINGS)
+        {
             Kind::Setting
         } else if self.sets(&NUMBERS) || is_one_of(self.name, &ACTIONS) {
             Kind::Other
@@ -136,11 +98,12 @@ impl<'a> Pragma<'a> {
 
     /// Whether it changes a setting, or may do so because it is not known here.
     pub(super) fn may_change_connection(&self) -> bool {
-        self.argument.is_some() && self.kind() != Kind::Other && !self.sets(&INSPECTIONS)
+        let is_report = self.sets(&REPORTS) || self.sets(&OTHER_REPORTS);
+        self.argument.is_some() && self.kind() != Kind::Other && !is_report
     }
 
     pub(super) fn yields_rows(&self) -> bool {
-        !(self.sets(&SILENT_SETTINGS) || self.sets(&NUMBERS) || self.is("delete_database"))
+        !(self.is_silent_setting() || self.sets(&NUMBERS) || self.is("delete_database"))
     }
 
     pub(super) fn may_lack_columns(&self) -> bool {

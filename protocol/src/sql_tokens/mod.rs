@@ -1,6 +1,8 @@
 //! Tokens of SQL. Texts, comments and parameters end where SQLite ends them, so that nothing can hide a part
 //! of a statement from the client or from the guards of a node.
 
+pub mod pragmas;
+
 /// Token of SQL. Blanks and comments are no tokens.
 #[derive(Clone, Copy)]
 pub enum Token<'a> {
@@ -28,6 +30,12 @@ impl<'a> Token<'a> {
             _ => &[],
         }
     }
+}
+
+/// Whether a word is one of these keywords or names, in any case.
+#[inline]
+pub fn is_one_of(word: &[u8], keywords: &[&str]) -> bool {
+    keywords.iter().any(|keyword| word.eq_ignore_ascii_case(keyword.as_bytes()))
 }
 
 /// Removes the next token from the text. Returns `None` at its end or at a NUL.
