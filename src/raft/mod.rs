@@ -135,8 +135,7 @@ pub struct Raft {
     disk_retry_at: Option<Time>,
     /// Newest snapshot that arrived while another one was being installed or written.
     next_installation: Option<(Peer, message::InstallSnapshot)>,
-    #[cfg(feature = "planted-bugs")]
-    defect: Option<RaftDefect>,
+    defect: Option<planted::RaftDefect>,
 }
 
 /// Raft state of a server, with the data that is valid only in this state (dissertation figure 3.3).
@@ -212,7 +211,6 @@ impl Raft {
             installation: None,
             disk_retry_at: None,
             next_installation: None,
-            #[cfg(feature = "planted-bugs")]
             defect: None,
         }
     }

@@ -178,13 +178,7 @@ impl Raft {
     /// Whether a defect is switched on.
     #[inline(always)]
     pub(super) fn has(&self, defect: RaftDefect) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        return self.defect == Some(defect);
-        #[cfg(not(feature = "planted-bugs"))]
-        {
-            let _ = defect;
-            false
-        }
+        cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 }
 

@@ -61,7 +61,6 @@ defects! {
 /// Defect that is switched on, if any.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Planted {
-    #[cfg(feature = "planted-bugs")]
     defect: Option<DatabaseDefect>,
 }
 
@@ -69,13 +68,7 @@ impl Planted {
     /// Whether this defect is switched on.
     #[inline(always)]
     pub(super) fn has(self, defect: DatabaseDefect) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        return self.defect == Some(defect);
-        #[cfg(not(feature = "planted-bugs"))]
-        {
-            let _ = defect;
-            false
-        }
+        cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 }
 

@@ -71,7 +71,6 @@ pub struct Decisions {
     /// Record of the id of the cluster, as it is on the disk.
     pub record: Option<IdRecord>,
     /// Defect that the simulator has planted.
-    #[cfg(feature = "internals")]
     pub defect: Option<IdentityDefect>,
 }
 

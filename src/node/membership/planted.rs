@@ -14,14 +14,7 @@ pub enum IdentityDefect {
 
 impl Decisions {
     /// Whether a defect is switched on.
-    #[cfg(feature = "internals")]
     pub(super) fn has(&self, defect: IdentityDefect) -> bool {
-        self.defect == Some(defect)
-    }
-
-    /// Whether a defect is switched on: never, in this build.
-    #[cfg(not(feature = "internals"))]
-    pub(super) fn has(&self, _: IdentityDefect) -> bool {
-        false
+        cfg!(feature = "internals") && self.defect == Some(defect)
     }
 }

@@ -65,8 +65,7 @@ pub struct Replica<M: StateMachine> {
     is_transferring: bool,
     installing: Option<Installing<M::Snapshot>>,
     fault: Option<Fault>,
-    #[cfg(feature = "planted-bugs")]
-    defect: Option<ReplicaDefect>,
+    defect: Option<planted::ReplicaDefect>,
 }
 
 /// Snapshot of the leader that is being installed.
@@ -96,7 +95,6 @@ impl<M: StateMachine> Replica<M> {
             is_transferring: false,
             installing: None,
             fault: None,
-            #[cfg(feature = "planted-bugs")]
             defect: None,
         }
     }

@@ -50,13 +50,7 @@ impl<M: StateMachine> Replica<M> {
     /// Whether a defect is switched on.
     #[inline(always)]
     pub(super) fn has(&self, defect: ReplicaDefect) -> bool {
-        #[cfg(feature = "planted-bugs")]
-        return self.defect == Some(defect);
-        #[cfg(not(feature = "planted-bugs"))]
-        {
-            let _ = defect;
-            false
-        }
+        cfg!(feature = "planted-bugs") && self.defect == Some(defect)
     }
 }
 
