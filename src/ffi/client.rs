@@ -7,9 +7,9 @@ use std::ffi::{c_char, c_int, c_uint};
 use std::time::Duration;
 
 use super::node::NodeHandle;
-use super::objects::{self, Problem, add_client, no_object, open};
+use super::objects::{self, Problem, add_client, no_object};
 use super::tls::files;
-use super::{Failure, OK, catch, guarded, object, process, text};
+use super::{Failure, OK, guarded, object, process, text};
 use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Client, ClientBuilder, Database, Dialer, ReadMode, WaitingStream};
 use crate::config::CALL_TIMEOUT_MS;
@@ -28,15 +28,7 @@ pub(super) fn call(
     body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<(), Problem>,
 ) -> c_int {
     let Some(client) = objects::client(client) else { return no_object("client").code };
-    let interruption = client.interrupter.next();
-    let called = || {
-        let mut session = client.lock()?;
-        body(open(&mut session)?, interruption)
-    };
-    match catch(|| Ok(called())).unwrap_or_else(|panic| Err(panic.into())) {
-        Ok(()) => OK,
-        Err(problem) => client.note(problem),
-    }
+    client.call(body).map_or_else(|code| code, |()| OK)
 }
 
 /// Creates the session of a client, whose threads take no signals.
@@ -306,12 +298,10 @@ pub unsafe extern "C" fn dqlite_client_changes(client: *mut ClientHandle) -> i64
 /// Returns DQLITE_OK, or DQLITE_MISUSE if the client is not open.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_client_interrupt(client: *mut ClientHandle) -> c_int {
-    guarded(|| match objects::client(client) {
-        Some(client) => {
-            client.interrupter.interrupt();
-            Ok(OK)
-        }
-        None => Ok(no_object("client").code),
+    guarded(|| {
+        let Some(client) = objects::client(client) else { return Ok(no_object("client").code) };
+        client.interrupter.interrupt();
+        Ok(OK)
     })
 }
 

@@ -222,10 +222,7 @@ pub unsafe extern "C" fn dqlite_node_get_bind_address(n: *mut NodeHandle) -> *co
     guarded(|| {
         // SAFETY: the module's contract for handles.
         let handle = unsafe { object(n.cast_const()) }?;
-        match handle.node()?.bind_address() {
-            Some(address) => Ok(handle.shown_address.show(&address)),
-            None => Ok(std::ptr::null()),
-        }
+        Ok(handle.node()?.bind_address().map_or(std::ptr::null(), |bound| handle.shown_address.show(&bound)))
     })
 }
 

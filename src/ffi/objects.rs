@@ -14,8 +14,8 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use parking_lot::{Mutex, MutexGuard};
 
-use super::{ERROR, Failure, MISUSE, ShownText};
-use crate::client::c_session::{CSession, Interrupter, PreparedStatement};
+use super::{ERROR, Failure, MISUSE, ShownText, catch};
+use crate::client::c_session::{CSession, Interrupter, Interruption, PreparedStatement};
 use crate::client::{Error, Row};
 
 /// Values of the codes in `dqlite_client.h`.
@@ -25,6 +25,7 @@ const NOT_COMMITTED: c_int = 102;
 const UNKNOWN: c_int = 103;
 
 /// Object behind a `dqlite_client`.
+#[derive(Default)]
 pub(super) struct Connected {
     /// Session, which one thread uses at a time. `None` after the client was closed.
     pub session: Mutex<Option<CSession>>,
@@ -134,12 +135,7 @@ fn add<T>(object: Object) -> *mut T {
 
 /// Adds a client with its session and returns its handle.
 pub(super) fn add_client<T>(session: CSession) -> *mut T {
-    add(Object::Client(Arc::new(Connected {
-        session: Mutex::new(Some(session)),
-        interrupter: Interrupter::default(),
-        failure: Mutex::default(),
-        shown_failure: ShownText::default(),
-    })))
+    add(Object::Client(Arc::new(Connected { session: Mutex::new(Some(session)), ..Connected::default() })))
 }
 
 /// Adds a statement and returns its handle.
@@ -172,6 +168,20 @@ pub(super) fn remove<T>(handle: *const T) {
 }
 
 impl Connected {
+    /// Calls a function with the session, and stores the error if it fails.
+    pub fn call<T>(
+        &self,
+        body: impl FnOnce(&mut CSession, Interruption<'_>) -> Result<T, Problem>,
+    ) -> Result<T, c_int> {
+        let interruption = self.interrupter.next();
+        let called = || {
+            let mut session = self.lock()?;
+            body(open(&mut session)?, interruption)
+        };
+        let result = catch(|| Ok(called())).unwrap_or_else(|panic| Err(panic.into()));
+        result.map_err(|problem| self.note(problem))
+    }
+
     /// Locks the session for a call. Refuses it if another thread is inside of one.
     pub fn lock(&self) -> Result<MutexGuard<'_, Option<CSession>>, Problem> {
         if tokio::runtime::Handle::try_current().is_ok() {
@@ -190,7 +200,7 @@ impl Connected {
 }
 
 /// Returns the session of a client, or an error if the client was closed.
-pub(super) fn open(session: &mut Option<CSession>) -> Result<&mut CSession, Problem> {
+fn open(session: &mut Option<CSession>) -> Result<&mut CSession, Problem> {
     session.as_mut().ok_or_else(|| Problem::misuse("the client of the statement was closed"))
 }
 

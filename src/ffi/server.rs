@@ -63,6 +63,19 @@ unsafe fn call(handle: *const ServerHandle, body: impl FnOnce(&Server) -> Result
     }
 }
 
+/// Does the same as [`call`] for a setter that cannot fail.
+///
+/// # Safety
+/// `handle` must follow the module's contract for handles.
+unsafe fn set(handle: *const ServerHandle, setter: impl FnOnce(&Server)) -> c_int {
+    let body = |server: &Server| {
+        setter(server);
+        Ok(())
+    };
+    // SAFETY: guaranteed by the caller.
+    unsafe { call(handle, body) }
+}
+
 /// Creates a server that keeps its files in the existing directory `path`. The function reads and writes no
 /// file yet. It copies `path` and stores a handle in `*server`, which the caller must pass to
 /// dqlite_server_destroy.
@@ -158,12 +171,8 @@ pub unsafe extern "C" fn dqlite_server_set_address(
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_set_auto_bootstrap(server: *mut ServerHandle, on: bool) -> c_int {
-    let body = |server: &Server| {
-        server.set_auto_bootstrap(on);
-        Ok(())
-    };
     // SAFETY: the module's contract for handles.
-    unsafe { call(server, body) }
+    unsafe { set(server, |server| server.set_auto_bootstrap(on)) }
 }
 
 /// Makes the first start join an existing cluster. `addrs` has the addresses of `n` servers of that cluster.
@@ -270,12 +279,8 @@ pub unsafe extern "C" fn dqlite_server_set_connect_func(
     f: ConnectFunction,
     arg: *mut c_void,
 ) -> c_int {
-    let body = |server: &Server| {
-        server.set_connect_func(connect_func(f, arg));
-        Ok(())
-    };
     // SAFETY: the module's contract for handles.
-    unsafe { call(server, body) }
+    unsafe { set(server, |server| server.set_connect_func(connect_func(f, arg))) }
 }
 
 /// Makes the server assign the roles of all servers while it is the leader, as
@@ -289,12 +294,8 @@ pub unsafe extern "C" fn dqlite_server_set_connect_func(
 /// cbindgen:prefix=DQLITE_API DQLITE_EXPERIMENTAL
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn dqlite_server_enable_role_management(server: *mut ServerHandle) -> c_int {
-    let body = |server: &Server| {
-        server.enable_role_management();
-        Ok(())
-    };
     // SAFETY: the module's contract for handles.
-    unsafe { call(server, body) }
+    unsafe { set(server, Server::enable_role_management) }
 }
 
 /// Encrypts all connections of the server, as dqlite_node_set_tls does. The next start reads the files.

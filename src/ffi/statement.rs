@@ -5,8 +5,8 @@ use std::ffi::{c_char, c_int, c_void};
 use bytes::Bytes;
 
 use super::client::{ClientHandle, call};
-use super::objects::{self, DONE, Execution, Problem, ROW, add_statement, no_object, open};
-use super::{OK, catch, guarded, text};
+use super::objects::{self, DONE, Execution, Problem, ROW, add_statement, no_object};
+use super::{OK, guarded, text};
 use crate::client::c_session::{CSession, Interruption};
 use crate::client::{Cell, Value};
 
@@ -29,14 +29,7 @@ fn with<T>(
     body: impl FnOnce(&mut CSession, &mut Execution, Interruption<'_>) -> Result<T, Problem>,
 ) -> Result<T, c_int> {
     let Some(prepared) = objects::statement(statement) else { return Err(no_object("stmt").code) };
-    let client = &prepared.client;
-    let interruption = client.interrupter.next();
-    let called = || {
-        let mut session = client.lock()?;
-        body(open(&mut session)?, &mut prepared.execution.lock(), interruption)
-    };
-    let result = catch(|| Ok(called())).unwrap_or_else(|panic| Err(panic.into()));
-    result.map_err(|problem| client.note(problem))
+    prepared.client.call(|session, interruption| body(session, &mut prepared.execution.lock(), interruption))
 }
 
 /// Prepares one statement. The leader checks its text, so mistakes in it are found here. The statement is
@@ -244,14 +237,8 @@ pub unsafe extern "C" fn dqlite_client_column_type(stmt: *mut StatementHandle, i
     column(stmt, index, NULL, |cell, _| match cell {
         Cell::Integer(_) | Cell::UnixTime(_) | Cell::Boolean(_) => INTEGER,
         Cell::Float(_) => FLOAT,
-        Cell::Text(_) | Cell::SizedText(_) => TEXT,
-        Cell::Iso8601(text) => {
-            if text.is_empty() {
-                NULL
-            } else {
-                TEXT
-            }
-        }
+        Cell::Iso8601(text) if text.is_empty() => NULL,
+        Cell::Text(_) | Cell::SizedText(_) | Cell::Iso8601(_) => TEXT,
         Cell::Blob(_) => BLOB,
         Cell::Null | Cell::NullBoolean => NULL,
     })
@@ -280,9 +267,8 @@ pub unsafe extern "C" fn dqlite_client_column_text(
     stmt: *mut StatementHandle,
     index: c_int,
 ) -> *const c_char {
-    column(stmt, index, std::ptr::null(), |cell, shown| match shown_text(cell, shown) {
-        Some(text) => text.as_ptr().cast(),
-        None => std::ptr::null(),
+    column(stmt, index, std::ptr::null(), |cell, shown| {
+        shown_text(cell, shown).map_or(std::ptr::null(), |text| text.as_ptr().cast())
     })
 }
 
