@@ -20,6 +20,7 @@ mod tokens;
 
 pub use complete::is_complete;
 pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
+pub(crate) use guard::authorizer::DELETE_MUST_BE_ALONE;
 pub use guard::expansion::Definitions;
 pub use guard::heap::{available_memory, limit_heap};
 pub use guard::schema_check::check_definitions;
@@ -96,10 +97,7 @@ pub fn initialize() -> Result<(), Error> {
 
 /// Returns the threading mode. Initialises SQLite if necessary.
 pub fn threading() -> Threading {
-    match THREADING.get_or_init(detect_threading) {
-        Ok(threading) => *threading,
-        Err(_) => Threading::OneAtATime,
-    }
+    THREADING.get_or_init(detect_threading).as_ref().copied().unwrap_or(Threading::OneAtATime)
 }
 
 /// Returns the number of bytes that SQLite has allocated in this process. Returns 0 if the application has

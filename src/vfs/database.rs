@@ -162,7 +162,6 @@ impl VfsDatabase {
             planted,
         };
         state.digest.replace(&state.pages);
-        let state = Ordered::new(RwLock::new(state));
         let Limits { checkpoint_threshold, pinned_pages_max } = limits;
         VfsDatabase {
             name: name.to_vec(),
@@ -178,7 +177,7 @@ impl VfsDatabase {
             damage: Arc::default(),
             budget: Arc::clone(&registration.budget),
             schema_cookie: AtomicU32::new(0),
-            state,
+            state: Ordered::new(RwLock::new(state)),
             planted,
         }
     }

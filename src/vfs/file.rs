@@ -415,11 +415,8 @@ unsafe extern "C" fn wal_control(_: *mut ffi::sqlite3_file, _: c_int, _: *mut c_
 
 // ---- both ----
 
-unsafe extern "C" fn no_sync(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
-    ffi::SQLITE_OK
-}
-
-unsafe extern "C" fn no_lock(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
+/// Serves as sync, lock and unlock, which have nothing to do.
+unsafe extern "C" fn succeed(_: *mut ffi::sqlite3_file, _: c_int) -> c_int {
     ffi::SQLITE_OK
 }
 
@@ -446,20 +443,15 @@ static MAIN_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xRead: Some(main_read),
     xWrite: Some(main_write),
     xTruncate: Some(main_truncate),
-    xSync: Some(no_sync),
     xFileSize: Some(main_size),
-    xLock: Some(no_lock),
-    xUnlock: Some(no_lock),
-    xCheckReservedLock: Some(no_reserved_lock),
     xFileControl: Some(main_control),
-    xSectorSize: Some(sector_size),
-    xDeviceCharacteristics: Some(device_characteristics),
     xShmMap: Some(main_shm_map),
     xShmLock: Some(main_shm_lock),
     xShmBarrier: Some(main_shm_barrier),
     xShmUnmap: Some(main_shm_unmap),
     xFetch: Some(main_fetch),
     xUnfetch: Some(main_unfetch),
+    ..WAL_METHODS
 };
 
 static WAL_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
@@ -468,10 +460,10 @@ static WAL_METHODS: ffi::sqlite3_io_methods = ffi::sqlite3_io_methods {
     xRead: Some(wal_read),
     xWrite: Some(wal_write),
     xTruncate: Some(wal_truncate),
-    xSync: Some(no_sync),
+    xSync: Some(succeed),
     xFileSize: Some(wal_size),
-    xLock: Some(no_lock),
-    xUnlock: Some(no_lock),
+    xLock: Some(succeed),
+    xUnlock: Some(succeed),
     xCheckReservedLock: Some(no_reserved_lock),
     xFileControl: Some(wal_control),
     xSectorSize: Some(sector_size),

@@ -30,7 +30,7 @@ use super::txn::Deletion;
 use super::wal::shared_offset;
 use super::{DatabaseDefect, Error, Registration, View};
 use crate::lock_order::{OPEN_FILE, Ordered};
-use crate::sqlite::{SchemaEpoch, ffi};
+use crate::sqlite::{DELETE_MUST_BE_ALONE, SchemaEpoch, ffi};
 use crate::wal_index::WalIndex;
 
 /// Number of pages that a transaction reads in place. Each access takes the lock of the database, and a large
@@ -47,8 +47,6 @@ const READ_FIRST: c_int = 3;
 
 const DELETE_NEEDS_WRITE: &str =
     "PRAGMA delete_database must be run in a write transaction. Use BEGIN IMMEDIATE to start one.";
-const DELETE_MUST_BE_ALONE: &str =
-    "PRAGMA delete_database must be the only statement run in the transaction.";
 
 /// State of an open main file.
 #[derive(Debug)]
@@ -63,7 +61,7 @@ pub(super) struct MainHandle {
     state: Ordered<Mutex<HandleState>, OPEN_FILE>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct HandleState {
     view: View,
     /// Whether SQLite may take the WRITE lock. Only the statement that owns the write lane may.
@@ -90,8 +88,9 @@ struct Reading {
 }
 
 /// State of the write transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Writing {
+    #[default]
     No,
     /// SQLite holds the WRITE lock.
     Open,
@@ -102,23 +101,12 @@ enum Writing {
 
 impl MainHandle {
     pub(super) fn new(database: Arc<VfsDatabase>, registration: Arc<Registration>) -> MainHandle {
-        let state = HandleState {
-            view: View::Committed,
-            permit: false,
-            reverts: false,
-            reading: None,
-            writing: Writing::No,
-            cached: None,
-            delayed_at: None,
-            index: WalIndex::default(),
-        };
-        let schema_epoch = Arc::new(SchemaEpoch::new(Arc::clone(&database.history)));
         MainHandle {
+            schema_epoch: Arc::new(SchemaEpoch::new(Arc::clone(&database.history))),
             database,
             _registration: registration,
-            schema_epoch,
             lost_view: AtomicBool::new(false),
-            state: Ordered::new(Mutex::new(state)),
+            state: Ordered::default(),
         }
     }
 

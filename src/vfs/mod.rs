@@ -70,9 +70,10 @@ use registration::Registration;
 use scratch::ScratchFile;
 
 /// View of a database that a connection sees.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum View {
     /// State that Raft has committed, for readers.
+    #[default]
     Committed,
     /// State with all executed transactions, for the next writer.
     Speculative,
@@ -174,8 +175,7 @@ impl Vfs {
         let registration = Registration::register(name)?;
         let pinned_pages_max = AtomicU32::new(PINNED_PAGES_MAX);
         let file = Mutex::default();
-        let planted = Planted::default();
-        Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, file, planted })
+        Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, file, planted: Planted::default() })
     }
 
     /// Sets the number of pages that may be written while a reader prevents a checkpoint, instead of

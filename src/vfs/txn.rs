@@ -133,8 +133,7 @@ impl VfsDatabase {
         let speculative = state.add_speculative(result);
         speculative.taken = true;
         speculative._charge = charge;
-        let id = speculative.id;
-        Ok(Transaction { id, pages: images, room: Vec::new() })
+        Ok(Transaction { id: speculative.id, pages: images, room: Vec::new() })
     }
 
     /// Makes the oldest speculative transaction visible to readers, after its log entry was committed.

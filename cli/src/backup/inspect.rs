@@ -176,8 +176,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         untimed: contents.untimed().into_iter().map(Span::from).collect(),
         copies: contents.copies.iter().map(copy).collect(),
         pieces: contents.pieces.len(),
-        problems: Vec::new(),
-        unchecked: None,
+        ..Report::default()
     };
     if let Depth::Verify { is_quick } = depth {
         let mut progress = Progress::new(&format!("reading {}", archive.location()), shows_progress);

@@ -15,6 +15,7 @@ use crate::failure::Failure;
 const READ_DEPTH_MAX: usize = 10;
 
 /// Input between two of its lines.
+#[derive(Default)]
 pub struct Input {
     /// Text in front of the number of a line in messages. Input that was typed has none.
     place: Option<String>,
@@ -32,9 +33,7 @@ impl Input {
     }
 
     fn new(place: Option<&str>, is_verbatim: bool) -> Input {
-        let place = place.map(str::to_owned);
-        let splitter = Splitter::new(is_verbatim);
-        Input { place, splitter, line: 0, line_size: 0, has_raw_text: false }
+        Input { place: place.map(str::to_owned), splitter: Splitter::new(is_verbatim), ..Input::default() }
     }
 
     /// Whether neither a statement nor a comment has begun.

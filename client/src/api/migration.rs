@@ -16,6 +16,7 @@ const ATTEMPTS_MAX: u32 = 5;
 const CONSTRAINT_FOREIGNKEY: i32 = 787;
 
 /// Migration that is ready to run.
+#[derive(Default)]
 struct Migration<'a> {
     version: i64,
     text: &'a str,
@@ -29,13 +30,7 @@ struct Migration<'a> {
 
 impl<'a> Migration<'a> {
     fn new(version: i64, text: &'a str) -> Result<Migration<'a>, Error> {
-        let mut migration = Migration {
-            version,
-            text,
-            body: String::new(),
-            suspends_foreign_keys: false,
-            wants_foreign_keys: false,
-        };
+        let mut migration = Migration { version, text, ..Migration::default() };
         let refuse = |what: &str| Err(Error::Misuse(format!("migration {version} {what}")));
         if text.contains('\0') {
             return refuse("contains a NUL");
@@ -146,11 +141,9 @@ impl Database {
         let all = migrations.iter().map(|(version, text)| Migration::new(*version, text.as_ref()));
         let all: Vec<Migration> = all.collect::<Result<_, _>>()?;
         if let Some([first, second]) = all.windows(2).find(|pair| pair[0].version >= pair[1].version) {
-            let first = first.version;
-            let second = second.version;
-            return Err(Error::Misuse(format!(
-                "migration {second} follows {first}: the numbers must ascend"
-            )));
+            let text =
+                format!("migration {} follows {}: the numbers must ascend", second.version, first.version);
+            return Err(Error::Misuse(text));
         }
         let mut count = 0;
         let mut attempts = 1;

@@ -49,7 +49,7 @@ impl MaxAge {
 }
 
 /// Options that sessions must have in common to share a cache.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Identity {
     pub(super) name: String,
     /// Addresses and files, sorted.
@@ -90,13 +90,7 @@ impl Options {
             return Err(fail(format!("a name has 1 to {DATABASE_NAME_MAX} bytes, and no NUL")));
         }
         let mut options = Options {
-            identity: Identity {
-                name: name.to_owned(),
-                servers: Vec::new(),
-                tls: None,
-                max_age: None,
-                cluster: None,
-            },
+            identity: Identity { name: name.to_owned(), ..Identity::default() },
             timeout: Duration::from_millis(CALL_TIMEOUT_MS),
             cache_pages: pages_in(CACHE_SIZE),
             uses_leases: true,

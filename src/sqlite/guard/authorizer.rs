@@ -34,7 +34,7 @@ const SCHEMA_TABLES: [&[u8]; 4] =
 
 /// Error message that the VFS returns, too, after other statements in the transaction. The VFS does not
 /// notice savepoints, and a rollback to one would not undo the deletion.
-const DELETE_MUST_BE_ALONE: &str =
+pub const DELETE_MUST_BE_ALONE: &str =
     "PRAGMA delete_database must be the only statement run in the transaction.";
 
 const TOO_DEEP: &str =

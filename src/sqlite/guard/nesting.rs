@@ -113,6 +113,7 @@ impl Level<'_> {
 }
 
 /// Nesting in the first statement of a text.
+#[derive(Default)]
 struct Nesting<'a> {
     /// The statement without its definitions, followed by these.
     parts: Vec<Link>,
@@ -132,15 +133,7 @@ struct Nesting<'a> {
 
 impl<'a> Nesting<'a> {
     fn of(sql: &'a [u8], keeps_all_names: bool) -> Nesting<'a> {
-        let mut nesting = Nesting {
-            parts: vec![Link::default()],
-            level: Level::default(),
-            outer: Vec::new(),
-            names: 0,
-            keeps_all_names,
-            is_named: false,
-            expects_columns: false,
-        };
+        let mut nesting = Nesting { parts: vec![Link::default()], keeps_all_names, ..Nesting::default() };
         let mut tokens = Tokens::of(sql);
         let mut words = 0;
         let mut is_trigger = false;
