@@ -61,9 +61,7 @@ impl BoundSocket {
             _ => Listener::Unix(UnixListener::from_std(socket.into())?),
         })
     }
-}
 
-impl BoundSocket {
     /// Checks that the system permits `accept4`. If a sandbox refuses it, the node would run without serving
     /// a client. There is no connection to accept yet, so the call normally returns an error that says this.
     fn check_accept(&self) -> io::Result<()> {

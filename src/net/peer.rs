@@ -176,9 +176,8 @@ impl Peers {
     /// another runtime for using them.
     pub fn new(own: &Peer, connect: Connect, runtime: Handle, events: Events) -> Peers {
         let greeting = Mutex::new(greeting(own, None));
-        let connecting = runtime.clone();
         let kept = watch::Sender::default();
-        let shared = Arc::new(Shared { greeting, connect, connecting, events, kept });
+        let shared = Arc::new(Shared { greeting, connect, connecting: runtime.clone(), events, kept });
         Peers {
             links: BTreeMap::new(),
             members: BTreeSet::new(),

@@ -41,7 +41,7 @@ use crate::cluster_id::record::IdRecord;
 use crate::config;
 use crate::db::{Leadership, Timeouts};
 use crate::net::addr::BindAddress;
-use crate::net::connect::{Connect, Connector};
+use crate::net::connect::Connect;
 use crate::net::listen::BoundSocket;
 use crate::net::tls::Tls;
 use crate::raft::{Configuration, ServerId};
@@ -63,18 +63,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 /// socket, which the node then owns, or `None` if it failed. The node calls it on threads that may block.
 pub type ConnectFunc = Box<dyn Fn(&str) -> Option<OwnedFd> + Send + Sync>;
 
-/// Adapter that makes a [`ConnectFunc`] a [`Connector`] of the network layer.
-struct CustomConnector(ConnectFunc);
-
-impl Connector for CustomConnector {
-    fn connect(&self, address: &str) -> io::Result<OwnedFd> {
-        (self.0)(address).ok_or_else(|| io::Error::other("the connect function failed"))
-    }
-}
-
 /// Returns the way to connect to other servers: with a function of the application, or over TCP.
 pub fn connect_with(connect: Option<ConnectFunc>) -> Connect {
-    connect.map_or(Connect::Tcp, |connect| Connect::Custom(Arc::new(CustomConnector(connect))))
+    let Some(connect) = connect else { return Connect::Tcp };
+    let failed = || io::Error::other("the connect function failed");
+    Connect::Custom(Arc::new(move |address: &str| connect(address).ok_or_else(failed)))
 }
 
 /// Class of an error in the C API.
@@ -523,9 +516,8 @@ impl RawNode {
             return Err(store::Error::Locked.into());
         }
         let mut directory = self.directory.lock()?;
-        let recovered = directory.recover(configuration, lifecycle.settings.auto_recovery)?;
-        let index = recovered.index;
-        let term = recovered.term;
+        let store::Recovered { index, term } =
+            directory.recover(configuration, lifecycle.settings.auto_recovery)?;
         tracing::warn!(%index, %term, "the configuration in the log was overwritten");
         Ok(())
     }

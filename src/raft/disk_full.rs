@@ -64,8 +64,7 @@ impl Raft {
     /// Whether no other server can have received uncommitted entries.
     fn is_alone(&self) -> bool {
         let [current, previous] = [self.configurations.current(), self.configurations.previous()];
-        let id = self.options.id;
-        let alone = current.servers.len() == 1 && current.is_voter(id);
+        let alone = current.servers.len() == 1 && current.is_voter(self.options.id);
         let committed = self.configurations.current_index() <= self.commit_index;
         alone && (committed || previous.servers.len() == 1)
     }

@@ -197,9 +197,8 @@ impl Raft {
         let round_index = self.log.last_index();
         let StateData::Leader(leader) = &mut self.state else { return };
         let round_start = self.now;
-        let awaits_read_leases = false;
         leader.promotion =
-            Some(Promotion { id, token, awaits_read_leases, round: 1, round_index, round_start });
+            Some(Promotion { id, token, awaits_read_leases: false, round: 1, round_index, round_start });
         self.replicate(out);
     }
 

@@ -111,8 +111,7 @@ fn check(start: &Start) -> Result<(), StepError> {
             return Err(StepError::TermFromFuture { index, term: entry.term, persisted_term: start.term });
         }
         if index == snapshot_index && entry.term != snapshot_term {
-            let entry_term = entry.term;
-            return Err(StepError::SnapshotTermDiffers { index, snapshot_term, entry_term });
+            return Err(StepError::SnapshotTermDiffers { index, snapshot_term, entry_term: entry.term });
         }
     }
     Ok(())

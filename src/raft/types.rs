@@ -77,6 +77,15 @@ impl Role {
             Role::Spare => "spare",
         }
     }
+
+    /// Returns the number of steps by which this role is below that of a voter.
+    pub(crate) fn steps_below_voter(self) -> u8 {
+        match self {
+            Role::Voter => 0,
+            Role::Standby => 1,
+            Role::Spare => 2,
+        }
+    }
 }
 
 /// Kind of a log entry. The numbers are those of the log and of the Raft messages.

@@ -375,9 +375,8 @@ impl Source<'_> {
             let last = corrupt.filter(|name| closed.last() == Some(name));
             Damage { text, segment: last.map(SegmentName::Closed) }
         })?;
-        let has_lost_vote = false;
-        let has_lost_voters = false;
-        let mut attempt = Attempt { snapshot, log, repairs, notes, has_lost_vote, has_lost_voters };
+        let mut attempt =
+            Attempt { snapshot, log, repairs, notes, has_lost_vote: false, has_lost_voters: false };
         self.load_open(open, &mut attempt)?;
         if let Some(reason) = supersession(&attempt, &listing.closed, &closed) {
             attempt.drop_log(listing, &reason);

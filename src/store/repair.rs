@@ -87,9 +87,8 @@ impl RepairPlan {
     pub(super) fn plan_on(fs: Arc<dyn Fs>, path: &Path) -> Result<RepairPlan, Error> {
         let found = Inspection::of_on(&*fs, path)?;
         let lock = lock_if_present(path)?;
-        let steps = Vec::new();
         let last_index = Index(0);
-        let mut plan = RepairPlan { steps, last_index, fs, path: path.to_owned(), lock };
+        let mut plan = RepairPlan { steps: Vec::new(), last_index, fs, path: path.to_owned(), lock };
         if let Some(contents) = found.contents.as_ref().ok().filter(|contents| !contents.is_lossy()) {
             plan.last_index = contents.last_index;
             return Ok(plan);

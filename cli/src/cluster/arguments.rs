@@ -234,11 +234,7 @@ fn advice(error: &Error) -> Option<&'static str> {
 
 /// Returns the name of a role, as the commands and go-dqlite write it.
 pub fn role_name(role: Role) -> &'static str {
-    match role {
-        Role::Voter => "voter",
-        Role::Standby => "stand-by",
-        Role::Spare => "spare",
-    }
+    dqlite::tooling::data_directory::Role::from(role).name()
 }
 
 /// Returns the server with this address or id. The shell prints ids as hexadecimal numbers, as go-dqlite

@@ -17,7 +17,7 @@ use super::servers;
 use super::steps::{self, Place};
 use crate::cluster::json::ServerJson;
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, print_json, program_name};
+use crate::output::{Outcome, Undone, print_json, program_name};
 
 /// Recovers a cluster that has lost too many servers to elect a leader
 ///
@@ -252,13 +252,8 @@ fn write(kept: &Candidate, configuration: &Configuration, purpose: Purpose) -> R
 }
 
 fn refuse(options: &Consent, error: &str) -> Outcome {
-    #[derive(Serialize)]
-    struct Refused<'a> {
-        result: &'a str,
-        error: &'a str,
-    }
     if options.json {
-        print_json(&Refused { result: "refused", error });
+        print_json(&Undone { result: "refused", error });
     }
     eprintln!("dqlite: {error}");
     Outcome::Bad

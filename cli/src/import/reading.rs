@@ -52,7 +52,7 @@ pub async fn objects(reader: &mut impl Reader) -> Result<Vec<Object>, Error> {
 /// Returns all columns of a table.
 pub async fn columns(reader: &mut impl Reader, table: &str) -> Result<Vec<Column>, Error> {
     let rows: Vec<(_, _, _)> = query(reader, COLUMNS, &params![table]).await?;
-    Ok(rows.into_iter().map(Column::from).collect())
+    Ok(rows.into_iter().map(|(name, declared_type, hidden)| Column { name, declared_type, hidden }).collect())
 }
 
 /// Encoding of the texts of a database.

@@ -89,10 +89,7 @@ pub fn run(arguments: Arguments) -> Outcome {
         return state::run(&arguments.database, &arguments.file, target, &consent);
     }
     match restore(&arguments) {
-        Ok(Some(restored)) if arguments.json => {
-            print_json(&restored);
-            Outcome::Good
-        }
+        Ok(Some(restored)) if arguments.json => print_json(&restored),
         Ok(Some(Restored { database, file, tables, size, notes })) => {
             println!(
                 "{database} has the content of {file}: {}, {} MB",
@@ -100,11 +97,11 @@ pub fn run(arguments: Arguments) -> Outcome {
                 megabytes(size)
             );
             notes.iter().for_each(|note| eprintln!("{note}"));
-            Outcome::Good
         }
-        Ok(None) => Outcome::Bad,
-        Err(problem) => failed(arguments.json, &problem),
+        Ok(None) => return Outcome::Bad,
+        Err(problem) => return failed(arguments.json, &problem),
     }
+    Outcome::Good
 }
 
 /// Restores the file. Returns `None` if the operator does not agree.

@@ -129,8 +129,7 @@ impl Inserter {
     pub fn new(verb: &str, table: &Table, with_rowid: bool) -> Inserter {
         let names = table.column_names(with_rowid);
         let head = format!("{verb} INTO {}({}) VALUES", identifier(&table.name), names.join(","));
-        let columns = names.len();
-        Inserter { head, tail: String::new(), columns, table: table.name.clone() }
+        Inserter { head, tail: String::new(), columns: names.len(), table: table.name.clone() }
     }
 
     /// Returns a writer that leaves out the rows whose row id is taken. FTS5 of SQLite 3.40 fails for them in

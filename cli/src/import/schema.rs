@@ -97,12 +97,6 @@ pub struct Column {
     pub hidden: i64,
 }
 
-impl From<(String, String, i64)> for Column {
-    fn from((name, declared_type, hidden): (String, String, i64)) -> Column {
-        Column { name, declared_type, hidden }
-    }
-}
-
 /// Returns a name for the row id of a table with these columns, if a query can return it beside them.
 pub fn rowid_name(columns: &[Column]) -> Option<&'static str> {
     let is_free = |name: &&str| !columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));

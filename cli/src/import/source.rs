@@ -212,7 +212,10 @@ impl Source {
 impl Table {
     fn read(db: &Connection, object: &Object, mut kind: Kind, is_tree: bool) -> rusqlite::Result<Table> {
         let Object { name, sql, .. } = object;
-        let mut columns = match all(db, COLUMNS, [name], |row| <(_, _, _)>::try_from(row).map(Column::from)) {
+        let listed = all(db, COLUMNS, [name], |row| {
+            Ok(Column { name: row.get(0)?, declared_type: row.get(1)?, hidden: row.get(2)? })
+        });
+        let mut columns = match listed {
             // Its storage can be copied although SQLite cannot open it.
             Err(_) if object.is_virtual => {
                 kind = Kind::Virtual(VirtualRows::Opaque);

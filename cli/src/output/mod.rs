@@ -57,15 +57,17 @@ pub fn json_text(value: &impl Serialize) -> String {
     text.chars().map(escaped).collect()
 }
 
+/// JSON of a command that has not done its work.
+#[derive(Serialize)]
+pub struct Undone<'a> {
+    pub result: &'a str,
+    pub error: &'a str,
+}
+
 /// Reports a command that has failed or was refused. The text must say what to do next.
 pub fn failed(json: bool, problem: &str) -> Outcome {
     if json {
-        #[derive(Serialize)]
-        struct Failed<'a> {
-            result: &'a str,
-            error: &'a str,
-        }
-        print_json(&Failed { result: "failed", error: problem });
+        print_json(&Undone { result: "failed", error: problem });
     } else {
         eprintln!("{}: {problem}", program_name());
     }

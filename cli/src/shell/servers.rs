@@ -38,18 +38,11 @@ impl Shell {
             [".assign", server, role] => {
                 let wanted = Role::ALL.into_iter().find(|known| role_name(*known) == role);
                 let wanted = wanted.ok_or_else(|| format!("{role} is not voter, stand-by or spare"))?;
-                let servers = self.client.servers().await?;
-                self.client.assign(find(&servers, server)?.id, wanted).await?;
+                self.client.assign(self.id_of(server).await?, wanted).await?;
             }
             [".transfer"] => self.client.transfer(None).await?,
-            [".transfer", server] => {
-                let servers = self.client.servers().await?;
-                self.client.transfer(Some(find(&servers, server)?.id)).await?;
-            }
-            [".remove", server] => {
-                let servers = self.client.servers().await?;
-                self.client.remove(find(&servers, server)?.id).await?;
-            }
+            [".transfer", server] => self.client.transfer(Some(self.id_of(server).await?)).await?,
+            [".remove", server] => self.client.remove(self.id_of(server).await?).await?,
             [".reconfigure", directory, list] => {
                 reconfigure(Path::new(directory), Path::new(list))?;
                 writeln!(self.out, "OK")?;
@@ -57,6 +50,11 @@ impl Shell {
             _ => return Ok(false),
         }
         Ok(true)
+    }
+
+    /// Returns the id of the server with this id or address.
+    async fn id_of(&self, server: &str) -> Result<u64, Failure> {
+        Ok(find(&self.client.servers().await?, server)?.id)
     }
 
     async fn cluster(&mut self) -> Result<(), Failure> {

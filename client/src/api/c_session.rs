@@ -425,13 +425,10 @@ impl PreparedStatement {
         }
         let count = self.parameters.len();
         let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
-        match index.and_then(|index| self.parameters.get_mut(index)) {
-            Some(parameter) => {
-                *parameter = value;
-                Ok(())
-            }
-            None => Err(Error::Misuse(format!("no parameter {number}: the statement has {count}"))),
-        }
+        let missing = || Error::Misuse(format!("no parameter {number}: the statement has {count}"));
+        let parameter = index.and_then(|index| self.parameters.get_mut(index)).ok_or_else(missing)?;
+        *parameter = value;
+        Ok(())
     }
 }
 

@@ -97,12 +97,11 @@ impl Locator {
         named: Vec<String>,
         cluster: Option<ClusterId>,
     ) -> Locator {
-        let known = Mutex::new(Known { lineage: cluster.map(Lineage::from), ..Known::default() });
         Locator {
             dialer,
             store,
             named: distinct(named),
-            known,
+            known: Mutex::new(Known { lineage: cluster.map(Lineage::from), ..Known::default() }),
             search: tokio::sync::Mutex::default(),
             is_contested: false.into(),
             refresher: OnceLock::new(),

@@ -137,9 +137,8 @@ fn lost(error: &io::Error) -> CallError {
 impl ServerConnection {
     /// Connects to a server. The protocol version is sent with the first request.
     pub(crate) async fn dial(dialer: &Dialer, address: Arc<str>) -> io::Result<ServerConnection> {
-        let stream = dialer.dial(&address).await?;
         Ok(ServerConnection {
-            stream,
+            stream: dialer.dial(&address).await?,
             address,
             received: BytesMut::new(),
             out: BytesMut::from(&Protocol::Current.encode()[..]),

@@ -23,8 +23,7 @@ pub struct Executed {
 }
 
 impl From<ExecResult> for Executed {
-    fn from(result: ExecResult) -> Executed {
-        let ExecResult { last_insert_id, rows_affected } = result;
+    fn from(ExecResult { last_insert_id, rows_affected }: ExecResult) -> Executed {
         Executed { rows_affected, last_insert_id }
     }
 }

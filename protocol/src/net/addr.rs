@@ -74,10 +74,7 @@ fn parse(text: &str) -> Result<BindAddress, &'static str> {
 }
 
 fn parse_host(host: &str) -> Result<IpAddr, &'static str> {
-    match host.parse::<Ipv6Addr>() {
-        Ok(host) => Ok(host.into()),
-        Err(_) => parse_ipv4(host).map(IpAddr::from),
-    }
+    host.parse().map(IpAddr::V6).or_else(|_| parse_ipv4(host).map(IpAddr::V4))
 }
 
 fn parse_port(port: &str) -> Result<u16, &'static str> {

@@ -53,21 +53,17 @@ pub enum Connect {
     Tls(Box<Connect>, Arc<Tls>),
 }
 
-/// Connector that permits only one call at a time for each address. For callers that connect periodically: if
-/// a call does not return, further calls would block more and more threads.
-struct OneAtATime {
-    connector: Arc<dyn Connector>,
-    calls: Mutex<HashSet<String>>,
-}
-
-impl Connector for OneAtATime {
-    fn connect(&self, address: &str) -> io::Result<OwnedFd> {
-        if !self.calls.lock().insert(address.to_owned()) {
+/// Returns a connector that permits only one call at a time for each address. For callers that connect
+/// periodically: if a call does not return, further calls would block more and more threads.
+fn with_single_calls(connector: Arc<dyn Connector>) -> impl Connector {
+    let calls = Mutex::new(HashSet::new());
+    move |address: &str| {
+        if !calls.lock().insert(address.to_owned()) {
             let text = "an earlier call of the connect function has not returned";
             return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
         }
-        let _call = Call { calls: &self.calls, address };
-        self.connector.connect(address)
+        let _call = Call { calls: &calls, address };
+        connector.connect(address)
     }
 }
 
@@ -138,11 +134,8 @@ impl Connect {
     /// address.
     pub fn one_at_a_time(self) -> Connect {
         match self {
-            Connect::Tcp => Connect::Tcp,
-            Connect::TcpWithNames => Connect::TcpWithNames,
-            Connect::Custom(connector) => {
-                Connect::Custom(Arc::new(OneAtATime { connector, calls: Mutex::default() }))
-            }
+            Connect::Tcp | Connect::TcpWithNames => self,
+            Connect::Custom(connector) => Connect::Custom(Arc::new(with_single_calls(connector))),
             Connect::Tls(below, tls) => Connect::Tls(Box::new(below.one_at_a_time()), tls),
         }
     }

@@ -8,11 +8,6 @@
 //!
 //! `node/membership/identity.rs` has the content of the files.
 
-use bytes::{BufMut, BytesMut};
-
-use super::request::Server;
-use crate::codec::Writer;
-
 /// Action of a request. Its number is the format of CLUSTER, a word in ASCII.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u64)]
@@ -31,12 +26,5 @@ impl MoveAction {
     pub fn from_format(format: u64) -> Option<MoveAction> {
         let all = [MoveAction::Identify, MoveAction::Move, MoveAction::Admit];
         all.into_iter().find(|action| *action as u64 == format)
-    }
-
-    /// Appends the body of the request.
-    pub fn encode_body(self, server: &Server, out: &mut BytesMut) {
-        out.put_u64_le(self as u64);
-        out.put_u64_le(server.id);
-        out.put_text(&server.address);
     }
 }

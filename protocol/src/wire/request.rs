@@ -486,10 +486,7 @@ impl Request {
                 body.params.encode(body.schema, out)?;
             }
             Request::Interrupt { db } => out.put_u64_le(*db),
-            Request::Connect(server) | Request::Add(server) => {
-                out.put_u64_le(server.id);
-                out.put_text(&server.address);
-            }
+            Request::Connect(server) | Request::Add(server) => encode_server(server, out),
             Request::ConnectWithId(server, record) => encode_connect(server, record, out),
             Request::Assign { id, role } => {
                 out.put_u64_le(*id);
@@ -513,7 +510,10 @@ impl Request {
             Request::Outcome(ticket) => ticket.encode(out),
             Request::Pages(request) => request.encode_body(out),
             Request::Reads(request) => request.encode_body(out),
-            Request::Moves(action, server) => action.encode_body(server, out),
+            Request::Moves(action, server) => {
+                out.put_u64_le(*action as u64);
+                encode_server(server, out);
+            }
             Request::Patience { wait_ms } => {
                 out.put_u64_le(PATIENCE_FORMAT);
                 out.put_u64_le((*wait_ms).into());
@@ -627,8 +627,7 @@ fn decode_sql(
 }
 
 fn encode_connect(server: &Server, record: &IdRecord, out: &mut BytesMut) {
-    out.put_u64_le(server.id);
-    out.put_text(&server.address);
+    encode_server(server, out);
     out.put_u64_le(CLUSTER_ID_WORD);
     out.put_text(record.to_string().as_bytes());
 }
@@ -641,6 +640,11 @@ fn decode_connect(body: &mut Reader) -> Result<Request, Truncated> {
     let offset = body.offset();
     let record = IdRecord::parse(&body.text()?).ok_or(Truncated { offset })?;
     Ok(Request::ConnectWithId(server, Box::new(record)))
+}
+
+fn encode_server(server: &Server, out: &mut BytesMut) {
+    out.put_u64_le(server.id);
+    out.put_text(&server.address);
 }
 
 fn decode_server(body: &mut Reader) -> Result<Server, Truncated> {

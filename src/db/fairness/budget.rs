@@ -121,9 +121,8 @@ impl Budget {
     /// Creates the budget of a new connection. `watch` checks its client.
     pub fn new(leadership: Arc<Leadership>, turns: Turns, watch: ClientWatch) -> Budget {
         let period = leadership.current_period();
-        let state = Mutex::new(BudgetState::starting(Instant::now()));
         Budget {
-            state,
+            state: Mutex::new(BudgetState::starting(Instant::now())),
             leadership,
             turns,
             urgent: AtomicBool::new(false),

@@ -90,12 +90,11 @@ impl PageConnection {
         check_name(name)?;
         let period = resources.leadership.current_period();
         let database = resources.registry.open(name)?;
-        let progress = Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone()));
         let _history = database.vfs.add_page_client();
         Ok(PageConnection {
             database,
             resources: resources.clone(),
-            progress,
+            progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
             period,
             writing: None,
             poller: None,

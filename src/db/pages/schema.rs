@@ -170,12 +170,8 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 /// Returns the number of bytes of a value with this serial type.
 fn value_size(serial_type: u64) -> Option<usize> {
     let serial_type = usize::try_from(serial_type).ok()?;
-    Some(
-        [0, 1, 2, 3, 4, 6, 8, 8, 0, 0, 0, 0]
-            .get(serial_type)
-            .copied()
-            .unwrap_or_else(|| (serial_type - 12) / 2),
-    )
+    let fixed_sizes = [0, 1, 2, 3, 4, 6, 8, 8, 0, 0, 0, 0];
+    Some(fixed_sizes.get(serial_type).copied().unwrap_or_else(|| (serial_type - 12) / 2))
 }
 
 #[cfg(test)]

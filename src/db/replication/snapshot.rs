@@ -157,12 +157,10 @@ impl Snapshot {
 
     /// Checks that the snapshot can be restored, before it is stored.
     pub fn check(&self) -> Result<(), SnapshotError> {
-        match self.databases.iter().find(|(_, image)| !image.is_database()) {
-            Some((name, _)) => {
-                Err(SnapshotError::NotADatabase { database: String::from_utf8_lossy(name).into_owned() })
-            }
-            None => Ok(()),
+        if let Some((name, _)) = self.databases.iter().find(|(_, image)| !image.is_database()) {
+            return Err(SnapshotError::NotADatabase { database: String::from_utf8_lossy(name).into_owned() });
         }
+        Ok(())
     }
 }
 

@@ -38,10 +38,8 @@ impl Files {
     pub fn create(directory: &Path) -> Result<Files, FileError> {
         // The program may change its working directory later.
         let directory = std::path::absolute(directory).unwrap_or_else(|_| directory.to_owned());
-        match fs::create_dir_all(&directory) {
-            Ok(()) => Ok(Files { directory }),
-            Err(error) => Err(FileError::Io { path: directory, error }),
-        }
+        fs::create_dir_all(&directory).map_err(|error| FileError::Io { path: directory.clone(), error })?;
+        Ok(Files { directory })
     }
 
     /// Returns the directory.

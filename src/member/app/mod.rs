@@ -254,12 +254,9 @@ impl Running {
     fn has_duties(&self, status: &Status) -> bool {
         let own = status.servers.iter().find(|server| server.id.0 == self.id);
         let leads = status.leader.as_ref().is_some_and(|leader| leader.id.0 == self.id);
-        let rank = |role: raft::Role| match role {
-            raft::Role::Voter => 2,
-            raft::Role::Standby => 1,
-            raft::Role::Spare => 0,
+        let is_below = |other: &raft::Server| {
+            own.is_some_and(|own| other.role.steps_below_voter() > own.role.steps_below_voter())
         };
-        let is_below = |other: &raft::Server| own.is_some_and(|own| rank(other.role) < rank(own.role));
         let voters = status.servers.iter().filter(|server| server.role == raft::Role::Voter).count();
         let is_one_of_two = voters == 2 && own.is_some_and(|own| own.role == raft::Role::Voter);
         status.servers.len() > 1 && (leads || is_one_of_two || status.servers.iter().any(is_below))

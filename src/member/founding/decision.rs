@@ -76,10 +76,7 @@ impl Locator<'_> {
                 self.own.address
             ));
         }
-        match self.clusters().next() {
-            Some(_) => self.join(),
-            None => self.found(),
-        }
+        if self.clusters().next().is_some() { self.join() } else { self.found() }
     }
 
     /// Whether another running server has the address of this one, and must not lose its place to it.

@@ -70,10 +70,8 @@ pub struct Agreement<'a> {
 impl Agreement<'_> {
     /// Whether no round is needed, unless another server says so.
     pub fn is_complete(&self) -> bool {
-        match &self.node.record {
-            Some(record) => self.origin == Origin::Blank || record.is_settled && record.unheard.is_empty(),
-            None => false,
-        }
+        let Some(record) = &self.node.record else { return false };
+        self.origin == Origin::Blank || record.is_settled && record.unheard.is_empty()
     }
 
     /// Returns the addresses to ask. A spare knows no leader, and looks for one.

@@ -256,12 +256,8 @@ impl Content {
     }
 
     fn write(&self, out: &mut String, name: &str, value: Value, description: &str) {
-        begin(
-            out,
-            name,
-            if matches!(value, Total(_) | TotalSeconds(_)) { "counter" } else { "gauge" },
-            description,
-        );
+        let kind = if matches!(value, Total(_) | TotalSeconds(_)) { "counter" } else { "gauge" };
+        begin(out, name, kind, description);
         let all = |column| self.rows.iter().filter_map(move |row| self.number(row, column));
         match value {
             Count => return line(out, name, "", self.rows.len() as f64),

@@ -146,12 +146,7 @@ impl Plan<'_> {
         let metadata = |position: usize| self.members[position].online.unwrap_or_default();
         let Metadata { failure_domain, weight } = metadata(position);
         let near = self.holders(role).filter(|&other| metadata(other).failure_domain == failure_domain);
-        let distance = match self.members[position].role {
-            Role::Voter => 0,
-            Role::Standby => 1,
-            Role::Spare => 2,
-        };
-        (near.count(), weight, distance, position)
+        (near.count(), weight, self.members[position].role.steps_below_voter(), position)
     }
 
     fn grow(&mut self, role: Role, target: usize) {

@@ -227,9 +227,8 @@ enum Missing {
 impl Client {
     /// Creates the client of an accepted connection, with all rights.
     pub fn new(stream: Stream, memory: RequestMemory) -> Client {
-        let address = stream.peer_address();
         Client {
-            address,
+            address: stream.peer_address(),
             access: Access::Admin,
             memory,
             socket: ClientSocket::new(stream),

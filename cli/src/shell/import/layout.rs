@@ -71,8 +71,7 @@ fn choose(samples: [Sample; 4], options: &Options, columns: usize) -> Result<Opt
     if columns == 1 {
         return Ok(None);
     }
-    let likely = options.likely_separator;
-    let rank = |sample: &Sample| sample.rank(columns, likely);
+    let rank = |sample: &Sample| sample.rank(columns, options.likely_separator);
     let Some(best) = samples.iter().filter_map(rank).max() else { return Ok(None) };
     let mut equal = samples.into_iter().filter(|sample| rank(sample) == Some(best));
     let chosen = equal.next();

@@ -81,8 +81,7 @@ pub fn acquire(client: Arc<Client>, work: &File, waiting: &dyn Fn(&str)) -> io::
     let work = work.metadata()?;
     let work = format!("{boot}-{}-{}", work.dev(), work.ino());
     let host = read("hostname").unwrap_or_default();
-    let pid = std::process::id();
-    let record = Record { writer, host, pid, work, renewals: 0, released: false };
+    let record = Record { writer, host, pid: std::process::id(), work, renewals: 0, released: false };
     let mut holder = Holder { client, record, renewed_at: Instant::now(), has_conditions: true };
     holder.take(waiting)?;
     let holder = Arc::new(Mutex::new(holder));

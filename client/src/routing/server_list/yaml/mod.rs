@@ -80,10 +80,8 @@ pub fn is_printable(address: &str) -> bool {
 
 fn read<T>(path: &Path, parse: impl Fn(&str) -> Result<T, Problem>) -> Result<Option<T>, FileError> {
     let Some(content) = files::read(path)? else { return Ok(None) };
-    let parsed = match text::decode(&content) {
-        Some(text) => parse(&text),
-        None => Err((1, "the file is neither UTF-8 nor UTF-16")),
-    };
+    let decoded = text::decode(&content).ok_or((1, "the file is neither UTF-8 nor UTF-16"));
+    let parsed = decoded.and_then(|text| parse(&text));
     parsed.map(Some).map_err(|(line, problem)| FileError::Content { path: path.to_owned(), line, problem })
 }
 

@@ -38,10 +38,8 @@ const EXPECTED_FIELD: &str = "expected a line like \"Address: 10.0.0.1:9001\"";
 /// Parses a text whose lines end with line feeds.
 pub fn parse(text: &str) -> Result<Document, Problem> {
     let mut parser = Parser { rest: text, line: 1, column: 0, document: Document::default() };
-    match parser.document() {
-        Ok(()) => Ok(parser.document),
-        Err(problem) => Err((parser.line, problem)),
-    }
+    parser.document().map_err(|problem| (parser.line, problem))?;
+    Ok(parser.document)
 }
 
 struct Parser<'a> {
