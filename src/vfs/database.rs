@@ -251,6 +251,7 @@ impl VfsDatabase {
     }
 
     /// Whether the committed state is that of a deleted database.
+    #[cfg(feature = "internals")]
     pub fn is_deleted(&self) -> bool {
         self.state.read().is_deleted()
     }
@@ -262,6 +263,7 @@ impl VfsDatabase {
     }
 
     /// Whether no transaction was ever committed. Such a database need not be replicated.
+    #[cfg(feature = "internals")]
     pub fn is_new(&self) -> bool {
         self.state.read().is_new
     }
