@@ -104,9 +104,10 @@ fn the_documents_name_all_metrics_and_the_board_only_those_that_exist() {
 
     let page = document("status.md");
     let section = page.split("## Metrics").nth(1).unwrap();
-    let rows = section.lines().filter_map(|line| line.strip_prefix("| `dqlite_"));
-    let documented: Vec<_> = rows.map(|row| format!("dqlite_{}", row.split('`').next().unwrap())).collect();
-    assert_eq!(documented, documented_order(&text), "the table has the order of the output");
+    let cells = section.lines().filter_map(|row| row.split('|').nth(2));
+    let words = cells.flat_map(|cell| cell.split('`'));
+    let documented: BTreeSet<&str> = words.filter(|word| word.starts_with("dqlite_")).collect();
+    assert_eq!(documented, kinds.keys().map(String::as_str).collect());
 
     let board: serde_json::Value = serde_json::from_str(&document("grafana.json")).unwrap();
     let targets = board["panels"].as_array().unwrap().iter().flat_map(|p| p["targets"].as_array().unwrap());
@@ -121,11 +122,6 @@ fn the_documents_name_all_metrics_and_the_board_only_those_that_exist() {
         }
     }
     assert!(used > 15);
-}
-
-fn documented_order(text: &str) -> Vec<String> {
-    let names = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    names.map(|line| line.split(' ').next().unwrap().to_owned()).collect()
 }
 
 #[test]

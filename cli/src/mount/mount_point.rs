@@ -137,7 +137,7 @@ fn place_guard(directory: &Path) -> Result<(), String> {
     let entries = fs::read_dir(directory).map_err(|error| format!("{shown}: {error}"))?;
     if let Some(entry) = entries.flatten().find(|entry| !(has_guard && entry.path() == guard)) {
         return Err(format!(
-            "{shown} is not empty, and the mount would hide {}: choose an empty directory. `dqlite restore` \
+            "{shown} is not empty, and the mount would hide {}: choose a new directory. `dqlite restore` \
              copies a local database into the cluster",
             entry.path().display()
         ));
