@@ -15,17 +15,19 @@ generator was never taken. CHAOS_COUNT ends the run after that many faults, half
 """
 
 import contextlib
+import json
 import os
 import pprint
 import random
 import re
 import shutil
 import statistics
+import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
 
-from cluster import C, OURS, Cluster, wait_for
+from cluster import C, LIBRARIES, OURS, Cluster, wait_for
 from disk_faults import LoopDisk
 from faults import ALL, FOLLOWER, KINDS, LEADER, MOST, choose, status, votes
 from mount_clients import MOUNTS, MountClients
@@ -67,8 +69,18 @@ def plan(source):
         yield together, 12.0 if source.random() < 0.05 else source.uniform(0, 2)
 
 
+def history_mb(member):
+    """Returns the size of the earlier pages that a node keeps for page clients."""
+    program = os.path.join(LIBRARIES[OURS], "../bin/dqlite")
+    command = [program, "status", "-s", member.address, "--table", "status", "--json"]
+    servers = json.loads(subprocess.run(command, stdout=subprocess.PIPE, timeout=DURING_S).stdout)
+    [row] = [row for server in servers for row in server.get("rows") or [] if row["address"] == member.address]
+    return row["history_size"] >> 20
+
+
 class Growth:
-    """Descriptors and memory of the nodes while nobody uses them."""
+    """Descriptors and memory of the nodes while nobody uses them. The history for page clients does not count: it
+    has a limit of its own, and a follower keeps it for minutes."""
 
     def __init__(self):
         self.looks, self.usual, self.largest = defaultdict(int), defaultdict(lambda: (0, 0)), (0, 0)
@@ -76,12 +88,18 @@ class Growth:
     def look(self, member):
         pid = member.process.pid
         self.looks[pid] += 1
+        # Asked once, because a node returns its free memory only while it gets no requests.
+        kept_mb = history_mb(member)
+
+        def sizes():
+            return len(os.listdir(f"/proc/{pid}/fd")), (status(member, "VmRSS") >> 20) - kept_mb
+
         if self.looks[pid] <= WARM:
-            self.usual[pid] = tuple(map(max, self.usual[pid], self.sizes(member)))
+            self.usual[pid] = tuple(map(max, self.usual[pid], sizes()))
             return
 
         def growth():
-            return tuple(now - then for now, then in zip(self.sizes(member), self.usual[pid]))
+            return tuple(now - then for now, then in zip(sizes(), self.usual[pid]))
 
         def flat():
             descriptors, megabytes = growth()
@@ -89,9 +107,6 @@ class Growth:
 
         wait_for(lambda: f"node {member.id} to give back {growth()} descriptors and MiB", flat)
         self.largest = tuple(map(max, self.largest, growth()))
-
-    def sizes(self, member):
-        return len(os.listdir(f"/proc/{member.process.pid}/fd")), status(member, "VmRSS") >> 20
 
 
 class Run:
