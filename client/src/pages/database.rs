@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -21,6 +21,7 @@ use super::now;
 use super::options::{Identity, Options};
 use super::route::{Known, Route};
 use super::socket::Socket;
+use super::writer::Writer;
 use crate::wire::pages::{Operation, PageRequest};
 use crate::wire::request::Request;
 
@@ -61,6 +62,8 @@ pub(super) struct Entry {
     pub(super) demand: Demand,
     /// Whether the lease thread has a link of this database.
     pub(super) is_watched: bool,
+    /// Latest write transaction, while it is open.
+    pub(super) writer: Weak<Writer>,
 }
 
 /// Databases of the process.
@@ -315,6 +318,7 @@ impl Registry {
             listed_at: Duration::ZERO,
             demand: Demand::default(),
             is_watched: false,
+            writer: Weak::new(),
         };
         self.entries.insert(self.last_id, entry);
     }

@@ -7,6 +7,7 @@
 //!     Link, Socket    frames and TLS on one connection
 //!   Database          what the sessions of a process share: cache, idle links, servers
 //!     core            cache and lease, without input and output
+//!     Writer          the open write transaction, which outlives a lost lock
 //!   lease_thread      WATCH, and the return of leases
 //! fork                takes all locks of the process
 //! ```
@@ -23,6 +24,7 @@ mod process;
 mod route;
 mod session;
 mod socket;
+mod writer;
 
 use std::time::Duration;
 

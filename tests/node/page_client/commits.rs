@@ -47,6 +47,30 @@ fn a_retried_commit_tells_the_truth_if_another_writer_came_between() {
 }
 
 #[test]
+fn a_transaction_that_has_lost_its_lock_keeps_other_sessions_of_the_process_out_for_a_while() {
+    let served = Proxied::start();
+    let mut writer = served.session("");
+    let mut other = served.session("");
+    served.proxy.state().cuts.push_back(Cut::BeforeRequest);
+    served.proxy.state().meanwhile = Some(Box::new(move || {
+        if other.wait_for_lock(Duration::from_millis(300)).unwrap() {
+            increment(&mut other).unwrap();
+        }
+    }));
+    increment(&mut writer).unwrap();
+    assert_eq!(counter(&mut writer), 1);
+
+    let mut patient = served.session("");
+    served.proxy.state().cuts.push_back(Cut::BeforeRequest);
+    served.proxy.state().meanwhile = Some(Box::new(move || {
+        wait_until("the lock", || patient.wait_for_lock(Duration::from_millis(50)).unwrap());
+        increment(&mut patient).unwrap();
+    }));
+    assert_fails(increment(&mut writer), 778, "nothing was committed");
+    assert_eq!(counter(&mut writer), 2);
+}
+
+#[test]
 fn a_copy_that_arrives_late_changes_nothing_even_if_the_content_is_the_same_again() {
     let served = Proxied::start();
     let mut writer = served.session("");

@@ -43,6 +43,8 @@ def test_a_transaction_outlives_the_leader_unless_another_writes(mount_host, clu
     begin_writing(db)
     leader = cluster.leader()
     leader.kill()
+    # Another connection of the same mount does not get the lock that was lost.
+    assert code_of(mount_host.connect(first.db / "app").exec, "UPDATE t SET a = 10") == BUSY
     db.exec("COMMIT")
     assert other.query(VALUE) == [(2,)]
     leader.start()

@@ -21,6 +21,7 @@ use super::database::Database;
 use super::error::{BUSY_RECOVERY, Error, IOERR_READ};
 use super::link::Link;
 use super::options::{MaxAge, Options};
+use super::writer::Writer;
 use super::{PAGE_SIZE, lease_thread, now};
 use crate::cluster_id::ClusterId;
 use crate::values::CallError;
@@ -74,8 +75,8 @@ pub struct Session {
     lane: Option<Lane>,
     /// State that a wait for the write lock has returned, and the time of that.
     granted: Option<(Snapshot, Duration)>,
-    /// Number of forks of the process in which the open write transaction has begun.
-    writer: Option<u64>,
+    /// Open write transaction.
+    writer: Option<Arc<Writer>>,
     /// Whether the write lock stays between transactions.
     keeps_lock: bool,
     failures: Failures,

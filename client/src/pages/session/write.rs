@@ -1,5 +1,6 @@
 //! Write lock and commit of a session.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::failure::Stage;
@@ -9,7 +10,8 @@ use crate::pages::call::Call;
 use crate::pages::core::{Cache, Snapshot};
 use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN};
 use crate::pages::link::until;
-use crate::pages::{Page, now, process};
+use crate::pages::writer::Writer;
+use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
 use crate::values::CallError;
 use crate::wire::pages::{Commit, Committed, Operation};
@@ -48,7 +50,20 @@ impl Session {
                 }
             }
         };
-        self.writer = Some(process::forks());
+        self.writer = None;
+        self.yield_to_open_writer(held.digest)?;
+        let writer = self.writer.insert(Arc::new(Writer::new(held.digest)));
+        self.database.with_entry(|entry| entry.writer = Arc::downgrade(writer));
+        Ok(())
+    }
+
+    /// Releases a lock that was granted on this digest, if another session has lost it and can still commit.
+    fn yield_to_open_writer(&mut self, digest: u64) -> Result<(), Error> {
+        let writer = self.database.with_entry(|entry| entry.writer.upgrade());
+        if writer.is_some_and(|writer| writer.has_precedence(digest)) {
+            self.release_lock();
+            return Err(self.error(BUSY, "database is locked: another connection of this process is writing"));
+        }
         Ok(())
     }
 
@@ -59,8 +74,13 @@ impl Session {
         let end = now() + limit;
         let wait_us = || end.saturating_sub(now()).as_micros().clamp(1, u64::MAX.into()) as u64;
         let operation = |_| Operation::Lock { held: held.version, wait_us: wait_us() };
-        match self.ask(Stage::Lock, limit + self.options.timeout, operation, current) {
-            Ok((current, _)) => {
+        let answer = self.ask(Stage::Lock, limit + self.options.timeout, operation, current);
+        let granted = answer.and_then(|(current, _)| {
+            self.yield_to_open_writer(current.version.digest)?;
+            Ok(current)
+        });
+        match granted {
+            Ok(current) => {
                 let snapshot = self.database.change_cache(|cache| cache.apply(&held, &current));
                 self.granted = snapshot.map(|snapshot| (snapshot, now()));
                 Ok(true)
@@ -156,8 +176,8 @@ impl Session {
 
     fn prepare(&self, size: u32, pages: &[(u32, &Page)]) -> Result<Commit, Error> {
         self.check_writable()?;
-        match self.writer {
-            Some(forks) if forks == process::forks() => {}
+        match &self.writer {
+            Some(writer) if !writer.is_inherited() => {}
             Some(_) => {
                 let problem = "the transaction began before fork() and belongs to the parent: repeat it";
                 return Err(self.error(IOERR_WRITE, problem));

@@ -1,0 +1,45 @@
+//! Open write transaction of a database, as the other sessions of the process see it.
+//!
+//! A write lock ends with its leader or its socket, but the transaction can still commit if nobody writes
+//! first. The other connections of a pool would, because they are waiting for the lock. So a session that
+//! gets the lock while such a transaction is open gives it back. A failover then fails no commit of a process
+//! that is the only writer. That matters because some drivers, such as sqlite-jdbc, leave their connection in
+//! autocommit mode after a failed commit.
+
+use std::sync::OnceLock;
+use std::time::Duration;
+
+use super::{now, process};
+
+/// Time for which a transaction without its lock still keeps the others out. It is limited because the leader
+/// may have taken the lock on purpose, at the transaction timeout.
+const LOST_LOCK_GRACE: Duration = Duration::from_secs(3);
+
+/// Write transaction. It is open until its session drops it.
+pub(super) struct Writer {
+    /// Number of forks of the process in which it has begun.
+    forks: u64,
+    /// Digest of the state that it has read. On any other one it cannot commit.
+    digest: u64,
+    /// Time at which another session first got the lock.
+    lock_lost_at: OnceLock<Duration>,
+}
+
+impl Writer {
+    pub(super) fn new(digest: u64) -> Writer {
+        Writer { forks: process::forks(), digest, lock_lost_at: OnceLock::new() }
+    }
+
+    /// Whether the transaction belongs to a parent of this process.
+    pub(super) fn is_inherited(&self) -> bool {
+        self.forks != process::forks()
+    }
+
+    /// Whether another session, which has just got the lock on the state with this digest, must give it back.
+    pub(super) fn has_precedence(&self, digest: u64) -> bool {
+        if self.is_inherited() || self.digest != digest {
+            return false;
+        }
+        now() < *self.lock_lost_at.get_or_init(now) + LOST_LOCK_GRACE
+    }
+}
