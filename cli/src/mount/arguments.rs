@@ -15,7 +15,8 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 ///
 /// The databases of the cluster appear as DIR/db/NAME. A program opens such a path, or a symbolic link to it,
 /// with its own unchanged SQLite. Its transactions are strictly serializable, and its first commit creates
-/// the database. The files can be copied, but not removed, renamed or overwritten.
+/// the database. The files cannot be removed, renamed or overwritten. They are symbolic links: plain `cp`
+/// copies the data, and `cp -a` only the link.
 ///
 /// The command needs FUSE. It runs until SIGTERM or SIGINT, and then unmounts. Programs get only general
 /// errors; the reasons go to standard error, also whether a failed commit is refused or unknown. A small file
