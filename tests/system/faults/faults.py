@@ -7,6 +7,7 @@ import random
 import resource
 import shutil
 import struct
+import subprocess
 import time
 from typing import NamedTuple
 
@@ -173,6 +174,8 @@ def roll_back(_, victims):
     victim.kill()
     clear(victim.directory)
     shutil.copytree(copy, victim.directory, dirs_exist_ok=True)
+    # Otherwise a later fault of the disk would empty the copied files.
+    subprocess.run(["sync", "--file-system", victim.directory], check=True)
     shutil.rmtree(copy)
     yield
     victim.start(OURS)
