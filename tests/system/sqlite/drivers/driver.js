@@ -2,7 +2,8 @@
 const readline = require("readline");
 const Database = require("better-sqlite3");
 
-const CODES = { ERROR: 1, BUSY: 5, LOCKED: 6, CONSTRAINT: 19 };
+// SQLite 3.53.2 can report CORRUPT for a sound local file, after PRAGMA auto_vacuum. Both sides must then agree.
+const CODES = { ERROR: 1, BUSY: 5, LOCKED: 6, CORRUPT: 11, CONSTRAINT: 19 };
 const databases = [];
 const cursors = [];
 
