@@ -28,7 +28,7 @@ import report
 import scenarios
 import table
 from cluster import C, LIBRARIES, OURS, Cluster, Refused
-from network import Loopback, Switch, Treatment, both_ways
+from network import CLIENTS, Loopback, Switch, Treatment, both_ways
 from table import BASE, SQLITE
 
 WORKLOADS = "insert transaction batch upsert read scan mix large kine beside juju juju-4"
@@ -73,6 +73,10 @@ class Settings:
         if on_mount and (reason := mounts.obstacle()):
             say(f"skipped: {' '.join(on_mount)}: {reason}")
             self.workloads = [workload for workload in self.workloads if workload not in on_mount]
+        far = [workload for workload in self.workloads if table.round_trip_ms(workload)]
+        if far and not os.environ.get("HAS_NAMESPACES"):
+            say(f"skipped: {' '.join(far)}: there are no network namespaces")
+            self.workloads = [workload for workload in self.workloads if workload not in far]
         if prefix := os.environ.get("BENCH_PREFIX"):
             library_named(f"{OURS}={prefix}")
         default = f"{OURS} {C} {SQLITE}" if self.is_table else f"{OURS} {C}"
@@ -102,21 +106,26 @@ class Settings:
     def libraries_of(self, workload, round):
         """Returns the libraries that can do a workload. Every second round has them in reverse order."""
         without = {BASE} if self.is_table and workload in WITHOUT_BASE else set()
-        if workload.startswith(("client-", "program-", "mount-")):
+        if workload.startswith(("client-", "program-", "processes-", "mount-")):
             without.add(C)
+        if table.round_trip_ms(workload):
+            without.add(SQLITE)
         if workload.startswith("client-") or workload in scenarios.SCENARIOS:
             without.add(SQLITE)
         return [library for library in self.libraries if library not in without][:: 1 if round % 2 else -1]
 
     @contextlib.contextmanager
-    def network(self, nodes):
-        """Nodes that are far from each other have networks of their own. The clients are near to each."""
-        if not self.round_trip_ms:
+    def network(self, nodes, workload):
+        """Nodes that are far from each other have networks of their own. The clients are near to each, unless
+        the workload says how far all are apart."""
+        everywhere_ms = table.round_trip_ms(workload)
+        if not self.round_trip_ms and not everywhere_ms:
             yield Loopback()
             return
         with contextlib.closing(Switch(nodes)) as switch:
-            ids = range(1, nodes + 1)
-            switch.treat(both_ways(ids, ids), Treatment(delay_s=self.round_trip_ms / 2000, jitter=0))
+            ids = [*range(1, nodes + 1), *([CLIENTS] if everywhere_ms else [])]
+            delay_s = (everywhere_ms or self.round_trip_ms) / 2000
+            switch.treat(both_ways(ids, ids), Treatment(delay_s=delay_s, jitter=0))
             yield switch
 
     def command(self):
@@ -202,6 +211,7 @@ def mounted(cluster, library, workload):
 
 def load_command(settings, cluster, mount, library, workload, clients, rate):
     """Returns the command line of the load generator."""
+    workload = workload.partition("~")[0]
     program, name = [os.environ["LOAD"]], f"{workload.replace('@', '-').rstrip('%')}-{clients}"
     addresses = [member.address for member in cluster.members]
     if library == SQLITE:
@@ -210,13 +220,15 @@ def load_command(settings, cluster, mount, library, workload, clients, rate):
     elif mount:
         program = [*mount.enter, f"{program[0]}-sqlite"]
         addresses = [mount.db.as_uri() + "/{}"]
-    elif workload.startswith("program-"):
+    elif workload.startswith(("program-", "processes-")):
         program = ["env", f"LOAD_EXTENSION={LIBRARIES[library]}/dqlite/vfs", f"{program[0]}-sqlite"]
         addresses = ["file:{}?vfs=dqlite&servers=" + ",".join(addresses)]
     elif workload.startswith("client-"):
         program = ["env", f"LD_LIBRARY_PATH={LIBRARIES[library]}", f"{program[0]}-client"]
         addresses = [",".join(addresses)]
-    workload = re.sub(r"^(program|client|mount)-", "", workload.partition("@")[0])
+    if workload.startswith("processes-"):
+        program = ["env", "LOAD_BUSY_TIMEOUT_MS=5000", *program, "-p"]
+    workload = re.sub(r"^(program|processes|client|mount)-", "", workload.partition("@")[0])
     times_ms = [str(settings.warm_up_ms), str(settings.seconds * 1000)]
     options = ["-r", str(rate)] if rate else []
     return [*program, *options, workload, str(clients), *times_ms, name, *addresses]
@@ -254,6 +266,8 @@ def measure(settings, cluster, mount, library, workload, clients, rate):
     cpu = {id: after[id].cpu_us_since(before[id]) / done for id in after}
     followers = [cpu[id] for id in cpu if id != leader]
     result["rate"] = result["done"] / result["seconds"]
+    result["operation_ms"] = result["seconds"] * 1000 / done
+    result["round_trip_ms"] = table.round_trip_ms(workload)
     result["busy_op"] = result["busy"] / done
     result["load_cpu_us_op"] = result["load_cpu_us"] / done
     result["device_bytes_op"] = (device_after - device_before) / done
@@ -337,9 +351,10 @@ class Run:
     def workload(self, round, nodes, workload):
         libraries = self.settings.libraries_of(workload, round)
         # A switch has one cluster.
-        turns = [[library] for library in libraries] if self.settings.round_trip_ms else [libraries]
+        is_far = self.settings.round_trip_ms or table.round_trip_ms(workload)
+        turns = [[library] for library in libraries] if is_far else [libraries]
         for libraries in turns:
-            with self.settings.network(nodes) as network:
+            with self.settings.network(nodes, workload) as network:
                 self.cells(round, nodes, workload, libraries, network)
 
     def cells(self, round, nodes, workload, libraries, network):
@@ -423,6 +438,8 @@ def machine(directory):
 
 def main():
     directory, path = sys.argv[1:]
+    if os.environ.get("HAS_NAMESPACES"):
+        subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
     settings = Settings()
     # Nodes and clients inherit this. Some workloads have thousands of connections.
     _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)

@@ -25,6 +25,8 @@
 #                      (workloads.c), and memory start failover (scenarios.py). client-read is read through
 #                      the C client, program-read through the SQLite extension, and mount-read through
 #                      `dqlite mount`; likewise the others.
+#                      processes-writes-1 is program-writes-1 with a process for each client, and with
+#                      SQLite's busy handler. insert~0.5 has a round trip of 0.5 ms between any two machines.
 #     BENCH_CLIENTS    1 4 16 64; beside has 1 and 17: a writer, and sixteen long SELECTs beside it
 #     BENCH_NODES      1 3
 #     BENCH_RATE       operations a second that an open loop offers, or with % a part of C's highest rate
@@ -67,10 +69,11 @@ if [ -n "${BENCH_DIR:-}" ]; then
     DATA=$(mktemp -d "$BENCH_DIR/bench.XXXXXX")
     trap 'rm -rf "$DATA"; exit 130' INT TERM
 fi
-if [ "${BENCH_ROUND_TRIP_MS:-0}" != 0 ]; then
-    missing=$(sh tests/system/support/namespaces.sh)
-    [ -z "$missing" ] || skip "$missing"
-    ENTER="sh tests/system/support/namespaces.sh"
+missing=$(sh tests/system/support/namespaces.sh)
+if [ -z "$missing" ]; then
+    ENTER="env HAS_NAMESPACES=1 sh tests/system/support/namespaces.sh"
+elif [ "${BENCH_ROUND_TRIP_MS:-0}" != 0 ]; then
+    skip "$missing"
 fi
 RESULTS=${BENCH_RESULTS:-build/bench/results.json}
 mkdir -p build/bench "$(dirname "$RESULTS")"

@@ -2,7 +2,7 @@
  * Load generator of the benchmarks. Each client has its own connection to the leader, and executes one
  * operation after the other. It also has its own thread, unless the workload has a fixed number of clients.
  *
- *     load [-r RATE] [-n COUNT] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
+ *     load [-r RATE] [-n COUNT] [-p] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE ADDRESS...
  *
  * The addresses are those of the servers 1, 2, ... Most workloads need a new database. The program creates
  * the tables, and prints "begin" and "end" when the measured time begins and ends. Then it waits for the last
@@ -20,6 +20,8 @@
  * take them in turns. A latency counts from the planned time, so a stall also delays what should have begun
  * meanwhile. Latencies include all operations that were planned for the measured time.
  *
+ * With -p each client is a process instead of a thread, and the measured time cannot end early.
+ *
  * Each client uses a blocking socket, with one send and one receive for each request. An epoll loop would
  * need as many system calls, and would be harder to read. The result contains the processor time of this
  * program.
@@ -32,8 +34,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/resource.h>
+#include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -42,12 +46,15 @@
 enum { THREADS_MAX = 1024, STACK_SIZE = 256 << 10 };
 enum { TIMEOUT_MS = 60000, LEADER_WAIT_MS = 600000, DRAIN_MS = 20000 };
 enum { PAUSE_MIN_US = 50, PAUSE_DOUBLINGS = 8 };
+/* Room for the latencies of a client that is a process. Only the used part takes memory. */
+enum { PROCESS_LATENCIES_MAX = 1 << 25 };
 enum { WARMING_UP, MEASURED, OVER };
 
 static char **addresses;
 static int address_count;
 static const char *database;
-static atomic_int phase;
+static atomic_int *phase;
+static int has_processes;
 static unsigned client_count, thread_count;
 static double offered_rate; /* 0: a closed loop */
 static uint64_t operation_limit = UINT64_MAX;
@@ -79,6 +86,17 @@ static void sleep_until(double us)
 static void sleep_us(double us)
 {
     sleep_until(now_us() + us);
+}
+
+/* Returns zeroed memory that the processes of the clients share. */
+static void *shared_memory(size_t size)
+{
+    void *memory = mmap(NULL, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
+    if (memory == MAP_FAILED) {
+        perror("load");
+        exit(1);
+    }
+    return memory;
 }
 
 /* xorshift64* */
@@ -174,7 +192,7 @@ static int operate_until_done(struct client *client)
     int attempt;
     for (attempt = 0;; attempt++) {
         enum outcome outcome;
-        int at = atomic_load(&phase);
+        int at = atomic_load(phase);
         if (at == OVER && now_us() > measured_until_us + DRAIN_MS * 1e3)
             return 0;
         client->wire.code = 0;
@@ -187,7 +205,7 @@ static int operate_until_done(struct client *client)
             continue;
         }
         count_refusal(client);
-        if (atomic_load(&phase) == OVER)
+        if (atomic_load(phase) == OVER)
             return 0;
         sleep_us(1000);
         if (!reconnect(client))
@@ -198,6 +216,8 @@ static int operate_until_done(struct client *client)
 static void note_latency(struct client *client, double us)
 {
     if (client->latency_count == client->latency_capacity) {
+        if (has_processes)
+            wrong(client, "too many operations: measure a shorter time");
         client->latency_capacity = client->latency_capacity * 2 + 4096;
         client->latencies_us =
             realloc(client->latencies_us, client->latency_capacity * sizeof *client->latencies_us);
@@ -239,6 +259,31 @@ static void *run_clients(void *arg)
     }
 }
 
+static void start_process(struct client *client)
+{
+    pid_t child;
+    client->latency_capacity = PROCESS_LATENCIES_MAX;
+    client->latencies_us = shared_memory(PROCESS_LATENCIES_MAX * sizeof *client->latencies_us);
+    child = fork();
+    if (child < 0)
+        wrong(client, "no process");
+    if (child > 0)
+        return;
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
+    if (!reconnect(client))
+        wrong(client, "no leader: %s", client->wire.error);
+    run_clients(client);
+    wire_close(&client->wire);
+    exit(0);
+}
+
+static void wait_for_process(const struct client *clients)
+{
+    int status;
+    if (wait(&status) < 0 || status != 0)
+        wrong(clients, "the process of a client has failed");
+}
+
 /* ---- before and after ---- */
 
 static unsigned database_count(const struct workload *workload)
@@ -265,7 +310,7 @@ static void prepare(struct client *clients)
     unsigned i;
     for (i = 0; i < database_count(clients->workload); i++)
         create_tables(clients[i]);
-    for (i = 0; i < client_count; i++)
+    for (i = 0; i < client_count && !has_processes; i++)
         if (!reconnect(&clients[i]))
             wrong(&clients[i], "no leader: %s", clients[i].wire.error);
 }
@@ -417,18 +462,23 @@ static void run(struct client *clients, double warm_up_ms, double duration_ms)
     measured_from_us = started_at_us + warm_up_ms * 1e3;
     measured_until_us = measured_from_us + duration_ms * 1e3;
     for (i = 0; i < thread_count; i++)
-        if (pthread_create(&threads[i], &attributes, run_clients, &clients[i]) != 0)
+        if (has_processes)
+            start_process(&clients[i]);
+        else if (pthread_create(&threads[i], &attributes, run_clients, &clients[i]) != 0)
             wrong(&clients[i], "no thread");
     sleep_until(measured_from_us);
     processor = processor_us();
-    atomic_store(&phase, MEASURED);
+    atomic_store(phase, MEASURED);
     say("begin");
     wait_for_end(&signals);
-    atomic_store(&phase, OVER);
+    atomic_store(phase, OVER);
     processor = processor_us() - processor;
     say("end");
     for (i = 0; i < thread_count; i++)
-        pthread_join(threads[i], NULL);
+        if (has_processes)
+            wait_for_process(clients);
+        else
+            pthread_join(threads[i], NULL);
     for (i = 0; i < client_count; i++) {
         *(i < measured ? &done : &surroundings) += clients[i].done;
         busy += clients[i].busy;
@@ -441,7 +491,7 @@ static void run(struct client *clients, double warm_up_ms, double duration_ms)
 
 static int usage(void)
 {
-    fprintf(stderr, "usage: load [-r RATE] [-n COUNT] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE "
+    fprintf(stderr, "usage: load [-r RATE] [-n COUNT] [-p] WORKLOAD THREADS WARM_UP_MS DURATION_MS DATABASE "
                     "ADDRESS...\nworkloads:");
     print_workloads();
     fprintf(stderr, "\n");
@@ -453,13 +503,19 @@ int main(int argc, char **argv)
     const struct workload *workload;
     struct client *clients;
     unsigned i;
-    for (; argc > 2 && argv[1][0] == '-'; argc -= 2, argv += 2) {
+    for (; argc > 2 && argv[1][0] == '-'; argc--, argv++) {
+        if (strcmp(argv[1], "-p") == 0) {
+            has_processes = 1;
+            continue;
+        }
         if (strcmp(argv[1], "-r") == 0 && atof(argv[2]) > 0)
             offered_rate = atof(argv[2]);
         else if (strcmp(argv[1], "-n") == 0 && atoll(argv[2]) > 0)
             operation_limit = (uint64_t)atoll(argv[2]);
         else
             return usage();
+        argc--;
+        argv++;
     }
     workload = argc > 6 ? find_workload(argv[1]) : NULL;
     thread_count = argc > 6 ? (unsigned)atoi(argv[2]) : 0;
@@ -470,9 +526,10 @@ int main(int argc, char **argv)
     addresses = argv + 6;
     address_count = argc - 6;
     client_count = workload->clients > 0 ? workload->clients : thread_count;
-    clients = calloc(client_count, sizeof *clients);
-    if (clients == NULL)
-        return 1;
+    if (has_processes && client_count != thread_count)
+        return usage();
+    clients = shared_memory(client_count * sizeof *clients);
+    phase = shared_memory(sizeof *phase);
     for (i = 0; i < client_count; i++) {
         clients[i].workload = workload;
         clients[i].index = i;
@@ -488,8 +545,8 @@ int main(int argc, char **argv)
     print_refusals(clients, client_count);
     for (i = 0; i < client_count; i++) {
         wire_close(&clients[i].wire);
-        free(clients[i].latencies_us);
+        if (!has_processes)
+            free(clients[i].latencies_us);
     }
-    free(clients);
     return 0;
 }

@@ -22,6 +22,7 @@ class Row(NamedTuple):
 
 
 OPEN_READ = "read@70%"
+FAR_INSERT = "processes-insert~10"
 ROWS = [
     *(Row("insert", clients, "insert one row") for clients in (1, 64)),
     *(Row("transaction", clients, "transaction of 10 inserts") for clients in (1, 64)),
@@ -35,12 +36,25 @@ ROWS = [
     Row("juju-4", 64, "the same on 4 databases"),
     Row("program-read", 1, "SQLite program: read one row by key"),
     Row("program-insert", 1, "SQLite program: insert one row"),
+    Row("processes-writes-0", 4, "SQLite processes: reads, no inserts"),
+    Row("processes-writes-0.1", 4, "SQLite processes: reads, 0.1 % inserts"),
+    *(Row("processes-writes-1", clients, "SQLite processes: reads, 1 % inserts") for clients in (1, 4)),
     Row("mount-read", 1, "program on a mount: read one row by key"),
     Row("mount-insert", 1, "program on a mount: insert one row"),
+    *(Row("insert~0.5", clients, "0.5 ms apart: insert one row") for clients in (1, 64)),
+    Row("read~0.5", 1, "0.5 ms apart: read one row by key"),
+    Row("processes-insert~0.5", 1, "0.5 ms apart: SQLite processes insert"),
+    Row("processes-writes-0.1~0.5", 4, "0.5 ms apart: SQLite processes, 0.1 % inserts"),
+    *(Row(FAR_INSERT, clients, "10 ms apart: SQLite processes insert") for clients in (1, 4, 16)),
     Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
     Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
     Row("failover", 0, "no writes after the leader is killed", " ms"),
 ]
+
+
+def round_trip_ms(workload: str) -> float:
+    """Returns how far all machines of a workload are from each other."""
+    return float(workload.partition("~")[2] or 0)
 
 
 class Results:

@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from table import BASE, OPEN_READ, OURS, READING, SQLITE, C, Results, number
+from table import BASE, FAR_INSERT, OPEN_READ, OURS, READING, SQLITE, C, Results, number
 
 
 class Side(NamedTuple):
@@ -38,6 +38,12 @@ def many_beside_one(workload: str) -> Target:
     return Target(f"{workload} x 64 / x 1", Side(workload, 64, OURS), Side(workload, 1, OURS), 1)
 
 
+def round_trips(clients: int, bound: float) -> Target:
+    own = Side(FAR_INSERT, clients, OURS, "operation_ms")
+    text = f"ms from commit to commit x {clients} / round trip"
+    return Target(text, own, own._replace(column="round_trip_ms"), bound)
+
+
 TARGETS = [
     beside(BASE, "mix", 64, 1.7),
     beside(BASE, "mix", 64, 0.5, "p99_us"),
@@ -52,6 +58,12 @@ TARGETS = [
     *(beside(BASE, "insert", clients, 0.95) for clients in (1, 64)),
     *(beside(BASE, "read", clients, 0.95) for clients in (1, 16, 64)),
     beside(BASE, "memory", 0, 1 / 0.95, "value"),
+    beside(SQLITE, "processes-writes-0", 4, 2.8),
+    beside(SQLITE, "processes-writes-0.1", 4, 1.3),
+    beside(SQLITE, "processes-writes-1", 4, 0.6),
+    beside(SQLITE, "processes-writes-1", 1, 0.9),
+    round_trips(1, 2.2),
+    *(round_trips(clients, 2.3) for clients in (4, 16)),
     beside(SQLITE, "mount-read", 1, 0.1),
     Target("mount-insert / extension", Side("mount-insert", 1, OURS), Side("program-insert", 1, OURS), 0.6),
     beside(READING, "start", 0, 5, "value"),

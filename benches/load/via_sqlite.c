@@ -3,7 +3,8 @@
  * with this file, it runs its workloads on plain files, or as an unchanged program through the extension.
  *
  * An address is the URI of a database, with {} for its name. LOAD_EXTENSION in the environment is the path
- * of an extension to load. Files are in WAL mode and synced at each commit, so a commit is as durable as on
+ * of an extension to load, and LOAD_BUSY_TIMEOUT_MS the time for which SQLite's own busy handler waits.
+ * Files are in WAL mode and synced at each commit, so a commit is as durable as on
  * one node.
  */
 #include <sqlite3.h>
@@ -99,11 +100,14 @@ int wire_open(struct wire_client *client, const char *database)
     struct connection *connection = connection_of(client);
     const char *address = connection->address, *name = strstr(address, "{}");
     int flags = SQLITE_OPEN_READWRITE | SQLITE_OPEN_CREATE | SQLITE_OPEN_URI | SQLITE_OPEN_NOMUTEX, code;
+    const char *busy_timeout_ms = getenv("LOAD_BUSY_TIMEOUT_MS");
     char uri[4096];
     snprintf(uri, sizeof uri, "%.*s%s%s", (int)(name - address), address, database, name + 2);
     code = sqlite3_open_v2(uri, &connection->database, flags, NULL);
     if (code != SQLITE_OK)
         return result_of(client, code);
+    if (busy_timeout_ms != NULL)
+        sqlite3_busy_timeout(connection->database, atoi(busy_timeout_ms));
     return wire_exec(client, "PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL");
 }
 

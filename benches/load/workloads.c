@@ -17,6 +17,7 @@
 
 enum {
     SEEDED_ROWS = 10000,
+    MANY_ROWS = 50000,
     SCANNED_ROWS = 1000,
     BATCH_ROWS = 100,
     TRANSACTION_ROWS = 10,
@@ -158,6 +159,14 @@ static const char *const ROWS_SCHEMA[] = {
     "CREATE TABLE rows (id INTEGER PRIMARY KEY AUTOINCREMENT, client INTEGER, value)",
     NULL,
 };
+/* These rows do not fit into SQLite's own cache. */
+static const char *const MANY_ROWS_SCHEMA[] = {
+    "CREATE TABLE seeded (id INTEGER PRIMARY KEY, number INTEGER, value TEXT)",
+    "INSERT INTO seeded WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) "
+    "SELECT i, i * 7, '" TEXT_100 "' FROM n",
+    "CREATE TABLE rows (id INTEGER PRIMARY KEY, client INTEGER, value)",
+    NULL,
+};
 #define ROWS_HELD "SELECT count(*), coalesce(sum(id), 0) FROM rows"
 #define INSERT_ROW "INSERT INTO rows (client, value) VALUES (?, ?)"
 #define READ_ROW "SELECT number, value FROM seeded WHERE id = ?"
@@ -233,9 +242,9 @@ static enum outcome transaction(struct client *client)
     return DONE;
 }
 
-static enum outcome read_row(struct client *client, int statement)
+static enum outcome read_among(struct client *client, int statement, uint64_t rows)
 {
-    int64_t id = (int64_t)(next_random(client) % SEEDED_ROWS) + 1;
+    int64_t id = (int64_t)(next_random(client) % rows) + 1;
     struct wire_value value = integer(id);
     enum outcome outcome = query(client, statement, 1, &value);
     if (outcome == DONE)
@@ -245,12 +254,32 @@ static enum outcome read_row(struct client *client, int statement)
 
 static enum outcome point_read(struct client *client)
 {
-    return read_row(client, 0);
+    return read_among(client, 0, SEEDED_ROWS);
 }
 
 static enum outcome mix(struct client *client)
 {
-    return client->operations % 10 == client->index % 10 ? insert(client) : read_row(client, 1);
+    return client->operations % 10 == client->index % 10 ? insert(client) : read_among(client, 1, SEEDED_ROWS);
+}
+
+static enum outcome no_writes(struct client *client)
+{
+    return read_among(client, 1, MANY_ROWS);
+}
+
+static enum outcome one_write_in(struct client *client, unsigned period)
+{
+    return client->operations % period == client->index % period ? insert(client) : no_writes(client);
+}
+
+static enum outcome rare_writes(struct client *client)
+{
+    return one_write_in(client, 1000);
+}
+
+static enum outcome some_writes(struct client *client)
+{
+    return one_write_in(client, 100);
 }
 
 static enum outcome scan(struct client *client)
@@ -569,6 +598,9 @@ static const struct workload WORKLOADS[] = {
      ROWS_HELD,
      0, 0, 0},
     {"mix", ROWS_SCHEMA, {INSERT_ROW, READ_ROW}, mix, ROWS_HELD, 0, 0, 0},
+    {"writes-0", MANY_ROWS_SCHEMA, {INSERT_ROW, READ_ROW}, no_writes, ROWS_HELD, 0, 0, 0},
+    {"writes-0.1", MANY_ROWS_SCHEMA, {INSERT_ROW, READ_ROW}, rare_writes, ROWS_HELD, 0, 0, 0},
+    {"writes-1", MANY_ROWS_SCHEMA, {INSERT_ROW, READ_ROW}, some_writes, ROWS_HELD, 0, 0, 0},
     {"large", ROWS_SCHEMA, {INSERT_ROW}, large, ROWS_HELD, 0, 0, 0},
     {"kine",
      KINE_SCHEMA,

@@ -18,6 +18,9 @@
 //! sessions that continue, only one has a place in the queue, and the others get it one after the other. So a
 //! new request waits for one of them, however many there are.
 //!
+//! A page client may *keep* the lane between its transactions. No session fails because of that: it waits
+//! until the client has given the lane back, or has begun a transaction.
+//!
 //! The lane is held while SQL is executed, and not while Raft commits: see docs/ARCHITECTURE.md, section 6a.
 
 use super::fairness::budget::ClientWatch;
@@ -38,6 +41,8 @@ const TRANSACTION_PAUSE_MS: u64 = 5;
 /// Time that a session waits for a request of an idle transaction that has arrived but is not read, in
 /// milliseconds. It may be incomplete.
 const UNREAD_REQUEST_MS: u64 = 100;
+/// Time by which a busy machine may be late in taking a kept lane away, in milliseconds.
+const KEPT_SLACK_MS: u64 = 100;
 
 /// Obstacle for which a session has waited in vain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,6 +82,8 @@ enum Holder {
     Backlog,
     /// Waits for the next request in a transaction, since this time.
     Idle(Instant),
+    /// Keeps the lane without a transaction, at most until this time.
+    Kept(Instant),
 }
 
 struct Waiter {
@@ -137,6 +144,8 @@ pub struct Lane {
     state: Mutex<LaneState>,
     /// Notification that [`LaneState::refused_for_rows`] was set.
     refusal: Notify,
+    /// Notification that a session has begun to wait for a kept lane.
+    arrival: Notify,
 }
 
 /// Right to hold the lane, or place in its queue. When it is dropped, the session that has waited for longest
@@ -186,6 +195,9 @@ impl Lane {
                     state.let_one_continue();
                 }
             }
+            if state.is_kept() {
+                self.arrival.notify_waiters();
+            }
             (guard, signal)
         };
         loop {
@@ -212,6 +224,16 @@ impl Lane {
 
     /// Takes the lane if it is free.
     pub fn try_acquire(self: &Arc<Lane>) -> Option<LaneGuard> {
+        self.take_if_free(Holder::Statement)
+    }
+
+    /// Takes the lane if it is free, for a client that has no transaction yet. By `end` the caller must drop
+    /// it or call [`LaneGuard::resume`].
+    pub fn try_keep(self: &Arc<Lane>, end: Instant) -> Option<LaneGuard> {
+        self.take_if_free(Holder::Kept(end + Duration::from_millis(KEPT_SLACK_MS)))
+    }
+
+    fn take_if_free(self: &Arc<Lane>, holder: Holder) -> Option<LaneGuard> {
         let mut state = self.state.lock();
         if state.holder.is_some() {
             return None;
@@ -219,6 +241,7 @@ impl Lane {
         state.arrivals += 1;
         let number = state.arrivals;
         state.give_to(number);
+        state.holder = Some(holder);
         Some(LaneGuard {
             lane: self.clone(),
             number,
@@ -250,9 +273,21 @@ impl Lane {
         }
     }
 
-    /// Whether no session holds the lane.
-    pub fn is_free(&self) -> bool {
-        self.state.lock().holder.is_none()
+    /// Waits until a session waits for the kept lane.
+    pub async fn wanted(&self) {
+        loop {
+            // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+            let arrival = self.arrival.notified();
+            if self.waiting() > 0 {
+                return;
+            }
+            arrival.await;
+        }
+    }
+
+    /// Whether a client keeps the lane without a transaction.
+    pub fn is_kept(&self) -> bool {
+        self.state.lock().is_kept()
     }
 
     /// Whether a session holds the lane. Otherwise it is free, or only reserved.
@@ -276,7 +311,19 @@ impl LaneState {
         self.refused_for_rows = false;
     }
 
+    fn is_kept(&self) -> bool {
+        matches!(self.holder, Some(Holder::Kept(_)))
+    }
+
+    /// Must be called before the holder changes. The limits of those who wait for a kept lane apply again.
+    fn end_keeping(&mut self) {
+        if self.is_kept() {
+            self.waiters().for_each(|waiter| waiter.signal.notify_one());
+        }
+    }
+
     fn release(&mut self) {
+        self.end_keeping();
         // A holder that ends because it has stalled must not prolong the wait of the others.
         let has_backlog = self.holder == Some(Holder::Backlog);
         let is_progress = !has_backlog && !self.refused_for_rows;
@@ -340,6 +387,7 @@ impl LaneState {
             self.waiters().skip(1).for_each(Waiter::give_notice);
         }
         let (until, busy) = match self.holder {
+            Some(Holder::Kept(end)) if now < end => return Decision::Wait(end),
             Some(Holder::Idle(_)) => match pause_ends_at {
                 Some(at) if now < stalls_at => (at, Busy::Transaction),
                 _ => (stalls_at, Busy::LongTransaction),
@@ -347,7 +395,7 @@ impl LaneState {
             Some(Holder::Backlog) => (stalls_at, Busy::Backlog),
             Some(Holder::Rows) => (stalls_at, Busy::Rows),
             _ if has_many_requests => (stalls_at, Busy::LongTransaction),
-            Some(Holder::Statement) | None => (stalls_at, Busy::Statement),
+            Some(Holder::Statement | Holder::Kept(_)) | None => (stalls_at, Busy::Statement),
         };
         let until = waiting.gives_up_at(until, busy_timeout);
         if until <= now {
@@ -410,6 +458,7 @@ impl LaneGuard {
     /// Must be called when the holder begins or continues to execute a statement.
     pub fn resume(&self) {
         let mut state = self.lane.state.lock();
+        state.end_keeping();
         state.holder = Some(Holder::Statement);
         state.client = None;
     }

@@ -25,8 +25,8 @@ pub use connection::wait_pragma::WaitPragma;
 pub use fairness::budget::{ClientState, WatchedClient};
 pub use fairness::reserve::Reserve;
 pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, Question};
-pub use pages::{PageCommits, PageConnection};
-pub use read_leases::{LeaseFigures, ReadLease};
+pub use pages::{PageCommits, PageConnection, PageLease};
+pub use read_leases::LeaseFigures;
 pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{
     Command, Frames, check as check_command, decode as decode_command, mark as command_mark,

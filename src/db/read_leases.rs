@@ -1,34 +1,52 @@
-//! Read leases of a database: promises to page clients that it does not change for some time, so that they
-//! read their caches without asking.
+//! Read leases of a database: promises to page clients that nothing is committed to it for some time, so that
+//! they read their caches without asking.
 //!
-//! The Raft core promises that no other server or process commits ([`crate::raft::read_leases`]). This module
-//! keeps away the writers of this node. A lease is granted only while the write lane is free and the pipeline
-//! is empty. Whoever gets the lane *recalls* all leases at once, and waits until they are returned or over.
+//! ```text
+//! writer     propose ------ replication ------ commit, publish
+//! leader        | recall              ^              | next lease, with the changed pages
+//! holder        +--> stops reading ---+ asks again   +--> reads again
+//! ```
 //!
-//! A writer takes the lane and then counts the holders. A grant adds its holder and then looks at the lane.
-//! So at least one of the two sees the other, and without holders a writer pays for one atomic load.
+//! So a transaction costs a holder one pause, and the writer no round trip of its own.
 //!
-//! Times are those of the runtime's clock, which stands still while the machine sleeps. That is safe: a lease
-//! then seems shorter to its holder and longer to writers.
+//! **Reads stay linearizable**, because no transaction is committed while a client may use an earlier lease:
+//!
+//! 1. A lease is granted only while the pipeline is empty, on the committed state. A writer fills the pipeline
+//!    and then counts the holders; a grant counts its holder and then looks at the pipeline. So one of the two
+//!    sees the other, and a holder that has answered a recall gets no lease before the outcome.
+//! 2. The Raft core replicates the transaction, but does not commit it while the database has a holder.
+//!    Delaying only the answer to the writer would not do: followers and other sessions show what is committed.
+//! 3. A holder leaves by a request, which its client sends after it has stopped using the lease, or at the end
+//!    of the lease, which the client's clock reaches first.
+//! 4. A later leader or process may commit the entry without knowing the holders. The core keeps both away
+//!    until the last lease has ended ([`crate::raft::read_leases`]).
+//! 5. Clients get only pages of committed states, so a transaction that fails leaves nothing in their caches.
+//!
+//! A held entry also holds the later ones of other databases. So a writer waits *before* it executes for
+//! holders that are known to be lost, and holders that delay commits prevent leases for a while.
+//!
+//! Times are those of the runtime's clock, which stands still while the machine sleeps. That is safe, because
+//! each lease rests on a promise that was asked for after its request: it then seems shorter to its holder and
+//! longer to writers.
 
-use super::{Refused, Registry, ReplicatedDatabase, Resources, SessionRequest};
+use super::{ReadPlace, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;
 use crate::vfs::DatabaseDefect;
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Largest number of leases of one database. Each costs every writer a message and an answer.
+/// Largest number of leases of one database. Each costs every writer three messages.
 const HOLDERS_MAX: usize = 64;
-/// Time after a write in which no lease is granted. A client that writes again and again returns sooner.
-const QUIET: Duration = Duration::from_millis(1);
-/// Time without leases after a recall, as a multiple of its duration. So slow holders cost the writers at
-/// most a tenth of the time.
-const RECALL_PAUSE_FACTOR: u32 = 10;
+/// Delay of a commit that a holder may cause without consequences, as on a machine that is busy.
+const TOLERATED_DELAY: Duration = Duration::from_millis(2);
+/// Time without leases after a longer delay, as a multiple of the excess. So slow holders cost the writers
+/// about a tenth of the time.
+const DELAY_PAUSE_FACTOR: u32 = 10;
 /// Longest time for which a request waits until a lease can be granted. It covers an ordinary commit, so that
 /// a holder gets its next lease with the request by which it returns the recalled one.
 const GRANT_WAIT: Duration = Duration::from_millis(20);
@@ -51,15 +69,9 @@ pub struct LeaseFigures {
 /// Read leases of one database.
 #[derive(Default)]
 pub(super) struct ReadLeases {
-    /// Length of [`Holders::all`], for writers.
+    /// Length of [`Holders::all`], so that without holders a writer takes no lock.
     count: AtomicUsize,
     holders: Mutex<Holders>,
-    /// Notification that the last holder has left.
-    returned: Notify,
-    /// Whether a client has ever asked for a lease. Only then is `written_at` kept.
-    is_wanted: AtomicBool,
-    /// Time at which the newest transaction was published.
-    written_at: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -67,7 +79,7 @@ struct Holders {
     all: Vec<Holder>,
     /// Number of the newest lease.
     newest: u64,
-    /// End of the pause after the last recall.
+    /// End of the pause after the last delay.
     paused_until: Option<Instant>,
 }
 
@@ -76,122 +88,160 @@ struct Holder {
     end: Instant,
     /// Wakes the session of the holder.
     recall: Arc<Notify>,
-    recalled_at: Option<Instant>,
+    /// Whether its session cannot return the lease any more.
+    is_lost: bool,
+    /// Time since which a writer waits for this holder.
+    delays_since: Option<Instant>,
+    figures: Arc<LeaseFigures>,
 }
 
 impl Holders {
-    /// Removes the leases that are over, and the one that is returned now. A recalled one starts the pause.
-    /// This does not depend on the writer, which may have given up.
-    fn remove(&mut self, returned: Option<u64>, now: Instant) {
+    /// Removes the leases that are over, and the one that is returned now. Returns whether a writer has waited
+    /// for them, and for no other. The pause does not depend on the writer, which may have given up.
+    fn remove(&mut self, returned: Option<u64>, now: Instant) -> bool {
         let leaves = |holder: &Holder| holder.end <= now || Some(holder.number) == returned;
+        let mut longest = None;
         for holder in self.all.iter().filter(|holder| leaves(holder)) {
+            let Some(since) = holder.delays_since else { continue };
             let left_at = now.min(holder.end);
-            let took = holder.recalled_at.map(|at| left_at.saturating_duration_since(at));
-            self.paused_until = self.paused_until.max(took.map(|took| left_at + took * RECALL_PAUSE_FACTOR));
+            let delay = left_at.saturating_duration_since(since);
+            let pause = delay.saturating_sub(TOLERATED_DELAY) * DELAY_PAUSE_FACTOR;
+            self.paused_until = self.paused_until.max(Some(left_at + pause));
+            if longest.as_ref().is_none_or(|(other, _)| *other < delay) {
+                longest = Some((delay, holder.figures.clone()));
+            }
         }
         self.all.retain(|holder| !leaves(holder));
+        let Some((delay, figures)) = longest else { return false };
+        if self.all.iter().any(|holder| holder.delays_since.is_some()) {
+            return false;
+        }
+        figures.recalls.fetch_add(1, Ordering::Relaxed);
+        figures.recall_us.fetch_add(delay.as_micros() as u64, Ordering::Relaxed);
+        true
+    }
+
+    /// Returns the time before which no lease can be granted, if that is in the future.
+    fn no_lease_before(&self, now: Instant) -> Option<Instant> {
+        let ends = self.all.iter().map(|holder| holder.end);
+        let has_room_at = if self.all.len() >= HOLDERS_MAX { ends.min() } else { None };
+        self.paused_until.max(has_room_at).filter(|at| *at > now)
     }
 }
 
 impl ReadLeases {
-    /// Must be called before a transaction is published.
-    pub(super) fn note_write(&self) {
-        if self.is_wanted.load(Ordering::Relaxed) {
-            *self.written_at.lock() = Some(Instant::now());
-        }
+    fn has_holders(&self) -> bool {
+        self.count.load(Ordering::Acquire) > 0
     }
 
     /// Calls `change` with the leases that are not over, and keeps their count up to date.
-    fn update<T>(&self, returned: Option<u64>, change: impl FnOnce(&mut Holders, Instant) -> T) -> T {
+    fn update<T>(&self, change: impl FnOnce(&mut Holders, Instant) -> T) -> T {
         let mut holders = self.holders.lock();
         let now = Instant::now();
-        holders.remove(returned, now);
+        holders.remove(None, now);
         let result = change(&mut holders, now);
-        let count = holders.all.len();
-        let was_held = self.count.swap(count, Ordering::AcqRel) > 0;
-        drop(holders);
-        if was_held && count == 0 {
-            self.returned.notify_waiters();
-        }
+        self.count.store(holders.all.len(), Ordering::Release);
         result
     }
 
-    /// Asks all holders for their leases. Returns the end of the first one; `None` if there is none.
-    fn ask_back(&self) -> Option<Instant> {
-        self.update(None, |holders, now| {
-            for holder in holders.all.iter_mut().filter(|holder| holder.recalled_at.is_none()) {
-                holder.recalled_at = Some(now);
-                holder.recall.notify_one();
-            }
-            holders.all.iter().map(|holder| holder.end).min()
-        })
+    /// Asks all holders for their leases. Must be called after a transaction has entered the pipeline.
+    pub(super) fn recall(&self) {
+        if self.has_holders() {
+            self.update(|holders, _| holders.all.iter().for_each(|holder| holder.recall.notify_one()));
+        }
     }
 
-    async fn recall(&self, figures: &LeaseFigures) {
-        let begin = Instant::now();
-        let mut has_waited = false;
-        loop {
-            // Must precede the check. Otherwise a notification between the check and the wait would be lost.
-            let returned = self.returned.notified();
-            let Some(end) = self.ask_back() else { break };
-            has_waited = true;
-            let _ = timeout_at(end, returned).await;
+    /// Waits for the end of the leases that nobody will return: at most for [`LEASE_MS_MAX`].
+    pub(super) async fn outlast_lost_holders(&self) {
+        if !self.has_holders() {
+            return;
         }
-        if has_waited {
-            figures.recalls.fetch_add(1, Ordering::Relaxed);
-            figures.recall_us.fetch_add(begin.elapsed().as_micros() as u64, Ordering::Relaxed);
+        let last_end = self.update(|holders, now| {
+            let mut last_end = None;
+            for holder in holders.all.iter_mut().filter(|holder| holder.is_lost) {
+                holder.delays_since.get_or_insert(now);
+                last_end = last_end.max(Some(holder.end));
+            }
+            last_end
+        });
+        if let Some(end) = last_end {
+            // The box keeps the timer out of the future of every statement.
+            Box::pin(sleep_until(end)).await;
         }
     }
 }
 
 impl ReplicatedDatabase {
-    /// Recalls the read leases, and waits until all are returned or over: at most for [`LEASE_MS_MAX`]. Must
-    /// be called by a session that has got the lane, before it writes. May be cancelled.
-    pub(super) async fn recall_leases(&self, figures: &LeaseFigures) {
-        if self.leases.count.load(Ordering::Acquire) > 0 && !self.vfs.has(DatabaseDefect::WriterSkipsRecall) {
-            // The box keeps the timer out of the future of every statement.
-            Box::pin(self.leases.recall(figures)).await;
-        }
+    /// Whether a transaction in the pipeline must not be committed yet. If it `has_quorum`, the last holder
+    /// that returns its lease wakes the Raft thread, which calls this.
+    pub fn is_leased(&self, has_quorum: bool) -> bool {
+        let note_delay = |holders: &mut Holders, now| {
+            holders.all.iter_mut().for_each(|holder| _ = holder.delays_since.get_or_insert(now));
+            !holders.all.is_empty()
+        };
+        self.leases.has_holders() && (!has_quorum || self.leases.update(note_delay))
     }
 
-    /// Whether nothing is being written. The lane must be looked at first, because its holder fills the
-    /// pipeline before it leaves.
-    fn is_at_rest(&self) -> bool {
-        self.lane.is_free() && self.vfs.drained()
-    }
-
-    /// Returns the time before which no lease can be granted, if that is in the future.
-    fn no_lease_before(&self, holders: &Holders, now: Instant) -> Option<Instant> {
-        let is_recalled = holders.all.iter().any(|holder| holder.recalled_at.is_some());
-        let written_at =
-            if is_recalled || !self.is_at_rest() { Some(now) } else { *self.leases.written_at.lock() };
-        let ends = holders.all.iter().map(|holder| holder.end);
-        let has_room_at = if holders.all.len() >= HOLDERS_MAX { ends.min() } else { None };
-        written_at.map(|at| at + QUIET).max(holders.paused_until).max(has_room_at).filter(|at| *at > now)
-    }
-
-    /// Adds a holder unless there is an obstacle. Returns its number.
-    fn add_holder(&self, end: Instant, recall: &Arc<Notify>) -> Option<u64> {
-        self.leases.update(None, |holders, now| {
-            // A writer that gets the lane after the check must not skip its recall.
-            self.leases.count.store(holders.all.len() + 1, Ordering::Release);
-            if self.no_lease_before(holders, now).is_some() {
-                return None;
-            }
-            holders.newest += 1;
-            let number = holders.newest;
-            holders.all.push(Holder { number, end, recall: recall.clone(), recalled_at: None });
-            Some(number)
-        })
+    fn is_between_transactions(&self) -> bool {
+        self.vfs.drained() || self.vfs.has(DatabaseDefect::LeaseBeforeOutcome)
     }
 }
 
-/// Read lease that a session holds for its client. If it is dropped without [`ReadLease::give_back`], as when
-/// the connection ends, it lasts until its end: the client may still be reading.
-pub struct ReadLease {
+/// Question to the Raft core, which confirms a read and tells for how long no other server or process commits
+/// anything.
+pub(super) struct Promise {
+    period: u64,
+    asked_at: Instant,
+    answer: oneshot::Receiver<Result<Duration, Refused>>,
+}
+
+/// Answer to a [`Promise`].
+#[derive(Clone, Copy)]
+pub(super) struct Promised {
+    /// Number of the leadership.
+    period: u64,
+    /// Time from which the lease counts.
+    asked_at: Instant,
+    pub(super) end: Instant,
+}
+
+impl Promise {
+    fn ask(resources: &Resources, place: ReadPlace) -> Promise {
+        let (done, answer) = oneshot::channel();
+        let period = resources.leadership.current_period();
+        let asked_at = Instant::now();
+        resources.send(SessionRequest::ReadLease { done, place });
+        Promise { period, asked_at, answer }
+    }
+
+    /// Asks unless the queue of reads is full.
+    pub(super) fn try_ask(resources: &Resources) -> Option<Promise> {
+        Some(Promise::ask(resources, resources.try_read_place()?))
+    }
+
+    /// Returns the answer if it has arrived.
+    pub(super) fn if_given(mut self) -> Option<Promised> {
+        let duration = self.answer.try_recv().ok()?.ok()?;
+        Some(self.lasting(duration))
+    }
+
+    async fn given(mut self) -> Result<Promised, Refused> {
+        let Ok(Ok(duration)) = (&mut self.answer).await else { return Err(Refused::NotLeader) };
+        Ok(self.lasting(duration))
+    }
+
+    fn lasting(self, duration: Duration) -> Promised {
+        Promised { period: self.period, asked_at: self.asked_at, end: self.asked_at + duration }
+    }
+}
+
+/// Read lease of one client. If it is dropped without [`ReadLease::give_back`], as when the connection ends,
+/// it lasts until its end: the client may still be reading.
+pub(super) struct ReadLease {
     /// Always present, except while the lease is dropped.
     tenure: Option<Tenure>,
-    duration: Duration,
+    resources: Arc<Resources>,
+    promised: Promised,
     renew_at: Instant,
     recall: Arc<Notify>,
     runtime: Handle,
@@ -202,85 +252,108 @@ pub struct ReadLease {
 /// lease.
 struct Tenure {
     database: Arc<ReplicatedDatabase>,
-    registry: Arc<Registry>,
-    figures: Arc<LeaseFigures>,
+    resources: Arc<Resources>,
     number: u64,
-    end: Instant,
     is_returned: bool,
 }
 
 impl Drop for Tenure {
     fn drop(&mut self) {
-        self.database.leases.update(self.is_returned.then_some(self.number), |_, _| ());
-        self.figures.held.fetch_sub(1, Ordering::Relaxed);
-        self.figures.lapsed.fetch_add(u64::from(!self.is_returned), Ordering::Relaxed);
-        self.registry.close(&self.database);
+        let returned = self.is_returned.then_some(self.number);
+        if self.database.leases.update(|holders, now| holders.remove(returned, now)) {
+            // Any request makes the Raft thread look at its held commit again.
+            self.resources.renew_lease();
+        }
+        let figures = &self.resources.leases;
+        figures.held.fetch_sub(1, Ordering::Relaxed);
+        figures.lapsed.fetch_add(u64::from(!self.is_returned), Ordering::Relaxed);
+        self.resources.registry.close(&self.database);
     }
 }
 
 impl ReadLease {
-    /// Asks for a lease of an open database, and waits a little if writers are in the way. With a lease, the
-    /// committed view is up to date and stays so. The data directory must have its mark already.
+    /// Asks for a lease of an open database, and waits a little for the outcome of the transactions in the
+    /// pipeline. The data directory must have its mark already.
     pub(super) async fn request(
-        resources: &Resources,
-        database: &Arc<ReplicatedDatabase>,
+        resources: &Arc<Resources>,
+        database: &ReplicatedDatabase,
     ) -> Result<Option<ReadLease>, Refused> {
         let asked_at = Instant::now();
-        let recall = Arc::new(Notify::new());
-        database.leases.is_wanted.store(true, Ordering::Relaxed);
-        while asked_at.elapsed() < GRANT_WAIT {
-            match database.leases.update(None, |holders, now| database.no_lease_before(holders, now)) {
-                Some(earliest) if earliest >= asked_at + GRANT_WAIT => break,
-                Some(earliest) => {
-                    sleep_until(earliest).await;
-                    continue;
-                }
-                None => {}
-            }
-            let period = resources.leadership.current_period();
-            let sent_at = Instant::now();
-            let promised = promise(resources).await?;
-            let end = (sent_at + promised).min(asked_at + Duration::from_millis(LEASE_MS_MAX));
-            let Some(left) = end.checked_duration_since(Instant::now()).filter(|left| !left.is_zero()) else {
-                break;
-            };
-            let Some(number) = database.add_holder(end, &recall) else { continue };
-            let lease = ReadLease {
-                tenure: Some(Tenure::begin(resources, database, number, end)),
-                duration: end - asked_at,
-                renew_at: end - left / 2,
-                recall,
-                runtime: Handle::current(),
-            };
-            // The end of a leadership empties the pipeline, although its transactions may be committed.
-            if resources.leadership.current_period() != period {
-                lease.give_back();
-                return Err(Refused::NotLeader);
-            }
-            return Ok(Some(lease));
+        let deadline = asked_at + GRANT_WAIT;
+        match database.leases.update(|holders, now| holders.no_lease_before(now)) {
+            Some(earliest) if earliest >= deadline => return Ok(None),
+            Some(earliest) => sleep_until(earliest).await,
+            None => {}
         }
-        Ok(None)
+        let promised = Promise::ask(resources, resources.read_place().await).given().await?;
+        let end = promised.end.min(asked_at + Duration::from_millis(LEASE_MS_MAX));
+        let outcome = database.wait_published(database.void_count(), |_| database.is_between_transactions());
+        // If the wait fails, so does the grant.
+        let _ = timeout_at(deadline.min(end), outcome).await;
+        Ok(ReadLease::grant(resources, database, Promised { asked_at, end, ..promised }))
     }
 
-    /// Returns the duration of the lease, counted from the call of [`ReadLease::request`].
+    /// Grants a lease unless there is an obstacle. The committed view is then up to date, and stays so.
+    pub(super) fn grant(
+        resources: &Arc<Resources>,
+        database: &ReplicatedDatabase,
+        promised: Promised,
+    ) -> Option<ReadLease> {
+        let end = promised.end;
+        let recall = Arc::new(Notify::new());
+        let figures = &resources.leases;
+        let (number, now) = database.leases.update(|holders, now| {
+            // A writer that fills the pipeline after the check must not skip its recall.
+            database.leases.count.store(holders.all.len() + 1, Ordering::Release);
+            if end <= now || holders.no_lease_before(now).is_some() || !database.is_between_transactions() {
+                return None;
+            }
+            holders.newest += 1;
+            let number = holders.newest;
+            let recall = recall.clone();
+            let figures = figures.clone();
+            holders.all.push(Holder { number, end, recall, is_lost: false, delays_since: None, figures });
+            Some((number, now))
+        })?;
+        figures.held.fetch_add(1, Ordering::Relaxed);
+        figures.granted.fetch_add(1, Ordering::Relaxed);
+        let database = resources.registry.open(&database.name).expect("the session has this database open");
+        let lease = ReadLease {
+            tenure: Some(Tenure { database, resources: resources.clone(), number, is_returned: false }),
+            resources: resources.clone(),
+            promised,
+            renew_at: now + (end - now) / 2,
+            recall,
+            runtime: Handle::current(),
+        };
+        // The end of a leadership empties the pipeline, although its transactions may be committed.
+        if resources.leadership.current_period() != promised.period {
+            lease.give_back();
+            return None;
+        }
+        Some(lease)
+    }
+
+    pub(super) fn resources(&self) -> &Resources {
+        &self.resources
+    }
+
+    /// Returns the duration of the lease, counted from its request.
     pub(super) fn duration(&self) -> Duration {
-        self.duration
+        self.promised.end - self.promised.asked_at
+    }
+
+    pub(super) fn end(&self) -> Instant {
+        self.promised.end
     }
 
     /// Waits until the client must be asked for the lease: a writer recalls it, or half of it has passed.
-    pub async fn due(&self) {
+    pub(super) async fn due(&self) {
         let _ = timeout_at(self.renew_at, self.recall.notified()).await;
     }
 
-    /// Waits for the end of the lease.
-    pub async fn over(&self) {
-        if let Some(tenure) = &self.tenure {
-            sleep_until(tenure.end).await;
-        }
-    }
-
     /// Ends the lease, because the client does not use it any more.
-    pub fn give_back(mut self) {
+    pub(super) fn give_back(mut self) {
         if let Some(mut tenure) = self.tenure.take() {
             tenure.is_returned = true;
         }
@@ -289,32 +362,20 @@ impl ReadLease {
 
 impl Drop for ReadLease {
     fn drop(&mut self) {
-        if let Some(tenure) = self.tenure.take().filter(|tenure| tenure.end > Instant::now()) {
-            self.runtime.spawn(async move {
-                sleep_until(tenure.end).await;
-                drop(tenure);
-            });
+        let end = self.end();
+        let Some(tenure) = self.tenure.take() else { return };
+        if end <= Instant::now() {
+            return;
         }
+        tenure.database.leases.update(|holders, _| {
+            let own = holders.all.iter_mut().filter(|holder| holder.number == tenure.number);
+            own.for_each(|holder| holder.is_lost = true);
+        });
+        self.runtime.spawn(async move {
+            sleep_until(end).await;
+            drop(tenure);
+        });
     }
-}
-
-impl Tenure {
-    fn begin(resources: &Resources, database: &ReplicatedDatabase, number: u64, end: Instant) -> Tenure {
-        let registry = resources.registry.clone();
-        let figures = resources.leases.clone();
-        let database = registry.open(&database.name).expect("the session has this database open");
-        figures.held.fetch_add(1, Ordering::Relaxed);
-        figures.granted.fetch_add(1, Ordering::Relaxed);
-        Tenure { database, registry, figures, number, end, is_returned: false }
-    }
-}
-
-/// Confirms a read. Returns for how long after the call no other server or process commits anything.
-async fn promise(resources: &Resources) -> Result<Duration, Refused> {
-    let place = resources.read_place().await;
-    let (done, promised) = oneshot::channel();
-    resources.send(SessionRequest::ReadLease { done, place });
-    promised.await.unwrap_or(Err(Refused::NotLeader)).map_err(|_| Refused::NotLeader)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tests of read leases, on a leader whose Raft thread commits at once and whose clock is paused.
+//! Tests of read leases, on a leader whose Raft thread commits as soon as it may, and whose clock is paused.
 
 use super::*;
 use crate::config::CHECKPOINT_THRESHOLD_FRAMES;
@@ -10,7 +10,7 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 const PROMISED: Duration = Duration::from_millis(100);
-const WRITE: &str = "CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1)";
+const WRITE: &str = "BEGIN; CREATE TABLE IF NOT EXISTS t (n); INSERT INTO t VALUES (1); COMMIT";
 
 struct Leader {
     resources: Arc<Resources>,
@@ -27,10 +27,13 @@ impl Leader {
         tokio::spawn(async move {
             while let Some(request) = requests.recv().await {
                 match request {
-                    SessionRequest::Propose(proposal) => {
+                    SessionRequest::Propose(proposal) => drop(tokio::spawn(async move {
+                        while proposal.database.is_leased(true) {
+                            sleep(ms(1)).await;
+                        }
                         proposal.database.publish(proposal.transaction).unwrap();
                         let _ = proposal.done.send(Ok(()));
-                    }
+                    })),
                     SessionRequest::Read { done, .. } => drop(done.send(Ok(()))),
                     SessionRequest::ReadLease { done, .. } => drop(done.send(Ok(PROMISED))),
                 }
@@ -66,7 +69,7 @@ fn ms(count: u64) -> Duration {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_recalls_all_leases_at_once_and_waits_for_the_last_return() {
+async fn a_transaction_recalls_all_leases_at_once_and_is_committed_after_the_last_return() {
     let leader = Leader::new();
     let first = leader.lease().await.unwrap();
     let second = leader.lease().await.unwrap();
@@ -74,53 +77,73 @@ async fn a_writer_recalls_all_leases_at_once_and_waits_for_the_last_return() {
     let begin = Instant::now();
     let writer = leader.execute(WRITE);
     tokio::join!(first.due(), second.due());
-    assert_eq!(begin.elapsed(), Duration::ZERO);
+    assert_eq!((begin.elapsed(), leader.database.proposed()), (Duration::ZERO, 1));
     first.give_back();
     sleep(ms(7)).await;
-    assert!(leader.database.vfs.is_new(), "the writer has not waited");
+    assert!(leader.database.vfs.is_new(), "the commit has not waited");
     second.give_back();
-    assert_eq!(writer.await.unwrap().0, ms(7));
+    assert!(writer.await.unwrap().0 <= ms(8));
     assert_eq!(leader.figures(), [0, 2, 1, 0]);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_holder_delays_one_write_and_prevents_leases_for_ten_times_as_long() {
+async fn a_holder_that_has_answered_gets_its_next_lease_with_the_outcome() {
     let leader = Leader::new();
-    drop(leader.lease().await.unwrap());
-    assert_eq!(leader.execute(WRITE).await.unwrap().0, PROMISED);
-    assert_eq!(leader.execute(WRITE).await.unwrap().0, Duration::ZERO);
-    sleep(PROMISED * 10 - 2 * GRANT_WAIT).await;
-    assert!(leader.lease().await.is_none());
-    assert_eq!(leader.figures(), [0, 1, 1, 1]);
-    sleep(2 * GRANT_WAIT).await;
-    assert!(leader.lease().await.is_some());
+    let quick = leader.lease().await.unwrap();
+    let slow = leader.lease().await.unwrap();
+    let writer = leader.execute(WRITE);
+    quick.due().await;
+    quick.give_back();
+    let answer_late = async {
+        sleep(TOLERATED_DELAY).await;
+        slow.give_back();
+    };
+    let (next, ()) = tokio::join!(leader.lease(), answer_late);
+    assert!(next.is_some() && leader.database.vfs.exists());
+    writer.await.unwrap();
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_writer_that_gives_up_leaves_the_lease_to_the_next_one() {
-    let leader = Leader::new();
-    let _lease = leader.lease().await.unwrap();
-    let impatient = leader.execute(WRITE);
-    sleep(ms(30)).await;
-    impatient.abort();
-    assert!(impatient.await.is_err());
-    assert_eq!(leader.execute(WRITE).await.unwrap().0, PROMISED - ms(30));
+async fn a_silent_holder_delays_one_write_and_prevents_leases_for_ten_times_as_long() {
+    for is_connected in [false, true] {
+        let leader = Leader::new();
+        let mut lease = leader.lease().await;
+        if !is_connected {
+            lease = None;
+        }
+        let writer = leader.execute(WRITE);
+        sleep(PROMISED / 2).await;
+        // A lease that is known to be lost holds no entry of the log, which would delay other databases.
+        assert_eq!(leader.database.proposed(), u64::from(is_connected));
+        assert_eq!(writer.await.unwrap().0, PROMISED);
+        drop(lease);
+        assert_eq!(leader.execute(WRITE).await.unwrap().0, Duration::ZERO);
+        sleep((PROMISED - TOLERATED_DELAY) * 10 - 2 * GRANT_WAIT).await;
+        assert!(leader.lease().await.is_none());
+        assert_eq!(leader.figures(), [0, 1, 1, 1]);
+        sleep(2 * GRANT_WAIT).await;
+        assert!(leader.lease().await.is_some());
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lease_waits_for_the_end_of_a_short_transaction_and_is_refused_during_a_long_one() {
+async fn an_open_transaction_prevents_no_lease_and_recalls_none_before_its_commit() {
     let leader = Leader::new();
+    let begin = Instant::now();
+    let earlier = leader.lease().await.unwrap();
     let (_, mut session) = leader.execute("BEGIN IMMEDIATE; CREATE TABLE t (n)").await.unwrap();
-    assert!(leader.lease().await.is_none());
+    let later = leader.lease().await.unwrap();
+    let holders = async {
+        tokio::join!(earlier.due(), later.due());
+        assert_eq!(begin.elapsed(), ms(5));
+        earlier.give_back();
+        later.give_back();
+    };
     let commit = async {
         sleep(ms(5)).await;
         session.exec_sql("COMMIT".into(), Params::none()).await.unwrap();
-        Instant::now()
     };
-    let (lease, committed_at) = tokio::join!(leader.lease(), commit);
-    assert_eq!(committed_at.elapsed(), QUIET);
-    // The client counts from its request, so the wait is a part of the duration.
-    assert_eq!(lease.unwrap().duration(), ms(5) + QUIET + PROMISED);
+    tokio::join!(holders, commit);
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,7 +43,7 @@ pub struct ReplicatedDatabase {
     pub lane: Arc<Lane>,
     /// Page clients that ask for the lane again and again instead of waiting for it.
     pub(super) pollers: Pollers,
-    /// Read leases, which whoever gets the lane must recall.
+    /// Read leases, which each transaction recalls.
     pub(super) leases: ReadLeases,
     /// Number of the newest transaction that was sent to the Raft thread. Written by the session that holds
     /// the lane.
@@ -119,8 +119,10 @@ impl ReplicatedDatabase {
     }
 
     /// Must be called by the session that holds the lane when it sends a transaction to the Raft thread.
+    /// Recalls the read leases.
     pub fn note_proposed(&self, transaction: TransactionId) {
         self.proposed.store(transaction.number(), Ordering::Release);
+        self.leases.recall();
     }
 
     /// Returns the number of times that all speculative transactions became invalid.
@@ -131,7 +133,6 @@ impl ReplicatedDatabase {
     /// Makes the oldest speculative transaction visible to readers. The Raft thread calls this in the order
     /// of the log.
     pub fn publish(&self, transaction: TransactionId) -> Result<(), vfs::Error> {
-        self.leases.note_write();
         self.vfs.publish_next(transaction)?;
         self.published.store(transaction.number(), Ordering::Release);
         self.progress.notify_waiters();

@@ -103,9 +103,14 @@ impl Resources {
         place.expect("nobody closes the semaphore")
     }
 
+    /// Returns such a place if one is free.
+    pub(super) fn try_read_place(&self) -> Option<ReadPlace> {
+        self.reads.clone().try_acquire_owned().ok()
+    }
+
     /// Lets the leader renew its lease if half of it is over. Does not wait.
     pub(super) fn renew_lease(&self) {
-        if let Ok(place) = self.reads.clone().try_acquire_owned() {
+        if let Some(place) = self.try_read_place() {
             self.send(SessionRequest::Read { done: oneshot::channel().0, place });
         }
     }

@@ -13,7 +13,7 @@ pub(super) struct Entered {
     pub has_confirmed: bool,
 }
 
-/// Takes the write lane with `acquire`, recalls the read leases, and only then checks disk and leadership:
+/// Takes the write lane with `acquire`, waits for lost read leases, and only then checks disk and leadership:
 /// both may change during these waits. An error of `still_wanted` ends the attempt after the waits, and takes
 /// precedence over one of `acquire`.
 ///
@@ -30,7 +30,7 @@ pub(super) async fn enter_lane<F: Future<Output = Result<LaneGuard, failure::Fai
     database.wait_for_memory().await?;
     let lane = acquire().await;
     if lane.is_ok() {
-        database.recall_leases(&resources.leases).await;
+        database.leases.outlast_lost_holders().await;
     }
     still_wanted()?;
     let lane = lane?;

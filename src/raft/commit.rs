@@ -60,15 +60,34 @@ impl Raft {
     /// Commits entries by the leader's rule: an entry of the current term is committed when a quorum stores
     /// it, and all entries before it are committed with it (dissertation 3.6.2, figure 3.7).
     pub(super) fn commit_by_counting(&mut self, out: &mut Outputs) {
-        if !matches!(self.state, StateData::Leader(_)) {
-            return;
-        }
-        let Some(index) = self.quorum_index(self.match_index(self.options.id)) else { return };
+        let StateData::Leader(leader) = &self.state else { return };
+        let Some(stored) = self.quorum_index(self.match_index(self.options.id)) else { return };
+        let index = leader.held_from.map_or(stored, |held| stored.min(Index(held.0.saturating_sub(1))));
         if index > self.commit_index
             && (self.log.term_at(index) == Some(self.term) || self.has(RaftDefect::CommitOlderTerm))
         {
             self.advance_commit(index, out);
         }
+    }
+
+    /// Sets the first entry that this leader must not commit yet, and commits what is free now.
+    pub(super) fn hold_commits(&mut self, from: Option<Index>, out: &mut Outputs) {
+        let StateData::Leader(leader) = &mut self.state else { return };
+        leader.held_from = from;
+        self.commit_by_counting(out);
+        self.confirm_reads(out);
+    }
+
+    /// Returns the first entry that is held by [`Input::HoldCommits`](super::Input::HoldCommits).
+    pub fn held_from(&self) -> Option<Index> {
+        let StateData::Leader(leader) = &self.state else { return None };
+        leader.held_from
+    }
+
+    /// Returns the last entry that a quorum stores, if only the hold delays its commit.
+    pub fn delayed_commit(&self) -> Option<Index> {
+        let held = self.held_from()?;
+        self.quorum_index(self.match_index(self.options.id)).filter(|stored| *stored >= held)
     }
 
     /// Whether entries would be committed if this leader's disk had stored its whole log.
@@ -159,5 +178,19 @@ mod tests {
         assert!(raft.awaits_disk());
         step(&mut raft, Input::Persisted { seq: Seq(1) });
         assert!(!raft.awaits_disk(), "the entry is committed");
+    }
+
+    #[test]
+    fn a_held_entry_and_those_after_it_are_committed_only_when_the_hold_ends() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1, 2, 3]))]));
+        force_leader(&mut raft);
+        step(&mut raft, propose(7, &[1, 2, 3]));
+        step(&mut raft, Input::HoldCommits { from: Some(Index(3)) });
+        step(&mut raft, Input::Persisted { seq: Seq(1) });
+        assert_eq!(raft.delayed_commit(), None, "no follower has the entries");
+        step(&mut raft, answer(2, 0, 4));
+        assert_eq!((raft.commit_index, raft.delayed_commit()), (Index(2), Some(Index(4))));
+        step(&mut raft, Input::HoldCommits { from: None });
+        assert_eq!((raft.commit_index, raft.delayed_commit()), (Index(4), None));
     }
 }

@@ -200,6 +200,12 @@ pub enum Input {
         /// Identifies the request in the outputs.
         token: Token,
     },
+    /// Makes a leader replicate an entry and those after it, but not commit them, because they would break a
+    /// read lease. It replaces an earlier hold, and ends with the leadership.
+    HoldCommits {
+        /// First such entry; `None` ends the hold.
+        from: Option<Index>,
+    },
     /// Changes the configuration. Refused unless this server leads.
     Change {
         /// Identifies the change in the outputs.

@@ -37,6 +37,8 @@ pub struct Leader {
     /// Index from which on a commit proves that all entries of earlier terms that can be committed are
     /// (dissertation 6.4).
     pub term_start: Index,
+    /// First entry that must not be committed yet, because of [read leases](super::read_leases).
+    pub held_from: Option<Index>,
 }
 
 impl Leader {
@@ -50,6 +52,7 @@ impl Leader {
             quorum_checked: now,
             is_check_postponed: false,
             term_start,
+            held_from: None,
         }
     }
 

@@ -255,6 +255,7 @@ impl Raft {
             Input::Propose { token, commands } => self.propose(token, commands, out)?,
             Input::Read { token } => self.read(token, false, out),
             Input::ReadLease { token } => self.read(token, true, out),
+            Input::HoldCommits { from } => self.hold_commits(from, out),
             Input::Change { token, change } => self.change(token, change, out)?,
             Input::Transfer { token, to } => self.start_transfer(token, to, out),
             Input::Applied { index } => self.applied(index, out)?,

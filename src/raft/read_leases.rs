@@ -1,8 +1,9 @@
 //! Read leases: promises to clients that no other server commits anything for some time. Part of the core.
 //!
-//! A client that holds one reads its own copy of a database without asking. The owner of the core keeps its
-//! own writers away from that database. The core keeps away all others: later leaders, and later processes of
-//! this server. It knows neither databases nor holders, only the time at which the last read lease ends.
+//! A client that holds one reads its own copy of a database without asking. The owner of the core holds the
+//! commits of its own writers ([`Input::HoldCommits`](super::Input::HoldCommits)). The core keeps away all
+//! others: later leaders, and later processes of this server, which would also commit a held entry. It knows
+//! neither databases nor holders, only the time at which the last read lease ends.
 //!
 //! A read lease is granted with a confirmed read, and ends within the [lease](super::lease) of the leader,
 //! and so within the promises of its voters. A leader may give up its own lease at any moment, because it
@@ -17,7 +18,7 @@
 //!   the lease rests: with three voters, its vote would elect a server that has not heard from it.
 //! * **After a start** the server does not know its promises. If it may have made any
 //!   ([`Start::has_lease_mark`](super::Start::has_lease_mark)), it assumes the longest one, whatever its
-//!   timeouts are now. A server that leads at once, because it is alone, accepts no proposal until then.
+//!   timeouts are now. A server that leads at once, because it is alone, serves no request until then.
 
 use super::input::MembershipChange;
 use super::output::{Output, Outputs, Refusal};

@@ -2,7 +2,7 @@
 //! simulator switches them on, for all databases of a VFS, to prove that it finds them. Without the feature
 //! `planted-bugs`, every switch is the constant `false`.
 
-use super::{Vfs, VfsDatabase};
+use super::{Page, Vfs, VfsDatabase, View};
 
 defects! {
     DatabaseDefect:
@@ -22,8 +22,14 @@ defects! {
     /// Transactions that were speculative while a session held the write lock are not dropped when it
     /// releases the lock.
     VoidStaysSpeculative,
-    /// Writers do not recall read leases.
-    WriterSkipsRecall,
+    /// A transaction is committed before the holders of read leases have answered.
+    CommitIgnoresHolders,
+    /// A holder that has answered a recall gets its next lease before the outcome of the transaction.
+    LeaseBeforeOutcome,
+    /// An idle lock and its lease last longer than the promise of the leader.
+    IdleLockOutlivesLeader,
+    /// A response brings the pages of a transaction that is not committed, and may fail.
+    ImagesAreSpeculative,
     /// Reads are not confirmed.
     ReadUnconfirmed,
     /// A connection keeps its page cache although others have written.
@@ -87,6 +93,12 @@ impl Vfs {
 }
 
 impl VfsDatabase {
+    /// Returns a page of the speculative view, for [`DatabaseDefect::ImagesAreSpeculative`].
+    pub fn speculative_page(&self, number: u32) -> Option<Page> {
+        let state = self.state.read();
+        state.page(number, state.revision_of(View::Speculative).last_frame).cloned()
+    }
+
     /// Whether this defect is switched on.
     #[inline(always)]
     pub fn has(&self, defect: DatabaseDefect) -> bool {

@@ -6,6 +6,8 @@ use dqlite::internals::wire::pages::{Changed, Commit, Current, Operation, Versio
 
 const NAME: &str = "test.db";
 const MARK: &str = "read-leases";
+/// Position of the column in `dqlite_status`.
+const COMMIT_INDEX: usize = 9;
 const LEASE_MAX: Duration = Duration::from_millis(150);
 
 fn version_of(response: Response) -> Current {
@@ -93,12 +95,6 @@ fn writers_of_every_kind_wait_for_a_lease_that_is_not_returned() {
         let (node, mut sql) = node_with_table();
         assert_waits(&node, |_| _ = sql.exec(statement).unwrap());
     }
-    for wait_us in [0, 1_000_000] {
-        let (node, _) = node_with_table();
-        assert_waits(&node, |held| {
-            drop(node.connect().call(page_request(NAME, Operation::Lock { held, wait_us })).unwrap())
-        });
-    }
     let (node, _) = node_with_table();
     assert_waits(&node, |base| {
         let mut writer = node.connect();
@@ -111,6 +107,25 @@ fn writers_of_every_kind_wait_for_a_lease_that_is_not_returned() {
             ))
             .unwrap();
     });
+}
+
+/// The entry reaches the followers while the holder still reads the state before it.
+#[test]
+fn no_server_shows_a_transaction_before_a_silent_holder_has_lost_its_lease() {
+    let cluster = Cluster::with_latency(3, 200);
+    cluster.exec("CREATE TABLE t (n)");
+    let leader = cluster.leader();
+    let mut sql = leader.open(NAME);
+    let mut observers: Vec<_> = cluster.iter().map(|node| node.connect()).collect();
+    let committed =
+        |observer: &mut RawClient| observer.table("dqlite_status")[0][COMMIT_INDEX].parse::<u64>().unwrap();
+    cluster.converge();
+    let before = observers.iter_mut().map(committed).max().unwrap();
+    let holder = hold(leader);
+    let writer = std::thread::spawn(move || sql.exec("INSERT INTO t VALUES (1)").map(drop));
+    wait_until("the commit", || observers.iter_mut().any(|observer| committed(observer) > before));
+    assert_eq!(holder.end.checked_duration_since(Instant::now()), None, "so much was left of the lease");
+    writer.join().unwrap().unwrap();
 }
 
 #[test]
@@ -141,7 +156,8 @@ fn a_stop_outlasts_the_leases_and_only_a_start_after_a_crash_waits() {
     std::fs::write(&mark, "").unwrap();
     let begin = Instant::now();
     node.start_with(|raw| raw.set_read_leases(false));
-    node.open(NAME).exec("INSERT INTO t VALUES (1)").unwrap();
+    // The log may have an entry that was held for a lease, so readers wait too.
+    node.open(NAME).integer("SELECT count(*) FROM t");
     assert!(begin.elapsed() >= LEASE_MAX - Duration::from_millis(1));
     node.raw().stop().unwrap();
     assert!(!mark.exists());

@@ -66,7 +66,7 @@ impl PageCopy {
         let mut connection = self.connection(deadline).await?;
         let Database { pool, name, timeout, .. } = &self.database;
         let name = Bytes::copy_from_slice(name.as_bytes());
-        let request = |operation| Request::Pages(PageRequest { name: name.clone(), operation });
+        let request = |operation| Request::Pages(PageRequest::new(name.clone(), operation));
         let peer = Peer::of(&connection);
         let wait_us = (timeout.as_micros() / 4).try_into();
         let locking = async {

@@ -22,8 +22,6 @@ use crate::wire::response::Response;
 /// Silence of the leader after which a client looks for another one. A server that is stopped or cut off
 /// never answers.
 const LEADER_CHECK_AFTER: Duration = Duration::from_millis(500);
-/// Age of the list of servers at which a client asks for it before a request.
-const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 /// Longest search for the leader by a reader that accepts an old state, and its wait for each other server.
 const STAND_IN_DELAY: Duration = Duration::from_secs(1);
 /// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
@@ -127,7 +125,7 @@ impl<'a> Call<'a> {
             return Ok(link);
         }
         let (idle, needs_list) = self.database.with_entry(|entry| {
-            let needs_list = self.sent >= entry.listed_at + LIST_REFRESH_PERIOD;
+            let needs_list = entry.needs_list(self.sent);
             if needs_list {
                 // Other threads need not ask meanwhile.
                 entry.listed_at = self.sent;

@@ -6,29 +6,33 @@
 //! A [`Database`] has what needs no lock. The rest is in the [`Registry`] and in the [`Caches`].
 
 use std::collections::BTreeMap;
-use std::io::Write;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak};
-use std::thread::JoinHandle;
+use std::sync::{
+    Arc, Condvar, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, Weak,
+};
 use std::time::Duration;
 
 use bytes::Bytes;
 
 use super::core::{Cache, Demand, Snapshot};
 use super::error::{CANTOPEN, Error};
+use super::lease_thread::LeaseThread;
+use super::leases::{Grant, Leases};
 use super::link::Link;
 use super::now;
 use super::options::{Identity, Options};
 use super::route::{Known, Route};
 use super::socket::Socket;
 use super::writer::Writer;
-use crate::wire::pages::{Operation, PageRequest};
+use crate::wire::pages::{Operation, PageRequest, Wants};
 use crate::wire::request::Request;
 
 /// Number of databases without a session whose caches a process keeps.
 const CLOSED_DATABASES_MAX: usize = 8;
 /// Longest wait of a process that closes a database or ends, until its leases are returned.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(50);
+/// Age of the list of servers at which a client asks for it before a request.
+const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 
 // `fork` has the order of all locks.
 static REGISTRY: Mutex<Registry> = Mutex::new(Registry::new());
@@ -44,8 +48,8 @@ pub(super) struct Database {
     stamp: AtomicU64,
     lease_end_ns: AtomicU64,
     is_lease_used: AtomicBool,
-    /// Whether the lease thread may keep and renew the lease.
-    pub(super) is_lease_wanted: AtomicBool,
+    /// Wakes the readers that wait for the next lease. Belongs to the lock of the registry.
+    pub(super) pause_ended: Condvar,
 }
 
 /// Connections of one database.
@@ -59,9 +63,7 @@ pub(super) struct Entry {
     pub(super) known: Known,
     /// Time of the last list of servers.
     pub(super) listed_at: Duration,
-    pub(super) demand: Demand,
-    /// Whether the lease thread has a link of this database.
-    pub(super) is_watched: bool,
+    pub(super) leases: Leases,
     /// Latest write transaction, while it is open.
     pub(super) writer: Weak<Writer>,
 }
@@ -70,22 +72,13 @@ pub(super) struct Entry {
 pub(super) struct Registry {
     entries: BTreeMap<u64, Entry>,
     last_id: u64,
-    /// Way to the lease thread, while that runs.
-    pub(super) mailbox: Option<Mailbox>,
+    /// Lease thread, while it runs. Without it no database has links for leases.
+    pub(super) lease_thread: Option<LeaseThread>,
 }
 
 /// Caches of the process. Together they are as large as the largest that an open database asks for.
 pub(super) struct Caches {
     shares: BTreeMap<u64, Share>,
-}
-
-/// Way to the lease thread.
-pub(super) struct Mailbox {
-    /// Socket that wakes the thread, and whose end ends it.
-    pub(super) bell: Socket,
-    pub(super) thread: JoinHandle<()>,
-    /// Links on which the thread is to ask for leases.
-    pub(super) handed: Vec<(Arc<Database>, Link)>,
 }
 
 struct Share {
@@ -132,8 +125,8 @@ impl Database {
         }
         entry.closed_at = now();
         entry.idle.clear();
-        entry.demand = Demand::default();
-        let is_watched = entry.is_watched;
+        entry.leases.demand = Demand::default();
+        let is_watched = entry.leases.has_links();
         let mut caches = caches_mut();
         caches.shares.entry(self.id).and_modify(|share| share.is_open = false);
         let closed = registry.entries.iter().filter(|(_, entry)| entry.sessions == 0);
@@ -149,10 +142,10 @@ impl Database {
         }
         let mut registry = self::registry();
         let is_last = registry.entries.values().all(|entry| entry.sessions == 0);
-        let mailbox = if is_last { registry.mailbox.take() } else { None };
+        let thread = if is_last { registry.take_lease_thread() } else { None };
         drop(registry);
-        if let Some(mailbox) = mailbox {
-            mailbox.end_thread();
+        if let Some(thread) = thread {
+            thread.end();
         }
     }
 
@@ -161,7 +154,11 @@ impl Database {
     }
 
     pub(super) fn request(&self, operation: Operation) -> Request {
-        Request::Pages(PageRequest { name: self.name.clone(), operation })
+        self.request_with(operation, Wants::default())
+    }
+
+    pub(super) fn request_with(&self, operation: Operation, wants: Wants) -> Request {
+        Request::Pages(PageRequest { name: self.name.clone(), operation, wants })
     }
 
     /// Runs a function on the connections. Does nothing if the process has dropped the closed database.
@@ -181,8 +178,7 @@ impl Database {
 
     /// Returns the state for a transaction that begins under the lease. Takes no lock if that is `last`.
     #[inline]
-    pub(super) fn leased(&self, last: &Snapshot) -> Option<Snapshot> {
-        let now = now();
+    pub(super) fn leased(&self, last: &Snapshot, now: Duration) -> Option<Snapshot> {
         if nanoseconds(now) >= self.lease_end_ns.load(Ordering::SeqCst) {
             return None;
         }
@@ -202,16 +198,38 @@ impl Database {
         self.is_lease_used.swap(false, Ordering::Relaxed)
     }
 
-    /// Stops using the lease when the lease thread gives its link up. An intact one takes other requests.
-    pub(super) fn end_watch(&self, intact: Option<Link>) {
-        self.end_lease();
-        self.with_entry(|entry| {
-            entry.is_watched = false;
-            match intact {
-                Some(link) => entry.keep(link),
-                None => entry.demand.note_answer(false, now()),
-            }
-        });
+    /// Waits a moment if the next lease is on its way. The last transaction of the reader began `gap` ago.
+    pub(super) fn wait_for_lease(&self, gap: Duration) {
+        let mut registry = registry();
+        while let Some(left) = registry.entry(self).and_then(|entry| entry.leases.pause_left(gap)) {
+            registry =
+                self.pause_ended.wait_timeout(registry, left).unwrap_or_else(PoisonError::into_inner).0;
+        }
+    }
+
+    /// Notes a read that has asked the leader at the time `sent`, and asks for a lease if it is time.
+    pub(super) fn note_read(&self, found_change: bool, sent: Duration) {
+        let mut registry = registry();
+        if registry.entry(self).is_some_and(|entry| entry.leases.note_read(found_change, sent)) {
+            registry.hand_over(self, |entry| {
+                entry.idle.pop().into_iter().for_each(|link| entry.leases.watch(link))
+            });
+        }
+    }
+
+    /// Returns what a LOCK on the state with this digest should ask for its commit.
+    pub(super) fn wants_for_commit(&self, digest: u64) -> Wants {
+        let mut registry = registry();
+        let wants = registry.entry(self).map(|entry| entry.leases.demand.wants_for_commit(digest, now()));
+        match wants {
+            Some(wants) if wants.lease && registry.start_lease_thread() => wants,
+            _ => Wants::default(),
+        }
+    }
+
+    /// Takes the lease that a commit has brought on this link.
+    pub(super) fn adopt_lease(&self, link: Link, grant: &Grant) {
+        registry().hand_over(self, |entry| entry.leases.adopt(self, link, grant));
     }
 }
 
@@ -227,16 +245,17 @@ fn return_leases(is_chosen: impl Fn(&Database) -> bool) {
     while now() < deadline {
         {
             // A program may call `exit` from a signal handler, while its thread has the lock.
-            let Ok(registry) = REGISTRY.try_lock() else {
+            let Ok(mut registry) = REGISTRY.try_lock() else {
                 std::thread::yield_now();
                 continue;
             };
-            let mut watched = registry.watched().filter(|database| is_chosen(database)).peekable();
+            let is_watched = |entry: &&mut Entry| entry.leases.has_links() && is_chosen(&entry.database);
+            let mut watched = registry.entries.values_mut().filter(is_watched).peekable();
             if watched.peek().is_none() {
                 return;
             }
-            watched.for_each(|database| database.is_lease_wanted.store(false, Ordering::SeqCst));
-            registry.mailbox.as_ref().inspect(|mailbox| mailbox.ring());
+            watched.for_each(|entry| entry.leases.give_up(&entry.database));
+            registry.lease_thread.iter().for_each(LeaseThread::wake);
         }
         std::thread::sleep(Duration::from_micros(100));
     }
@@ -251,23 +270,18 @@ fn nanoseconds(time: Duration) -> u64 {
     time.as_nanos().try_into().unwrap_or(u64::MAX)
 }
 
-impl Mailbox {
-    /// Ends the thread, and waits until its sockets are closed. It never waits for a server.
-    fn end_thread(self) {
-        self.handed.into_iter().for_each(|(database, _)| database.end_watch(None));
-        self.bell.shut_down();
-        let _ = self.thread.join();
-    }
-
-    pub(super) fn ring(&self) {
-        // If the socket is full, the thread has enough reasons to wake up.
-        if self.bell.is_ours() {
-            let _ = (&self.bell).write(&[0]);
-        }
-    }
-}
-
 impl Entry {
+    /// Whether the list of servers is so old that the next request should ask for it. Leases end then, because
+    /// a process that only renewed them would never learn of new servers.
+    pub(super) fn needs_list(&self, now: Duration) -> bool {
+        now >= self.listed_at + LIST_REFRESH_PERIOD
+    }
+
+    /// Whether the process has only one connection to the database.
+    pub(super) fn has_one_session(&self) -> bool {
+        self.sessions == 1
+    }
+
     /// Keeps a link for the next request, unless there are enough or the leader is another server.
     pub(super) fn keep(&mut self, link: Link) {
         let is_useful = link.stands_in_until.is_some() || self.known.leader.as_ref() == Some(&link.address);
@@ -285,16 +299,43 @@ impl Entry {
 
 impl Registry {
     pub(super) const fn new() -> Registry {
-        Registry { entries: BTreeMap::new(), last_id: 0, mailbox: None }
+        Registry { entries: BTreeMap::new(), last_id: 0, lease_thread: None }
     }
 
     pub(super) fn entry(&mut self, database: &Database) -> Option<&mut Entry> {
         self.entries.get_mut(&database.id)
     }
 
-    /// Returns the databases of which the lease thread has a link.
-    fn watched(&self) -> impl Iterator<Item = &Database> {
-        self.entries.values().filter(|entry| entry.is_watched).map(|entry| &*entry.database)
+    /// Starts the lease thread unless it runs. Returns whether it does.
+    fn start_lease_thread(&mut self) -> bool {
+        self.lease_thread = self.lease_thread.take().or_else(LeaseThread::start);
+        self.lease_thread.is_some()
+    }
+
+    /// Runs a function that gives a link of a database to the lease thread, if there can be one.
+    fn hand_over(&mut self, database: &Database, give: impl FnOnce(&mut Entry)) {
+        let has_thread = self.start_lease_thread();
+        match self.entry(database) {
+            Some(entry) if has_thread => give(entry),
+            Some(entry) => entry.leases.demand.note_answer(false, now()),
+            None => {}
+        }
+        self.lease_thread.iter().for_each(LeaseThread::wake);
+    }
+
+    /// Handles what has arrived on the links of the lease thread. Returns the sockets that it must watch.
+    pub(super) fn proceed_with_leases(&mut self) -> Vec<Arc<Socket>> {
+        for entry in self.entries.values_mut().filter(|entry| entry.leases.has_links()) {
+            let may_renew = !entry.needs_list(now());
+            entry.leases.proceed(&entry.database, may_renew).into_iter().for_each(|link| entry.keep(link));
+        }
+        self.entries.values().flat_map(|entry| entry.leases.sockets()).collect()
+    }
+
+    /// Takes the handle of the lease thread, and closes its links.
+    pub(super) fn take_lease_thread(&mut self) -> Option<LeaseThread> {
+        self.entries.values_mut().for_each(|entry| entry.leases.abandon(&entry.database));
+        self.lease_thread.take()
     }
 
     fn add(&mut self, identity: &Identity, route: Route) {
@@ -307,7 +348,7 @@ impl Registry {
             stamp: AtomicU64::new(0),
             lease_end_ns: AtomicU64::new(0),
             is_lease_used: AtomicBool::new(false),
-            is_lease_wanted: AtomicBool::new(false),
+            pause_ended: Condvar::new(),
         });
         let entry = Entry {
             database,
@@ -316,8 +357,7 @@ impl Registry {
             idle: Vec::new(),
             known: Known { cluster: identity.cluster, ..Known::default() },
             listed_at: Duration::ZERO,
-            demand: Demand::default(),
-            is_watched: false,
+            leases: Leases::default(),
             writer: Weak::new(),
         };
         self.entries.insert(self.last_id, entry);
@@ -339,14 +379,10 @@ impl Registry {
 
     /// Drops what belongs to the parent, in a child of `fork`.
     pub(super) fn forget_parent(&mut self, caches: &mut Caches) {
-        if let Some(mailbox) = self.mailbox.take() {
-            // The child does not have the thread.
-            std::mem::forget(mailbox.thread);
-        }
+        self.lease_thread.take().into_iter().for_each(LeaseThread::forget);
         for entry in self.entries.values_mut() {
             entry.idle.clear();
-            entry.is_watched = false;
-            entry.demand = Demand::default();
+            entry.leases = Leases::default();
             entry.closed_at = Duration::ZERO;
             // A maximum staleness is no promise of the leader, and holds in the child too.
             if entry.database.identity.max_age.is_none() {

@@ -44,9 +44,10 @@ pub(super) fn until(deadline: Duration) -> impl FnMut(&Socket, PollFlags) -> Res
     }
 }
 
-/// Connection with at most one request under way.
+/// Connection that waits for at most one answer.
 pub(super) struct Link {
-    pub(super) socket: Socket,
+    /// Socket, on which the lease thread may still sleep after a session has taken the link.
+    pub(super) socket: Arc<Socket>,
     pub(super) address: Arc<str>,
     /// Time until which the server is asked instead of a leader that was not found, by readers that accept
     /// an old state.
@@ -58,6 +59,8 @@ pub(super) struct Link {
     pub(super) out: BytesMut,
     /// Whether the last answer has come within [`ANSWER_POLLING`].
     was_quick: bool,
+    /// Number of answers that are dropped when they arrive.
+    skipped_answers: u8,
 }
 
 impl Link {
@@ -66,7 +69,7 @@ impl Link {
         let socket = connect(address, deadline)
             .map_err(|error| Cause::Connection(format!("cannot connect to {address}: {error}")))?;
         Ok(Link {
-            socket,
+            socket: Arc::new(socket),
             address: address.clone(),
             stands_in_until: None,
             #[cfg(feature = "tls")]
@@ -74,6 +77,7 @@ impl Link {
             received: Vec::new(),
             out: BytesMut::from(&Protocol::Current.encode()[..]),
             was_quick: false,
+            skipped_answers: 0,
         })
     }
 
@@ -89,7 +93,7 @@ impl Link {
         while connection.is_handshaking() {
             let progress = {
                 let _certificates = super::process::certificates();
-                connection.complete_io(&mut &self.socket)
+                connection.complete_io(&mut &*self.socket)
             };
             match progress {
                 Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(failed(error)),
@@ -104,7 +108,9 @@ impl Link {
 
     /// Whether the idle connection can take a request, as far as this host knows.
     pub(super) fn is_open(&mut self) -> bool {
-        !self.socket.is_inherited() && matches!(self.try_receive(), Ok(None)) && self.received.is_empty()
+        !self.socket.is_inherited()
+            && matches!(self.try_receive(), Ok(None))
+            && (self.received.is_empty() || self.skipped_answers > 0)
     }
 
     /// Sends a request and returns its answer.
@@ -159,11 +165,11 @@ impl Link {
         if let Some(tls) = &mut self.tls {
             while !bytes.is_empty() || tls.wants_write() {
                 *bytes = &bytes[tls.writer().write(bytes)?..];
-                tls.write_tls(&mut &self.socket)?;
+                tls.write_tls(&mut &*self.socket)?;
             }
         }
         while !bytes.is_empty() {
-            *bytes = &bytes[(&self.socket).write(bytes)?..];
+            *bytes = &bytes[(&*self.socket).write(bytes)?..];
         }
         Ok(())
     }
@@ -185,8 +191,23 @@ impl Link {
         }
     }
 
+    /// Drops the next answer when it arrives, even if it is a FAILURE.
+    pub(super) fn skip_answer(&mut self) {
+        self.skipped_answers += 1;
+    }
+
     /// Returns the next answer if it has arrived. FAILURE is an error.
     pub(super) fn try_receive(&mut self) -> Result<Option<Response>, CallError> {
+        while let Some(response) = self.next_response()? {
+            match self.skipped_answers.checked_sub(1) {
+                Some(left) => self.skipped_answers = left,
+                None => return refusal_as_error(response).map(Some),
+            }
+        }
+        Ok(None)
+    }
+
+    fn next_response(&mut self) -> Result<Option<Response>, CallError> {
         let (header, size) = loop {
             let missing = match self.first_frame()? {
                 Frame::Complete(header, size) => break (header, HEADER_SIZE + size),
@@ -209,9 +230,7 @@ impl Link {
             self.received.drain(..size);
             body
         };
-        let response =
-            Response::decode(header, body, ClusterFormat::V1).map_err(|error| self.invalid(error))?;
-        refusal_as_error(response).map(Some)
+        Response::decode(header, body, ClusterFormat::V1).map(Some).map_err(|error| self.invalid(error))
     }
 
     fn first_frame(&self) -> Result<Frame, CallError> {
@@ -233,7 +252,7 @@ impl Link {
                     return io::Read::read_exact(&mut tls.reader(), &mut self.received[start..])
                         .map(|()| size);
                 }
-                if tls.read_tls(&mut &self.socket)? == 0 {
+                if tls.read_tls(&mut &*self.socket)? == 0 {
                     return Ok(0);
                 }
             }
@@ -244,6 +263,15 @@ impl Link {
     /// Returns the error for an answer that breaks the protocol.
     pub(super) fn invalid(&self, problem: impl std::fmt::Display) -> CallError {
         CallError::lost(format!("the answer of {} is invalid: {problem}", self.address))
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        // The server must see the end at once, because it releases the write lock. This also wakes the thread.
+        if Arc::strong_count(&self.socket) > 1 {
+            self.socket.shut_down();
+        }
     }
 }
 

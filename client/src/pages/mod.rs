@@ -7,8 +7,9 @@
 //!     Link, Socket    frames and TLS on one connection
 //!   Database          what the sessions of a process share: cache, idle links, servers
 //!     core            cache and lease, without input and output
+//!     Leases          links with a read lease or the idle lock, and the pause between two leases
 //!     Writer          the open write transaction, which outlives a lost lock
-//!   lease_thread      WATCH, and the return of leases
+//!   LeaseThread       answers recalls while the program does something else
 //! fork                takes all locks of the process
 //! ```
 
@@ -18,6 +19,7 @@ mod database;
 mod error;
 mod fork;
 mod lease_thread;
+mod leases;
 mod link;
 mod options;
 mod process;

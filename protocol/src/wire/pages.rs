@@ -3,21 +3,25 @@
 //!
 //! ```text
 //! request 16     u64 format, text name, and then
-//!   "version\0"  version held, u64 maximum staleness in milliseconds
-//!   "watch\0.."  version held
+//!   "version\0"  version held, u64 maximum staleness in milliseconds, [wants]
+//!   "watch\0.."  version held, [wants]
 //!   "readpage"   version, u32 first page, u32 count
-//!   "lockpage"   version held, u64 microseconds to wait
+//!   "lockpage"   version held, u64 microseconds to wait, [wants]
 //!   "unlock\0."  nothing
 //!   "commit\0."  version, u64 id, u32 size, u32 n, n x u32 page number, zeros up to a word, n x page,
 //!                u64 checksum if the header says so
-//! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros
+//! 131 VERSION    version, u64 flags, u64 lease in microseconds, u32 size, u32 n, n x u32 page number, zeros,
+//!                n x page if the flags say so
 //! 132 PAGES      u64 n, n x page
-//! 133 COMMITTED  version, u64 flags: 1 the digest is known
+//! 133 COMMITTED  version, u64 flags, u64 lease in microseconds if the flags say so
 //! version        u64 index, u64 digest
+//! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy
 //! ```
 //!
-//! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, and 4 if the database
-//! exists. Receivers ignore unknown flags and further words.
+//! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, 4 if the database
+//! exists, 8 for an idle lock, 16 if the pages follow, and 32 if LOCK has waited in vain. Those of COMMITTED
+//! are 1 if the digest is known, 2 if a lease follows, and 8 for an idle lock. Receivers ignore unknown flags
+//! and further words, so [`Wants`] needs no other negotiation.
 //!
 //! A page client shares its process with a program that may write into its socket by mistake. So a COMMIT
 //! ends with the XXH3 of the body before it, and has [`HAS_CHECKSUM`] in the unused field of its header. A
@@ -49,7 +53,15 @@ const HAS_CHECKSUM: u16 = u16::from_le_bytes(*b"ck");
 const ALL_CHANGED: u64 = 1;
 const MAY_WRITE: u64 = 2;
 const EXISTS: u64 = 4;
+const HAS_IDLE_LOCK: u64 = 8;
+const HAS_IMAGES: u64 = 16;
+const LOCK_REFUSED: u64 = 32;
 const HAS_DIGEST: u64 = 1;
+const HAS_LEASE: u64 = 2;
+
+const WANTS_LEASE: u32 = 1;
+const WANTS_IDLE_LOCK: u32 = 2;
+const WANTS_VERSION_IF_BUSY: u32 = 4;
 
 /// Largest number of pages in the response to one READ: 1 MiB.
 pub const READ_PAGES_MAX: u32 = 256;
@@ -86,6 +98,49 @@ pub struct PageRequest {
     pub name: Bytes,
     /// Kind and fields of the request.
     pub operation: Operation,
+    /// Additions to VERSION, WATCH and LOCK. Other requests have none.
+    pub wants: Wants,
+}
+
+/// Additions that save a client round trips. A node may ignore each of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Wants {
+    /// Largest number of changed pages whose images the response should bring.
+    pub images_max: u32,
+    /// Whether the COMMIT after this LOCK should bring a read lease.
+    pub lease: bool,
+    /// Whether that lease, or the one of this WATCH, should include the write lock.
+    pub idle_lock: bool,
+    /// Whether a LOCK that has waited in vain should return the current version instead of a failure.
+    pub version_if_busy: bool,
+}
+
+impl Wants {
+    fn encode(self, out: &mut BytesMut) {
+        if self == Wants::default() {
+            return;
+        }
+        out.put_u32_le(self.images_max);
+        out.put_u32_le(
+            u32::from(self.lease) * WANTS_LEASE
+                + u32::from(self.idle_lock) * WANTS_IDLE_LOCK
+                + u32::from(self.version_if_busy) * WANTS_VERSION_IF_BUSY,
+        );
+    }
+
+    fn decode(body: &mut Reader) -> Result<Wants, Truncated> {
+        if body.remaining() == 0 {
+            return Ok(Wants::default());
+        }
+        let images_max = body.u32()?;
+        let flags = body.u32()?;
+        Ok(Wants {
+            images_max,
+            lease: flags & WANTS_LEASE != 0,
+            idle_lock: flags & WANTS_IDLE_LOCK != 0,
+            version_if_busy: flags & WANTS_VERSION_IF_BUSY != 0,
+        })
+    }
 }
 
 /// Kind and fields of a [`PageRequest`].
@@ -124,6 +179,12 @@ pub enum Operation {
     Unlock,
     /// COMMIT, which returns [`Committed`] and releases the write lane.
     Commit(Commit),
+}
+
+impl Operation {
+    fn has_wants(&self) -> bool {
+        matches!(self, Operation::Version { .. } | Operation::Watch { .. } | Operation::Lock { .. })
+    }
 }
 
 /// Transaction of a page client.
@@ -207,6 +268,11 @@ pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
 }
 
 impl PageRequest {
+    /// Returns a request without additions.
+    pub fn new(name: Bytes, operation: Operation) -> PageRequest {
+        PageRequest { name, operation, wants: Wants::default() }
+    }
+
     /// Whether the request needs the right to write pages.
     pub fn writes(&self) -> bool {
         matches!(self.operation, Operation::Lock { .. } | Operation::Commit(_))
@@ -244,6 +310,9 @@ impl PageRequest {
                 out.put_slice(&commit.images);
             }
         }
+        if self.operation.has_wants() {
+            self.wants.encode(out);
+        }
     }
 
     /// Decodes the body after the format of CLUSTER. Returns `None` if the format is none of a page client.
@@ -259,21 +328,26 @@ impl PageRequest {
             COMMIT_FORMAT => |b| Commit::decode(b).map(Operation::Commit),
             _ => return Ok(None),
         };
-        Ok(Some(PageRequest { name: body.text()?, operation: operation(body)? }))
+        let mut request = PageRequest::new(body.text()?, operation(body)?);
+        if request.operation.has_wants() {
+            request.wants = Wants::decode(body)?;
+        }
+        Ok(Some(request))
     }
 }
 
 /// Pages that differ between two versions.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub enum Changed {
     /// Any page may differ, and the two versions may belong to different histories.
+    #[default]
     All,
     /// At most these pages differ, in ascending order, and those beyond the end of the newer version.
     Pages(Vec<u32>),
 }
 
 /// Response to VERSION, WATCH and LOCK.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Current {
     /// Newest version of the database.
     pub version: Version,
@@ -281,8 +355,14 @@ pub struct Current {
     pub size: u32,
     /// Pages that have changed since the version that the client holds.
     pub changed: Changed,
+    /// Images of all these pages, one after the other, or nothing.
+    pub images: Bytes,
     /// Duration of the read lease in microseconds, or 0.
     pub lease_us: u64,
+    /// Whether the lease includes the write lock.
+    pub has_idle_lock: bool,
+    /// Whether this answers a LOCK that has not got the lock.
+    pub is_lock_refused: bool,
     /// Whether the client has the right to write pages.
     pub may_write: bool,
     /// Whether something was committed to the database, and it was not deleted since.
@@ -290,6 +370,15 @@ pub struct Current {
 }
 
 impl Current {
+    /// Returns the numbers and images of the pages that the response has brought.
+    pub fn pages(&self) -> impl Iterator<Item = (u32, &[u8; PAGE_SIZE])> {
+        let numbers = match &self.changed {
+            Changed::All => &[][..],
+            Changed::Pages(numbers) => numbers,
+        };
+        numbers.iter().copied().zip(self.images.chunks(PAGE_SIZE).filter_map(<[u8]>::first_chunk))
+    }
+
     /// Appends the response VERSION.
     pub fn encode(&self, out: &mut BytesMut) {
         let (all, numbers) = match &self.changed {
@@ -298,10 +387,17 @@ impl Current {
         };
         response::put(out, ResponseType::Version, 0, |out| {
             self.version.encode(out);
-            out.put_u64_le(all + u64::from(self.may_write) * MAY_WRITE + u64::from(self.exists) * EXISTS);
+            out.put_u64_le(
+                all + u64::from(self.may_write) * MAY_WRITE
+                    + u64::from(self.exists) * EXISTS
+                    + u64::from(self.has_idle_lock) * HAS_IDLE_LOCK
+                    + u64::from(!self.images.is_empty()) * HAS_IMAGES
+                    + u64::from(self.is_lock_refused) * LOCK_REFUSED,
+            );
             out.put_u64_le(self.lease_us);
             out.put_u32_le(self.size);
             encode_numbers(numbers, out);
+            out.put_slice(&self.images);
         });
     }
 
@@ -310,22 +406,35 @@ impl Current {
         let flags = body.u64()?;
         let lease_us = body.u64()?;
         let size = body.u32()?;
-        let numbers = decode_numbers(4, body)?;
-        let changed = if flags & ALL_CHANGED != 0 { Changed::All } else { Changed::Pages(numbers) };
-        let may_write = flags & MAY_WRITE != 0;
-        let exists = flags & EXISTS != 0;
-        Ok(Current { version, size, changed, lease_us, may_write, exists })
+        let image_size = if flags & HAS_IMAGES != 0 { PAGE_SIZE } else { 0 };
+        let numbers = decode_numbers(4 + image_size, body)?;
+        let images = body.take(numbers.len() * image_size)?;
+        Ok(Current {
+            version,
+            size,
+            changed: if flags & ALL_CHANGED != 0 { Changed::All } else { Changed::Pages(numbers) },
+            images,
+            lease_us,
+            has_idle_lock: flags & HAS_IDLE_LOCK != 0,
+            is_lock_refused: flags & LOCK_REFUSED != 0,
+            may_write: flags & MAY_WRITE != 0,
+            exists: flags & EXISTS != 0,
+        })
     }
 }
 
 /// Response to COMMIT.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Committed {
     /// Index of the log entry with the transaction.
     pub index: u64,
     /// Digest of the database after that entry. The leader may have forgotten it if the request is a
     /// retry.
     pub digest: Option<u64>,
+    /// Duration of the read lease on that version in microseconds, or 0.
+    pub lease_us: u64,
+    /// Whether the lease includes the write lock.
+    pub has_idle_lock: bool,
 }
 
 impl Committed {
@@ -338,13 +447,26 @@ impl Committed {
     pub fn encode(self, out: &mut BytesMut) {
         response::put(out, ResponseType::Committed, 0, |out| {
             Version { index: self.index, digest: self.digest.unwrap_or(0) }.encode(out);
-            out.put_u64_le(u64::from(self.digest.is_some()) * HAS_DIGEST);
+            out.put_u64_le(
+                u64::from(self.digest.is_some()) * HAS_DIGEST
+                    + u64::from(self.lease_us > 0) * HAS_LEASE
+                    + u64::from(self.has_idle_lock) * HAS_IDLE_LOCK,
+            );
+            if self.lease_us > 0 {
+                out.put_u64_le(self.lease_us);
+            }
         });
     }
 
     pub(super) fn decode(body: &mut Reader) -> Result<Committed, Truncated> {
         let Version { index, digest } = Version::decode(body)?;
-        Ok(Committed { index, digest: (body.u64()? & HAS_DIGEST != 0).then_some(digest) })
+        let flags = body.u64()?;
+        Ok(Committed {
+            index,
+            digest: (flags & HAS_DIGEST != 0).then_some(digest),
+            lease_us: if flags & HAS_LEASE != 0 { body.u64()? } else { 0 },
+            has_idle_lock: flags & HAS_IDLE_LOCK != 0,
+        })
     }
 }
 
@@ -401,7 +523,7 @@ mod tests {
 
     fn encoded(operation: Operation) -> BytesMut {
         let mut out = BytesMut::new();
-        Request::Pages(PageRequest { name: "app".into(), operation }).encode(&mut out).unwrap();
+        Request::Pages(PageRequest::new("app".into(), operation)).encode(&mut out).unwrap();
         out
     }
 
@@ -418,8 +540,24 @@ mod tests {
         ] {
             let (header, body) = split(encoded(operation.clone()));
             let Ok(Request::Pages(decoded)) = Request::decode(header, body.clone()) else { panic!() };
-            assert_eq!(decoded, PageRequest { name: "app".into(), operation });
+            assert_eq!(decoded, PageRequest::new("app".into(), operation));
             assert!((0..body.len()).all(|len| Request::decode(header, body.slice(..len)).is_err()));
+        }
+    }
+
+    #[test]
+    fn wants_are_a_further_word_of_the_request() {
+        let operation = Operation::Lock { held: HELD, wait_us: 1000 };
+        let (_, plain) = split(encoded(operation.clone()));
+        for bit in 0..3 {
+            let wants =
+                Wants { images_max: 5, lease: bit == 0, idle_lock: bit == 1, version_if_busy: bit == 2 };
+            let sent = PageRequest { name: "app".into(), operation: operation.clone(), wants };
+            let mut out = BytesMut::new();
+            Request::Pages(sent.clone()).encode(&mut out).unwrap();
+            let (header, body) = split(out);
+            assert_eq!(body, [&plain[..], &[5, 0, 0, 0, 1 << bit, 0, 0, 0]].concat());
+            assert!(matches!(Request::decode(header, body), Ok(Request::Pages(read)) if read == sent));
         }
     }
 
@@ -475,12 +613,23 @@ mod tests {
         };
         for changed in [Changed::All, Changed::Pages(vec![]), Changed::Pages(vec![1, 2, 9])] {
             let may_write = changed == Changed::All;
-            let sent =
-                Current { version: HELD, size: 9, changed, lease_us: 5, may_write, exists: !may_write };
+            let count = if let Changed::Pages(numbers) = &changed { numbers.len() } else { 0 };
+            let sent = Current {
+                version: HELD,
+                size: 9,
+                changed,
+                images: vec![3; count * PAGE_SIZE].into(),
+                lease_us: 5,
+                has_idle_lock: count > 0,
+                is_lock_refused: count == 0,
+                may_write,
+                exists: !may_write,
+            };
             assert!(matches!(decoded(&|out| sent.encode(out)), Response::Version(read) if read == sent));
         }
         for digest in [None, Some(0), Some(3)] {
-            let sent = Committed { index: 8, digest };
+            let lease_us = digest.unwrap_or(0);
+            let sent = Committed { index: 8, digest, lease_us, has_idle_lock: lease_us > 0 };
             assert!(matches!(decoded(&|out| sent.encode(out)), Response::Committed(read) if read == sent));
         }
         let pages = decoded(&|out| {

@@ -6,22 +6,26 @@
 //! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
 
 mod checks;
+mod lease;
 mod pollers;
 mod schema;
 
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
+use super::read_leases::ReadLease;
 use super::replication::command::{self, Additions};
 use super::replication::commit_ids::Found;
 use super::replication::page_locks::CountedLock;
 use super::writing::enter_lane;
-use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
-use crate::config::PAGE_SIZE;
+use super::{Failure, Proposal, Refused, ReplicatedDatabase, Resources, SessionRequest};
+use crate::config::{ANSWER_MEMORY_MAX, PAGE_SIZE};
 use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, fits_in_file, page_from};
 use crate::wire::failure;
-use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, pages_head};
+use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, Wants, pages_head};
+use crate::wire::result_code::BUSY;
 use bytes::{Bytes, BytesMut};
+pub use lease::PageLease;
 use pollers::Poller;
 pub(super) use pollers::Pollers;
 use std::sync::Arc;
@@ -34,6 +38,8 @@ const LOCK_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Number of pages above which a commit is charged to the memory budget, as a SQL transaction is, and hands
 /// the other sessions of its thread over.
 const SMALL_COMMIT_PAGES_MAX: usize = 256;
+/// Largest number of pages that come with a version. Such a response needs no memory from the budget.
+const IMAGES_MAX: usize = ANSWER_MEMORY_MAX / PAGE_SIZE - 1;
 
 /// Numbers of the COMMIT requests of a node since its start.
 #[derive(Debug, Default)]
@@ -53,7 +59,7 @@ struct Writing {
     database: Arc<ReplicatedDatabase>,
     /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
-    _lane: LaneGuard,
+    lane: LaneGuard,
     _counted: CountedLock,
 }
 
@@ -73,6 +79,10 @@ pub struct PageConnection {
     writing: Option<Writing>,
     /// Set while LOCK is refused without a wait.
     poller: Option<Poller>,
+    /// Additions that the last LOCK has asked for its commit.
+    wants: Wants,
+    /// Lease of an idle lock that is in use now. COMMIT and UNLOCK return it.
+    continued: Option<ReadLease>,
     _history: HistoryClient,
 }
 
@@ -98,6 +108,8 @@ impl PageConnection {
             period,
             writing: None,
             poller: None,
+            wants: Wants::default(),
+            continued: None,
             _history,
         })
     }
@@ -128,20 +140,6 @@ impl PageConnection {
         Ok(self.current(held))
     }
 
-    /// Executes WATCH. The duration of the lease counts from this call.
-    pub async fn watch(&self, held: Version) -> Result<(Current, Option<ReadLease>), Failure> {
-        let stage = self.progress.enter(Stage::Leadership);
-        let lease = ReadLease::request(&self.resources, &self.database).await?;
-        self.progress.enter(stage);
-        match lease {
-            Some(lease) => {
-                let lease_us = lease.duration().as_micros() as u64;
-                Ok((Current { lease_us, ..self.current(held) }, Some(lease)))
-            }
-            None => Ok((self.version(held).await?, None)),
-        }
-    }
-
     /// Returns the committed version, without a confirmation that this node still leads.
     pub fn current(&self, held: Version) -> Current {
         // Must be read before the state. Later entries may change the database at any moment.
@@ -151,10 +149,32 @@ impl PageConnection {
             version: Version { index: applied.max(head.last_change), digest: head.digest },
             size: head.size,
             changed: changed.map_or(Changed::All, Changed::Pages),
-            lease_us: 0,
             may_write: true,
             exists: head.exists,
+            ..Current::default()
         }
+    }
+
+    /// Adds the images of the changed pages to a response, unless they are more than the client wants or one
+    /// cannot be read. READ then gets them, or tells the reason.
+    pub fn add_images(&self, current: &mut Current, wants: Wants) {
+        let Changed::Pages(numbers) = &current.changed else { return };
+        if numbers.is_empty() || numbers.len() > IMAGES_MAX.min(wants.images_max as usize) {
+            return;
+        }
+        let vfs = &self.database.vfs;
+        let Version { index, digest } = current.version;
+        let mut images = Vec::with_capacity(numbers.len() * PAGE_SIZE);
+        let mut room = [0; PAGE_SIZE];
+        for number in numbers {
+            let page = match vfs.has(DatabaseDefect::ImagesAreSpeculative) {
+                true => vfs.speculative_page(*number),
+                false => vfs.pages_at(index, digest, *number, 1).and_then(|mut pages| pages.pop()),
+            };
+            let Some(Ok(image)) = page.as_ref().map(|page| page.read(&mut room)) else { return };
+            images.extend_from_slice(image);
+        }
+        current.images = images.into();
     }
 
     /// Executes READ, and appends its response to `out`. The digest determines the pages, so only a refusal
@@ -197,7 +217,8 @@ impl PageConnection {
     }
 
     /// Executes LOCK. Without a `wait`, fails if another writer is active or `held` is old.
-    pub async fn lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
+    pub async fn lock(&mut self, held: Version, wait: Duration, wants: Wants) -> Result<Current, Failure> {
+        self.wants = wants;
         let locked = self.try_lock(held, wait).await;
         let refusals = [failure::DATABASE_LOCKED, failure::VERSION_OLD];
         if wait.is_zero() && refusals.iter().any(|refusal| locked == Err((*refusal).into())) {
@@ -205,7 +226,12 @@ impl PageConnection {
         } else {
             self.poller = None;
         }
-        locked
+        match locked {
+            Err(refusal) if refusal.code == BUSY && wants.version_if_busy => {
+                Ok(Current { is_lock_refused: true, ..self.version(held).await? })
+            }
+            locked => locked,
+        }
     }
 
     async fn try_lock(&mut self, held: Version, wait: Duration) -> Result<Current, Failure> {
@@ -216,7 +242,7 @@ impl PageConnection {
         }
         let writing = match self.take_writing() {
             Some(writing) => writing,
-            // These refusals delay no writer and recall no lease.
+            // These refusals delay no writer and recall no idle lock.
             None if is_old(self.database.vfs.head()) => return Err(failure::VERSION_OLD.into()),
             None if wait.is_zero() && !self.database.vfs.drained() => {
                 return Err(failure::DATABASE_LOCKED.into());
@@ -249,13 +275,13 @@ impl PageConnection {
         }
     }
 
-    /// Executes UNLOCK.
+    /// Releases the lane.
     pub fn unlock(&mut self) {
         self.writing = None;
     }
 
-    /// Executes COMMIT. Releases the lane, whatever the outcome.
-    pub async fn commit(&mut self, commit: Commit) -> Result<Committed, Failure> {
+    /// Commits a transaction. Releases the lane, whatever the outcome.
+    async fn commit_pages(&mut self, commit: Commit) -> Result<Committed, Failure> {
         let held = self.take_writing();
         let base = commit.base;
         let id = commit.id;
@@ -321,7 +347,8 @@ impl PageConnection {
         let vfs = &self.database.vfs;
         let head = self.database.vfs.head();
         let is_newest = head.exists && head.last_change == index;
-        Committed { index, digest: if is_newest { Some(head.digest) } else { vfs.past_digest(index) } }
+        let digest = if is_newest { Some(head.digest) } else { vfs.past_digest(index) };
+        Committed { index, digest, ..Committed::default() }
     }
 
     /// Checks the pages, adds them to the pipeline and sends them to the Raft thread. Never waits: if the
@@ -392,7 +419,7 @@ impl PageConnection {
         let writing = Writing {
             database: database.clone(),
             void_count: entered.void_count,
-            _lane: entered.lane,
+            lane: entered.lane,
             _counted: self.resources.leadership.page_locks.count(),
         };
         // From here on, the end of the leadership makes the transaction invalid.

@@ -132,6 +132,11 @@ impl Drop for Poller {
 }
 
 impl Pollers {
+    /// Whether a poller is about to try again.
+    pub(super) fn are_active(&self) -> bool {
+        self.state.lock().streaks.values().any(|streak| streak.last_at.elapsed() <= POLL_GAP_MAX)
+    }
+
     /// Waits until no poller is starving.
     async fn gone(&self) {
         while self.state.lock().longest_starving().is_some() {
@@ -157,7 +162,7 @@ impl Pollers {
     }
 }
 
-/// Takes the lane for a LOCK without a wait, unless a writer has it.
+/// Takes the lane for a LOCK without a wait, unless a writer has it. An idle lock is recalled first.
 pub(super) async fn take_unless_written(
     database: &ReplicatedDatabase,
     poller: Option<&Poller>,
@@ -166,6 +171,9 @@ pub(super) async fn take_unless_written(
     let deadline = Instant::now() + 2 * POLL_GAP_MAX;
     loop {
         let lane = poller.and_then(Poller::take_reserved).or_else(|| database.lane.try_acquire());
+        if lane.is_none() && database.lane.is_kept() {
+            return database.lane.acquire(Duration::ZERO, LaneRequest::Within(Duration::ZERO)).await.ok();
+        }
         if lane.is_some() || database.lane.has_writer() || Instant::now() >= deadline {
             return lane;
         }

@@ -116,6 +116,6 @@ async fn a_reservation_that_nobody_takes_refuses_no_other_writer() {
         sleep(MS).await;
     }
     drop(writer);
-    assert!(!database.lane.is_free());
+    assert!(database.lane.try_acquire().is_none());
     assert!(take_unless_written(&database, None).await.is_some());
 }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 /// Longest wait for the holders. An application's transaction takes far less, and those who have asked for a
 /// transfer wait longer for their answer.
@@ -24,6 +24,8 @@ struct Counts {
 #[derive(Debug, Default)]
 pub struct PageLocks {
     counts: Arc<watch::Sender<Counts>>,
+    /// Notification that a pause has begun. `counts` would wake the holders of idle locks at every lock.
+    pause_began: Notify,
 }
 
 /// Lock that is counted while this object exists.
@@ -42,6 +44,15 @@ impl PageLocks {
     /// Whether no lock may be granted.
     pub fn is_paused(&self) -> bool {
         self.counts.borrow().pauses > 0
+    }
+
+    /// Waits until no lock may be granted.
+    pub async fn paused(&self) {
+        // Must precede the check. Otherwise a notification between the check and the wait would be lost.
+        let began = self.pause_began.notified();
+        if !self.is_paused() {
+            began.await;
+        }
     }
 
     /// Waits until locks may be granted.
@@ -70,6 +81,7 @@ impl PageLocks {
 
     fn pause(&self) -> LockPause {
         self.counts.send_modify(|counts| counts.pauses += 1);
+        self.pause_began.notify_waiters();
         LockPause(self.counts.clone())
     }
 }

@@ -70,6 +70,10 @@ impl StateMachine for Applier {
         proposal.is_void()
     }
 
+    fn must_hold(&self, proposal: &Proposal, has_quorum: bool) -> bool {
+        proposal.database.is_leased(has_quorum) && !self.has(DatabaseDefect::CommitIgnoresHolders)
+    }
+
     fn publish(&mut self, proposal: Proposal) -> Result<(), Fault> {
         let committed_at = Instant::now();
         let published = self.fsm.publish(&proposal);

@@ -31,6 +31,11 @@ pub trait StateMachine {
     fn command(proposal: &Self::Proposal) -> Bytes;
     /// Whether a proposal is void, because it was built on one that was refused.
     fn is_void(&self, proposal: &Self::Proposal) -> bool;
+    /// Whether a proposal must not be committed yet. `has_quorum` says that nothing else delays it. Once this
+    /// is false, it must stay so.
+    fn must_hold(&self, _: &Self::Proposal, _has_quorum: bool) -> bool {
+        false
+    }
     /// Makes the effects of a committed proposal visible, and reports success to its recipient.
     fn publish(&mut self, proposal: Self::Proposal) -> Result<(), Fault>;
     /// Drops the effects of a proposal and of all proposals that were built on it. [`StateMachine::refuse`]

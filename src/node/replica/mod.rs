@@ -134,10 +134,11 @@ impl<M: StateMachine> Replica<M> {
     }
 
     /// Returns the end of the lease, until which reads need no confirmation by other servers. There is no
-    /// lease while committed entries are not applied.
+    /// lease while committed entries are not applied, or while clients of an earlier process may still read
+    /// the state before an entry that it has held.
     pub fn lease_until(&self) -> Option<Time> {
         let is_behind = self.applied < self.committed && !self.has(ReplicaDefect::LeaseWhileBehind);
-        if is_behind { None } else { self.core.lease_until() }
+        if is_behind || self.core.has_inherited_read_leases() { None } else { self.core.lease_until() }
     }
 
     /// Returns the events that are accepted now. `disk_has_room` is the result of [`Ports::disk_has_room`].
@@ -147,7 +148,7 @@ impl<M: StateMachine> Replica<M> {
             self.core.is_transferring() && !self.has(ReplicaDefect::TransferRefusesRequests);
         Awaited {
             deadline: self.core.deadline(),
-            retry: self.is_blocked || self.read_back.must_retry(),
+            retry: self.is_blocked || self.read_back.must_retry() || self.core.delayed_commit().is_some(),
             messages,
             requests: messages && !is_transferring && !self.core.has_inherited_read_leases(),
         }
@@ -325,10 +326,31 @@ impl<M: StateMachine> Replica<M> {
         if let Some(commands) = self.proposals.commands::<M>() {
             let token = self.tokens.next();
             let commands = self.commands_to_propose(commands);
-            self.step(ports, now, Input::Propose { token, commands })?;
+            let first = self.core.status().last_index.next();
+            self.step_once(ports, now, Input::Propose { token, commands })?;
+            if self.core.held_from().is_none_or(|held| held > first) {
+                self.hold_commits(ports, now, first, Index(0))?;
+            }
+            self.settle(ports, now)?;
             self.proposals.refuse_rest(&mut self.machine);
         }
         read.map_or(Ok(()), |read| self.handle_event(ports, now, Event::Request(read)))
+    }
+
+    /// Tells the core the first proposal from `first` on that it must not commit yet. A quorum stores the
+    /// entries up to `stored`.
+    fn hold_commits(
+        &mut self,
+        ports: &mut impl Ports<M>,
+        now: Time,
+        first: Index,
+        stored: Index,
+    ) -> Result<(), Fault> {
+        let from = self.proposals.first_held(first, stored, &self.machine);
+        if from == self.core.held_from() {
+            return Ok(());
+        }
+        self.step_once(ports, now, Input::HoldCommits { from })
     }
 
     fn step(&mut self, ports: &mut impl Ports<M>, now: Time, input: Input) -> Result<(), Fault> {
@@ -359,6 +381,12 @@ impl<M: StateMachine> Replica<M> {
         self.restore_installed(ports, now)?;
         loop {
             self.apply_committed()?;
+            if self.report_applied(ports, now)? {
+                continue;
+            }
+            if let Some(stored) = self.core.delayed_commit() {
+                self.hold_commits(ports, now, Index(0), stored)?;
+            }
             if self.report_applied(ports, now)? {
                 continue;
             }

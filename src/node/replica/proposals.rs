@@ -63,6 +63,18 @@ impl<P> Proposals<P> {
         }
     }
 
+    /// Returns the first pending proposal from `first` on that must not be committed yet. A quorum stores the
+    /// entries up to `stored`.
+    pub(super) fn first_held<M: StateMachine<Proposal = P>>(
+        &self,
+        first: Index,
+        stored: Index,
+        machine: &M,
+    ) -> Option<Index> {
+        let mut later = self.pending.range(self.pending.partition_point(|own| own.index < first)..);
+        later.find(|own| machine.must_hold(&own.proposal, own.index <= stored)).map(|own| own.index)
+    }
+
     /// Removes and returns the oldest pending proposal if `entry` is its entry.
     pub(super) fn take_own(&mut self, index: Index, entry: &Entry) -> Option<P> {
         let is_own = self.pending.front().is_some_and(|own| own.index == index && own.term == entry.term);

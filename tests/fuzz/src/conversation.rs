@@ -97,7 +97,7 @@ pub fn pages(bytes: &[u8]) {
     stream.set_nodelay(true).unwrap();
     stream.write_all(&1u64.to_le_bytes()).unwrap();
     let mut call =
-        |operation| call(&mut stream, Request::Pages(PageRequest { name: "pages".into(), operation }));
+        |operation| call(&mut stream, Request::Pages(PageRequest::new("pages".into(), operation)));
     let read = |version, first| Operation::Read { version, first, count: 1 };
     let lock = Operation::Lock { held: Version::NONE, wait_us: HEALTHY.as_micros() as u64 };
     let Response::Version(before) = call(lock) else { panic!("no lock") };

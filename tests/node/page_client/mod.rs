@@ -2,6 +2,7 @@
 
 mod commits;
 mod failures;
+mod messages;
 mod proxy;
 mod reads;
 

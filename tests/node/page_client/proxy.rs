@@ -54,6 +54,10 @@ pub struct State {
     pub keeps_leases: bool,
     /// Whether a client has got such a lease.
     pub has_kept_lease: bool,
+    /// Whether a LOCK is forwarded only when the next request follows it, or after a moment.
+    pub delays_locks: bool,
+    /// Whether a request has followed such a LOCK, whose client had no answer.
+    pub has_overtaken_lock: bool,
 }
 
 pub struct Proxy {
@@ -121,6 +125,12 @@ fn answer(
     }
 }
 
+fn has_request_soon(client: &TcpStream) -> io::Result<bool> {
+    client.set_read_timeout(Some(Duration::from_millis(10)))?;
+    let has_request = matches!(client.peek(&mut [0]), Ok(1));
+    client.set_read_timeout(None).map(|()| has_request)
+}
+
 fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State>>) -> io::Result<()> {
     [client, node].iter().try_for_each(|stream| stream.set_nodelay(true))?;
     let mut protocol = [0; 8];
@@ -132,6 +142,7 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
     let cut = answer_cut.clone();
     let shared = state.clone();
     let answering = std::thread::spawn(move || answer(&from, &to, &cut, &shared));
+    let shared_state = state;
     let (cut, request) = loop {
         let (header, mut request) = read_frame(client)?;
         let mut state = state.lock().unwrap();
@@ -139,7 +150,9 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
             return Ok(());
         }
         let body = Bytes::copy_from_slice(&request[HEADER_SIZE..]);
+        let mut is_delayed = false;
         if let Ok(Request::Pages(PageRequest { mut operation, .. })) = Request::decode(header, body) {
+            is_delayed = state.delays_locks && matches!(operation, Operation::Lock { .. });
             let mut cut = None;
             if let Operation::Commit(commit) = &mut operation {
                 commit.images = Bytes::new();
@@ -165,6 +178,9 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
             }
         }
         drop(state);
+        if is_delayed && has_request_soon(client)? {
+            shared_state.lock().unwrap().has_overtaken_lock = true;
+        }
         node.write_all(&request)?;
     };
     *answer_cut.lock().unwrap() = Some(if cut == Cut::InAnswer { HEADER_SIZE + 3 } else { 0 });

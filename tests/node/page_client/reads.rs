@@ -38,7 +38,9 @@ fn a_scan_reads_ahead_and_later_ones_fetch_only_what_has_changed() {
     assert!(scan(&served, &mut session) <= 10);
     assert_eq!(scan(&served, &mut served.session("")), 0);
     served.write();
-    assert_eq!(scan(&served, &mut session), 1);
+    assert_eq!(scan(&served, &mut session), 0, "a few changed pages come with the version");
+    served.node.open(NAME).exec("INSERT INTO other VALUES (zeroblob(400000))").unwrap();
+    assert!((1..=10).contains(&scan(&served, &mut session)));
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Requests of page clients. Plain SQLite executes their transactions on a copy of the pages.
 
 mod commits;
+mod idle_locks;
 mod leaders;
 mod locks;
 mod malformed;

@@ -244,7 +244,7 @@ pub fn prepare_request(sql: &str) -> Request {
 }
 
 pub fn page_request(name: &str, operation: Operation) -> Request {
-    Request::Pages(PageRequest { name: name.to_owned().into(), operation })
+    Request::Pages(PageRequest::new(name.to_owned().into(), operation))
 }
 
 /// Returns the body of a request that runs a prepared statement without parameters.

@@ -232,6 +232,7 @@ impl World {
         let state = [status.term.0, status.last_index.0, status.commit_index.0, node as u64, self.now];
         state.into_iter().for_each(|value| self.mix(value));
         let is_blocked = replica.awaits(true).retry;
+        let is_delayed = replica.core().delayed_commit().is_some();
         let running = self.running(node);
         running.proposing.clear();
         running.replica = Some(replica);
@@ -239,7 +240,10 @@ impl World {
         self.compare(node);
         self.publish_status(node);
         if is_blocked && !std::mem::replace(&mut self.running(node).retrying, true) {
-            self.count("databases in use when they had to change");
+            self.count(match is_delayed {
+                true => "commit held for read leases",
+                false => "databases in use when they had to change",
+            });
             let life = self.servers[node].life;
             self.schedule(APPLY_RETRY_MS * 1000, Event::Retry { node, life });
         }
@@ -253,7 +257,9 @@ impl World {
         self.running(node).retrying = false;
         self.handle(node, replica::Event::Retry);
         let running = self.running(node);
-        let waits = running.replica().awaits(true).retry && !running.replica().is_installing();
+        let replica = running.replica();
+        let is_delayed = replica.core().delayed_commit().is_some();
+        let waits = replica.awaits(true).retry && !replica.is_installing() && !is_delayed;
         running.retries = if waits { running.retries + 1 } else { 0 };
         if running.retries > RETRIES_MAX {
             self.fail(format!("server {} cannot apply what is committed", node + 1));

@@ -132,7 +132,9 @@ def forward(ends, orders):
         waiting.register(end, select.EPOLLIN)
     while True:
         timeout_s = max(0.0, late[0][0] - time.monotonic()) if late else None
-        for ready, _ in waiting.poll(timeout_s):
+        # The timeout of epoll has whole milliseconds.
+        select.select([waiting], [], [], timeout_s)
+        for ready, _ in waiting.poll(0):
             if ready == orders.fileno():
                 treatments = orders.recv()
                 continue

@@ -127,6 +127,8 @@ impl Cache {
             }
         }
         self.advance(version, answer.size, answer.exists);
+        let snapshot = self.current;
+        answer.pages().for_each(|(number, page)| self.insert(&snapshot, number, page));
         Some(self.current)
     }
 
@@ -173,12 +175,21 @@ impl Cache {
     }
 
     /// Takes a lease on `version`, after its answer was applied. The leader counts from some time between
-    /// `sent` and `received`, and its clock may run faster by an eighth.
-    pub fn take_lease(&mut self, version: Version, lease: Duration, sent: Duration, received: Duration) {
+    /// `sent` and `received`, and its clock may run faster by an eighth. Returns the end of the lease, or 0 if the
+    /// cache cannot use it.
+    pub fn take_lease(
+        &mut self,
+        version: Version,
+        lease: Duration,
+        sent: Duration,
+        received: Duration,
+    ) -> Duration {
         let start = if self.has(ClientDefect::LeaseCountsFromAnswer) { received } else { sent };
-        if self.has_content_of(version) && !lease.is_zero() {
-            self.lease_end = start.saturating_add(lease - lease / 8);
+        if !self.has_content_of(version) || lease.is_zero() {
+            return Duration::ZERO;
         }
+        self.lease_end = start.saturating_add(lease - lease / 8);
+        self.lease_end
     }
 
     /// Stops using the lease. This must precede the request that returns it.

@@ -26,7 +26,7 @@ fn answer(states: &[State], held: Version, has_history: bool) -> Current {
         Changed::Pages((0..newest.len()).filter(differs).map(|at| at as u32 + 1).collect())
     };
     let size = newest.len() as u32;
-    Current { version: version(index, newest), size, changed, lease_us: 0, may_write: true, exists: true }
+    Current { version: version(index, newest), size, changed, exists: true, ..Current::default() }
 }
 
 fn refreshed(cache: &mut Cache, states: &[State]) -> Snapshot {

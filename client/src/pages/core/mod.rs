@@ -6,6 +6,7 @@
 //! read     Cache::get, or else: READ; Cache::insert
 //! write    LOCK; COMMIT for as long as CommitRetry::decide says so; Cache::committed
 //! lease    Demand::note_read; WATCH; Cache::apply; Cache::take_lease; EMPTY; Cache::end_lease; any request
+//!          or: Demand::wants_for_commit; LOCK; COMMIT; Cache::committed; Cache::take_lease; and so on
 //! ```
 
 mod cache;

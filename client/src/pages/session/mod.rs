@@ -22,15 +22,17 @@ use super::error::{BUSY_RECOVERY, Error, IOERR_READ};
 use super::link::Link;
 use super::options::{MaxAge, Options};
 use super::writer::Writer;
-use super::{PAGE_SIZE, lease_thread, now};
+use super::{PAGE_SIZE, now};
 use crate::cluster_id::ClusterId;
 use crate::values::CallError;
-use crate::wire::pages::{Current, Operation, Version};
+use crate::wire::pages::{Current, Operation, Version, Wants};
 use crate::wire::response::Response;
 use failure::{Failures, Stage};
 
 /// Largest number of pages that one miss fetches.
 const READ_AHEAD_MAX: u32 = 64;
+/// Largest number of changed pages that a reader without a lease wants with a version. It may need none.
+const VERSION_IMAGES_MAX: u32 = 8;
 /// Age at which a cache with `max_age=any` asks for a newer state, and the time limit for that.
 const ANY_AGE_REFRESH: Duration = Duration::from_secs(1);
 /// Time after a failure of that request for which the cache answers alone.
@@ -75,6 +77,12 @@ pub struct Session {
     lane: Option<Lane>,
     /// State that a wait for the write lock has returned, and the time of that.
     granted: Option<(Snapshot, Duration)>,
+    /// Time at which that wait has ended without the lock.
+    refused_at: Option<Duration>,
+    /// Whether the lease of the process rests on the link of the lane, so that COMMIT and UNLOCK return it.
+    has_lease_of_lane: bool,
+    /// Time at which the last transaction began.
+    begun_at: Duration,
     /// Open write transaction.
     writer: Option<Arc<Writer>>,
     /// Whether the write lock stays between transactions.
@@ -94,6 +102,9 @@ impl Session {
             ahead: ReadAhead::default(),
             lane: None,
             granted: None,
+            refused_at: None,
+            has_lease_of_lane: false,
+            begun_at: Duration::ZERO,
             writer: None,
             keeps_lock: false,
             failures: Failures::new(&options.identity.name, options.timeout),
@@ -108,16 +119,35 @@ impl Session {
     /// Begins a transaction on a state with every commit that was acknowledged before this call, or before
     /// the maximum staleness of the options.
     pub fn begin_read(&mut self) -> Result<View, Error> {
+        let begin = now();
+        let previous = std::mem::replace(&mut self.begun_at, begin);
+        let snapshot = match self.take_granted(begin).or_else(|| self.leased(begin)) {
+            Some(snapshot) => snapshot,
+            None => self.snapshot_without_lease(begin.saturating_sub(previous))?,
+        };
+        self.failures.was_served = true;
+        Ok(self.show(snapshot))
+    }
+
+    #[inline]
+    fn leased(&self, now: Duration) -> Option<Snapshot> {
         let has_lease = self.options.uses_leases || self.options.identity.max_age.is_some();
-        let known =
-            self.take_granted().or_else(|| has_lease.then(|| self.database.leased(&self.snapshot))?);
-        let snapshot = match known {
+        if has_lease { self.database.leased(&self.snapshot, now) } else { None }
+    }
+
+    /// Waits for the next lease if that is quicker, and otherwise asks the leader. The last transaction began
+    /// `gap` ago.
+    fn snapshot_without_lease(&mut self, gap: Duration) -> Result<Snapshot, Error> {
+        if self.options.uses_leases {
+            self.database.wait_for_lease(gap);
+        }
+        let snapshot = match self.leased(now()) {
             Some(snapshot) => snapshot,
             None if self.options.identity.max_age == Some(MaxAge::Any) => self.any_snapshot()?,
             None => self.fresh_snapshot(self.options.timeout)?,
         };
-        self.failures.was_served = true;
-        Ok(self.show(snapshot))
+        self.begun_at = now();
+        Ok(snapshot)
     }
 
     /// Moves the session to a state.
@@ -148,8 +178,9 @@ impl Session {
                 let max_age_ms = if is_stand_in { max_age.map_or(0, MaxAge::milliseconds) } else { 0 };
                 Operation::Version { held: held.version, max_age_ms }
             };
-            let (current, sent) =
-                self.ask(Stage::Begin, deadline.saturating_sub(now()), operation, current)?;
+            let wants = Wants { images_max: VERSION_IMAGES_MAX, ..Wants::default() };
+            let limit = deadline.saturating_sub(now());
+            let (current, sent) = self.ask(Stage::Begin, limit, operation, wants, current)?;
             let applied = self.database.change_cache(|cache| {
                 let snapshot = match sent {
                     Some(_) => cache.apply(&held, &current)?,
@@ -163,8 +194,8 @@ impl Session {
                 Some(snapshot)
             });
             if let Some(snapshot) = applied {
-                if self.options.uses_leases && max_age.is_none() {
-                    lease_thread::note_read(&self.database, snapshot.stamp != held.stamp);
+                if let (true, None, Some(sent)) = (self.options.uses_leases, max_age, sent) {
+                    self.database.note_read(snapshot.stamp != held.stamp, sent);
                 }
                 return Ok(snapshot);
             }
@@ -222,8 +253,9 @@ impl Session {
             other => Err(CallError::unexpected(&other)),
         };
         let operation = |_| Operation::Read { version, first, count };
-        let (images, _) =
-            self.ask(Stage::Read, self.options.timeout, operation, images).inspect_err(|_| {
+        let (images, _) = self
+            .ask(Stage::Read, self.options.timeout, operation, Wants::default(), images)
+            .inspect_err(|_| {
                 // Otherwise the next transaction would begin on the same version, which may be lost.
                 if self.options.identity.max_age.is_some() {
                     self.database.end_lease();
@@ -252,6 +284,7 @@ impl Session {
         stage: Stage,
         limit: Duration,
         operation: impl Fn(bool) -> Operation,
+        wants: Wants,
         decode: impl Fn(Response) -> Result<T, CallError>,
     ) -> Result<(T, Option<Duration>), Error> {
         let database = self.database.clone();
@@ -260,10 +293,11 @@ impl Session {
         let mut locked = lane.as_ref().map(|lane| lane.version);
         let mut call = Call::new(&database, lane.map(|lane| lane.link), limit);
         let outcome = loop {
-            let request = |link: &Link| database.request(operation(link.stands_in_until.is_some()));
+            let request =
+                |link: &Link| database.request_with(operation(link.stands_in_until.is_some()), wants);
             let answer = call.attempt(|link, wait| link.send(&request(link), wait));
             if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
-                locked = Some(current.version);
+                locked = (!current.is_lock_refused).then_some(current.version);
             }
             let error = match answer.and_then(&decode) {
                 Ok(answer) => break Ok((answer, (!call.has_stand_in()).then_some(call.sent))),

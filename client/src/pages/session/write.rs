@@ -9,16 +9,20 @@ use crate::config::TRANSACTION_PAGES_MAX;
 use crate::pages::call::Call;
 use crate::pages::core::{Cache, Snapshot};
 use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN};
-use crate::pages::link::until;
+use crate::pages::leases::{Grant, IMAGES_MAX};
+use crate::pages::link::{Link, until};
 use crate::pages::writer::Writer;
 use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
 use crate::values::CallError;
-use crate::wire::pages::{Commit, Committed, Operation};
+use crate::wire::failure::DATABASE_LOCKED;
+use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
 use crate::wire::response::Response;
 
 /// Time for which the answer to a wait for the write lock counts as fresh. SQLite begins again at once.
 const GRANT_FRESHNESS: Duration = Duration::from_millis(50);
+/// Time for which a wait in vain also answers the next attempt, which SQLite makes at once.
+const REFUSAL_FRESHNESS: Duration = Duration::from_millis(1);
 /// Longest wait for the answer to UNLOCK. Closing the link has the same effect a moment later.
 const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait after a commit for the lock that the session keeps.
@@ -34,27 +38,73 @@ impl Session {
         if self.is_overtaken {
             return Err(self.error(BUSY_SNAPSHOT, "finish the open statements before the next write"));
         }
+        if self.refused_at.take().is_some_and(|at| now() < at + REFUSAL_FRESHNESS) {
+            return Err(self.error(BUSY, DATABASE_LOCKED.text));
+        }
         let held = self.snapshot.version;
         let lane = self.lane.as_ref().filter(|lane| !lane.link.socket.is_inherited());
         self.snapshot.version = match lane.filter(|lane| lane.version.digest == held.digest) {
             Some(lane) => lane.version,
-            None => {
-                let operation = |_| Operation::Lock { held, wait_us: 0 };
-                let answer = self.ask(Stage::Lock, self.options.timeout, operation, current);
-                match answer.inspect_err(|_| self.release_lock())?.0.version {
-                    version if version.digest == held.digest => version,
-                    _ => {
-                        self.release_lock();
-                        return Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction"));
-                    }
-                }
-            }
+            None => self.get_lock(held).inspect_err(|_| self.release_lock())?,
         };
         self.writer = None;
         self.yield_to_open_writer(held.digest)?;
         let writer = self.writer.insert(Arc::new(Writer::new(held.digest)));
         self.database.with_entry(|entry| entry.writer = Arc::downgrade(writer));
         Ok(())
+    }
+
+    /// Takes the idle lock of the process, or asks the leader for the lock. Returns the newest version.
+    fn get_lock(&mut self, held: Version) -> Result<Version, Error> {
+        let wants = self.wants_for_commit(held);
+        let operation = Operation::Lock { held, wait_us: 0 };
+        if wants.lease && self.lane.is_none() {
+            if let Some(version) = self.use_idle_lock(held, wants) {
+                return Ok(version);
+            }
+        }
+        match self.ask(Stage::Lock, self.options.timeout, |_| operation.clone(), wants, current)?.0.version {
+            version if version.digest == held.digest => Ok(version),
+            _ => Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction")),
+        }
+    }
+
+    fn wants_for_commit(&self, held: Version) -> Wants {
+        match self.options.uses_leases && !self.keeps_lock {
+            true => self.database.wants_for_commit(held.digest),
+            false => Wants::default(),
+        }
+    }
+
+    /// Begins a transaction with the idle lock: tells the leader, and does not wait for its answer. If the
+    /// lock is lost meanwhile, it is like any lock that is lost.
+    fn use_idle_lock(&mut self, held: Version, wants: Wants) -> Option<Version> {
+        let database = &self.database;
+        let (mut link, lock) = database.with_entry(|entry| {
+            let idle_lock =
+                if entry.needs_list(now()) { None } else { entry.leases.take_idle_lock(held.digest) };
+            // Nobody else needs the lease now. On its own link, LOCK returns it without a recall.
+            if idle_lock.is_none() && entry.has_one_session() {
+                entry.leases.take_holder(database).into_iter().for_each(|link| entry.keep(link));
+            }
+            idle_lock
+        })?;
+        let request = database.request_with(Operation::Lock { held: lock.version, wait_us: 0 }, wants);
+        link.send(&request, &mut until(Duration::ZERO)).ok()?;
+        link.skip_answer();
+        self.lane = Some(Lane { link, version: lock.version });
+        self.has_lease_of_lane = true;
+        // A thread that was stopped before it could send must wait for an answer.
+        (now() < lock.end).then_some(lock.version)
+    }
+
+    /// Stops using the lease if the next COMMIT or UNLOCK returns it. Returns whether it has.
+    fn end_lease_of_lane(&mut self) -> bool {
+        let had_lease = std::mem::take(&mut self.has_lease_of_lane);
+        if had_lease {
+            self.database.end_lease();
+        }
+        had_lease
     }
 
     /// Releases a lock that was granted on this digest, if another session has lost it and can still commit.
@@ -67,23 +117,31 @@ impl Session {
         Ok(())
     }
 
-    /// Waits for the write lock outside a transaction. Returns `false` when `limit` has passed.
+    /// Waits for the write lock at the begin of a transaction: [`Session::begin_read`] must follow at once.
+    /// Returns `false` when `limit` has passed.
     pub fn wait_for_lock(&mut self, limit: Duration) -> Result<bool, Error> {
         self.check_writable()?;
         let held = self.database.with_cache(Cache::snapshot);
         let end = now() + limit;
         let wait_us = || end.saturating_sub(now()).as_micros().clamp(1, u64::MAX.into()) as u64;
         let operation = |_| Operation::Lock { held: held.version, wait_us: wait_us() };
-        let answer = self.ask(Stage::Lock, limit + self.options.timeout, operation, current);
-        let granted = answer.and_then(|(current, _)| {
-            self.yield_to_open_writer(current.version.digest)?;
+        let wants =
+            Wants { images_max: IMAGES_MAX, version_if_busy: true, ..self.wants_for_commit(held.version) };
+        // Somebody else has just had the lock.
+        let wants = Wants { idle_lock: false, ..wants };
+        let answer = self.ask(Stage::Lock, limit + self.options.timeout, operation, wants, current);
+        let answer = answer.and_then(|(current, _)| {
+            if !current.is_lock_refused {
+                self.yield_to_open_writer(current.version.digest)?;
+            }
             Ok(current)
         });
-        match granted {
+        match answer {
             Ok(current) => {
                 let snapshot = self.database.change_cache(|cache| cache.apply(&held, &current));
                 self.granted = snapshot.map(|snapshot| (snapshot, now()));
-                Ok(true)
+                self.refused_at = current.is_lock_refused.then(now);
+                Ok(!current.is_lock_refused)
             }
             Err(error) if error.code == BUSY => {
                 std::thread::sleep(end.saturating_sub(now()));
@@ -95,9 +153,9 @@ impl Session {
 
     /// Returns the state that the last wait for the write lock has just brought.
     #[inline]
-    pub(super) fn take_granted(&mut self) -> Option<Snapshot> {
+    pub(super) fn take_granted(&mut self, now: Duration) -> Option<Snapshot> {
         let (snapshot, at) = self.granted.take()?;
-        (now() < at + GRANT_FRESHNESS).then_some(snapshot)
+        (now < at + GRANT_FRESHNESS).then_some(snapshot)
     }
 
     fn check_writable(&self) -> Result<(), Error> {
@@ -120,6 +178,7 @@ impl Session {
     pub fn unlock(&mut self) {
         self.writer = None;
         self.granted = None;
+        self.refused_at = None;
         if !self.keeps_lock {
             self.release_lock();
         }
@@ -128,6 +187,7 @@ impl Session {
     pub(super) fn release_lock(&mut self) {
         self.writer = None;
         self.granted = None;
+        self.end_lease_of_lane();
         let Some(Lane { mut link, .. }) = self.lane.take() else { return };
         if link.socket.is_inherited() {
             return;
@@ -145,20 +205,34 @@ impl Session {
         let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
         pages.sort_by_key(|(number, _)| *number);
         pages.dedup_by_key(|(number, _)| *number);
-        let committed = self.prepare(size, &pages).and_then(|commit| self.send(&commit, &pages));
+        let commit = self.prepare(size, &pages).inspect_err(|_| self.release_lock())?;
+        let is_paused = self.end_lease_of_lane();
+        if is_paused {
+            self.database.with_entry(|entry| entry.leases.begin_pause());
+        }
+        let answer = self.send(&commit, &pages);
         self.release_lock();
-        self.database.with_entry(|entry| entry.demand.note_write());
-        let view = self.continue_after(&committed?, size, pages);
+        let view = answer.map(|(committed, lease)| {
+            let view = self.continue_after(&committed, size, pages);
+            lease.into_iter().for_each(|(link, grant)| self.database.adopt_lease(link, &grant));
+            view
+        });
+        if is_paused {
+            self.database.with_entry(|entry| entry.leases.end_pause(&self.database));
+        }
+        let view = view?;
         if self.keeps_lock {
             // The commit stands either way, and the next write asks for the lock again.
             let _ = self.wait_for_lock(RELOCK_WAIT);
             self.granted = None;
+            self.refused_at = None;
         }
         Ok(view)
     }
 
     /// Moves the session to the state after its commit.
     fn continue_after(&mut self, committed: &Committed, size: u32, pages: Vec<(u32, &Page)>) -> View {
+        self.database.with_entry(|entry| entry.leases.demand.note_write(committed.digest, now()));
         match committed.version() {
             Some(version) => {
                 let note = |cache: &mut Cache| cache.committed(&self.snapshot, version, size, pages);
@@ -195,8 +269,13 @@ impl Session {
             .map_err(|error| self.error(IOERR_WRITE, format_args!("the kernel gives no random id: {error}")))
     }
 
-    /// Sends a COMMIT until its outcome is known or the time is over.
-    fn send(&mut self, commit: &Commit, pages: &[(u32, &Page)]) -> Result<Committed, Error> {
+    /// Sends a COMMIT until its outcome is known or the time is over. Also returns the lease that its answer
+    /// has brought, with the link.
+    fn send(
+        &mut self,
+        commit: &Commit,
+        pages: &[(u32, &Page)],
+    ) -> Result<(Committed, Option<(Link, Grant)>), Error> {
         // A copy on a link that is known to be broken would raise a needless doubt.
         let link = self.lane.take().and_then(|mut lane| lane.link.is_open().then_some(lane.link));
         let limit = self.options.timeout + TIME_PER_PAGE * pages.len() as u32;
@@ -210,7 +289,11 @@ impl Session {
                 link.send_pages(pages, &checksum.finish(), wait)
             });
             let error = match answer {
-                Ok(Response::Committed(committed)) => return Ok(committed),
+                Ok(Response::Committed(committed)) => {
+                    let grant = Grant::of_commit(&committed, call.sent);
+                    let lease = grant.and_then(|grant| Some((call.take_link()?, grant)));
+                    return Ok((committed, lease));
+                }
                 Ok(other) => CallError::unexpected(&other),
                 Err(error) => error,
             };

@@ -155,7 +155,7 @@ struct Session {
     is_brief: bool,
     databases: Databases,
     /// Read lease that the last response has granted.
-    lease: Option<db::ReadLease>,
+    lease: Option<db::PageLease>,
     /// Roles of the servers as the client knows them.
     known_roles: Vec<(ServerId, Role)>,
     polling: BusyPolling,

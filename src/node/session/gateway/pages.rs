@@ -10,16 +10,16 @@ use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
 use crate::wire::access::Access;
 use crate::wire::failure;
-use crate::wire::pages::{Current, Operation, PageRequest};
+use crate::wire::pages::{Current, Operation, PageRequest, Wants};
 use crate::wire::response;
 
 impl Session {
     /// Executes a request of a page client, and appends its response to the buffer.
     pub(super) async fn answer_pages(&mut self, request: PageRequest) -> Result<(), Failure> {
-        let PageRequest { name, operation } = request;
+        let PageRequest { name, operation, wants } = request;
         match operation {
             Operation::Unlock => {
-                self.databases.unlock_pages();
+                self.databases.pages.iter_mut().for_each(PageConnection::unlock_and_return_lease);
                 response::empty(&mut self.out);
                 return Ok(());
             }
@@ -29,7 +29,7 @@ impl Session {
             _ => self.open_pages(&name, true).await?,
         }
         let start = self.out.len();
-        let answered = self.execute_pages(operation).await;
+        let answered = self.execute_pages(operation, wants).await;
         self.databases.pages.iter().for_each(|pages| pages.progress().end());
         let budget = self.gateway.resources.registry.vfs().memory_budget();
         if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
@@ -41,22 +41,30 @@ impl Session {
         answered
     }
 
-    async fn execute_pages(&mut self, operation: Operation) -> Result<(), Failure> {
+    async fn execute_pages(&mut self, operation: Operation, mut wants: Wants) -> Result<(), Failure> {
+        wants.lease = wants.lease && self.may_lease();
+        wants.idle_lock &= self.client.access == Access::Admin;
         let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
         pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
-        let current = match operation {
+        let mut current = match operation {
             Operation::Version { held, max_age_ms: 0 } => pages.version(held).await?,
             Operation::Version { held, max_age_ms } => self.version_of_copy(held, max_age_ms).await?,
-            Operation::Watch { held } => self.watch(held).await?,
-            Operation::Lock { held, wait_us } => pages.lock(held, Duration::from_micros(wait_us)).await?,
+            Operation::Watch { held } => self.watch(held, wants).await?,
+            Operation::Lock { held, wait_us } => {
+                pages.lock(held, Duration::from_micros(wait_us), wants).await?
+            }
             Operation::Read { version, first, count } => {
                 return pages.read(version, first, count, &mut self.out).await;
             }
             Operation::Commit(commit) => {
-                return pages.commit(commit).await.map(|done| done.encode(&mut self.out));
+                let (committed, lease) = pages.commit(commit).await?;
+                self.lease = lease;
+                committed.encode(&mut self.out);
+                return Ok(());
             }
             Operation::Unlock => unreachable!("answered by the caller"),
         };
+        self.databases.pages.iter().for_each(|pages| pages.add_images(&mut current, wants));
         self.put_current(current);
         Ok(())
     }

@@ -1,7 +1,7 @@
-//! Request WATCH, by which a page client gets a read lease.
+//! Read lease of a session, which its client gets with WATCH or COMMIT.
 //!
 //! ```text
-//! client   WATCH                           any request: returns the lease
+//! client   WATCH                                                      any request: returns the lease
 //! node            VERSION with a lease     EMPTY: at a recall, or at half of the lease
 //! ```
 //!
@@ -9,11 +9,12 @@
 //! end of the connection returns nothing, because the client may not have noticed it.
 
 use super::{Closed, Session};
-use crate::db::{Failure, ReadLease};
+use crate::db::{Failure, PageLease};
 use crate::store::LeaseMark;
 use crate::wire::failure;
 use crate::wire::frame::Header;
-use crate::wire::pages::{Current, Version};
+use crate::wire::pages::{Current, Version, Wants};
+use crate::wire::request::Request;
 use crate::wire::response;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -65,27 +66,30 @@ impl LeasePermit {
 }
 
 impl Session {
-    /// Executes WATCH on the open database. A session with a SQL connection gets no lease, because it may
-    /// have a transaction whose timeout must be watched.
-    pub(super) async fn watch(&mut self, held: Version) -> Result<Current, Failure> {
+    /// Whether the client may get a lease. A session with a SQL connection gets none, because it may have a
+    /// transaction whose timeout must be watched.
+    pub(super) fn may_lease(&self) -> bool {
+        self.databases.sql.is_none() && self.gateway.lease_permit.as_ref().is_some_and(LeasePermit::is_given)
+    }
+
+    /// Executes WATCH on the open database.
+    pub(super) async fn watch(&mut self, held: Version, wants: Wants) -> Result<Current, Failure> {
         let pages = self.databases.pages.as_ref().ok_or(failure::NOT_LEADER)?;
-        if self.databases.sql.is_some()
-            || !self.gateway.lease_permit.as_ref().is_some_and(LeasePermit::is_given)
-        {
+        if !self.may_lease() {
             return pages.version(held).await;
         }
-        let (current, lease) = pages.watch(held).await?;
+        let (current, lease) = pages.watch(held, wants).await?;
         self.lease = lease;
         Ok(current)
     }
 
     /// Ends a lease of which the client has not been told.
     pub(super) fn cancel_lease(&mut self) {
-        self.lease.take().into_iter().for_each(ReadLease::give_back);
+        self.lease.take().into_iter().for_each(PageLease::give_back);
     }
 
-    /// Waits for the request that returns the lease of the session, and asks for it when it is time. The
-    /// session does not poll its socket here: its thread may have further recalls to send.
+    /// Waits for the request that ends the lease of the session, and asks for it when it is time. The session
+    /// does not poll its socket here: its thread may have further recalls to send.
     pub(super) async fn next_frame_under_lease(&mut self) -> Result<(Header, Bytes), Closed> {
         let Some(lease) = self.lease.take() else { return self.next_frame().await };
         self.note_waiting();
@@ -93,8 +97,12 @@ impl Session {
             biased;
             frame = self.client.next_frame() => {
                 let frame = frame?;
-                lease.give_back();
-                return self.send_recall().await.map(|()| frame);
+                match self.end_lease(lease, &frame) {
+                    // One packet has EMPTY and the response.
+                    true => response::empty(&mut self.out),
+                    false => self.send_recall().await?,
+                }
+                return Ok(frame);
             }
             () = lease.due() => {}
             () = self.databases.leadership_ended() => self.databases.close(),
@@ -102,10 +110,20 @@ impl Session {
         self.send_recall().await?;
         tokio::select! {
             biased;
-            frame = self.next_frame() => return frame.inspect(|_| lease.give_back()),
+            frame = self.next_frame() => return frame.inspect(|frame| _ = self.end_lease(lease, frame)),
             () = lease.over() => drop(lease),
         }
         self.next_frame().await
+    }
+
+    /// Ends a lease by the next request. Returns whether that is one of a page client.
+    fn end_lease(&mut self, lease: PageLease, (header, body): &(Header, Bytes)) -> bool {
+        let Ok(Request::Pages(request)) = Request::decode(*header, body.clone()) else {
+            lease.give_back();
+            return false;
+        };
+        lease.end_by(&request.operation, self.databases.pages.as_mut());
+        true
     }
 
     async fn send_recall(&mut self) -> Result<(), Closed> {

@@ -1,7 +1,7 @@
 //! Page clients beside the SQL clients, and their checks.
 //!
-//! The code that ships decides on both sides: `PageConnection` and `ReadLease` on the servers, and `Cache`,
-//! `Demand` and `Repetition` in the clients. The loops around them, which have sockets and threads in the
+//! The code that ships decides on both sides: `PageConnection` and `PageLease` on the servers, and `Cache`,
+//! `Demand` and `CommitRetry` in the clients. The loops around them, which have sockets and threads in the
 //! product, are those of `session.rs` and `process.rs`. The VFS of the extension blocks and cannot be polled.
 //! In its place, a writer gives all pages of its snapshot to a real SQLite, and a reader looks at some of
 //! them.

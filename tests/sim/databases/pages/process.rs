@@ -1,7 +1,7 @@
 //! Process of a page client: one cache, some connections that read and write, and a task for the lease.
 
 use super::Told;
-use super::session::{Answer, serve};
+use super::session::{Answer, Asked, serve};
 use crate::databases::World;
 use crate::databases::link::{Link, Route};
 use crate::databases::reference::{NAMES, execute_on};
@@ -10,7 +10,7 @@ use dqlite::internals::pages::core::{Attempt, Cache, CommitRetry, Decision, Dema
 use dqlite::internals::pages::{PAGE_SIZE, Page};
 use dqlite::internals::vfs::Vfs;
 use dqlite::internals::wire::failure::{CODE_FORGOTTEN, CODE_LEADERSHIP_LOST, CODE_NOT_LEADER};
-use dqlite::internals::wire::pages::{Commit, Current, Operation, Version};
+use dqlite::internals::wire::pages::{Commit, Committed, Current, Operation, Version, Wants};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
@@ -36,6 +36,8 @@ pub struct Process {
     think_us: (u64, u64),
     /// Number of transactions in a thousand that write.
     writes: u64,
+    /// Largest number of changed pages that a response should bring.
+    images_max: u32,
     /// VFS in which SQLite executes the writes.
     scratch: Arc<Vfs>,
 }
@@ -43,7 +45,22 @@ pub struct Process {
 /// Connection of a process, which finds a leader whenever it has none.
 struct Connection {
     process: Rc<Process>,
-    link: Option<Link<Operation, Answer>>,
+    link: Option<Link<Asked, Answer>>,
+    /// Lease that the last commit has brought on the link.
+    lease: LinkLease,
+    /// Number of answers that are dropped when they arrive.
+    skipped_answers: usize,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LinkLease {
+    None,
+    /// The next request returns it, unless it is a LOCK that uses the idle lock on this version.
+    Held {
+        idle_lock: Option<Version>,
+    },
+    /// The idle lock is in use, and COMMIT or UNLOCK returns the lease.
+    Continued,
 }
 
 impl Process {
@@ -68,10 +85,11 @@ impl Process {
             timeout_us: 3 * election_us,
             think_us: (100, random.one_of(&[2000, 10_000])),
             writes: if settings.is_quiet {
-                random.one_of(&[0, 0, 10])
+                random.one_of(&[0, 0, 10, 50])
             } else {
                 random.one_of(&[0, 100, 600])
             },
+            images_max: random.one_of(&[0, 8, 48]),
             scratch,
             sim: world.sim(),
         }
@@ -98,11 +116,12 @@ impl Process {
     /// Runs transactions until one is committed after the last fault.
     pub async fn run_connection(self: Rc<Process>) {
         let sim = &self.sim;
-        let mut connection = Connection { process: self.clone(), link: None };
+        let mut connection = Connection::new(&self);
         loop {
-            sim.sleep(sim.between(self.think_us)).await;
+            connection.think().await;
             let is_last = sim.with(|world| world.recovering).await;
-            if !is_last && !sim.permille(self.writes) {
+            let has_idle_lock = matches!(connection.lease, LinkLease::Held { idle_lock: Some(_) });
+            if !is_last && !sim.permille(if has_idle_lock { 500 } else { self.writes }) {
                 connection.read().await;
             } else if connection.write().await.is_none() {
                 connection.unlock().await;
@@ -114,7 +133,7 @@ impl Process {
 
     /// Holds and renews a lease, until one is refused or the connection fails.
     async fn keep_lease(self: Rc<Process>) {
-        let mut connection = Connection { process: self.clone(), link: None };
+        let mut connection = Connection::new(&self);
         while connection.hold_lease().await.is_some() {}
         self.cache.borrow_mut().end_lease();
         self.demand.borrow_mut().note_answer(false, self.clock());
@@ -123,8 +142,68 @@ impl Process {
 }
 
 impl Connection {
+    fn new(process: &Rc<Process>) -> Connection {
+        Connection { process: process.clone(), link: None, lease: LinkLease::None, skipped_answers: 0 }
+    }
+
+    /// Waits for the next transaction, and meanwhile answers a recall of the lease of the last commit.
+    async fn think(&mut self) {
+        let sim = self.process.sim.clone();
+        let pause_us = sim.between(self.process.think_us);
+        let (Some(link), LinkLease::Held { .. }) = (&mut self.link, self.lease) else {
+            return sim.sleep(pause_us).await;
+        };
+        if sim.within(pause_us, link.receive()).await.is_some() {
+            self.process.cache.borrow_mut().end_lease();
+            self.lease = LinkLease::None;
+            self.unlock().await;
+        }
+    }
+
+    fn wants(&self, operation: &Operation) -> Wants {
+        let process = &self.process;
+        let Operation::Lock { held, wait_us } = operation else {
+            return Wants { images_max: process.images_max, ..Wants::default() };
+        };
+        let wants = process.demand.borrow().wants_for_commit(held.digest, process.clock());
+        Wants { images_max: process.images_max, version_if_busy: *wait_us > 0, ..wants }
+    }
+
+    /// Stops using the lease of the link if this request returns it.
+    fn end_lease_before(&mut self, operation: &Operation) {
+        match (self.lease, operation) {
+            (LinkLease::Held { idle_lock: Some(_) }, Operation::Lock { .. }) => {
+                self.skipped_answers += 1;
+                return self.lease = LinkLease::Continued;
+            }
+            (LinkLease::Held { .. }, _) => self.skipped_answers += 1,
+            (LinkLease::Continued, Operation::Commit(_) | Operation::Unlock) => {}
+            _ => return,
+        }
+        self.process.cache.borrow_mut().end_lease();
+        self.lease = LinkLease::None;
+    }
+
+    /// Begins a transaction with the idle lock, without waiting for the answer. Returns its version.
+    fn use_idle_lock(&mut self, snapshot: &Snapshot) -> Option<Version> {
+        let LinkLease::Held { idle_lock: Some(held) } = self.lease else { return None };
+        if held.digest != snapshot.version.digest {
+            return None;
+        }
+        let operation = Operation::Lock { held, wait_us: 0 };
+        let wants = self.wants(&operation);
+        self.end_lease_before(&operation);
+        self.link.as_ref()?.send((operation, wants));
+        self.skipped_answers += 1;
+        self.process.count("page client uses its idle lock");
+        Some(held)
+    }
+
     /// Sends a request to a server that regards itself as the leader. Sometimes the connection breaks.
     async fn call(&mut self, operation: Operation) -> Result<Answer, Attempt> {
+        self.end_lease_before(&operation);
+        let skipped = std::mem::take(&mut self.skipped_answers);
+        let wants = self.wants(&operation);
         let sim = &self.process.sim;
         let route = self.process.route.clone();
         let name = NAMES[self.process.database];
@@ -137,9 +216,15 @@ impl Connection {
         };
         let risk = if matches!(operation, Operation::Commit(_)) { 200 } else { 10 };
         let breaks = self.process.route.has_faults() && sim.permille(risk);
-        link.send(operation);
+        link.send((operation, wants));
         let limit_us = if breaks { sim.between((0, 3000)) } else { self.process.timeout_us };
-        let answer = sim.within(limit_us, link.receive()).await.flatten().ok_or(Attempt::Lost)?;
+        let answer = async {
+            for _ in 0..skipped {
+                link.receive().await?;
+            }
+            link.receive().await
+        };
+        let answer = sim.within(limit_us, answer).await.flatten().ok_or(Attempt::Lost)?;
         if !matches!(answer, Answer::Failed(CODE_NOT_LEADER | CODE_LEADERSHIP_LOST)) {
             self.link = Some(link);
         }
@@ -152,7 +237,12 @@ impl Connection {
 
     async fn current(&mut self, operation: Operation) -> Option<Current> {
         match self.call(operation).await.ok()? {
-            Answer::Current(current) => Some(current),
+            Answer::Current(current) => {
+                if !current.images.is_empty() {
+                    self.process.count("pages with a version");
+                }
+                Some(current)
+            }
             other => panic!("{other:?} in the place of a version"),
         }
     }
@@ -275,10 +365,13 @@ impl Connection {
         let sim = &process.sim;
         let database = process.database;
         let is_immediate = sim.permille(600);
-        let mut snapshot = self.begin(is_immediate).await?;
+        let has_idle_lock = matches!(self.lease, LinkLease::Held { idle_lock: Some(_) });
+        let mut snapshot = self.begin(is_immediate && !has_idle_lock).await?;
+        let idle_lock = self.use_idle_lock(&snapshot);
+        snapshot.version = idle_lock.unwrap_or(snapshot.version);
         let pages = self.pages(&snapshot, 1, snapshot.size).await?;
         // A lock may be lost at any time, so a commit must be safe without one.
-        if !is_immediate && sim.permille(600) {
+        if !is_immediate && idle_lock.is_none() && sim.permille(600) {
             snapshot.version =
                 self.current(Operation::Lock { held: snapshot.version, wait_us: 0 }).await?.version;
         }
@@ -297,10 +390,17 @@ impl Connection {
         let commit =
             Commit { base: snapshot.version, id, size, numbers: written.into_keys().collect(), images };
         sim.with(move |world| world.note_commit(id, database, snapshot.version, value)).await;
-        process.demand.borrow_mut().note_write();
         let told = self.commit(&snapshot, commit).await?;
         sim.with(move |world| world.check_outcome(id, told)).await;
         matches!(told, Told::Committed(_)).then_some(())
+    }
+
+    fn take_lease_of(&mut self, committed: &Committed, sent: Duration) {
+        let (Some(version), 1..) = (committed.version(), committed.lease_us) else { return };
+        let lease = Duration::from_micros(committed.lease_us);
+        self.process.cache.borrow_mut().take_lease(version, lease, sent, self.process.clock());
+        self.lease = LinkLease::Held { idle_lock: committed.has_idle_lock.then_some(version) };
+        self.process.count("read lease with a commit");
     }
 
     /// Sends a commit until its outcome is known. Returns `None` if it stays unknown.
@@ -308,12 +408,15 @@ impl Connection {
         let process = self.process.clone();
         let mut copies = CommitRetry::default();
         for _ in 0..COPIES_MAX {
+            let sent = process.clock();
             let attempt = match self.call(Operation::Commit(commit.clone())).await {
                 Ok(Answer::Committed(committed)) => {
                     let pages = commit.pages().map(|(number, page)| (number, page.try_into().unwrap()));
                     if let Some(version) = committed.version() {
                         process.cache.borrow_mut().committed(snapshot, version, commit.size, pages);
                     }
+                    process.demand.borrow_mut().note_write(committed.digest, process.clock());
+                    self.take_lease_of(&committed, sent);
                     process.count(if copies.is_in_doubt() { "page commit repeated" } else { "page commit" });
                     return Some(Told::Committed(committed.index));
                 }
@@ -335,11 +438,7 @@ impl Connection {
 }
 
 impl World {
-    fn connect_to_leader(
-        &mut self,
-        route: &Rc<Route>,
-        name: &'static str,
-    ) -> Option<Link<Operation, Answer>> {
+    fn connect_to_leader(&mut self, route: &Rc<Route>, name: &'static str) -> Option<Link<Asked, Answer>> {
         let leaders = Some(self.leaders()).filter(|leaders| !leaders.is_empty())?;
         let node = self.random.one_of(&leaders);
         Some(self.connect(node, route, |resources, link| serve(resources, name, link)))

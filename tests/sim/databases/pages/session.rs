@@ -2,14 +2,17 @@
 
 use crate::databases::link::Link;
 use bytes::{Bytes, BytesMut};
-use dqlite::internals::db::{Failure, PageConnection, ReadLease, Resources};
+use dqlite::internals::db::{Failure, PageConnection, PageLease, Resources};
 use dqlite::internals::wire::failure;
-use dqlite::internals::wire::pages::{Committed, Current, Operation};
+use dqlite::internals::wire::pages::{Committed, Current, Operation, Wants};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Size of the response PAGES before its images.
 const PAGES_HEAD_SIZE: usize = 16;
+
+/// Request of a client.
+pub type Asked = (Operation, Wants);
 
 /// Response to a request.
 #[derive(Debug)]
@@ -25,29 +28,27 @@ struct Session {
     resources: Arc<Resources>,
     name: &'static str,
     pages: Option<PageConnection>,
-    lease: Option<ReadLease>,
+    lease: Option<PageLease>,
 }
 
 /// Serves a client until it closes the connection.
-pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link<Answer, Operation>) {
+pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link<Answer, Asked>) {
     let mut period = resources.leadership.period();
     let mut session = Session { resources, name, pages: None, lease: None };
     let mut owes_empty = false;
     loop {
-        let due = async {
-            if !owes_empty {
-                return None;
-            }
-            session.lease.as_ref()?.due().await;
-            Some(())
-        };
-        let operation = tokio::select! {
+        let lease = session.lease.as_ref();
+        let asked = tokio::select! {
             biased;
-            operation = link.receive() => match operation {
+            asked = link.receive() => match asked {
                 None => return,
-                operation => operation,
+                asked => asked,
             },
-            Some(()) = due => None,
+            Some(()) = async { lease?.due().await; Some(()) }, if owes_empty => None,
+            Some(()) = async { lease?.over().await; Some(()) } => {
+                session.lease = None;
+                None
+            }
             Ok(()) = period.changed() => {
                 session.pages = None;
                 None
@@ -56,18 +57,22 @@ pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link
         if std::mem::take(&mut owes_empty) {
             link.send(Answer::Empty);
         }
-        if let Some(operation) = operation {
-            session.lease.take().into_iter().for_each(ReadLease::give_back);
-            link.send(session.answer(operation).await.unwrap_or_else(|failure| Answer::Failed(failure.code)));
+        if let Some((operation, wants)) = asked {
+            if let Some(lease) = session.lease.take() {
+                lease.end_by(&operation, session.pages.as_mut());
+            }
+            link.send(
+                session.answer(operation, wants).await.unwrap_or_else(|failure| Answer::Failed(failure.code)),
+            );
             owes_empty = session.lease.is_some();
         }
     }
 }
 
 impl Session {
-    async fn answer(&mut self, operation: Operation) -> Result<Answer, Failure> {
+    async fn answer(&mut self, operation: Operation, wants: Wants) -> Result<Answer, Failure> {
         if operation == Operation::Unlock {
-            self.pages.iter_mut().for_each(PageConnection::unlock);
+            self.pages.iter_mut().for_each(PageConnection::unlock_and_return_lease);
             return Ok(Answer::Empty);
         }
         self.pages.take_if(|pages| !pages.is_open(self.name.as_bytes()));
@@ -78,23 +83,29 @@ impl Session {
             Some(pages) => pages,
             closed => closed.insert(PageConnection::open(&self.resources, &self.name.into())?),
         };
-        Ok(match operation {
-            Operation::Version { held, .. } => Answer::Current(pages.version(held).await?),
+        let mut current = match operation {
+            Operation::Version { held, .. } => pages.version(held).await?,
             Operation::Watch { held } => {
-                let (current, lease) = pages.watch(held).await?;
+                let (current, lease) = pages.watch(held, wants).await?;
                 self.lease = lease;
-                Answer::Current(current)
+                current
             }
             Operation::Lock { held, wait_us } => {
-                Answer::Current(pages.lock(held, Duration::from_micros(wait_us)).await?)
+                pages.lock(held, Duration::from_micros(wait_us), wants).await?
             }
             Operation::Read { version, first, count } => {
                 let mut out = BytesMut::new();
                 pages.read(version, first, count, &mut out).await?;
-                Answer::Pages(out.freeze().slice(PAGES_HEAD_SIZE..))
+                return Ok(Answer::Pages(out.freeze().slice(PAGES_HEAD_SIZE..)));
             }
-            Operation::Commit(commit) => Answer::Committed(pages.commit(commit).await?),
+            Operation::Commit(commit) => {
+                let (committed, lease) = pages.commit(commit).await?;
+                self.lease = lease;
+                return Ok(Answer::Committed(committed));
+            }
             Operation::Unlock => unreachable!("answered above"),
-        })
+        };
+        pages.add_images(&mut current, wants);
+        Ok(Answer::Current(current))
     }
 }

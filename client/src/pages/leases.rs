@@ -1,0 +1,279 @@
+//! Read leases of one database, and the links on which the process holds them.
+//!
+//! ```text
+//! WATCH or COMMIT -> lease -> EMPTY, at a recall or at half of the lease -> WATCH, if the lease is used
+//!                      |                                                 -> UNLOCK, which only returns it
+//!                      +----> LOCK: a session takes the link, and begins a transaction with the idle lock
+//! ```
+//!
+//! The cache never uses a lease that is returned. So the lease of the cache ends before a wanted link sends a
+//! request, and when a link stops being wanted. At most one link is wanted, and only that one takes leases.
+//!
+//! All of this runs under the lock of the registry, and nothing waits for a server.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::core::{Cache, Demand, Snapshot};
+use super::database::Database;
+use super::link::{Link, until};
+use super::now;
+use super::socket::Socket;
+use crate::routing::search::ANSWER_TIMEOUT;
+use crate::values::CallError;
+use crate::wire::pages::{Committed, Operation, Version, Wants};
+use crate::wire::response::Response;
+
+/// Largest number of changed pages that a process wants with a lease or a lock.
+pub(super) const IMAGES_MAX: u32 = 48;
+/// Time by which the pause of the readers may exceed a round trip. It covers a commit on a fast disk. After
+/// that, asking the leader is quicker.
+const PAUSE_SLACK: Duration = Duration::from_millis(2);
+/// Longest round trip that counts for the pause.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(50);
+/// Time between two transactions of a connection below which it always waits for the next lease.
+const BUSY_READER_GAP: Duration = Duration::from_micros(200);
+
+/// Leases of one database.
+#[derive(Default)]
+pub(super) struct Leases {
+    watches: Vec<Watch>,
+    pub(super) demand: Demand,
+    /// Time until which readers wait for the next lease, which is on its way.
+    pause_end: Duration,
+    /// Duration of the last VERSION.
+    round_trip: Duration,
+}
+
+/// Lease that an answer has brought.
+pub(super) struct Grant {
+    version: Version,
+    lease_us: u64,
+    has_idle_lock: bool,
+    /// Time at which its request was sent.
+    sent: Duration,
+}
+
+impl Grant {
+    /// Returns the lease of a commit that was sent at this time, if it has one.
+    pub(super) fn of_commit(committed: &Committed, sent: Duration) -> Option<Grant> {
+        let Committed { lease_us, has_idle_lock, .. } = *committed;
+        let version = committed.version()?;
+        (lease_us > 0).then_some(Grant { version, lease_us, has_idle_lock, sent })
+    }
+}
+
+/// Write lock that the process keeps between transactions.
+#[derive(Clone, Copy)]
+pub(super) struct IdleLock {
+    pub(super) version: Version,
+    /// End of its lease.
+    pub(super) end: Duration,
+}
+
+/// Link with a lease, or with a request for one.
+struct Watch {
+    link: Link,
+    awaited: Awaited,
+    /// Time at which the last request was sent.
+    sent: Duration,
+    is_wanted: bool,
+}
+
+#[derive(Clone, Copy)]
+enum Awaited {
+    /// Nothing, because no request was sent yet.
+    Nothing,
+    /// Answer to the WATCH that has named this state.
+    Lease(Snapshot),
+    /// EMPTY, which asks for the lease back.
+    Recall(Option<IdleLock>),
+    /// Answer to the request that has returned the lease.
+    Receipt,
+}
+
+impl Leases {
+    /// Whether any link has a lease, or a request under way.
+    pub(super) fn has_links(&self) -> bool {
+        !self.watches.is_empty()
+    }
+
+    /// Returns the sockets on which an answer or a recall is due.
+    pub(super) fn sockets(&self) -> impl Iterator<Item = Arc<Socket>> {
+        self.watches.iter().map(|watch| watch.link.socket.clone())
+    }
+
+    /// Notes a read that had to ask the leader. Returns whether the process should ask for a lease.
+    pub(super) fn note_read(&mut self, found_change: bool, sent: Duration) -> bool {
+        let now = now();
+        self.round_trip = now.saturating_sub(sent).min(ROUND_TRIP_MAX);
+        self.demand.note_read(found_change, now) && self.watches.iter().all(|watch| !watch.is_wanted)
+    }
+
+    /// Adds a link on which the lease thread is to ask for a lease.
+    pub(super) fn watch(&mut self, link: Link) {
+        self.watches.push(Watch { link, awaited: Awaited::Nothing, sent: now(), is_wanted: true });
+    }
+
+    /// Takes the lease that a commit has brought on this link, in the place of any other.
+    pub(super) fn adopt(&mut self, database: &Database, link: Link, grant: &Grant) {
+        self.give_up(database);
+        self.demand.note_answer(true, now());
+        self.watches.push(Watch { link, awaited: take(database, grant), sent: now(), is_wanted: true });
+    }
+
+    /// Stops using the lease. The lease thread returns it.
+    pub(super) fn give_up(&mut self, database: &Database) {
+        if self.watches.iter().any(|watch| watch.is_wanted) {
+            database.end_lease();
+        }
+        self.watches.iter_mut().for_each(|watch| watch.is_wanted = false);
+        self.end_pause(database);
+    }
+
+    /// Stops using the lease, and closes the links without returning it.
+    pub(super) fn abandon(&mut self, database: &Database) {
+        self.give_up(database);
+        self.watches.clear();
+    }
+
+    /// Takes the link that has the idle lock on the state with this digest. The lease continues.
+    pub(super) fn take_idle_lock(&mut self, digest: u64) -> Option<(Link, IdleLock)> {
+        let position = self.holder()?;
+        let Awaited::Recall(Some(lock)) = self.watches[position].awaited else { return None };
+        (lock.version.digest == digest && now() < lock.end).then(|| (self.take_link(position), lock))
+    }
+
+    /// Stops using the lease, and takes its link for a request that returns it.
+    pub(super) fn take_holder(&mut self, database: &Database) -> Option<Link> {
+        let position = self.holder()?;
+        database.end_lease();
+        Some(self.take_link(position))
+    }
+
+    fn holder(&self) -> Option<usize> {
+        self.watches.iter().position(|watch| watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)))
+    }
+
+    fn take_link(&mut self, position: usize) -> Link {
+        let mut link = self.watches.swap_remove(position).link;
+        // EMPTY precedes the next answer.
+        link.skip_answer();
+        link
+    }
+
+    /// Lets readers wait for the next lease for a moment.
+    pub(super) fn begin_pause(&mut self) {
+        self.pause_end = now() + self.round_trip + PAUSE_SLACK;
+    }
+
+    /// Wakes the readers that wait for the next lease.
+    pub(super) fn end_pause(&mut self, database: &Database) {
+        if !std::mem::take(&mut self.pause_end).is_zero() {
+            database.pause_ended.notify_all();
+        }
+    }
+
+    /// Returns how long a reader should still wait for the next lease, if its last transaction began `gap` ago.
+    /// A reader that comes seldom is served sooner by the leader.
+    pub(super) fn pause_left(&self, gap: Duration) -> Option<Duration> {
+        if gap > self.round_trip.max(BUSY_READER_GAP) {
+            return None;
+        }
+        self.pause_end.checked_sub(now())
+    }
+
+    /// Handles what has arrived. Returns the links that are free for other requests now.
+    pub(super) fn proceed(&mut self, database: &Database, may_renew: bool) -> Vec<Link> {
+        let mut free = Vec::new();
+        for mut watch in std::mem::take(&mut self.watches) {
+            let is_waiting = self.exchange(database, &mut watch, may_renew);
+            if matches!(is_waiting, Ok(true)) && now() < watch.sent + ANSWER_TIMEOUT {
+                self.watches.push(watch);
+                continue;
+            }
+            if watch.is_wanted {
+                database.end_lease();
+                self.end_pause(database);
+            }
+            match is_waiting {
+                Ok(false) => free.push(watch.link),
+                _ => self.demand.note_answer(false, now()),
+            }
+        }
+        free
+    }
+
+    /// Answers the frames that have arrived on a link. Returns whether another one is due.
+    fn exchange(
+        &mut self,
+        database: &Database,
+        watch: &mut Watch,
+        may_renew: bool,
+    ) -> Result<bool, CallError> {
+        if let Awaited::Nothing = watch.awaited {
+            watch.ask(database, false)?;
+        }
+        while let Some(response) = watch.link.try_receive()? {
+            match (watch.awaited, response) {
+                (Awaited::Lease(held), Response::Version(current)) => {
+                    let is_applied = database.change_cache(|cache| cache.apply(&held, &current).is_some());
+                    self.demand.note_answer(current.lease_us > 0, now());
+                    if current.lease_us == 0 {
+                        return Ok(false);
+                    }
+                    watch.awaited = Awaited::Recall(None);
+                    if watch.is_wanted {
+                        let version = current.version;
+                        let lease_us = if is_applied { current.lease_us } else { 0 };
+                        let has_idle_lock = current.has_idle_lock;
+                        let grant = Grant { version, lease_us, has_idle_lock, sent: watch.sent };
+                        watch.awaited = take(database, &grant);
+                        self.end_pause(database);
+                    }
+                }
+                (Awaited::Recall(lock), Response::Empty) => {
+                    if watch.is_wanted {
+                        let was_used = database.end_lease();
+                        watch.is_wanted = self.demand.note_recall(was_used, lock.is_some()) && may_renew;
+                    }
+                    if watch.is_wanted {
+                        self.begin_pause();
+                    }
+                    watch.ask(database, lock.is_some())?;
+                }
+                (Awaited::Receipt, Response::Empty) => return Ok(false),
+                _ => return Err(watch.link.invalid("it does not follow WATCH")),
+            }
+        }
+        if !watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)) {
+            watch.link.skip_answer();
+            watch.ask(database, false)?;
+        }
+        Ok(true)
+    }
+}
+
+/// Lets the cache use a lease. Returns what its link waits for.
+fn take(database: &Database, grant: &Grant) -> Awaited {
+    let end = database.change_cache(|cache| {
+        cache.take_lease(grant.version, Duration::from_micros(grant.lease_us), grant.sent, now())
+    });
+    Awaited::Recall(grant.has_idle_lock.then_some(IdleLock { version: grant.version, end }))
+}
+
+impl Watch {
+    /// Sends the next request, which returns the last lease.
+    fn ask(&mut self, database: &Database, idle_lock: bool) -> Result<(), CallError> {
+        let held = database.with_cache(Cache::snapshot);
+        let (operation, awaited) = match self.is_wanted {
+            true => (Operation::Watch { held: held.version }, Awaited::Lease(held)),
+            false => (Operation::Unlock, Awaited::Receipt),
+        };
+        let wants = Wants { images_max: IMAGES_MAX, idle_lock, ..Wants::default() };
+        self.awaited = awaited;
+        self.sent = now();
+        // The socket has room for a small request, because the last one has been answered.
+        self.link.send(&database.request_with(operation, wants), &mut until(Duration::ZERO))
+    }
+}

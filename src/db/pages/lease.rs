@@ -1,0 +1,136 @@
+//! Read leases of page connections, which WATCH and COMMIT grant, and the *idle lock* that a lease may include.
+//!
+//! With an idle lock the connection keeps the write lane between transactions. Its client begins one by
+//! sending LOCK, and need not wait for the answer. Without this message a client that is stopped in a
+//! transaction would look idle, lose the lock, and fail in its commit.
+//!
+//! The idle lock adds nothing to the argument for safety. The client has the newest version because of the
+//! lease, and its commit is checked like any other. The lock ends with the lease at the latest, so it never
+//! outlives the leadership, and a client that is stopped delays other writers no longer.
+
+use super::{PageConnection, Writing};
+use crate::config::LEASE_MS_MAX;
+use crate::db::read_leases::{Promise, ReadLease};
+use crate::db::{Failure, Stage};
+use crate::vfs::DatabaseDefect;
+use crate::wire::pages::{Commit, Committed, Current, Operation, Version, Wants};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Read lease that a session holds for its client. Dropping it releases the idle lock at once, but the lease
+/// lasts until its end.
+pub struct PageLease {
+    read: ReadLease,
+    idle_lock: Option<Writing>,
+}
+
+impl PageLease {
+    /// Waits until the client must be asked for the lease, or for its lock.
+    pub async fn due(&self) {
+        let Some(lock) = &self.idle_lock else { return self.read.due().await };
+        tokio::select! {
+            biased;
+            () = self.read.due() => {}
+            () = lock.database.lane.wanted() => {}
+            () = self.read.resources().leadership.page_locks.paused() => {}
+        }
+    }
+
+    /// Waits for the end of the lease.
+    pub async fn over(&self) {
+        tokio::time::sleep_until(self.read.end()).await;
+    }
+
+    /// Ends the lease, because the client does not use it any more.
+    pub fn give_back(self) {
+        self.read.give_back();
+    }
+
+    /// Handles the next request of the session, which has this connection now. LOCK begins a transaction with
+    /// the idle lock, and other threads of the client go on reading under the lease. Any other request returns
+    /// both.
+    pub fn end_by(self, operation: &Operation, connection: Option<&mut PageConnection>) {
+        let (Some(lock), Operation::Lock { .. }) = (self.idle_lock, operation) else {
+            return self.read.give_back();
+        };
+        if let Some(connection) = connection.filter(|own| Arc::ptr_eq(&own.database, &lock.database)) {
+            lock.lane.resume();
+            connection.writing = Some(lock);
+            connection.continued = Some(self.read);
+        }
+    }
+
+    fn duration_us(&self) -> u64 {
+        self.read.duration().as_micros() as u64
+    }
+}
+
+impl PageConnection {
+    /// Executes WATCH. The duration of the lease counts from this call.
+    pub async fn watch(&self, held: Version, wants: Wants) -> Result<(Current, Option<PageLease>), Failure> {
+        let stage = self.progress.enter(Stage::Leadership);
+        let read = ReadLease::request(&self.resources, &self.database).await?;
+        self.progress.enter(stage);
+        let Some(read) = read else { return Ok((self.version(held).await?, None)) };
+        let mut current = self.current(held);
+        // After a write of somebody else, the client is not the last writer any more.
+        let lease = self.with_idle_lock(read, wants.idle_lock && current.version.digest == held.digest);
+        current.lease_us = lease.duration_us();
+        current.has_idle_lock = lease.idle_lock.is_some();
+        Ok((current, Some(lease)))
+    }
+
+    /// Executes COMMIT. Its lease counts from this call, and never delays the answer.
+    pub async fn commit(&mut self, commit: Commit) -> Result<(Committed, Option<PageLease>), Failure> {
+        self.return_continued_lease();
+        let wants = std::mem::take(&mut self.wants);
+        let promise = if wants.lease { Promise::try_ask(&self.resources) } else { None };
+        let mut committed = self.commit_pages(commit).await?;
+        let Some(mut promise) = promise.and_then(Promise::if_given) else { return Ok((committed, None)) };
+        if wants.idle_lock && self.database.vfs.has(DatabaseDefect::IdleLockOutlivesLeader) {
+            promise.end += Duration::from_millis(LEASE_MS_MAX);
+        }
+        let Some(read) = ReadLease::grant(&self.resources, &self.database, promise) else {
+            return Ok((committed, None));
+        };
+        let head = self.database.vfs.head();
+        if !head.exists || head.last_change != committed.index {
+            read.give_back();
+            return Ok((committed, None));
+        }
+        let lease = self.with_idle_lock(read, wants.idle_lock);
+        committed.lease_us = lease.duration_us();
+        committed.has_idle_lock = lease.idle_lock.is_some();
+        Ok((committed, Some(lease)))
+    }
+
+    /// Executes UNLOCK.
+    pub fn unlock_and_return_lease(&mut self) {
+        self.return_continued_lease();
+        self.unlock();
+    }
+
+    fn return_continued_lease(&mut self) {
+        self.continued.take().into_iter().for_each(ReadLease::give_back);
+    }
+
+    fn with_idle_lock(&self, read: ReadLease, is_wanted: bool) -> PageLease {
+        let idle_lock = if is_wanted { self.idle_lock(&read) } else { None };
+        PageLease { read, idle_lock }
+    }
+
+    /// Keeps the lane for as long as a lease, unless somebody else wants it or the next write would fail.
+    fn idle_lock(&self, read: &ReadLease) -> Option<Writing> {
+        let database = &self.database;
+        if database.pollers.are_active() || self.resources.disk_space.is_low() {
+            return None;
+        }
+        let locks = &self.resources.leadership.page_locks;
+        let lane = database.lane.try_keep(read.end())?;
+        let void_count = database.begin_writing().ok()?;
+        let writing = Writing { database: database.clone(), void_count, lane, _counted: locks.count() };
+        // A transaction that has got the lane since the lease began is still in the pipeline.
+        let is_usable = database.vfs.drained() && !locks.is_paused() && self.check_period().is_ok();
+        is_usable.then_some(writing)
+    }
+}

@@ -1,0 +1,63 @@
+//! Requests that transactions need when leases and the idle lock work. A busy machine may let a lease run out,
+//! so each test waits for one transaction that needs no more than it should, and checks the data in all.
+
+use dqlite::internals::wire::pages::Operation;
+
+use super::*;
+
+/// Writes as SQLite does while nobody else has the lock.
+fn increment_at_once(session: &mut Session) {
+    let size = session.begin_read().unwrap().size;
+    session.lock().unwrap();
+    let mut page = page(session, size).unwrap();
+    page[COUNTER] = page[COUNTER].wrapping_add(1);
+    commit(session, (size, page)).unwrap();
+}
+
+/// Returns the requests that an action has caused, without those of the lease thread.
+fn requests_of(served: &Proxied, action: impl FnOnce()) -> Vec<Operation> {
+    served.proxy.state().seen.clear();
+    action();
+    let seen = std::mem::take(&mut served.proxy.state().seen);
+    seen.into_iter().filter(|seen| !matches!(seen, Operation::Watch { .. } | Operation::Unlock)).collect()
+}
+
+#[test]
+fn the_only_writer_waits_for_nothing_but_its_commits_whichever_of_its_connections_writes() {
+    let served = Proxied::start();
+    let mut sessions = [served.session(""), served.session("")];
+    let mut count = 0_u8;
+    served.proxy.state().delays_locks = true;
+    wait_until("a commit before the answer to its LOCK", || {
+        sessions.reverse();
+        served.proxy.state().has_overtaken_lock = false;
+        let requests = requests_of(&served, || {
+            increment_at_once(&mut sessions[0]);
+            count = count.wrapping_add(1);
+            assert_eq!(counter(&mut sessions[1]), count);
+        });
+        let has_overtaken = served.proxy.state().has_overtaken_lock;
+        has_overtaken && matches!(requests[..], [Operation::Lock { .. }, Operation::Commit(_)])
+    });
+    // The idle lock keeps nobody out, and hides no commit.
+    let before = sessions[0].begin_read().unwrap().serial;
+    sessions[0].end();
+    served.write();
+    assert_ne!(sessions[0].begin_read().unwrap().serial, before);
+    sessions[0].end();
+    increment_at_once(&mut sessions[0]);
+    assert_eq!(counter(&mut served.session("max_age=0")), count.wrapping_add(1));
+}
+
+#[test]
+fn a_reader_keeps_its_lease_through_a_write_and_gets_the_changed_page_with_it() {
+    let served = Proxied::start();
+    let mut reader = served.session("");
+    // Its own address makes it a client with another cache.
+    let mut writer = session(&[served.node.address], "lease=0");
+    wait_until("a new state without a request", || {
+        let before = (0..10).map(|_| counter(&mut reader)).last().unwrap();
+        increment_at_once(&mut writer);
+        requests_of(&served, || assert_eq!(counter(&mut reader), before.wrapping_add(1))).is_empty()
+    });
+}
