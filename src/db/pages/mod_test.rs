@@ -50,5 +50,5 @@ async fn a_read_waits_until_a_new_leader_has_applied_its_version() {
 #[tokio::test]
 async fn a_new_leader_does_not_take_the_version_of_a_lock_for_an_old_one() {
     let NewLeader { mut connection, version } = NewLeader::elect();
-    assert_eq!(connection.lock(version, Duration::ZERO).await.unwrap().version, version);
+    assert_eq!(connection.lock(version, Duration::ZERO, Wants::default()).await.unwrap().version, version);
 }
