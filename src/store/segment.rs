@@ -57,12 +57,30 @@ pub(super) fn encode_batch(out: &mut Vec<u8>, entries: &[Entry]) {
 
 /// Does the same as [`encode_batch`] in a buffer of [`batch_size`] bytes.
 pub(super) fn fill_batch(batch: &mut [u8], entries: &[Entry]) {
+    let (head, data) = batch.split_at_mut(BATCH_HEADER_SIZE + entries.len() * ENTRY_HEADER_SIZE);
+    let mut payloads = &mut *data;
+    for entry in entries {
+        payloads.put_slice(&entry.payload);
+    }
+    fill_head(head, entries, crc(data));
+}
+
+/// Fills a buffer with the beginning of a batch of one entry, at least up to its payload. Returns the rest of
+/// the batch, which is the end of that payload.
+pub(super) fn fill_start_of_batch<'a>(start: &mut [u8], entry: &'a Entry) -> &'a [u8] {
+    let (head, data) = start.split_at_mut(BATCH_HEADER_SIZE + ENTRY_HEADER_SIZE);
+    fill_head(head, std::slice::from_ref(entry), crc(&entry.payload));
+    let (first, rest) = entry.payload.split_at(data.len());
+    data.copy_from_slice(first);
+    rest
+}
+
+/// Writes the part of a batch before its payloads.
+fn fill_head(head: &mut [u8], entries: &[Entry], data_crc: u32) {
     let count = entries.len() as u64;
     assert!((1..=BATCH_ENTRIES_MAX).contains(&count), "a batch of {count} entries");
-    let (head, data) = batch.split_at_mut(BATCH_HEADER_SIZE + entries.len() * ENTRY_HEADER_SIZE);
     let (mut checksums, head) = head.split_at_mut(8);
     let mut out = &mut *head;
-    let mut payloads = &mut *data;
     out.put_u64_le(count);
     for entry in entries {
         let size = u32::try_from(entry.payload.len()).expect("callers bound payloads far below 4 GiB");
@@ -70,10 +88,9 @@ pub(super) fn fill_batch(batch: &mut [u8], entries: &[Entry]) {
         out.put_u8(entry.kind as u8);
         out.put_bytes(0, 3);
         out.put_u32_le(size);
-        payloads.put_slice(&entry.payload);
     }
     checksums.put_u32_le(crc(head));
-    checksums.put_u32_le(crc(data));
+    checksums.put_u32_le(data_crc);
 }
 
 /// Encodes a closed segment with these entries, in as few batches as possible.

@@ -211,6 +211,30 @@ impl SegmentPool {
         segment.file.write_durably(blocks, start)
     }
 
+    /// Writes a segment with one entry that is larger than segments, durably. `first_blocks` are its
+    /// beginning, and `rest` follows in pieces of their size, so that no buffer has all of the entry.
+    pub(super) fn write_in_pieces(
+        &self,
+        segment: &mut SpareSegment,
+        first_blocks: &[u8],
+        rest: &[u8],
+    ) -> io::Result<()> {
+        // Zeros for the whole entry come first, so that a lack of space shows before any of it is written.
+        let size = (first_blocks.len() + rest.len()).next_multiple_of(BLOCK_SIZE);
+        segment.fill_ahead(size as u64, self.segment_size)?;
+        self.write(segment, first_blocks, 0)?;
+        let mut start = first_blocks.len() as u64;
+        let mut blocks = Blocks::default();
+        for piece in rest.chunks(first_blocks.len()) {
+            blocks.keep(0..0);
+            blocks.extend(piece.len())?.copy_from_slice(piece);
+            blocks.pad();
+            self.write(segment, blocks.as_slice(), start)?;
+            start += piece.len() as u64;
+        }
+        Ok(())
+    }
+
     /// Returns the next open segment. Waits until one is ready.
     pub(super) fn take(&self) -> Result<SpareSegment, Error> {
         let mut state = self.shared.state.lock();

@@ -8,6 +8,10 @@
 //! at once, a power failure could leave the same picture with entries that were never acknowledged, and
 //! start-up could not distinguish damage from a torn write.
 //!
+//! **Large entries.** An entry that is larger than a segment is a batch and a segment of its own. It is
+//! copied and written one piece after the other. A crash between two pieces leaves a torn batch, as a crash
+//! within one write does.
+//!
 //! **Direct I/O.** Whole blocks are written without the page cache (`O_DIRECT`, `RWF_DSYNC`). The first one
 //! contains the last durable bytes, which are written again with the same values; a kernel does the same with
 //! the blocks of its page cache. This is safe because a disk may tear a sector, but does not change bytes
@@ -31,7 +35,9 @@ use super::fs::Fs;
 use super::list::ClosedName;
 use super::metadata::Metadata;
 use super::queue::{DiskRequest, Queue, Returned, Taken, queued_size};
-use super::segment::{BATCH_HEADER_SIZE, FORMAT, HEADER_SIZE, batch_size, entry_size, fill_batch};
+use super::segment::{
+    BATCH_HEADER_SIZE, FORMAT, HEADER_SIZE, batch_size, entry_size, fill_batch, fill_start_of_batch,
+};
 use super::segment_pool::{ClosingSegment, PoolContext, SegmentPool, SpareSegment};
 use super::truncate::truncate;
 use super::{Event, OnEvent};
@@ -40,6 +46,7 @@ use crate::config::{
 };
 use crate::raft::{Entry, Index, Seq};
 use parking_lot::Mutex;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -83,7 +90,8 @@ pub(super) struct Writer {
     /// Index of the next entry to write.
     next_index: Index,
     group: Group,
-    /// Blocks to be written. Between two writes, this is the content of the last block if it is not full.
+    /// Blocks to be written. Between two writes, this is the content of the last block if it is not full
+    /// and the segment has room for more.
     blocks: Blocks,
     queue: Arc<Queue>,
     on_event: Arc<OnEvent>,
@@ -340,18 +348,22 @@ impl Writer {
     fn write_batch(&mut self, entries: &[Entry]) -> Result<usize, Error> {
         let (mut current, count) = self.make_room(entries)?;
         let entries = &entries[..count];
-        match self.blocks.extend(batch_size(entries)) {
-            Ok(batch) => fill_batch(batch, entries),
+        let rest = match self.buffer_batch(entries) {
+            Ok(rest) => rest,
             Err(e) => {
                 let error = Error::disk("write", &self.path_of(&current.spare), &e);
                 self.current = Some(current);
                 return Err(error);
             }
-        }
+        };
         let size = self.blocks.len();
         self.blocks.pad();
         let start = first_block(current.used);
-        if let Err(e) = self.segments.write(&mut current.spare, self.blocks.as_slice(), start) {
+        let written = match rest {
+            [] => self.segments.write(&mut current.spare, self.blocks.as_slice(), start),
+            rest => self.segments.write_in_pieces(&mut current.spare, self.blocks.as_slice(), rest),
+        };
+        if let Err(e) = written {
             let error = Error::disk("write", &self.path_of(&current.spare), &e);
             if error.is_shortage() {
                 self.undo_write(current)?;
@@ -359,14 +371,26 @@ impl Writer {
             return Err(error);
         }
         self.shortages = Shortages::default();
-        current.used = start + size as u64;
-        self.blocks.keep((first_block(current.used) - start) as usize..size);
+        current.used = start + (size + rest.len()) as u64;
+        self.blocks.keep(first_block(size as u64) as usize..size);
         self.next_index = Index(self.next_index.0 + count as u64);
         self.current = Some(current);
         if self.blocks.capacity() > (2 * self.segment_size).max(HUGE_PAGE_SIZE) {
             self.blocks.shrink();
         }
         Ok(count)
+    }
+
+    /// Appends a batch to the blocks, up to the size of a segment. Returns the bytes beyond that, which only
+    /// an entry with a segment of its own has.
+    fn buffer_batch<'a>(&mut self, entries: &'a [Entry]) -> io::Result<&'a [u8]> {
+        let size = batch_size(entries);
+        let room = self.segment_size.next_multiple_of(BLOCK_SIZE) - self.blocks.len();
+        if size > room {
+            return Ok(fill_start_of_batch(self.blocks.extend(room)?, &entries[0]));
+        }
+        fill_batch(self.blocks.extend(size)?, entries);
+        Ok(&[])
     }
 
     /// Removes the traces of a write that found no space, so that the segment contains only its durable

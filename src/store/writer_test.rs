@@ -3,6 +3,7 @@ use crate::config::SLOW_DISK_MS;
 use crate::node::testing::wait_until;
 use crate::raft::{Configuration, EntryKind, ServerId, SnapshotPoint, Term};
 use crate::store::fs::Disk;
+use crate::store::segment::ENTRY_HEADER_SIZE;
 use crate::store::testing::test_fs::TestFs;
 use crate::store::{
     AutoRecovery, Compression, Directory, Loaded, Options, SnapshotContent, SnapshotRequest, Store,
@@ -835,6 +836,51 @@ fn a_busy_disk_thread_keeps_a_buffer_of_up_to_two_segments_or_a_huge_page() {
         writer.queue.close();
         writer.serve_all().unwrap();
         assert_eq!(writer.blocks.capacity(), kept, "{size} bytes, segments of {segment_size}");
+    }
+}
+
+#[test]
+fn a_large_entry_of_any_size_is_written_through_a_buffer_of_one_segment() {
+    let heads = HEADER_SIZE + BATCH_HEADER_SIZE + ENTRY_HEADER_SIZE;
+    for file_size in [1, 2, 5].into_iter().flat_map(|n| [-8, 0, 8].map(|d| n * SEGMENT_SIZE as isize + d)) {
+        let dir = directory();
+        let mut writer = stepwise(&TestFs::new(), dir.path(), SEGMENT_SIZE).unwrap();
+        let payload = (0..file_size as usize - heads).map(|at| (at % 251) as u8).collect();
+        let all = [entry(1, 8), Entry { payload, ..entry(2, 8) }, entry(3, 8)];
+        for entry in all.chunks(1) {
+            writer.write_batch(entry).unwrap();
+            assert_eq!(writer.blocks.capacity(), SEGMENT_SIZE, "{file_size} bytes");
+        }
+        drop(writer);
+        let loaded = load(dir.path());
+        assert!(loaded.entries == all && loaded.notes.is_empty(), "{file_size} bytes");
+    }
+}
+
+#[test]
+fn a_large_entry_of_which_only_some_pieces_are_written_is_not_in_the_log() {
+    // After a lack of space, the log goes on. After another error, it is as after a crash.
+    for errno in [Errno::NOSPC, Errno::IO] {
+        let dir = directory();
+        let fs = TestFs::new();
+        let mut writer = stepwise(&fs, dir.path(), SEGMENT_SIZE).unwrap();
+        writer.write_batch(&entries(1..=1)).unwrap();
+        let large = [entry(2, 5 * SEGMENT_SIZE)];
+        let mut current = writer.make_room(&large).unwrap().0;
+        // With the zeros in place, the first write is that of the first piece.
+        current.spare.file.set_len(6 * SEGMENT_SIZE as u64).unwrap();
+        current.spare.filled = 6 * SEGMENT_SIZE as u64;
+        writer.current = Some(current);
+        fs.short_after("write open-2", errno, &["write open-2"]);
+        let error = writer.write_batch(&large).unwrap_err();
+        assert_eq!(error.is_shortage(), errno == Errno::NOSPC, "{error}");
+        fs.free();
+        let last = if error.is_shortage() { 2 } else { 1 };
+        if error.is_shortage() {
+            writer.write_batch(&entries(2..=2)).unwrap();
+        }
+        drop(writer);
+        assert_eq!(load(dir.path()).entries, entries(1..=last), "{errno}");
     }
 }
 

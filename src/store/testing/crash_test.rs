@@ -309,7 +309,8 @@ impl Life {
 
     fn entry(&mut self, term: Term) -> Entry {
         let words = match self.random.below(20) {
-            0 => SEGMENT_SIZE as u64 / 8 + self.random.below(100),
+            // Larger than a segment, and written in up to three pieces.
+            0 => SEGMENT_SIZE as u64 / 8 + self.random.below(1000),
             1..4 => 0,
             _ => self.random.below(60),
         };
