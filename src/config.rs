@@ -161,8 +161,8 @@ pub const SNAPSHOT_PAYLOAD_SIZE_MAX: u64 = if SHORT_ADDRESSES { 1 << 30 } else {
 pub const SNAPSHOT_PIECE_SIZE: usize = 256 << 10;
 /// Disk space in bytes that must stay free for the log when a snapshot is written.
 pub const SNAPSHOT_SPACE_LEFT: u64 = 2 * SEGMENT_SIZE as u64;
-/// Largest size of the messages that wait to be sent to one server, in bytes. Further ones are dropped; Raft
-/// sends them again.
+/// Largest size of the messages that wait to be sent to one server, in bytes. Further ones with entries are
+/// dropped; Raft sends them again.
 pub const PEER_QUEUE_BYTES_MAX: usize = 16 << 20;
 /// Largest number of servers with a send queue. To make room, the queue that was unused for longest is
 /// removed, if possible one of a server outside the configuration. Anybody can claim to be such a server.

@@ -6,6 +6,9 @@
 //! large message would never fit while small ones keep arriving. Its payload is shared with the log, so it
 //! takes no additional memory. Snapshots do not count, because there is at most one. A snapshot is read from
 //! disk while it is written to the socket, and later messages wait behind it.
+//!
+//! Messages without entries are limited only by their number. If a heartbeat behind a large entry were
+//! dropped, the leader would take the entry for lost and send it again.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, Read};
@@ -154,11 +157,12 @@ impl Outbox {
 
     fn queue(&self, state: &mut Queue, encoded: Encoded) -> Pushed {
         state.last_push = Some(Instant::now());
-        if state.bytes >= PEER_QUEUE_BYTES_MAX || state.count >= PEER_QUEUE_MESSAGES_MAX {
+        let has_entries = !encoded.payloads.is_empty();
+        if has_entries && state.bytes >= PEER_QUEUE_BYTES_MAX || state.count >= PEER_QUEUE_MESSAGES_MAX {
             let first = !std::mem::replace(&mut state.overflowing, true);
             return if first { Pushed::FirstDropped } else { Pushed::Dropped };
         }
-        state.overflowing = false;
+        state.overflowing &= state.bytes >= PEER_QUEUE_BYTES_MAX;
         let charge = encoded.size() as usize;
         self.put(state, Parcel { encoded, charge, ticket: None });
         Pushed::Queued

@@ -73,7 +73,18 @@ fn a_message_larger_than_the_limit_passes_also_behind_others() {
     let outbox = Outbox::default();
     assert_eq!(outbox.push(message(b"12345678", 0)), Pushed::Queued);
     assert_eq!(outbox.push(message(b"12345678", PEER_QUEUE_BYTES_MAX + 8)), Pushed::Queued);
-    assert_eq!(outbox.push(message(b"12345678", 0)), Pushed::FirstDropped);
+    assert_eq!(outbox.push(message(b"12345678", 8)), Pushed::FirstDropped);
+}
+
+#[test]
+fn heartbeats_wait_behind_a_large_entry_and_end_no_overflow() {
+    let outbox = Outbox::default();
+    let heartbeat = || message(b"12345678", 0);
+    assert_eq!(outbox.push(message(b"12345678", PEER_QUEUE_BYTES_MAX)), Pushed::Queued);
+    assert_eq!(outbox.push(heartbeat()), Pushed::Queued);
+    assert_eq!(outbox.push(message(b"12345678", 8)), Pushed::FirstDropped);
+    assert_eq!(outbox.push(heartbeat()), Pushed::Queued);
+    assert_eq!(outbox.push(message(b"12345678", 8)), Pushed::Dropped);
 }
 
 #[test]
