@@ -106,8 +106,16 @@ def free_address() -> str:
 @contextlib.contextmanager
 def cluster(prefix: Path, directory: Path) -> Iterator[str]:
     """Runs three voters, and gives their addresses."""
+    with voters(prefix, directory) as pids:
+        yield ",".join(pids)
+
+
+@contextlib.contextmanager
+def voters(prefix: Path, directory: Path) -> Iterator[dict[str, int]]:
+    """Runs three voters, and gives the ids of their processes by their addresses."""
     program = prefix / "bin/dqlite"
     addresses: list[str] = []
+    pids = {}
 
     def wait_for(condition: str) -> None:
         sql = f"SELECT 'reached' FROM dqlite_servers GROUP BY 1 HAVING {condition}"
@@ -127,9 +135,10 @@ def cluster(prefix: Path, directory: Path) -> Iterator[str]:
             node = subprocess.Popen([program, "serve", *options], stdout=quiet, stderr=quiet)
             stack.enter_context(node)
             stack.callback(node.kill)
+            pids[addresses[-1]] = node.pid
             wait_for(f"count(*) = {number}")
         wait_for("sum(role = 'voter') = 3")
-        yield ",".join(addresses)
+        yield pids
 
 
 @dataclass
@@ -213,12 +222,16 @@ def sql_rows(wire: Job, base: Job) -> Iterator[Row]:
         yield Row(f"{workload}s of {copies} SQL clients, no page client / base", "/s", ">= 0.98", own, other)
 
 
-def follower_row(program: str, servers: str) -> Row:
+def leader_of(servers: str) -> str:
     host, port = servers.split(",")[0].split(":")
     with socket.create_connection((host, int(port))) as connection:
         # The version of the protocol, and the request LEADER. Its answer has a header, an id and the address.
         connection.sendall(struct.pack("<QQQ", 1, 1, 0))
-        leader = connection.recv(4096)[16:].rstrip(b"\0").decode()
+        return connection.recv(4096)[16:].rstrip(b"\0").decode()
+
+
+def follower_row(program: str, servers: str) -> Row:
+    leader = leader_of(servers)
     follower = next(address for address in servers.split(",") if address != leader)
     own, other = (rate(Job((program, "copy", at, "{}")).doing("read", "small")) for at in (follower, leader))
     return Row("reads of a SQL client on a follower / on the leader", "/s", ">= 0.4", own, other)

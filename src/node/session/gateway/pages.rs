@@ -28,6 +28,8 @@ impl Session {
             }
             _ => self.open_pages(&name, true).await?,
         }
+        // The name is a slice of the request, and would keep all pages of a commit in memory until its end.
+        drop(name);
         let start = self.out.len();
         let answered = self.execute_pages(operation).await;
         self.databases.pages.iter().for_each(|pages| pages.progress().end());
