@@ -6,19 +6,19 @@
 //! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
 
 mod checks;
+mod encoding;
 mod pollers;
 mod schema;
 
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
-use super::replication::command::{self, Additions};
 use super::replication::commit_ids::Found;
 use super::replication::page_locks::CountedLock;
 use super::writing::enter_lane;
 use super::{Failure, Proposal, ReadLease, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::PAGE_SIZE;
-use crate::vfs::{DatabaseDefect, Head, HistoryClient, Page, fits_in_file, page_from};
+use crate::vfs::{DatabaseDefect, Head, HistoryClient, fits_in_file};
 use crate::wire::failure;
 use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Version, pages_head};
 use bytes::{Bytes, BytesMut};
@@ -342,26 +342,7 @@ impl PageConnection {
         if count > SMALL_COMMIT_PAGES_MAX && !fits_in_file(count) {
             return Err(failure::FILE_TOO_LARGE.into());
         }
-        let size = command::frames_size(&self.database.name, count);
-        let mut charge = None;
-        let budget = self.resources.registry.vfs().memory_budget();
-        if count > SMALL_COMMIT_PAGES_MAX && !budget.charge(&mut charge, 2 * size) {
-            return Err(failure::OVER_BUDGET.into());
-        }
-        // The allocation of a page cannot fail, so the memory for all of them is tried first.
-        let mut room = Vec::new();
-        let mut trial = Vec::<u8>::new();
-        let reserved = room.try_reserve_exact(size).and_then(|()| trial.try_reserve_exact(size));
-        reserved.map_err(|_| failure::NO_MEMORY)?;
-        drop(std::hint::black_box(trial));
-        let copy = |(number, image)| (number, Page::new(page_from(image).expect("a commit has whole pages")));
-        let pages = commit.pages().map(copy).collect();
-        let new_size = commit.size;
-        let id = commit.id;
-        drop(commit);
-        let transaction = vfs.add_transaction(pages, new_size, charge).map_err(|_| Refused::NotLeader)?;
-        let additions = Additions { id, receipt: None, has_page_clients: true };
-        let command = command::encode(&self.database.name, additions, &transaction.pages, room);
+        let (transaction, command) = encoding::add_and_encode(commit, &self.database, &self.resources)?;
         let (done, outcome) = oneshot::channel();
         self.database.note_proposed(transaction.id);
         self.resources.send(SessionRequest::Propose(Proposal {
