@@ -11,13 +11,14 @@
 //!
 //! **Reads stay linearizable**, because no transaction is committed while a client may use an earlier lease:
 //!
-//! 1. A lease is granted only while the pipeline is empty, on the committed state. A writer fills the pipeline
-//!    and then counts the holders; a grant counts its holder and then looks at the pipeline. So one of the two
-//!    sees the other, and a holder that has answered a recall gets no lease before the outcome.
+//! 1. A lease is granted only while the pipeline is empty, on the committed state. A writer fills the
+//!    pipeline and then counts the holders; a grant counts its holder and then looks at the pipeline. So one
+//!    of the two sees the other, and a holder that has answered a recall gets no lease before the outcome.
 //! 2. The Raft core replicates the transaction, but does not commit it while the database has a holder.
-//!    Delaying only the answer to the writer would not do: followers and other sessions show what is committed.
-//! 3. A holder leaves by a request, which its client sends after it has stopped using the lease, or at the end
-//!    of the lease, which the client's clock reaches first.
+//!    Delaying only the answer to the writer would not do: followers and other sessions show what is
+//!    committed.
+//! 3. A holder leaves by a request, which its client sends after it has stopped using the lease, or at the
+//!    end of the lease, which the client's clock reaches first.
 //! 4. A later leader or process may commit the entry without knowing the holders. The core keeps both away
 //!    until the last lease has ended ([`crate::raft::read_leases`]).
 //! 5. Clients get only pages of committed states, so a transaction that fails leaves nothing in their caches.
@@ -26,8 +27,8 @@
 //! holders that are known to be lost, and holders that delay commits prevent leases for a while.
 //!
 //! Times are those of the runtime's clock, which stands still while the machine sleeps. That is safe, because
-//! each lease rests on a promise that was asked for after its request: it then seems shorter to its holder and
-//! longer to writers.
+//! each lease rests on a promise that was asked for after its request: it then seems shorter to its holder
+//! and longer to writers.
 
 use super::{ReadPlace, Refused, ReplicatedDatabase, Resources, SessionRequest};
 use crate::config::LEASE_MS_MAX;
@@ -96,8 +97,8 @@ struct Holder {
 }
 
 impl Holders {
-    /// Removes the leases that are over, and the one that is returned now. Returns whether a writer has waited
-    /// for them, and for no other. The pause does not depend on the writer, which may have given up.
+    /// Removes the leases that are over, and the one that is returned now. Returns whether a writer has
+    /// waited for them, and for no other. The pause does not depend on the writer, which may have given up.
     fn remove(&mut self, returned: Option<u64>, now: Instant) -> bool {
         let leaves = |holder: &Holder| holder.end <= now || Some(holder.number) == returned;
         let mut longest = None;

@@ -271,8 +271,8 @@ fn nanoseconds(time: Duration) -> u64 {
 }
 
 impl Entry {
-    /// Whether the list of servers is so old that the next request should ask for it. Leases end then, because
-    /// a process that only renewed them would never learn of new servers.
+    /// Whether the list of servers is so old that the next request should ask for it. Leases end then,
+    /// because a process that only renewed them would never learn of new servers.
     pub(super) fn needs_list(&self, now: Duration) -> bool {
         now >= self.listed_at + LIST_REFRESH_PERIOD
     }

@@ -174,8 +174,8 @@ impl Leases {
         }
     }
 
-    /// Returns how long a reader should still wait for the next lease, if its last transaction began `gap` ago.
-    /// A reader that comes seldom is served sooner by the leader.
+    /// Returns how long a reader should still wait for the next lease, if its last transaction began `gap`
+    /// ago. A reader that comes seldom is served sooner by the leader.
     pub(super) fn pause_left(&self, gap: Duration) -> Option<Duration> {
         if gap > self.round_trip.max(BUSY_READER_GAP) {
             return None;

@@ -268,7 +268,8 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        // The server must see the end at once, because it releases the write lock. This also wakes the thread.
+        // The server must see the end at once, because it releases the write lock. This also wakes the
+        // thread.
         if Arc::strong_count(&self.socket) > 1 {
             self.socket.shut_down();
         }

@@ -3,8 +3,8 @@
 //! A write lock ends with its leader or its socket, but the transaction can still commit if nobody writes
 //! first. The other connections of a pool would, because they are waiting for the lock. So a session that
 //! gets the lock while such a transaction is open gives it back. A failover then fails no commit of a process
-//! that is the only writer, if the transaction ends within [`LOST_LOCK_GRACE`]. That matters because some drivers, such as sqlite-jdbc, leave their connection in
-//! autocommit mode after a failed commit.
+//! that is the only writer, if the transaction ends within [`LOST_LOCK_GRACE`]. That matters because some
+//! drivers, such as sqlite-jdbc, leave their connection in autocommit mode after a failed commit.
 
 use std::sync::OnceLock;
 use std::time::Duration;

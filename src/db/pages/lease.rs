@@ -1,4 +1,5 @@
-//! Read leases of page connections, which WATCH and COMMIT grant, and the *idle lock* that a lease may include.
+//! Read leases of page connections, which WATCH and COMMIT grant, and the *idle lock* that a lease may
+//! include.
 //!
 //! With an idle lock the connection keeps the write lane between transactions. Its client begins one by
 //! sending LOCK, and need not wait for the answer. Without this message a client that is stopped in a
@@ -47,8 +48,8 @@ impl PageLease {
     }
 
     /// Handles the next request of the session, which has this connection now. LOCK begins a transaction with
-    /// the idle lock, and other threads of the client go on reading under the lease. Any other request returns
-    /// both.
+    /// the idle lock, and other threads of the client go on reading under the lease. Any other request
+    /// returns both.
     pub fn end_by(self, operation: &Operation, connection: Option<&mut PageConnection>) {
         let (Some(lock), Operation::Lock { .. }) = (self.idle_lock, operation) else {
             return self.read.give_back();

@@ -1,5 +1,5 @@
-//! Requests that transactions need when leases and the idle lock work. A busy machine may let a lease run out,
-//! so each test waits for one transaction that needs no more than it should, and checks the data in all.
+//! Requests that transactions need when leases and the idle lock work. A busy machine may let a lease run
+//! out, so each test waits for one transaction that needs no more than it should, and checks the data in all.
 
 use dqlite::internals::wire::pages::Operation;
 

@@ -175,8 +175,8 @@ impl Cache {
     }
 
     /// Takes a lease on `version`, after its answer was applied. The leader counts from some time between
-    /// `sent` and `received`, and its clock may run faster by an eighth. Returns the end of the lease, or 0 if the
-    /// cache cannot use it.
+    /// `sent` and `received`, and its clock may run faster by an eighth. Returns the end of the lease, or 0
+    /// if the cache cannot use it.
     pub fn take_lease(
         &mut self,
         version: Version,

@@ -1,5 +1,5 @@
-//! Rules for when a process asks for a lease, and for the idle lock. A lease costs messages at every write, an
-//! idle lock costs another writer a round trip, and a refusal costs a request.
+//! Rules for when a process asks for a lease, and for the idle lock. A lease costs messages at every write,
+//! an idle lock costs another writer a round trip, and a refusal costs a request.
 
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ impl Demand {
         self.quiet_reads >= QUIET_READS && now >= self.pause_end
     }
 
-    /// Notes the answer to a request for a lease. The pause after a refusal is a quarter of the time for which they last.
+    /// Notes the answer to a request for a lease. The pause after a refusal is a quarter of the time for
+    /// which they last.
     pub fn note_answer(&mut self, is_granted: bool, now: Duration) {
         self.quiet_reads = 0;
         if is_granted {
