@@ -165,8 +165,8 @@ impl Raft {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Input;
     use crate::raft::tests::{answer, change, force_leader, propose, start_of, started, step, voters};
+    use crate::raft::{Input, Refusal};
 
     #[test]
     fn a_leader_awaits_its_disk_only_while_that_would_complete_a_quorum() {
@@ -192,5 +192,19 @@ mod tests {
         assert_eq!((raft.commit_index, raft.delayed_commit()), (Index(2), Some(Index(4))));
         step(&mut raft, Input::HoldCommits { from: None });
         assert_eq!((raft.commit_index, raft.delayed_commit()), (Index(4), None));
+    }
+
+    #[test]
+    fn a_lone_leader_refuses_nothing_for_lack_of_space_while_an_earlier_entry_is_held() {
+        let mut raft = started(start_of(1, vec![change(1, &voters(&[1]))]));
+        step(&mut raft, propose(7, &[1]));
+        step(&mut raft, Input::HoldCommits { from: Some(Index(2)) });
+        step(&mut raft, Input::Persisted { seq: Seq(1) });
+        step(&mut raft, propose(8, &[2]));
+        let outputs = step(&mut raft, Input::DiskFull { seq: Seq(2), stored: Index(2) });
+        let is_lost = |output: &&Output| {
+            matches!(output, Output::Complete { result: Err(Refusal::LeadershipLost), .. })
+        };
+        assert_eq!(outputs.iter().filter(is_lost).count(), 2, "{outputs:?}");
     }
 }

@@ -28,7 +28,9 @@ impl Raft {
         let kept = self.persistence.persisted_index().max(self.commit_index);
         // If a proposal is stored in part, its outcome is unknown, and it cannot be refused.
         let partly = self.persistence.persisted_index() > before;
-        if partly || !self.is_alone() {
+        // A refusal drops all speculative transactions of its database, so no held entry may precede it.
+        let is_held = kept > self.commit_index;
+        if partly || is_held || !self.is_alone() {
             let led = matches!(self.state, StateData::Leader(_));
             self.step_down(out);
             self.abort_transfer(out);

@@ -312,6 +312,9 @@ impl Session {
         };
         // A lock that was lost with its link is only asked for again by the commit.
         self.lane = locked.and_then(|version| Some(Lane { link: call.take_link()?, version }));
+        if self.lane.is_none() {
+            self.end_lease_of_lane();
+        }
         if outcome.is_ok() {
             self.failures.end_outage();
         }

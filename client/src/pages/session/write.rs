@@ -99,7 +99,7 @@ impl Session {
     }
 
     /// Stops using the lease if the next COMMIT or UNLOCK returns it. Returns whether it has.
-    fn end_lease_of_lane(&mut self) -> bool {
+    pub(super) fn end_lease_of_lane(&mut self) -> bool {
         let had_lease = std::mem::take(&mut self.has_lease_of_lane);
         if had_lease {
             self.database.end_lease();

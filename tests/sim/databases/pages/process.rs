@@ -120,8 +120,8 @@ impl Process {
         loop {
             connection.think().await;
             let is_last = sim.with(|world| world.recovering).await;
-            let has_idle_lock = matches!(connection.lease, LinkLease::Held { idle_lock: Some(_) });
-            if !is_last && !sim.permille(if has_idle_lock { 500 } else { self.writes }) {
+            let has_written = matches!(connection.lease, LinkLease::Held { .. });
+            if !is_last && !sim.permille(if has_written { 500 } else { self.writes }) {
                 connection.read().await;
             } else if connection.write().await.is_none() {
                 connection.unlock().await;
