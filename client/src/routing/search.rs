@@ -17,7 +17,8 @@ use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, s
 use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::transport::{Dialer, ServerConnection, rows_in};
-use crate::values::{CallError, Cause, Row, RowBatch, Server};
+use crate::values::{CallError, Cause, Row, RowBatch, Server, SqlError};
+use crate::wire::failure::UNKNOWN_CLUSTER_FORMAT;
 use crate::wire::request::{Request, STATUS_FORMAT, STATUS_TABLES};
 use crate::wire::response::{Response, ServerEntry};
 use crate::wire::role::Role;
@@ -324,7 +325,13 @@ pub(crate) fn servers(response: Response) -> Result<Vec<Server>, CallError> {
 
 /// Asks a server for one of the tables that it has about itself.
 pub(crate) async fn table_of(connection: &mut ServerConnection, table: &str) -> Result<Vec<Row>, CallError> {
-    let mut rows = RowBatch::from(rows_in(connection.call(&table_request(table)?).await?)?);
+    let answer = connection.call(&table_request(table)?).await?;
+    if matches!(answer, Response::Servers(_)) {
+        // Early releases of C dqlite answer each format with their servers. Later ones refuse it like this.
+        let refusal = UNKNOWN_CLUSTER_FORMAT;
+        return Err(CallError::Refused(SqlError::new(refusal.code, refusal.text.as_bytes())));
+    }
+    let mut rows = RowBatch::from(rows_in(answer)?);
     while !rows.is_complete() {
         rows.push(connection.more_rows().await?);
     }
