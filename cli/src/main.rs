@@ -13,6 +13,7 @@ mod bench;
 mod certificate;
 mod cluster;
 mod completions;
+mod database;
 mod datadir;
 mod environment;
 mod extensions;
@@ -21,6 +22,7 @@ mod files;
 mod import;
 mod link;
 mod mount;
+mod options;
 mod quoting;
 mod serve;
 mod shell;
@@ -35,7 +37,9 @@ use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, ArgMatches, Args, FromArgMatches, Subcommand};
 use dqlite::tooling::data_directory::COMPATIBLE_VERSION;
 
+use cluster::arguments::ClusterArguments;
 use cluster::{duties, members, moves, status};
+use database::naming;
 use datadir::{check, recover, repair};
 use environment::WithEnvironment;
 use import::{load, restore};
@@ -57,6 +61,7 @@ enum Command {
     Drain(duties::Drain),
     Weight(duties::Weight),
     Reconfigure(members::Reconfigure),
+    Database(database::Arguments),
     Backup(backup::command::Arguments),
     Restore(restore::Arguments),
     Load(load::Arguments),
@@ -97,7 +102,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "reconfigure",
         ],
     ),
-    ("Databases", &["backup", "restore", "load", "bench"]),
+    ("Databases", &["database", "backup", "restore", "load", "bench"]),
     ("SQLite programs", &["link", "run", "mount"]),
     ("Data directories of nodes that do not run", &["check", "repair", "recover"]),
     ("This program", &["completions"]),
@@ -178,13 +183,28 @@ fn servers_first(mut arguments: Vec<OsString>) -> Vec<OsString> {
     arguments
 }
 
+/// Returns the definition that these arguments are for. A line that begins with `database` and has no verb is
+/// for the SQL shell, if that can take it.
+fn definition_for(arguments: &mut [OsString]) -> WithEnvironment {
+    if arguments.get(1).is_some_and(|word| word == naming::COMMAND) {
+        let shell = shell::Arguments::augment_args(clap::Command::new("dqlite"));
+        if !naming::put_verb_first(&shell, arguments) {
+            let shell = environment::apply(shell, arguments);
+            if shell.definition.clone().try_get_matches_from(&*arguments).is_ok() {
+                return shell;
+            }
+        }
+    }
+    environment::apply(definition(), arguments)
+}
+
 fn main() -> ExitCode {
-    let arguments = servers_first(std::env::args_os().collect());
-    let WithEnvironment { definition, variables } = environment::apply(definition(), &arguments);
+    let mut arguments = servers_first(std::env::args_os().collect());
+    let WithEnvironment { definition, variables } = definition_for(&mut arguments);
     // The shell takes any word for the name of a database, also a command with a typing error.
     let word = arguments.get(1).map(|first| first.to_string_lossy().into_owned());
     let word = word.filter(|word| !word.starts_with('-') && definition.find_subcommand(word).is_none());
-    let done = definition.try_get_matches_from(&arguments).and_then(|matches| {
+    let done = definition.clone().try_get_matches_from(&arguments).and_then(|matches| {
         if let Some((word, meant)) = word.as_deref().and_then(|word| Some((word, mistyped_command(word)?))) {
             let program = program_name();
             if matches.value_source("servers") == Some(ValueSource::EnvVariable) {
@@ -196,9 +216,18 @@ fn main() -> ExitCode {
             }
             eprintln!("{program}: opening the database {word}. For the command, write: {program} {meant}");
         }
+        for sentence in options::without_effect(&definition, &matches) {
+            eprintln!("{}: {sentence}", program_name());
+        }
         run(&matches)
     });
-    let outcome = done.unwrap_or_else(|error| wrong_usage(&error, word.as_deref(), &variables));
+    let outcome = done.unwrap_or_else(|error| {
+        let outcome = wrong_usage(&error, word.as_deref(), &variables);
+        if matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::ArgumentConflict) {
+            tell_order(&definition, &arguments);
+        }
+        outcome
+    });
     ExitCode::from(outcome as u8)
 }
 
@@ -213,9 +242,7 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     if matches.subcommand_name() != Some("run") {
         survive_file_size_limit();
     }
-    if matches.subcommand_name().is_none() {
-        return Ok(shell::run(shell::Arguments::from_arg_matches(matches)?, takes_servers));
-    }
+    let Some((_, given)) = matches.subcommand() else { return run_shell(matches) };
     Ok(printing::judge(match Command::from_arg_matches(matches)? {
         // A node has done its work, whoever has read its output.
         Command::Serve(arguments) => return Ok(serve::run(&arguments)),
@@ -231,8 +258,9 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Drain(arguments) => arguments.run(),
         Command::Weight(arguments) => arguments.run(),
         Command::Reconfigure(arguments) => arguments.run(),
+        Command::Database(arguments) => database::run(&arguments),
         Command::Backup(arguments) => backup::command::run(&arguments),
-        Command::Restore(arguments) => restore::run(arguments),
+        Command::Restore(arguments) => restore::run(arguments, given.value_source("servers")),
         Command::Load(arguments) => load::run(arguments),
         Command::Bench(arguments) => bench::run(&arguments),
         Command::Link(arguments) => arguments.run(),
@@ -245,11 +273,42 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
     }))
 }
 
+/// Runs the SQL shell. If a command was probably meant, says so before the input is read, or after SQL in an
+/// argument has failed.
+fn run_shell(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
+    let cluster = ClusterArguments::from_arg_matches(matches)?;
+    let name = matches.get_one::<String>("database").expect("clap demands a database");
+    let hint = || command_near(name).inspect(|meant| naming::hint_unless_existing(&cluster, name, meant));
+    let has_sql = matches.contains_id("sql");
+    if !has_sql {
+        hint();
+    }
+    let outcome = shell::run(shell::Arguments::from_arg_matches(matches)?, takes_servers);
+    if has_sql && outcome != Outcome::Good {
+        hint();
+    }
+    Ok(outcome)
+}
+
+/// Says that a command stands before its options, if one stands after them.
+fn tell_order(definition: &clap::Command, arguments: &[OsString]) {
+    let Some(position @ 2..) = naming::first_word(definition, arguments, 1) else { return };
+    let word = arguments[position].to_string_lossy();
+    if Command::has_subcommand(&word) {
+        let program = program_name();
+        eprintln!(
+            "\nAfter options, {word} is the name of a database. A command stands first: {program} {word} ..."
+        );
+    }
+}
+
 /// Whether the command of this name has the option for the servers. Returns `None` if there is no such
 /// command.
 fn takes_servers(name: &str) -> Option<bool> {
     let definition = Command::has_subcommand(name).then(definition)?;
-    Some(definition.find_subcommand(name)?.get_arguments().any(|option| option.get_id() == "servers"))
+    let command = definition.find_subcommand(name)?;
+    let mut options = command.get_subcommands().chain([command]).flat_map(clap::Command::get_arguments);
+    Some(options.any(|option| option.get_id() == "servers"))
 }
 
 /// Returns the commands, the one that is most like this word first, each with the number of letters that are
@@ -262,21 +321,33 @@ fn commands_by_distance(word: &str) -> Vec<(usize, &'static str)> {
 }
 
 /// Returns the command from which a word differs by one typing error. Plurals such as "backups" are likely
-/// names of databases.
+/// names of databases, and so is all that resembles "database".
 fn mistyped_command(word: &str) -> Option<&'static str> {
     if let Some(option) = ["--help", "--version"].into_iter().find(|option| option[2..] == *word) {
         return Some(option);
     }
     let (distance, name) = *commands_by_distance(word).first()?;
-    (distance == 1 && word.strip_suffix('s') != Some(name)).then_some(name)
+    (distance == 1 && word.strip_suffix('s') != Some(name) && name != naming::COMMAND).then_some(name)
+}
+
+/// Returns the command that the name of a database resembles. The shell itself speaks of an equal one.
+fn command_near(name: &str) -> Option<String> {
+    if naming::is_verb(name) {
+        return Some(format!("{} {name}", naming::COMMAND));
+    }
+    let (distance, command) = *commands_by_distance(&name.to_lowercase()).first()?;
+    (distance <= 1 && name != command).then(|| command.into())
 }
 
 /// Returns the command that somebody may have meant by a word that cannot be the name of a database.
-fn similar_command(word: &str) -> Option<&'static str> {
+fn similar_command(word: &str) -> Option<String> {
+    if let Some(command) = command_near(word) {
+        return Some(command);
+    }
     let is_near = |&(distance, name): &(usize, &str)| {
         distance <= name.len().div_ceil(3) || word.len() > 2 && name.starts_with(word)
     };
-    commands_by_distance(&word.to_lowercase()).into_iter().find(is_near).map(|(_, name)| name)
+    commands_by_distance(&word.to_lowercase()).into_iter().find(is_near).map(|(_, name)| name.into())
 }
 
 /// Prints why the arguments are wrong, or the help text that was asked for. `word` is the first argument if
@@ -292,7 +363,7 @@ fn wrong_usage(error: &clap::Error, word: Option<&str>, variables: &[String]) ->
         (Some(word), next) if error.kind() == ErrorKind::MissingRequiredArgument => eprintln!(
             "{program}: there is no command {word}, and a database needs a server: -s ADDRESS {word}. \
              Try: {program} {}",
-            next.unwrap_or("--help")
+            next.as_deref().unwrap_or("--help")
         ),
         (Some(word), Some(next)) if error.kind() != ErrorKind::ValueValidation => {
             drop(error.print());

@@ -120,7 +120,7 @@ impl Args for OptionalCluster {
 impl Arguments {
     /// Returns the place that `list` or `verify` names. A database may have one of these names: it is meant
     /// if the command line has servers, and the other argument can be a file.
-    fn inspection(&self) -> Option<(&Path, Depth)> {
+    pub fn inspection(&self) -> Option<(&Path, Depth)> {
         let depth = match self.database.as_deref()? {
             "list" => Depth::List,
             "verify" => Depth::Verify { is_quick: self.quick },

@@ -9,4 +9,4 @@ pub mod partial;
 pub mod signals;
 pub mod state;
 mod storage;
-mod time;
+pub mod time;

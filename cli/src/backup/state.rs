@@ -16,7 +16,7 @@ use crate::sqlite_file::{CheckedFile, unchecked_note};
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
 pub struct Moment {
-    /// Write the state of a continuous backup at this time into a plain SQLite file, and change no cluster.
+    /// Take the state of a continuous backup at this time: into a database with -s, otherwise into a file.
     /// TIME is "now" for the newest state, "10 minutes ago", "2027-01-31 14:05:00" in UTC, or ISO 8601 with
     /// an offset. `backup list` shows which times there are.
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
@@ -51,18 +51,22 @@ pub fn run(location: &str, file: &Path, target: Target, consent: &Consent) -> Ou
     write_state(location, file, target, consent).unwrap_or_else(|problem| failed(consent.json, &problem))
 }
 
-fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
-    let archive = Archive::open(location).map_err(|problem| {
+/// Opens the backup that the first argument of `restore` names.
+pub fn open(location: &str) -> Result<Archive, String> {
+    Archive::open(location).map_err(|problem| {
         if location.contains("://") || Path::new(location).is_dir() {
             return problem;
         }
         let program = program_name();
         format!(
-            "{problem}. With --at or --index, the command reads a continuous backup and writes a file: \
-             {program} restore PLACE --at TIME FILE. To bring that into a cluster: {program} restore -s \
-             ADDRESS DATABASE FILE"
+            "{problem}. With --at or --index, the continuous backup comes first: {program} restore -s \
+             ADDRESS PLACE --at TIME DATABASE, or {program} restore PLACE --at TIME FILE"
         )
-    })?;
+    })
+}
+
+fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
+    let archive = open(location)?;
     let contents = archive.contents()?;
     // Nobody is asked about a state that does not exist.
     contents.plan(target)?;

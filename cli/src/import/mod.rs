@@ -4,12 +4,14 @@
 //! which every release of dqlite understands, and is then read back and compared with the file.
 
 mod compare;
+pub mod delivery;
 mod existing;
 mod fingerprint;
 mod full_text;
 pub mod load;
 mod pages;
 mod plan;
+mod point_in_time;
 pub mod reading;
 pub mod restore;
 pub mod rows;
@@ -18,4 +20,4 @@ pub mod source;
 mod target;
 mod tokens;
 
-pub use pages::{Header, Way};
+pub use pages::{Header, Way, may_have_c_server};

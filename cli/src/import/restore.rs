@@ -1,27 +1,30 @@
 //! `dqlite restore`: replaces the whole content of a database of a running cluster by that of a plain SQLite
-//! file, at once: by its pages, or through SQL in one transaction.
+//! file, at once: by its pages, or through SQL in one transaction. Its other forms read a continuous backup.
 
 use std::collections::HashSet;
 use std::path::{Path, PathBuf};
 
+use clap::parser::ValueSource;
 use dqlite::tooling::page_copy::PAGE_SIZE;
 use dqlite::{Client, Database, Error, Transaction, params};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
 use super::pages::{Copied, Copy, Way, with_reason};
+use super::point_in_time::Recovery;
 use super::rows::{Batch, Inserter};
 use super::schema::{RELOAD, SEQUENCES, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, Method, about, begin, edit_schema};
 use super::{compare, reading};
+use crate::backup::archive::Target;
 use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::Failure;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
-use crate::output::{Outcome, failed, print_json};
+use crate::output::{Outcome, failed, print_json, printable, program_name};
 use crate::quoting::identifier;
 use crate::sqlite_file::is_refused_schema;
 
@@ -32,7 +35,11 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Size in bytes of the rows that are sent together.
 const BATCH_SIZE: usize = 1 << 20;
 
-/// Replaces the content of a database by that of a plain SQLite file, in one transaction
+const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
+       dqlite restore [OPTIONS] -s <ADDRESS,...> <PLACE> <--at TIME|--index INDEX> [--replace] <DATABASE>
+       dqlite restore [OPTIONS] <PLACE> <--at TIME|--index INDEX> <FILE>";
+
+/// Gives a database the content of a SQLite file, or a state of a continuous backup
 ///
 /// Until the last commit all clients read the old content, and whatever interrupts the command, the database
 /// has either the old content or the new one. Other writers wait meanwhile, or fail with "database is
@@ -42,16 +49,23 @@ const BATCH_SIZE: usize = 1 << 20;
 /// empty database; if the command is interrupted, run it again, and it continues. With a leader of C dqlite
 /// or without the right admin, the content is copied through SQL and compared, up to 480 MB.
 ///
+/// With --at or --index, PLACE is a continuous backup. Its state goes into a database if -s or --replace is
+/// typed, by way of a file in TMPDIR. Otherwise it goes into FILE, also if DQLITE_SERVERS is set. A path in a
+/// directory that exists means a database only with --replace.
+///
 /// To add tables and rows to a database while others write, use `load`.
 #[derive(clap::Args)]
+#[command(override_usage = USAGE)]
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
     /// Name of the database. It is created if it does not exist. With --at or --index: directory or
     /// s3://BUCKET/PREFIX of a continuous backup.
-    #[arg(value_name = "DATABASE|DIR|s3://BUCKET/PREFIX")]
+    #[arg(value_name = "DATABASE|PLACE")]
     database: String,
-    /// Plain SQLite file, for instance from `backup`. With --at or --index: name of the new file.
+    /// Plain SQLite file, for instance from `backup`. With --at or --index: name of the database that gets
+    /// the state, or without -s of the new file.
+    #[arg(value_name = "FILE|DATABASE")]
     file: PathBuf,
     #[command(flatten)]
     moment: Moment,
@@ -59,7 +73,11 @@ pub struct Arguments {
     way: Way,
     #[command(flatten)]
     extensions: ExtensionArguments,
-    /// Replace a database with tables or views, or with --at or --index an existing file, without a question.
+    /// Let the state of --at or --index replace the tables and views that the database has. The command asks
+    /// first.
+    #[arg(long, requires = "servers")]
+    replace: bool,
+    /// Replace a database or a file without a question.
     #[arg(long)]
     yes: bool,
     /// Print the result as JSON.
@@ -79,14 +97,45 @@ struct Restored<'a> {
     notes: Vec<String>,
 }
 
-/// Runs the command.
-pub fn run(arguments: Arguments) -> Outcome {
+impl Arguments {
+    /// Whether a state of a continuous backup goes into a file. `servers` is the origin of that option.
+    /// Scripts for 0.1.0 write files with the variable of the servers set, or with `-s` and a path.
+    pub fn writes_file(&self, servers: Option<ValueSource>) -> bool {
+        let names_database = servers == Some(ValueSource::CommandLine) && !self.ends_with_path();
+        self.moment.target().is_some() && !names_database && !self.replace
+    }
+
+    /// Whether the last argument begins with a directory that exists.
+    fn ends_with_path(&self) -> bool {
+        self.file.parent().is_some_and(Path::is_dir)
+    }
+
+    /// Restores a state of a continuous backup.
+    fn restore_state(&self, target: Target, servers: Option<ValueSource>) -> Outcome {
+        let Arguments { cluster, database: location, file, way, .. } = self;
+        let consent = Consent { yes: self.yes, json: self.json };
+        if self.writes_file(servers) {
+            if servers == Some(ValueSource::EnvVariable) && !self.ends_with_path() {
+                let name = printable(&file.to_string_lossy());
+                eprintln!("{}: {name} means a file. To restore into the cluster, type -s", program_name());
+            }
+            return state::run(location, file, target, &consent);
+        }
+        let Some(database) = file.to_str() else {
+            return failed(self.json, "the name of the database is not UTF-8");
+        };
+        let recovery = Recovery { cluster, location, target, database, way, replaces: self.replace, consent };
+        recovery.run().map_or_else(|problem| failed(self.json, &printable(&problem)), |()| Outcome::Good)
+    }
+}
+
+/// Runs the command. `servers` is the origin of that option.
+pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
     if let Err(problem) = arguments.extensions.load() {
         return failed(arguments.json, &problem);
     }
     if let Some(target) = arguments.moment.target() {
-        let consent = Consent { yes: arguments.yes, json: arguments.json };
-        return state::run(&arguments.database, &arguments.file, target, &consent);
+        return arguments.restore_state(target, servers);
     }
     match restore(&arguments) {
         Ok(Some(restored)) if arguments.json => print_json(&restored),
@@ -129,7 +178,7 @@ fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
 }
 
 /// Whether one transaction can have the whole file.
-fn can_replace(source: &Source, way: &Way) -> bool {
+pub(super) fn can_replace(source: &Source, way: &Way) -> bool {
     source.size <= SIZE_MAX.max(u64::from(way.replacing_pages_max()) * PAGE_SIZE as u64)
 }
 
@@ -170,6 +219,15 @@ impl Destination {
         Ok(content)
     }
 
+    /// Returns the notes of [`Destination::fill`] if it has the pages of `source` already. Replaces nothing.
+    pub fn recognise(&self, source: &Source, path: &Path, way: &Way) -> Result<Option<Vec<String>>, String> {
+        let copy = Copy { client: &self.client, db: &self.db, source, path, way, replaces: false };
+        Ok(match self.runtime.block_on(copy.run(&mut Progress::new("", false)))? {
+            Copied::Done { notes, .. } => Some(notes),
+            Copied::NeedsSql(_) => None,
+        })
+    }
+
     /// Gives it the content of `source`, which is the file at `path`. Returns sentences about what is not
     /// carried over, or `None` if it has other content that is kept.
     pub fn fill(
@@ -202,7 +260,7 @@ impl Destination {
 }
 
 /// Returns words for the tables and views of the database, if it has any.
-async fn content_of(db: &Database) -> Result<Option<String>, String> {
+pub async fn content_of(db: &Database) -> Result<Option<String>, String> {
     let sql =
         "SELECT type, count(*) FROM sqlite_master WHERE type IN ('table', 'view') GROUP BY 1 ORDER BY 1";
     match db.query_as::<(String, u64)>(sql, params![]).await {
@@ -222,7 +280,7 @@ async fn content_of(db: &Database) -> Result<Option<String>, String> {
 fn too_large(source: &Source, file: &Path, reason: &str) -> String {
     let size = megabytes(source.size);
     let most = megabytes(SIZE_MAX);
-    let program = crate::output::program_name();
+    let program = program_name();
     format!(
         "{} has {size} MB, and one transaction can have {most}. Its pages are not copied, because {reason}. \
          Load it into a new database: {program} load --help",

@@ -242,8 +242,8 @@ impl Directory {
             return Err(Errno::ENOENT);
         }
         if status.pages > 0 {
-            let problem = "it cannot be removed here: drop its tables. To delete it for all its users, send \
-                \"BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT\" with the shell `dqlite`";
+            let problem = "it cannot be removed here: drop its tables. To delete it for all its users, run \
+                `dqlite database drop`";
             log::refused(&name.database, problem);
             return Err(Errno::EPERM);
         }

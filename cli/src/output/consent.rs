@@ -2,6 +2,8 @@
 
 use std::io::{IsTerminal, Write, stdin, stdout};
 
+use super::printable;
+
 /// Options of commands that ask before they change something.
 #[derive(clap::Args)]
 pub struct Consent {
@@ -11,6 +13,15 @@ pub struct Consent {
     /// Print one JSON object. Without --yes it has the plan only, and the exit code is 1
     #[arg(long)]
     pub json: bool,
+}
+
+/// Fails unless the operator agrees. A script gets the `question` in the error, and so learns what is at
+/// stake.
+pub fn demand(options: &Consent, question: &str) -> Result<(), String> {
+    if !options.yes && (options.json || !stdin().is_terminal()) {
+        return Err(format!("{question} Nothing was changed. To do it, run the same command with --yes"));
+    }
+    if is_given(options, &printable(question)) { Ok(()) } else { Err("the answer was not yes".into()) }
 }
 
 /// Whether the operator agrees, with `--yes` or by typing `yes` in a terminal.

@@ -1,6 +1,7 @@
 """Backup, restore and load while clients write, and while leaders and the commands are killed."""
 
 import shutil
+import subprocess
 
 import pytest
 
@@ -14,6 +15,33 @@ def test_copies(scenario, stage, setting, seed, nodes, c_library):
     """Each command is interrupted COPIES_KILLS times."""
     kills = setting("COPIES_KILLS", 1, long=6)
     scenario("copies.py", stage.program, nodes, kills, seed("COPIES_SEED"), seconds=kills * 60 + 300)
+
+
+@pytest.mark.parametrize("leader", ["ours", "C"])
+def test_databases_with_a_c_server(members, stage, leader, c_library):
+    with members(leader, "C" if leader == "ours" else "ours") as cluster:
+        cluster.database = "copy"
+        cluster.lead(cluster.members[0])
+
+        def database(*arguments):
+            command = [stage.program, "database", *arguments, "-s", cluster.members[0].address]
+            done = subprocess.run(command, check=False, capture_output=True, text=True)
+            return done.returncode, done.stdout + done.stderr
+
+        cluster.exec("CREATE TABLE t AS SELECT 7 AS a, zeroblob(100000) AS b", "app")
+        code, output = database("list")
+        assert code == (0 if leader == "ours" else 1)
+        assert ("app" if leader == "ours" else "C dqlite") in output
+        assert database("copy", "app", "copy")[0] == 0
+        assert cluster.query("SELECT a FROM t") == [(7,)]
+        code, output = database("drop", "copy", "--yes")
+        assert code == 1 and "--force" in output
+        assert database("reset", "copy", "--yes")[0] == 0
+        assert cluster.query("SELECT count(*) FROM sqlite_master") == [(0,)]
+        # A C server before 1.17.3 could not follow a database that shrinks.
+        assert cluster.query("PRAGMA page_count")[0][0] > 1
+        cluster.databases = {"app", "copy"}
+        cluster.converge()
 
 
 @pytest.mark.long

@@ -3,10 +3,11 @@
 import os
 import resource
 import sqlite3
+import subprocess
 import threading
 import unittest
 
-from linked import MOUNTED, link, on_the_wire
+from linked import MOUNTED, SERVERS, link, on_the_wire
 
 PATIENCE_S = 120
 
@@ -189,6 +190,25 @@ class Transactions(unittest.TestCase):
         self.assertEqual(self.value("SELECT count(*) FROM sqlite_schema"), 0)
         self.db.execute("CREATE TABLE w AS SELECT 3 AS d")
         self.assertEqual(on_the_wire(self.name, "SELECT d FROM w"), "3")
+
+    def test_a_connection_follows_a_copy_over_its_database_a_reset_and_a_drop(self):
+        def manage(*arguments):
+            subprocess.run([os.environ["DQLITE"], "database", *arguments, "-s", SERVERS, "--yes"], check=True)
+
+        on_the_wire(f"{self.name}-other", "CREATE TABLE u(b); CREATE TABLE t(a); INSERT INTO t VALUES (7)")
+        reader = self.connect()
+        for verb in "reset", "drop":
+            manage("copy", f"{self.name}-other", self.name)
+            self.assertEqual(self.value("SELECT a FROM t"), 7)
+            reader.execute("BEGIN")
+            self.assertEqual(self.value("SELECT count(*) FROM u", reader), 0)
+            manage(verb, self.name)
+            self.assertEqual(self.value("SELECT a FROM t", reader), 7)
+            reader.execute("COMMIT")
+            self.assertRaisesRegex(sqlite3.OperationalError, "no such table", self.db.execute, "SELECT a FROM t")
+            self.db.execute("CREATE TABLE t AS SELECT 3 AS a")
+            self.assertEqual(on_the_wire(self.name, "SELECT a FROM t"), "3")
+            self.assertEqual(self.value("PRAGMA integrity_check", reader), "ok")
 
 
 unittest.main()

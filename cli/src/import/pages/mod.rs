@@ -32,8 +32,8 @@ const ATTEMPTS_MAX: u32 = 5;
 /// `SQLITE_NOMEM`, with which a leader refuses a commit beyond its memory budget.
 const NOMEM: i32 = 7;
 
-/// Options of `restore` and `load` for the way of the copy.
-#[derive(clap::Args)]
+/// Options of `restore`, `load` and `database copy` for the way of the copy.
+#[derive(clap::Args, Default)]
 pub struct Way {
     /// Copy through SQL even if the pages can be copied. This leaves out free pages, and the database keeps
     /// its text encoding and auto_vacuum.
@@ -138,17 +138,17 @@ impl Copy<'_> {
         let link = PageCopy::new(self.db);
         Transfer { copy: self, image: &image, pieces, link, progress, appended: 0 }.run().await
     }
+}
 
-    /// Whether a server may run C dqlite, whose releases before 1.17.3 cannot shrink a database.
-    async fn may_have_c_server(&self) -> bool {
-        let Ok(leader) = self.client.leader().await else { return true };
-        let Ok(servers) = self.client.status_of(&leader.address, "dqlite_servers").await else { return true };
-        servers.iter().any(|server| match server.get::<Option<String>>("library") {
-            Ok(Some(library)) => library == "C",
-            // The leader does not know the library of a server to which it sends nothing.
-            _ => server.get::<String>("role").ok().is_none_or(|role| role != "spare"),
-        })
-    }
+/// Whether a server may run C dqlite, whose old releases cannot shrink or delete a database.
+pub async fn may_have_c_server(client: &Client) -> bool {
+    let Ok(leader) = client.leader().await else { return true };
+    let Ok(servers) = client.status_of(&leader.address, "dqlite_servers").await else { return true };
+    servers.iter().any(|server| match server.get::<Option<String>>("library") {
+        Ok(Some(library)) => library == "C",
+        // The leader does not know the library of a server to which it sends nothing.
+        _ => server.get::<String>("role").ok().is_none_or(|role| role != "spare"),
+    })
 }
 
 /// Adds to the error of a copy through SQL why the pages were not copied, if they would have helped.
@@ -244,7 +244,7 @@ impl Transfer<'_> {
         };
         let fits = image.size <= self.copy.way.replacing_pages_max();
         let shrinks = |size| size < current.size || image.header.has_auto_vacuum();
-        if shrinks(next_size) && self.copy.may_have_c_server().await {
+        if shrinks(next_size) && may_have_c_server(self.copy.client).await {
             let reason = "the database would shrink, which is not safe while a server may run C dqlite";
             return Ok(if fits && !shrinks(image.size) {
                 NextCommit::Replace

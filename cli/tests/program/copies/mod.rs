@@ -1,6 +1,7 @@
 //! Databases on their way into a cluster and out of it: `restore`, `load`, `backup` and `.dump`. Plain SQLite
 //! says whether the content is the same. `COPIES_SEEDS` sets the number of random databases.
 
+mod databases;
 mod pages;
 
 use crate::support::*;

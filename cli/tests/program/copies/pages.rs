@@ -8,19 +8,19 @@ use super::*;
 
 const PAGE_SIZE: usize = 4096;
 /// Table of about 100 pages whose row ids have gaps, and free pages.
-const ROWS: &str = "CREATE TABLE t (a, b); CREATE INDEX i ON t (a);
+pub const ROWS: &str = "CREATE TABLE t (a, b); CREATE INDEX i ON t (a);
     WITH n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 300)
     INSERT INTO t SELECT i, randomblob(1200) FROM n; DELETE FROM t WHERE a < 30; PRAGMA user_version = 4";
 const PIECES: &str = "--piece-pages=5";
 
 impl Scene {
-    fn page_commits(&self) -> i64 {
+    pub(super) fn page_commits(&self) -> i64 {
         self.server.open("other").integer("SELECT page_commits FROM dqlite_status")
     }
 
     /// Checks that a database has the bytes of a file, but for journal mode, counters and schema cookie.
     #[track_caller]
-    fn assert_exact(&self, file: &Path, database: &str) {
+    pub(super) fn assert_exact(&self, file: &Path, database: &str) {
         let dump = self.server.open(database).dump(database).unwrap();
         let [mut wanted, mut found] = [fs::read(file).unwrap(), dump.to_vec()];
         for bytes in [18..20, 24..28, 40..44, 92..96] {
@@ -33,13 +33,13 @@ impl Scene {
     /// Starts a copy into `app`, and lets it commit piece by piece until that has at least 20 pages. Returns
     /// the program, and the connection whose lock stops it.
     #[allow(clippy::zombie_processes)] // The caller waits for the program.
-    fn stop_halfway(&self, verb: &str, file: &str) -> (Child, RawClient) {
+    pub(super) fn stop_halfway(&self, verb: &[&str], names: &[&str]) -> (Child, RawClient) {
         let request = |operation| page_request("app", operation);
         let lock = || request(Operation::Lock { held: Version::NONE, wait_us: 60_000_000 });
         let [mut holder, mut next, mut watcher] = [(); 3].map(|()| self.server.open("app"));
 
         holder.call(lock()).unwrap();
-        let mut command = self.client(&[verb], &["app", file, PIECES, "--timeout=2m"]);
+        let mut command = self.client(verb, &[names, &[PIECES, "--timeout=2m"]].concat());
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         loop {
             watcher.wait_for_waiters(1);
@@ -136,7 +136,7 @@ fn nobody_sees_a_part_of_a_copy_that_is_killed_and_the_next_run_continues_it() {
     for verb in ["restore", "load"] {
         let scene = Scene::serving(&[]);
         let file = scene.file("file", ROWS);
-        let (mut child, holder) = scene.stop_halfway(verb, "file");
+        let (mut child, holder) = scene.stop_halfway(&[verb], &["app", "file"]);
         child.kill().and_then(|()| child.wait()).unwrap();
         let sql = "SELECT count(*) FROM sqlite_master; PRAGMA user_version; PRAGMA integrity_check";
         assert_eq!(scene.sql("app", sql), "0\n0\nok\n");
@@ -152,7 +152,7 @@ fn nobody_sees_a_part_of_a_copy_that_is_killed_and_the_next_run_continues_it() {
 fn the_pieces_of_another_file_are_not_continued() {
     let scene = Scene::serving(&[]);
     let [_, second] = ["first", "second"].map(|name| scene.file(name, ROWS));
-    let (mut child, holder) = scene.stop_halfway("load", "first");
+    let (mut child, holder) = scene.stop_halfway(&["load"], &["app", "first"]);
     child.kill().and_then(|()| child.wait()).unwrap();
     drop(holder);
     scene.bring("load", &["app", "second", PIECES], 0);
@@ -164,7 +164,7 @@ fn a_table_that_another_client_creates_between_two_pieces_stays() {
     for (verb, expected) in [("restore", 1), ("load", 0)] {
         let scene = Scene::serving(&[]);
         scene.file("file", ROWS);
-        let (child, holder) = scene.stop_halfway(verb, "file");
+        let (child, holder) = scene.stop_halfway(&[verb], &["app", "file"]);
         let mut writer = scene.server.open("app");
         kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
         drop(holder);

@@ -1,0 +1,76 @@
+//! `dqlite database copy`: a backup of one database into a temporary file, and its restore into another.
+
+use serde::Serialize;
+
+use super::list::{demand_existing, shown};
+use crate::backup::copy::copy;
+use crate::cluster::arguments::{ClusterArguments, runtime};
+use crate::extensions::ExtensionArguments;
+use crate::import::Way;
+use crate::import::delivery::{Delivered, Delivery, temporary_file};
+use crate::output::consent::Consent;
+use crate::output::print_json;
+
+/// Gives a database the content of another one
+///
+/// The copy has the pages of SOURCE after one committed transaction, and all that was committed before the
+/// command began. Clients read and write SOURCE meanwhile. TARGET changes with one commit, as with `restore`.
+/// The data pass through a file in TMPDIR, which SQLite checks. An interrupted command may be run again.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Name of the database that is copied
+    source: String,
+    /// Name of the copy. It is created if it does not exist
+    target: String,
+    #[command(flatten)]
+    way: Way,
+    #[command(flatten)]
+    extensions: ExtensionArguments,
+    /// Replace the tables and views of TARGET without a question
+    #[arg(long)]
+    yes: bool,
+    /// Print one JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Result of the command.
+#[derive(Serialize)]
+struct Copied<'a> {
+    result: &'static str,
+    source: &'a str,
+    database: &'a str,
+    /// Index of the state of the source, unless a C server has sent it.
+    index: Option<u64>,
+    #[serde(flatten)]
+    delivered: Delivered,
+}
+
+impl Arguments {
+    pub(super) fn run(&self) -> Result<(), String> {
+        let Arguments { cluster, source, target, way, extensions, yes, json } = self;
+        let origin = shown(source);
+        if source == target {
+            return Err(format!("{origin} cannot be copied onto itself: give the copy another name"));
+        }
+        extensions.load()?;
+        let client = cluster.client()?;
+        if runtime()?.block_on(demand_existing(cluster, &client, source))?.is_none() {
+            return Err(format!("{origin} has no tables, so there is nothing to copy"));
+        }
+        let file = temporary_file()?;
+        let position = copy(&client.database(source), &file, !json, |_| ())?;
+        let consent = Consent { yes: *yes, json: *json };
+        let delivery = Delivery { cluster, database: target, origin: &origin, way, consent, refusal: None };
+        let delivered = delivery.run(&file.path)?;
+        if *json {
+            let index = position.map(|position| position.index);
+            print_json(&Copied { result: "done", source, database: target, index, delivered });
+        } else {
+            delivered.print(&format!("{} is a copy of {origin}", shown(target)));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,106 @@
+//! `dqlite database list`, and the question whether a database exists.
+
+use dqlite::{Cause, Client, Error, params};
+use serde::Serialize;
+
+use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
+use crate::import::restore::content_of;
+use crate::output::progress::megabytes;
+use crate::output::table::aligned;
+use crate::output::{print_json, printable};
+
+/// Name of the database that is read before the list. A read creates nothing.
+const BARRIER_NAME: &str = "dqlite database list";
+
+/// Lists the databases with their sizes
+///
+/// A database is listed from its first commit until it is dropped. Its size includes free pages. The list is
+/// that of the leader, which must not run C dqlite.
+#[derive(clap::Args)]
+pub struct Arguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Print one JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Database in the list.
+#[derive(Serialize)]
+pub struct Listed {
+    pub name: String,
+    /// Size in bytes.
+    size: u64,
+}
+
+#[derive(Serialize)]
+struct List {
+    databases: Vec<Listed>,
+}
+
+impl Arguments {
+    pub(super) fn run(&self) -> Result<(), String> {
+        let client = self.cluster.client()?;
+        let databases = runtime()?.block_on(databases(&client)).map_err(|error| match error {
+            Error::Sql(refusal) => {
+                format!("the leader gives no list of databases, as with C dqlite: {}", refusal.message)
+            }
+            error => explain_read(&error),
+        })?;
+        if self.json {
+            print_json(&List { databases });
+            return Ok(());
+        }
+        let rows = databases.iter().map(|database| vec![shown(&database.name), size_text(database.size)]);
+        print!("{}", aligned([vec!["NAME".into(), "SIZE".into()]].into_iter().chain(rows)));
+        Ok(())
+    }
+}
+
+/// Returns the databases of the leader in the order of their names.
+pub async fn databases(client: &Client) -> Result<Vec<Listed>, Error> {
+    // A new leader shows its status at once, but answers a query only when it has applied its log. A client
+    // without the right to that query still gets the list.
+    let barrier = client.database(BARRIER_NAME).query("SELECT 1 FROM sqlite_master", params![]).await;
+    if let Err(error @ Error::NotCommitted(Cause::NoLeader(_) | Cause::Timeout)) = barrier {
+        return Err(error);
+    }
+    let mut databases = Vec::new();
+    for row in client.status_of(&client.leader().await?.address, "dqlite_databases").await? {
+        databases.push(Listed { name: row.get("name")?, size: row.get("size")? });
+    }
+    databases.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(databases)
+}
+
+/// Fails unless a database exists. Returns words for its tables and views, if it has any.
+pub async fn demand_existing(
+    cluster: &ClusterArguments,
+    client: &Client,
+    name: &str,
+) -> Result<Option<String>, String> {
+    let content = content_of(&client.database(name)).await?;
+    if content.is_some() {
+        return Ok(content);
+    }
+    let databases = match databases(client).await {
+        Ok(databases) => databases,
+        Err(Error::Sql(_)) => return Err(format!("{} does not exist, or has no tables", shown(name))),
+        Err(error) => return Err(explain_read(&error)),
+    };
+    if databases.iter().any(|database| database.name == name) {
+        return Ok(None);
+    }
+    let command = cluster.command("database list", "");
+    Err(format!("there is no database {}. To list all: {command}", shown(name)))
+}
+
+/// Returns a name for a terminal. It has quotes if its beginning and end could be mistaken.
+pub fn shown(name: &str) -> String {
+    let is_plain = !name.is_empty() && !name.contains(|c: char| c.is_whitespace() || c == '"' || c == '\\');
+    if is_plain && printable(name) == name { name.into() } else { format!("{name:?}") }
+}
+
+fn size_text(bytes: u64) -> String {
+    if bytes < 1_000_000 { format!("{} kB", bytes / 1000) } else { format!("{} MB", megabytes(bytes)) }
+}

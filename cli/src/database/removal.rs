@@ -1,0 +1,164 @@
+//! `dqlite database reset` and `drop`: each removes all content of a database with one commit.
+
+use std::path::Path;
+
+use dqlite::tooling::page_copy::PAGE_SIZE;
+use dqlite::{Client, Database, Error, params};
+use serde::Serialize;
+
+use super::list::{demand_existing, shown};
+use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::import::delivery::temporary_file;
+use crate::import::restore::{Destination, Existing, content_of};
+use crate::import::source::Source;
+use crate::import::{Way, may_have_c_server};
+use crate::output::consent::{self, Consent};
+use crate::output::print_json;
+use crate::quoting;
+
+/// Arguments of both commands.
+#[derive(clap::Args)]
+pub struct RemovalArguments {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Name of the database
+    database: String,
+    /// Answer the question with yes
+    #[arg(long)]
+    yes: bool,
+    /// Print one JSON object
+    #[arg(long)]
+    pub(super) json: bool,
+}
+
+/// Empties a database, which stays in the list
+///
+/// One commit removes all tables and views, and sets user_version and application_id to 0. The text encoding
+/// stays. Programs that have the database open find it empty in their next transaction.
+#[derive(clap::Args)]
+pub struct ResetArguments {
+    #[command(flatten)]
+    pub(super) common: RemovalArguments,
+}
+
+/// Deletes a database on all servers
+///
+/// Stop its programs first: they find it empty in their next transaction, and a write creates it again.
+#[derive(clap::Args)]
+pub struct DropArguments {
+    #[command(flatten)]
+    pub(super) common: RemovalArguments,
+    /// Go on although a server may run C dqlite. Releases before 1.18.5 fail after a deletion
+    #[arg(long)]
+    force: bool,
+}
+
+/// Result of both commands.
+#[derive(Serialize)]
+struct Removed<'a> {
+    result: &'static str,
+    database: &'a str,
+}
+
+impl RemovalArguments {
+    /// Fails unless the operator agrees that the database meets this fate.
+    fn ask(&self, fate: &str, content: Option<String>) -> Result<(), String> {
+        let content = content.unwrap_or("no tables".into());
+        let question = format!("{} has {content}, and will be {fate}.", shown(&self.database));
+        consent::demand(&Consent { yes: self.yes, json: self.json }, &question)
+    }
+
+    fn print(&self, fate: &str) {
+        if self.json {
+            print_json(&Removed { result: "done", database: &self.database });
+        } else {
+            println!("{} was {fate}", shown(&self.database));
+        }
+    }
+}
+
+impl ResetArguments {
+    /// Restores an empty file. Unlike dropping each table, that needs no module of the database's program,
+    /// and frees the memory of the servers.
+    pub(super) fn run(&self) -> Result<(), String> {
+        let RemovalArguments { cluster, database, .. } = &self.common;
+        let client = cluster.client()?;
+        let runtime = runtime()?;
+        let content = runtime.block_on(demand_existing(cluster, &client, database))?;
+        self.common.ask("emptied", content)?;
+        // Connections that are open could not read another encoding.
+        let db = client.database(database);
+        let encoding: String =
+            runtime.block_on(db.query_one("PRAGMA encoding", params![])).or_else(|error| match error {
+                Error::Sql(_) => Ok("UTF-8".into()),
+                error => Err(explain(&error)),
+            })?;
+        let file = temporary_file()?;
+        let path = &file.path;
+        write_empty(path, &encoding).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+        let source = Source::open(path, false)?;
+        Destination::new(cluster, database)?.fill(
+            &source,
+            path,
+            &Way::default(),
+            Existing::Replaced,
+            false,
+        )?;
+        self.common.print("emptied");
+        Ok(())
+    }
+}
+
+/// Writes a database of one page. SQLite stores the encoding with the first table.
+fn write_empty(path: &Path, encoding: &str) -> rusqlite::Result<()> {
+    let encoding = quoting::text(encoding);
+    rusqlite::Connection::open(path)?.execute_batch(&format!(
+        "PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA page_size = {PAGE_SIZE};
+         PRAGMA auto_vacuum = NONE; PRAGMA encoding = {encoding}; CREATE TABLE t (a); DROP TABLE t; VACUUM"
+    ))
+}
+
+impl DropArguments {
+    pub(super) fn run(&self) -> Result<(), String> {
+        let RemovalArguments { cluster, database, .. } = &self.common;
+        let client = cluster.client()?;
+        let runtime = runtime()?;
+        let content = runtime.block_on(demand_existing(cluster, &client, database))?;
+        runtime.block_on(self.check_servers(&client))?;
+        self.common.ask("deleted", content)?;
+        runtime.block_on(self.delete(&client.database(database)))?;
+        self.common.print("deleted");
+        Ok(())
+    }
+
+    async fn check_servers(&self, client: &Client) -> Result<(), String> {
+        if self.force || !may_have_c_server(client).await {
+            return Ok(());
+        }
+        Err(format!(
+            "{} was not deleted: a server runs C dqlite, or has not told the leader its library. C dqlite \
+             before 1.18.5 fails after a deletion. If no server has such a release, add --force. `database \
+             reset` is safe with all",
+            shown(&self.common.database)
+        ))
+    }
+
+    async fn delete(&self, db: &Database) -> Result<(), String> {
+        let name = shown(db.name());
+        let deleted = db.transaction(|mut transaction| async move {
+            transaction.execute_batch("PRAGMA delete_database").await
+        });
+        deleted.await.map_err(|error| match error {
+            Error::Unknown(cause) => format!("{name} may have been deleted. `database list` tells: {cause}"),
+            error => format!("{name} was not deleted: {}", explain(&error)),
+        })?;
+        // To an old leader in C the pragma is unknown, and SQLite passes over those.
+        if self.force && content_of(db).await?.is_some() {
+            return Err(format!(
+                "{name} still has tables: either the leader cannot delete databases, or a program has \
+                 created it again"
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! Way of a database that the program has fetched itself, from a backup or from a cluster, through a
+//! temporary file into a database of a cluster.
+
+use std::path::Path;
+
+use serde::Serialize;
+
+use super::pages::Way;
+use super::restore::{Destination, Existing, can_replace};
+use super::source::Source;
+use crate::backup::partial::Partial;
+use crate::backup::signals;
+use crate::cluster::arguments::ClusterArguments;
+use crate::output::consent::{self, Consent};
+use crate::output::printable;
+use crate::output::progress::{counted, megabytes};
+
+/// Returns a new file in `TMPDIR` that only its owner can read. It is removed with the result, or at a
+/// signal.
+pub fn temporary_file() -> Result<Partial, String> {
+    let reserved = tempfile::Builder::new().prefix("dqlite-").suffix(".partial").tempfile();
+    let reserved = reserved.map_err(|error| format!("cannot create a file in TMPDIR: {error}"))?;
+    let file = Partial::in_place_of(&reserved.path().with_extension(""))?;
+    // From here on, `file` removes it.
+    reserved.keep().map_err(|error| error.to_string())?;
+    signals::remove_at_the_end(file.path.clone())?;
+    Ok(file)
+}
+
+/// Job of giving a database the content of a temporary file.
+pub struct Delivery<'a> {
+    pub cluster: &'a ClusterArguments,
+    pub database: &'a str,
+    /// Words for the content of the file, whose name means nothing to the user.
+    pub origin: &'a str,
+    pub way: &'a Way,
+    pub consent: Consent,
+    /// Advice in place of the question, if other tables and views must not be replaced.
+    pub refusal: Option<&'a str>,
+}
+
+/// Result of a delivery.
+#[derive(Serialize)]
+pub struct Delivered {
+    tables: u64,
+    /// Size of the content in bytes.
+    size: u64,
+    /// Sentences about what is not carried over or not checked.
+    notes: Vec<String>,
+}
+
+impl Delivered {
+    /// Prints the result for people, after the beginning of a sentence.
+    pub fn print(&self, beginning: &str) {
+        println!("{}: {}, {} MB", printable(beginning), counted(self.tables, "table"), megabytes(self.size));
+        self.notes.iter().for_each(|note| eprintln!("{}", printable(note)));
+    }
+}
+
+impl Delivery<'_> {
+    /// Checks the file at `path`, and restores it.
+    pub fn run(&self, path: &Path) -> Result<Delivered, String> {
+        self.restore(path).map_err(|problem| problem.replace(&*path.to_string_lossy(), self.origin))
+    }
+
+    fn restore(&self, path: &Path) -> Result<Delivered, String> {
+        let Delivery { cluster, database, origin, way, .. } = *self;
+        let shows_progress = !self.consent.json;
+        let source = Source::open(path, shows_progress)?;
+        if source.objects.is_empty() {
+            return Err(format!(
+                "{origin} has no tables, as after `database reset` or `drop`. Nothing was changed"
+            ));
+        }
+        let tables = source.user_tables().count() as u64;
+        let delivered = |notes| Delivered { tables, size: source.size, notes };
+        let destination = Destination::new(cluster, database)?;
+        let mut existing = Existing::Kept;
+        if let Some(content) = destination.content(&source, path)? {
+            // The command may be a retry of one whose end nobody has seen.
+            if let Some(notes) = destination.recognise(&source, path, way)? {
+                return Ok(delivered(notes));
+            }
+            self.allow_replacement(&source, &content)?;
+            existing = Existing::Replaced;
+        }
+        let notes = destination.fill(&source, path, way, existing, shows_progress)?;
+        notes.map(delivered).ok_or_else(|| {
+            format!("{database} was not changed: another client has created tables in it meanwhile")
+        })
+    }
+
+    /// Fails unless `source` can and may take the place of this `content`.
+    fn allow_replacement(&self, source: &Source, content: &str) -> Result<(), String> {
+        let Delivery { database, origin, .. } = self;
+        let found = format!("{database} has {content}");
+        if !can_replace(source, self.way) {
+            return Err(format!(
+                "{found}, and {origin} is too large to replace them in one commit: {} MB. Nothing was \
+                 changed. Name a new database, or first save this one with `database copy` and empty it with \
+                 `database reset`",
+                megabytes(source.size)
+            ));
+        }
+        match self.refusal {
+            Some(advice) => Err(format!("{found}. Nothing was changed. {advice}")),
+            None => consent::demand(&self.consent, &format!("{found}, which {origin} will replace.")),
+        }
+    }
+}

@@ -1,0 +1,69 @@
+//! `dqlite restore -s` with `--at` or `--index`: gives a database of a running cluster a state of a
+//! continuous backup.
+
+use serde::Serialize;
+
+use super::delivery::{Delivered, Delivery, temporary_file};
+use super::pages::Way;
+use crate::backup::archive::{Restored, Target};
+use crate::backup::state;
+use crate::backup::time::utc;
+use crate::cluster::arguments::ClusterArguments;
+use crate::output::consent::Consent;
+use crate::output::print_json;
+
+/// Point-in-time recovery of one database.
+pub struct Recovery<'a> {
+    pub cluster: &'a ClusterArguments,
+    /// Place of the continuous backup.
+    pub location: &'a str,
+    pub target: Target,
+    pub database: &'a str,
+    pub way: &'a Way,
+    /// Whether the database may have other tables and views. `--yes` is not enough for that: scripts for
+    /// 0.1.0 have it in the same command line, to replace a file.
+    pub replaces: bool,
+    pub consent: Consent,
+}
+
+/// Result of the command.
+#[derive(Serialize)]
+struct Recovered<'a> {
+    result: &'static str,
+    database: &'a str,
+    index: u64,
+    /// Time at which the state was committed.
+    time: String,
+    /// Time up to which the backup knows that this was the newest state.
+    known: String,
+    #[serde(flatten)]
+    delivered: Delivered,
+}
+
+impl Recovery<'_> {
+    /// Restores the state, and prints the result.
+    pub fn run(self) -> Result<(), String> {
+        let Recovery { cluster, location, target, database, way, replaces, consent } = self;
+        let json = consent.json;
+        let archive = state::open(location)?;
+        let contents = archive.contents()?;
+        let file = temporary_file()?;
+        let Restored { index, time_ms, known_ms, .. } = archive.restore(&contents, target, &file.file)?;
+        let time = utc(time_ms);
+        let known = utc(known_ms);
+        // This comes before the question, because it may change the answer.
+        if !json && matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
+            println!("The backup knows nothing of the time between {known} UTC and the wanted one");
+        }
+        let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database);
+        let advice = "Name a new database, or add --replace. Without -s, the command writes a file";
+        let refusal = if replaces { None } else { Some(advice) };
+        let delivered = Delivery { cluster, database, origin, way, consent, refusal }.run(&file.path)?;
+        if json {
+            print_json(&Recovered { result: "done", database, index, time, known, delivered });
+        } else {
+            delivered.print(&format!("The database {database} has {origin}"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,175 @@
+//! Options that a command accepts, but that have no effect in some of its forms. Whoever types one is told.
+//!
+//! It is a warning and no error, because scripts for released versions may have such command lines. Variables
+//! of the environment get none: they are meant for all commands that have a use for them.
+
+use std::collections::HashSet;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgMatches, Command, FromArgMatches};
+use dqlite::tooling::link_files::COPIES;
+
+use crate::cluster::arguments::ANSWER_TIMEOUT;
+use crate::{backup, import};
+
+/// Form of a command in which some options have no effect.
+struct Form {
+    /// Name of the command. That of the SQL shell is empty.
+    command: &'static str,
+    /// Long names of the options.
+    unused: &'static [&'static str],
+    is_given: fn(&ArgMatches) -> bool,
+    reason: &'static str,
+}
+
+const FORMS: &[Form] = &[
+    Form {
+        command: "",
+        unused: &["encoding"],
+        is_given: |given| text(given, "sql").is_some_and(|sql| !has_shell_command(sql)),
+        reason: "it is for scripts and CSV files, not for SQL in an argument",
+    },
+    Form {
+        command: "serve",
+        unused: &["join-timeout"],
+        is_given: |given| !given.contains_id("join") && !given.contains_id("cluster"),
+        reason: "it needs --join or --cluster",
+    },
+    Form {
+        command: "serve",
+        unused: &["standbys"],
+        is_given: |given| given.get_flag("no_role_management"),
+        reason: "--no-role-management leaves the roles to `assign`",
+    },
+    Form {
+        command: "serve",
+        unused: &["voters"],
+        is_given: |given| given.get_flag("no_role_management") && !given.contains_id("cluster"),
+        reason: "--no-role-management leaves the roles to `assign`",
+    },
+    Form { command: "status", unused: &["timeout"], is_given: exceeds_answer_timeout, reason: HASTY },
+    Form { command: "describe", unused: &["timeout"], is_given: exceeds_answer_timeout, reason: HASTY },
+    Form {
+        command: "backup",
+        unused: &["keep", "copy-every", "store-every", "part-size"],
+        is_given: |given| !given.contains_id("continuous"),
+        reason: "it needs --continuous",
+    },
+    Form {
+        command: "backup",
+        unused: &["part-size"],
+        is_given: |given| text(given, "continuous").is_some_and(|place| !place.starts_with("s3://")),
+        reason: "only a bucket gets files in parts",
+    },
+    Form {
+        command: "backup",
+        unused: &["servers", "timeout", "cert", "key", "max-age"],
+        is_given: inspects_backup,
+        reason: "`backup list` and `backup verify` ask no cluster",
+    },
+    Form {
+        command: "backup",
+        unused: &["quick", "extension"],
+        is_given: |given| inspects_backup(given) && text(given, "database") == Some("list"),
+        reason: "`backup list` checks nothing, unlike `backup verify`",
+    },
+    Form {
+        command: "restore",
+        unused: &["servers"],
+        is_given: restores_into_file,
+        reason: "the last argument is a path, so a file is written. With --replace it names a database",
+    },
+    Form {
+        command: "restore",
+        unused: &["timeout", "cert", "key", "sql", "piece-pages"],
+        is_given: restores_into_file,
+        reason: "this writes a file, and changes no cluster",
+    },
+    Form {
+        command: "restore",
+        unused: &["replace"],
+        is_given: |given| !given.contains_id("at") && !given.contains_id("index"),
+        reason: "it is for --at and --index. A file replaces a database after a question, or with --yes",
+    },
+    Form {
+        command: "load",
+        unused: &["piece-pages"],
+        is_given: |given| given.get_flag("sql"),
+        reason: "--sql copies no pages",
+    },
+    Form {
+        command: "link",
+        unused: &["yes"],
+        is_given: |given| !given.get_flag("moves") && !given.contains_id("move_back"),
+        reason: "it is for --move and --move-back. A link alone replaces no data",
+    },
+    Form {
+        command: "link",
+        unused: &["refuse-copies"],
+        is_given: |given| parameter_names(given).any(|name| name == COPIES),
+        reason: "-p copies takes its place",
+    },
+    Form {
+        command: "link",
+        unused: &["parameter"],
+        is_given: |given| {
+            parameter_names(given).collect::<HashSet<_>>().len() < parameter_names(given).count()
+        },
+        reason: "a later one with the same name takes its place",
+    },
+];
+
+const HASTY: &str = "this command waits at most 3s for each server";
+
+fn text<'a>(given: &'a ArgMatches, id: &str) -> Option<&'a str> {
+    given.get_one::<String>(id).map(String::as_str)
+}
+
+fn has_shell_command(input: &str) -> bool {
+    input.lines().any(|line| line.trim_start().starts_with('.'))
+}
+
+fn exceeds_answer_timeout(given: &ArgMatches) -> bool {
+    given.get_one::<Duration>("timeout").is_some_and(|timeout| *timeout > ANSWER_TIMEOUT)
+}
+
+fn inspects_backup(given: &ArgMatches) -> bool {
+    backup::command::Arguments::from_arg_matches(given).is_ok_and(|backup| backup.inspection().is_some())
+}
+
+fn restores_into_file(given: &ArgMatches) -> bool {
+    let restore = import::restore::Arguments::from_arg_matches(given);
+    restore.is_ok_and(|restore| restore.writes_file(given.value_source("servers")))
+}
+
+fn parameter_names(given: &ArgMatches) -> impl Iterator<Item = &str> {
+    given.get_many::<(String, String)>("parameters").into_iter().flatten().map(|(name, _)| name.as_str())
+}
+
+/// Returns a sentence for each option that was typed and has no effect.
+pub fn without_effect(definition: &Command, matches: &ArgMatches) -> Vec<String> {
+    let mut command = definition;
+    let mut given = matches;
+    let mut names = Vec::new();
+    while let Some((name, inner)) = given.subcommand() {
+        command = command.find_subcommand(name).expect("the matches are those of this definition");
+        given = inner;
+        names.push(name);
+    }
+    let is_typed =
+        |option: &Arg| given.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
+    let mut sentences = Vec::new();
+    for form in FORMS.iter().filter(|form| form.command == names.join(" ") && (form.is_given)(given)) {
+        for long in form.unused {
+            if command.get_arguments().any(|option| option.get_long() == Some(long) && is_typed(option)) {
+                sentences.push(format!("--{long} has no effect: {}", form.reason));
+            }
+        }
+    }
+    sentences
+}
+
+#[cfg(test)]
+#[path = "options_test.rs"]
+mod tests;
