@@ -57,6 +57,7 @@ enum Command {
     Drain(duties::Drain),
     Weight(duties::Weight),
     Reconfigure(members::Reconfigure),
+    EndTransaction(cluster::blockers::EndTransaction),
     Backup(backup::command::Arguments),
     Restore(restore::Arguments),
     Load(load::Arguments),
@@ -95,6 +96,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "drain",
             "weight",
             "reconfigure",
+            "end-transaction",
         ],
     ),
     ("Databases", &["backup", "restore", "load", "bench"]),
@@ -151,7 +153,7 @@ fn help(command: &clap::Command) -> String {
         for name in *names {
             let about = command.find_subcommand(name).and_then(clap::Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
-            text += &format!("  {program} {name:<12} {about}\n");
+            text += &format!("  {program} {name:<15} {about}\n");
         }
         text += "\n";
     }
@@ -231,6 +233,7 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Drain(arguments) => arguments.run(),
         Command::Weight(arguments) => arguments.run(),
         Command::Reconfigure(arguments) => arguments.run(),
+        Command::EndTransaction(arguments) => arguments.run(),
         Command::Backup(arguments) => backup::command::run(&arguments),
         Command::Restore(arguments) => restore::run(arguments),
         Command::Load(arguments) => load::run(arguments),

@@ -129,6 +129,8 @@ struct LaneState {
     request_ended_at: Option<Instant>,
     /// Whether a session has failed because of the rows of the holder.
     refused_for_rows: bool,
+    /// Time of the first wait or refusal since a holder got the lane with nobody behind it.
+    wanted_since: Option<Instant>,
 }
 
 /// Write lane of a database. Each client connection waits at most once, so their number limits the queue.
@@ -175,6 +177,7 @@ impl Lane {
                 state.give_to(number);
                 return Ok(guard);
             }
+            state.wanted_since.get_or_insert(guard.requested_at);
             let signal = Arc::new(Notify::new());
             let waiter = Waiter { number, needs_notice: false, signal: signal.clone() };
             match request {
@@ -214,6 +217,7 @@ impl Lane {
     pub fn try_acquire(self: &Arc<Lane>) -> Option<LaneGuard> {
         let mut state = self.state.lock();
         if state.holder.is_some() {
+            state.wanted_since.get_or_insert_with(Instant::now);
             return None;
         }
         state.arrivals += 1;
@@ -261,6 +265,11 @@ impl Lane {
         state.holder.is_some() && state.reservation != Some(state.holder_number)
     }
 
+    /// Returns since when others have wanted the lane, if any has while the current holder had it.
+    pub fn wanted_since(&self) -> Option<Instant> {
+        self.state.lock().wanted_since
+    }
+
     /// Returns the number of waiting sessions.
     pub fn waiting(&self) -> usize {
         let state = self.state.lock();
@@ -274,6 +283,9 @@ impl LaneState {
         self.holder_number = number;
         self.request_ended_at = None;
         self.refused_for_rows = false;
+        if self.queue.is_empty() && self.later.is_empty() {
+            self.wanted_since = None;
+        }
     }
 
     fn release(&mut self) {

@@ -5,6 +5,7 @@
 //! [`Proposal`], and responds to its client when the transaction was published: docs/ARCHITECTURE.md, section
 //! 6a.
 
+mod blockers;
 mod connection;
 mod fairness;
 mod lane;
@@ -17,6 +18,7 @@ mod replication;
 mod resources;
 mod writing;
 
+pub use blockers::{Blocker, WriteTransaction};
 pub use connection::DatabaseConnection;
 pub use connection::progress::{Latency, Progress, ReportSlow, RunningRequest, Stage};
 pub use connection::query::{Fill, Query};

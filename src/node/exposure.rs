@@ -44,6 +44,7 @@ pub fn watch(
     if let Err(error) = directory.set_encryption_mark() {
         tracing::warn!(%error, "cannot note that this node has TLS");
     }
+    records.tls.get_or_init(|| tls.clone());
     let mut told = None;
     let mut look = move || {
         let warning = tls.warning(SystemTime::now());

@@ -6,6 +6,7 @@
 mod abuse;
 mod addresses;
 mod app;
+mod blockers;
 mod changes;
 mod clients;
 mod clock;

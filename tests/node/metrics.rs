@@ -90,7 +90,7 @@ fn document(name: &str) -> String {
 }
 
 #[test]
-fn the_documents_name_all_metrics_and_the_board_only_those_that_exist() {
+fn the_documents_name_all_metrics_and_board_and_alerts_only_those_that_exist() {
     let (node, address) = start(1);
     let mut client = node.open("odd \"name\" \\ {x}, y=\"1\"\n");
     client.exec("CREATE TABLE t (n)").unwrap();
@@ -122,6 +122,12 @@ fn the_documents_name_all_metrics_and_the_board_only_those_that_exist() {
         }
     }
     assert!(used > 15);
+
+    let rules = document("alerts.yml");
+    let names = rules.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+    names
+        .filter(|name| name.starts_with("dqlite_"))
+        .for_each(|name| assert!(kinds.contains_key(name), "{name}"));
 }
 
 #[test]

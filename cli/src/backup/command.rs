@@ -145,9 +145,9 @@ pub fn run(arguments: &Arguments) -> Outcome {
         eprintln!("{program}: a backup needs the servers of a cluster: -s <ADDRESS,...>\n\nUsage: {USAGE}");
         Ok(Outcome::Unusable)
     } else if let Some((database, file)) = database.as_ref().zip(file.as_ref()) {
-        let copied = cluster.client().and_then(|client| {
-            copy::run(&client.database(database), arguments.age.mode(), file, *quick, *json)
-        });
+        let copied = cluster
+            .client()
+            .and_then(|client| copy::run(&client, database, arguments.age.mode(), file, *quick, *json));
         copied.map(|()| Outcome::Good)
     } else {
         let Arguments { keep, copy_every, store_every, part_size, json, all, .. } = *arguments;

@@ -2,12 +2,13 @@
 
 use std::io::{self, Write};
 use std::path::Path;
+use std::time::Instant;
 
-use dqlite::{Database, DumpPiece, Error, Position, ReadMode};
+use dqlite::{Client, Database, DumpPiece, Error, Position, ReadMode};
 use serde::Serialize;
 
 use crate::backup::partial::Partial;
-use crate::backup::signals;
+use crate::backup::{notice, signals};
 use crate::cluster::arguments::{explain_read, runtime};
 use crate::files::{beside, create};
 use crate::output::progress::{Progress, megabytes};
@@ -34,12 +35,21 @@ struct Copied<'a> {
 }
 
 /// Copies a database into a file, and prints the result.
-pub fn run(db: &Database, mode: ReadMode, file: &Path, is_quick: bool, json: bool) -> Result<(), String> {
-    let database = db.name();
+pub fn run(
+    client: &Client,
+    database: &str,
+    mode: ReadMode,
+    file: &Path,
+    is_quick: bool,
+    json: bool,
+) -> Result<(), String> {
+    let db = client.database(database);
+    let begun = Instant::now();
     let partial = Partial::create(file)?;
     signals::remove_at_the_end(partial.path.clone())?;
     let position = copy(&db.with_read_mode(mode), &partial, !json, |_| ())?;
     let (size, verdict) = partial.complete(is_quick, !json)?;
+    runtime()?.block_on(notice::tell_copy(client, database, mode, begun));
     let unchecked = verdict.unchecked;
     let file = file.to_string_lossy().into_owned();
     let index = position.map(|position| position.index);

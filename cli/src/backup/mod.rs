@@ -5,6 +5,7 @@ pub mod command;
 mod continuous;
 pub mod copy;
 mod inspect;
+mod notice;
 pub mod partial;
 pub mod signals;
 pub mod state;

@@ -223,7 +223,7 @@ fn advice(error: &Error) -> Option<&'static str> {
             Some("A higher --timeout gives it more time.")
         }
         Error::NotCommitted(Cause::Locked) | Error::Unknown(Cause::Locked) => {
-            Some("`status --table connections` shows open transactions. A higher --timeout waits longer.")
+            Some("`status` names the transaction that blocks. A higher --timeout waits longer.")
         }
         Error::NotCommitted(Cause::Refused(refusal)) if refusal.code & 0xff == 5 => {
             Some("Another client is writing: try again when its transaction has ended.")

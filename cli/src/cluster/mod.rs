@@ -1,6 +1,7 @@
 //! Commands for running clusters, and how all commands reach a cluster.
 
 pub mod arguments;
+pub mod blockers;
 pub mod change;
 pub mod digests;
 pub mod duties;

@@ -10,8 +10,17 @@ use crate::output::table::aligned;
 use crate::output::{Outcome, print_json, printable};
 
 /// Names of the tables as arguments, without the prefix that they have in SQL.
-pub const TABLES: [&str; 8] =
-    ["status", "servers", "connections", "databases", "digests", "statements", "latency", "events"];
+pub const TABLES: [&str; 9] = [
+    "status",
+    "servers",
+    "connections",
+    "databases",
+    "digests",
+    "statements",
+    "latency",
+    "events",
+    "blockers",
+];
 
 /// Number of servers that are asked at the same time.
 const ASKED_AT_ONCE: usize = 16;

@@ -6,6 +6,7 @@ use dqlite::{Client, Role, Server, ServerView};
 use serde::Serialize;
 
 use crate::cluster::arguments::{ClusterArguments, role_name, runtime};
+use crate::cluster::blockers::{Blocker, blockers_of};
 use crate::cluster::digests::{self, Comparison};
 use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
@@ -18,8 +19,9 @@ use crate::output::{Outcome, failed, print_json, printable};
 /// Shows all servers, whom each believes to be the leader, and what is wrong
 ///
 /// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
-/// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, or servers
-/// disagree. If they belong to two clusters, the first line says so.
+/// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, servers
+/// disagree, or a transaction blocks other writers. If the servers belong to two clusters, the first line
+/// says so.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -43,6 +45,8 @@ struct Details {
     explanations: Vec<Explanation>,
     /// Whether the servers have the same data.
     comparison: Comparison,
+    /// Transactions that keep other writers out.
+    blockers: Vec<Blocker>,
     /// Findings that do not change the exit code.
     warnings: Vec<String>,
 }
@@ -76,6 +80,8 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
         Some(leader) => {
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
             details.lags = reports::lags(&tables);
+            // C dqlite and 0.1.0 have no such table.
+            details.blockers = blockers_of(client, &leader.address).await.unwrap_or_default();
             for member in survey.members.iter().filter(|member| member.foreign.is_some()) {
                 details.lags.remove(&member.server.id);
             }
@@ -94,6 +100,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     }
     problems.extend(reports::lost_commits(&tables));
     problems.append(&mut details.comparison.problems);
+    problems.extend(details.blockers.iter().map(|blocker| blocker.problem(&arguments.cluster)));
     if arguments.json {
         print_json(&as_json(&survey, &problems, &details));
     } else {
@@ -321,6 +328,7 @@ struct StatusJson<'a> {
     servers: Vec<RowJson<'a>>,
     problems: &'a [String],
     warnings: &'a [String],
+    blockers: &'a [Blocker],
     explanations: &'a [Explanation],
     two_clusters: bool,
     clusters: Vec<ClusterJson<'a>>,
@@ -367,6 +375,7 @@ fn as_json<'a>(survey: &'a Survey, problems: &'a [String], details: &'a Details)
         servers: servers.collect(),
         problems,
         warnings: &details.warnings,
+        blockers: &details.blockers,
         explanations: &details.explanations,
         two_clusters: survey.clusters.len() > 1,
         clusters: clusters.collect(),

@@ -7,7 +7,7 @@ use std::ffi::OsStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use dqlite::tooling::main_file::{DATABASE_NAME_MAX, PAGE_SIZE};
+use dqlite::tooling::main_file::{DATABASE_NAME_MAX, PAGE_SIZE, Program};
 use fuser::{Errno, FileAttr, OpenAccMode, OpenFlags};
 use parking_lot::Mutex;
 
@@ -18,6 +18,7 @@ use super::file_name::{self, FileName, Part};
 use super::inodes::{DIRECTORY_INODE, Inodes, Node, Offer, ROOT_INODE, Turn, common_inode};
 use super::log;
 use super::open_database::{Identity, OpenDatabase, refuse_overwriting, unreadable};
+use super::opener::Opener;
 
 /// Age at which the status of an offer is asked for again. Programs keep the paths that they have resolved.
 const STATUS_AGE_MAX: Duration = Duration::from_millis(100);
@@ -156,7 +157,7 @@ impl Directory {
     }
 
     /// Creates a database and opens it. Returns the inode.
-    pub fn create(&self, name: &OsStr, flags: OpenFlags, opener: (u32, u32)) -> Result<u64, Errno> {
+    pub fn create(&self, name: &OsStr, flags: OpenFlags, opener: Opener) -> Result<u64, Errno> {
         let node = parse(name).ok().and_then(|name| self.inodes.lock().lookup(&name));
         let name = name.to_string_lossy();
         let Some(node @ Node::File(serial, Part::Main)) = node else {
@@ -173,7 +174,7 @@ impl Directory {
     }
 
     /// Opens a file, and returns which one it is.
-    pub fn open(&self, inode: u64, flags: OpenFlags, opener: (u32, u32)) -> Result<Part, Errno> {
+    pub fn open(&self, inode: u64, flags: OpenFlags, opener: Opener) -> Result<Part, Errno> {
         let Node::File(serial, part) = Node::of(inode) else { return Err(Errno::ELOOP) };
         if part == Part::Main {
             return self.open_main(serial, flags, opener).map(|_| part);
@@ -185,12 +186,7 @@ impl Directory {
         Ok(part)
     }
 
-    fn open_main(
-        &self,
-        serial: u64,
-        flags: OpenFlags,
-        opener: (u32, u32),
-    ) -> Result<Arc<OpenDatabase>, Errno> {
+    fn open_main(&self, serial: u64, flags: OpenFlags, opener: Opener) -> Result<Arc<OpenDatabase>, Errno> {
         let may_write = flags.acc_mode() != OpenAccMode::O_RDONLY;
         if may_write && !self.databases.may_write {
             return Err(Errno::EROFS);
@@ -200,8 +196,11 @@ impl Directory {
         let (status, _) = offer.status;
         let failed = |error| unreadable(&offer.database, &error);
         let database = self.databases.get(&offer.database).map_err(failed)?;
-        let mut connection =
-            Connection::new(Box::new(database.session().map_err(failed)?), status.pages, may_write);
+        let mut session = database.session().map_err(failed)?;
+        if may_write {
+            session.program = Some(opener.program().unwrap_or_else(Program::current));
+        }
+        let mut connection = Connection::new(Box::new(session), status.pages, may_write);
         if !may_write {
             connection.take_snapshot().map_err(failed)?;
         }
@@ -210,7 +209,7 @@ impl Directory {
         let shown_inode =
             if may_be_sqlite { Node::File(serial, Part::Main).inode() } else { offer.shown_inode };
         // A user who may only read the database must still write its index.
-        let (user, group) = opener;
+        let (user, group) = opener.owner;
         let companion_rights = if may_write { self.rights } else { Rights { user, group, mode: 0o600 } };
         let identity = Identity { serial, shown_inode, modified: status.modified, companion_rights };
         let open = Arc::new(OpenDatabase::new(database, identity, connection));

@@ -25,6 +25,7 @@ use super::file_name::Part;
 use super::inodes::{DIRECTORY_INODE, ROOT_INODE};
 use super::log;
 use super::mount_point::DIRECTORY_NAME;
+use super::opener::Opener;
 use super::threads::Threads;
 
 /// Time for which the kernel may keep what it knows about the two directories. It may keep nothing else.
@@ -270,7 +271,7 @@ impl Filesystem for FileSystem {
             return reply.error(refuse("create a file beside the directory db, named", name));
         }
         let name = name.to_owned();
-        let opener = caller(request);
+        let opener = Opener { owner: caller(request), thread: request.pid() };
         self.run(move |mount| {
             match mount.directory.create(&name, OpenFlags(flags), opener).and_then(|inode| mount.entry(inode))
             {
@@ -289,7 +290,7 @@ impl Filesystem for FileSystem {
     }
 
     fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let opener = caller(request);
+        let opener = Opener { owner: caller(request), thread: request.pid() };
         self.run(move |mount| match mount.directory.open(inode.0, flags, opener) {
             Ok(part) => reply.opened(FileHandle(0), open_flags(part)),
             Err(number) => reply.error(number),

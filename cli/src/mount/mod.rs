@@ -8,7 +8,7 @@
 //! ```text
 //! command, arguments, mount_point    start and stop
 //! file_system                        the requests of the kernel; `threads` says where each one runs
-//!   directory                        what names lead to, with `attributes`
+//!   directory                        what names lead to, with `attributes` and `opener`
 //!     file_name, inodes              spelling of names, and their table; without input and output
 //!     databases                      what the cluster has
 //!   open_database                    the three files of a connection; error numbers
@@ -29,6 +29,7 @@ mod inodes;
 mod log;
 mod mount_point;
 mod open_database;
+mod opener;
 mod threads;
 mod wal;
 

@@ -48,7 +48,9 @@ Statements end with a semicolon. Commands:
 ";
 
 /// Consequence of a command for the shell.
+#[derive(Default)]
 pub enum Next {
+    #[default]
     Continue,
     Quit,
     Read(PathBuf, Encoding),

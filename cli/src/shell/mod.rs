@@ -16,6 +16,7 @@ mod splitter;
 mod statements;
 mod terminal;
 mod text;
+mod waiting;
 mod watching;
 mod words;
 
@@ -24,6 +25,7 @@ use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::time::Duration;
 
+use dqlite::tooling::sql_text::outline;
 use dqlite::{ReadMode, params};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -180,7 +182,8 @@ impl Session<'_> {
     }
 
     fn execute(&mut self, statement: &str) -> Result<(), Failure> {
-        let executed = self.until_interrupt(async |shell| shell.execute(statement).await);
+        let writes = || !outline(statement).only_reads;
+        let executed = self.until_interrupt(writes, async |shell| shell.execute(statement).await);
         executed.map_err(|failure| self.with_advice(failure))
     }
 
@@ -206,12 +209,16 @@ impl Session<'_> {
         }
     }
 
-    /// Does something on the connection until it is done or Ctrl-C is typed.
-    fn until_interrupt<T>(
+    /// Does something on the connection until it is done or Ctrl-C is typed. If it `writes`, says for whom it
+    /// waits.
+    fn until_interrupt<T: Default>(
         &mut self,
+        writes: impl Fn() -> bool,
         work: impl AsyncFnOnce(&mut Shell) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
-        let Session { runtime, shell, interrupts, .. } = self;
+        let Session { cluster, runtime, shell, interrupts, depth } = self;
+        let client = shell.client.clone();
+        let database = shell.connection.database().clone();
         let interrupted = async {
             match interrupts {
                 Some(interrupts) => {
@@ -230,8 +237,12 @@ impl Session<'_> {
                 biased;
                 () = interrupted => None,
                 result = work(shell) => Some(result),
+                never = waiting::tell_blocker(cluster, &client, database.name(), writes) => match never {},
             };
+            let was_watching = std::mem::take(&mut shell.is_watching);
             match result {
+                // A file that is being read does not go on.
+                None if was_watching && *depth == 0 => Ok(T::default()),
                 None => Err(shell.interrupted(had_transaction).await),
                 Some(Err(failure)) if had_transaction => Err(shell.with_fate_of_transaction(failure).await),
                 Some(result) => result,

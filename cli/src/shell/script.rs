@@ -168,7 +168,8 @@ impl Session<'_> {
     }
 
     fn command(&mut self, line: &str) -> Result<bool, Failure> {
-        match self.until_interrupt(async |shell| shell.command(line).await)? {
+        let writes = || line.starts_with(".im");
+        match self.until_interrupt(writes, async |shell| shell.command(line).await)? {
             Next::Continue => Ok(true),
             Next::Quit => Ok(false),
             Next::Read(path, encoding) => self.read_file(&path, encoding).map(|()| true),

@@ -35,6 +35,8 @@ pub struct Shell {
     pub is_interactive: bool,
     /// Whether the last statement or command could commit changes.
     pub may_commit: bool,
+    /// Whether `.watch` runs, whose ordinary end is Ctrl-C.
+    pub is_watching: bool,
 }
 
 impl Shell {
@@ -56,6 +58,7 @@ impl Shell {
             shows_time: false,
             is_interactive: false,
             may_commit: false,
+            is_watching: false,
         }
     }
 

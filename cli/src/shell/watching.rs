@@ -25,6 +25,7 @@ impl Shell {
         let database = self.connection.database().clone();
         let mut watch = Watch::new();
         let mut shown = None;
+        self.is_watching = true;
         loop {
             database.changed(&mut watch).await?;
             let mut text = Vec::new();

@@ -1,5 +1,7 @@
 //! Administration of a cluster: its servers and their roles.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use tokio::time::timeout_at;
 
@@ -195,6 +197,22 @@ impl Client {
     /// [`Error::NotCommitted`] if the server cannot be reached, [`Error::Unknown`] if it does not respond.
     pub async fn set_weight(&self, address: &str, weight: u64) -> Result<(), Error> {
         self.ask(address, Request::Weight { weight }).await.and_then(done)
+    }
+
+    /// Rolls back a transaction of the table `dqlite_blockers` of the server with this address. For the
+    /// program.
+    #[doc(hidden)]
+    pub async fn end_transaction(&self, address: &str, id: u64) -> Result<(), Error> {
+        self.ask(address, Request::EndTransaction { id }).await.and_then(done)
+    }
+
+    /// Tells the leader that a backup has stored everything that was committed to a database until `age` ago.
+    /// For the program.
+    #[doc(hidden)]
+    pub async fn note_backup(&self, database: &str, age: Duration) -> Result<(), Error> {
+        let name = Bytes::copy_from_slice(database.as_bytes());
+        let age_ms = age.as_millis().try_into().unwrap_or(u64::MAX);
+        self.ask_leader(Request::BackupStored { age_ms, name }).await.and_then(done)
     }
 
     /// Returns the id of the cluster that the client keeps to, once a server has told it. For the program.

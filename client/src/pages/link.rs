@@ -19,6 +19,7 @@ use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error}
 use crate::values::{CallError, Cause};
 use crate::wire::frame::HEADER_SIZE;
 use crate::wire::handshake::Protocol;
+use crate::wire::program::Program;
 use crate::wire::request::Request;
 use crate::wire::response::{ClusterFormat, Response};
 
@@ -58,6 +59,8 @@ pub(super) struct Link {
     pub(super) out: BytesMut,
     /// Whether the last answer has come within [`ANSWER_POLLING`].
     was_quick: bool,
+    /// Program that the server knows as the user of this link.
+    program: Option<Program>,
 }
 
 impl Link {
@@ -74,6 +77,7 @@ impl Link {
             received: Vec::new(),
             out: BytesMut::from(&Protocol::Current.encode()[..]),
             was_quick: false,
+            program: None,
         })
     }
 
@@ -116,6 +120,22 @@ impl Link {
     /// Sends a request.
     pub(super) fn send(&mut self, request: &Request, wait: Wait<'_>) -> Result<(), CallError> {
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
+        self.send_pages(&[], &[], wait)
+    }
+
+    /// Sends a request on behalf of a program, or else of this process. Names it if the server does not know.
+    pub(super) fn send_for(
+        &mut self,
+        program: Option<Program>,
+        request: &Request,
+        wait: Wait<'_>,
+    ) -> Result<(), CallError> {
+        let program = program.or(self.program).unwrap_or_else(Program::current);
+        let start = self.out.len();
+        request.encode(&mut self.out).expect("the name is checked, and the rest is small");
+        if self.program.replace(program) != Some(program) {
+            program.append(&mut self.out, start);
+        }
         self.send_pages(&[], &[], wait)
     }
 

@@ -38,6 +38,7 @@ pub use session::{Session, View};
 
 pub use crate::config::PAGE_SIZE;
 pub use crate::host::set_signal_blocker;
+pub use crate::wire::program::Program;
 
 /// Content of a page.
 pub type Page = [u8; PAGE_SIZE];

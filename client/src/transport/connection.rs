@@ -27,6 +27,8 @@ use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::handshake::Protocol;
 use crate::wire::options::{ConnectionState, Options};
 use crate::wire::outcome::{Ticket, Tracking};
+use crate::wire::pages::{Operation, PageRequest};
+use crate::wire::program::Program;
 use crate::wire::reads::ReadRequest;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
@@ -514,7 +516,15 @@ impl ServerConnection {
             // Otherwise the NUL after a long text would double the size of the buffer.
             self.out.reserve(sql.len() + 4 * HEADER_SIZE);
         }
-        self.push_with(|out| request.encode(out))
+        let start = self.out.len();
+        self.push_with(|out| request.encode(out))?;
+        // One of these precedes every write transaction of a connection.
+        if let Request::Options { .. }
+        | Request::Pages(PageRequest { operation: Operation::Lock { .. }, .. }) = request
+        {
+            Program::current().append(&mut self.out, start);
+        }
+        Ok(())
     }
 
     /// Adds the request that a function encodes. Refuses one for which the server would close the connection,

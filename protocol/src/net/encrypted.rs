@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use tokio_rustls::rustls::Connection;
 
 use super::framed::TryRead;
-use super::stream::{receive, send, send_pieces};
-use super::tls::explained;
+use super::stream::{ShownCertificate, receive, send, send_pieces};
+use super::tls::{explained, facts};
 
 /// Encrypted connection over the socket `S`, which is registered with an async runtime or not.
 #[derive(Debug)]
@@ -44,6 +44,11 @@ impl<S: AsFd> Encrypted<S> {
     /// Returns the socket.
     pub fn socket(&self) -> &S {
         self.socket.as_ref().expect("only dropping the connection takes it")
+    }
+
+    /// Returns the certificate of the other side.
+    pub fn shown_certificate(&self) -> Option<ShownCertificate> {
+        facts::shown(self.connection.lock().peer_certificates()?)
     }
 
     /// Whether encrypted bytes wait until the socket takes them.

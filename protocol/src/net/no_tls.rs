@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
-use super::stream::Stream;
+use super::stream::{ShownCertificate, Stream};
 use crate::wire::access::Access;
 
 /// Certificate of this side, which does not exist.
@@ -22,6 +22,16 @@ impl Tls {
 
     /// Gives rights to a name in certificates.
     pub fn grant(&self, _: &str, _: Access) {
+        match *self {}
+    }
+
+    /// Returns when the certificate expires.
+    pub fn expires_at(&self) -> Option<SystemTime> {
+        match *self {}
+    }
+
+    /// Removes the name of the cluster from a certificate.
+    pub fn omit_cluster_name(&self, _: &mut ShownCertificate) {
         match *self {}
     }
 

@@ -58,6 +58,15 @@ pub enum Detached {
     Tls(Encrypted<std::net::TcpStream>),
 }
 
+/// Certificate that the other side of a connection has shown.
+#[derive(Debug, Clone)]
+pub struct ShownCertificate {
+    /// Its first DNS names.
+    pub names: Vec<String>,
+    /// Time at which it expires, or one that has signed it and came with it.
+    pub expires_at: std::time::SystemTime,
+}
+
 impl Detached {
     /// Adds the connection to the runtime of the caller.
     pub fn attach(self) -> io::Result<Stream> {
@@ -156,6 +165,15 @@ impl Stream {
     pub fn peer_address(&self) -> String {
         let address = self.tcp().and_then(|stream| stream.peer_addr().ok());
         address.map(|address| address.to_string()).unwrap_or_default()
+    }
+
+    /// Returns the certificate of the other side, if the connection uses TLS.
+    pub fn shown_certificate(&self) -> Option<ShownCertificate> {
+        match self {
+            #[cfg(feature = "tls")]
+            Stream::Tls(stream) => stream.shown_certificate(),
+            _ => None,
+        }
     }
 
     /// Whether the connection uses TLS, so that its socket must not be read directly.

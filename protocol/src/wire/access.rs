@@ -48,6 +48,7 @@ impl Access {
             | Request::Interrupt { .. }
             | Request::Changes { .. }
             | Request::Digest { .. }
+            | Request::BackupStored { .. }
             | Request::Options { .. }
             | Request::Patience { .. }
             | Request::Reads(_)
@@ -69,6 +70,7 @@ impl Access {
             | Request::Assign { .. }
             | Request::Remove { .. }
             | Request::Transfer { .. }
+            | Request::EndTransaction { .. }
             | Request::Weight { .. } => Access::Admin,
         };
         self >= required

@@ -139,6 +139,15 @@ failures! {
     /// First request after a client was silent in a transaction for too long. The connection is closed
     /// afterwards.
     TRANSACTION_ENDED = ABORT_ROLLBACK, "the transaction was rolled back: its client was silent for too long";
+    /// Request of a transaction that END_TRANSACTION has ended. A SQL connection is closed afterwards.
+    ENDED_BY_OPERATOR = ABORT_ROLLBACK, "the transaction was rolled back: an operator has ended it, because \
+        it blocked other writers";
+    /// END_TRANSACTION with an id that no open transaction has.
+    NO_SUCH_BLOCKER = ERROR, "no open transaction has this id: if it has ended by itself, it may be \
+        committed";
+    /// END_TRANSACTION whose transaction is in a request that cannot be interrupted.
+    TRANSACTION_STILL_RUNS = ERROR, "the transaction has not ended yet: it is rolled back after its current \
+        request, unless that commits it";
     /// ADD, ASSIGN or REMOVE while another configuration change is uncommitted.
     CHANGE_IN_PROGRESS = BUSY, "database is locked: a configuration change is already in progress";
     /// PREPARE without memory for another statement.

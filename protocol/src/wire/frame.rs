@@ -34,7 +34,7 @@ pub struct Header {
     pub kind: u8,
     /// Revision of the body's layout.
     pub schema: u8,
-    /// Unused. Sent as 0.
+    /// Unused in C. Sent as 0, except as [`super::pages`] and [`super::program`] say.
     pub extra: u16,
 }
 

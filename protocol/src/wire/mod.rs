@@ -20,6 +20,7 @@ pub mod moves;
 pub mod options;
 pub mod outcome;
 pub mod pages;
+pub mod program;
 pub mod reads;
 pub mod request;
 pub mod response;

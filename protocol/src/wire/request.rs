@@ -44,7 +44,7 @@ use crate::codec::{Reader, Truncated, Writer};
 
 /// Tables about a node, which CLUSTER returns in the formats from [`STATUS_FORMAT`] on. These formats are an
 /// extension of this library. C answers them with a failure, and up to 1.11 with the list of servers.
-pub const STATUS_TABLES: [&str; 8] = [
+pub const STATUS_TABLES: [&str; 9] = [
     "dqlite_status",
     "dqlite_servers",
     "dqlite_connections",
@@ -53,6 +53,7 @@ pub const STATUS_TABLES: [&str; 8] = [
     "dqlite_statements",
     "dqlite_latency",
     "dqlite_digests",
+    "dqlite_blockers",
 ];
 
 /// Format of CLUSTER for the first of [`STATUS_TABLES`]: "status" in ASCII, and the number of the table in
@@ -65,6 +66,13 @@ pub const CHANGES_FORMAT: u64 = 0x6368_616e_6765_7300;
 
 /// Format of CLUSTER that makes it the request DIGEST: "digest" in ASCII. See [`super::changes`].
 pub const DIGEST_FORMAT: u64 = 0x6469_6765_7374_0000;
+
+/// Format of CLUSTER that makes it the request END_TRANSACTION. A u64 id follows, and the response is EMPTY.
+const END_TRANSACTION_FORMAT: u64 = u64::from_be_bytes(*b"rollback");
+
+/// Format of CLUSTER that makes it the request BACKUP_STORED. A u64 age in milliseconds and the name of a
+/// database follow, and the response is EMPTY.
+const BACKUP_STORED_FORMAT: u64 = u64::from_be_bytes(*b"backedup");
 
 /// Word after the fields of CONNECT that announces the id of the cluster: "cluster" in ASCII.
 const CLUSTER_ID_WORD: u64 = u64::from_be_bytes(*b"cluster\0");
@@ -255,6 +263,18 @@ pub enum Request {
         /// Name of the database.
         name: Bytes,
     },
+    /// END_TRANSACTION, a format of CLUSTER.
+    EndTransaction {
+        /// Id of the transaction in the table `dqlite_blockers`.
+        id: u64,
+    },
+    /// BACKUP_STORED, a format of CLUSTER.
+    BackupStored {
+        /// Age of the newest state that a backup has stored, in milliseconds.
+        age_ms: u64,
+        /// Name of the database.
+        name: Bytes,
+    },
     /// CLUSTER with [`CHANGES_FORMAT`].
     Changes {
         /// Position up to which the client has everything.
@@ -423,6 +443,8 @@ impl Request {
             | Request::Members
             | Request::Changes { .. }
             | Request::Digest { .. }
+            | Request::EndTransaction { .. }
+            | Request::BackupStored { .. }
             | Request::Outcome(_)
             | Request::Pages(_)
             | Request::Reads(_)
@@ -499,6 +521,15 @@ impl Request {
             Request::Digest { index, name } => {
                 out.put_u64_le(DIGEST_FORMAT);
                 out.put_u64_le(*index);
+                out.put_text(name);
+            }
+            Request::EndTransaction { id } => {
+                out.put_u64_le(END_TRANSACTION_FORMAT);
+                out.put_u64_le(*id);
+            }
+            Request::BackupStored { age_ms, name } => {
+                out.put_u64_le(BACKUP_STORED_FORMAT);
+                out.put_u64_le(*age_ms);
                 out.put_text(name);
             }
             Request::Changes { after, wait_ms, name } => {
@@ -588,6 +619,8 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
                 Request::Changes { after: Position::decode(body)?, wait_ms: body.u64()?, name: body.text()? }
             }
             DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
+            END_TRANSACTION_FORMAT => Request::EndTransaction { id: body.u64()? },
+            BACKUP_STORED_FORMAT => Request::BackupStored { age_ms: body.u64()?, name: body.text()? },
             PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
             OPTIONS_FORMAT => Request::Options {
                 options: Options::from_bits(body.u64()?),

@@ -81,6 +81,8 @@ fn samples() -> Vec<Request> {
         Request::Patience { wait_ms: 19_000 },
         Request::Moves(crate::wire::moves::MoveAction::Move, Server { id: 7, address: "a:1".into() }),
         Request::Digest { index: 7, name: "test.db".into() },
+        Request::EndTransaction { id: 7 },
+        Request::BackupStored { age_ms: 7, name: "test.db".into() },
         Request::Transfer { id: 0 },
         Request::Describe { format: 0 },
         Request::Weight { weight: 5 },

@@ -7,6 +7,7 @@
 //! [`DatabaseConnection::leave`] releases the lane, and waits until the speculative state on which the
 //! response depends is committed.
 
+use super::blockers::WriteTransaction;
 use super::connection::progress::{Progress, Stage, shortened};
 use super::connection::query::{Columns, Query};
 use super::connection::undo_point::{Ending, UndoPoint};
@@ -67,6 +68,8 @@ struct CurrentRequest {
     has_committed: bool,
     /// Whether the request had the lane and has released it for others.
     has_released_lane: bool,
+    /// Whether the order to end a transaction came so late that it is committed.
+    has_outrun_order: bool,
 }
 
 /// Conditions that must hold before the response to the current request is sent.
@@ -107,6 +110,7 @@ pub struct DatabaseConnection {
     lane: Option<LaneGuard>,
     /// Time at which this request got the lane.
     lane_since: Instant,
+    transaction: Arc<WriteTransaction>,
     database: Arc<ReplicatedDatabase>,
     /// Definitions by which long compilations are recognised.
     definitions: SchemaDefinitions,
@@ -137,7 +141,12 @@ impl Drop for DatabaseConnection {
         self.sqlite = None;
         // If a statement has committed a transaction, the log must get it, whatever has ended the session.
         self.propose(|| Receipt::PART);
+        let operator = self.transaction.finish();
         self.pass_lane();
+        if let Some(operator) = operator {
+            // The operator may have left.
+            let _ = operator.send(Ok(None));
+        }
         self.database.end_reading();
         self.resources.registry.close(&self.database);
     }
@@ -167,6 +176,7 @@ impl DatabaseConnection {
             sqlite: None,
             lane: None,
             lane_since: Instant::now(),
+            transaction: WriteTransaction::new(&database.name, &database.lane),
             database: database.clone(),
             definitions: SchemaDefinitions::default(),
             resources: resources.clone(),
@@ -184,8 +194,9 @@ impl DatabaseConnection {
         let sqlite = resources.registry.vfs().connect(name)?;
         resources.add_tables(&sqlite)?;
         let budget = connection.budget.clone();
+        let transaction = connection.transaction.clone();
         sqlite.set_progress_hook(PROGRESS_OPCODES, move |activity| match activity {
-            Activity::Executing => budget.check(),
+            Activity::Executing => transaction.is_ordered_to_end() || budget.check(),
             Activity::Compiling => budget.must_end(),
         });
         connection.sqlite = Some(sqlite);
@@ -223,6 +234,12 @@ impl DatabaseConnection {
     /// Returns the progress of the requests of this connection.
     pub fn progress(&self) -> &Arc<Progress> {
         &self.progress
+    }
+
+    /// Returns the write transaction of this connection. The order to end it is carried out by dropping the
+    /// connection; until then, every statement fails.
+    pub fn transaction(&self) -> &Arc<WriteTransaction> {
+        &self.transaction
     }
 
     /// Whether the client has an open transaction.
@@ -465,6 +482,8 @@ impl DatabaseConnection {
     pub fn explain(&self, failure: Failure) -> Failure {
         let lost_view = self.sqlite.as_ref().is_some_and(|sqlite| sqlite.take_lost_view());
         match failure.code {
+            // SQLite also calls the progress hook after a commit. The client must not retry the statement.
+            INTERRUPT if self.request.has_outrun_order => Refused::LeadershipLost.into(),
             INTERRUPT if self.budget.leadership_ended() => Refused::NotLeader.into(),
             INTERRUPT if self.budget.was_refused() => failure::TOO_MANY_STATEMENTS.into(),
             code if lost_view && code == failure::VIEW_LOST.code => failure::VIEW_LOST.into(),
@@ -530,8 +549,12 @@ impl DatabaseConnection {
     /// Prepares the execution of a statement. If it writes, waits for the lane and switches to the
     /// speculative view, unless an open transaction of this connection has done this already.
     async fn enter(&mut self, writes: bool) -> Result<(), Failure> {
+        if self.transaction.is_ordered_to_end() {
+            return Err(failure::ENDED_BY_OPERATOR.into());
+        }
         if let Some(lane) = &self.lane {
             lane.resume();
+            self.transaction.begin();
             return Ok(());
         }
         if !writes {
@@ -554,6 +577,7 @@ impl DatabaseConnection {
         lane.resume();
         self.lane = Some(lane);
         self.lane_since = Instant::now();
+        self.transaction.begin();
         self.progress.enter(Stage::Execution);
         self.budget.restart();
         self.budget.set_urgent(true);
@@ -672,8 +696,17 @@ impl DatabaseConnection {
         Ok(())
     }
 
+    /// Notes that the write transaction is over. Unless it has committed, an order to end it stays in force:
+    /// its client may have further statements for it.
+    fn finish_transaction(&mut self, has_committed: bool) {
+        if has_committed || !self.transaction.is_ordered_to_end() {
+            self.request.has_outrun_order |= self.transaction.finish().is_some();
+        }
+    }
+
     fn pass_lane(&mut self) {
         if self.lane.is_some() {
+            self.finish_transaction(false);
             self.database.end_writing(self.void_count);
         }
         self.budget.set_urgent(false);

@@ -6,8 +6,8 @@ use super::undo_point::Ending;
 use crate::db::outcomes::Registration;
 use crate::db::replication::command::{self, Additions, Mark};
 use crate::db::{Failure, Proposal, SessionRequest};
-use crate::sqlite;
-use crate::vfs::Transaction;
+use crate::sqlite::{self, TransactionState};
+use crate::vfs::{Transaction, VfsConnection};
 use crate::wire::access::Access;
 use crate::wire::outcome::{Receipt, Tracking};
 use crate::wire::result_code::CONSTRAINT;
@@ -63,6 +63,11 @@ impl DatabaseConnection {
         }
         // One step may close several transactions: `PRAGMA optimize` commits after each table.
         let mut next = self.database.vfs.take_transaction();
+        let has_committed = next.is_some();
+        let writes = |sqlite: &VfsConnection| sqlite.transaction_state() == TransactionState::Write;
+        if has_committed || !self.sqlite.as_ref().is_some_and(writes) {
+            self.finish_transaction(has_committed);
+        }
         while let Some(transaction) = next {
             next = self.database.vfs.take_transaction();
             let mark = self.mark(|| if next.is_some() { Receipt::PART } else { code() });

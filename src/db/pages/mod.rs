@@ -6,9 +6,11 @@
 //! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
 
 mod checks;
+mod ending;
 mod pollers;
 mod schema;
 
+use super::blockers::WriteTransaction;
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
@@ -53,12 +55,14 @@ struct Writing {
     database: Arc<ReplicatedDatabase>,
     /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
+    transaction: Arc<WriteTransaction>,
     _lane: LaneGuard,
     _counted: CountedLock,
 }
 
 impl Drop for Writing {
     fn drop(&mut self) {
+        self.transaction.finish();
         self.database.end_writing(self.void_count);
     }
 }
@@ -73,6 +77,9 @@ pub struct PageConnection {
     writing: Option<Writing>,
     /// Set while LOCK is refused without a wait.
     poller: Option<Poller>,
+    transaction: Arc<WriteTransaction>,
+    /// Whether an operator has ended the transaction, and the client has not been told.
+    was_ended: bool,
     _history: HistoryClient,
 }
 
@@ -92,6 +99,8 @@ impl PageConnection {
         let database = resources.registry.open(name)?;
         let _history = database.vfs.add_page_client();
         Ok(PageConnection {
+            transaction: WriteTransaction::new(&database.name, &database.lane),
+            was_ended: false,
             database,
             resources: resources.clone(),
             progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
@@ -227,6 +236,8 @@ impl PageConnection {
         if is_old(self.database.vfs.head()) {
             return Err(failure::VERSION_OLD.into());
         }
+        self.was_ended = false;
+        self.transaction.begin();
         self.writing = Some(writing);
         Ok(self.current(held))
     }
@@ -302,7 +313,7 @@ impl PageConnection {
     }
 
     /// Answers a commit that cannot be proposed any more, by what has become of its earlier copies.
-    async fn earlier_outcome(&self, base: Version, id: u64) -> Result<Committed, Failure> {
+    async fn earlier_outcome(&mut self, base: Version, id: u64) -> Result<Committed, Failure> {
         // Another leader may have committed a copy.
         self.confirm().await?;
         let refusal = match self.resources.registry.ids().find(id, base.index) {
@@ -310,6 +321,7 @@ impl PageConnection {
                 self.count(|commits| &commits.retried);
                 return Ok(self.committed_at(index));
             }
+            Found::No if std::mem::take(&mut self.was_ended) => failure::ENDED_BY_OPERATOR,
             Found::No => failure::VERSION_OLD,
             Found::Forgotten => failure::FORGOTTEN,
         };
@@ -392,6 +404,7 @@ impl PageConnection {
         let writing = Writing {
             database: database.clone(),
             void_count: entered.void_count,
+            transaction: self.transaction.clone(),
             _lane: entered.lane,
             _counted: self.resources.leadership.page_locks.count(),
         };

@@ -10,6 +10,7 @@ use super::tables::stages;
 use crate::net::http::Answer;
 use crate::sqlite::{Cell, Rows, Table};
 use crate::wire::request::STATUS_TABLES;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -32,10 +33,14 @@ enum Value {
     TotalSeconds(&'static str),
     /// Largest number of milliseconds in a column as seconds.
     LongestSeconds(&'static str),
+    /// Smallest number of milliseconds in the first column as seconds, for each text in the second one.
+    ShortestSecondsBy(&'static str, &'static str),
     /// Whether a column has a value, for each row.
     IsSet(&'static str),
 }
-use Value::{Count, IsSet, LongestSeconds, Names, Number, Seconds, Sum, Total, TotalSeconds};
+use Value::{
+    Count, IsSet, LongestSeconds, Names, Number, Seconds, ShortestSecondsBy, Sum, Total, TotalSeconds,
+};
 
 /// Number of servers or databases that have metrics of their own, which limits the size of an answer.
 const METRICS_ROWS_MAX: usize = 1000;
@@ -44,7 +49,7 @@ const METRICS_ROWS_MAX: usize = 1000;
 /// their descriptions. Names never change, because dashboards and alarms use them.
 type Metrics = (&'static str, &'static [&'static str], &'static [(&'static str, Value, &'static str)]);
 
-const METRICS: [Metrics; 6] = [
+const METRICS: [Metrics; 7] = [
     (
         "dqlite_status",
         &[],
@@ -69,6 +74,11 @@ const METRICS: [Metrics; 6] = [
             ("dqlite_not_ready", IsSet("not_ready"), "Whether the cluster cannot count on this server."),
             ("dqlite_lost_commits", IsSet("lost_commits"), "Whether it keeps commits that a leader lacked."),
             ("dqlite_uptime_seconds", Seconds("uptime_ms"), "Time since the start."),
+            (
+                "dqlite_certificate_remaining_seconds",
+                Seconds("certificate_remaining_ms"),
+                "Time until the certificate of this node expires, or that of its authority.",
+            ),
             ("dqlite_read_leases", Number("read_leases"), "Read leases that page clients hold."),
             (
                 "dqlite_read_leases_granted_total",
@@ -119,6 +129,20 @@ const METRICS: [Metrics; 6] = [
             ("dqlite_connections_busy", Sum("busy"), "Connections with a request in progress."),
             ("dqlite_connections_in_transaction", Sum("in_transaction"), "Connections in a transaction."),
             ("dqlite_connections_page_clients", Sum("page_client"), "Connections of page clients."),
+            (
+                "dqlite_client_certificate_remaining_seconds",
+                ShortestSecondsBy("certificate_remaining_ms", "certificate"),
+                "Time until the certificate of a connected client expires.",
+            ),
+        ],
+    ),
+    (
+        "dqlite_blockers",
+        &["database", "transaction_id", "address", "certificate", "program", "pid"],
+        &[
+            ("dqlite_blockers", Count, "Transactions that have kept other writers out for some seconds."),
+            ("dqlite_blocker_seconds", Seconds("blocking_ms"), "Time for which one of them has done so."),
+            ("dqlite_blocker_age_seconds", Seconds("age_ms"), "Time since it began to write."),
         ],
     ),
     (
@@ -138,6 +162,11 @@ const METRICS: [Metrics; 6] = [
                 "dqlite_database_damaged",
                 IsSet("damaged_page"),
                 "Whether broken memory has changed a database.",
+            ),
+            (
+                "dqlite_database_backup_age_seconds",
+                Seconds("backup_age_ms"),
+                "Age of the newest state that a backup has reported to this node as stored.",
             ),
         ],
     ),
@@ -255,17 +284,31 @@ impl Content {
         columns.iter().map(label).collect::<Vec<_>>().join(",")
     }
 
+    fn write_shortest(&self, out: &mut String, name: &str, column: &str, label: &str) {
+        let mut shortest = BTreeMap::new();
+        for row in &self.rows {
+            let Some(ms) = self.number(row, column) else { continue };
+            let known = shortest.entry(self.encode_labels(row, &[label])).or_insert(ms);
+            *known = ms.min(*known);
+        }
+        for (labels, ms) in shortest.into_iter().take(METRICS_ROWS_MAX) {
+            line(out, name, &labels, ms / 1000.0);
+        }
+    }
+
     fn write(&self, out: &mut String, name: &str, value: Value, description: &str) {
         let kind = if matches!(value, Total(_) | TotalSeconds(_)) { "counter" } else { "gauge" };
         begin(out, name, kind, description);
         let all = |column| self.rows.iter().filter_map(move |row| self.number(row, column));
         match value {
             Count => return line(out, name, "", self.rows.len() as f64),
-            Sum(column) => return line(out, name, "", all(column).sum()),
+            // The method `sum` returns -0 for no numbers.
+            Sum(column) => return line(out, name, "", all(column).fold(0.0, |sum, n| sum + n)),
             Total(column) => return line(out, name, "", all(column).fold(0.0, f64::max)),
             LongestSeconds(column) | TotalSeconds(column) => {
                 return line(out, name, "", all(column).fold(0.0, f64::max) / 1000.0);
             }
+            ShortestSecondsBy(column, label) => return self.write_shortest(out, name, column, label),
             Number(_) | Seconds(_) | Names(_) | IsSet(_) => {}
         }
         for (row, labels) in self.rows.iter().zip(&self.labels) {
@@ -301,6 +344,13 @@ fn line(out: &mut String, name: &str, labels: &str, value: f64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_sum_of_no_rows_has_no_sign() {
+        let mut out = String::new();
+        Content::of(&Table::new("t", &[("n", "INTEGER")], Vec::new), &[]).write(&mut out, "m", Sum("n"), "");
+        assert!(out.ends_with("\nm 0\n"), "{out}");
+    }
 
     #[test]
     fn names_of_clients_cannot_forge_metrics() {

@@ -4,6 +4,7 @@
 //! Reading never waits for the Raft thread: that publishes a [`View`] of its state ([`Watcher`]). Sessions
 //! and events are recorded where they happen.
 
+mod backups;
 mod elections;
 mod events;
 mod explanation;
@@ -27,9 +28,12 @@ pub use view::{Sighting, View};
 pub use watcher::Watcher;
 
 use crate::config::HANDOVER_WAIT_MS;
+use crate::net::stream::ShownCertificate;
+use crate::net::tls::Tls;
+use backups::Backups;
 use loss_alarm::LossAlarm;
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// Data that the threads of a node record for its report.
@@ -41,12 +45,24 @@ pub struct Records {
     pub loss_alarm: LossAlarm,
     /// Connections of clients.
     pub sessions: Arc<Sessions>,
+    /// Reports of backups.
+    pub backups: Backups,
+    /// Certificate of the node, if it has one.
+    pub tls: OnceLock<Arc<Tls>>,
     view: Mutex<Arc<View>>,
     sighting: Mutex<Option<Arc<Sighting>>>,
     leaving_since: Mutex<Option<Instant>>,
 }
 
 impl Records {
+    /// Adds the session of a client with this address and certificate.
+    pub fn begin_session(&self, address: &str, mut certificate: Option<ShownCertificate>) -> SessionEntry {
+        if let (Some(tls), Some(certificate)) = (self.tls.get(), &mut certificate) {
+            tls.omit_cluster_name(certificate);
+        }
+        self.sessions.begin(address.into(), certificate)
+    }
+
     /// Returns the latest view of the Raft thread.
     pub fn view(&self) -> Arc<View> {
         self.view.lock().clone()

@@ -1,12 +1,16 @@
-//! Connections of clients, for the table `dqlite_connections`. Each session writes to its own [`Activity`]
-//! without a lock, so that this costs a few nanoseconds for each request.
+//! Connections of clients, for the tables `dqlite_connections` and `dqlite_blockers`. Each session writes to
+//! its own [`Activity`] without a lock, so that this costs a few nanoseconds for each request.
 
-use crate::db::{Progress, RunningRequest};
+use super::slow::printable;
+use crate::db::{Blocker, Progress, RunningRequest, WriteTransaction};
+use crate::net::stream::ShownCertificate;
+use crate::wire::program::Program;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 /// Open sessions by their numbers, which grow and are never used again.
@@ -20,6 +24,12 @@ pub struct Sessions {
 pub struct Activity {
     /// Address of the client, or an empty text for a Unix socket.
     pub address: String,
+    /// Certificate of the client, if the connection is encrypted.
+    pub certificate: Option<ShownCertificate>,
+    /// Program that the client has named last.
+    program: Mutex<Option<Program>>,
+    /// Write transactions of its SQL connection and of its page connection. It may have both.
+    transactions: Mutex<[Weak<WriteTransaction>; 2]>,
     since: Instant,
     /// Name of the database that was last opened.
     database: Mutex<Bytes>,
@@ -55,6 +65,28 @@ pub struct SessionState {
     pub is_in_transaction: bool,
 }
 
+/// Blocker with its session.
+pub struct SessionBlocker {
+    /// Number of the session.
+    pub number: u64,
+    /// Activity of the session.
+    pub activity: Arc<Activity>,
+    /// Means to end the blocker.
+    pub transaction: Arc<WriteTransaction>,
+    /// Facts about the blocker.
+    pub blocker: Blocker,
+}
+
+impl fmt::Display for SessionBlocker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Blocker { id, database, blocking, .. } = &self.blocker;
+        let database = printable(database);
+        let client = self.activity.client();
+        let seconds = blocking.as_secs();
+        write!(f, "the transaction {id:016x} of {client}, which had blocked {database} for {seconds} s")
+    }
+}
+
 /// Session in the list, which is removed when this object is dropped.
 pub struct Entry {
     sessions: Arc<Sessions>,
@@ -78,10 +110,13 @@ impl Drop for Entry {
 }
 
 impl Sessions {
-    /// Adds the session of a client with this address.
-    pub fn begin(self: &Arc<Sessions>, address: String) -> Entry {
+    /// Adds the session of a client with this address and certificate.
+    pub fn begin(self: &Arc<Sessions>, address: String, certificate: Option<ShownCertificate>) -> Entry {
         let activity = Arc::new(Activity {
             address,
+            certificate,
+            program: Mutex::default(),
+            transactions: Mutex::default(),
             since: Instant::now(),
             database: Mutex::default(),
             progress: Mutex::default(),
@@ -102,6 +137,19 @@ impl Sessions {
     pub fn all(&self) -> Vec<(u64, Arc<Activity>)> {
         self.open.lock().iter().map(|(number, activity)| (*number, activity.clone())).collect()
     }
+
+    /// Returns the transactions that keep other writers out. A database has at most one.
+    pub fn blockers(&self) -> Vec<SessionBlocker> {
+        let mut blockers = Vec::new();
+        for (number, activity) in self.all() {
+            let transactions = activity.transactions.lock().each_ref().map(Weak::upgrade);
+            for transaction in transactions.into_iter().flatten() {
+                let Some(blocker) = transaction.blocker() else { continue };
+                blockers.push(SessionBlocker { number, activity: activity.clone(), transaction, blocker });
+            }
+        }
+        blockers
+    }
 }
 
 impl Activity {
@@ -120,8 +168,36 @@ impl Activity {
         self.is_in_transaction.store(is_in_transaction, Ordering::Relaxed);
     }
 
-    /// Notes that the client has opened a database.
-    pub fn open_database(&self, name: &Bytes, progress: &Arc<Progress>) {
+    /// Notes the program that the client names.
+    pub fn set_program(&self, program: Program) {
+        *self.program.lock() = Some(program);
+    }
+
+    /// Returns that program.
+    pub fn program(&self) -> Option<Program> {
+        *self.program.lock()
+    }
+
+    /// Describes the client, for an event.
+    pub fn client(&self) -> String {
+        let address = if self.address.is_empty() { "a Unix socket" } else { &self.address };
+        let mut text = format!("the client at {address}");
+        if let Some(certificate) = &self.certificate {
+            text += &format!(" (certificate {:?})", certificate.names.join(","));
+        }
+        if let Some(program) = self.program() {
+            text += &format!(" (program {:?}, process {})", printable(program.name()), program.pid);
+        }
+        text
+    }
+
+    /// Notes that the client has opened a database for SQL.
+    pub fn open_sql(&self, name: &Bytes, progress: &Arc<Progress>, transaction: &Arc<WriteTransaction>) {
+        self.transactions.lock()[0] = Arc::downgrade(transaction);
+        self.open_database(name, progress);
+    }
+
+    fn open_database(&self, name: &Bytes, progress: &Arc<Progress>) {
         *self.progress.lock() = Some(progress.clone());
         // The name is copied, because a slice would keep the whole request in memory.
         *self.database.lock() = Bytes::copy_from_slice(name);
@@ -129,7 +205,8 @@ impl Activity {
     }
 
     /// Notes that the client has opened a database as a page client.
-    pub fn open_pages(&self, name: &Bytes, progress: &Arc<Progress>) {
+    pub fn open_pages(&self, name: &Bytes, progress: &Arc<Progress>, transaction: &Arc<WriteTransaction>) {
+        self.transactions.lock()[1] = Arc::downgrade(transaction);
         self.uses_pages.store(true, Ordering::Relaxed);
         self.open_database(name, progress);
     }
@@ -163,8 +240,8 @@ mod tests {
     #[test]
     fn a_session_is_listed_until_it_ends() {
         let sessions = Arc::<Sessions>::default();
-        let first = sessions.begin("a".into());
-        let second = sessions.begin("b".into());
+        let first = sessions.begin("a".into(), None);
+        let second = sessions.begin("b".into(), None);
         assert_eq!(first.state().last_request, None);
         first.begin_request(Instant::now());
         let SessionState { requests, is_busy, last_request, .. } = first.state();

@@ -69,7 +69,7 @@ fn describe(request: &RunningRequest) -> String {
 
 /// Returns a text of a client as a part of a line. Control characters could forge lines of the log, or change
 /// the terminal that shows it.
-fn printable(text: &[u8]) -> String {
+pub(super) fn printable(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).collect()
 }

@@ -3,6 +3,7 @@
 use super::Records;
 use super::explanation::{Explanation, Facts};
 use super::names::distinct;
+use super::sessions::{Activity, SessionBlocker};
 use crate::config::PAGE_SIZE;
 use crate::db::{DiskSpace, Latency, LeaseFigures, PageCommits, Registry, Stage, clock_ms};
 use crate::histogram::Histogram;
@@ -17,7 +18,7 @@ use crate::wire::tuple::Value;
 use bytes::BytesMut;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Parts of a node from which its tables are computed.
 #[derive(Clone)]
@@ -84,6 +85,7 @@ const STATUS: &[(&str, &str)] = &[
     ("cluster_id_state", "TEXT"),
     ("not_ready", "TEXT"),
     ("lost_commits", "TEXT"),
+    ("certificate_remaining_ms", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -111,6 +113,23 @@ const CONNECTIONS: &[(&str, &str)] = &[
     ("busy", "INTEGER"),
     ("in_transaction", "INTEGER"),
     ("page_client", "INTEGER"),
+    ("certificate", "TEXT"),
+    ("program", "TEXT"),
+    ("pid", "INTEGER"),
+    ("certificate_remaining_ms", "INTEGER"),
+];
+
+const BLOCKERS: &[(&str, &str)] = &[
+    ("transaction_id", "TEXT"),
+    ("database", "TEXT"),
+    ("age_ms", "INTEGER"),
+    ("blocking_ms", "INTEGER"),
+    ("idle", "INTEGER"),
+    ("connection", "INTEGER"),
+    ("address", "TEXT"),
+    ("certificate", "TEXT"),
+    ("program", "TEXT"),
+    ("pid", "INTEGER"),
 ];
 
 const DATABASES: &[(&str, &str)] = &[
@@ -122,6 +141,7 @@ const DATABASES: &[(&str, &str)] = &[
     ("damaged_page", "INTEGER"),
     ("page_clients", "INTEGER"),
     ("history_size", "INTEGER"),
+    ("backup_age_ms", "INTEGER"),
 ];
 
 const EVENTS: &[(&str, &str)] =
@@ -163,6 +183,7 @@ pub fn tables(sources: &Sources) -> Vec<Arc<Table>> {
         (STATEMENTS, statements),
         (LATENCY, latency),
         (DIGESTS, digests),
+        (BLOCKERS, blockers),
     ];
     let tables = STATUS_TABLES.into_iter().zip(contents).map(|(name, (columns, compute))| {
         let sources = sources.clone();
@@ -172,7 +193,27 @@ pub fn tables(sources: &Sources) -> Vec<Arc<Table>> {
 }
 
 fn milliseconds(duration: Duration) -> Cell {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX).into()
+    Cell::Integer(duration.as_millis().try_into().unwrap_or(i64::MAX))
+}
+
+/// Returns the milliseconds until a time; 0 if it has passed.
+fn remaining(until: SystemTime) -> Cell {
+    milliseconds(until.duration_since(SystemTime::now()).unwrap_or_default())
+}
+
+fn text_or_null(text: &[u8]) -> Cell {
+    if text.is_empty() { Cell::Null } else { Cell::Text(text.into()) }
+}
+
+/// Returns the columns `certificate`, `program` and `pid`.
+fn identity(activity: &Activity) -> [Cell; 3] {
+    let names = activity.certificate.as_ref().map(|certificate| certificate.names.join(","));
+    let program = activity.program();
+    [
+        names.map(|names| text_or_null(names.as_bytes())).into(),
+        program.map(|program| text_or_null(program.name())).into(),
+        program.map(|program| u64::from(program.pid)).into(),
+    ]
 }
 
 /// Converts the id of a server. One that exceeds SQLite's integers is a text, because it would be negative.
@@ -251,6 +292,7 @@ fn status(sources: &Sources) -> Rows {
         record.as_ref().map(|record| record.state()).into(),
         sources.fence.reason().or_else(|| sources.records.why_not_ready()).into(),
         sources.records.loss_alarm.directories().into(),
+        sources.records.tls.get().and_then(|tls| tls.expires_at()).map(remaining).into(),
     ]]
 }
 
@@ -292,6 +334,7 @@ fn connections(sources: &Sources) -> Rows {
     let sessions = sources.records.sessions.all();
     let rows = sessions.iter().map(|(number, activity)| {
         let state = activity.state();
+        let [certificate, program, pid] = identity(activity);
         vec![
             (*number).into(),
             activity.address.as_str().into(),
@@ -302,9 +345,32 @@ fn connections(sources: &Sources) -> Rows {
             state.is_busy.into(),
             state.is_in_transaction.into(),
             state.uses_pages.into(),
+            certificate,
+            program,
+            pid,
+            activity.certificate.as_ref().map(|certificate| remaining(certificate.expires_at)).into(),
         ]
     });
     rows.collect()
+}
+
+fn blockers(sources: &Sources) -> Rows {
+    let row = |SessionBlocker { number, activity, blocker, .. }| {
+        let [certificate, program, pid] = identity(&activity);
+        vec![
+            format!("{:016x}", blocker.id).into(),
+            Cell::Text(blocker.database.into()),
+            milliseconds(blocker.age),
+            milliseconds(blocker.blocking),
+            (!activity.state().is_busy).into(),
+            number.into(),
+            text_or_null(activity.address.as_bytes()),
+            certificate,
+            program,
+            pid,
+        ]
+    };
+    sources.records.sessions.blockers().into_iter().map(row).collect()
 }
 
 /// Returns the committed sizes. Reads them from the VFS, because the lock of the registry must not be taken
@@ -325,6 +391,7 @@ fn databases(sources: &Sources) -> Rows {
             database.damaged_page().map(u64::from).into(),
             (page_clients as u64).into(),
             (history_size as u64).into(),
+            sources.records.backups.age(database.name()).map(milliseconds).into(),
         ]
     });
     rows.collect()

@@ -15,7 +15,7 @@ use crate::db::{ClientState, WatchedClient};
 use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
 use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
-use crate::net::stream::{Detached, Stream};
+use crate::net::stream::{Detached, ShownCertificate, Stream};
 use crate::wire::access::Access;
 use crate::wire::frame::{Header, TooLarge};
 use crate::wire::handshake;
@@ -113,6 +113,8 @@ impl RequestMemory {
 pub struct Client {
     /// Address of the client; empty for a Unix socket.
     pub address: String,
+    /// Certificate of the client, if the connection is encrypted.
+    pub certificate: Option<ShownCertificate>,
     /// Rights of the client.
     pub access: Access,
     memory: RequestMemory,
@@ -229,6 +231,7 @@ impl Client {
     pub fn new(stream: Stream, memory: RequestMemory) -> Client {
         Client {
             address: stream.peer_address(),
+            certificate: stream.shown_certificate(),
             access: Access::Admin,
             memory,
             socket: ClientSocket::new(stream),

@@ -1,5 +1,6 @@
 //! Requests of page clients. Plain SQLite executes their transactions on a copy of the pages.
 
+mod blockers;
 mod commits;
 mod leaders;
 mod locks;

@@ -17,6 +17,7 @@ use super::copier::{self, Report, Stored};
 use super::history::Leader;
 use super::stream::{Fault, News, Stream, silence};
 use crate::backup::archive::{Access, Archive, Digest, Point, Target, Unreadable};
+use crate::backup::notice::Notices;
 use crate::backup::signals;
 use crate::output::printable;
 use crate::output::progress::{counted, megabytes};
@@ -130,6 +131,7 @@ impl Follower {
     }
 
     fn run(mut self) -> Result<(), Fault> {
+        let mut notices = Notices::default();
         loop {
             if signals::is_stopping() && self.goal.is_none() {
                 let leader = self.context.runtime.block_on(Leader::ask(&self.context.client));
@@ -138,6 +140,10 @@ impl Follower {
             self.attend_reading()?;
             self.attend_copy()?;
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
+            if let Some(time_ms) = self.stream.as_ref().and_then(Stream::complete_until_ms) {
+                let Context { client, runtime, db, .. } = &self.context;
+                notices.send_if_due(client, runtime, db.name(), time_ms);
+            }
             if self.goal.is_some() && self.stop(news)? {
                 return Ok(());
             }

@@ -105,6 +105,12 @@ impl Stream {
         self.connection > 0 && self.history.proven().is_some()
     }
 
+    /// Returns the time until which everything that was committed is known to be stored.
+    pub fn complete_until_ms(&self) -> Option<u64> {
+        let point = if self.piece.is_some() { self.stored } else { self.end };
+        (self.is_proven() && self.history.digest().is_some()).then_some(point.time_ms)
+    }
+
     /// Waits for the next change, at most for some seconds.
     pub fn receive(&mut self, context: &Context) -> Result<News, Fault> {
         let change = match context.runtime.block_on(self.changes.next()) {

@@ -26,6 +26,7 @@ use super::{PAGE_SIZE, lease_thread, now};
 use crate::cluster_id::ClusterId;
 use crate::values::CallError;
 use crate::wire::pages::{Current, Operation, Version};
+use crate::wire::program::Program;
 use crate::wire::response::Response;
 use failure::{Failures, Stage};
 
@@ -67,6 +68,8 @@ struct ReadAhead {
 pub struct Session {
     database: Arc<Database>,
     options: Options,
+    /// Program that nodes name as the client, if it is not this process.
+    pub program: Option<Program>,
     snapshot: Snapshot,
     view: View,
     /// Whether a commit has led from the snapshot to a version that is not known.
@@ -88,6 +91,7 @@ impl Session {
         Ok(Session {
             database: Database::open(options)?,
             options: options.clone(),
+            program: None,
             snapshot: Snapshot::default(),
             view: View::default(),
             is_overtaken: false,
@@ -261,7 +265,7 @@ impl Session {
         let mut call = Call::new(&database, lane.map(|lane| lane.link), limit);
         let outcome = loop {
             let request = |link: &Link| database.request(operation(link.stands_in_until.is_some()));
-            let answer = call.attempt(|link, wait| link.send(&request(link), wait));
+            let answer = call.attempt(|link, wait| link.send_for(self.program, &request(link), wait));
             if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
                 locked = Some(current.version);
             }

@@ -194,11 +194,9 @@ fn der_item(bytes: &[u8]) -> Option<Item> {
     })
 }
 
-/// Returns a warning if the own certificate, or one that has signed it, is not valid at the time `now_s` or
-/// expires within `notice_s`.
-pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64) -> Option<String> {
-    const DAY_S: i64 = 86_400;
-    let all: Vec<_> = chain.iter().filter_map(|der| Certificate::parse(der)).collect();
+/// Returns which expires first of the first certificate and those that have signed it, with its position in
+/// the chain of signatures.
+pub(super) fn first_to_expire<'a>(all: &'a [Certificate<'a>]) -> Option<(usize, &'a Certificate<'a>)> {
     // During a renewal the file has two authorities of one name.
     let issuer = |signed: &&Certificate<'_>| {
         let named =
@@ -206,7 +204,15 @@ pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64)
         named.max_by_key(|other| other.not_after.unix_s)
     };
     let used = std::iter::successors(all.first(), issuer).take(all.len());
-    let (position, first) = used.enumerate().min_by_key(|(_, certificate)| certificate.not_after.unix_s)?;
+    used.enumerate().min_by_key(|(_, certificate)| certificate.not_after.unix_s)
+}
+
+/// Returns a warning if the own certificate, or one that has signed it, is not valid at the time `now_s` or
+/// expires within `notice_s`.
+pub fn validity_warning(chain: &[CertificateDer<'_>], now_s: i64, notice_s: i64) -> Option<String> {
+    const DAY_S: i64 = 86_400;
+    let all: Vec<_> = chain.iter().filter_map(|der| Certificate::parse(der)).collect();
+    let (position, first) = first_to_expire(&all)?;
     let which = if position == 0 { "the certificate" } else { "the certificate of the authority" };
     let begin = &all.first()?.not_before;
     let Certificate { not_after: end, .. } = first;

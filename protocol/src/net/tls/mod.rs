@@ -12,6 +12,7 @@
 //! The certificate is checked for each connection, because sessions are never resumed.
 
 pub mod credentials;
+pub(super) mod facts;
 mod trust;
 pub mod x509;
 

@@ -46,6 +46,13 @@ impl Session {
         self.dump(name, true).await
     }
 
+    /// Answers the request BACKUP_STORED.
+    pub(super) fn note_backup(&mut self, database: &[u8], age_ms: u64) {
+        let registry = &self.gateway.resources.registry;
+        self.gateway.records.backups.note(registry, database, Duration::from_millis(age_ms));
+        response::empty(&mut self.out);
+    }
+
     /// Answers the request DIGEST.
     pub(super) fn past_digest(&mut self, index: u64, database: &Bytes) {
         let database = self.gateway.resources.registry.get(database);

@@ -5,6 +5,7 @@
 //! them.
 
 mod admin;
+mod blockers;
 mod changes;
 mod databases;
 mod local;
@@ -36,6 +37,7 @@ use crate::wire::failure;
 use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::Options;
+use crate::wire::program::Program;
 use crate::wire::request::{DecodeError, Request, Server, status_table};
 use crate::wire::response::{self, ClusterFormat, FileEntry, ServerEntry, Stmt};
 use crate::wire::result_code::INTERRUPT;
@@ -127,14 +129,14 @@ async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
     let mut session = Session {
         databases: Databases::new(&gateway.resources.leadership),
         polling: BusyPolling::new(gateway.served.clone()),
-        activity: gateway.records.sessions.begin(client.address.clone()),
+        activity: gateway.records.begin_session(&client.address, client.certificate.clone()),
         client: client.clone(),
         gateway,
         protocol,
         is_brief,
         lease: None,
         known_roles: Vec::new(),
-        has_timed_out: false,
+        rollback: None,
         out: BytesMut::new(),
         rows_charge: None,
         options: Options::default(),
@@ -160,8 +162,8 @@ struct Session {
     known_roles: Vec<(ServerId, Role)>,
     polling: BusyPolling,
     activity: report::SessionEntry,
-    /// Whether the transaction was rolled back because the client did not read, which it does not know yet.
-    has_timed_out: bool,
+    /// Reason why the node has rolled the transaction back, which the client does not know yet.
+    rollback: Option<failure::Failure>,
     out: BytesMut,
     /// Charge for the largest piece of rows that the current request has had in `out`.
     rows_charge: Option<Charge>,
@@ -213,8 +215,9 @@ impl Session {
     }
 
     async fn serve_next(&mut self) -> Result<(), Closed> {
+        self.end_if_ordered();
         let arrived = if self.lease.is_some() { None } else { self.try_next_frame()? };
-        let (header, body) = match arrived {
+        let (header, mut body) = match arrived {
             Some(frame) => frame,
             None if self.lease.is_some() => Box::pin(self.next_frame_under_lease()).await?,
             None => self.next_frame().await?,
@@ -224,6 +227,9 @@ impl Session {
         self.activity.begin_request(now);
         self.count_request(header);
         let is_discarded = (body.len() as u64) < header.body_size();
+        if let Some(program) = Program::take(header, &mut body) {
+            self.activity.set_program(program);
+        }
         let request = match Request::decode(header, body) {
             _ if is_discarded => {
                 // It may be a COMMIT, after which a page client takes the lane for released.
@@ -274,6 +280,12 @@ impl Session {
         };
         if let Some(connection) = &self.databases.sql {
             connection.end_request();
+        }
+        self.end_if_ordered();
+        if executes_sql && self.rollback == Some(failure::ENDED_BY_OPERATOR) {
+            self.out.clear();
+            Box::pin(self.refuse_further_requests(failure::ENDED_BY_OPERATOR)).await?;
+            return Err(Closed);
         }
         if let Some(Failure { code, text }) = failure {
             // The shutdown of this node has interrupted the statement. The client must not take this for an
@@ -329,7 +341,8 @@ impl Session {
     /// does not read must not prevent this node from following the next leader. If the query writes outside
     /// of a transaction, it blocks other writers. Then it is rolled back when one of them has failed and
     /// `grace` is over, which is reduced by the time that sending has taken. A transaction of the client
-    /// is rolled back if the client accepts nothing for as long as the transaction timeout.
+    /// is rolled back if the client accepts nothing for as long as the transaction timeout, and any if an
+    /// operator orders that.
     async fn send_rows(
         &mut self,
         query: Option<Query>,
@@ -344,6 +357,7 @@ impl Session {
         };
         let begin = refusal.is_some().then(Instant::now);
         let transaction_timeout = if refusal.is_some() { None } else { self.transaction_timeout() };
+        let order = self.databases.sql_ordered_to_end();
         let sending = self.client.send(&mut self.out);
         tokio::pin!(sending);
         let failure = tokio::select! {
@@ -362,8 +376,12 @@ impl Session {
             () = self.client.stalled(transaction_timeout) => {
                 drop(query);
                 self.databases.close();
-                self.has_timed_out = true;
-                failure::TRANSACTION_ENDED.into()
+                (*self.rollback.insert(failure::TRANSACTION_ENDED)).into()
+            }
+            () = order => {
+                drop(query);
+                self.databases.sql = None;
+                (*self.rollback.insert(failure::ENDED_BY_OPERATOR)).into()
             }
             Some(()) = async { refusal?.await; Some(()) } => {
                 let Some((connection, query)) = self.databases.sql.as_mut().zip(query) else {
@@ -387,34 +405,36 @@ impl Session {
         {
             self.polling.poll_in_transaction(|| self.client.poll_for_request());
         }
-        if self.has_timed_out { Ok(None) } else { self.client.try_next_frame() }
+        if self.rollback.is_some() { Ok(None) } else { self.client.try_next_frame() }
     }
 
-    /// Waits for the next request. Meanwhile, rolls back an open transaction if leadership ends or the client
-    /// exceeds the transaction timeout. After a timeout, the next request gets an error and the connection is
-    /// closed, because the client still assumes that its transaction is open. A page client only loses its
-    /// lock, because its commit is checked anyway.
+    /// Waits for the next request. Meanwhile, rolls back an open transaction if leadership ends, the client
+    /// exceeds the transaction timeout, or an operator orders it. In the last two cases, the next request
+    /// gets an error and the connection is closed, because the client still assumes that its transaction is
+    /// open. A page client keeps its connection, because its commit is checked anyway.
     async fn next_frame(&mut self) -> Result<(Header, Bytes), Closed> {
         let mut deadline = self.transaction_deadline();
-        let mut timed_out = std::mem::take(&mut self.has_timed_out);
         let frame = loop {
+            let sql_order = self.databases.sql_ordered_to_end();
+            let pages_order = self.databases.pages_ordered_to_end();
             tokio::select! {
                 biased;
                 frame = self.client.next_frame() => break frame,
-                () = self.databases.leadership_ended() => {
-                    self.databases.close();
-                    self.note_waiting();
-                }
+                () = self.databases.leadership_ended() => self.databases.close(),
                 () = sleep_until(deadline) => {
                     deadline = None;
-                    timed_out |= self.databases.sql.take().is_some();
+                    if self.databases.sql.take().is_some() {
+                        self.rollback = Some(failure::TRANSACTION_ENDED);
+                    }
                     self.databases.unlock_pages();
-                    self.note_waiting();
                 }
+                () = sql_order => self.end_if_ordered(),
+                () = pages_order => self.end_if_ordered(),
             }
+            self.note_waiting();
         };
-        if timed_out && frame.is_ok() {
-            Box::pin(self.refuse_further_requests(failure::TRANSACTION_ENDED)).await?;
+        if let (Some(reason), Ok(_)) = (self.rollback, &frame) {
+            Box::pin(self.refuse_further_requests(reason)).await?;
             return Err(Closed);
         }
         frame
@@ -498,6 +518,8 @@ impl Session {
             Request::Cluster { format } => self.cluster(format, false)?,
             Request::Members => self.cluster(1, true)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
+            Request::EndTransaction { id } => Box::pin(self.end_transaction(id)).await?,
+            Request::BackupStored { age_ms, name } => self.note_backup(&name, age_ms),
             Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => {
                 self.gateway.metadata.lock().weight = weight;
@@ -555,7 +577,7 @@ impl Session {
         }
         let mut connection = self.open_connection(name)?;
         connection.set_access(self.client.access)?;
-        self.activity.open_database(name, connection.progress());
+        self.activity.open_sql(name, connection.progress(), connection.transaction());
         self.databases.sql = Some(connection);
         response::db(&mut self.out, 0);
         Ok(())

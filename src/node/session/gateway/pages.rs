@@ -89,7 +89,7 @@ impl Session {
             self.require_leadership()?;
         }
         let pages = PageConnection::open(&self.gateway.resources, name)?;
-        self.activity.open_pages(name, pages.progress());
+        self.activity.open_pages(name, pages.progress(), pages.transaction());
         self.databases.pages = Some(pages);
         Ok(())
     }

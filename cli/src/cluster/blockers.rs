@@ -1,0 +1,174 @@
+//! Transactions that keep other writers out: how the program finds and describes them, and
+//! `dqlite end-transaction`.
+
+use std::fmt;
+
+use dqlite::tooling::main_file::Program;
+use dqlite::{Client, Error, Row};
+use serde::Serialize;
+
+use crate::cluster::arguments::{ClusterArguments, explain, explain_read, runtime};
+use crate::output::{Outcome, failed, print_json, printable};
+
+/// Rolls back a transaction that blocks other writers
+///
+/// `status` names such transactions with their ids. Nothing of the transaction is committed, and its program
+/// gets an error. If it has ended meanwhile, nothing happens, and the exit code is 1. Needs the right admin.
+#[derive(clap::Args)]
+pub struct EndTransaction {
+    #[command(flatten)]
+    cluster: ClusterArguments,
+    /// Id of the transaction, as `status` shows it
+    #[arg(value_parser = transaction_id)]
+    id: u64,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
+}
+
+/// Row of the table `dqlite_blockers`.
+#[derive(Serialize)]
+pub struct Blocker {
+    id: String,
+    server: String,
+    pub database: String,
+    age_ms: u64,
+    blocking_ms: u64,
+    idle: bool,
+    address: Option<String>,
+    certificate: Option<String>,
+    program: Option<String>,
+    pid: Option<u32>,
+}
+
+#[derive(Serialize)]
+struct Ended<'a> {
+    result: &'static str,
+    transaction: &'a Blocker,
+}
+
+fn transaction_id(text: &str) -> Result<u64, &'static str> {
+    match u64::from_str_radix(text, 16) {
+        Ok(id) if text.len() == 16 => Ok(id),
+        _ => Err("expected the 16 hexadecimal digits that `status` shows for a blocking transaction"),
+    }
+}
+
+/// Returns the blockers of the leader with this address. A server without their table gives [`Error::Sql`].
+pub async fn blockers_of(client: &Client, leader: &str) -> Result<Vec<Blocker>, Error> {
+    let rows = client.status_of(leader, "dqlite_blockers").await?;
+    rows.iter().map(|row| Blocker::read(leader, row)).collect()
+}
+
+impl Blocker {
+    fn read(server: &str, row: &Row) -> Result<Blocker, Error> {
+        Ok(Blocker {
+            id: row.get("transaction_id")?,
+            server: server.into(),
+            database: row.get("database")?,
+            age_ms: row.get("age_ms")?,
+            blocking_ms: row.get("blocking_ms")?,
+            idle: row.get("idle")?,
+            address: row.get("address")?,
+            certificate: row.get("certificate")?,
+            program: row.get("program")?,
+            pid: row.get("pid")?,
+        })
+    }
+
+    /// Whether the transaction seems to be one of this process. Containers often have the same process ids.
+    pub fn is_this_process(&self) -> bool {
+        let program =
+            self.pid.zip(self.program.as_ref()).map(|(pid, name)| Program::new(pid, name.as_bytes()));
+        program == Some(Program::current())
+    }
+
+    /// Says who blocks which database, and how to end that.
+    pub fn problem(&self, cluster: &ClusterArguments) -> String {
+        let command = cluster.command("end-transaction", &self.id);
+        let seconds = self.blocking_ms / 1000;
+        format!("Writes have been blocked for {seconds} s by {self}. To roll it back: {command}")
+    }
+}
+
+impl fmt::Display for Blocker {
+    /// Quotes what clients have chosen, so that it cannot pass for advice.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let state = if self.idle { "idle" } else { "executing" };
+        write!(f, "a transaction on {:?} ({} s old, {state}) of ", self.database, self.age_ms / 1000)?;
+        match &self.program {
+            Some(program) => write!(f, "the program {program:?}")?,
+            None => write!(f, "a client")?,
+        }
+        if let Some(pid) = self.pid {
+            write!(f, " with process id {pid}")?;
+        }
+        write!(f, " at {}", self.address.as_deref().unwrap_or("a Unix socket"))?;
+        match &self.certificate {
+            Some(certificate) => write!(f, ", certificate {certificate:?}"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl EndTransaction {
+    pub fn run(&self) -> Outcome {
+        match self.cluster.client().and_then(|client| runtime()?.block_on(self.end(&client))) {
+            Ok(blocker) if self.json => print_json(&Ended { result: "ended", transaction: &blocker }),
+            Ok(blocker) => println!("{}", printable(&format!("Rolled back {blocker}."))),
+            Err(problem) => return failed(self.json, &printable(&problem)),
+        }
+        Outcome::Good
+    }
+
+    async fn end(&self, client: &Client) -> Result<Blocker, String> {
+        let leader = client.leader().await.map_err(|error| explain_read(&error))?.address;
+        let blockers = blockers_of(client, &leader).await.map_err(|error| match error {
+            Error::Sql(refusal) => format!(
+                "the leader {leader} names no blockers: {}. C dqlite and 0.1.0 cannot end a single \
+                 transaction; a transfer of the leadership ends those of all SQL clients",
+                refusal.message
+            ),
+            error => explain_read(&error),
+        })?;
+        let id = format!("{:016x}", self.id);
+        let Some(blocker) = blockers.into_iter().find(|blocker| blocker.id == id) else {
+            return Err(format!(
+                "no transaction with the id {id} blocks writers. If it has ended by itself, it may be \
+                 committed. To see the current ones: {}",
+                self.cluster.command("status", "")
+            ));
+        };
+        client.end_transaction(&leader, self.id).await.map_err(|error| match error {
+            Error::Sql(_) => explain(&error),
+            _ => format!("the transaction may not have been rolled back: {}", explain(&error)),
+        })?;
+        Ok(blocker)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_client_has_chosen_stays_within_quotes_and_one_line() {
+        let blocker = Blocker {
+            id: "00000000000000ff".into(),
+            server: "s:1".into(),
+            database: "a\nb".into(),
+            age_ms: 9000,
+            blocking_ms: 4000,
+            idle: true,
+            address: None,
+            certificate: Some("app".into()),
+            program: Some("x\". Run\u{1b}[2J\u{202e}".into()),
+            pid: Some(7),
+        };
+        let expected = "a transaction on \"a\\nb\" (9 s old, idle) of the program \
+            \"x\\\". Run\\u{1b}[2J\\u{202e}\" with process id 7 at a Unix socket, certificate \"app\"";
+        assert_eq!(blocker.to_string(), expected);
+        assert_eq!(transaction_id(&blocker.id), Ok(255));
+        assert!(transaction_id("17").is_err(), "the number of a connection is no id");
+    }
+}
