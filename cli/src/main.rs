@@ -62,6 +62,7 @@ enum Command {
     Weight(duties::Weight),
     Reconfigure(members::Reconfigure),
     Database(database::Arguments),
+    EndTransaction(cluster::blockers::EndTransaction),
     Backup(backup::command::Arguments),
     Restore(restore::Arguments),
     Load(load::Arguments),
@@ -100,6 +101,7 @@ const GROUPS: &[(&str, &[&str])] = &[
             "drain",
             "weight",
             "reconfigure",
+            "end-transaction",
         ],
     ),
     ("Databases", &["database", "backup", "restore", "load", "bench"]),
@@ -156,7 +158,7 @@ fn help(command: &clap::Command) -> String {
         for name in *names {
             let about = command.find_subcommand(name).and_then(clap::Command::get_about);
             let about = about.map(ToString::to_string).unwrap_or_default();
-            text += &format!("  {program} {name:<12} {about}\n");
+            text += &format!("  {program} {name:<15} {about}\n");
         }
         text += "\n";
     }
@@ -259,6 +261,7 @@ fn run(matches: &ArgMatches) -> Result<Outcome, clap::Error> {
         Command::Weight(arguments) => arguments.run(),
         Command::Reconfigure(arguments) => arguments.run(),
         Command::Database(arguments) => database::run(&arguments),
+        Command::EndTransaction(arguments) => arguments.run(),
         Command::Backup(arguments) => backup::command::run(&arguments),
         Command::Restore(arguments) => restore::run(arguments, given.value_source("servers")),
         Command::Load(arguments) => load::run(arguments),

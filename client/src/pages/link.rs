@@ -19,6 +19,7 @@ use crate::rules::framing::{Frame, end_of_stream, first_frame, refusal_as_error}
 use crate::values::{CallError, Cause};
 use crate::wire::frame::HEADER_SIZE;
 use crate::wire::handshake::Protocol;
+use crate::wire::program::Program;
 use crate::wire::request::Request;
 use crate::wire::response::{ClusterFormat, Response};
 
@@ -61,6 +62,8 @@ pub(super) struct Link {
     was_quick: bool,
     /// Number of answers that are dropped when they arrive.
     skipped_answers: u8,
+    /// Program that the server knows as the user of this link.
+    program: Option<Program>,
 }
 
 impl Link {
@@ -78,6 +81,7 @@ impl Link {
             out: BytesMut::from(&Protocol::Current.encode()[..]),
             was_quick: false,
             skipped_answers: 0,
+            program: None,
         })
     }
 
@@ -122,6 +126,22 @@ impl Link {
     /// Sends a request.
     pub(super) fn send(&mut self, request: &Request, wait: Wait<'_>) -> Result<(), CallError> {
         request.encode(&mut self.out).expect("the name is checked, and the rest is small");
+        self.send_pages(&[], &[], wait)
+    }
+
+    /// Sends a request on behalf of a program, or else of this process. Names it if the server does not know.
+    pub(super) fn send_for(
+        &mut self,
+        program: Option<Program>,
+        request: &Request,
+        wait: Wait<'_>,
+    ) -> Result<(), CallError> {
+        let program = program.or(self.program).unwrap_or_else(Program::current);
+        let start = self.out.len();
+        request.encode(&mut self.out).expect("the name is checked, and the rest is small");
+        if self.program.replace(program) != Some(program) {
+            program.append(&mut self.out, start);
+        }
         self.send_pages(&[], &[], wait)
     }
 

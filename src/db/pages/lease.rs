@@ -129,7 +129,9 @@ impl PageConnection {
         let locks = &self.resources.leadership.page_locks;
         let lane = database.lane.try_keep(read.end())?;
         let void_count = database.begin_writing().ok()?;
-        let writing = Writing { database: database.clone(), void_count, lane, _counted: locks.count() };
+        let transaction = self.transaction.clone();
+        let writing =
+            Writing { database: database.clone(), void_count, transaction, lane, _counted: locks.count() };
         // A transaction that has got the lane since the lease began is still in the pipeline.
         let is_usable = database.vfs.drained() && !locks.is_paused() && self.check_period().is_ok();
         is_usable.then_some(writing)

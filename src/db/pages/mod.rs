@@ -7,10 +7,12 @@
 
 mod checks;
 mod encoding;
+mod ending;
 mod lease;
 mod pollers;
 mod schema;
 
+use super::blockers::WriteTransaction;
 use super::connection::check_name;
 use super::connection::progress::{Progress, Stage};
 use super::lane::{Busy, LaneGuard, LaneRequest, STALL_MS};
@@ -60,11 +62,13 @@ struct Writing {
     /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
     lane: LaneGuard,
+    transaction: Arc<WriteTransaction>,
     _counted: CountedLock,
 }
 
 impl Drop for Writing {
     fn drop(&mut self) {
+        self.transaction.finish();
         self.database.end_writing(self.void_count);
     }
 }
@@ -83,6 +87,9 @@ pub struct PageConnection {
     wants: Wants,
     /// Lease of an idle lock that is in use now. COMMIT and UNLOCK return it.
     continued: Option<ReadLease>,
+    transaction: Arc<WriteTransaction>,
+    /// Whether an operator has ended the transaction, and the client has not been told.
+    was_ended: bool,
     _history: HistoryClient,
 }
 
@@ -102,6 +109,8 @@ impl PageConnection {
         let database = resources.registry.open(name)?;
         let _history = database.vfs.add_page_client();
         Ok(PageConnection {
+            transaction: WriteTransaction::new(&database.name, &database.lane),
+            was_ended: false,
             database,
             resources: resources.clone(),
             progress: Arc::new(Progress::new(name, resources.latency.clone(), resources.timeouts.clone())),
@@ -253,6 +262,8 @@ impl PageConnection {
         if is_old(self.database.vfs.head()) {
             return Err(failure::VERSION_OLD.into());
         }
+        self.was_ended = false;
+        self.transaction.begin();
         self.writing = Some(writing);
         Ok(self.current(held))
     }
@@ -328,7 +339,7 @@ impl PageConnection {
     }
 
     /// Answers a commit that cannot be proposed any more, by what has become of its earlier copies.
-    async fn earlier_outcome(&self, base: Version, id: u64) -> Result<Committed, Failure> {
+    async fn earlier_outcome(&mut self, base: Version, id: u64) -> Result<Committed, Failure> {
         // Another leader may have committed a copy.
         self.confirm().await?;
         let refusal = match self.resources.registry.ids().find(id, base.index) {
@@ -336,6 +347,7 @@ impl PageConnection {
                 self.count(|commits| &commits.retried);
                 return Ok(self.committed_at(index));
             }
+            Found::No if std::mem::take(&mut self.was_ended) => failure::ENDED_BY_OPERATOR,
             Found::No => failure::VERSION_OLD,
             Found::Forgotten => failure::FORGOTTEN,
         };
@@ -401,6 +413,7 @@ impl PageConnection {
             database: database.clone(),
             void_count: entered.void_count,
             lane: entered.lane,
+            transaction: self.transaction.clone(),
             _counted: self.resources.leadership.page_locks.count(),
         };
         // From here on, the end of the leadership makes the transaction invalid.

@@ -26,6 +26,7 @@ use super::{PAGE_SIZE, now};
 use crate::cluster_id::ClusterId;
 use crate::values::CallError;
 use crate::wire::pages::{Current, Operation, Version, Wants};
+use crate::wire::program::Program;
 use crate::wire::response::Response;
 use failure::{Failures, Stage};
 
@@ -69,6 +70,8 @@ struct ReadAhead {
 pub struct Session {
     database: Arc<Database>,
     options: Options,
+    /// Program that nodes name as the client, if it is not this process.
+    pub program: Option<Program>,
     snapshot: Snapshot,
     view: View,
     /// Whether a commit has led from the snapshot to a version that is not known.
@@ -96,6 +99,7 @@ impl Session {
         Ok(Session {
             database: Database::open(options)?,
             options: options.clone(),
+            program: None,
             snapshot: Snapshot::default(),
             view: View::default(),
             is_overtaken: false,
@@ -295,7 +299,7 @@ impl Session {
         let outcome = loop {
             let request =
                 |link: &Link| database.request_with(operation(link.stands_in_until.is_some()), wants);
-            let answer = call.attempt(|link, wait| link.send(&request(link), wait));
+            let answer = call.attempt(|link, wait| link.send_for(self.program, &request(link), wait));
             if let (Stage::Lock, Ok(Response::Version(current))) = (stage, &answer) {
                 locked = (!current.is_lock_refused).then_some(current.version);
             }

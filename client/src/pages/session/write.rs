@@ -90,7 +90,7 @@ impl Session {
             idle_lock
         })?;
         let request = database.request_with(Operation::Lock { held: lock.version, wait_us: 0 }, wants);
-        link.send(&request, &mut until(Duration::ZERO)).ok()?;
+        link.send_for(self.program, &request, &mut until(Duration::ZERO)).ok()?;
         link.skip_answer();
         self.lane = Some(Lane { link, version: lock.version });
         self.has_lease_of_lane = true;
