@@ -45,6 +45,8 @@ struct Report {
     size: u64,
     /// Whether the last cluster that a writer has met had another history.
     diverged: bool,
+    /// Moment by which the database was deleted, if the backup ends with that.
+    deleted: Option<Moment>,
     /// Ranges in which every state can be restored.
     ranges: Vec<Range>,
     gaps: Vec<Missing>,
@@ -171,6 +173,7 @@ fn examine(archive: &Archive, depth: Depth, shows_progress: bool) -> Result<Repo
         cluster_id: archive.cluster().ok().flatten().map(|cluster| cluster.to_string()),
         size: sizes.values().sum(),
         diverged: archive.has_diverged(),
+        deleted: contents.deletion().map(Moment::from),
         ranges: contents.stretches().into_iter().map(range).collect(),
         gaps: contents.gaps().into_iter().map(missing).collect(),
         untimed: contents.untimed().into_iter().map(Span::from).collect(),
@@ -246,6 +249,9 @@ impl Report {
         }
         self.gaps.iter().for_each(|gap| println!("{}", gap.text));
         self.untimed.iter().for_each(|span| println!("{}", span.text));
+        if let Some(deleted) = &self.deleted {
+            println!("The database was deleted by {}", time(deleted));
+        }
         if self.diverged {
             println!("The last cluster that was to continue this backup had another history");
         }

@@ -59,6 +59,15 @@ pub struct Untimed {
     pub last: Point,
 }
 
+/// Finding that nothing was committed to the database after the end of a file. It says the same as a piece
+/// without changes, as a note in a lease: `INDEX-TERM-TIME` of the end, with `AFTER-` before it and `-DIGEST`
+/// after it.
+#[derive(Debug, Clone, Copy)]
+pub struct Progress {
+    pub piece: Piece,
+    pub digest: u64,
+}
+
 /// Files of a backup, oldest first.
 #[derive(Debug, Default)]
 pub struct Contents {
@@ -67,6 +76,10 @@ pub struct Contents {
     pub pieces: Vec<Piece>,
     /// Spans as they were recorded, which may overlap.
     untimed: Vec<Untimed>,
+    /// Points at which the database was found deleted.
+    deletions: Vec<Point>,
+    /// Piece without changes that has no file.
+    pub(super) progress: Option<Piece>,
     /// All copies and pieces, with their sizes.
     pub files: Vec<Entry>,
 }
@@ -93,6 +106,11 @@ impl Point {
     /// Returns the name of the copy at this point.
     pub fn copy_name(self) -> String {
         format!("copy-{}.db.lz4", self.in_name())
+    }
+
+    /// Returns the name of the file which says that the database was deleted by this point.
+    pub fn deletion_name(self) -> String {
+        format!("deleted-{}", self.in_name())
     }
 
     fn in_name(self) -> String {
@@ -162,6 +180,22 @@ impl Piece {
     }
 }
 
+impl Progress {
+    /// Returns the text of the note.
+    pub fn note(self) -> String {
+        format!("{}-{}-{}", self.piece.after, self.piece.end.in_name(), self.digest)
+    }
+
+    /// Parses a note, if it continues one of these files and knows more than they do.
+    pub fn of(note: &str, contents: &Contents) -> Option<Progress> {
+        let [after, index, term, time_ms, digest] = numbers_of(note, "", "")?;
+        let end = Point::new(index, term, time_ms);
+        let is_useful =
+            contents.points().any(|point| point.index() == after) && contents.newest()?.order() < end.order();
+        is_useful.then_some(Progress { piece: Piece { after, end }, digest })
+    }
+}
+
 impl Target {
     /// Whether a transaction with this index and time is a part of the state.
     pub fn includes(self, index: u64, time_ms: u64) -> bool {
@@ -194,6 +228,8 @@ impl Contents {
             } else if let Some([after, index, term, time_ms]) = numbers_of(&entry.name, "changes-", ".lz4") {
                 contents.pieces.push(Piece { after, end: Point::new(index, term, time_ms) });
             } else {
+                let deletion = numbers_of(&entry.name, "deleted-", "");
+                contents.deletions.extend(deletion.map(|[index, term, ms]| Point::new(index, term, ms)));
                 contents.untimed.extend(Untimed::of(&entry.name));
                 continue;
             }
@@ -201,6 +237,7 @@ impl Contents {
         }
         contents.copies.sort_by_key(Point::order);
         contents.pieces.sort_by_key(|piece| (piece.after, piece.end.order()));
+        contents.deletions.sort_by_key(Point::order);
         contents.untimed.sort_by_key(|span| span.after.order());
         contents
     }
@@ -219,9 +256,19 @@ impl Contents {
         spans
     }
 
-    /// Returns the newest point of any file.
+    fn points(&self) -> impl Iterator<Item = Point> {
+        self.pieces.iter().map(|piece| piece.end).chain(self.copies.iter().copied())
+    }
+
+    /// Returns the newest point of any copy or piece.
     pub fn newest(&self) -> Option<Point> {
-        self.pieces.iter().map(|piece| piece.end).chain(self.copies.iter().copied()).max_by_key(Point::order)
+        self.points().max_by_key(Point::order)
+    }
+
+    /// Returns the point by which the database was deleted, if the backup ends with that.
+    pub fn deletion(&self) -> Option<Point> {
+        let is_last = |deletion: &Point| self.points().all(|point| point.order() <= deletion.order());
+        self.deletions.last().copied().filter(is_last)
     }
 
     /// Follows the pieces from a copy towards a state, as far as they have no gap.
@@ -243,6 +290,11 @@ impl Contents {
                 end = Point { time_ms: end.time_ms.max(piece.end.time_ms), ..piece.end };
             }
         }
+        if let Some(quiet) = self.progress
+            && (quiet.after..=quiet.end.index()).contains(&end.index())
+        {
+            end = Point { time_ms: end.time_ms.max(quiet.end.time_ms), ..quiet.end };
+        }
         Plan { copy, pieces, end }
     }
 
@@ -259,8 +311,17 @@ impl Contents {
         stretches
     }
 
-    /// Returns the gaps, oldest first.
+    /// Returns the gaps, oldest first. The time between a deletion and the next database of that name is none.
     pub fn gaps(&self) -> Vec<Gap> {
+        self.interruptions().into_iter().filter(|gap| !self.follows_deletion(*gap)).collect()
+    }
+
+    fn follows_deletion(&self, gap: Gap) -> bool {
+        !gap.is_open && self.deletions.iter().any(|deletion| deletion.index() == gap.after.index())
+    }
+
+    /// Returns the ranges without states, oldest first.
+    fn interruptions(&self) -> Vec<Gap> {
         let stretches = self.stretches();
         let between = |pair: &[Stretch]| Gap { after: pair[0].last, before: pair[1].first, is_open: false };
         let last =
@@ -298,7 +359,11 @@ impl Contents {
         if is_known {
             return Ok(plan);
         }
-        match (self.gaps().into_iter().find(|gap| gap.after.index() == end.index()), target) {
+        match (self.interruptions().into_iter().find(|gap| gap.after.index() == end.index()), target) {
+            (Some(gap), _) if self.follows_deletion(gap) => Err(format!(
+                "the database was deleted by {}, and its backup begins again with {}",
+                gap.after, gap.before
+            )),
             (Some(gap), _) => Err(format!(
                 "the backup has {gap}. For the last state before the gap, use --index {}",
                 end.index()
@@ -310,16 +375,42 @@ impl Contents {
         }
     }
 
-    /// Returns the names of the files that no state since this time needs. The copies come first: without
-    /// them the older pieces are of no use, but not the other way round.
-    pub fn outdated(&self, since_ms: u64) -> Vec<String> {
-        let Some(oldest) = self.copies.iter().rev().find(|copy| copy.time_ms <= since_ms) else {
-            return Vec::new();
+    /// Returns the oldest copy that the states since this time need.
+    pub fn oldest_needed(&self, since_ms: u64) -> Option<Point> {
+        let by_time = self.copies.iter().rfind(|copy| copy.time_ms <= since_ms).copied();
+        // The time after a deletion has no states, unless pieces lead through it.
+        let is_end = |deletion: &&Point| {
+            let is_passed = |piece: &Piece| (piece.after..piece.end.index()).contains(&deletion.index());
+            deletion.time_ms <= since_ms && !self.pieces.iter().any(is_passed)
         };
+        let next_copy = |end: &Point| self.copies.iter().find(|copy| copy.order() > end.order()).copied();
+        self.deletions.iter().filter(is_end).filter_map(next_copy).chain(by_time).max_by_key(Point::order)
+    }
+
+    /// Returns the first time after this one at which the kept states need fewer files, if they begin there.
+    pub fn next_outdating_ms(&self, since_ms: u64) -> Option<u64> {
+        let points = self.copies.iter().skip(1).copied().chain(self.deletion());
+        points.map(|point| point.time_ms).filter(|time_ms| *time_ms > since_ms).min()
+    }
+
+    /// Returns the names of the files that no state since this time needs if this copy is the oldest one. The
+    /// copies come first: without them the older pieces are of no use, but not the other way round.
+    pub fn outdated(&self, oldest: Point, since_ms: u64) -> Vec<String> {
         let copies = self.copies.iter().filter(|copy| copy.order() < oldest.order());
         let pieces = self.pieces.iter().filter(|piece| piece.end.order() <= (oldest.index(), since_ms));
         let spans = self.untimed.iter().filter(|span| span.last.time_ms <= oldest.time_ms);
+        let deletions = self.deletions.iter().filter(|deletion| deletion.order() < oldest.order());
         let names = copies.map(|copy| copy.copy_name()).chain(pieces.map(|piece| piece.name()));
-        names.chain(spans.map(|span| span.name())).collect()
+        let names = names.chain(spans.map(|span| span.name()));
+        names.chain(deletions.map(|deletion| deletion.deletion_name())).collect()
+    }
+
+    /// Returns the names of all files with states, and of all deletions but the last one.
+    pub fn all_states(&self) -> Vec<String> {
+        let mut names = self.outdated(Point::new(u64::MAX, 0, u64::MAX), u64::MAX);
+        if !self.deletions.is_empty() {
+            names.pop();
+        }
+        names
     }
 }

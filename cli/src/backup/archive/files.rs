@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use dqlite::tooling::census::ClusterId;
 use lz4_flex::frame::BlockMode;
 
-use super::contents::{Contents, Piece, Point, Untimed};
+use super::contents::{Contents, Piece, Point, Progress, Untimed};
 use super::digest::{Digest, PAGE_SIZE};
 use super::piece::{CopyReader, PieceReader, PieceWriter, encoder};
 use super::place::{Access, DATABASE, DATABASES, Place, at};
+use crate::backup::storage::LOCK;
 use crate::files::{create, remove};
 
 /// Number of copied bytes between two syncs. A single one at the end would delay the log of a node on the
@@ -18,6 +19,10 @@ use crate::files::{create, remove};
 const SYNC_SIZE: u64 = 4 << 20;
 /// File of version 1 with the reason why the backup must not be continued.
 const CLOSED: &str = "closed";
+/// Content of that file in a folder of a backup of all databases in a bucket, while that runs. A writer of
+/// 0.1.0 would take the folder's lease for expired, and is refused with this text instead.
+const IN_SET: &str = "another backup is writing to this folder, as a part of all databases. If that one has \
+    ended, use its release, or remove the file \"closed\"";
 /// File that exists since a cluster with another history was met, until one with this history is.
 const DIVERGED: &str = "diverged";
 /// File with the id of the cluster that has this history.
@@ -28,6 +33,10 @@ pub struct Archive {
     pub(super) place: Place,
     /// Name of the database.
     pub database: String,
+    /// Whether it is of version 1 and must not be continued.
+    is_closed: bool,
+    /// Note about the database in the lease of its writer, when it was opened for reading.
+    note: Option<String>,
 }
 
 impl Archive {
@@ -39,7 +48,12 @@ impl Archive {
     pub(super) fn read(place: Place) -> Result<Archive, String> {
         let location = &place.location;
         match place.text(DATABASE)? {
-            Some(database) => Ok(Archive { place, database }),
+            Some(database) => {
+                // The file of a set may have gone meanwhile.
+                let is_closed = place.text(CLOSED).is_ok_and(|text| text.is_some_and(|text| text != IN_SET));
+                let note = if place.has(LOCK) { place.storage.note(&database) } else { None };
+                Ok(Archive { place, database, is_closed, note })
+            }
             None if place.has(DATABASES) => Err(format!(
                 "{location} has a backup of all databases. Name the folder of one, as in {}",
                 place.shown("DATABASE")
@@ -51,7 +65,7 @@ impl Archive {
     /// Opens the backup of this database to continue it, or begins a new one.
     pub fn write(location: &str, database: &str, access: Access) -> Result<Archive, String> {
         let place = Place::write(location, DATABASE, access, |place| {
-            if let Some(reason) = place.text(CLOSED)? {
+            if let Some(reason) = place.text(CLOSED)?.filter(|reason| reason != IN_SET) {
                 return Err(reason);
             }
             match place.text(DATABASE)?.filter(|found| found != database) {
@@ -65,9 +79,51 @@ impl Archive {
         if place.text(DATABASE)?.as_deref() != Some(database) {
             place.add_text(DATABASE, database)?;
         }
-        let archive = Archive { place, database: database.into() };
+        let archive = Archive { place, database: database.into(), is_closed: false, note: None };
         archive.remove_incomplete();
+        archive.take_over(access.set_notes.is_some()).inspect_err(|_| archive.release())?;
         Ok(archive)
+    }
+
+    /// Turns the note of the last writer into a file, and says in [`CLOSED`] whether this one is in a set.
+    fn take_over(&self, is_in_set: bool) -> Result<(), String> {
+        let Some(notes) = self.place.notes() else { return Ok(()) };
+        let note = notes.lock().get(&self.database).cloned();
+        if let Some(note) = note
+            && let Some(Progress { piece, digest }) = Progress::of(&note, &self.contents()?)
+        {
+            self.add_piece(self.begin_piece(piece.after)?, piece.end, digest)?;
+        }
+        notes.lock().retain(|database, _| is_in_set && *database != self.database);
+        if is_in_set {
+            return self.place.add_text(CLOSED, IN_SET);
+        }
+        self.admit_old_writers();
+        Ok(())
+    }
+
+    /// Removes [`CLOSED`]. If a bucket forbids that, only writers of 0.1.0 are affected.
+    fn admit_old_writers(&self) {
+        if self.place.has(CLOSED) {
+            let _ = self.place.remove(CLOSED);
+        }
+    }
+
+    /// Records the version that this program writes, which must precede the first copy or piece.
+    pub fn upgrade(&self) -> Result<(), String> {
+        self.place.upgrade()
+    }
+
+    /// Fails if another writer has taken over. Costs no request while all is well.
+    pub fn check_writer(&self) -> Result<(), String> {
+        self.place.check_writer()
+    }
+
+    /// Removes the folder of a backup without states, and so ends the writing.
+    pub fn remove_place(&self) -> Result<(), String> {
+        self.remove_incomplete();
+        let is_own = |name: &str| [CLOSED, DIVERGED, CLUSTER].contains(&name) || name.starts_with("deleted-");
+        self.place.remove_itself(is_own)
     }
 
     fn remove_incomplete(&self) {
@@ -79,6 +135,7 @@ impl Archive {
     /// Ends the writing: removes incomplete files, and lets the next writer begin without a wait.
     pub fn release(&self) {
         self.remove_incomplete();
+        self.admit_old_writers();
         self.place.release();
     }
 
@@ -94,7 +151,7 @@ impl Archive {
 
     /// Whether the last cluster that a writer has met had another history.
     pub fn has_diverged(&self) -> bool {
-        self.place.has(DIVERGED) || self.place.has(CLOSED)
+        self.place.has(DIVERGED) || self.is_closed
     }
 
     /// Notes for later writers that the cluster has another history, or with `None` that it has this one.
@@ -105,7 +162,7 @@ impl Archive {
         }
     }
 
-    /// Returns the id of the cluster, if the backup had one when it was opened.
+    /// Returns the id of the cluster, if the backup has recorded one.
     pub fn cluster(&self) -> Result<Option<ClusterId>, String> {
         let cluster = self.place.text(CLUSTER)?.map(|text| text.trim().parse()).transpose();
         let file = self.place.shown(CLUSTER);
@@ -124,7 +181,10 @@ impl Archive {
 
     /// Lists the copies and pieces.
     pub fn contents(&self) -> Result<Contents, String> {
-        self.place.list().map(Contents::of)
+        let mut contents = Contents::of(self.place.list()?);
+        let progress = self.note.as_deref().and_then(|note| Progress::of(note, &contents));
+        contents.progress = progress.map(|progress| progress.piece);
+        Ok(contents)
     }
 
     /// Compresses a complete SQLite file, and adds it as a copy. Returns its digest.
@@ -164,7 +224,20 @@ impl Archive {
     pub fn add_piece(&self, mut writer: PieceWriter, end: Point, digest: u64) -> Result<Piece, String> {
         let piece = writer.finish(end, digest).map_err(at(writer.path.display()))?;
         self.place.add(&writer.path, &piece.name(), |file| PieceReader::new(file, piece).check())?;
+        self.place.notes().into_iter().for_each(|notes| drop(notes.lock().remove(&self.database)));
         Ok(piece)
+    }
+
+    /// Lets the next renewal of the lease store progress. Returns false if the storage has no leases.
+    pub fn note_progress(&self, progress: Progress) -> bool {
+        let Some(notes) = self.place.notes() else { return false };
+        notes.lock().insert(self.database.clone(), progress.note());
+        true
+    }
+
+    /// Records that the database was deleted by this point.
+    pub fn add_deletion(&self, point: Point) -> Result<(), String> {
+        self.place.add_text(&point.deletion_name(), "The database was deleted\n")
     }
 
     /// Records a span without known times. Must be called before its transactions are stored.
@@ -175,12 +248,5 @@ impl Archive {
     /// Removes a piece that another one covers.
     pub fn remove_piece(&self, piece: Piece) -> Result<(), String> {
         self.place.remove(&piece.name())
-    }
-
-    /// Removes what is not needed to restore any state since this time. Returns the number of files.
-    pub fn prune(&self, since_ms: u64) -> Result<usize, String> {
-        let names = self.contents()?.outdated(since_ms);
-        names.iter().try_for_each(|name| self.place.remove(name))?;
-        Ok(names.len())
     }
 }

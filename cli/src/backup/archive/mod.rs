@@ -7,7 +7,9 @@
 //! writer                                     lock or lease of the process that writes
 //! cluster                                    id of the cluster, once one has told it and proven its history
 //! diverged                                   exists while the last cluster seen had another history
-//! closed                                     version 1: reason why the backup must not be continued
+//! closed                                     version 1: reason why the backup must not be continued;
+//!                                            version 2: keeps writers of 0.1.0 out of a folder of a set
+//! deleted-INDEX-TERM-TIME                    the database was found deleted at this point
 //! copy-INDEX-TERM-TIME.db.lz4                SQLite file with the pages that servers had at this position
 //! changes-AFTER-INDEX-TERM-TIME.lz4          piece: what was committed after AFTER, up to INDEX
 //! untimed-INDEX-TERM-TIME-INDEX-TERM-TIME    the times of the transactions between two points are not known
@@ -18,7 +20,8 @@
 //! 1970 at which it was the newest one. Each piece begins where the one before it ends. Copies and pieces are
 //! LZ4 frames with checksums. They get their names when they are on disk and were read back, and never change
 //! afterwards. A piece without changes is replaced by one that ends at the position that the backup has
-//! reached meanwhile. After a crash both may be there, so pieces may overlap.
+//! reached meanwhile. After a crash both may be there, so pieces may overlap. In a bucket, a note in the
+//! lease takes the place of such pieces while the backup runs: see [`Progress`].
 //!
 //! A backup of all databases has `format`, `writer`, the list `databases`, and a folder with the files above
 //! for each database.
@@ -29,10 +32,11 @@ mod files;
 mod piece;
 mod place;
 mod replay;
+mod retention;
 mod set;
 mod verify;
 
-pub use contents::{Contents, Gap, Piece, Point, Stretch, Target, Untimed};
+pub use contents::{Contents, Gap, Piece, Point, Progress, Stretch, Target, Untimed};
 pub use digest::{Digest, DigestChange};
 pub use files::Archive;
 pub use piece::PieceWriter;

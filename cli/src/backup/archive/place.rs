@@ -1,13 +1,16 @@
 //! Directory or prefix that belongs to a continuous backup: its version, its one writer, its small files.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use parking_lot::Mutex;
 use rustix::fs::{Advice, FlockOperation, fadvise, flock};
 
-use crate::backup::storage::{self, Entry, LOCK, Lock, Storage};
+use crate::backup::storage::{self, Entry, LOCK, Lock, Notes, Storage};
+use crate::files::remove;
 
 /// Version of the format that this program writes. It reads all up to this one.
 const VERSION: u32 = 2;
@@ -29,6 +32,8 @@ pub struct Access<'a> {
     pub part_size: u64,
     /// Receiver of a sentence if it takes time to find out whether another writer is alive.
     pub waiting: &'a dyn Fn(&str),
+    /// Notes of the lease around the place, if it is a folder of a backup of all databases in a bucket.
+    pub set_notes: Option<&'a Notes>,
 }
 
 /// Place that is open.
@@ -38,8 +43,8 @@ pub struct Place {
     pub storage: Box<dyn Storage>,
     /// Version of the format when the place was opened.
     pub version: u32,
-    /// Names of the files then, without copies and pieces.
-    names: Vec<String>,
+    /// Names of the small files: those of that moment, with the changes of this writer.
+    names: Mutex<BTreeSet<String>>,
     writer: Option<Writer>,
 }
 
@@ -74,7 +79,7 @@ impl Place {
 
     fn at(location: &str, part_size: u64) -> Result<Place, String> {
         let storage = storage::at(location, part_size).map_err(at(location))?;
-        Ok(Place { location: location.into(), storage, version: 1, names: Vec::new(), writer: None })
+        Ok(Place { location: location.into(), storage, version: 1, names: Mutex::default(), writer: None })
     }
 
     /// Opens a place as its only writer. Unless it is new it must have the file `kind`, which is [`DATABASE`]
@@ -93,21 +98,25 @@ impl Place {
         }
         place.check_kind(kind)?;
         check(&place)?;
-        let lock = place.storage.lock(&work_lock, access.waiting).map_err(at(location))?;
+        let lock = place.storage.lock(&work_lock, access.waiting, access.set_notes).map_err(at(location))?;
         place.writer = Some(Writer { work, lock, _work_lock: work_lock });
-        let begun = place.check_kind(kind).and_then(|()| check(&place)).and_then(|()| match place.version {
-            VERSION => Ok(()),
-            _ => place.add_text(FORMAT, &format!("{VERSION}\n")),
-        });
+        let begun = place.check_kind(kind).and_then(|()| check(&place));
+        let begun = begun.and_then(|()| if place.has(kind) { Ok(()) } else { place.upgrade() });
         begun.inspect_err(|_| place.release())?;
         Ok(place)
+    }
+
+    /// Records the version that this program writes. An existing place is opened without that, so that it can
+    /// be pruned on a full disk.
+    pub fn upgrade(&self) -> Result<(), String> {
+        if self.version == VERSION { Ok(()) } else { self.add_text(FORMAT, &format!("{VERSION}\n")) }
     }
 
     /// Reads the names and the version. Returns all files.
     fn look(&mut self) -> Result<Vec<Entry>, String> {
         let entries = self.list()?;
         let names = entries.iter().map(|entry| &entry.name);
-        self.names = names.filter(|name| !name.ends_with(".lz4")).cloned().collect();
+        *self.names.get_mut() = names.filter(|name| !name.ends_with(".lz4")).cloned().collect();
         if let Some(text) = self.text(FORMAT)? {
             let version = text.trim().parse().ok().filter(|version| (1..=VERSION).contains(version));
             self.version = version.ok_or_else(|| {
@@ -140,12 +149,12 @@ impl Place {
         }
     }
 
-    /// Whether the place had this small file when it was opened.
+    /// Whether the place has this small file.
     pub fn has(&self, name: &str) -> bool {
-        self.names.iter().any(|found| found == name)
+        self.names.lock().contains(name)
     }
 
-    /// Reads a small file, if the place had it when it was opened.
+    /// Reads a small file, if the place has it.
     pub fn text(&self, name: &str) -> Result<Option<String>, String> {
         let read = || io::read_to_string(self.storage.open(name)?.take(TEXT_SIZE_MAX));
         self.has(name).then(read).transpose().map_err(at(self.shown(name)))
@@ -173,8 +182,10 @@ impl Place {
     /// Stores a small file, or replaces it.
     pub fn add_text(&self, name: &str, text: &str) -> Result<(), String> {
         let partial = self.path(&format!("{name}.partial"));
-        fs::write(&partial, text).map_err(at(partial.display()))?;
-        self.add(&partial, name, |_| Ok(()))
+        fs::write(&partial, text).inspect_err(|_| remove(&partial)).map_err(at(partial.display()))?;
+        self.add(&partial, name, |_| Ok(()))?;
+        self.names.lock().insert(name.into());
+        Ok(())
     }
 
     /// Syncs a file, lets `check` read it back from the disk, and stores it under its name.
@@ -200,11 +211,33 @@ impl Place {
     /// Removes a file if it exists.
     pub fn remove(&self, name: &str) -> Result<(), String> {
         self.confirm()?;
-        self.storage.remove(name).map_err(at(self.shown(name)))
+        self.storage.remove(name).map_err(at(self.shown(name)))?;
+        self.names.lock().remove(name);
+        Ok(())
     }
 
-    /// Fails if another writer has taken over.
-    pub fn confirm(&self) -> Result<(), String> {
+    /// Removes a place that has no states any more, and so ends the writing. What tells that it is a backup
+    /// goes last. Files of other programs stay.
+    pub fn remove_itself(&self, is_own: impl Fn(&str) -> bool) -> Result<(), String> {
+        let names = self.names.lock().clone();
+        let own = names.iter().map(String::as_str).filter(|name| is_own(name));
+        own.chain([DATABASE, FORMAT, LOCK]).try_for_each(|name| self.remove(name))?;
+        let _ = fs::remove_dir(&self.writer().work);
+        Ok(())
+    }
+
+    /// Returns the notes of the writer's lease, if the storage has leases.
+    pub fn notes(&self) -> Option<&Notes> {
+        self.writer().lock.notes()
+    }
+
+    /// Fails if another writer has taken over. Costs no request while all is well.
+    pub fn check_writer(&self) -> Result<(), String> {
+        self.writer().lock.check().map_err(at(&self.location))
+    }
+
+    /// Makes sure that no other writer can take over during the next write.
+    fn confirm(&self) -> Result<(), String> {
         self.writer().lock.confirm().map_err(at(&self.location))
     }
 

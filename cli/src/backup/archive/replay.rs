@@ -60,6 +60,8 @@ pub(super) struct Replay<'a> {
     out: Option<(&'a File, Target)>,
     /// State in the file.
     written: Restored,
+    /// Whether the last transaction in it has deleted the database.
+    is_written_deleted: bool,
     /// Digests that other copies have, with their names, by index and time.
     pub copies: BTreeMap<(u64, u64), (u64, String)>,
 }
@@ -109,6 +111,11 @@ impl Archive {
             eprintln!("{problem}. An older copy takes its place");
         };
         plan.pieces.iter().try_for_each(|piece| replay.apply(*piece))?;
+        if replay.is_written_deleted {
+            let index = replay.written.index;
+            let last = index - 1;
+            eprintln!("This state is empty: index {index} has deleted the database. --index {last} has it");
+        }
         Ok(Restored { known_ms: end.time_ms, ..replay.written })
     }
 
@@ -145,7 +152,8 @@ impl<'a> Replay<'a> {
         let index = copy.index();
         let time_ms = copy.time_ms;
         let written = Restored { index, time_ms, digest: digest.sum(), known_ms: time_ms };
-        Ok(Replay { archive, reached: index, digest, out, written, copies: BTreeMap::new() })
+        let copies = BTreeMap::new();
+        Ok(Replay { archive, reached: index, digest, out, written, is_written_deleted: false, copies })
     }
 
     /// Applies a piece that begins at the reached index or before it, and ends there or after it. The digest
@@ -181,6 +189,7 @@ impl<'a> Replay<'a> {
                 let index = head.index;
                 let time_ms = head.time_ms;
                 self.written = Restored { index, time_ms, digest: self.digest.sum(), known_ms: time_ms };
+                self.is_written_deleted = self.digest.reported().is_none();
             }
         }
         let recorded = reader.finish().map_err(&damaged)?;

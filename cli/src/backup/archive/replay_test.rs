@@ -30,7 +30,7 @@ fn at_index(index: u64) -> Point {
 }
 
 fn write(location: &str, database: &str) -> Result<Archive, String> {
-    Archive::write(location, database, Access { part_size: 0, waiting: &|_| () })
+    Archive::write(location, database, Access { part_size: 0, waiting: &|_| (), set_notes: None })
 }
 
 fn add_copy(archive: &Archive, index: u64, pages: &[[u8; PAGE_SIZE]]) {
@@ -263,6 +263,34 @@ fn only_what_no_kept_state_needs_is_removed() {
         assert_eq!(restore(&archive, Target::Index(index)).unwrap().0, pages);
     }
     assert_eq!((verify(&archive), archive.contents().unwrap().gaps()), (vec![], vec![]));
+}
+
+#[test]
+fn without_a_new_copy_an_old_one_is_removed_only_if_the_next_one_is_sound() {
+    let (_directory, archive) = example();
+    let path = archive.path(&at_index(16).copy_name());
+    let sound = fs::read(&path).unwrap();
+    fs::write(&path, &sound[..sound.len() - 1]).unwrap();
+    assert_eq!(archive.prune_checked(u64::MAX), Ok(0));
+    assert_eq!(restore(&archive, Target::Index(18)), Ok((vec![7], 18)));
+    fs::write(&path, sound).unwrap();
+    assert_eq!([archive.prune_checked(u64::MAX), archive.prune_checked(u64::MAX)], [Ok(1), Ok(0)]);
+    assert_eq!(restore(&archive, Target::Index(18)), Ok((vec![7], 18)));
+}
+
+#[test]
+fn the_time_after_a_deletion_is_no_gap_and_needs_older_files_only_if_pieces_lead_through_it() {
+    let (_directory, archive) = example();
+    archive.add_deletion(at_index(20)).unwrap();
+    assert_eq!(archive.contents().unwrap().deletion(), Some(at_index(20)));
+    add_copy(&archive, 30, &middle());
+    let contents = archive.contents().unwrap();
+    assert_eq!((contents.deletion(), contents.gaps()), (None, vec![]));
+    assert!(restore(&archive, Target::Index(25)).unwrap_err().contains("was deleted by index 20"));
+    let oldest = |index| archive.contents().unwrap().oldest_needed(at_index(index).time_ms).unwrap().index();
+    assert_eq!([oldest(19), oldest(20)], [16, 30]);
+    add_piece(&archive, 20, &[], 30, &last());
+    assert_eq!([oldest(20), oldest(30)], [16, 30]);
 }
 
 #[test]

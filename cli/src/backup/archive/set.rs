@@ -7,6 +7,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 use super::files::Archive;
 use super::place::{Access, DATABASES, OWN_FILES, Place};
+use crate::backup::storage::Notes;
 
 /// Characters of a database's name that are escaped in that of its folder.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
@@ -66,6 +67,16 @@ impl DatabaseSet {
         self.names.contains(database)
     }
 
+    /// Returns the list.
+    pub fn names(&self) -> &BTreeSet<String> {
+        &self.names
+    }
+
+    /// Returns the notes of the lease, which the folders share, if the storage has leases.
+    pub fn notes(&self) -> Option<&Notes> {
+        self.place.notes()
+    }
+
     /// Returns the id of the cluster, as the first backup has it that can tell.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.names
@@ -75,16 +86,29 @@ impl DatabaseSet {
 
     /// Adds a database to the list unless it is there. Returns the location of its backup.
     pub fn add(&mut self, database: &str) -> Result<String, String> {
-        if self.names.insert(database.into()) {
-            let list = serde_json::to_string(&self.names).map_err(|error| error.to_string())?;
-            self.place.add_text(DATABASES, &format!("{list}\n"))?;
+        if self.names.insert(database.into())
+            && let Err(problem) = self.store_names()
+        {
+            self.names.remove(database);
+            return Err(problem);
         }
         Ok(self.place.shown(&folder(database)))
     }
 
+    /// Removes a database from the list, after its folder.
+    pub fn remove(&mut self, database: &str) -> Result<(), String> {
+        self.names.remove(database);
+        self.store_names()
+    }
+
+    fn store_names(&self) -> Result<(), String> {
+        let list = serde_json::to_string(&self.names).map_err(|error| error.to_string())?;
+        self.place.add_text(DATABASES, &format!("{list}\n"))
+    }
+
     /// Fails if another writer has taken over.
-    pub fn confirm(&self) -> Result<(), String> {
-        self.place.confirm()
+    pub fn check_writer(&self) -> Result<(), String> {
+        self.place.check_writer()
     }
 
     /// Lets the next writer begin without a wait.

@@ -1,17 +1,19 @@
 //! Continuous backup of all databases of a cluster, also of those that are created later. Each has a thread
 //! and a backup of its own, so one that fails does not stop the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use dqlite::{Cause, Client, Error};
 use tokio::runtime::Handle;
 
-use super::context::Settings;
-use super::follower;
+use super::context::{Settings, has_tables};
+use super::lifecycle::{self, Ended};
+use super::pruning;
 use crate::backup::archive::{Access, DatabaseSet};
 use crate::backup::signals;
+use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 use crate::output::printable;
 
@@ -24,9 +26,13 @@ const RETRY: Duration = Duration::from_secs(60);
 /// Largest number of databases. Each has a connection, by which the leader reads its whole log.
 const DATABASES_MAX: usize = 256;
 
+type Thread = JoinHandle<Result<Ended, String>>;
+
 /// State of the backup of one database.
 enum Task {
-    Running(JoinHandle<Result<(), String>>),
+    Running(Thread),
+    /// The database is deleted. Its backup is pruned at this time, in milliseconds since 1970.
+    Deleted(Option<u64>),
     /// Failure with this text, at this time.
     Failed(String, Instant),
 }
@@ -43,7 +49,8 @@ struct All<'a> {
 /// Follows all databases until a signal ends this, or until the backups of all have failed.
 pub fn run(client: &Client, runtime: &Handle, location: &str, settings: Settings) -> Result<(), String> {
     let waiting = |text: &str| settings.tell(None, 0, "waiting", text);
-    let set = DatabaseSet::write(location, Access { part_size: settings.part_size, waiting: &waiting })?;
+    let access = Access { part_size: settings.part_size, waiting: &waiting, set_notes: None };
+    let set = DatabaseSet::write(location, access)?;
     let mut all = All { client, runtime, settings, set, tasks: BTreeMap::new(), is_waiting: false };
     let ended = all.follow();
     all.set.release();
@@ -63,12 +70,12 @@ impl All<'_> {
         let mut next_look_at = Instant::now();
         while !signals::is_stopping() {
             if Instant::now() >= next_look_at {
-                self.set.confirm()?;
+                self.set.check_writer()?;
                 self.begin_new()?;
                 next_look_at = Instant::now() + PERIOD;
             }
             self.collect(JoinHandle::is_finished);
-            if self.tasks.values().all(|task| matches!(task, Task::Failed(..))) {
+            if self.count(|task| matches!(task, Task::Running(_))) == 0 {
                 self.first_failure()?;
             }
             std::thread::sleep(PAUSE);
@@ -79,27 +86,49 @@ impl All<'_> {
         begun.and(self.first_failure())
     }
 
+    fn count(&self, is_counted: impl Fn(&Task) -> bool) -> usize {
+        self.tasks.values().filter(|task| is_counted(task)).count()
+    }
+
     fn first_failure(&self) -> Result<(), String> {
         self.tasks.iter().try_for_each(|(name, task)| match task {
             Task::Failed(problem, _) => Err(format!("{}: {problem}", printable(name))),
-            Task::Running(_) => Ok(()),
+            Task::Running(_) | Task::Deleted(_) => Ok(()),
         })
     }
 
     /// Waits for the end of the selected threads, and reports their failures.
-    fn collect(&mut self, is_selected: impl Fn(&JoinHandle<Result<(), String>>) -> bool) {
+    fn collect(&mut self, is_selected: impl Fn(&Thread) -> bool) {
         let is_ending =
             |_: &String, task: &mut Task| matches!(task, Task::Running(thread) if is_selected(thread));
         for (name, task) in self.tasks.extract_if(.., is_ending).collect::<Vec<_>>() {
             let Task::Running(thread) = task else { continue };
-            if let Err(problem) = thread.join().unwrap_or_else(|_| Err("its thread has ended".into())) {
-                self.settings.tell(Some(&name), 0, "failed", &format!("The backup has failed: {problem}"));
-                self.tasks.insert(name, Task::Failed(problem, Instant::now()));
-            }
+            let next = match thread.join().unwrap_or_else(|_| Err("its thread has ended".into())) {
+                Ok(Ended::Stopped) => None,
+                Ok(Ended::Deleted(prune_at_ms)) => Some(Task::Deleted(prune_at_ms)),
+                Ok(Ended::Removed) => {
+                    if let Err(problem) = self.set.remove(&name) {
+                        let text = format!("It stays in the list of databases: {problem}");
+                        self.settings.tell(Some(&name), 0, "prune_failed", &text);
+                    }
+                    None
+                }
+                Err(problem) => {
+                    self.settings.tell(
+                        Some(&name),
+                        0,
+                        "failed",
+                        &format!("The backup has failed: {problem}"),
+                    );
+                    Some(Task::Failed(problem, Instant::now()))
+                }
+            };
+            self.tasks.extend(next.map(|task| (name, task)));
         }
     }
 
-    /// Begins the backups of new databases, and of those that have failed a while ago.
+    /// Begins the backups of new databases, of those that have failed a while ago, and of deleted ones
+    /// that have something to do.
     fn begin_new(&mut self) -> Result<(), String> {
         let names = match self.runtime.block_on(self.due()) {
             Ok(names) => names,
@@ -129,9 +158,17 @@ impl All<'_> {
         };
         self.is_waiting = false;
         for name in names {
-            let task = match self.obstacle(&name) {
-                None => self.begin(&name)?,
-                Some(problem) => {
+            let begun = match self.obstacle(&name) {
+                Some(problem) => Err(problem),
+                None => match self.begin(&name) {
+                    // The backups of the others must go on, because they may free space.
+                    Err(problem) if pruning::note_if_disk_is_full(&problem) => Err(problem),
+                    begun => Ok(begun?),
+                },
+            };
+            let task = match begun {
+                Ok(task) => task,
+                Err(problem) => {
                     self.settings.tell(Some(&name), 0, "failed", &format!("It has no backup: {problem}"));
                     Task::Failed(problem, Instant::now())
                 }
@@ -146,7 +183,8 @@ impl All<'_> {
         if !is_exact(name) {
             return Some("its name is not UTF-8".into());
         }
-        let is_too_many = self.tasks.len() >= DATABASES_MAX && !self.set.has(name);
+        let count = self.count(|task| !matches!(task, Task::Deleted(_)));
+        let is_too_many = count >= DATABASES_MAX && !self.set.has(name);
         is_too_many.then(|| format!("one command follows at most {DATABASES_MAX} databases"))
     }
 
@@ -156,7 +194,8 @@ impl All<'_> {
         let client = self.client.clone();
         let runtime = self.runtime.clone();
         let settings = self.settings;
-        let follow = move || follower::run(&client, &runtime, &name, &location, settings);
+        let notes = self.set.notes().cloned();
+        let follow = move || lifecycle::run(&client, &runtime, &name, &location, settings, notes.as_ref());
         let thread = std::thread::Builder::new().spawn(follow);
         thread.map(Task::Running).map_err(|error| format!("cannot start a thread: {error}"))
     }
@@ -164,21 +203,35 @@ impl All<'_> {
     /// Returns the databases whose backups should begin.
     async fn due(&self) -> Result<Vec<String>, Error> {
         let client = self.client.with_timeout(self.settings.answer_timeout);
+        let rows = client.status_of(&client.leader().await?.address, "dqlite_databases").await?;
+        let present = rows.iter().map(|row| row.get("name")).collect::<Result<BTreeSet<String>, _>>()?;
         let mut names = Vec::new();
-        for row in client.status_of(&client.leader().await?.address, "dqlite_databases").await? {
-            let name: String = row.get("name")?;
-            let is_due = match self.tasks.get(&name) {
-                Some(Task::Running(_)) => false,
-                Some(Task::Failed(_, failed_at)) => failed_at.elapsed() >= RETRY,
-                // Without tables there is no copy to begin with. Other errors are those of its backup.
-                None if is_exact(&name) && !self.set.has(&name) => {
-                    let copy = client.database(&name).dump().await;
-                    !matches!(copy, Err(Error::Sql(refusal)) if refusal.message.contains("no tables"))
-                }
-                None => true,
+        for name in &present {
+            let is_new = match self.tasks.get(name) {
+                None => is_exact(name) && !self.set.has(name),
+                Some(task) => matches!(task, Task::Deleted(_)),
             };
-            names.extend(is_due.then_some(name));
+            // Without tables there is no copy to begin with. Other errors are those of its backup.
+            let is_created = is_new && has_tables(&client, name).await.unwrap_or(true);
+            let is_unusual = !is_exact(name) && !self.tasks.contains_key(name);
+            if is_created || is_unusual || self.is_due(name) {
+                names.push(name.clone());
+            }
         }
+        // The list may have any number of deleted databases, and each needs a thread for a moment.
+        let running = self.count(|task| matches!(task, Task::Running(_))) + names.len();
+        let absent = self.set.names().difference(&present).filter(|name| self.is_due(name));
+        names.extend(absent.take(DATABASES_MAX.saturating_sub(running).max(1)).cloned());
         Ok(names)
+    }
+
+    /// Whether a backup has something to do, whether or not its database exists.
+    fn is_due(&self, name: &str) -> bool {
+        match self.tasks.get(name) {
+            None => self.set.has(name),
+            Some(Task::Running(_) | Task::Deleted(None)) => false,
+            Some(Task::Deleted(Some(prune_at_ms))) => *prune_at_ms <= milliseconds(SystemTime::now()),
+            Some(Task::Failed(_, failed_at)) => failed_at.elapsed() >= RETRY,
+        }
     }
 }

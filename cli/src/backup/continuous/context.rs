@@ -1,13 +1,14 @@
 //! Settings, events and connections that the parts of a continuous backup share.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use dqlite::{Client, Database};
+use dqlite::{Client, Database, Error};
 use serde::Serialize;
 use tokio::runtime::Handle;
 
 use crate::backup::archive::Archive;
+use crate::backup::time::milliseconds;
 use crate::output::{announce, printable};
 
 /// Longest time for an answer of the cluster, after which the program says that it waits.
@@ -33,6 +34,16 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Returns the time for which all states can be restored, in milliseconds.
+    pub fn keep_ms(&self) -> u64 {
+        self.keep.as_millis().try_into().unwrap_or(u64::MAX)
+    }
+
+    /// Returns the time of the oldest state that is kept now, in milliseconds since 1970.
+    pub fn kept_since_ms(&self) -> u64 {
+        milliseconds(SystemTime::now()).saturating_sub(self.keep_ms())
+    }
+
     /// Prints an event. The JSON form has the index up to which changes are stored.
     pub fn tell(&self, database: Option<&str>, stored_index: u64, event: &str, text: &str) {
         #[derive(Serialize)]
@@ -49,6 +60,7 @@ impl Settings {
 }
 
 /// Database that is followed, and its backup.
+#[derive(Clone)]
 pub struct Context {
     pub settings: Settings,
     pub archive: Arc<Archive>,
@@ -57,4 +69,19 @@ pub struct Context {
     /// Database with the time limit of the command.
     pub db: Database,
     pub runtime: Handle,
+}
+
+impl Context {
+    /// Prints an event about the database.
+    pub fn tell(&self, stored_index: u64, event: &str, text: &str) {
+        self.settings.tell(Some(self.db.name()), stored_index, event, text);
+    }
+}
+
+/// Asks the leader whether a database exists and has a table, without which it cannot be copied.
+pub async fn has_tables(client: &Client, database: &str) -> Result<bool, Error> {
+    match client.database(database).dump().await {
+        Err(Error::Sql(refusal)) if refusal.message.contains("no tables") => Ok(false),
+        begun => begun.map(|_| true),
+    }
 }

@@ -3,12 +3,12 @@
 use std::cell::Cell;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use dqlite::{Database, Position};
 use parking_lot::Mutex;
 
-use super::context::Context;
+use super::context::{Context, Settings};
 use crate::backup::archive::{Archive, Digest, Point};
 use crate::backup::copy::copy;
 use crate::backup::partial::{JournalMode, Partial};
@@ -58,17 +58,24 @@ pub fn begin(
     let (sender, reports) = channel();
     let db = context.db.clone();
     let archive = Arc::clone(&context.archive);
-    let keep = context.settings.keep;
+    let settings = context.settings;
     let work = move || {
         let _turn = TURN.lock();
         let report = match receive(&db, &archive, &sender, is_approved) {
-            Ok(received) => store(&archive, received, keep).map_or_else(Report::NotStored, Report::Stored),
+            Ok(received) => {
+                store(&archive, received, settings).map_or_else(Report::NotStored, Report::Stored)
+            }
             Err(problem) => Report::NotReceived(problem),
         };
         let _ = sender.send(report);
     };
     std::thread::Builder::new().spawn(work).map_err(|error| format!("cannot start a thread: {error}"))?;
     Ok(reports)
+}
+
+/// Waits for the end of a running copy, which frees the space of its incomplete files.
+pub fn await_running() {
+    drop(TURN.lock());
 }
 
 fn receive(
@@ -94,10 +101,9 @@ fn receive(
     Ok(Received { partial, point, unchecked: verdict.unchecked })
 }
 
-fn store(archive: &Archive, received: Received, keep: Duration) -> Result<Stored, String> {
+fn store(archive: &Archive, received: Received, settings: Settings) -> Result<Stored, String> {
     let Received { partial, point, unchecked } = received;
     let digest = archive.add_copy(&partial.file, point)?;
     drop(partial);
-    let since_ms = SystemTime::now().checked_sub(keep).map_or(0, milliseconds);
-    Ok(Stored { point, digest, unchecked, removed: archive.prune(since_ms) })
+    Ok(Stored { point, digest, unchecked, removed: archive.prune(settings.kept_since_ms()) })
 }

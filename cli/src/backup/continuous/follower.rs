@@ -8,24 +8,24 @@ use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, TryRecvError, channel};
 use std::time::{Duration, SystemTime};
 
-use dqlite::Client;
 use dqlite::tooling::census::ClusterId;
-use tokio::runtime::Handle;
 
-use super::context::{Context, Settings};
+use super::context::Context;
 use super::copier::{self, Report, Stored};
 use super::history::Leader;
-use super::stream::{Fault, News, Stream, silence};
-use crate::backup::archive::{Access, Archive, Digest, Point, Target, Unreadable};
+use super::pruning::{self, Pruner};
+use super::stream::{Fault, News, Stream, exists, silence};
+use crate::backup::archive::{Digest, Point, Target, Unreadable};
 use crate::backup::signals;
+use crate::backup::time::milliseconds;
 use crate::output::printable;
-use crate::output::progress::{counted, megabytes};
+use crate::output::progress::megabytes;
 use crate::sqlite_file::unchecked_note;
 
 /// Pause between two looks at a thread without which nothing can be done.
 const PAUSE: Duration = Duration::from_millis(100);
 /// Time after which a failed copy is tried again.
-const COPY_RETRY: Duration = Duration::from_secs(60);
+pub const COPY_RETRY: Duration = Duration::from_secs(60);
 
 struct Follower {
     context: Context,
@@ -46,6 +46,17 @@ struct Follower {
     /// Index that must be stored before the end, once a signal has asked for that. Is `Some(None)` if the
     /// cluster does not tell.
     goal: Option<Option<u64>>,
+    pruner: Pruner,
+    /// Whether the database is known to have existed. Otherwise its absence means a mistyped name.
+    has_existed: bool,
+    /// Whether the database was found deleted, and everything before that is stored.
+    is_deleted: bool,
+}
+
+/// Reason why a database is not followed any longer.
+pub enum End {
+    Signal,
+    Deletion,
 }
 
 /// Copy that is being made.
@@ -57,38 +68,15 @@ struct Copy {
     received: Option<(Point, Sender<()>)>,
 }
 
-/// Follows a database until a signal or an error ends this.
-pub fn run(
-    client: &Client,
-    runtime: &Handle,
-    database: &str,
-    location: &str,
-    settings: Settings,
-) -> Result<(), String> {
-    let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
-    let archive =
-        Archive::write(location, database, Access { part_size: settings.part_size, waiting: &waiting })?;
-    let archive = Arc::new(archive);
-    let db = client.database(database);
-    let client = client.with_timeout(settings.answer_timeout);
-    let context = Context { settings, archive: Arc::clone(&archive), client, db, runtime: runtime.clone() };
-    let ended = Follower::new(context).and_then(Follower::run).map_err(|fault| match fault {
-        Fault::Failed(problem) => problem,
-        Fault::OtherHistory(sign) => {
-            let text = format!(
-                "the cluster has another history than {location}: {sign}. It is another cluster, or was \
-                 recovered from an older state. Check the addresses; or use a new directory, and keep this \
-                 one as long as you need it"
-            );
-            // Later its log may not reach back here any more, which would look like a mere gap.
-            archive
-                .set_diverged(Some(&text))
-                .err()
-                .map_or(text.clone(), |problem| format!("{text} ({problem})"))
-        }
-    });
-    archive.release();
-    ended
+/// Follows a database until it is deleted, or until a signal or an error ends this. If space is short, a copy
+/// that is merely due waits for a while.
+pub fn follow(context: Context, is_short_of_space: bool) -> Result<End, Fault> {
+    context.archive.upgrade()?;
+    let mut follower = Follower::new(context)?;
+    if is_short_of_space && follower.stream.is_some() {
+        follower.next_copy_at = follower.next_copy_at.max(SystemTime::now() + COPY_RETRY);
+    }
+    follower.run()
 }
 
 impl Follower {
@@ -105,6 +93,9 @@ impl Follower {
             cluster: context.archive.cluster()?,
             is_waiting: false,
             goal: None,
+            pruner: Pruner::new(),
+            has_existed: context.settings.is_all || contents.newest().or(contents.deletion()).is_some(),
+            is_deleted: false,
             context,
         };
         let Some(newest) = follower.newest else { return Ok(follower) };
@@ -129,7 +120,7 @@ impl Follower {
         Ok(follower)
     }
 
-    fn run(mut self) -> Result<(), Fault> {
+    fn run(mut self) -> Result<End, Fault> {
         loop {
             if signals::is_stopping() && self.goal.is_none() {
                 let leader = self.context.runtime.block_on(Leader::ask(&self.context.client));
@@ -139,7 +130,10 @@ impl Follower {
             self.attend_copy()?;
             let news = if self.is_at_goal() { None } else { self.attend_stream()? };
             if self.goal.is_some() && self.stop(news)? {
-                return Ok(());
+                return Ok(End::Signal);
+            }
+            if self.is_deleted {
+                return Ok(End::Deletion);
             }
         }
     }
@@ -150,9 +144,13 @@ impl Follower {
         stream.map(|stream| stream.stored).into_iter().chain(self.newest).max_by_key(Point::order)
     }
 
+    /// Returns the index that events name.
+    fn stored_index(&self) -> u64 {
+        self.stream.as_ref().map(|stream| stream.stored).or(self.newest).map_or(0, Point::index)
+    }
+
     fn tell(&self, event: &str, text: &str) {
-        let stored = self.stream.as_ref().map(|stream| stream.stored).or(self.newest);
-        self.context.settings.tell(Some(self.context.db.name()), stored.map_or(0, Point::index), event, text);
+        self.context.tell(self.stored_index(), event, text);
     }
 
     /// Whether the stream waits for the digest at its beginning.
@@ -202,7 +200,12 @@ impl Follower {
                 "an earlier run has found that, and nothing proves otherwise".into(),
             ));
         }
-        self.tell(event, &format!("{reason}. The backup continues with a copy"));
+        if self.has_deletion() {
+            // No state is missing: the next database of this name has a beginning of its own.
+            self.store_deletion()?;
+        } else {
+            self.tell(event, &format!("{reason}. The backup continues with a copy"));
+        }
         self.newest = self.stored();
         self.stream = None;
         self.is_continuing = false;
@@ -238,7 +241,39 @@ impl Follower {
             News::Lost => self.note_loss()?,
         }
         self.stream.iter_mut().try_for_each(|stream| stream.store_if_due(&self.context))?;
+        let may_end = matches!(news, News::Nothing) && self.has_deletion() && self.copy.is_none();
+        // The stream may be behind, and the database created again.
+        if may_end && exists(&self.context)? == Some(false) {
+            self.store_deletion()?;
+            self.is_deleted = true;
+        }
         Ok(Some(news))
+    }
+
+    /// Whether the last change has deleted the database.
+    fn has_deletion(&self) -> bool {
+        self.stream.as_ref().is_some_and(Stream::is_deleted)
+    }
+
+    /// Stores the last changes, and records that they end with a deletion.
+    fn store_deletion(&mut self) -> Result<(), String> {
+        self.stream.iter_mut().try_for_each(|stream| stream.store(&self.context))?;
+        self.stored().into_iter().try_for_each(|point| self.context.archive.add_deletion(point))
+    }
+
+    /// Ends the backup of a database that is gone although no change has told that. The deletion is recorded
+    /// only on the word of the backup's own cluster, because all files are removed in the end.
+    fn note_absence(&mut self) -> Result<(), String> {
+        self.is_deleted = true;
+        let archive = &self.context.archive;
+        let is_own_cluster = self.cluster.is_some() && self.cluster == self.context.client.cluster();
+        match self.newest {
+            Some(Point { position, .. }) if is_own_cluster && archive.contents()?.deletion().is_none() => {
+                let now_ms = milliseconds(SystemTime::now());
+                archive.add_deletion(Point::new(position.index + 1, position.term, now_ms))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Does what has waited for an answer of a cluster with this history.
@@ -257,6 +292,7 @@ impl Follower {
         self.note_proof();
         self.record_cluster()?;
         if std::mem::take(&mut self.is_continuing) {
+            self.pruner.is_wanted = true;
             self.tell(
                 "continued",
                 &format!("{} continues behind index {index}", self.context.archive.location()),
@@ -307,12 +343,14 @@ impl Follower {
 
     /// Begins a copy if it is time, and notices what a running one does. Without a stream, waits for that.
     fn attend_copy(&mut self) -> Result<(), Fault> {
+        let stored_index = self.stored_index();
+        self.pruner.attend(&self.context, stored_index)?;
         let max_wait = if self.stream.is_none() { PAUSE } else { Duration::ZERO };
         let needs_copy = self.stream.is_none() || self.lacks_beginning();
         let Some(copy) = &mut self.copy else {
             let may_copy =
                 self.stream.as_ref().is_none_or(|stream| stream.is_proven() && self.goal.is_none());
-            if may_copy && SystemTime::now() >= self.next_copy_at {
+            if may_copy && !self.has_deletion() && SystemTime::now() >= self.next_copy_at {
                 let earliest = self.stream.as_ref().map(|stream| stream.end).or(self.newest);
                 let is_approved = move |point| needs_copy && check_order(earliest, point).is_ok();
                 self.copy = Some(Copy {
@@ -337,24 +375,36 @@ impl Follower {
             }
             Ok(Report::Received(point, approval)) => copy.received = Some((point, approval)),
             Ok(Report::Stored(stored)) => self.note_copy(stored)?,
-            // Without a copy nothing is stored, and only a cluster that has answered before is waited for.
+            // Without a copy nothing is stored.
             Ok(Report::NotStored(problem)) if needs_copy => return Err(problem.into()),
-            Ok(Report::NotReceived(problem)) if needs_copy && self.newest.is_none() => {
-                return Err(problem.into());
-            }
             Ok(Report::NotStored(problem) | Report::NotReceived(problem)) => {
-                self.tell(
-                    "copy_failed",
-                    &format!("A copy has failed and is tried again in a minute: {problem}"),
-                );
-                self.copy = None;
-                self.next_copy_at = SystemTime::now() + COPY_RETRY;
-                self.stream.take_if(|_| needs_copy);
+                self.note_failed_copy(problem, needs_copy)?;
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => {
                 return Err("the thread that copies the database has ended".to_owned().into());
             }
+        }
+        Ok(())
+    }
+
+    fn note_failed_copy(&mut self, problem: String, is_needed: bool) -> Result<(), Fault> {
+        self.copy = None;
+        self.next_copy_at = SystemTime::now() + COPY_RETRY;
+        if is_needed {
+            self.stream = None;
+            if self.has_existed && exists(&self.context)? == Some(false) {
+                return Ok(self.note_absence()?);
+            }
+            // Only a cluster that has answered before is waited for.
+            if self.newest.is_none() {
+                return Err(problem.into());
+            }
+        }
+        if !self.has_deletion() {
+            self.tell("copy_failed", &format!("A copy has failed and is tried again in a minute: {problem}"));
+            pruning::note_if_disk_is_full(&problem);
+            self.pruner.is_wanted = true;
         }
         Ok(())
     }
@@ -379,16 +429,7 @@ impl Follower {
         if let Some(unchecked) = unchecked {
             self.tell("unchecked", &unchecked_note("The copy", &unchecked));
         }
-        match removed {
-            Ok(0) => {}
-            Ok(count) => {
-                self.tell(
-                    "pruned",
-                    &format!("{} removed that are not needed any more", counted(count as u64, "file")),
-                );
-            }
-            Err(problem) => self.tell("prune_failed", &format!("Old files cannot be removed: {problem}")),
-        }
+        pruning::tell(&self.context, self.stored_index(), removed);
         // Without a stream, only another copy has a newer position.
         let Some(stream) = &mut self.stream else { return Ok(()) };
         self.next_copy_at = SystemTime::now() + self.context.settings.copy_every;

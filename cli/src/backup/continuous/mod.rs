@@ -6,6 +6,8 @@ mod context;
 mod copier;
 mod follower;
 mod history;
+mod lifecycle;
+mod pruning;
 mod stream;
 
 use std::convert::Infallible;
@@ -26,7 +28,9 @@ pub fn run(
     signals::stop_in_order()?;
     let runtime = crate::cluster::arguments::runtime()?;
     match database {
-        Some(database) => follower::run(client, runtime.handle(), database, location, settings)?,
+        Some(database) => {
+            lifecycle::run(client, runtime.handle(), database, location, settings, None)?;
+        }
         None => all::run(client, runtime.handle(), location, settings)?,
     }
     signals::end()

@@ -4,9 +4,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use dqlite::{Cause, Change, Changes, Error};
 
-use super::context::Context;
+use super::context::{Context, has_tables};
 use super::history::{History, Leader, Mismatch};
-use crate::backup::archive::{DigestChange, Piece, PieceWriter, Point, Untimed};
+use crate::backup::archive::{DigestChange, Piece, PieceWriter, Point, Progress, Untimed};
 use crate::backup::time::milliseconds;
 use crate::cluster::arguments::explain_read;
 
@@ -179,8 +179,26 @@ impl Stream {
         Ok(None)
     }
 
+    /// Whether the last change has deleted the database, in a history that is proven.
+    pub fn is_deleted(&self) -> bool {
+        self.history.proven().is_some_and(|digest| digest.reported().is_none())
+    }
+
+    /// Notes in the lease that nothing was committed. Returns false if that needs a file.
+    fn note_progress(&self, context: &Context) -> bool {
+        let Some(digest) = self.history.proven() else { return false };
+        if self.piece.is_some() || self.is_deleted() {
+            return false;
+        }
+        let piece = Piece { after: self.stored.index(), end: self.end };
+        context.archive.note_progress(Progress { piece, digest: digest.sum() })
+    }
+
     /// Stores what was received if it is old or large enough.
     pub fn store_if_due(&mut self, context: &Context) -> Result<(), String> {
+        if self.note_progress(context) {
+            return context.archive.check_writer();
+        }
         let period = context.settings.store_every;
         let is_due = match &self.piece {
             Some((piece, begun)) => begun.elapsed() >= period || piece.size() >= PIECE_SIZE,
@@ -203,6 +221,8 @@ impl Stream {
                 self.quiet = None;
             }
             None if self.end == self.stored => {}
+            // The backup ends with the deletion, from which the time to keep it counts.
+            None if self.is_deleted() => return Ok(()),
             None => {
                 let after = replaced.map_or(self.stored.index(), |quiet| quiet.after);
                 self.quiet = Some(archive.add_piece(archive.begin_piece(after)?, self.end, digest)?);
@@ -251,6 +271,14 @@ impl Stream {
             return Err(Mismatch(index).into());
         }
         Ok(Some(self.history.proven().is_some()))
+    }
+}
+
+/// Returns whether the database exists and has a table, or `None` if the cluster does not answer.
+pub fn exists(context: &Context) -> Result<Option<bool>, Fault> {
+    match context.runtime.block_on(has_tables(&context.client, context.db.name())) {
+        Ok(exists) => Ok(Some(exists)),
+        Err(error) => silence(&error).map(|_| None),
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use super::interface::{Entry, LOCK, Lock, Storage};
+use super::interface::{Entry, LOCK, Lock, Notes, Storage};
 use crate::files::create;
 
 /// Directory of a backup. It is also the work directory, so that a complete file only needs its name.
@@ -32,7 +32,7 @@ impl Storage for Directory {
         Ok(self.0.clone())
     }
 
-    fn lock(&self, _: &File, _: &dyn Fn(&str)) -> io::Result<Box<dyn Lock>> {
+    fn lock(&self, _: &File, _: &dyn Fn(&str), _: Option<&Notes>) -> io::Result<Box<dyn Lock>> {
         let file = create(&self.0.join(LOCK))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Box::new(file)),

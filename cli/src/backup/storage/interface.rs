@@ -1,11 +1,18 @@
 //! Operations that a continuous backup needs of its storage.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// Name of the file by which writers exclude each other.
 pub const LOCK: &str = "writer";
+
+/// Short texts by the names of databases, which each renewal of a lease stores at no further cost.
+pub type Notes = Arc<Mutex<BTreeMap<String, String>>>;
 
 /// File in a storage.
 #[derive(Debug)]
@@ -21,8 +28,19 @@ pub trait Storage: Send + Sync {
     fn work_directory(&self) -> io::Result<PathBuf>;
 
     /// Excludes the writers of all machines. `work` is the work directory, which the caller has locked. If it
-    /// takes time to find out whether another writer is alive, `waiting` gets a sentence about that.
-    fn lock(&self, work: &File, waiting: &dyn Fn(&str)) -> io::Result<Box<dyn Lock>>;
+    /// takes time to find out whether another writer is alive, `waiting` gets a sentence about that. A
+    /// folder of a backup of all databases gets the notes of the lease around it.
+    fn lock(
+        &self,
+        work: &File,
+        waiting: &dyn Fn(&str),
+        set_notes: Option<&Notes>,
+    ) -> io::Result<Box<dyn Lock>>;
+
+    /// Reads the note about a database that the last writer has stored, if there is one to be had.
+    fn note(&self, _database: &str) -> Option<String> {
+        None
+    }
 
     /// Lists all files.
     fn list(&self) -> io::Result<Vec<Entry>>;
@@ -41,6 +59,16 @@ pub trait Storage: Send + Sync {
 pub trait Lock: Send + Sync {
     /// Fails if the right has passed to another writer.
     fn confirm(&self) -> io::Result<()>;
+
+    /// Does the same for a writer that has nothing to write. Costs no request while all is well.
+    fn check(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Returns the notes, which begin as those of the last writer, if the right is a lease.
+    fn notes(&self) -> Option<&Notes> {
+        None
+    }
 
     /// Lets the next writer begin without a wait.
     fn release(&self);

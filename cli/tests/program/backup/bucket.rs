@@ -12,6 +12,7 @@ use tokio_rustls::rustls::{ServerConfig, crypto, version};
 
 use super::mock::{Answer, Mock, Request};
 use crate::scene::{Scene, exec, with_value};
+use crate::support::{Duration, Instant, wait_until};
 
 const PLACE: &str = "s3://b/a&b <ü>+%41";
 
@@ -113,6 +114,91 @@ fn writers_on_two_machines_exclude_each_other_and_one_that_was_replaced_stores_n
 }
 
 #[test]
+fn an_idle_place_with_many_databases_costs_one_request_in_ten_seconds_and_keeps_its_progress() {
+    const COUNT: usize = 20;
+    let mock = Mock::start(None);
+    let first = machine(&mock);
+    let mut node = with_value("a");
+    let address = node.address.to_string();
+    (1..COUNT).for_each(|number| exec(&node, &format!("app{number}"), "CREATE TABLE t (v)"));
+    let all = ["--all", "--continuous", "s3://b/all"];
+    let mut backup = first.start(&[], &address, &all);
+    backup.says("\"copied\"", COUNT);
+    // The log moves on without a change of these databases.
+    exec(&node, "without tables", "PRAGMA user_version = 1");
+    let index = node.open("app").integer("SELECT last_index FROM dqlite_status");
+    let renewals = || mock.count(|request| is_put(request, "/all/writer"));
+    let await_renewals = |more| {
+        let count = renewals() + more;
+        wait_until("renewals", || renewals() >= count);
+        (Instant::now(), mock.count(|_| true))
+    };
+    let (begun, before) = await_renewals(1);
+    let (ended, after) = await_renewals(2);
+    assert_eq!(after - before, 2, "{:#?}", &mock.state.lock().seen[before..]);
+    assert!(ended - begun > Duration::from_secs(19));
+    let second = machine(&mock);
+    let rival = second.start(&[], &address, &all);
+    second.follow(&node, "s3://b/all/app", &[]).fails("another backup is writing to it, process");
+    rival.fails("another backup is writing to it, process");
+    // Writers of 0.1.0 respect only this file, since the lease of a folder is not renewed.
+    assert!(mock.state.lock().objects.contains_key("all/app/closed"));
+    drop(backup);
+    let end = || {
+        let found = second.json(&["backup", "list", "s3://b/all/app"]).1["databases"][0].take();
+        assert_eq!(found["diverged"], false);
+        found["ranges"][0]["last"]["index"].as_i64().unwrap()
+    };
+    assert!(end() >= index);
+    // The next writer stores that progress before it asks the cluster anything.
+    node.stop();
+    let successor = first.follow(&node, "s3://b/all/app", &[]);
+    wait_until("the takeover", || !mock.state.lock().objects.contains_key("all/app/closed"));
+    drop(successor);
+    mock.state.lock().objects.retain(|key, _| !key.ends_with("writer"));
+    assert!(end() >= index);
+}
+
+#[test]
+fn a_takeover_is_noticed_by_an_idle_writer_also_if_the_server_ignores_conditions() {
+    let node = with_value("a");
+    let backups = [false, true].map(|ignores_conditions| {
+        let mock = Mock::start(None);
+        mock.state.lock().ignores_conditions = ignores_conditions;
+        let scene = machine(&mock);
+        let backup = scene.follow(&node, "s3://b/app", &[]).after("copied");
+        mock.state.lock().objects.insert("app/writer".into(), br#"{"writer": "other"}"#.to_vec());
+        (scene, backup)
+    });
+    for (_scene, backup) in backups {
+        backup.fails("another backup has taken over");
+    }
+}
+
+#[test]
+fn rights_for_one_prefix_suffice_although_a_missing_object_is_then_denied() {
+    let mock = Mock::start(None);
+    mock.hook(|request, objects| {
+        let key = request.query.get("prefix").map_or(&request.path[3..], String::as_str);
+        let is_missing = request.method == "GET" && request.path != "/b/" && !objects.contains_key(key);
+        (!key.starts_with("own/") || is_missing).then(|| Answer::error(403, "AccessDenied"))
+    });
+    let scene = machine(&mock);
+    let node = with_value("a");
+    let arguments = ["--all", "--continuous", "s3://b/own", "--keep", "1s"];
+    let backup = scene.start(&[], &node.address.to_string(), &arguments).after("copied");
+    assert_eq!(scene.newest("s3://b/own/app"), "a");
+    exec(&node, "app", "BEGIN IMMEDIATE; PRAGMA delete_database; COMMIT");
+    wait_until("the removal", || !mock.state.lock().objects.keys().any(|key| key.starts_with("own/app/")));
+    assert!(!backup.stop().contains("failed"));
+    // An object that exists and cannot be read is not taken for a missing one.
+    mock.hook(|request, _| request.path.ends_with("/writer").then(|| Answer::error(403, "AccessDenied")));
+    let puts = mock.count(|request| request.method == "PUT");
+    scene.start(&[], &node.address.to_string(), &arguments).fails("403 AccessDenied");
+    assert_eq!(mock.count(|request| request.method == "PUT"), puts);
+}
+
+#[test]
 fn a_server_without_conditional_writes_gets_a_backup_and_a_warning() {
     let mock = Mock::start(None);
     mock.hook(|request, _| {
@@ -176,11 +262,11 @@ fn only_the_proxy_of_the_scheme_is_used_and_it_gets_virtual_hosted_addresses() {
     assert_eq!(proxy.count(|request| request.path == "/" && request.header("host") == host), 1);
 }
 
-fn assumed_role(key: &str) -> Answer {
+fn assumed_role(action: &str, key: &str) -> Answer {
     let result = format!(
-        "<R><AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{key}</AccessKeyId>\
+        "<R><{action}Result><Credentials><AccessKeyId>{key}</AccessKeyId>\
          <SecretAccessKey>s</SecretAccessKey><SessionToken>token</SessionToken>\
-         <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></AssumeRoleWithWebIdentityResult></R>"
+         <Expiration>2999-01-01T00:00:00Z</Expiration></Credentials></{action}Result></R>"
     );
     Answer::new(200, result)
 }
@@ -205,7 +291,10 @@ fn with_services() -> Mock {
             "/latest/meta-data/iam/security-credentials/" if is_allowed => Answer::new(200, "role"),
             "/latest/meta-data/iam/security-credentials/role" if is_allowed => json(key("instance")),
             "/container" => json(key("container")),
-            "/sts/" => assumed_role(&key("web")),
+            "/sts/" if request.header("authorization").contains("=process/") => {
+                assumed_role("AssumeRole", &key("ROLE_OF_PROCESS_"))
+            }
+            "/sts/" => assumed_role("AssumeRoleWithWebIdentity", &key("web")),
             _ if request.header("authorization").contains("=instance1/") => {
                 Answer::error(400, "ExpiredToken")
             }
@@ -217,7 +306,7 @@ fn with_services() -> Mock {
 
 #[test]
 fn credentials_come_from_a_profile_a_web_identity_a_container_or_an_instance() {
-    let cases: [(&[(&'static str, &str)], &str); 7] = [
+    let cases: [(&[(&'static str, &str)], &str); 8] = [
         (&[("AWS_SHARED_CREDENTIALS_FILE", "keys")], "file/"),
         (
             &[("AWS_SHARED_CREDENTIALS_FILE", "keys"), ("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "p")],
@@ -225,6 +314,7 @@ fn credentials_come_from_a_profile_a_web_identity_a_container_or_an_instance() {
         ),
         (&[("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "process")], "process/"),
         (&[("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "web")], "web1/"),
+        (&[("AWS_CONFIG_FILE", "config"), ("AWS_PROFILE", "role")], "ROLE_OF_PROCESS_1/"),
         (&[("AWS_WEB_IDENTITY_TOKEN_FILE", "jwt"), ("AWS_ROLE_ARN", "arn:aws:iam::1:role/r")], "web1/"),
         (&[("AWS_CONTAINER_CREDENTIALS_FULL_URI", "MOCK/container")], "container1/"),
         // Its first key has expired, so that it is asked again.
@@ -233,7 +323,8 @@ fn credentials_come_from_a_profile_a_web_identity_a_container_or_an_instance() {
     let keys =
         |name| format!("aws_access_key_id = {name}\naws_secret_access_key = s\naws_session_token = token\n");
     let config = "[profile p]\nregion = eu-north-1\n[profile process]\ncredential_process = ./print\n\
-                  [profile web]\nrole_arn = arn:aws:iam::1:role/r\nweb_identity_token_file = jwt\n";
+                  [profile web]\nrole_arn = arn:aws:iam::1:role/r\nweb_identity_token_file = jwt\n\
+                  [profile role]\nrole_arn = arn:aws:iam::123456789012:role/r\nsource_profile = process\n";
     let print = r#"#!/bin/sh
         echo '{"Version": 1, "AccessKeyId": "process", "SecretAccessKey": "s", "SessionToken": "token"}'"#;
     for (variables, key) in cases {

@@ -14,7 +14,7 @@ use crate::copy;
 use crate::scene::{Scene, exec, with_value};
 
 /// Returns the names of the files in a directory that begin with this text, in order.
-fn files(directory: &Path, beginning: &str) -> Vec<String> {
+pub fn files(directory: &Path, beginning: &str) -> Vec<String> {
     let names =
         fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let mut names: Vec<_> =
@@ -176,19 +176,20 @@ fn another_history_with_the_same_index_and_term_is_refused_also_if_it_has_rewrit
 }
 
 /// Returns a node that keeps only the last few entries of its log.
-fn forgetful() -> TestNode {
+pub fn forgetful() -> TestNode {
     let node = lone_node_with(|raw| raw.set_snapshot_params(8, 8, TrailingStrategy::Static));
     exec(&node, "app", "CREATE TABLE t (v); INSERT INTO t VALUES (0)");
     node
 }
 
 /// Counts up by 100, and waits for a snapshot after the first half of that.
-fn outrun(node: &TestNode) {
-    (0..100).for_each(|_| exec(node, "app", "UPDATE t SET v = v + 1"));
+pub fn outrun(node: &TestNode, database: &str) {
+    exec(node, database, "INSERT INTO t SELECT 0 WHERE NOT EXISTS (SELECT * FROM t)");
+    (0..100).for_each(|_| exec(node, database, "UPDATE t SET v = v + 1"));
     let sql = "SELECT last_index - snapshot_index FROM dqlite_status";
     wait_until("a snapshot", || {
         exec(node, "other", "CREATE TABLE IF NOT EXISTS t (v); INSERT INTO t VALUES (1)");
-        node.open("app").integer(sql) < 30
+        node.open(database).integer(sql) < 30
     });
 }
 
@@ -197,7 +198,7 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
     let scene = Scene::new();
     let node = forgetful();
     scene.follow(&node, "backup", &[]).after("copied").stop();
-    outrun(&node);
+    outrun(&node, "app");
     scene.follow(&node, "backup", &[]).after("gap").after("copied").stop();
     assert_eq!(scene.newest("backup"), "100");
     let (code, found) = scene.json(&["backup", "verify", "backup"]);
@@ -213,7 +214,7 @@ fn a_gap_is_bridged_by_a_copy_and_listed_but_never_hides_another_history() {
         fs::remove_file(scene.path("backup").join(name)).unwrap();
     }
     scene.follow(&other, "backup", &[]).fails("its log ends before index");
-    (0..3).for_each(|_| outrun(&other));
+    (0..3).for_each(|_| outrun(&other, "app"));
     scene.follow(&other, "backup", &[]).fails("another content at index");
     // After a restart it knows neither that entry nor that digest.
     other.restart();

@@ -56,6 +56,7 @@ pub struct State {
     pub objects: Objects,
     parts: BTreeMap<u32, Vec<u8>>,
     pub seen: Vec<Request>,
+    pub ignores_conditions: bool,
     hook: Option<Hook>,
 }
 
@@ -160,6 +161,7 @@ impl State {
         let old = self.objects.get(&key).map(|old| tag(old));
         let wanted = request.header("if-match");
         let is_new = request.header("if-none-match") == "*";
+        let is_unmet = is_new && old.is_some() || !wanted.is_empty() && old.as_deref() != Some(wanted);
         match &*request.method {
             "CONNECT" => Answer::new(200, ""),
             _ if !request.header("authorization").contains("Signature=") => {
@@ -170,9 +172,7 @@ impl State {
                 Answer::new(200, found.clone()).with("etag", tag(found))
             }),
             "PUT" if request.header("content-md5") != checksum() => Answer::error(400, "InvalidRequest"),
-            "PUT" if is_new && old.is_some() || !wanted.is_empty() && old.as_deref() != Some(wanted) => {
-                Answer::error(412, "PreconditionFailed")
-            }
+            "PUT" if is_unmet && !self.ignores_conditions => Answer::error(412, "PreconditionFailed"),
             "PUT" => {
                 let answer = Answer::new(200, "").with("etag", tag(&content));
                 match query.get("partNumber") {

@@ -2,5 +2,6 @@
 //! device. No run sees the environment of the tests, and none asks a real metadata service.
 
 mod bucket;
+mod deletion;
 mod directory;
 mod mock;

@@ -17,7 +17,8 @@ pub enum Failure {
     /// Problem that may pass.
     Transient(String),
     /// Problem that stays. The kind is `NotFound` for a missing object, `AlreadyExists` for a condition that
-    /// does not hold, and `Unsupported` for a request that the server does not implement.
+    /// does not hold, `PermissionDenied` for a missing right, and `Unsupported` for a request that the server
+    /// does not implement.
     Permanent(io::Error),
 }
 
@@ -134,6 +135,7 @@ impl Refusal {
         let text = text.trim_end_matches([' ', '.']).to_owned();
         let kind = match (status, &*self.code) {
             (_, "NoSuchKey" | "NoSuchUpload") => ErrorKind::NotFound,
+            (403, "AccessDenied") => ErrorKind::PermissionDenied,
             (412, _) => ErrorKind::AlreadyExists,
             (501, _) | (_, "NotImplemented") => ErrorKind::Unsupported,
             (301 | 308, _) => ErrorKind::Other,

@@ -2,22 +2,24 @@
 //! content, so that the server refuses what has changed on its way.
 
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::PathBuf;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use reqsign_aws_v4::EMPTY_STRING_SHA256;
+use reqsign_core::StaticEnv;
 use reqsign_core::hash::base64_encode;
-use reqsign_core::{Env, StaticEnv};
 use ring::digest;
 use ureq::http::{self, HeaderValue, Method, Response};
 use ureq::{Body, SendBody};
 
-use super::answers::{Failure, Refusal};
-use super::credentials::{self, Credentials};
+use super::answers::{Failure, Listing, Refusal};
+use super::credentials::Credentials;
 use super::http::Http;
+use super::profile::AwsConfig;
 use super::settings::{Settings, is_region};
+use crate::backup::storage::interface::Entry;
 
 /// Number of times that a request is sent. The pauses between them begin with a second and double, which is
 /// half a minute in all.
@@ -27,6 +29,8 @@ const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 /// Size in bytes above which the server may refuse a request before it gets the content.
 const EXPECT_SIZE: u64 = 1 << 20;
+/// Limit for the pages of a list, which have 1000 names each.
+const LIST_PAGES_MAX: u32 = 10_000;
 
 /// Client for the objects of one place.
 pub struct Client {
@@ -112,12 +116,10 @@ impl<'a> Content<'a> {
 impl Client {
     /// Returns a client for `BUCKET/PREFIX`.
     pub fn new(path: &str, env: &StaticEnv) -> Result<Client, String> {
-        let profile = credentials::profile(env)?;
-        let setting = |name: &str| profile.get(name).map(str::to_owned);
-        let settings = Settings::new(path, env, setting)?;
-        let certificates = env.var("AWS_CA_BUNDLE").or_else(|| setting("ca_bundle")).map(PathBuf::from);
-        let http = Http::new(env, certificates, SILENCE_MAX)?;
-        let credentials = Credentials::new(env, &profile, settings.is_aws(), &http)?;
+        let config = AwsConfig::read(env)?;
+        let settings = Settings::new(path, &config)?;
+        let http = Http::new(env, config.get("ca_bundle").map(PathBuf::from), SILENCE_MAX)?;
+        let credentials = Credentials::new(&config, settings.is_aws(), &http)?;
         Ok(Client { region: Mutex::new(settings.region.clone()), settings, http, credentials })
     }
 
@@ -146,6 +148,40 @@ impl Client {
                 }
                 _ => return Err(self.failure(&refusal, status.as_u16())),
             }
+        }
+    }
+
+    /// Lists the objects of the place.
+    pub fn list(&self) -> io::Result<Vec<Entry>> {
+        let mut entries = Vec::new();
+        let mut token = None;
+        for _ in 0..LIST_PAGES_MAX {
+            let mut request = Request::new(Method::GET, "");
+            let prefix = self.settings.prefix.clone();
+            request.query = vec![("list-type", "2".into()), ("delimiter", "/".into()), ("prefix", prefix)];
+            request.query.extend(token.map(|token| ("continuation-token", token)));
+            let page = persist(|| Listing::parse(&text(self.send(&request)?)?))?;
+            entries.extend(page.entries());
+            match page.next_token() {
+                Some(next) => token = Some(next),
+                None => return Ok(entries),
+            }
+        }
+        Err(io::Error::other("it has too many files"))
+    }
+
+    /// Sends a GET for an object. If a policy allows the list only for one prefix, a server may deny access
+    /// to an object that is merely missing. Then the list tells which it is.
+    pub fn get(&self, request: &Request) -> Result<Response<Body>, Failure> {
+        match self.send(request) {
+            Err(Failure::Permanent(error)) if error.kind() == ErrorKind::PermissionDenied => {
+                if self.list()?.iter().all(|entry| entry.name != request.name) {
+                    return Err(io::Error::new(ErrorKind::NotFound, error).into());
+                }
+                // It may have been created since.
+                self.send(request)
+            }
+            answer => answer,
         }
     }
 

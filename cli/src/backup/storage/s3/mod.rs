@@ -5,7 +5,10 @@ mod answers;
 mod client;
 mod credentials;
 mod http;
+mod identity;
+mod ini;
 mod lease;
+mod profile;
 mod settings;
 mod upload;
 
@@ -18,14 +21,11 @@ use std::sync::Arc;
 use ring::digest;
 use ureq::http::{Method, StatusCode};
 
-use super::interface::{Entry, Lock, Storage};
+use super::interface::{Entry, Lock, Notes, Storage};
 use crate::files::remove;
-use answers::{Failure, Listing};
-use client::{Client, Request, header, persist, text};
+use answers::Failure;
+use client::{Client, Request, header, persist};
 pub use upload::{PART_SIZE, PART_SIZE_MAX, PART_SIZE_MIN};
-
-/// Limit for the pages of a list, which have 1000 names each.
-const LIST_PAGES_MAX: u32 = 10_000;
 
 /// Objects of a bucket whose keys begin with a prefix.
 pub struct Bucket {
@@ -37,7 +37,7 @@ pub struct Bucket {
 impl Bucket {
     /// Returns the objects of `BUCKET/PREFIX`, with the settings that other programs for S3 use, too.
     pub fn from_environment(path: &str, part_size: u64) -> io::Result<Bucket> {
-        let client = Client::new(path, &credentials::environment()).map_err(io::Error::other)?;
+        let client = Client::new(path, &profile::environment()).map_err(io::Error::other)?;
         Ok(Bucket { client: Arc::new(client), part_size })
     }
 
@@ -46,7 +46,7 @@ impl Bucket {
         let begin = file.stream_position()?;
         let mut request = Request::new(Method::GET, name);
         request.headers.extend((begin > 0).then(|| ("range", format!("bytes={begin}-"))));
-        let answer = self.client.send(&request)?;
+        let answer = self.client.get(&request)?;
         let is_rest = header(&answer, "content-range")
             .is_some_and(|range| range.starts_with(&format!("bytes {begin}-")));
         if !is_rest {
@@ -88,26 +88,21 @@ impl Storage for Bucket {
         Ok(path)
     }
 
-    fn lock(&self, work: &File, waiting: &dyn Fn(&str)) -> io::Result<Box<dyn Lock>> {
-        Ok(Box::new(lease::acquire(Arc::clone(&self.client), work, waiting)?))
+    fn lock(
+        &self,
+        work: &File,
+        waiting: &dyn Fn(&str),
+        set_notes: Option<&Notes>,
+    ) -> io::Result<Box<dyn Lock>> {
+        Ok(Box::new(lease::acquire(Arc::clone(&self.client), work, waiting, set_notes)?))
+    }
+
+    fn note(&self, database: &str) -> Option<String> {
+        lease::read_note(&self.client, database)
     }
 
     fn list(&self) -> io::Result<Vec<Entry>> {
-        let mut entries = Vec::new();
-        let mut token = None;
-        for _ in 0..LIST_PAGES_MAX {
-            let mut request = Request::new(Method::GET, "");
-            let prefix = self.client.settings.prefix.clone();
-            request.query = vec![("list-type", "2".into()), ("delimiter", "/".into()), ("prefix", prefix)];
-            request.query.extend(token.map(|token| ("continuation-token", token)));
-            let page = persist(|| Listing::parse(&text(self.client.send(&request)?)?))?;
-            entries.extend(page.entries());
-            match page.next_token() {
-                Some(next) => token = Some(next),
-                None => return Ok(entries),
-            }
-        }
-        Err(io::Error::other("it has too many files"))
+        self.client.list()
     }
 
     fn open(&self, name: &str) -> io::Result<File> {

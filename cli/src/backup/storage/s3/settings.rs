@@ -1,9 +1,15 @@
 //! Address of a bucket, from its location, the environment and the profile.
 
+use std::net::IpAddr;
+
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqsign_core::{Env, StaticEnv};
+use reqsign_core::Env;
 use ureq::http::Uri;
 
+use super::profile::{AwsConfig, is_true};
+
+/// Region if none is configured.
+pub const DEFAULT_REGION: &str = "us-east-1";
 /// Characters that are escaped in the query of a URL, as the signature needs it.
 const IN_QUERY: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const IN_PATH: &AsciiSet = &IN_QUERY.remove(b'/');
@@ -17,6 +23,10 @@ pub struct Settings {
     pub region: String,
     /// Server, unless it is that of AWS for the region.
     endpoint: Option<Uri>,
+    /// Name of the host of AWS before the region, or `None` for Transfer Acceleration, which has no region.
+    aws_service: Option<&'static str>,
+    /// Whether that host has addresses of IPv6, too.
+    is_dual_stack: bool,
     /// Whether the bucket is a part of the host's name instead of the path.
     is_virtual_hosted: bool,
 }
@@ -27,40 +37,43 @@ pub fn is_region(text: &str) -> bool {
 }
 
 impl Settings {
-    /// Returns the settings for `BUCKET/PREFIX`. `profile` returns a setting of the selected profile.
-    pub fn new(
-        path: &str,
-        env: &StaticEnv,
-        profile: impl Fn(&str) -> Option<String>,
-    ) -> Result<Settings, String> {
-        let setting = |names: &[&str]| names.iter().find_map(|name| env.var(name));
+    /// Returns the settings for `BUCKET/PREFIX`.
+    pub fn new(path: &str, config: &AwsConfig) -> Result<Settings, String> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         if bucket.is_empty() {
             return Err("it has no bucket: s3://BUCKET/PREFIX is needed".into());
         }
         let prefix = prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        let region = setting(&["AWS_REGION", "AWS_DEFAULT_REGION"]).or_else(|| profile("region"));
-        let region = region.unwrap_or_else(|| "us-east-1".into());
+        let region = config.region().unwrap_or_else(|| DEFAULT_REGION.into());
         if !is_region(&region) {
             return Err(format!("{region:?} is no region: check AWS_REGION"));
         }
-        let endpoint =
-            setting(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"]).or_else(|| profile("endpoint_url"));
-        let endpoint = endpoint.as_deref().map(parse_endpoint).transpose()?;
-        let style =
-            setting(&["AWS_S3_ADDRESSING_STYLE"]).or_else(|| nested(&profile("s3")?, "addressing_style"));
+        let endpoint = config.endpoint("s3")?.as_deref().map(parse_endpoint).transpose()?;
+        let is_address = |host: &str| host.starts_with('[') || host.parse::<IpAddr>().is_ok();
+        let profile = config.profile();
+        let style = config.env.var("AWS_S3_ADDRESSING_STYLE");
         // With a dot, the name would not match the certificate of AWS.
         let is_label = bucket.bytes().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == b'-');
-        let is_virtual_hosted = match style.as_deref() {
+        let is_virtual_hosted = match style.as_deref().or(profile.of_s3("addressing_style")) {
             None | Some("auto") => endpoint.is_none() && is_label,
-            Some("virtual") => true,
+            Some("virtual") => !endpoint.as_ref().and_then(Uri::host).is_some_and(is_address),
             Some("path") => false,
             Some(other) => {
                 return Err(format!("the addressing style is {other:?}, not auto, path or virtual"));
             }
         };
-        Ok(Settings { bucket: bucket.into(), prefix, region, endpoint, is_virtual_hosted })
+        let is_on = |name| profile.of_s3(name).is_some_and(is_true);
+        let is_dual_stack = is_on("use_dualstack_endpoint") || config.is_on("use_dualstack_endpoint");
+        let is_accelerated = endpoint.is_none() && is_on("use_accelerate_endpoint");
+        let aws_service = match (is_accelerated, config.is_on("use_fips_endpoint")) {
+            (false, false) => Some("s3"),
+            (false, true) => Some("s3-fips"),
+            (true, false) if is_virtual_hosted => None,
+            (true, _) => return Err("use_accelerate_endpoint excludes FIPS and a bucket in the path".into()),
+        };
+        let bucket = bucket.into();
+        Ok(Settings { bucket, prefix, region, endpoint, aws_service, is_dual_stack, is_virtual_hosted })
     }
 
     /// Whether the server is one of AWS.
@@ -75,7 +88,12 @@ impl Settings {
     fn server(&self, region: &str) -> (&str, String) {
         let Some(endpoint) = &self.endpoint else {
             let country = if region.starts_with("cn-") { ".cn" } else { "" };
-            return ("https", format!("s3.{region}.amazonaws.com{country}"));
+            let stack = if self.is_dual_stack { ".dualstack" } else { "" };
+            let host = match self.aws_service {
+                Some(service) => format!("{service}{stack}.{region}"),
+                None => format!("s3-accelerate{stack}"),
+            };
+            return ("https", format!("{host}.amazonaws.com{country}"));
         };
         let host = endpoint.authority().map_or("", |authority| authority.as_str());
         (endpoint.scheme_str().unwrap_or("https"), format!("{host}{}", endpoint.path().trim_end_matches('/')))
@@ -86,7 +104,8 @@ impl Settings {
         format!("{}/{}/{}", self.server(&self.region).1, self.bucket, self.prefix)
     }
 
-    /// Returns the URL of an object, or of the bucket if the name is empty.
+    /// Returns the URL of an object, or of the bucket if the name is empty. A name that begins with `../` is
+    /// in the folder above the place.
     pub fn url(&self, region: &str, name: &str, query: &[(&str, String)]) -> String {
         let (scheme, server) = self.server(region);
         let bucket = utf8_percent_encode(&self.bucket, IN_QUERY);
@@ -95,7 +114,12 @@ impl Settings {
             false => format!("{scheme}://{server}/{bucket}/"),
         };
         if !name.is_empty() {
-            url.extend(utf8_percent_encode(&format!("{}{name}", self.prefix), IN_PATH));
+            let above = self.prefix.trim_end_matches('/').trim_end_matches(|c| c != '/');
+            let key = match name.strip_prefix("../") {
+                Some(name) => format!("{above}{name}"),
+                None => format!("{}{name}", self.prefix),
+            };
+            url.extend(utf8_percent_encode(&key, IN_PATH));
         }
         for (number, (name, value)) in query.iter().enumerate() {
             let separator = if number == 0 { '?' } else { '&' };
@@ -116,19 +140,15 @@ fn parse_endpoint(text: &str) -> Result<Uri, String> {
     uri.ok_or_else(|| format!("AWS_ENDPOINT_URL is no URL, as in https://HOST:PORT: {text:?}"))
 }
 
-/// Returns a setting from the indented lines below another one.
-fn nested(lines: &str, wanted: &str) -> Option<String> {
-    let mut settings = lines.lines().filter_map(|line| line.split_once('='));
-    settings.find(|(name, _)| name.trim() == wanted).map(|(_, value)| value.trim().into())
-}
-
 #[cfg(test)]
 mod tests {
+    use reqsign_core::StaticEnv;
+
     use super::*;
 
     fn url(path: &str, variables: &[(&str, &str)]) -> Result<String, String> {
         let envs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-        let settings = Settings::new(path, &StaticEnv { home_dir: None, envs }, |_| None)?;
+        let settings = Settings::new(path, &AwsConfig::read(&StaticEnv { home_dir: None, envs })?)?;
         Ok(settings.url(&settings.region, "x", &[]))
     }
 

@@ -1,0 +1,184 @@
+//! Backup of one database from the opening of its place to the release: it is followed while it exists, and
+//! pruned while it is deleted. After a full disk it begins again from what is stored.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use dqlite::Client;
+use tokio::runtime::Handle;
+
+use super::context::{Context, Settings};
+use super::follower::{self, COPY_RETRY, End};
+use super::stream::{Fault, exists, silence};
+use super::{copier, pruning};
+use crate::backup::archive::{Access, Archive, Point};
+use crate::backup::signals;
+use crate::backup::storage::Notes;
+use crate::backup::time::{milliseconds, utc};
+
+/// Time between two looks for a deleted database.
+const LOOK_PERIOD: Duration = Duration::from_secs(2);
+/// Pause between two looks for a signal.
+const PAUSE: Duration = Duration::from_millis(100);
+/// Time after which files are removed again if the storage has refused that.
+const PRUNE_RETRY_MS: u64 = 3_600_000;
+
+/// Reason why a backup has ended without an error. A backup of a single database ends only by a signal.
+pub enum Ended {
+    Stopped,
+    /// The database is deleted. Further files can be removed at this time, in milliseconds since 1970.
+    Deleted(Option<u64>),
+    /// The database is deleted, and its folder is removed, because no state is kept any more.
+    Removed,
+}
+
+/// Backs a database up. `set_notes` are those of the lease around the place, if it is one of many.
+pub fn run(
+    client: &Client,
+    runtime: &Handle,
+    database: &str,
+    location: &str,
+    settings: Settings,
+    set_notes: Option<&Notes>,
+) -> Result<Ended, String> {
+    let waiting = |text: &str| settings.tell(Some(database), 0, "waiting", text);
+    let access = Access { part_size: settings.part_size, waiting: &waiting, set_notes };
+    let archive = Arc::new(Archive::write(location, database, access)?);
+    let db = client.database(database);
+    let client = client.with_timeout(settings.answer_timeout);
+    let context = Context { settings, archive: Arc::clone(&archive), client, db, runtime: runtime.clone() };
+    let ended = back_up(&context).map_err(|fault| match fault {
+        Fault::Failed(problem) => problem,
+        Fault::OtherHistory(sign) => {
+            let text = format!(
+                "the cluster has another history than {location}: {sign}. It is another cluster, or was \
+                 recovered from an older state. Check the addresses; or use a new directory, and keep this \
+                 one as long as you need it"
+            );
+            // Later its log may not reach back here any more, which would look like a mere gap.
+            archive
+                .set_diverged(Some(&text))
+                .err()
+                .map_or(text.clone(), |problem| format!("{text} ({problem})"))
+        }
+    });
+    if let Ok(Ended::Removed) = ended {
+        let Err(problem) = archive.remove_place() else { return ended };
+        pruning::tell(&context, 0, Err(problem));
+        archive.release();
+        return Ok(Ended::Deleted(Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS)));
+    }
+    archive.release();
+    ended
+}
+
+fn back_up(context: &Context) -> Result<Ended, Fault> {
+    let contents = context.archive.contents()?;
+    // If the changes lead up to a deletion, the log may tell of a database that has come and gone since.
+    let mut is_deleted = contents.deletion().is_some_and(|deletion| Some(deletion) != contents.newest());
+    let mut full_at: Option<Instant> = None;
+    loop {
+        if is_deleted && let Some(ended) = await_creation(context)? {
+            return Ok(ended);
+        }
+        // A copy may have filled the disk, so the changes get the space first.
+        let is_short_of_space = full_at.is_some_and(|full_at| full_at.elapsed() < COPY_RETRY);
+        is_deleted = match follower::follow(context.clone(), is_short_of_space) {
+            Ok(End::Signal) => return Ok(Ended::Stopped),
+            Ok(End::Deletion) => true,
+            Err(Fault::Failed(problem)) if pruning::note_if_disk_is_full(&problem) => {
+                let is_repeated = full_at.is_some_and(|full_at| full_at.elapsed() < COPY_RETRY);
+                make_room(context, &problem, is_repeated)?;
+                full_at = Some(Instant::now());
+                false
+            }
+            Err(fault) => return Err(fault),
+        };
+    }
+}
+
+/// Prunes after a full disk. Fails if that frees nothing and the last attempt has not helped either.
+fn make_room(context: &Context, problem: &str, is_repeated: bool) -> Result<(), String> {
+    copier::await_running();
+    let index = context.archive.contents()?.newest().map_or(0, Point::index);
+    if pruning::prune(context, index) == 0 && is_repeated {
+        return Err(format!(
+            "{problem}. The kept states need all files of the backup: make room, or start it with a shorter \
+             --keep"
+        ));
+    }
+    context.tell(index, "disk_full", &format!("The backup continues with what is stored, after {problem}"));
+    // The backups of other databases prune meanwhile.
+    std::thread::sleep(LOOK_PERIOD);
+    Ok(())
+}
+
+/// Prunes the backup of a deleted database as its states become too old. Returns `None` when the database
+/// exists again. A backup of all databases does not wait here: it looks for all of them at once.
+fn await_creation(context: &Context) -> Result<Option<Ended>, Fault> {
+    let contents = context.archive.contents()?;
+    let index = contents.newest().map_or(0, Point::index);
+    if let Some(cluster) = context.archive.cluster()?
+        && !contents.files.is_empty()
+        && let Err(error) = context.client.keep_to(cluster)
+    {
+        silence(&error)?;
+    }
+    let mut prune_at_ms = Some(0);
+    let mut is_told = false;
+    loop {
+        let is_last_look = signals::is_stopping();
+        match exists(context)? {
+            Some(true) => return Ok(None),
+            Some(false) if !is_last_look => {
+                if !std::mem::replace(&mut is_told, true) {
+                    context.tell(index, "deleted", &describe(context, contents.deletion()));
+                }
+                if prune_at_ms.is_some_and(|due_ms| due_ms <= milliseconds(SystemTime::now())) {
+                    prune_at_ms = prune_deleted(context, index)?;
+                }
+                if context.settings.is_all {
+                    let is_empty = context.archive.contents()?.files.is_empty();
+                    return Ok(Some(if is_empty { Ended::Removed } else { Ended::Deleted(prune_at_ms) }));
+                }
+            }
+            _ => {}
+        }
+        if is_last_look {
+            context.tell(index, "stopped", &format!("Stopped. Everything up to index {index} is stored"));
+            return Ok(Some(Ended::Stopped));
+        }
+        context.archive.check_writer()?;
+        let next_look_at = Instant::now() + LOOK_PERIOD;
+        while Instant::now() < next_look_at && !signals::is_stopping() {
+            std::thread::sleep(PAUSE);
+        }
+    }
+}
+
+fn describe(context: &Context, deletion: Option<Point>) -> String {
+    let Some(deletion) = deletion else {
+        return "The cluster does not have the database. Nothing proves that it was deleted, so its backup \
+                ends and keeps its last states"
+            .into();
+    };
+    let end = utc(deletion.time_ms.saturating_add(context.settings.keep_ms()));
+    format!("The database is deleted, and its backup ends. It is kept until {end} UTC")
+}
+
+/// Removes what is too old, in the end everything. Returns the time at which more can be removed.
+fn prune_deleted(context: &Context, stored_index: u64) -> Result<Option<u64>, String> {
+    let archive = &context.archive;
+    let since_ms = context.settings.kept_since_ms();
+    let contents = archive.contents()?;
+    let removed = match contents.deletion() {
+        Some(deletion) if deletion.time_ms <= since_ms => archive.remove_states(&contents),
+        _ => archive.prune_checked(since_ms),
+    };
+    let next_ms = match removed {
+        Ok(_) => contents.next_outdating_ms(since_ms).map(|ms| ms.saturating_add(context.settings.keep_ms())),
+        Err(_) => Some(milliseconds(SystemTime::now()) + PRUNE_RETRY_MS),
+    };
+    pruning::tell(context, stored_index, removed);
+    Ok(next_ms)
+}

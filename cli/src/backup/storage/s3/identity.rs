@@ -1,0 +1,209 @@
+//! Choice of the source of credentials, in the order of the tools of AWS. Nothing is fetched here.
+//!
+//! The first source that is configured is the only one. If it fails, its error is shown, and no other
+//! identity takes its place.
+
+use reqsign_aws_v4::Credential;
+use reqsign_core::Env;
+
+use super::ini::Section;
+use super::profile::{AwsConfig, Profile, check_credentials_file, is_true};
+
+pub const NONE: &str = "there are no credentials. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, name a \
+    file with them in AWS_SHARED_CREDENTIALS_FILE, or name a profile in AWS_PROFILE";
+/// Largest number of roles that are assumed one after the other.
+const ROLES_MAX: usize = 16;
+
+/// Source of credentials.
+#[derive(Debug)]
+pub enum Source {
+    /// Keys in the environment.
+    Environment(Credential),
+    /// Keys in a file.
+    Keys(Credential),
+    /// Command that prints them, with its arguments.
+    Process(Vec<String>),
+    /// Single sign-on of the profile with this name.
+    SingleSignOn(String),
+    /// Role that is assumed with the token in this file.
+    WebIdentity(Role, String),
+    /// Role that is assumed with other credentials.
+    Role(Role, Box<Source>),
+    Container,
+    Instance,
+}
+
+/// Settings for assuming a role.
+#[derive(Debug)]
+pub struct Role {
+    pub arn: String,
+    pub session_name: Option<String>,
+    pub external_id: Option<String>,
+    pub duration_s: Option<u32>,
+    /// URL of the service that grants it.
+    pub sts_url: String,
+}
+
+/// Returns the source that the settings select, and its name for error messages. The metadata service of an
+/// instance is asked only for a bucket of AWS, or if its address is given: elsewhere nobody knows who answers
+/// at the usual address.
+pub fn select(config: &AwsConfig, is_aws: bool) -> Result<(Source, String), String> {
+    let env = &config.env;
+    if let Some(keys) = of_environment(config)? {
+        return Ok((keys, "AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN".into()));
+    }
+    let profile = config.profile();
+    let of_profile = of_profile(config, profile, 0);
+    let is_first = match &of_profile {
+        Ok(None) => false,
+        Ok(Some(Source::Role(..))) => true,
+        _ => config.is_named,
+    };
+    if !is_first && let Some(token_file) = env.var("AWS_WEB_IDENTITY_TOKEN_FILE") {
+        let arn = config.get("role_arn").ok_or("the environment variable AWS_ROLE_ARN is not set")?;
+        let role = Role { session_name: config.get("role_session_name"), ..role(config, profile, &arn)? };
+        return Ok((Source::WebIdentity(role, token_file), "the web identity".into()));
+    }
+    if let Some(source) = of_profile? {
+        return Ok((source, format!("the profile {:?}", profile.name)));
+    }
+    check_credentials_file(env)?;
+    let containers = ["AWS_CONTAINER_CREDENTIALS_RELATIVE_URI", "AWS_CONTAINER_CREDENTIALS_FULL_URI"];
+    if containers.iter().any(|name| env.var(name).is_some()) {
+        return Ok((Source::Container, "the role of the container".into()));
+    }
+    let is_disabled = env.var("AWS_EC2_METADATA_DISABLED").as_deref().is_some_and(is_true);
+    if is_disabled || !is_aws && config.get("ec2_metadata_service_endpoint").is_none() {
+        return Err(NONE.into());
+    }
+    Ok((Source::Instance, "the role of the instance".into()))
+}
+
+fn of_environment(config: &AwsConfig) -> Result<Option<Source>, String> {
+    let get = |name| config.env.var(name);
+    let missing = |name| Err(format!("the environment variable {name} is not set"));
+    match (get("AWS_ACCESS_KEY_ID"), get("AWS_SECRET_ACCESS_KEY")) {
+        (None, None) => Ok(None),
+        (None, Some(_)) => missing("AWS_ACCESS_KEY_ID"),
+        (Some(_), None) => missing("AWS_SECRET_ACCESS_KEY"),
+        (Some(access_key_id), Some(secret_access_key)) => {
+            let session_token = get("AWS_SECURITY_TOKEN").or_else(|| get("AWS_SESSION_TOKEN"));
+            let keys = Credential { access_key_id, secret_access_key, session_token, expires_in: None };
+            Ok(Some(Source::Environment(keys)))
+        }
+    }
+}
+
+/// Returns the source of a profile, which `depth` roles have led to.
+fn of_profile(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Option<Source>, String> {
+    let wrong = |what: &str| format!("the profile {:?} {what}", profile.name);
+    let has = |name| profile.get(name).is_some();
+    if let Some(token_file) = profile.get("web_identity_token_file") {
+        let arn = profile.get("role_arn").map(str::to_owned).or_else(|| config.env.var("AWS_ROLE_ARN"));
+        let arn = arn.ok_or_else(|| wrong("has web_identity_token_file without role_arn"))?;
+        return Ok(Some(Source::WebIdentity(role(config, profile, &arn)?, token_file.into())));
+    }
+    // The keys of a source profile come before its role, so that a profile can be its own source.
+    if let Some(arn) = profile.get("role_arn")
+        && (depth == 0 || !has("aws_access_key_id"))
+    {
+        let source = source_of_role(config, profile, depth)?;
+        return Ok(Some(Source::Role(role(config, profile, arn)?, Box::new(source))));
+    }
+    if has("sso_account_id") || has("sso_role_name") {
+        return Ok(Some(Source::SingleSignOn(profile.name.into())));
+    }
+    if let Some(keys) = keys(profile.in_credentials).map_err(wrong)? {
+        return Ok(Some(keys));
+    }
+    if has("login_session") {
+        return Err(wrong("has login_session, which is not supported: use credential_process"));
+    }
+    if let Some(command) = profile.get("credential_process") {
+        let words = shlex::split(command).filter(|words| !words.is_empty());
+        return Ok(Some(Source::Process(words.ok_or_else(|| wrong("has a malformed credential_process"))?)));
+    }
+    keys(profile.in_config).map_err(wrong)
+}
+
+fn source_of_role(config: &AwsConfig, profile: Profile, depth: usize) -> Result<Source, String> {
+    let wrong = |what: &str| format!("the profile {:?} {what}", profile.name);
+    if profile.get("mfa_serial").is_some() {
+        return Err(wrong("has mfa_serial, but nobody can type a code for a backup"));
+    }
+    match (profile.get("source_profile"), profile.get("credential_source")) {
+        (Some(_), None) if depth == ROLES_MAX => Err(wrong("is in a circle of source_profile")),
+        (Some(name), None) => of_profile(config, config.profile_named(name), depth + 1)?
+            .ok_or_else(|| wrong(&format!("has the source_profile {name:?}, which has no credentials"))),
+        (None, Some(name)) => match &*name.to_lowercase() {
+            "ecscontainer" => Ok(Source::Container),
+            "ec2instancemetadata" => Ok(Source::Instance),
+            "environment" => of_environment(config)?.ok_or_else(|| NONE.into()),
+            _ => Err(wrong("has an unknown credential_source")),
+        },
+        _ => Err(wrong("has role_arn, which needs either source_profile or credential_source")),
+    }
+}
+
+/// Returns the keys in a section. They are never put together from two files.
+fn keys(section: Option<&Section>) -> Result<Option<Source>, &'static str> {
+    let get = |name| section?.get(name).filter(|value| !value.is_empty()).cloned();
+    let Some(access_key_id) = get("aws_access_key_id") else { return Ok(None) };
+    let secret_access_key =
+        get("aws_secret_access_key").ok_or("has aws_access_key_id without aws_secret_access_key")?;
+    let session_token = get("aws_security_token").or_else(|| get("aws_session_token"));
+    Ok(Some(Source::Keys(Credential { access_key_id, secret_access_key, session_token, expires_in: None })))
+}
+
+fn role(config: &AwsConfig, profile: Profile, arn: &str) -> Result<Role, String> {
+    let session_name = profile.get("role_session_name").map(str::to_owned);
+    Ok(Role {
+        arn: arn.into(),
+        session_name: session_name.or_else(|| config.env.var("AWS_ROLE_SESSION_NAME")),
+        external_id: profile.get("external_id").map(str::to_owned),
+        duration_s: profile.get("duration_seconds").and_then(|seconds| seconds.parse().ok()),
+        sts_url: config.endpoint("sts")?.unwrap_or_else(|| sts_of_aws(config)),
+    })
+}
+
+fn sts_of_aws(config: &AwsConfig) -> String {
+    let Some(region) = config.region() else { return "https://sts.amazonaws.com".into() };
+    let is_dual_stack = config.is_on("use_dualstack_endpoint");
+    // In the regions of the government, the usual name is that for FIPS.
+    let is_fips = config.is_on("use_fips_endpoint") && (is_dual_stack || !region.starts_with("us-gov-"));
+    let service = if is_fips { "sts-fips" } else { "sts" };
+    let domain = match (region.starts_with("cn-"), is_dual_stack) {
+        (false, false) => "amazonaws.com",
+        (false, true) => "api.aws",
+        (true, false) => "amazonaws.com.cn",
+        (true, true) => "api.amazonwebservices.com.cn",
+    };
+    format!("https://{service}.{region}.{domain}")
+}
+
+#[cfg(test)]
+mod tests {
+    use reqsign_core::StaticEnv;
+
+    use super::*;
+
+    fn selected(variables: &[(&str, &str)], is_aws: bool) -> Result<Source, String> {
+        let envs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
+        select(&AwsConfig::read(&StaticEnv { home_dir: None, envs })?, is_aws).map(|(source, _)| source)
+    }
+
+    #[test]
+    fn the_role_of_the_instance_is_the_last_choice_and_only_for_aws() {
+        let id = ("AWS_ACCESS_KEY_ID", "a");
+        let secret = ("AWS_SECRET_ACCESS_KEY", "b");
+        assert!(matches!(selected(&[], true), Ok(Source::Instance)));
+        assert_eq!(selected(&[], false).unwrap_err(), NONE);
+        assert_eq!(selected(&[("AWS_EC2_METADATA_DISABLED", "True")], true).unwrap_err(), NONE);
+        assert!(matches!(selected(&[id, secret], true), Ok(Source::Environment(_))));
+        let token = ("AWS_WEB_IDENTITY_TOKEN_FILE", "token");
+        for mistake in [id, secret, token, ("AWS_PROFILE", "typo"), ("AWS_SHARED_CREDENTIALS_FILE", "/none")]
+        {
+            assert!(selected(&[mistake], true).is_err_and(|text| text != NONE), "{mistake:?}");
+        }
+    }
+}

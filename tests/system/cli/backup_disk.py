@@ -1,0 +1,100 @@
+"""A continuous backup whose disk, a tmpfs, is full.
+
+    backup_disk.py DIRECTORY PROGRAM ADDRESS
+"""
+
+import contextlib
+import json
+import os
+import pathlib
+import sqlite3
+import subprocess
+import sys
+
+from cluster import PATIENCE_S, wait_for
+
+
+def fill(disk):
+    with open(disk / "foreign", "ab", buffering=0) as file, contextlib.suppress(OSError):
+        while True:
+            file.write(bytes(4096))
+
+
+class Commands:
+    def __init__(self, directory, program, address):
+        self.directory = directory
+        self.program = program
+        self.address = address
+        self.place = directory / "disk/backup"
+        self.log = directory / "backup.log"
+
+    def run(self, *arguments):
+        subprocess.run([self.program, *arguments], check=True, timeout=PATIENCE_S)
+
+    def sql(self, text):
+        self.run("-s", self.address, "app", text)
+
+    @contextlib.contextmanager
+    def backup(self, *options):
+        command = [self.program, "backup", "--json", "-s", self.address, "app", "--continuous", self.place]
+        with open(self.log, "w") as log:
+            process = subprocess.Popen([*command, "--store-every", "100ms", *options], stdout=log)
+        try:
+            yield process
+        finally:
+            process.terminate()
+            process.wait(PATIENCE_S)
+
+    def events(self):
+        return [json.loads(line).get("event") for line in self.log.read_text().split("\n")[:-1]]
+
+    def copies(self):
+        return sorted(self.place.glob("copy-*.lz4"))
+
+    def newest(self):
+        file = self.directory / "newest.db"
+        self.run("restore", self.place, "--at", "now", file, "--yes")
+        with contextlib.closing(sqlite3.connect(file)) as db:
+            return db.execute("SELECT max(n) FROM t").fetchone()[0]
+
+
+def main(directory, program, address):
+    disk = pathlib.Path(directory, "disk")
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", disk], check=True)
+    commands = Commands(disk.parent, program, address)
+    commands.sql("CREATE TABLE t (n); INSERT INTO t VALUES (0); CREATE TABLE b AS SELECT randomblob(300000)")
+    with commands.backup("--copy-every", "200ms"):
+        wait_for("three copies", lambda: len(commands.copies()) >= 3)
+    copies = commands.copies()
+    fill(disk)
+    commands.sql("INSERT INTO t VALUES (1)")
+
+    # All states are to be kept, so the command can only say what would help.
+    with commands.backup() as process:
+        assert process.wait(PATIENCE_S) == 1
+    assert "shorter --keep" in commands.log.read_text() and commands.copies() == copies
+
+    # The newest copy is damaged, so the one before it must stay.
+    os.truncate(copies[-1], copies[-1].stat().st_size - 1)
+    with commands.backup("--keep", "1s"):
+        wait_for("the pruning", lambda: "pruned" in commands.events())
+    assert commands.copies()[0] == copies[-2], commands.copies()
+    assert commands.newest() == 0
+
+    # With the space of one copy the changes are stored again, although no new copy fits.
+    (disk / "foreign").unlink()
+    with commands.backup():
+        wait_for("a sound copy", lambda: "copied" in commands.events())
+    copies = commands.copies()
+    copies[-2].unlink()
+    fill(disk)
+    commands.sql("INSERT INTO t VALUES (2)")
+    with commands.backup("--keep", "1ms", "--copy-every", "1s"):
+        wait_for("the change", lambda: commands.copies() == copies[-1:] and commands.newest() == 2)
+    assert "copied" not in commands.events()
+    commands.run("backup", "verify", commands.place)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
