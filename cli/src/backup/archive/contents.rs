@@ -59,9 +59,7 @@ pub struct Untimed {
     pub last: Point,
 }
 
-/// Finding that nothing was committed to the database after the end of a file. It says the same as a piece
-/// without changes, as a note in a lease: `INDEX-TERM-TIME` of the end, with `AFTER-` before it and `-DIGEST`
-/// after it.
+/// Piece without changes that is stored as a note in a lease: `AFTER-INDEX-TERM-TIME-DIGEST`, in decimal.
 #[derive(Debug, Clone, Copy)]
 pub struct Progress {
     pub piece: Piece,
@@ -311,7 +309,7 @@ impl Contents {
         stretches
     }
 
-    /// Returns the gaps, oldest first. The time between a deletion and the next database of that name is none.
+    /// Returns the gaps, oldest first. The time between a deletion and the next copy is none.
     pub fn gaps(&self) -> Vec<Gap> {
         self.interruptions().into_iter().filter(|gap| !self.follows_deletion(*gap)).collect()
     }
@@ -387,7 +385,7 @@ impl Contents {
         self.deletions.iter().filter(is_end).filter_map(next_copy).chain(by_time).max_by_key(Point::order)
     }
 
-    /// Returns the first time after this one at which the kept states need fewer files, if they begin there.
+    /// Returns the next time that the oldest kept state must pass before more files can be removed.
     pub fn next_outdating_ms(&self, since_ms: u64) -> Option<u64> {
         let points = self.copies.iter().skip(1).copied().chain(self.deletion());
         points.map(|point| point.time_ms).filter(|time_ms| *time_ms > since_ms).min()

@@ -114,12 +114,8 @@ impl All<'_> {
                     None
                 }
                 Err(problem) => {
-                    self.settings.tell(
-                        Some(&name),
-                        0,
-                        "failed",
-                        &format!("The backup has failed: {problem}"),
-                    );
+                    let text = format!("The backup has failed: {problem}");
+                    self.settings.tell(Some(&name), 0, "failed", &text);
                     Some(Task::Failed(problem, Instant::now()))
                 }
             };
@@ -207,14 +203,14 @@ impl All<'_> {
         let present = rows.iter().map(|row| row.get("name")).collect::<Result<BTreeSet<String>, _>>()?;
         let mut names = Vec::new();
         for name in &present {
-            let is_new = match self.tasks.get(name) {
-                None => is_exact(name) && !self.set.has(name),
-                Some(task) => matches!(task, Task::Deleted(_)),
+            let is_due = match self.tasks.get(name) {
+                None if !is_exact(name) => true,
+                _ if self.is_due(name) => true,
+                // Without tables there is no copy to begin with. Other errors are those of its backup.
+                None | Some(Task::Deleted(_)) => has_tables(&client, name).await.unwrap_or(true),
+                Some(_) => false,
             };
-            // Without tables there is no copy to begin with. Other errors are those of its backup.
-            let is_created = is_new && has_tables(&client, name).await.unwrap_or(true);
-            let is_unusual = !is_exact(name) && !self.tasks.contains_key(name);
-            if is_created || is_unusual || self.is_due(name) {
+            if is_due {
                 names.push(name.clone());
             }
         }

@@ -291,7 +291,7 @@ fn with_services() -> Mock {
             "/latest/meta-data/iam/security-credentials/" if is_allowed => Answer::new(200, "role"),
             "/latest/meta-data/iam/security-credentials/role" if is_allowed => json(key("instance")),
             "/container" => json(key("container")),
-            "/sts/" if request.header("authorization").contains("=process/") => {
+            "/sts/" if request.method == "POST" && request.header("authorization").contains("=process/") => {
                 assumed_role("AssumeRole", &key("ROLE_OF_PROCESS_"))
             }
             "/sts/" => assumed_role("AssumeRoleWithWebIdentity", &key("web")),

@@ -132,7 +132,8 @@ impl Credentials {
             Source::Role(role, source) => {
                 let keys = self.fetch_from(*source, config)?;
                 let region = config.region().unwrap_or_else(|| DEFAULT_REGION.into());
-                ask(assume_role(role, &keys, region, &context), &context)
+                let provider = assume_role(role, &keys, region.clone(), &context);
+                ask(provider, &context.with_http_send(FormPoster { http: self.http.clone(), keys, region }))
             }
             Source::Container => ask(ECSCredentialProvider::default(), &context),
             Source::Instance => ask(IMDSv2CredentialProvider::new(), &context),
@@ -188,6 +189,31 @@ impl HttpSend for Http {
         let (head, mut body) = answer?.into_parts();
         let content = body.read_to_vec().map_err(|error| Error::unexpected(error.to_string()))?;
         Ok(Response::from_parts(head, content.into()))
+    }
+}
+
+/// Client that sends a request for a role as a form, and signs that. `reqsign` would send a short one as a
+/// GET, which AWS takes and MinIO does not.
+#[derive(Debug)]
+struct FormPoster {
+    http: Http,
+    keys: Credential,
+    region: String,
+}
+
+impl HttpSend for FormPoster {
+    async fn http_send(&self, request: Request<Bytes>) -> reqsign_core::Result<Response<Bytes>> {
+        let url = request.uri().to_string();
+        let Some((url, form)) = url.split_once('?') else { return self.http.http_send(request).await };
+        let post = Request::post(url)
+            .header("content-type", "application/x-www-form-urlencoded")
+            .header("x-amz-content-sha256", hex::encode(System.sha256(form.as_bytes())?))
+            .body(Bytes::from(form.to_owned()));
+        let (mut head, form) = post.map_err(|error| Error::request_invalid(error.to_string()))?.into_parts();
+        let context = Context::new().with_crypto(System);
+        let signer = RequestSigner::new("sts", &self.region);
+        signer.sign_request(&context, &mut head, Some(&self.keys), None).await?;
+        self.http.http_send(Request::from_parts(head, form)).await
     }
 }
 
