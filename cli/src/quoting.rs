@@ -1,7 +1,14 @@
 //! Names and values as SQL, quoted so that SQLite reads exactly them, whatever they contain.
 
+use std::collections::{BTreeSet, HashSet};
+
 use dqlite::tooling::sql_text::outline;
 use rusqlite::Connection;
+
+/// Most nested calls of `replace`. The parser of SQLite before 3.46 overflows at about 30.
+const REPLACEMENTS_MAX: usize = 8;
+/// Highest code point of a control character.
+const LAST_CONTROL: u32 = 0x9f;
 
 /// Returns a name as SQL.
 pub fn identifier(name: &str) -> String {
@@ -11,6 +18,53 @@ pub fn identifier(name: &str) -> String {
 /// Returns a text without a NUL as SQL.
 pub fn text(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
+}
+
+/// Returns a blob as SQL.
+pub fn blob(bytes: &[u8]) -> String {
+    format!("X'{}'", hex::encode_upper(bytes))
+}
+
+/// Returns SQL for any text, which means the same in databases of all encodings. A cast of its bytes would
+/// not. UTF-16 has no form for bytes that are not UTF-8, so they become U+FFFD there.
+pub fn exact_text(bytes: &[u8]) -> String {
+    let sql = without_controls(&String::from_utf8_lossy(bytes));
+    match str::from_utf8(bytes) {
+        Ok(_) => sql,
+        Err(_) => format!("CASE hex('a') WHEN '61' THEN CAST({} AS TEXT) ELSE {sql} END", blob(bytes)),
+    }
+}
+
+/// Whether a character cannot stand in a script. SQLite reads no text after a NUL, sqlite3 removes carriage
+/// returns, and terminals execute the other control characters.
+fn is_awkward(character: char) -> bool {
+    character.is_control() && !['\n', '\t'].contains(&character)
+}
+
+/// Returns a text as SQL, in which characters of an unused block of Unicode stand for the awkward ones.
+fn without_controls(plain: &str) -> String {
+    let awkward: BTreeSet<u32> = plain.chars().filter(|c| is_awkward(*c)).map(u32::from).collect();
+    if awkward.is_empty() {
+        return text(plain);
+    }
+    let used_blocks: HashSet<u32> =
+        plain.chars().filter(|c| !c.is_ascii()).map(|c| u32::from(c) & !0xff).collect();
+    let Some(block) = (0xe000..0x11_0000).step_by(0x100).find(|block| !used_blocks.contains(block)) else {
+        let (first, second) = plain.split_at(plain.floor_char_boundary(plain.len() / 2));
+        return format!("({}||{})", without_controls(first), without_controls(second));
+    };
+    let substitute = |c: char| char::from_u32(block + u32::from(c)).expect("surrogates are below the blocks");
+    let quoted =
+        text(&plain.chars().map(|c| if is_awkward(c) { substitute(c) } else { c }).collect::<String>());
+    if awkward.len() <= REPLACEMENTS_MAX {
+        let replaced = |sql, code| format!("replace({sql},char({}),char({code}))", block + code);
+        return awkward.into_iter().fold(quoted, replaced);
+    }
+    format!(
+        "(WITH RECURSIVE step(n,t) AS (VALUES(0,{quoted}) UNION ALL \
+         SELECT n+1,replace(t,char({block}+n),char(n)) FROM step WHERE n<={LAST_CONTROL}) \
+         SELECT t FROM step WHERE n>{LAST_CONTROL})"
+    )
 }
 
 /// Returns SQL for exactly this number, which is not a NaN. SQLite does not round all decimal numbers
@@ -63,6 +117,28 @@ mod tests {
             assert_eq!((read.to_bits(), &*kind), (number.to_bits(), "real"), "{sql}");
         }
         assert_eq!([0.1, -2.0].map(real_literal), ["0.1", "-2.0"]);
+    }
+
+    #[test]
+    fn sqlite_reads_every_text_in_every_encoding() {
+        let controls: String = ('\0'..'\u{100}').collect();
+        let all_blocks: String = ('\u{e00d}'..=char::MAX).step_by(0x100).chain(['\r']).collect();
+        let texts = ["", "it's\n", "a\r\né😀", "\0\u{e000}\u{e10d}\r\x1b", &controls, &all_blocks];
+        for encoding in ["UTF-8", "UTF-16le", "UTF-16be"] {
+            let db = Connection::open_in_memory().unwrap();
+            db.pragma_update(None, "encoding", encoding).unwrap();
+            let read = |bytes: &[u8]| {
+                let sql = format!("SELECT {}", exact_text(bytes));
+                assert!(!sql.contains(is_awkward), "{sql:?}");
+                db.query_row(&sql, [], |row| Ok(row.get_ref(0)?.as_bytes()?.to_vec())).unwrap()
+            };
+            for text in texts {
+                assert_eq!(read(text.as_bytes()), text.as_bytes(), "{encoding}");
+            }
+            let invalid = b"caf\xe9\r\n";
+            let expected = if encoding == "UTF-8" { &invalid[..] } else { "caf\u{fffd}\r\n".as_bytes() };
+            assert_eq!(read(invalid), expected, "{encoding}");
+        }
     }
 
     #[test]

@@ -7,9 +7,9 @@ use dqlite::{Error, Transaction, Value};
 use rusqlite::types::ValueRef;
 
 use crate::failure::Failure;
-use crate::import::reading::one;
+use crate::import::reading::{Encoding, one};
 use crate::import::source::Table;
-use crate::quoting::identifier;
+use crate::quoting::{exact_text, identifier};
 
 /// Number of parameters that every release of dqlite accepts in a statement.
 const PARAMETERS: usize = 255;
@@ -102,6 +102,13 @@ pub fn to_value(value: ValueRef<'_>) -> Result<Value, Value> {
     })
 }
 
+/// Returns the placeholder of a text that is sent as a blob. Only a database in UTF-8 `can_cast` it: newer
+/// releases of SQLite take the bytes for those of the database's encoding. For the others the text stands in
+/// the SQL, and the unused parameter keeps the numbers of those after it.
+pub fn text_placeholder(text: &[u8], can_cast: bool) -> String {
+    if can_cast { "CAST(? AS TEXT)".into() } else { format!("coalesce({},?)", exact_text(text)) }
+}
+
 /// Returns the number of rows of a table that fit into a statement. `accepts_many` says whether the leader
 /// accepts more than [`PARAMETERS`].
 pub fn rows_per_statement(table: &str, columns: usize, accepts_many: bool) -> Result<usize, Failure> {
@@ -146,11 +153,12 @@ impl Inserter {
     /// Inserts all rows.
     pub async fn insert(&self, transaction: &mut Transaction, batch: &Batch) -> Result<(), Failure> {
         let rows_max = self.rows_max(transaction).await?;
+        let can_cast = batch.texts.is_empty() || Encoding::of(transaction).await? == Encoding::Utf8;
         let mut next = 0;
         while next < batch.count {
             let rows = self.together(batch, next, rows_max);
             next = rows.end;
-            self.insert_together(transaction, batch, rows).await?;
+            self.insert_together(transaction, batch, rows, can_cast).await?;
         }
         Ok(())
     }
@@ -179,6 +187,7 @@ impl Inserter {
         transaction: &mut Transaction,
         batch: &Batch,
         rows: Range<usize>,
+        can_cast: bool,
     ) -> Result<(), Error> {
         let mut sql = self.head.clone();
         for row in rows.clone() {
@@ -188,7 +197,10 @@ impl Inserter {
                     sql.push(',');
                 }
                 let is_text = batch.texts.binary_search(&position).is_ok();
-                sql.push_str(if is_text { "CAST(? AS TEXT)" } else { "?" });
+                match &batch.values[position] {
+                    Value::Blob(text) if is_text => sql.push_str(&text_placeholder(text, can_cast)),
+                    _ => sql.push('?'),
+                }
             }
             sql.push(')');
         }

@@ -7,10 +7,10 @@ use dqlite::{Connection, Error, RowStream, Value, params};
 use rusqlite::types::ValueRef;
 
 use crate::failure::Failure;
-use crate::import::reading::{self, Encoding, Reader, each_row, one, query};
+use crate::import::reading::{self, Reader, each_row, one, query};
 use crate::import::schema::{self, CREATE_SEQUENCES, CREATE_STATISTICS, HAS_SEPARATE_ROWID, HEADER, Object};
 use crate::import::schema::{RELOAD, SEQUENCES, STATISTICS, key};
-use crate::quoting::{identifier, real_literal, terminated, text};
+use crate::quoting::{blob, exact_text, identifier, real_literal, terminated, text};
 
 impl Reader for Connection {
     async fn rows(&mut self, sql: &str, params: &[Value]) -> Result<RowStream<'_>, Error> {
@@ -140,7 +140,6 @@ async fn write_rows(
     let head = |names: &[String]| format!("INSERT INTO {}({}) VALUES(", identifier(table), names.join(","));
     let heads = [head(&names), head(&names[1..])];
     let order = rowid.map(|rowid| format!(" ORDER BY t.{rowid}")).unwrap_or_default();
-    let encoding = Encoding::of(reader).await?;
     let mut last_rowid = 0_i64;
     each_row(reader, table, &names, &format!("{condition}{order}"), |row| {
         let mut left_out = 0;
@@ -148,41 +147,19 @@ async fn write_rows(
             left_out = usize::from(last_rowid.checked_add(1) == Some(id));
             last_rowid = id;
         }
-        let values: Vec<String> = row[left_out..].iter().map(|value| literal(*value, encoding)).collect();
+        let values: Vec<String> = row[left_out..].iter().copied().map(literal).collect();
         Ok(writeln!(out, "{}{});", heads[left_out], values.join(","))?)
     })
     .await
 }
 
-/// Returns a value of a database with this encoding as SQL.
-fn literal(value: ValueRef<'_>, encoding: Encoding) -> String {
-    // SQLite reads no text after a NUL, sqlite3 removes carriage returns, and terminals execute the others.
-    let is_awkward = |character: char| character.is_control() && !['\n', '\t'].contains(&character);
+/// Returns a value as SQL.
+fn literal(value: ValueRef<'_>) -> String {
     match value {
         ValueRef::Null => "NULL".into(),
         ValueRef::Integer(number) => number.to_string(),
         ValueRef::Real(number) => real_literal(number),
         ValueRef::Blob(bytes) => blob(bytes),
-        ValueRef::Text(bytes) => match str::from_utf8(bytes) {
-            Ok(plain) if !plain.contains(is_awkward) => text(plain),
-            // The meaning of a cast depends on the encoding of the database that reads the dump.
-            Ok(plain) if encoding != Encoding::Utf8 => with_replacements(plain),
-            _ => format!("CAST({} AS TEXT)", blob(bytes)),
-        },
+        ValueRef::Text(bytes) => exact_text(bytes),
     }
-}
-
-/// Returns a text as SQL, in which other characters stand for NUL, carriage return and escape.
-fn with_replacements(plain: &str) -> String {
-    let used: HashSet<char> = plain.chars().collect();
-    let substitutes = ('\u{e000}'..='\u{10ffff}').filter(|free| !used.contains(free));
-    let pairs = ['\0', '\r', '\x1b'].into_iter().filter(|awkward| used.contains(awkward)).zip(substitutes);
-    pairs.fold(text(plain), |sql, (awkward, substitute)| {
-        let sql = sql.replace(awkward, substitute.encode_utf8(&mut [0; 4]));
-        format!("replace({sql},char({}),char({}))", u32::from(substitute), u32::from(awkward))
-    })
-}
-
-fn blob(bytes: &[u8]) -> String {
-    format!("X'{}'", hex::encode_upper(bytes))
 }

@@ -307,7 +307,7 @@ fn text_literal(text: &[u8]) -> String {
     match std::str::from_utf8(text) {
         // SQLite reads no text after a NUL, and sqlite3 removes carriage returns at the ends of lines.
         Ok(text) if !text.contains('\0') && !text.contains("\r\n") => quoting::text(text),
-        _ => format!("CAST(X'{}' AS TEXT)", hex::encode(text)),
+        _ => quoting::exact_text(text),
     }
 }
 
@@ -380,7 +380,7 @@ mod tests {
             assert!(has(mode, b"a\xff\0b"), "{mode}");
         }
         assert!(has("json", br#""a\udcff\u0000b""#));
-        assert!(has("insert", b"CAST(X'61ff0062' AS TEXT)") && has("quote", b"CAST(X'61ff0062' AS TEXT)"));
+        assert!(has("insert", b"CAST(X'61FF0062' AS TEXT)") && has("quote", b"CAST(X'61FF0062' AS TEXT)"));
     }
 
     #[test]
@@ -393,12 +393,12 @@ mod tests {
     }
 
     #[test]
-    fn texts_that_sqlite3_would_change_are_written_as_bytes() {
+    fn texts_that_sqlite3_would_change_are_written_as_expressions() {
         for (text, expected) in [
             (&b"it's\n"[..], "'it''s\n'"),
-            (b"a\r\n", "CAST(X'610d0a' AS TEXT)"),
-            (b"a\0", "CAST(X'6100' AS TEXT)"),
-            (b"\xff", "CAST(X'ff' AS TEXT)"),
+            (b"a\r\n", "replace('a\u{e00d}\n',char(57357),char(13))"),
+            (b"a\0", "replace('a\u{e000}',char(57344),char(0))"),
+            (b"\xff", "CASE hex('a') WHEN '61' THEN CAST(X'FF' AS TEXT) ELSE '\u{fffd}' END"),
         ] {
             assert_eq!(text_literal(text), expected);
         }

@@ -177,7 +177,7 @@ fn null_and_empty_texts_stay_apart_in_columns_of_every_type() {
         ("tabular", "<nil>||x\0\n"),
         ("csv", ",\"\",x\0\n"),
         ("json", "[{\"a\":null,\"b\":\"\",\"c\":\"x\\u0000\"}]\n"),
-        ("insert t", "INSERT INTO \"t\" VALUES(NULL,'',CAST(X'7800' AS TEXT));\n"),
+        ("insert t", "INSERT INTO \"t\" VALUES(NULL,'',replace('x\u{e000}',char(57344),char(0)));\n"),
     ] {
         assert_eq!(scene.rows("app", format!(".mode {mode}\nSELECT * FROM t")), expected);
     }

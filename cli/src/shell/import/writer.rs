@@ -10,7 +10,8 @@ use dqlite::{Connection, Error, SqlError, Value, params};
 use rusqlite::ffi;
 
 use crate::failure::Failure;
-use crate::import::rows::rows_per_statement;
+use crate::import::reading::Encoding;
+use crate::import::rows::{rows_per_statement, text_placeholder};
 use crate::shell::screen::warn;
 
 /// Number of times in a row that a transaction is retried after it was lost with its leader.
@@ -210,12 +211,17 @@ impl<'a> Writer<'a> {
     /// Inserts rows with one statement. Returns the reason if the table refuses one of them.
     async fn insert(&mut self, rows: &Rows, range: Range<usize>) -> Result<Option<SqlError>, Stop> {
         let values = &rows.values[range.start * self.columns..range.end * self.columns];
+        let has_blobs = values.iter().any(|value| matches!(value, Value::Blob(_)));
+        let can_cast = !has_blobs || Encoding::of(self.connection).await? == Encoding::Utf8;
         let mut sql = format!("INSERT INTO {} VALUES(", self.table);
         for (position, value) in values.iter().enumerate() {
             if position > 0 {
                 sql += if position % self.columns == 0 { "),(" } else { "," };
             }
-            sql += if matches!(value, Value::Blob(_)) { "CAST(? AS TEXT)" } else { "?" };
+            match value {
+                Value::Blob(text) => sql += &text_placeholder(text, can_cast),
+                _ => sql.push('?'),
+            }
         }
         sql.push(')');
         match self.connection.execute(&sql, values).await {

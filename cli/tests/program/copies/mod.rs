@@ -279,6 +279,38 @@ fn a_database_in_utf_16_is_dumped_exactly() {
 }
 
 #[test]
+fn texts_with_control_characters_arrive_in_a_database_of_another_encoding() {
+    let scene = Scene::serving(&[]);
+    let table = "CREATE TABLE t (a);";
+    let content = format!(
+        "{table} INSERT INTO t VALUES ('é' || char(13, 10)), ('a' || char(0, 27) || '😀'),
+            (char(1, 2, 3, 4, 5, 6, 7, 8, 13, 10, 127, 159));"
+    );
+    let wanted = scene.file("narrow", &content);
+    scene.bring("restore", &["narrow", "narrow"], 0);
+    let dump = scene.sql("narrow", ".dump");
+    let inserts = table.to_owned()
+        + &String::from_utf8(succeeded(scene.shell("narrow", ".mode insert t\nSELECT * FROM t"))).unwrap();
+    let wide = "BEGIN; PRAGMA encoding = 'UTF-16le'; CREATE TABLE gone (a); DROP TABLE gone; COMMIT;";
+    for (name, script) in [("dumped", dump), ("inserted", inserts)] {
+        let file = scene.file(name, wide);
+        succeeded(scene.feed(Command::new("sqlite3").args(["-bail", "-init", "/dev/null", name]), &script));
+        assert_same(&wanted, &file);
+        succeeded(scene.shell(name, wide));
+        succeeded(scene.shell(name, &script));
+        assert_eq!(scene.sql(name, "PRAGMA encoding"), "UTF-16le\n");
+        assert_same(&wanted, &scene.backup(name));
+    }
+    succeeded(scene.shell("loaded", wide));
+    scene.bring("load", &["loaded", "narrow", "--sql"], 0);
+    assert_eq!(scene.sql("loaded", "PRAGMA encoding"), "UTF-16le\n");
+    assert_same(&wanted, &scene.backup("loaded"));
+    scene.write("rows.csv", "a,b\n1,é\0x\n");
+    let imported = scene.shell("loaded", ".import --encoding bytes rows.csv rows\nSELECT hex(b) FROM rows;");
+    assert_says(&text(&imported), "E90000007800\n");
+}
+
+#[test]
 fn a_client_that_may_not_write_the_schema_gets_virtual_tables_from_their_rows() {
     let [certificate, key] = ["cluster.crt", "cluster.key"].map(|name| shown(tls_file(name)));
     let mut scene = Scene::serving(&["-c", &certificate, "-k", &key, "--allow", "client=read-write"]);
