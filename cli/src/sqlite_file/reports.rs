@@ -18,20 +18,26 @@ pub struct Findings {
     /// Indexes with computed keys that this SQLite computes differently. The program may have replaced a
     /// built-in function, and releases differ, for instance in the digits of a number that becomes a text.
     differing: BTreeSet<String>,
+    /// Full-text tables whose texts SQLite cannot read to compare them with the index.
+    without_texts: BTreeSet<String>,
 }
 
 impl Findings {
     /// Returns the indexes that could not be compared with their tables, each with the reason.
     pub fn unchecked_indexes(&self) -> impl Iterator<Item = String> {
         let reason = "this SQLite computes other keys; if your program's does too, run REINDEX there";
-        self.differing.iter().map(move |name| format!("index {name} ({reason})"))
+        let differing = self.differing.iter().map(move |name| format!("index {name} ({reason})"));
+        let without_texts = self.without_texts.iter();
+        differing.chain(
+            without_texts.map(|name| format!("table {name} (SQLite cannot read the texts of its index)")),
+        )
     }
 }
 
 /// Runs one of the pragmas for the file, or for the table with this quoted name.
 pub fn run(db: &Connection, pragma: &str, table: Option<&str>) -> Result<Findings, Fault> {
     let mut findings = Findings::default();
-    match problems(db, pragma, table, &mut findings.differing) {
+    match problems(db, pragma, table, &mut findings) {
         Ok(problems) if problems.is_empty() => {}
         Ok(problems) => return Err(Fault::Damaged(problems.join("; "))),
         Err(error) if error.sqlite_error_code() == Some(ErrorCode::Unknown) => {
@@ -46,8 +52,9 @@ fn problems(
     db: &Connection,
     pragma: &str,
     table: Option<&str>,
-    differing: &mut BTreeSet<String>,
+    findings: &mut Findings,
 ) -> rusqlite::Result<Vec<String>> {
+    let Findings { differing, without_texts, .. } = findings;
     let mut problems = Vec::new();
     let mut refuted = HashSet::new();
     // False reports use up the limit, and may hide true ones.
@@ -63,17 +70,26 @@ fn problems(
                 && (differing.contains(index) || has_computed_keys(db, index) == Ok(true))
             {
                 differing.insert(index.into());
+            } else if let Some(table) = table_without_texts(&line) {
+                without_texts.insert(table.into());
             } else if refuted.contains(&line) || is_refuted(db, &line) == Ok(true) {
                 refuted.insert(line);
             } else if line != "ok" {
                 problems.push(line);
             }
         }
-        if refuted.is_empty() && differing.is_empty() {
+        if refuted.is_empty() && differing.is_empty() && without_texts.is_empty() {
             break;
         }
     }
     Ok(problems)
+}
+
+/// Returns the full-text table of a report that the check itself has failed. Newer releases of SQLite make it
+/// about each sound table of FTS4 with `content=''`. Damage has another reason at the end.
+fn table_without_texts(report: &str) -> Option<&str> {
+    let rest = report.strip_prefix("unable to validate the inverted index for FTS")?;
+    rest.split_once(" table main.")?.1.strip_suffix(": SQL logic error")
 }
 
 /// Whether an index has an expression, or a generated column that is not stored.

@@ -203,9 +203,11 @@ fn content(path: &Path) -> BTreeMap<String, Vec<String>> {
             |row: &rusqlite::Row<'_>| Ok(format!("\"{}\"", row.get::<_, String>(0)?.replace('"', "\"\"")));
         statement.query_map([], quoted).unwrap().map(Result::unwrap).collect()
     };
-    // SQLite 3.40 reports wrong types in sound tables WITHOUT ROWID.
+    // SQLite 3.40 reports wrong types in sound tables WITHOUT ROWID, and newer releases cannot check FTS4
+    // without content.
+    let is_false = |line: &str| line.contains(" value in ") || line.ends_with(": SQL logic error'");
     let problems = rows("PRAGMA integrity_check(1000000)").unwrap();
-    assert!(problems.iter().all(|line| line == "'ok'" || line.contains(" value in ")), "{problems:?}");
+    assert!(problems.iter().all(|line| line == "'ok'" || is_false(line)), "{problems:?}");
     // Only some builds of SQLite have `sqlite_stat4`, which is not copied.
     let mut found = BTreeMap::new();
     for sql in [
