@@ -24,6 +24,8 @@ use serde::de::DeserializeOwned;
 use tokio::runtime::{Builder, Runtime};
 
 use super::{Error, Executed, Params, Row, Watch};
+use crate::rules::retry::Retry;
+use crate::values::BEGIN;
 
 /// Blocking form of [`Database`](crate::Database), which describes the methods and their errors. Copies are
 /// cheap, and several threads may use them at the same time. It starts no thread: the one that calls does all
@@ -116,6 +118,24 @@ impl Database {
     /// Does the same, but returns false if nothing is committed within `limit`.
     pub fn changed_within(&self, watch: &mut Watch, limit: Duration) -> Result<bool, Error> {
         self.runtime.block_on(self.database.changed_within(watch, limit))
+    }
+
+    /// Runs a function as a transaction, and commits it if the function succeeds. If the transaction is lost
+    /// without being committed, it runs the function again, until the time limit.
+    pub fn transaction<T, E: From<Error>>(
+        &self,
+        mut body: impl FnMut(&mut Transaction) -> Result<T, E>,
+    ) -> Result<T, E> {
+        let mut retry = Retry::new(self.database.timeout);
+        loop {
+            let transaction =
+                self.runtime.block_on(super::Transaction::begin(&self.database, BEGIN, &mut retry))?;
+            let mut tx = Transaction { transaction, runtime: self.runtime.clone() };
+            let outcome = body(&mut tx);
+            if let Some(result) = self.runtime.block_on(tx.transaction.conclude(outcome, &mut retry)) {
+                return result;
+            }
+        }
     }
 
     /// Begins a transaction that may write.

@@ -163,6 +163,23 @@ fn json_text_is_parsed_wherever_a_type_asks_for_json() {
 }
 
 #[test]
+fn a_parameter_in_json_is_stored_as_text_or_refused() {
+    let (_node, db) = start();
+    let second = "SELECT json_extract(:list, '$[1]')";
+    assert_eq!(db.query_one::<String>(second, params![Json(["red", "it's"])]).unwrap(), "it's");
+    assert_eq!(db.query_one::<i64>(second, named_params! { ":list": Some(Json(&vec![1, 2])) }).unwrap(), 2);
+    db.execute("CREATE TABLE t (a, b)", params![]).unwrap();
+    let insert = "INSERT INTO t VALUES (?, ?)";
+    let values = params![1, Json(BTreeMap::from([([1], 1)]))];
+    let refusal = "parameter 2 has no form in JSON";
+    assert_error(db.execute(insert, values.clone()), refusal);
+    assert_error(db.connection().execute(insert, &values), refusal);
+    assert_error(db.transaction(|tx| tx.execute(insert, &values)), refusal);
+    db.execute(insert, params![2, b"no JSON"]).unwrap();
+    assert_eq!(db.query_as::<i64>("SELECT a FROM t", params![]).unwrap(), [2]);
+}
+
+#[test]
 fn bytes_are_neither_cut_nor_taken_for_wider_numbers() {
     let (_node, db) = start();
     assert_eq!(read::<([u8; 2],)>(&db, "x'0102'").unwrap().0, [1, 2]);

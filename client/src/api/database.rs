@@ -214,19 +214,8 @@ impl Database {
             let returned = owner.lock().take();
             // The function has ended the transaction itself.
             let Some(tx) = returned else { return outcome };
-            let problem = match outcome {
-                Ok(value) => match tx.commit().await {
-                    Ok(()) => return Ok(value),
-                    Err(error) => retry.after(error).await.err().map(E::from),
-                },
-                Err(error) if tx.is_lost() => (!retry.pause().await).then_some(error),
-                Err(error) => {
-                    tx.rollback().await;
-                    Some(error)
-                }
-            };
-            if let Some(problem) = problem {
-                return Err(problem);
+            if let Some(result) = tx.conclude(outcome, &mut retry).await {
+                return result;
             }
         }
     }

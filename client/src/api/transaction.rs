@@ -41,7 +41,7 @@ impl Drop for Transaction {
 
 impl Transaction {
     /// Begins a transaction with this statement, within the time and the backoff of `retry`.
-    pub(super) async fn begin(
+    pub(crate) async fn begin(
         database: &Database,
         sql: &str,
         retry: &mut Retry,
@@ -161,8 +161,28 @@ impl Transaction {
         let _ = self.end("ROLLBACK").await;
     }
 
+    /// Ends the transaction of a function according to its outcome. Returns `None`, after a backoff, if the
+    /// function must run again.
+    pub(crate) async fn conclude<T, E: From<Error>>(
+        self,
+        outcome: Result<T, E>,
+        retry: &mut Retry,
+    ) -> Option<Result<T, E>> {
+        match outcome {
+            Ok(value) => match self.commit().await {
+                Ok(()) => Some(Ok(value)),
+                Err(error) => retry.after(error).await.err().map(|error| Err(error.into())),
+            },
+            Err(error) if self.is_lost() => (!retry.pause().await).then_some(Err(error)),
+            Err(error) => {
+                self.rollback().await;
+                Some(Err(error))
+            }
+        }
+    }
+
     /// Whether no further statement can succeed, because the connection or the leadership has ended.
-    pub(super) fn is_lost(&self) -> bool {
+    fn is_lost(&self) -> bool {
         self.session.socket.as_ref().is_none_or(|socket| !socket.is_ready() && !socket.is_sending_rows())
     }
 

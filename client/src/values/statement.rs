@@ -56,8 +56,10 @@ impl<'a> Statement<'a> {
         Statement { origin: Origin::Client, ..Statement::new(sql, &[], want) }
     }
 
-    /// Checks that the text is one statement.
+    /// Checks that the text is one statement, and that its parameters have values.
     pub(crate) fn single(self) -> Result<Statement<'a>, Error> {
+        #[cfg(feature = "serde_json")]
+        super::types::json::refuse_unwritable(self.params)?;
         match self.outline.statements {
             1 => Ok(self),
             count => Err(Error::Misuse(format!("expected one statement, found {count}"))),

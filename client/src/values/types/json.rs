@@ -2,21 +2,22 @@
 
 use std::any::type_name;
 
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::is;
 use crate::values::{Cell, Error, ToValue, Value};
 
-/// Column whose JSON text is read as a `T`. Fields that are structs, maps or lists need no such wrapper; a
-/// row of one column does, because its struct would stand for the whole row. [`Value::json`] makes the
-/// parameter. Needs the feature `serde_json`.
+/// Parameter or column whose JSON text stands for a `T`. Fields of a row that are structs, maps or lists need
+/// no such wrapper; a row of one column does, because its struct would stand for the whole row. If a
+/// parameter has no form in JSON, its statement is [`Error::Misuse`]. Needs the feature `serde_json`.
 ///
 /// ```
 /// # async fn example(db: dqlite::Database) -> Result<(), dqlite::Error> {
-/// use dqlite::{Json, Value, params};
+/// use dqlite::{Json, params};
 ///
-/// db.execute("INSERT INTO notes (tags) VALUES (?)", params![Value::json(&["red", "new"])?]).await?;
+/// db.execute("INSERT INTO notes (tags) VALUES (?)", params![Json(["red", "new"])]).await?;
 /// let Json(tags): Json<Vec<String>> = db.query_one("SELECT tags FROM notes", params![]).await?;
 /// # Ok(())
 /// # }
@@ -29,6 +30,29 @@ impl<'de, T: DeserializeOwned> Deserialize<'de> for Json<T> {
         T::deserialize(serde_json::Value::deserialize(deserializer)?)
             .map(Json)
             .map_err(serde::de::Error::custom)
+    }
+}
+
+impl<T: Serialize> ToValue for Json<T> {
+    fn to_value(&self) -> Value {
+        Value::json(&self.0).unwrap_or_else(|_| Value::Blob(Bytes::from_static(&NO_JSON)))
+    }
+}
+
+/// Blob that stands for a [`Json`] without a form in JSON, because [`ToValue`] cannot fail. Its address tells
+/// it from a program's blob with the same bytes.
+static NO_JSON: [u8; 7] = *b"no JSON";
+
+/// Refuses the parameters of a statement if one of them has no form in JSON.
+pub(crate) fn refuse_unwritable(values: &[Value]) -> Result<(), Error> {
+    let is_unwritable =
+        |value: &Value| matches!(value, Value::Blob(blob) if blob.as_ptr() == NO_JSON.as_ptr());
+    match values.iter().position(is_unwritable) {
+        Some(position) => Err(Error::Misuse(format!(
+            "parameter {} has no form in JSON, like a map whose keys are lists: `Value::json` tells why",
+            position + 1
+        ))),
+        None => Ok(()),
     }
 }
 
