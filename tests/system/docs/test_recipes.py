@@ -1,7 +1,6 @@
 """The recipes of docs/sqlite.md and docs/mount.md as they stand there, and their demos."""
 
 import os
-import re
 import shutil
 import sys
 import textwrap
@@ -10,16 +9,10 @@ import pytest
 
 from cluster import wait_for
 from harness import ROOT, SUPPORT, downloaded
+from harness.manual import blocks
 
 FILES = {"python": "hello.py", "js": "hello.js", "go": "main.go", "c": "hello.c", "java": "Hello.java"}
 GITEA = "1.25.5"
-
-
-def blocks(heading, page="docs/sqlite.md"):
-    """The blocks of code below a heading of the page, by their languages."""
-    section = re.split(r"(?m)^#+ ", (ROOT / page).read_text())
-    (text,) = [each for each in section if each.startswith(f"{heading}\n")]
-    return dict(re.findall(r"(?ms)^```(\w+)\n(.*?)^```", text))
 
 
 @pytest.fixture
