@@ -12,6 +12,7 @@ SYSCONFDIR ?= /etc
 DESTDIR    ?=
 CARGO      ?= cargo
 STATIC     ?= build/static
+PORTABLE   ?= build/portable
 PYTEST     ?= build/pytest/bin/pytest
 
 # What the C API reports (config.rs), and the file name that C releases have had since 1.8.
@@ -137,6 +138,10 @@ static-library: ## Build libdqlite.a for static programs with musl, with headers
 
 static-program: ## Build the program as one static file with musl and SQLite; `make static-library` builds libdqlite.a for musl (STATIC=)
 	@CARGO='$(CARGO)' sh packaging/musl/build.sh program $(STATIC)
+
+portable: ## Build a Python wheel and an archive with the program, the extension and the preloaded library, for machines without a compiler (PORTABLE=)
+	@sh packaging/require-rust.sh program $(CARGO)
+	@CARGO='$(CARGO)' sh packaging/portable/build.sh '$(PORTABLE)'
 
 book: ## Make one searchable book of the documentation in build/book/html; needs mdbook (cargo install mdbook --locked)
 	@sh docs/book/build.sh

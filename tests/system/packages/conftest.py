@@ -1,9 +1,19 @@
-"""The Debian packages. The other tests have the optimised library, so these build it without optimisation."""
+"""The packages, and a bare Debian for them. The other tests have the optimised library, so these build without optimisation."""
+
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
 
 import pytest
 
-from harness import BUILD
-from harness.builds import BUILD_S, UNOPTIMISED
+from harness import BUILD, CARGO
+from harness.builds import BUILD_S, LEAN, UNOPTIMISED
+
+# Its Rust is the oldest that the library allows.
+SUITE = "trixie"
+VENDORED = '[source.crates-io]\nreplace-with = "vendored"\n[source.vendored]\ndirectory = "/vendor"\n'
 
 
 @pytest.fixture
@@ -12,3 +22,89 @@ def packages(builds):
     env = UNOPTIMISED | {"DPKG_DEB_COMPRESSOR_LEVEL": 1}
     builds.once("deb", lambda run: run("sh", "debian/build.sh", env=env, seconds=BUILD_S), niceness=12)
     return BUILD / "deb"
+
+
+@pytest.fixture
+def portable(builds):
+    """The folder with the wheel and the archive. Not build/portable, where they would pass for optimised ones."""
+    folder = BUILD / "portable-tests"
+    cargo = " ".join([*CARGO, "--config=tests/system/support/unoptimised.toml"])
+    command = ["make", "portable", f"PORTABLE={folder}", f"CARGO={cargo}"]
+
+    def build(run):
+        for older in folder.glob("dqlite-*"):
+            older.unlink()
+        run(*command, seconds=BUILD_S)
+
+    builds.once("portable", build, niceness=12)
+    return folder
+
+
+class Debian:
+    """A Debian in a folder. Its processes end with each script."""
+
+    def __init__(self, run, root, namespaces):
+        self.run, self.root, self.namespaces = run, root, namespaces
+
+    def shell(self, script, is_online=False):
+        """Only apt needs the network. Without it, the ports of the README are free."""
+        offline = [*self.namespaces, "sh", "-c", 'ip link set lo up && exec "$@"', "sh"]
+        enter = ["unshare", "--pid", "--fork", "--kill-child", f"--root={self.root}", "--mount-proc"]
+        env = (
+            LEAN
+            | UNOPTIMISED
+            | {"HOME": "/root", "URL": "file:///dqlite", "DEBIAN_FRONTEND": "noninteractive"}
+        )
+        env |= {name: value for name, value in os.environ.items() if name.lower() == "http_proxy"}
+        env["PATH"] = "/root/.cargo/bin:/usr/local/bin:/usr/sbin:/usr/bin"
+        shell = ["/usr/bin/env", "-i", *map("=".join, env.items()), "bash", "-euc"]
+        return self.run(*([] if is_online else offline), *enter, *shell, f'sudo() {{ "$@"; }}\ncd\n{script}')
+
+    def install(self, command):
+        self.shell(f"apt-get update -qq\n{command}", is_online=True)
+
+    def add_repository(self):
+        """The working tree as a repository at $URL, and a folder of crates in the place of a registry."""
+        (clone := self.root / "dqlite").mkdir()
+        files = "git ls-files -z --cached --others --exclude-standard"
+        self.run("sh", "-c", f'{files} | tar -c --null -T - --ignore-failed-read | tar -x -C "$0"', clone)
+        git = ["git", "-C", clone, "-c", "user.name=test", "-c", "user.email=test@dqlite.invalid"]
+        for command in ["init"], ["add", "--force", "."], ["commit", "--quiet", "--message=Test"]:
+            self.run(*git, *command)
+        self.run("cargo", "vendor", "--quiet", "--locked", self.root / "vendor")
+        (self.root / "root/.cargo").mkdir()
+        (self.root / "root/.cargo/config.toml").write_text(VENDORED)
+
+
+@pytest.fixture
+def root():
+    """A folder outside the checkout, where cargo would search it for sources. /tmp may forbid devices."""
+    with tempfile.TemporaryDirectory(prefix="dqlite-debian.", dir="/var/tmp") as folder:
+        yield Path(folder)
+
+
+@pytest.fixture
+def debian(request, run, builds, work, root, namespaces):
+    """A bare Debian. An indirect parameter chooses its suite."""
+    suite = getattr(request, "param", SUITE)
+    if os.geteuid() != 0 or not shutil.which("mmdebstrap"):
+        pytest.skip("a Debian in a folder needs root rights and mmdebstrap (make deps)")
+    archive = BUILD / f"bare-{suite}.tar"
+
+    def make(run):
+        mirror = subprocess.run(
+            ["sh", "tests/packaging/mirror.sh"], capture_output=True, text=True, check=False
+        )
+        if mirror.returncode != 0:
+            pytest.skip(mirror.stdout)
+        run("mmdebstrap", "--variant=apt", suite, work / "part.tar", mirror.stdout.strip(), seconds=BUILD_S)
+        (work / "part.tar").rename(archive)
+
+    builds.once(f"bare-{suite}", lambda run: None if archive.exists() else make(run))
+    run("tar", "-x", "--numeric-owner", "-C", root, "-f", archive)
+    for name in "hosts", "resolv.conf":
+        shutil.copy(f"/etc/{name}", root / "etc")
+    (root / "etc/apt/apt.conf.d/yes").write_text(
+        'APT::Get::Assume-Yes "true";\nDPkg::Options { "--force-unsafe-io"; };\n'
+    )
+    return Debian(run, root, namespaces)
