@@ -74,13 +74,14 @@ def write_archive(path: Path, top: str, files: dict[str, Path]) -> None:
 
 
 def write_wheel(path: Path, version: str, tag: str, files: dict[str, Path]) -> None:
-    """pip unpacks `scripts` into bin and `data` beside it, where `dqlite run` looks for the libraries."""
-    data = f"dqlite-{version}.data"
+    """pip unpacks `data` into the prefix of an environment.
+
+    The program is there too, and not in `scripts`, so that it finds its libraries also if an installer only
+    makes symbolic links to an unpacked wheel.
+    """
+    data = f"dqlite-{version}.data/data"
     information = f"dqlite-{version}.dist-info"
-    contents = {}
-    for name, file in files.items():
-        place = f"scripts/{file.name}" if name.startswith("bin/") else f"data/{name}"
-        contents[f"{data}/{place}"] = file.read_bytes()
+    contents = {f"{data}/{name}": file.read_bytes() for name, file in files.items()}
     contents[f"{information}/METADATA"] = METADATA.format(version=version).encode()
     contents[f"{information}/WHEEL"] = WHEEL.format(version=version, tag=tag).encode()
     record = ""
@@ -91,7 +92,7 @@ def write_wheel(path: Path, version: str, tag: str, files: dict[str, Path]) -> N
     with zipfile.ZipFile(path, "w") as wheel:
         for name, content in contents.items():
             entry = zipfile.ZipInfo(name)
-            entry.external_attr = (0o100755 if name.startswith(f"{data}/scripts/") else 0o100644) << 16
+            entry.external_attr = (0o100755 if name.startswith(f"{data}/bin/") else 0o100644) << 16
             wheel.writestr(entry, content, zipfile.ZIP_DEFLATED)
 
 
