@@ -52,7 +52,7 @@ shop() {
 }
 
 backup_has() {
-    dqlite restore shop-backup --at now --yes newest.db && [ "$(python3 shop.py newest.db)" = "$1" ]
+    dqlite restore shop-backup --at now --yes newest.db > restored 2>&1 && [ "$(python3 shop.py newest.db)" = "$1" ]
 }
 
 status_names_a_blocker() {
@@ -76,6 +76,7 @@ refused "does not permit" dqlite -s "$ALL" -c shop.crt -k shop.key staging "SELE
 refused "does not permit" dqlite database drop -s "$ALL" -c shop.crt -k shop.key staging --yes
 
 job "Back it up"
+backup=$!
 wait_for backup_has "tea jam oil"
 # The times of a backup are exact to about two seconds.
 sleep 3
@@ -102,5 +103,7 @@ echo >&3
 wait $worker && code=0 || code=$?
 expect "the exit code of the worker" "$code" 1
 
+kill $backup
+wait $backup || true
 job "Move back to a file"
 expect "the file" "$(python3 shop.py shop.db)" "tea jam olives salt rice"
