@@ -33,7 +33,7 @@ FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
 	mutants mixed go deb-swap lxd incus architectures
-MEASUREMENTS := failover read-times waiters copies compare compare-store peers
+MEASUREMENTS := failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
 TARGETS      := $(shell $(DESCRIPTIONS) | cut -f 1)
@@ -217,6 +217,7 @@ bench: $(call chosen,$(MEASUREMENTS))
 else
 bench: deps stage ## Measure the table of docs/performance.md in ten minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
 	@[ '$(BENCH_LONG)' != 1 ] || python3 benches/pages/pages.py
+	@sh tests/deps.sh etcd
 	@sh benches/load/bench.sh
 endif
 
@@ -253,6 +254,12 @@ read-times: deps stage ## Measure reads on a follower, with 20 ms between the no
 
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
 	@$(FULL_SIZE) tests/system/faults/test_load.py::test_failover
+
+vanishing: deps stage ## Measure how long writes stop when the leader is stopped or cut off, 20 times in four ways: three minutes (VANISH_ROUNDS=, VANISH_WAYS=, VANISH_PREFIX=)
+	@$(FULL_SIZE) tests/system/faults/test_vanishing.py::test_vanished_leaders
+
+elections: deps stage ## Count needless elections with slow disks, jitter and busy processors, and measure an idle node: 22 minutes (BASE_PREFIX=, ELECTIONS_SECONDS=, ELECTIONS_CONDITIONS=)
+	@$(FULL_SIZE) tests/system/faults/test_vanishing.py::test_needless_elections
 
 deb: ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev
 	@sh tests/deps.sh deb

@@ -57,6 +57,7 @@ int dqlite_node_set_busy_timeout(N, unsigned);
 int dqlite_node_set_transaction_timeout(N, unsigned);
 int dqlite_node_set_slow_requests(N, unsigned, bool);
 int dqlite_node_set_memory_budget(N, uint64_t);
+int dqlite_node_set_quick_failover(N, bool);
 int dqlite_node_set_read_leases(N, bool);
 int dqlite_node_set_metrics_address(N, T);
 int dqlite_node_set_tls(N, T, T);
@@ -120,6 +121,7 @@ static const function functions[] = {
     F(node_set_transaction_timeout), F(node_set_slow_requests), F(node_set_metrics_address), F(node_set_tls), F(node_set_tls_access), F(server_create), F(server_set_address), F(server_set_auto_bootstrap), F(server_set_auto_join), F(server_set_cluster), F(server_set_bind_address),
     F(server_set_connect_func), F(server_start), F(server_get_id), F(server_handover), F(server_stop),
     F(server_destroy), F(server_enable_role_management), F(set_log_func), F(node_set_memory_budget),
+    F(node_set_quick_failover),
     F(node_set_read_leases),
     F(server_set_tls), F(server_set_tls_access), F(server_set_metrics_address), F(server_errmsg),
 };

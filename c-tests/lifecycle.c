@@ -145,6 +145,7 @@ static void setters_check_their_arguments(void)
     CHECK(dqlite_node_set_auto_recovery(node, false), DQLITE_OK);
     CHECK(dqlite_node_set_snapshot_compression(node, true), DQLITE_OK);
     CHECK(dqlite_node_set_busy_timeout(node, 100), DQLITE_OK);
+    CHECK(dqlite_node_set_quick_failover(node, false), DQLITE_OK);
     CHECK(dqlite_node_set_read_leases(node, false), DQLITE_OK);
     CHECK(dqlite_node_enable_disk_mode(node), DQLITE_OK);
     dqlite_node_destroy(node);
@@ -217,6 +218,7 @@ static void setters_while_the_node_runs(void)
     REFUSED(node, dqlite_node_set_block_size(node, 4096), DQLITE_MISUSE);
     REFUSED(node, dqlite_node_set_block_size(node, 4097), DQLITE_MISUSE); /* that it runs comes first */
     REFUSED(node, dqlite_node_enable_disk_mode(node), DQLITE_MISUSE);
+    REFUSED(node, dqlite_node_set_quick_failover(node, false), DQLITE_MISUSE);
     REFUSED(node, dqlite_node_set_read_leases(node, false), DQLITE_MISUSE);
     REFUSED(node, dqlite_node_set_metrics_address(node, "127.0.0.1:0"), DQLITE_MISUSE);
     REFUSED(node, dqlite_node_set_tls(node, "cluster.crt", "cluster.key"), DQLITE_MISUSE);

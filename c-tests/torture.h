@@ -24,6 +24,7 @@
     X(dqlite_node_set_transaction_timeout) X(dqlite_node_set_slow_requests) X(dqlite_node_set_metrics_address)    \
     X(dqlite_node_set_tls) X(dqlite_node_set_tls_access) X(dqlite_node_start) X(dqlite_node_stop) X(dqlite_node_handover) X(dqlite_node_recover)                       \
     X(dqlite_node_recover_ext) X(dqlite_node_describe_last_entry) X(dqlite_node_set_memory_budget)                \
+    X(dqlite_node_set_quick_failover)                                                                             \
     X(dqlite_node_set_read_leases)                                                                                \
     X(dqlite_server_create) X(dqlite_server_destroy) X(dqlite_server_set_address)                                 \
     X(dqlite_server_set_auto_bootstrap) X(dqlite_server_set_auto_join) X(dqlite_server_set_bind_address)          \

@@ -459,6 +459,19 @@ int dqlite_node_set_network_latency_ms(struct dqlite_node *n,
                                        unsigned int milliseconds);
 
 /**
+ * Sets whether a leader that has vanished without closing its connections is replaced after a silence of 300
+ * ms, instead of 3000 to 6000 ms. The default is false. The time grows by itself where servers or the
+ * network are slow. It applies only if all voters have this setting, and none has a network latency.
+ *
+ * Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+ *
+ * Not in C.
+ */
+DQLITE_API
+int dqlite_node_set_quick_failover(struct dqlite_node *n,
+                                   bool enabled);
+
+/**
  * Sets the failure domain of the server: a number that stands for its rack or availability zone. The default
  * is 0. Role management, and clients that assign roles, use it to place the voters in different domains. The
  * value is not stored in the data directory, so set it after every dqlite_node_create.

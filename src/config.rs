@@ -108,6 +108,12 @@ pub const STATEMENT_BUDGET_US: u64 = 1000;
 pub const ELECTION_TIMEOUT_MS: u64 = 3000;
 /// Default heartbeat interval in milliseconds, if no network latency was set.
 pub const HEARTBEAT_TIMEOUT_MS: u64 = 500;
+/// Shortest silence after which a leader counts as vanished with quick failover, in milliseconds. It leaves
+/// time for the interval of heartbeats, which is a quarter of it, and for TCP to repeat a lost packet.
+pub const QUICK_TIMEOUT_MS: u64 = 300;
+/// Size of the entries that wait for their commit or for the leader's disk from which quick failover is
+/// suspended, in bytes. It is well below [`DISK_QUEUE_BYTES_MAX`], and less is applied in milliseconds.
+pub const QUICK_BACKLOG_BYTES_MAX: u64 = 8 << 20;
 /// Largest network latency that can be set, in milliseconds: one hour.
 pub const NETWORK_LATENCY_MAX_MS: u64 = 3_600_000;
 

@@ -1,9 +1,10 @@
 #!/bin/sh
-# deps.sh [build|deb|runner|architectures|php]: installs what is missing of what the build and the demo need, and without "build" also what
+# deps.sh [build|deb|runner|architectures|php|etcd]: installs what is missing of what the build and the demo need, and without "build" also what
 # the tests need: Debian's packages, pytest, the Python clients used in tests/system/clients, go-dqlite
 # with its tests, cargo-deny and the S3 server MinIO. "runner" stops after the packages and pytest.
 # "deb" adds to "build" only the tools of `make deb`.
 # "php" adds to "build" only PHP with its SQLite modules, for tests/system/sqlite/test_applications.py.
+# "etcd" adds to "build" only etcd, beside which `make bench` measures.
 # "architectures" adds cross compilers and an emulator, for tests/architectures/run.sh. Does nothing when all
 # is there. Rust is installed if there is none and the distribution has one that is new enough; Go is not installed here.
 set -eu
@@ -172,13 +173,13 @@ download_go_modules() {
 }
 
 case ${1:-all} in
-build) packages=$BUILD_PACKAGES ;;
+build | etcd) packages=$BUILD_PACKAGES ;;
 deb) packages="$BUILD_PACKAGES build-essential debhelper git python3" ;;
 all | runner) packages="$BUILD_PACKAGES $TEST_PACKAGES cmake" ;;
 php) packages="$BUILD_PACKAGES php-cli php-sqlite3" ;;
 architectures) packages="$BUILD_PACKAGES $TEST_PACKAGES $CROSS_PACKAGES" ;;
 *)
-    echo "usage: deps.sh [build|deb|runner|architectures|php]" >&2
+    echo "usage: deps.sh [build|deb|runner|architectures|php|etcd]" >&2
     exit 2
     ;;
 esac
@@ -193,6 +194,8 @@ fi
 install_rust
 case ${1:-all} in
 all | runner) install_runner ;;
+# Debian's package would start a service.
+etcd) install_from_conda etcd etcd ;;
 esac
 if [ "${1:-all}" = all ]; then
     install_python_clients

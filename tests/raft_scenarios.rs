@@ -7,6 +7,7 @@
 //! ```text
 //! new id=1 threshold=4 trailing=2 strategy=dynamic     a server; every key but id has a default
 //!     memory=0                                             bytes of the log that may be in memory
+//!     quick=300                                            shortest timeout of quick failover
 //!     log-bytes=8..64                                      least and most log between two snapshots
 //! start term=2 vote=1 first=5                          what its disk holds; indented lines follow:
 //!     committed=6/t2 began=3/t2                            positions that an earlier process has noted
@@ -26,6 +27,7 @@
 //! from 2 append t5 7/t4 commit=6 stamp=3               indented lines follow: one entry each, without index
 //! from 2 append-result t5 last=8 stamp=3               rejected=7 refuses
 //!     promise=18 / earlier / partial                       its lease; 0.1.0; more is committed
+//!     quick                                                the leader is quick; the follower asks for that
 //! from 2 install t5 7/t4 change@1 1@one/voter
 //! from 2 timeout-now t5 7/t4
 //! unreachable 2 / connection-lost 2 / contact 2
@@ -179,6 +181,7 @@ fn parse_options(words: &[&str]) -> Result<Options, String> {
         address: "one".into(),
         election_timeout_ms: 3000,
         heartbeat_timeout_ms: 500,
+        quick_timeout_ms: None,
         snapshot_threshold: 1024,
         snapshot_log_bytes: 0..=0,
         snapshot_trailing: 8192,
@@ -190,6 +193,7 @@ fn parse_options(words: &[&str]) -> Result<Options, String> {
             Some(("id", value)) => options.id = ServerId(number(Some(&value))?),
             Some(("election", value)) => options.election_timeout_ms = number(Some(&value))?,
             Some(("heartbeat", value)) => options.heartbeat_timeout_ms = number(Some(&value))?,
+            Some(("quick", value)) => options.quick_timeout_ms = Some(number(Some(&value))?),
             Some(("threshold", value)) => options.snapshot_threshold = number(Some(&value))?,
             Some(("trailing", value)) => options.snapshot_trailing = number(Some(&value))?,
             Some(("log-bytes", value)) => {
@@ -305,6 +309,8 @@ fn parse_message(from: ServerId, words: &[&str], details: &[&str]) -> Result<Mes
     let features = if supports_lease { Features::lease(stamp) } else { Features(0) };
     let features = features.with_promise(if knows_promises { value("promise")?.unwrap_or(150) } else { 0 });
     let stamp = if knows_promises { stamp.marked(has("partial")) } else { stamp };
+    let stamp = if has("quick") { stamp.quick() } else { stamp };
+    let features = if has("quick") { features.with_quick_failover() } else { features };
     let features = if has("past-unknown") { features.with_amnesia() } else { features };
     Ok(match words[0] {
         "request-vote" | "request-pre-vote" => {
@@ -558,6 +564,9 @@ fn print_message(message: &Message) -> String {
         }) => {
             let mut out = format!("append t{term} {prev_index}/t{prev_term} commit={leader_commit}");
             write!(out, " stamp={}", stamp.unmarked()).unwrap();
+            if stamp.is_quick() {
+                out.push_str(" quick");
+            }
             for entry in entries {
                 write!(out, ", {}", print_entry(entry)).unwrap();
             }
@@ -566,6 +575,7 @@ fn print_message(message: &Message) -> String {
         Message::AppendEntriesResult(AppendEntriesResult { term, rejected, last_index, features }) => {
             let stamp = features.stamp().map_or("none".into(), |stamp| stamp.to_string());
             let stamp = if features.has_amnesia() { format!("{stamp} past unknown") } else { stamp };
+            let stamp = if features.has_quick_failover() { format!("{stamp} quick") } else { stamp };
             match rejected.0 {
                 0 => format!("append-result t{term} ok {last_index} stamp={stamp}"),
                 _ => format!("append-result t{term} rejected {rejected} hint {last_index} stamp={stamp}"),

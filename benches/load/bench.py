@@ -36,7 +36,7 @@ BESIDE_CLIENTS = [1, 17]
 # Each of these replaces the rows of the table by all combinations of workloads, clients and nodes.
 MATRIX = "BENCH_LONG BENCH_WORKLOADS BENCH_CLIENTS BENCH_NODES BENCH_RATE BENCH_ROUND_TRIP_MS"
 # No target compares these rows of the table with the earlier release.
-WITHOUT_BASE = ["scan", "program-read", "program-insert", "mount-read", "mount-insert", "failover"]
+WITHOUT_BASE = ["scan", "program-read", "program-insert", "mount-read", "mount-insert", "failover", "vanished"]
 # Longest time that a cell may need after its measured time, because the last operations may wait for sixteen
 # long SELECTs.
 PATIENCE_S = 400
@@ -322,7 +322,8 @@ class Run:
 
     def scenario(self, round, name):
         figures = {}
-        for library in self.settings.libraries_of(name, round):
+        etcd = [table.ETCD] if name == "vanished" and os.environ.get("BENCH_ETCD") else []
+        for library in self.settings.libraries_of(name, round) + etcd:
             try:
                 figures[library] = {"value": scenarios.SCENARIOS[name](library, self.directory)}
             except (AssertionError, OSError, Refused) as error:
@@ -418,6 +419,7 @@ def machine(directory):
         "sqlite": output_of("pkg-config", "--modversion", "sqlite3") or "?",
         "nice": os.nice(0),
         "c_version": c_version(),
+        "etcd_version": "".join(output_of(os.environ.get("BENCH_ETCD") or "etcd", "--version").split()[2:3]),
     }
 
 
@@ -438,7 +440,7 @@ def main():
     if settings.is_table:
         publish.main(pathlib.Path(path))
     cells = run.results["cells"] + run.results["figures"]
-    failed = [cell for cell in cells if cell["library"] != C and "failed" in cell]
+    failed = [cell for cell in cells if cell["library"] not in (C, table.ETCD) and "failed" in cell]
     sys.exit(1 if failed else 0)
 
 

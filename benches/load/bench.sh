@@ -15,6 +15,7 @@
 #     BENCH_RESULTS    build/bench/results.json
 #     BENCH_PERF       options of `perf record`, which then writes profiles of the leader, or of the mount,
 #                      to build/bench
+#     BENCH_ETCD       the program etcd, for the row with a vanished leader; `make bench` installs one
 #     BENCH_LIBRARIES  ours C sqlite; NAME=PREFIX is the library of another installation
 #
 # With one of the following, it measures all their combinations instead, 5 s after 1000 ms, and sqlite only
@@ -22,9 +23,9 @@
 #
 #     BENCH_LONG       1: takes about two hours, and also measures the execution without a log (execute.rs)
 #     BENCH_WORKLOADS  some of: insert transaction batch upsert read scan mix large kine beside juju juju-4
-#                      (workloads.c), and memory start failover (scenarios.py). client-read is read through
-#                      the C client, program-read through the SQLite extension, and mount-read through
-#                      `dqlite mount`; likewise the others.
+#                      (workloads.c), and memory start failover vanished (scenarios.py). client-read is read
+#                      through the C client, program-read through the SQLite extension, and mount-read
+#                      through `dqlite mount`; likewise the others.
 #     BENCH_CLIENTS    1 4 16 64; beside has 1 and 17: a writer, and sixteen long SELECTs beside it
 #     BENCH_NODES      1 3
 #     BENCH_RATE       operations a second that an open loop offers, or with % a part of C's highest rate
@@ -52,7 +53,8 @@ LOAD=$WORK/load
 # library that `make` has built.
 TARGET=${CARGO_TARGET_DIR:-target}/measurements
 EXECUTE=$TARGET/release/execute
-export LOAD EXECUTE
+BENCH_ETCD=${BENCH_ETCD:-$(PATH=$PATH:$PWD/build/etcd/bin command -v etcd || true)}
+export LOAD EXECUTE BENCH_ETCD
 COMPILE="cc -std=gnu11 -O2 -Wall -Wextra -pthread -Iinclude"
 $COMPILE -r -nostdlib -o "$LOAD.o" benches/load/load.c benches/load/workloads.c
 $COMPILE -o "$LOAD" "$LOAD.o" c-tests/wire_client.c

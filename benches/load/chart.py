@@ -7,7 +7,7 @@ because their rates differ by a factor of a thousand.
 from collections.abc import Iterator
 from html import escape
 
-from table import OURS, ROWS, SQLITE, C, Results, Row, number
+from table import ETCD, OURS, ROWS, SQLITE, C, Results, Row, number
 
 CLIENTS = 64
 SHOWN = [
@@ -18,6 +18,8 @@ SHOWN = [
 HEADING = f"Operations per second with {CLIENTS} clients"
 # These differ also in brightness, for readers who cannot tell colours apart.
 COLOURS = {OURS: "#0a58a8", C: "#e8912d", SQLITE: "#c3c9d0"}
+ETCD_COLOUR = "#5f6b76"
+VANISHED = "Milliseconds without writes after the leader vanishes"
 WIDTH, MARGIN, BARS_LEFT, BAR_LENGTH_MAX = 680, 16, 200, 400
 BARS_TOP, BAR_PITCH, GROUP_PITCH = 68, 14, 54
 
@@ -30,11 +32,16 @@ def rates(results: Results, row: Row) -> dict[str, float | None]:
     return {library: results.median(row.workload, row.clients, library, "rate") for library in COLOURS}
 
 
+def pauses_ms(results: Results) -> dict[str, float | None]:
+    return {library: results.median("vanished", 0, library, "value") for library in (OURS, C, ETCD)}
+
+
 def alternative(results: Results) -> str:
     """Returns the contents of the chart as a text."""
     ours, c, sqlite = names(results).values()
     rows = (f"{row.title}: {' / '.join(map(number, rates(results, row).values()))}" for row in SHOWN)
-    return f"{HEADING}, for {ours} / {c} / {sqlite}. {'; '.join(rows)}."
+    pauses = " / ".join(map(number, pauses_ms(results).values()))
+    return f"{HEADING}, for {ours} / {c} / {sqlite}. {'; '.join(rows)}. {VANISHED}, with etcd last: {pauses}."
 
 
 def text(x: float, y: float, words: str, attributes: str = "") -> str:
@@ -42,7 +49,8 @@ def text(x: float, y: float, words: str, attributes: str = "") -> str:
 
 
 def bar(x: float, y: float, length: float, library: str) -> str:
-    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{length:.1f}" height="12" fill="{COLOURS[library]}"/>'
+    colour = COLOURS.get(library, ETCD_COLOUR)
+    return f'<rect x="{x:.0f}" y="{y:.0f}" width="{length:.1f}" height="12" fill="{colour}"/>'
 
 
 def legend(results: Results) -> Iterator[str]:
@@ -63,8 +71,20 @@ def group(results: Results, row: Row, top: int) -> Iterator[str]:
         yield text(BARS_LEFT + length + 6, y + 10, number(rate), f' font-size="12"{weight}')
 
 
+def vanished_group(results: Results, top: int) -> Iterator[str]:
+    measured = pauses_ms(results)
+    longest = max(pause or 1 for pause in measured.values())
+    yield text(MARGIN, top + 16, f"{VANISHED} (less is better)", ' font-size="15" font-weight="bold"')
+    for place, (library, pause) in enumerate(measured.items(), 2):
+        y, length = top + place * BAR_PITCH, (pause or 0) / longest * BAR_LENGTH_MAX
+        yield text(MARGIN, y + 10, names(results).get(library, library))
+        yield bar(BARS_LEFT, y, length, library)
+        yield text(BARS_LEFT + length + 6, y + 10, number(pause), ' font-size="12"')
+
+
 def svg(results: Results) -> str:
-    height = BARS_TOP + len(SHOWN) * GROUP_PITCH + 4
+    vanished_top = BARS_TOP + len(SHOWN) * GROUP_PITCH
+    height = vanished_top + 2 * BAR_PITCH + GROUP_PITCH + 4
     size = f'width="{WIDTH}" height="{height}" viewBox="0 0 {WIDTH} {height}"'
     style = 'font-family="Helvetica, Arial, sans-serif" font-size="13" fill="#1f2328"'
     lines = [
@@ -78,4 +98,4 @@ def svg(results: Results) -> str:
     ]
     for place, row in enumerate(SHOWN):
         lines += group(results, row, BARS_TOP + place * GROUP_PITCH)
-    return "\n".join([*lines, "</svg>", ""])
+    return "\n".join([*lines, *vanished_group(results, vanished_top), "</svg>", ""])

@@ -16,6 +16,7 @@ from typing import Any
 
 from cluster import Cluster, Refused, Session, wait_for  # type: ignore[import-not-found, import-untyped, unused-ignore]
 from table import DATA_MB, LOG_INSERTS, OURS
+from vanished import vanished
 
 # Half of these bytes can be compressed. A row fills a page.
 FILL_ROWS = 250
@@ -134,4 +135,9 @@ def reading(directory: str) -> float:
     return (time.monotonic() - begin) * 1000
 
 
-SCENARIOS: dict[str, Callable[[str, str], float]] = {"memory": memory, "start": start, "failover": failover}
+SCENARIOS: dict[str, Callable[[str, str], float]] = {
+    "memory": memory,
+    "start": start,
+    "failover": failover,
+    "vanished": vanished,
+}

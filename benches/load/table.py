@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 OURS, BASE, C, SQLITE = "ours", "base", "C", "sqlite"
 # Name under which the time to read the long log is noted.
 READING = "cat"
+# Only the row "vanished" measures it.
+ETCD = "etcd"
 NODES = 3
 DATA_MB, LOG_INSERTS = 200, 20_000
 LINE_WIDTH = 110
@@ -40,6 +42,7 @@ ROWS = [
     Row("memory", 0, f"memory for each byte of {DATA_MB} MB of data", " bytes"),
     Row("start", 0, f"start with {LOG_INSERTS:,} inserts in the log, one node", " ms"),
     Row("failover", 0, "no writes after the leader is killed", " ms"),
+    Row("vanished", 0, "no writes after the leader vanishes", " ms"),
 ]
 
 
@@ -110,5 +113,7 @@ def markdown(results: Results) -> str:
         cells = [row.title, str(row.clients or "")]
         for column in ("rate", "p99_us") if row.clients else ("value", ""):
             cells += [cell_text(results, row, name, column) if column else "" for name in (OURS, C, SQLITE)]
+        if etcd := cell_text(results, row, ETCD, "value"):
+            cells[0] += f" (etcd {results.saved['machine']['etcd_version']}: {etcd})"
         lines.append(f"| {' | '.join(cells)} |")
     return "\n".join([*lines, "", filled(origin(results))])

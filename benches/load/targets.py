@@ -8,7 +8,7 @@ import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from table import BASE, OPEN_READ, OURS, READING, SQLITE, C, Results, number
+from table import BASE, ETCD, OPEN_READ, OURS, READING, SQLITE, C, Results, number
 
 
 class Side(NamedTuple):
@@ -55,6 +55,9 @@ TARGETS = [
     beside(SQLITE, "mount-read", 1, 0.1),
     Target("mount-insert / extension", Side("mount-insert", 1, OURS), Side("program-insert", 1, OURS), 0.6),
     beside(READING, "start", 0, 5, "value"),
+    # 0.7 s, where etcd needs 1.2 s and C 5 s.
+    beside(ETCD, "vanished", 0, 0.7 / 1.2, "value"),
+    beside(C, "vanished", 0, 0.7 / 5, "value"),
 ]
 
 

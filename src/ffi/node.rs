@@ -299,6 +299,19 @@ pub unsafe extern "C" fn dqlite_node_set_network_latency_ms(
     unsafe { set(n, |node| node.set_network_latency_ms(u64::from(milliseconds))) }
 }
 
+/// Sets whether a leader that has vanished without closing its connections is replaced after a silence of 300
+/// ms, instead of 3000 to 6000 ms. The default is false. The time grows by itself where servers or the
+/// network are slow. It applies only if all voters have this setting, and none has a network latency.
+///
+/// Returns DQLITE_OK, or DQLITE_MISUSE while the node runs.
+///
+/// Not in C.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn dqlite_node_set_quick_failover(n: *mut NodeHandle, enabled: bool) -> c_int {
+    // SAFETY: the module's contract for handles.
+    unsafe { set(n, |node| node.set_quick_failover(enabled)) }
+}
+
 /// Sets the failure domain of the server: a number that stands for its rack or availability zone. The default
 /// is 0. Role management, and clients that assign roles, use it to place the voters in different domains. The
 /// value is not stored in the data directory, so set it after every dqlite_node_create.

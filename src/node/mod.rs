@@ -465,6 +465,14 @@ impl RawNode {
         })
     }
 
+    /// Sets whether a silent leader is replaced before the election timeout. Must be called before the start.
+    pub fn set_quick_failover(&self, enabled: bool) -> Result<(), Error> {
+        self.before_start(|settings| {
+            settings.quick_failover = enabled;
+            Ok(())
+        })
+    }
+
     /// Sets whether page clients get read leases. Must be called before the start.
     pub fn set_read_leases(&self, enabled: bool) -> Result<(), Error> {
         self.before_start(|settings| {

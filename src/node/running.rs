@@ -469,6 +469,7 @@ fn core_options(node: &RawNode, settings: &Settings) -> Options {
         address: node.address.clone(),
         election_timeout_ms: settings.election_timeout_ms,
         heartbeat_timeout_ms: settings.heartbeat_timeout_ms,
+        quick_timeout_ms: settings.quick_timeout_ms(),
         snapshot_threshold: settings.snapshot_threshold,
         snapshot_log_bytes: config::SNAPSHOT_LOG_BYTES,
         snapshot_trailing: settings.snapshot_trailing,

@@ -52,6 +52,10 @@ pub struct Settings {
     pub election_timeout_ms: u64,
     /// Time between two heartbeats, in milliseconds.
     pub heartbeat_timeout_ms: u64,
+    /// Whether the application has derived these two from a network latency.
+    pub has_network_latency: bool,
+    /// Whether a silent leader is replaced before the election timeout, unless there is a network latency.
+    pub quick_failover: bool,
     /// Number of log entries between two snapshots.
     pub snapshot_threshold: u64,
     /// Number of log entries that remain before a snapshot, for followers that are behind.
@@ -83,6 +87,8 @@ impl Default for Settings {
         Settings {
             election_timeout_ms: config::ELECTION_TIMEOUT_MS,
             heartbeat_timeout_ms: config::HEARTBEAT_TIMEOUT_MS,
+            has_network_latency: false,
+            quick_failover: false,
             snapshot_threshold: config::SNAPSHOT_THRESHOLD,
             snapshot_trailing: config::SNAPSHOT_TRAILING,
             trailing_strategy: TrailingStrategy::Static,
@@ -206,7 +212,13 @@ impl Settings {
         }
         self.heartbeat_timeout_ms = latency_ms * 15 / 10;
         self.election_timeout_ms = latency_ms * 15;
+        self.has_network_latency = true;
         Ok(())
+    }
+
+    /// Returns the shortest silence after which a leader counts as vanished, if quick failover applies.
+    pub(super) fn quick_timeout_ms(&self) -> Option<u64> {
+        (self.quick_failover && !self.has_network_latency).then_some(config::QUICK_TIMEOUT_MS)
     }
 
     /// Sets when snapshots are taken, and how many entries remain in the log. `trailing` must be at least 4
@@ -271,6 +283,15 @@ mod tests {
             assert_eq!(settings.set_network_latency_ms(bad).unwrap_err().kind, ErrorKind::Misuse);
         }
         assert_eq!(settings.election_timeout_ms, 54_000_000);
+    }
+
+    #[test]
+    fn quick_failover_is_off_unless_it_is_asked_for_and_no_latency_is_set() {
+        assert_eq!(Settings::default().quick_timeout_ms(), None);
+        let mut settings = Settings { quick_failover: true, ..Settings::default() };
+        assert_eq!(settings.quick_timeout_ms(), Some(300));
+        settings.set_network_latency_ms(200).unwrap();
+        assert_eq!(settings.quick_timeout_ms(), None);
     }
 
     #[test]

@@ -27,6 +27,7 @@ use super::leader::Leader;
 use super::message::{Message, RequestVote, RequestVoteResult, TimeoutNow};
 use super::output::{Output, Outputs, Refusal, ServerState};
 use super::planted::RaftDefect;
+use super::suspicion::LeaderSilence;
 use super::types::{Index, Seq, ServerId, Term, Time};
 use std::collections::BTreeSet;
 
@@ -49,8 +50,11 @@ pub struct ElectionTimer {
 pub struct Follower {
     /// Leader of the current term, if known.
     pub leader: Option<Peer>,
-    /// Whether the connection from the leader has ended and no message has arrived since.
+    /// Whether the connection from the leader has ended, or its silence has raised an alarm, and no message
+    /// has arrived since.
     pub connection_lost: bool,
+    /// Wait for the next message, if the leader has promised to send one soon.
+    pub silence: Option<LeaderSilence>,
     /// Request of the leader to take over, which waits until the log is durable.
     handover: Option<TimeoutNow>,
     /// Heartbeats that this server refused since the leader sent anything else.
@@ -159,20 +163,32 @@ impl Raft {
             return;
         }
         follower.connection_lost = true;
+        follower.silence = None;
         self.bring_campaign_forward();
         if self.has(RaftDefect::ConnectionLostIsDeath) {
             self.timer.fires_at = self.now;
         }
     }
 
-    /// Campaigns as after the loss of the leader's connection, because servers that have just founded their
-    /// cluster, or found each other after a move, have no leader to wait for.
-    pub(super) fn founded(&mut self) {
+    /// Returns the number of consecutive campaigns with a short timeout. Those after an alarm last for an
+    /// election timeout, because the network may be down for as long, which must cost no further one.
+    fn fast_campaigns(&self) -> u8 {
+        if !self.is_alarmed() {
+            return FAST_CAMPAIGNS_MAX;
+        }
+        let count = self.options.election_timeout_ms / self.options.vote_window_ms();
+        u8::try_from(count).unwrap_or(u8::MAX).max(FAST_CAMPAIGNS_MAX)
+    }
+
+    /// Campaigns as after the loss of the leader's connection, if there is no leader to wait for: servers
+    /// have just founded their cluster, or found each other after a move, or this one is needed as a leader.
+    pub(super) fn campaign_soon(&mut self) {
+        let fast_campaigns = self.fast_campaigns();
         match &mut self.state {
             StateData::Follower(Follower { leader: None, connection_lost, .. }) => *connection_lost = true,
             // Its requests have gone to the old addresses.
             StateData::Candidate(candidate) if candidate.phase == Phase::PreVote => {
-                candidate.fast_campaigns_left = FAST_CAMPAIGNS_MAX;
+                candidate.fast_campaigns_left = fast_campaigns;
             }
             _ => return,
         }
@@ -192,7 +208,7 @@ impl Raft {
         }
         let fast_campaigns_left = match &self.state {
             StateData::Leader(_) => return,
-            StateData::Follower(follower) if follower.connection_lost => FAST_CAMPAIGNS_MAX,
+            StateData::Follower(follower) if follower.connection_lost => self.fast_campaigns(),
             StateData::Follower(_) => 0,
             StateData::Candidate(candidate) => candidate.fast_campaigns_left.saturating_sub(1),
         };
@@ -416,6 +432,7 @@ impl Raft {
         self.last_contact = Some(self.now);
         self.promise(self.options.lease_ms());
         self.restart_timer();
+        self.watch_leader(None);
     }
 
     // ---- messages ----
@@ -456,6 +473,8 @@ impl Raft {
             }
         } else if granted {
             self.yield_to_candidate(&request);
+        } else if self.is_better_candidate(&request) {
+            self.campaign_soon();
         }
         self.answer_vote(from, &request, granted, out);
     }

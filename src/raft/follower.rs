@@ -53,6 +53,7 @@ impl Raft {
             return;
         }
         self.follow(message.term, from.clone(), out);
+        self.watch_leader(Some(stamp.is_quick()));
         self.protect_earlier_release(stamp);
         self.completeness.note(false, self.now);
         let end = Index(prev_index.0 + message.entries.len() as u64);
@@ -182,6 +183,8 @@ impl Raft {
     fn result(&self, rejected: Index, last_index: Index, stamp: Stamp) -> AppendEntriesResult {
         let features = Features::lease(stamp).with_promise(self.options.lease_ms());
         let features = if self.has_amnesia() { features.with_amnesia() } else { features };
+        let is_quick = self.options.quick_timeout_ms.is_some();
+        let features = if is_quick { features.with_quick_failover() } else { features };
         AppendEntriesResult { term: self.term, rejected, last_index, features }
     }
 

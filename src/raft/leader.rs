@@ -7,6 +7,7 @@ use super::membership::Promotion;
 use super::output::{Output, Outputs, Refusal};
 use super::planted::RaftDefect;
 use super::progress::Progress;
+use super::suspicion::Pulse;
 use super::types::{Entry, EntryKind, Index, Seq, ServerId, Time, Token};
 use super::{Raft, StateData};
 use bytes::Bytes;
@@ -28,6 +29,8 @@ pub struct Leader {
     pub progress: BTreeMap<ServerId, Progress>,
     /// Lease, and reads that wait.
     pub leases: Leases,
+    /// Heartbeats for quick failover.
+    pub pulse: Pulse,
     /// Promotion in progress.
     pub promotion: Option<Promotion>,
     /// Time of the last check that a quorum is active.
@@ -46,6 +49,7 @@ impl Leader {
             pending: VecDeque::new(),
             progress: BTreeMap::new(),
             leases: Leases::new(lease_ms),
+            pulse: Pulse::default(),
             promotion: None,
             quorum_checked: now,
             is_check_postponed: false,
@@ -127,6 +131,7 @@ impl Raft {
             out.push(Output::Complete { token, result: Err(Refusal::NotLeader) });
             return Ok(());
         }
+        self.note_backlog(commands.iter().map(|command| command.len() as u64).sum());
         let entry = |payload| Entry { term: self.term, kind: EntryKind::Command, payload };
         let entries: Vec<Entry> = commands.into_iter().map(entry).collect();
         let appended = self.append_as_leader(entries);

@@ -57,7 +57,7 @@
 //! ([`Input::ConnectionLost`](super::Input)). The follower then campaigns at the end of its window, instead
 //! of an election timeout, and grants votes by the same rule. This is safe because of the rule for voters
 //! alone, whatever the reason for the end of the connection. Followers that still receive messages from the
-//! leader refuse their votes.
+//! leader refuse their votes. A silence is [another such hint](super::suspicion).
 //!
 //! *A sole voter* always has the lease, because every other server would need its vote. It need not wait
 //! after a restart either, unless other servers may have led before; then the rule applies to it as well.
@@ -381,6 +381,7 @@ mod tests {
             address: server.address.clone(),
             election_timeout_ms: 3000,
             heartbeat_timeout_ms: 500,
+            quick_timeout_ms: None,
             snapshot_threshold: 1024,
             snapshot_log_bytes: 0..=0,
             snapshot_trailing: 8192,

@@ -115,6 +115,8 @@ impl Stamp {
     /// Bits 49 to 63. A single bit would often be set in the uninitialised memory of a C leader.
     const MARK: u64 = 0xd91e << 48;
     const IS_PARTIAL: u64 = 1 << 48;
+    /// Bit that is 0 in the mark.
+    const IS_QUICK: u64 = 1 << 53;
 
     /// Adds the mark of a leader whose lease rests on the promises of its voters, which 0.1.0 does
     /// not send. `is_partial` says that it has committed entries after those of the message.
@@ -124,7 +126,18 @@ impl Stamp {
 
     /// Whether the stamp has that mark.
     pub fn is_marked(self) -> bool {
-        self.0 & !(Stamp::NUMBER | Stamp::IS_PARTIAL) == Stamp::MARK
+        self.0 & !(Stamp::NUMBER | Stamp::IS_PARTIAL | Stamp::IS_QUICK) == Stamp::MARK
+    }
+
+    /// Adds to a marked stamp that the next message follows soon: see [`suspicion`](super::suspicion). Only
+    /// servers that have [asked for it](Features::with_quick_failover) still recognise the mark.
+    pub fn quick(self) -> Stamp {
+        Stamp(self.0 | Stamp::IS_QUICK)
+    }
+
+    /// Whether the stamp says that the next message follows soon.
+    pub fn is_quick(self) -> bool {
+        self.is_marked() && self.0 & Stamp::IS_QUICK != 0
     }
 
     /// Whether a marked stamp says that entries after its message are committed.
@@ -153,8 +166,8 @@ pub struct AppendEntriesResult {
     pub features: Features,
 }
 
-/// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, the promise in bits 48
-/// to 55, and the stamp in the low 48 bits.
+/// Features word of AppendEntriesResult: bit 63 for lease support, bit 62 for amnesia, bit 61 for quick
+/// failover, the promise in bits 48 to 55, and the stamp in the low 48 bits.
 ///
 /// A cowsql leader reads bits 0 to 15 as features and bits 16 to 31 as free disk space, and refuses writes if
 /// that is too little. So these bits may only return a stamp that the leader of the answer's term has sent.
@@ -164,6 +177,7 @@ pub struct Features(pub u64);
 impl Features {
     const SUPPORTS_LEASE: u64 = 1 << 63;
     const HAS_AMNESIA: u64 = 1 << 62;
+    const HAS_QUICK_FAILOVER: u64 = 1 << 61;
     const PROMISE_SHIFT: u32 = 48;
 
     /// Creates the word of a server that supports leases, with the stamp of the message that it answers.
@@ -189,6 +203,16 @@ impl Features {
     /// Whether the sender may have forgotten votes and acknowledgements.
     pub fn has_amnesia(self) -> bool {
         self.stamp().is_some() && self.0 & Features::HAS_AMNESIA != 0
+    }
+
+    /// Adds that the sender takes part in quick failover. See [`suspicion`](super::suspicion).
+    pub fn with_quick_failover(self) -> Features {
+        Features(self.0 | Features::HAS_QUICK_FAILOVER)
+    }
+
+    /// Whether the sender takes part in quick failover.
+    pub fn has_quick_failover(self) -> bool {
+        self.stamp().is_some() && self.0 & Features::HAS_QUICK_FAILOVER != 0
     }
 
     /// Returns the stamp; `None` from servers that do not support leases.
@@ -333,13 +357,14 @@ mod tests {
     fn marks_and_promises_leave_the_stamp_as_earlier_releases_read_it() {
         let stamp = Stamp(77);
         let low_bits = (1 << 48) - 1;
-        for marked in [stamp.marked(false), stamp.marked(true)] {
+        for marked in [stamp.marked(false), stamp.marked(true), stamp.marked(true).quick()] {
             assert!(marked.is_marked());
-            let features = Features::lease(marked).with_promise(150);
+            let features = Features::lease(marked).with_promise(150).with_quick_failover();
             assert_eq!((features.0 & low_bits, features.promise_ms()), (77, 150));
             assert!(!features.has_amnesia());
         }
         assert!(!stamp.is_marked() && !Stamp(u64::MAX).is_marked());
+        assert!(!stamp.marked(true).is_quick() && !Stamp(u64::MAX).is_quick());
         assert_eq!(Features::lease(stamp).promise_ms(), 0);
         assert_eq!(Features(u64::MAX >> 1).promise_ms(), 0);
     }

@@ -12,10 +12,10 @@
 //! * **A configuration takes effect when it is appended**, and is given up when it is truncated (dissertation
 //!   4.1).
 //!
-//! The modules: `election`; `follower` for the follower's side of replication; `replication`, `progress`,
-//! `answer_counter` and `read_back` for the leader's; `membership` for changes of the configuration;
-//! [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that lost their disk, and
-//! [`lost_commits`] for leaders that were elected with the help of such servers.
+//! The modules: `election`, and `suspicion` for leaders that vanish; `follower` for the follower's side of
+//! replication; `replication`, `progress`, `answer_counter` and `read_back` for the leader's; `membership`
+//! for changes of the configuration; [`lease`] and [`read_leases`] for reads; [`amnesia`] for servers that
+//! lost their disk, and [`lost_commits`] for leaders that were elected with the help of such servers.
 
 pub mod amnesia;
 mod announced;
@@ -51,6 +51,7 @@ mod round_marker;
 mod snapshot;
 mod start;
 mod stored_log;
+mod suspicion;
 pub mod types;
 
 pub use arrears::Arrears;
@@ -86,6 +87,7 @@ use read_leases::ReadLeases;
 use rng::Rng;
 use snapshot::SnapshotSchedule;
 use std::collections::{BTreeMap, BTreeSet};
+use suspicion::Suspicion;
 
 /// State machine of one server.
 #[derive(Debug, Clone)]
@@ -104,6 +106,7 @@ pub struct Raft {
     /// State, term and leader that were last reported to the owner.
     reported_role: Option<(ServerState, Term, Option<Peer>)>,
     timer: ElectionTimer,
+    suspicion: Suspicion,
     /// Time of the last message from a leader, or of a part of one.
     last_contact: Option<Time>,
     /// Present if this server may have forgotten votes and acknowledgements; see [`amnesia`].
@@ -190,6 +193,7 @@ impl Raft {
             state: StateData::Follower(Follower::default()),
             reported_role: None,
             timer: ElectionTimer::default(),
+            suspicion: Suspicion::default(),
             last_contact: None,
             amnesia: None,
             difference_reported: false,
@@ -247,7 +251,7 @@ impl Raft {
             Input::PeerUnreachable { id } => self.peer_unreachable(id),
             Input::Contact { id } => self.contact(id),
             Input::ConnectionLost { leader } => self.connection_lost(leader),
-            Input::Founded => self.founded(),
+            Input::Founded => self.campaign_soon(),
             Input::ClaimedByOtherCluster => self.yield_to_other_cluster(out),
             Input::Persisted { seq } => self.persisted(seq, out)?,
             Input::DiskFailed { seq } => self.disk_failed(seq, out)?,
@@ -282,6 +286,7 @@ impl Raft {
         self.transfer_tick(out);
         self.disk_full_tick(out);
         self.read_leases_tick(out);
+        self.suspicion_tick();
         match self.state {
             StateData::Leader(_) => self.leader_tick(out),
             StateData::Follower(_) | StateData::Candidate(_) => self.election_tick(out),
@@ -301,6 +306,7 @@ impl Raft {
         if self.persistence.has_failed() || !self.accepts_term(message.term()) || from.id == self.options.id {
             return;
         }
+        self.review_alarm(from.id, &message);
         match message {
             Message::RequestVote(message) => self.receive_request_vote(from, message, out),
             Message::RequestVoteResult(message) => self.receive_vote_result(from, &message, out),
@@ -324,6 +330,9 @@ impl Raft {
         let deadline = match &self.state {
             _ if !self.started => None,
             StateData::Leader(leader) => self.leader_deadline(leader),
+            StateData::Follower(Follower { silence: Some(silence), .. }) => {
+                Some(self.election_deadline().map_or(silence.alarm_at, |time| time.min(silence.alarm_at)))
+            }
             StateData::Follower(_) | StateData::Candidate(_) => self.election_deadline(),
         };
         // Optimised code would otherwise compare the unused bytes of a `None`, and valgrind reports that.

@@ -13,6 +13,7 @@ pub(super) fn options() -> Options {
         address: "one".into(),
         election_timeout_ms: 3000,
         heartbeat_timeout_ms: 500,
+        quick_timeout_ms: None,
         snapshot_threshold: 4,
         snapshot_log_bytes: 0..=200,
         snapshot_trailing: 6,

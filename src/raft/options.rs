@@ -32,6 +32,9 @@ pub struct Options {
     pub election_timeout_ms: u64,
     /// Interval of heartbeats to a follower, in milliseconds.
     pub heartbeat_timeout_ms: u64,
+    /// Shortest silence after which a leader counts as vanished, in milliseconds; `None` leaves that to the
+    /// election timeout. All servers that have it must have the same. See [`suspicion`](super::suspicion).
+    pub quick_timeout_ms: Option<u64>,
     /// Smallest number of applied entries between two snapshots. 0 acts like 1.
     pub snapshot_threshold: u64,
     /// Smallest and largest size of the log between two snapshots, in bytes. Within these limits, it is the

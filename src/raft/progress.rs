@@ -89,6 +89,8 @@ pub struct Progress {
     pub promise_ms: u64,
     /// Whether answers carry no stamps, as those of C servers. They are counted instead.
     pub lacks_stamps: bool,
+    /// Whether the server has quick failover; `None` before its first answer.
+    pub wants_pulse: Option<bool>,
     answers: AnswerCounter,
     /// Substitute for stamps in rounds for reads.
     pub round_markers: RoundMarkers,
@@ -139,6 +141,7 @@ impl Progress {
             answered_stamp: Stamp(0),
             promise_ms: 0,
             lacks_stamps: false,
+            wants_pulse: None,
             answers: AnswerCounter::new(),
             round_markers: RoundMarkers::default(),
             match_stamp: Stamp(0),

@@ -35,6 +35,9 @@ impl Raft {
 
     /// Sends new entries to a server; with `heartbeat`, at least one message.
     pub(super) fn replicate_to(&mut self, id: ServerId, heartbeat: bool, out: &mut Outputs) {
+        if self.has_fallen_silent() {
+            return;
+        }
         let readable = self.readable_index();
         let needs_round_markers = self.needs_round_markers(id);
         let StateData::Leader(leader) = &mut self.state else { return };
@@ -43,8 +46,11 @@ impl Raft {
         if id == self.options.id || (server.role == Role::Spare && !promoted) {
             return;
         }
-        let Leader { progress, leases, .. } = &mut **leader;
+        let Leader { progress, leases, pulse, .. } = &mut **leader;
         let Some(progress) = progress.get_mut(&id) else { return };
+        let gets_pulse = server.role == Role::Voter && progress.wants_pulse == Some(true);
+        // A probe may end in a snapshot, behind which heartbeats wait for the disk of the follower.
+        let is_quick = pulse.is_quick && gets_pulse && progress.mode == Mode::Pipeline;
         let sender = Sender {
             log: &self.log,
             now: self.now,
@@ -54,6 +60,7 @@ impl Raft {
             reading: self.reading.contains_key(&id),
             readable,
             needs_round_markers,
+            is_quick,
         };
         let reading = &mut self.reading;
         sender.run(progress, leases, heartbeat, |output| {
@@ -93,6 +100,7 @@ impl Raft {
         progress.last_contact = self.now;
         progress.lacks_stamps = stamp.is_none();
         progress.has_amnesia = result.features.has_amnesia();
+        progress.wants_pulse = Some(result.features.has_quick_failover());
         let trusted_stamp = if progress.has_amnesia || progress.loss_notice.is_some() { None } else { stamp };
         if let Some(stamp) = trusted_stamp {
             progress.stamp_returned(stamp, result.features.promise_ms());
@@ -112,6 +120,11 @@ impl Raft {
             self.append_refused(from.id, result, stamp);
         } else {
             self.append_succeeded(from.id, result.last_index, stamp, out);
+        }
+        let was_silent = self.has_fallen_silent();
+        self.note_pulse_answered();
+        if was_silent {
+            self.replicate(out);
         }
         self.notify_log_lost(from, out);
         self.confirm_reads(out);
@@ -212,6 +225,7 @@ impl Raft {
                 if wrongly_renews_lease {
                     progress.answered_stamp = newest;
                 }
+                self.note_pulse_answered();
             }
             StateData::Follower(follower) => {
                 if follower.leader.as_ref().is_some_and(|leader| leader.id == id) {
@@ -238,6 +252,7 @@ impl Raft {
     /// Handles all timers of a leader.
     pub(super) fn leader_tick(&mut self, out: &mut Outputs) {
         self.check_quorum(out);
+        self.pulse_tick(out);
         self.promotion_tick(out);
         self.confirm_reads(out);
         if let StateData::Leader(leader) = &mut self.state {
@@ -289,9 +304,10 @@ impl Raft {
     pub(super) fn leader_deadline(&self, leader: &Leader) -> Option<Time> {
         let configuration = self.configurations.current();
         let own_id = self.options.id;
+        let is_silent = self.has_fallen_silent();
         let heartbeats = configuration.servers.iter().filter_map(|server| {
             let promoted = leader.promotion.as_ref().is_some_and(|promotion| promotion.id == server.id);
-            if server.id == own_id || (server.role == Role::Spare && !promoted) {
+            if is_silent || server.id == own_id || (server.role == Role::Spare && !promoted) {
                 return None;
             }
             let progress = leader.progress.get(&server.id)?;
@@ -300,7 +316,8 @@ impl Raft {
         });
         let quorum_check = (!configuration.is_sole_voter(own_id))
             .then_some(Time(leader.quorum_checked.0 + self.options.election_timeout_ms));
-        heartbeats.chain(quorum_check).chain(self.promotion_deadline(leader)).min()
+        let others = [quorum_check, self.promotion_deadline(leader), self.pulse_deadline(leader)];
+        heartbeats.chain(others.into_iter().flatten()).min()
     }
 }
 
@@ -327,6 +344,8 @@ struct Sender<'a> {
     readable: Index,
     /// Whether this follower answers rounds for reads only if it gets markers.
     needs_round_markers: bool,
+    /// Whether this follower may expect the next message within a pulse.
+    is_quick: bool,
 }
 
 impl Sender<'_> {
@@ -458,13 +477,14 @@ impl Sender<'_> {
         // A C server commits all entries that it stores up to this index, even other leaders' entries after
         // the message.
         let end = Index(prev_index.0 + entries.len() as u64);
+        let stamp = leases.stamp(self.now).marked(end < self.commit_index);
         AppendEntries {
             term: self.term,
             prev_index,
             prev_term,
             leader_commit: self.commit_index.min(end),
             entries,
-            stamp: leases.stamp(self.now).marked(end < self.commit_index),
+            stamp: if self.is_quick { stamp.quick() } else { stamp },
         }
     }
 }

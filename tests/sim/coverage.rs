@@ -77,6 +77,7 @@ pub const CORE: &[Required] = &[Required {
         "world with C servers",
         "world with an earlier release",
         "world with clocks that run apart",
+        "world with quick failover",
         "world with unequal latencies",
     ],
 }];

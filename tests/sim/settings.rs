@@ -12,6 +12,8 @@ pub struct Settings {
     pub plain: Vec<bool>,
     pub election_ms: u64,
     pub heartbeat_ms: u64,
+    /// For each server, the shortest timeout of its quick failover. Empty if none has it.
+    pub quick_ms: Vec<Option<u64>>,
     pub threshold: u64,
     pub trailing: u64,
     /// Smallest and largest size of the log between two snapshots, in bytes.
@@ -75,6 +77,7 @@ impl Settings {
             plain: (0..nodes).map(|_| mixed && random.permille(500)).collect(),
             election_ms,
             heartbeat_ms: election_ms / random.one_of(&[3, 6, 10]),
+            quick_ms: Vec::new(),
             threshold: random.one_of(&[4, 16, 64, 1000]),
             trailing: random.one_of(&[0, 4, 16, 64]),
             log_bytes: log_bytes(random, 1000),
@@ -102,7 +105,7 @@ impl Settings {
         }
     }
 
-    fn with_coups(random: &mut Random, seconds: u64) -> Settings {
+    pub fn with_coups(random: &mut Random, seconds: u64) -> Settings {
         let mixed = random.permille(300);
         Settings {
             nodes: 3,
@@ -110,6 +113,7 @@ impl Settings {
             plain: (0..3).map(|_| mixed && random.permille(500)).collect(),
             election_ms: 1000,
             heartbeat_ms: 100,
+            quick_ms: Vec::new(),
             threshold: 1000,
             trailing: 64,
             log_bytes: (0, 0),
@@ -145,6 +149,15 @@ impl Settings {
         }
     }
 
+    /// Gives most servers of this release quick failover. Its timeout may be shorter than a lease, so that
+    /// alarms are raised while promises hold.
+    pub fn add_quick_failover(&mut self, random: &mut Random) {
+        let timeout_ms = (self.election_ms / random.one_of(&[2, 5, 10])).max(30);
+        let is_current = |node: usize| !self.plain[node] && self.earlier_release != Some(node);
+        let draw = |node| (is_current(node) && random.permille(950)).then_some(timeout_ms);
+        self.quick_ms = (0..self.nodes).map(draw).collect();
+    }
+
     /// Draws the options for one start of a server. The heartbeats of every leader stay more frequent than
     /// the election timeouts of its followers, or the cluster could not keep a leader.
     pub fn draw_options(&self, node: usize, random: &mut Random) -> Options {
@@ -167,6 +180,7 @@ impl Settings {
             address: address_of(node),
             election_timeout_ms: self.election_ms,
             heartbeat_timeout_ms: self.heartbeat_ms,
+            quick_timeout_ms: self.quick_ms.get(node).copied().flatten(),
             snapshot_threshold: self.threshold,
             snapshot_log_bytes: self.log_bytes.0..=self.log_bytes.1,
             snapshot_trailing: self.trailing,

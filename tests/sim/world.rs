@@ -30,6 +30,7 @@ mod read_leases;
 mod recovery;
 mod server;
 mod storage;
+mod vanishing;
 
 use losses::Loss;
 
@@ -46,6 +47,8 @@ const EVENTS_PER_SECOND_MAX: u64 = 20_000;
 const READ_LEASES_EVERY: u64 = 4;
 /// One of this many seeds has servers with unequal network latencies.
 const UNEQUAL_LATENCIES_EVERY: u64 = 3;
+/// One of this many seeds has servers with quick failover.
+const QUICK_FAILOVER_EVERY: u64 = 5;
 
 /// Event of the world. `node` is the server that it concerns, and `life` the number of that server's process.
 /// Some events are those of the replica with the same name. The others are:
@@ -246,6 +249,13 @@ impl World {
         if seed.is_multiple_of(UNEQUAL_LATENCIES_EVERY) {
             settings.vary_latencies(&mut random);
         }
+        if seed.is_multiple_of(QUICK_FAILOVER_EVERY) {
+            settings.add_quick_failover(&mut random);
+        }
+        World::with_settings(settings, random, defect, traced)
+    }
+
+    fn with_settings(settings: Settings, mut random: Random, defect: Option<Defect>, traced: bool) -> World {
         let founders = if settings.together { settings.nodes } else { 1 };
         let servers = (0..founders)
             .map(|n| Server { id: id_of(n), address: address_of(n), role: Role::Voter })
@@ -308,6 +318,7 @@ impl World {
             (self.settings.drift > 0, "world with clocks that run apart"),
             (self.settings.plain.contains(&true), "world with C servers"),
             (self.settings.unequal_latencies, "world with unequal latencies"),
+            (!self.settings.quick_ms.is_empty(), "world with quick failover"),
             (self.settings.earlier_release.is_some(), "world with an earlier release"),
         ] {
             if applies {
@@ -318,15 +329,8 @@ impl World {
 
     /// Runs until no events are left, or until the first violation.
     pub fn run(&mut self) -> Result<Summary, String> {
-        while self.failure.is_none() {
-            let Some(std::cmp::Reverse((time, _, number))) = self.events.pop() else { break };
-            let Some(event) = self.bodies[number].take() else { continue };
-            self.free.push(number);
-            self.now = time;
-            self.summary.events += 1;
-            if self.summary.events > EVENTS_MAX + self.now / 1_000_000 * EVENTS_PER_SECOND_MAX {
-                self.fail("the servers talk without end".into());
-            }
+        while self.failure.is_none() && !self.events.is_empty() {
+            let Some(event) = self.next_event() else { continue };
             if !self.recovering || !matches!(event, Event::Fault | Event::Admin | Event::Suppose { .. }) {
                 self.handle_event(event);
             }
@@ -342,6 +346,19 @@ impl World {
             Some(why) => Err(why),
             None => Ok(self.summary.clone()),
         }
+    }
+
+    /// Advances to the next event, and returns it unless it was cancelled.
+    fn next_event(&mut self) -> Option<Event> {
+        let std::cmp::Reverse((time, _, number)) = self.events.pop()?;
+        let event = self.bodies[number].take()?;
+        self.free.push(number);
+        self.now = time;
+        self.summary.events += 1;
+        if self.summary.events > EVENTS_MAX + self.now / 1_000_000 * EVENTS_PER_SECOND_MAX {
+            self.fail("the servers talk without end".into());
+        }
+        Some(event)
     }
 
     /// Adds a line to the trace.

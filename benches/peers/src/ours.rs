@@ -213,6 +213,7 @@ fn options(position: usize) -> Options {
         address: address(position),
         election_timeout_ms: ELECTION_TIMEOUT_MS,
         heartbeat_timeout_ms: HEARTBEAT_MS,
+        quick_timeout_ms: None,
         snapshot_threshold: u64::MAX,
         snapshot_log_bytes: 0..=0,
         snapshot_trailing: config::SNAPSHOT_TRAILING,

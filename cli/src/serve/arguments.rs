@@ -63,8 +63,9 @@ pub struct Arguments {
     #[arg(long)]
     no_role_management: bool,
     /// Time that a message takes to another server, from 1ms to 1h. A number alone is milliseconds. An
-    /// election begins 15 to 30 times this long after the leader has fallen silent; by default after 3 to 6
-    /// seconds. All servers should have the same, and it can be changed one by one
+    /// election begins 15 to 30 times this long after the leader has fallen silent; by default after 0.3
+    /// seconds, or later where delays were seen. All servers should have the same, and it can be changed one
+    /// by one
     #[arg(long, value_name = "DURATION", value_parser = latency)]
     network_latency: Option<Duration>,
     /// Number of the rack or zone. Voters are spread over different ones

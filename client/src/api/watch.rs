@@ -2,11 +2,10 @@
 //! `PRAGMA data_version`, whose values can be compared only on one connection.
 
 use std::fmt;
-use std::pin::pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::config::COMMIT_WAIT_MAX_MS;
 use crate::routing::{Database, Peer, Pool, Router};
@@ -112,15 +111,8 @@ impl Waiter {
         deadline: Instant,
     ) -> Result<Option<i64>, CallError> {
         let peer = Peer::of(&self.connection);
-        let mut asking = pin!(self.connection.query(sql, &[]));
-        let early = if wait.is_zero() { None } else { timeout(wait, &mut asking).await.ok() };
-        let answer = async move {
-            match early {
-                Some(answer) => answer,
-                None => asking.await,
-            }
-        };
-        let rows = router.supervise(&peer, deadline + wait, answer).await?;
+        let rows =
+            router.supervise_after(wait, &peer, deadline + wait, self.connection.query(sql, &[])).await?;
         Ok(RowBatch::from(rows).next()?.and_then(|row| row.get(0).ok()))
     }
 }

@@ -11,7 +11,7 @@ use super::now;
 use super::route::cause;
 use super::socket::Socket;
 use crate::routing::census::Listing;
-use crate::routing::search::{ANSWER_TIMEOUT, listing};
+use crate::routing::search::listing;
 use crate::rules::retry::Backoff;
 use crate::rules::silence::Silence;
 use crate::values::{CallError, Cause};
@@ -19,9 +19,6 @@ use crate::wire::failure::TOO_MANY_CLIENTS;
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Silence of the leader after which a client looks for another one. A server that is stopped or cut off
-/// never answers.
-const LEADER_CHECK_AFTER: Duration = Duration::from_millis(500);
 /// Age of the list of servers at which a client asks for it before a request.
 const LIST_REFRESH_PERIOD: Duration = Duration::from_secs(2);
 /// Longest search for the leader by a reader that accepts an old state, and its wait for each other server.
@@ -217,7 +214,7 @@ impl<'a> Call<'a> {
         let deadline = self.deadline;
         // Only once, because the request may just be slow.
         let renewal = if now() < self.renewal { self.renewal } else { Duration::MAX };
-        let mut silence = Silence::new(deadline, LEADER_CHECK_AFTER);
+        let silence = Silence::new(now(), deadline);
         move |socket, events| loop {
             match until(silence.wait_end(now()))(socket, events) {
                 Err(Cause::Timeout) if now() < deadline => {}
@@ -225,9 +222,10 @@ impl<'a> Call<'a> {
                 ready => return ready,
             }
             let known = database.with_entry(|entry| entry.known.clone());
-            let leader = database.route.search(&known, silence.blind_check_end(now(), 2 * ANSWER_TIMEOUT));
-            let Ok(leader) = leader else { continue };
-            if (leader != *address || now() >= renewal) && until(Duration::ZERO)(socket, events).is_err() {
+            let is_ready = || until(Duration::ZERO)(socket, events).is_ok();
+            let Ok(leader) = database.route.search(&known, deadline, is_ready) else { continue };
+            if (leader != *address || now() >= renewal) && !is_ready() {
+                database.with_entry(|entry| entry.known.leader = Some(leader.clone()));
                 return Err(Cause::Connection(format!("{address} does not answer, and {leader} leads")));
             }
         }

@@ -8,7 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::link::{Link, until};
 use super::now;
@@ -20,10 +20,14 @@ use crate::net::tls::Tls;
 use crate::routing::census::{Listing, has};
 use crate::routing::search::{ANSWER_TIMEOUT, Search, listing};
 use crate::routing::server_list::store::{ServerStore, YamlStore};
+use crate::rules::silence::CHECK_AFTER;
 use crate::transport::Dialer;
 use crate::values::{CallError, Cause, Server};
 use crate::wire::request::Request;
 use crate::wire::role::Role;
+
+/// Interval at which a search checks whether it is still needed. It delays an answer that arrives meanwhile.
+const NEEDLESS_CHECK_PERIOD: Duration = Duration::from_millis(5);
 
 /// Knowledge about a cluster that changes.
 #[derive(Debug, Clone, Default)]
@@ -88,15 +92,15 @@ impl Route {
     /// be reached, or has another id or lacks a known server: then another cluster may have its address.
     pub(super) fn connect(&self, known: &Known, deadline: Duration) -> Result<(Link, Listing), Cause> {
         if let Some(leader) = &known.leader {
-            // A silent server must leave time for the search.
-            let half = now() + deadline.saturating_sub(now()) / 2;
+            // The search also asks a server that is only slow.
+            let dial_end = now() + CHECK_AFTER.min(deadline.saturating_sub(now()) / 2);
             let is_unchanged =
                 |(_, listing): &(Link, Listing)| listing.is_unchanged(known.cluster, &known.servers);
-            if let Some(found) = self.dial(leader, half).ok().filter(is_unchanged) {
+            if let Some(found) = self.dial(leader, dial_end).ok().filter(is_unchanged) {
                 return Ok(found);
             }
         }
-        self.dial(&self.search(known, deadline)?, deadline)
+        self.dial(&self.search(known, deadline, || false)?, deadline)
     }
 
     /// Returns the addresses of all servers that may have data, first those that the URI names.
@@ -130,8 +134,13 @@ impl Route {
         Ok((link, listed.map_err(cause)?))
     }
 
-    /// Asks the servers, and returns the address of the leader.
-    pub(super) fn search(&self, known: &Known, deadline: Duration) -> Result<Arc<str>, Cause> {
+    /// Asks the servers, and returns the address of the leader. Gives up as soon as it `is_needless`.
+    pub(super) fn search(
+        &self,
+        known: &Known,
+        deadline: Duration,
+        is_needless: impl Fn() -> bool + Sync,
+    ) -> Result<Arc<str>, Cause> {
         let failed = |error| Cause::Connection(format!("cannot search for the leader: {error}"));
         let search = || {
             host::occupy_standard_descriptors();
@@ -140,7 +149,15 @@ impl Route {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
                 let search = Search::among(&self.named, known.servers.clone(), true, known.cluster);
                 let running = search.run(&self.dialer, deadline, &self.is_contested);
-                let found = timeout_at(deadline, running).await.map_err(|_| Cause::Timeout)?;
+                let needless = async {
+                    while !is_needless() {
+                        sleep(NEEDLESS_CHECK_PERIOD).await;
+                    }
+                };
+                let found = tokio::select! {
+                    found = timeout_at(deadline, running) => found.map_err(|_| Cause::Timeout)?,
+                    () = needless => return Err(Cause::Timeout),
+                };
                 Ok(found.map_err(cause)?.connection.address.clone())
             })
         };

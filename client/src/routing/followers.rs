@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::census::has;
 use super::locator::Locator;
@@ -15,6 +15,7 @@ use crate::config::SERVER_REFRESH_PERIOD_MS;
 use crate::transport::{Horizon, ServerConnection, Sight};
 use crate::values::{CallError, Cause, Server, SqlError};
 use crate::wire::failure;
+use crate::wire::request::Request;
 use crate::wire::role::Role;
 
 /// Time after which a client tries the first address again, and for which a node that has failed comes last.
@@ -23,6 +24,8 @@ const RETURN_AFTER: Duration = Duration::from_secs(5);
 const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
 /// Longest search for the leader before the first read, which works without one.
 const FIRST_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time for which a client waits for a silent node before it asks another one, and again after its answer.
+const HEAD_START: Duration = Duration::from_millis(200);
 /// Time for the answer to LOCAL. A node waits for its leader for two seconds.
 const LOCAL_TIMEOUT: Duration = Duration::from_secs(4);
 
@@ -75,6 +78,25 @@ impl Followers {
         choice.failed.push((address.to_owned(), Instant::now()));
     }
 
+    /// Returns the best address that `is_eligible`.
+    pub(super) fn best_address(
+        &self,
+        locator: &Locator,
+        known: &[Server],
+        is_eligible: impl Fn(&str) -> bool,
+    ) -> Option<String> {
+        let choice = self.choice.lock();
+        let listed = choice.listed.iter().chain(known).filter(|server| server.role != Role::Spare);
+        let named = locator.named.iter().map(String::as_str);
+        let all = choice.current.as_deref().into_iter().chain(named).chain(listed.map(|s| &*s.address));
+        let failed_at = |address: &&str| {
+            let failed = choice.failed.iter().find(|(failed, _)| failed == address);
+            let is_current = choice.current.as_deref() == Some(*address);
+            failed.map(|(_, at)| *at).filter(|at| at.elapsed() < RETURN_AFTER && !is_current)
+        };
+        all.filter(|address| is_eligible(address)).min_by_key(failed_at).map(str::to_owned)
+    }
+
     /// Asks for the list of servers if it is time, on a connection that is about to send a statement.
     pub(super) async fn refresh_servers(
         &self,
@@ -116,7 +138,9 @@ impl FollowerSearch<'_> {
         while Instant::now() < self.deadline {
             let known = locator.servers().await;
             let is_hasty = returning.is_some();
-            let Some(address) = returning.take().or_else(|| self.next_address(&known, &failures)) else {
+            let is_untried = |address: &str| failures.iter().all(|(tried, _)| tried != address);
+            let next = || self.followers.best_address(locator, &known, is_untried);
+            let Some(address) = returning.take().or_else(next) else {
                 // A spare may know its leader, but no list.
                 if has_sought_leader || !failures.iter().any(|(_, error)| error.says(failure::NO_COPY)) {
                     break;
@@ -125,7 +149,9 @@ impl FollowerSearch<'_> {
                 let _ = locator.connect(self.deadline.min(Instant::now() + ANSWER_TIMEOUT)).await;
                 continue;
             };
-            match self.attempt(&address, &known, is_hasty).await {
+            let is_other = |other: &str| is_untried(other) && other != address;
+            let other = self.followers.best_address(locator, &known, is_other);
+            match self.attempt(&address, other.as_deref(), &known, is_hasty).await {
                 Ok(connection) => {
                     let mut choice = self.followers.choice.lock();
                     let now = Instant::now();
@@ -144,24 +170,11 @@ impl FollowerSearch<'_> {
         Err(none_can_read(failures))
     }
 
-    /// Returns the best address that was not tried.
-    fn next_address(&self, known: &[Server], failures: &[(String, CallError)]) -> Option<String> {
-        let choice = self.followers.choice.lock();
-        let listed = choice.listed.iter().chain(known).filter(|server| server.role != Role::Spare);
-        let named = self.locator.named.iter().map(String::as_str);
-        let all = choice.current.as_deref().into_iter().chain(named).chain(listed.map(|s| &*s.address));
-        let failed_at = |address: &&str| {
-            let failed = choice.failed.iter().find(|(failed, _)| failed == address);
-            let is_current = choice.current.as_deref() == Some(*address);
-            failed.map(|(_, at)| *at).filter(|at| at.elapsed() < RETURN_AFTER && !is_current)
-        };
-        let untried = all.filter(|address| failures.iter().all(|(tried, _)| tried != address));
-        untried.min_by_key(failed_at).map(str::to_owned)
-    }
-
+    /// Tries one node. `other` is the one that would be tried next.
     async fn attempt(
         &self,
         address: &str,
+        other: Option<&str>,
         known: &[Server],
         is_hasty: bool,
     ) -> Result<ServerConnection, CallError> {
@@ -170,12 +183,13 @@ impl FollowerSearch<'_> {
             let share = self.deadline.saturating_duration_since(Instant::now()) / 2;
             if is_hasty { RETURN_TIMEOUT } else { usual }.min(share)
         };
-        let silent = |_| CallError::not_sent("no answer");
         let greeting = async {
             let mut connection = self.locator.dial(address).await?;
             listing_of(&mut connection).await.map(|listing| (connection, listing))
         };
-        let (mut connection, listing) = timeout(limit(ANSWER_TIMEOUT), greeting).await.map_err(silent)??;
+        let greeted = unless_outrun(self.locator, other, timeout(limit(ANSWER_TIMEOUT), greeting)).await;
+        let Some(Ok(greeted)) = greeted else { return Err(CallError::not_sent("no answer")) };
+        let (mut connection, listing) = greeted?;
         if self.locator.cluster().is_none() && listing.lineage.is_some() && self.locator.named.len() > 1 {
             // The client keeps to its first cluster, also for writes. So the other addresses get a say.
             let deadline = Instant::now() + limit(FIRST_SEARCH_TIMEOUT);
@@ -197,6 +211,27 @@ impl FollowerSearch<'_> {
         let reading = timeout(limit(LOCAL_TIMEOUT), connection.read_locally(self.database)).await;
         reading.map_err(|_| CallError::not_sent(unconfirmed))??;
         Ok(connection)
+    }
+}
+
+/// Waits for the answer of a node to a question that takes it no time. Returns `None` if it stays silent
+/// although the node at the address `other` answers.
+pub(super) async fn unless_outrun<T>(
+    locator: &Locator,
+    other: Option<&str>,
+    answer: impl Future<Output = T>,
+) -> Option<T> {
+    let outrunning = async {
+        let other = other?;
+        sleep(HEAD_START).await;
+        locator.ask(other, &Request::Leader).await.ok()?;
+        sleep(HEAD_START).await;
+        Some(())
+    };
+    tokio::select! {
+        biased;
+        answer = answer => Some(answer),
+        Some(()) = outrunning => None,
     }
 }
 

@@ -17,6 +17,7 @@ use super::search::{ANSWER_TIMEOUT, Found, Search, distinct, listing_of, table_o
 use super::server_list::store::ServerStore;
 use crate::cluster_id::{ClusterId, Lineage};
 use crate::config::SERVER_REFRESH_PERIOD_MS;
+use crate::rules::silence::CHECK_AFTER;
 use crate::transport::{Dialer, ServerConnection};
 use crate::values::{CallError, Cause, Row, Server, SqlError};
 use crate::wire::failure::{self, Failure};
@@ -52,6 +53,8 @@ pub(crate) struct Locator {
 #[derive(Default)]
 struct Known {
     leader: Option<Arc<str>>,
+    /// Time at which a search has last found the leader.
+    found_at: Option<Instant>,
     /// Servers of the last list, or `None` before the store was read.
     servers: Option<Vec<Server>>,
     /// Time of the last list from the leader.
@@ -175,8 +178,15 @@ impl Locator {
     /// Whether the cluster has another leader than the server with this address.
     pub(crate) async fn has_other_leader(&self, address: &str) -> bool {
         let _turn = self.search.lock().await;
-        if self.leader().is_some_and(|leader| *leader != *address) {
-            return true;
+        {
+            let known = self.known.lock();
+            // Many calls may wait for one server.
+            let is_confirmed = known.found_at.is_some_and(|at| at.elapsed() < CHECK_AFTER / 2);
+            match &known.leader {
+                Some(leader) if **leader != *address => return true,
+                Some(_) if is_confirmed => return false,
+                _ => {}
+            }
         }
         let found = Box::pin(self.find_leader(Instant::now() + ANSWER_TIMEOUT)).await;
         found.is_ok_and(|connection| *connection.address != *address)
@@ -227,7 +237,12 @@ impl Locator {
     }
 
     async fn connect_or_search(&self, deadline: Instant) -> Result<ServerConnection, CallError> {
-        if let Some(connection) = self.connect_to_known().await {
+        let connected = tokio::select! {
+            biased;
+            connected = self.connect_to_known() => connected,
+            () = self.leader_replaced() => None,
+        };
+        if let Some(connection) = connected {
             return Ok(connection);
         }
         let _turn = self.search.lock().await;
@@ -240,6 +255,17 @@ impl Locator {
         let connection = self.find_leader(deadline).await?;
         unconfirmed.address = None;
         Ok(connection)
+    }
+
+    /// Waits until the cluster has another leader than the known one, which is silent meanwhile.
+    async fn leader_replaced(&self) {
+        let Some(address) = self.leader() else { return std::future::pending().await };
+        loop {
+            sleep(CHECK_AFTER).await;
+            if self.has_other_leader(&address).await {
+                return;
+            }
+        }
     }
 
     /// Connects to the known leader if it still has the known id and servers. Otherwise another cluster may
@@ -279,6 +305,7 @@ impl Locator {
             let mut known = self.known.lock();
             known.meet(&connection.address, &listing)?;
             known.leader = Some(connection.address.clone());
+            known.found_at = Some(Instant::now());
         }
         self.update(&connection.address, listing).await?;
         Ok(connection)

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::followers::{FollowerSearch, Followers};
+use super::followers::{FollowerSearch, Followers, unless_outrun};
 use super::locator::{Locator, confirm_leader};
 use super::search::ANSWER_TIMEOUT;
 use crate::rules::outcome::{Told, told};
@@ -20,8 +20,6 @@ use crate::wire::outcome::{Outcome, Ticket};
 use crate::wire::request::Request;
 use crate::wire::response::Response;
 
-/// Time without a response after which the client asks other servers whether the leader has changed.
-const LEADER_CHECK_AFTER: Duration = Duration::from_secs(2);
 /// Least time to ask for an outcome, by which a call may exceed its limit. Enough for a leader that works.
 const OUTCOME_TIMEOUT_MIN: Duration = Duration::from_millis(200);
 
@@ -117,7 +115,7 @@ impl Router {
         if let Poll::Ready(outcome) = poll_fn(|context| Poll::Ready(work.as_mut().poll(context))).await {
             return outcome.inspect_err(|error| self.note_failure(peer, error));
         }
-        let silence = Silence::new(deadline, LEADER_CHECK_AFTER);
+        let silence = Silence::new(Instant::now(), deadline);
         let outcome = loop {
             if let Ok(outcome) = timeout_at(silence.wait_end(Instant::now()), &mut work).await {
                 break outcome;
@@ -135,11 +133,32 @@ impl Router {
         outcome.inspect_err(|error| self.note_failure(peer, error))
     }
 
+    /// Does the same as [`Router::supervise`] for a request that lets the server wait. That time does not
+    /// count as silence.
+    pub(crate) async fn supervise_after<T>(
+        &self,
+        wait: Duration,
+        peer: &Peer,
+        deadline: Instant,
+        work: impl Future<Output = Result<T, CallError>>,
+    ) -> Result<T, CallError> {
+        let mut work = pin!(work);
+        if !wait.is_zero() {
+            if let Ok(outcome) = timeout_at(deadline.min(Instant::now() + wait), &mut work).await {
+                return outcome.inspect_err(|error| self.note_failure(peer, error));
+            }
+        }
+        self.supervise(peer, deadline, work).await
+    }
+
     /// Returns the reason to give up a server that has not responded for long, if there is one.
     async fn why_to_leave(&self, peer: &Peer) -> Option<&'static str> {
         if peer.is_follower {
-            let answer = timeout(ANSWER_TIMEOUT, self.locator.ask(&peer.address, &Request::Leader)).await;
-            return (!matches!(answer, Ok(Ok(_)))).then_some("the server does not respond");
+            let known = self.locator.servers().await;
+            let other = self.followers.best_address(&self.locator, &known, |other| *other != *peer.address);
+            let asking = timeout(ANSWER_TIMEOUT, self.locator.ask(&peer.address, &Request::Leader));
+            let answer = unless_outrun(&self.locator, other.as_deref(), asking).await;
+            return (!matches!(answer, Some(Ok(Ok(_))))).then_some("the server does not respond");
         }
         let is_replaced = self.locator.has_other_leader(&peer.address).await;
         is_replaced.then_some("the server does not respond, and the cluster has another leader")

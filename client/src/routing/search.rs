@@ -4,14 +4,17 @@
 //! names itself, and only if it leads the cluster that the servers of the client belong to
 //! ([`super::census`]). A client that knows the id of its cluster passes over the servers of all others. A
 //! leader cannot tell that a recovery has left it out, so its voters and stand-bys are asked too.
+//!
+//! While there is no leader and a server is silent, those that have answered are asked again and again. The
+//! silent one may be a leader that has vanished, whom they are about to replace.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
 use crate::cluster_id::{ClusterId, Lineage};
@@ -32,6 +35,8 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_millis(LEADER_ANSWER_
 const MEMBER_MAX_WAIT: Duration = Duration::from_millis(50);
 /// Longest wait for servers that the leader does not list. They may be the cluster of the client, or gone.
 const STRANGER_MAX_WAIT: Duration = Duration::from_millis(500);
+/// Interval at which a server is asked whether it has another leader by now. It adds to a failover.
+const ASK_AGAIN_PERIOD: Duration = Duration::from_millis(25);
 /// Number of servers that one search asks. A server may name any number of others.
 const SEARCHED_MAX: usize = 256;
 
@@ -58,6 +63,12 @@ pub(crate) struct Search {
     claims: Vec<ServerClaim>,
     /// Servers that name themselves.
     leaders: Vec<Found>,
+    /// Connections to the other servers that have answered, with the leaders that they name.
+    followers: Vec<(ServerConnection, Option<String>)>,
+    /// New answers of those servers, which arrive if they change their leaders.
+    changes: JoinSet<Option<(String, Answer)>>,
+    /// Whether such an answer has arrived.
+    has_changed: bool,
     problems: Vec<String>,
     /// Number of servers that have answered for another cluster.
     strangers: usize,
@@ -114,26 +125,52 @@ impl Search {
 
     async fn gather(&mut self, dialer: &Dialer, deadline: Instant) {
         let mut led_since = None;
+        let mut asked_at = Instant::now();
         loop {
             let max_wait = self.max_wait();
             while self.answers.len() < ASKED_SERVERS_MAX && max_wait != Some(Duration::ZERO) {
                 let Some(address) = self.waiting.pop_front() else { break };
                 let dialer = dialer.clone();
+                asked_at = Instant::now();
                 self.answers.spawn(async move { (address.clone(), ask(&dialer, &address).await) });
             }
             let next = match max_wait {
                 Some(Duration::ZERO) => None,
                 Some(max_wait) => {
-                    let since = *led_since.get_or_insert_with(Instant::now);
+                    // Servers that were silent during an election have had their time.
+                    let since =
+                        *led_since.get_or_insert(if self.has_changed { asked_at } else { Instant::now() });
                     let end = since + max_wait.min(deadline.saturating_duration_since(since) / 2);
                     timeout_at(end, self.answers.join_next()).await.unwrap_or(None)
                 }
-                None => self.answers.join_next().await,
+                None => self.next_answer(dialer).await,
             };
             match next {
                 Some(Ok((address, answer))) => self.note(&address, answer),
                 Some(Err(error)) => self.problems.push(format!("the connect function failed: {error}")),
                 None => return,
+            }
+        }
+    }
+
+    /// Waits for the first answer of a server, or for a changed one. Returns `None` when all have given their
+    /// first.
+    async fn next_answer(&mut self, dialer: &Dialer) -> Option<Result<(String, Answer), JoinError>> {
+        loop {
+            tokio::select! {
+                biased;
+                answer = self.answers.join_next() => return answer,
+                Some(change) = self.changes.join_next() => {
+                    if let Some(change) = change.transpose() {
+                        self.has_changed = true;
+                        return Some(change);
+                    }
+                }
+                () = sleep(ASK_AGAIN_PERIOD), if !self.followers.is_empty() => {
+                    for (connection, leader) in self.followers.drain(..) {
+                        self.changes.spawn(ask_until_changed(dialer.clone(), connection, leader));
+                    }
+                }
             }
         }
     }
@@ -148,6 +185,9 @@ impl Search {
 
     fn note(&mut self, address: &str, answer: Answer) {
         self.pending.retain(|pending| pending != address);
+        // A changed answer replaces the earlier one.
+        self.claims.retain(|claim| claim.address != address);
+        self.problems.retain(|problem| !problem.starts_with(&format!("{address} knows no leader")));
         let checked =
             answer.as_ref().map_or(Ok(()), |(_, found)| found.listing.check(self.electorate.cluster));
         match (answer, checked) {
@@ -158,14 +198,17 @@ impl Search {
             (Ok((claim, found)), Ok(())) => {
                 match &claim.leader {
                     Some(_) if claim.leads() => {
-                        self.leaders.push(found);
-                        witnesses(&claim).for_each(|address| self.add(address.clone()));
+                        witnesses(&claim).for_each(|address| self.add(address.clone()))
                     }
                     Some(leader) => self.add(leader.clone()),
                     None if claim.servers.is_empty() => {
                         self.problems.push(format!("{address} knows no leader and no other server"));
                     }
                     None => self.problems.push(format!("{address} knows no leader")),
+                }
+                match claim.leads() {
+                    true => self.leaders.push(found),
+                    false => self.followers.push((found.connection, claim.leader.clone())),
                 }
                 self.claims.push(claim);
             }
@@ -240,6 +283,22 @@ pub(crate) fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<Strin
         }
     }
     distinct
+}
+
+/// Waits until a server names a leader other than `leader`, and returns its new answer. Returns `None` if the
+/// connection fails.
+async fn ask_until_changed(
+    dialer: Dialer,
+    mut connection: ServerConnection,
+    leader: Option<String>,
+) -> Option<(String, Answer)> {
+    loop {
+        let named = connection.call(&Request::Leader).await.and_then(leader_in).ok()?;
+        if named.is_some_and(|named| Some(named.address) != leader) {
+            return Some((connection.address.to_string(), ask(&dialer, &connection.address).await));
+        }
+        sleep(ASK_AGAIN_PERIOD).await;
+    }
 }
 
 /// Asks a server for its leader and its list of servers.

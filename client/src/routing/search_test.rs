@@ -10,6 +10,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::sleep;
 
 use super::*;
+use crate::routing::followers::unless_outrun;
+use crate::routing::locator::Locator;
 use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::response::{self, ClusterFormat};
 use crate::wire::{failure, members};
@@ -36,25 +38,29 @@ impl Network {
         *self.0.lock() = servers.iter().map(|(address, state)| ((*address).into(), *state)).collect();
     }
 
+    fn state(&self, address: &str) -> io::Result<State> {
+        Ok(*self.0.lock().get(address).ok_or(io::ErrorKind::ConnectionRefused)?)
+    }
+
     fn client(&self, named: &str) -> Client {
+        Client::builder(named.chars()).dialer(self.dialer()).build()
+    }
+
+    fn dialer(&self) -> Dialer {
         let network = self.clone();
-        let dialer = Dialer::new(move |address: String| {
+        Dialer::new(move |address: String| {
             let network = network.clone();
             async move {
-                let state = *network.0.lock().get(&address).ok_or(io::ErrorKind::ConnectionRefused)?;
+                network.state(&address)?;
                 let (near, far) = duplex(4096);
-                tokio::spawn(serve(state, far));
+                tokio::spawn(serve(network, address, far));
                 Ok(near)
             }
-        });
-        Client::builder(named.chars()).dialer(dialer).build()
+        })
     }
 }
 
-async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> io::Result<()> {
-    let is_new = voters.ends_with('0');
-    let (voters, ids) = voters.split_at(voters.find(|c: char| c.is_ascii_digit()).unwrap_or(voters.len()));
-    let ids: Vec<_> = ids.bytes().filter_map(|digit| ClusterId::new((digit - b'0').into())).collect();
+async fn serve(network: Network, address: String, mut stream: DuplexStream) -> io::Result<()> {
     stream.read_u64_le().await?;
     loop {
         let mut header = [0; HEADER_SIZE];
@@ -62,6 +68,11 @@ async fn serve((leader, voters, delay_ms): State, mut stream: DuplexStream) -> i
         let header = Header::decode(header);
         let mut body = vec![0; header.body_size() as usize];
         stream.read_exact(&mut body).await?;
+        let (leader, voters, delay_ms) = network.state(&address)?;
+        let is_new = voters.ends_with('0');
+        let (voters, ids) =
+            voters.split_at(voters.find(|c: char| c.is_ascii_digit()).unwrap_or(voters.len()));
+        let ids: Vec<_> = ids.bytes().filter_map(|digit| ClusterId::new((digit - b'0').into())).collect();
         let mut out = BytesMut::new();
         match Request::decode(header, body.into()).unwrap() {
             Request::Leader => response::server(&mut out, leader.len() as u64, leader.as_bytes()),
@@ -141,8 +152,40 @@ async fn calls_with_a_short_limit_get_past_a_silent_leader() {
     let client = network.client("a").with_timeout(Duration::from_millis(300));
     assert_eq!(found(&client).await.0, "a");
     network.set(&[("a", ("a", "abc", NEVER)), ("b", ("b", "abc", 0)), ("c", ("b", "abc", 0))]);
-    assert!(client.leader().await.is_err());
+    assert!(client.with_timeout(Duration::from_millis(200)).leader().await.is_err());
     assert_eq!(found(&client).await, ("b".into(), 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_successor_of_a_silent_leader_is_found_as_soon_as_it_is_elected() {
+    for (named, has_met_leader, election_ms) in [("abc", false, 410), ("a", true, 710)] {
+        let network = Network::of(&["a", "b", "c"].map(|address| (address, ("a", "abc1", 0))));
+        let client = network.client(named);
+        if has_met_leader {
+            assert_eq!(found(&client).await.0, "a");
+        }
+        let silent = ("a", ("a", "abc1", NEVER));
+        network.set(&[silent, ("b", ("a", "abc1", 0)), ("c", ("", "abc1", 0))]);
+        let electing = async {
+            sleep(Duration::from_millis(election_ms)).await;
+            network.set(&[silent, ("b", ("c", "abc1", 0)), ("c", ("c", "abc1", 0))]);
+        };
+        let ((leader, took_ms), ()) = tokio::join!(found(&client), electing);
+        let latest = Duration::from_millis(election_ms) + ASK_AGAIN_PERIOD;
+        assert!(leader == "c" && took_ms <= latest.as_millis(), "{named}: {leader} after {took_ms} ms");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_is_given_up_only_while_another_one_answers() {
+    let network = Network::of(&[("b", ("b", "abc", 0)), ("c", ("b", "abc", NEVER))]);
+    let locator = Locator::new(network.dialer(), None, Vec::new(), None);
+    for (other, answer_ms, is_awaited) in
+        [("b", 390, true), ("b", 410, false), ("c", 900, true), ("x", 900, true)]
+    {
+        let answer = unless_outrun(&locator, Some(other), sleep(Duration::from_millis(answer_ms))).await;
+        assert_eq!(answer.is_some(), is_awaited, "{other}, {answer_ms} ms");
+    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -43,6 +43,7 @@ impl Drop for Canceller {
 impl NodeBuilder {
     pub(super) fn new(directory: &Path, address: String) -> NodeBuilder {
         let mut member = Setup::new(Connect::TcpWithNames);
+        member.settings.quick_failover = true;
         member.live.manages_roles = true;
         member.live.standbys = NODE_STANDBYS;
         member.live.busy_timeout_ms = whole_ms(Duration::from_millis(NODE_BUSY_TIMEOUT_MS));
@@ -179,8 +180,8 @@ impl NodeBuilder {
     }
 
     /// Sets the time that a message takes from one server to another, from 1 ms to 1 h. An election begins 15
-    /// to 30 times this long after the leader has fallen silent. By default, this is after 3 to 6 s. All
-    /// servers of a cluster must have the same value.
+    /// to 30 times this long after the leader has fallen silent. Without this setting, it begins after 0.3
+    /// s, or later where delays were seen. All servers of a cluster must have the same value.
     pub fn network_latency(mut self, latency: Duration) -> NodeBuilder {
         self.network_latency = Some(latency);
         self

@@ -112,6 +112,7 @@ pub fn core_options() -> Options {
         address: peer(1).address,
         election_timeout_ms: 1000,
         heartbeat_timeout_ms: 100,
+        quick_timeout_ms: None,
         snapshot_threshold: 1000,
         snapshot_log_bytes: 0..=0,
         snapshot_trailing: 0,

@@ -89,6 +89,7 @@ impl Node {
             address: address.into(),
             election_timeout_ms: timeout_ms,
             heartbeat_timeout_ms: timeout_ms / 5,
+            quick_timeout_ms: None,
             snapshot_threshold: 1 << 30,
             snapshot_log_bytes: 0..=0,
             snapshot_trailing: 0,

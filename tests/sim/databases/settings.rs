@@ -6,6 +6,8 @@ use dqlite::internals::raft::{Options, TrailingStrategy};
 
 /// One of this many seeds has page clients.
 pub const PAGE_CLIENTS_EVERY: u64 = 3;
+/// One of this many seeds has quick failover.
+const QUICK_FAILOVER_EVERY: u64 = 5;
 
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -13,6 +15,8 @@ pub struct Settings {
     /// Whether the last server is a stand-by.
     pub standby: bool,
     pub election_ms: u64,
+    /// Whether the servers have quick failover.
+    pub is_quick: bool,
     pub threshold: u64,
     pub trailing: u64,
     /// Smallest and largest size of the log between two snapshots, in bytes.
@@ -59,6 +63,7 @@ impl Settings {
             nodes,
             standby: nodes >= 4 && random.permille(500),
             election_ms,
+            is_quick: false,
             threshold: random.one_of(&[5, 30, 200, 5000]),
             trailing: random.one_of(&[0, 10, 100]),
             log_bytes: log_bytes(random, 50_000),
@@ -82,9 +87,10 @@ impl Settings {
         }
     }
 
-    /// Adds page clients if the seed has any. Half of these worlds are quiet, and so fast that an election
-    /// fits in a lease.
-    pub fn for_seed(self, seed: u64, random: &mut Random) -> Settings {
+    /// Adds quick failover and page clients if the seed has them. Half of the worlds with page clients are
+    /// quiet, and so fast that an election fits in a lease.
+    pub fn for_seed(mut self, seed: u64, random: &mut Random) -> Settings {
+        self.is_quick = seed.is_multiple_of(QUICK_FAILOVER_EVERY);
         if !seed.is_multiple_of(PAGE_CLIENTS_EVERY) {
             return self;
         }
@@ -118,6 +124,7 @@ impl Settings {
             address: address_of(node),
             election_timeout_ms: self.election_ms,
             heartbeat_timeout_ms: self.election_ms / 6,
+            quick_timeout_ms: self.is_quick.then_some((self.election_ms / 5).max(20)),
             snapshot_threshold: self.threshold,
             snapshot_log_bytes: self.log_bytes.0..=self.log_bytes.1,
             snapshot_trailing: self.trailing,

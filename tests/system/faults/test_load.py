@@ -34,7 +34,7 @@ def test_failover(scenario, setting, c_library):
         ("ours", "insert transaction upsert scan kine client-transaction", ""),
         ("ours sqlite", "program-mix", "200"),
         pytest.param("ours sqlite", "mount-mix", "200", marks=pytest.mark.long),
-        pytest.param("ours sqlite", "juju juju-4 memory start failover", "", marks=pytest.mark.long),
+        pytest.param("ours sqlite", "juju juju-4 memory start failover vanished", "", marks=pytest.mark.long),
     ],
 )
 def test_bench_gets_right_answers(script, work, libraries, workloads, rate):

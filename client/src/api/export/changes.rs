@@ -11,8 +11,8 @@ use crate::transport::ServerConnection;
 use crate::values::{CallError, Error};
 use crate::wire::changes::{self, Change, Position};
 
-/// Time for which the client lets a server wait for changes, in milliseconds. It is less than
-/// `LEADER_CHECK_AFTER`, so that a silent server is one that has failed.
+/// Time for which the client lets a server wait for changes, in milliseconds. A leader that
+/// vanishes meanwhile is noticed only after it.
 const CHANGES_WAIT_MS: u64 = 1000;
 
 /// Committed changes of a database, in the order of their commit, see [`Database::changes`].
@@ -126,7 +126,7 @@ impl Changes {
             }
             Ok(changes)
         };
-        let changes = pool.router.supervise(&peer, deadline, receiving).await?;
+        let changes = pool.router.supervise_after(wait, &peer, deadline, receiving).await?;
         self.connection = Some(connection);
         Ok(changes)
     }

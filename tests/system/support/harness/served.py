@@ -15,6 +15,8 @@ class Server:
         self.program, self.directory, self.address, self.options = program, directory, address, options
         self.log = directory.with_suffix(".log")
         self.id = 0
+        # Command that runs it in surroundings of its own.
+        self.enter: Sequence[object] = ()
         self.process: subprocess.Popen | None = None
 
     def start(self) -> None:
@@ -22,7 +24,7 @@ class Server:
         command = [self.program, "serve", "--dir", self.directory, "--address", self.address, *self.options]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
-                ["setpriv", "--pdeathsig", "KILL", *map(str, command)],
+                ["setpriv", "--pdeathsig", "KILL", *map(str, [*self.enter, *command])],
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -80,11 +82,12 @@ class ServedCluster(Cluster):
         """The addresses with commas between them, as `dqlite -s` takes them."""
         return ",".join(member.address for member in self.members)
 
-    def serve(self, program: Path, options: Sequence[object] = ()) -> Server:
+    def serve(self, program: Path, options: Sequence[object] = (), enter: Sequence[object] = ()) -> Server:
         """Starts one more server, and waits until it is a member and has written its files."""
         joining = ["--join", self.servers] if self.members else []
         directory = Path(self.directory, f"node{len(self.members) + 1}")
         server = Server(program, directory, self.free_address(), [*joining, *options])
+        server.enter = enter
         self.members.append(server)
         server.start()
         wait_for(f"{server.address} to be ready", lambda: server.answers() and server.was_ready())
