@@ -322,7 +322,7 @@ class Run:
 
     def scenario(self, round, name):
         figures = {}
-        etcd = [table.ETCD] if name == "vanished" and os.environ.get("BENCH_ETCD") else []
+        etcd = [table.ETCD] if name == "vanished" and os.environ.get("ETCD") else []
         for library in self.settings.libraries_of(name, round) + etcd:
             try:
                 figures[library] = {"value": scenarios.SCENARIOS[name](library, self.directory)}
@@ -419,7 +419,7 @@ def machine(directory):
         "sqlite": output_of("pkg-config", "--modversion", "sqlite3") or "?",
         "nice": os.nice(0),
         "c_version": c_version(),
-        "etcd_version": "".join(output_of(os.environ.get("BENCH_ETCD") or "etcd", "--version").split()[2:3]),
+        "etcd_version": "".join(output_of(os.environ.get("ETCD") or "etcd", "--version").split()[2:3]),
     }
 
 

@@ -15,7 +15,7 @@
 #     BENCH_RESULTS    build/bench/results.json
 #     BENCH_PERF       options of `perf record`, which then writes profiles of the leader, or of the mount,
 #                      to build/bench
-#     BENCH_ETCD       the program etcd, for the row with a vanished leader; `make bench` installs one
+#     ETCD             the program etcd, for the row with a vanished leader; `make bench` installs one
 #     BENCH_LIBRARIES  ours C sqlite; NAME=PREFIX is the library of another installation
 #
 # With one of the following, it measures all their combinations instead, 5 s after 1000 ms, and sqlite only
@@ -53,8 +53,8 @@ LOAD=$WORK/load
 # library that `make` has built.
 TARGET=${CARGO_TARGET_DIR:-target}/measurements
 EXECUTE=$TARGET/release/execute
-BENCH_ETCD=${BENCH_ETCD:-$(PATH=$PATH:$PWD/build/etcd/bin command -v etcd || true)}
-export LOAD EXECUTE BENCH_ETCD
+ETCD=${ETCD:-$(PATH=$PATH:$PWD/build/etcd/bin command -v etcd || true)}
+export LOAD EXECUTE ETCD
 COMPILE="cc -std=gnu11 -O2 -Wall -Wextra -pthread -Iinclude"
 $COMPILE -r -nostdlib -o "$LOAD.o" benches/load/load.c benches/load/workloads.c
 $COMPILE -o "$LOAD" "$LOAD.o" c-tests/wire_client.c

@@ -80,7 +80,7 @@ def etcd_servers(directory: str) -> Iterator[list[Server]]:
     servers: dict[str, Server] = {}
     with contextlib.ExitStack() as stack:
         for number, (url, peer) in enumerate(peers.items()):
-            command = ["setpriv", "--pdeathsig", "KILL", os.environ["BENCH_ETCD"], f"--name=etcd{number}"]
+            command = ["setpriv", "--pdeathsig", "KILL", os.environ["ETCD"], f"--name=etcd{number}"]
             command += [f"--listen-client-urls={url}", f"--advertise-client-urls={url}"]
             command += [f"--listen-peer-urls={peer}", f"--initial-advertise-peer-urls={peer}"]
             command += [f"--initial-cluster={initial}"]

@@ -20,6 +20,7 @@ import os
 import subprocess
 import sys
 import time
+import uuid
 from pathlib import Path
 from typing import Any
 
@@ -42,7 +43,7 @@ def processor_s(member: Any) -> float:
 
 
 def main(directory: Path, prefix: Path, condition: str, seconds: float) -> None:
-    slow_syncs = directory / f"slow-syncs-{prefix.name}-{time.time_ns()}"
+    slow_syncs = directory / f"slow-syncs-{uuid.uuid4()}"
     surroundings = ["env", f"LD_PRELOAD={directory / 'slow_syncs.so'}", f"SLOW_SYNCS={slow_syncs}"]
     with (
         contextlib.closing(Switch(3)) as switch,
@@ -50,7 +51,6 @@ def main(directory: Path, prefix: Path, condition: str, seconds: float) -> None:
             directory, prefix, switch, surroundings if condition == "slow-disks" else []
         ) as cluster,
     ):
-        cluster.exec("CREATE TABLE IF NOT EXISTS t (n)", database="shell")
         writer = None if condition == "idle" else shell_writer(prefix, cluster)
         first_term = term(prefix, cluster)
         if condition == "slow-disks":
@@ -67,6 +67,7 @@ def main(directory: Path, prefix: Path, condition: str, seconds: float) -> None:
         result = {"percent": 100 * used_s / (time.monotonic() - begin), "writes": 0}
         if writer:
             result["writes"] = sum(at > begin for at in writer.acknowledged)
+            assert condition != "slow-disks" or result["writes"] <= seconds, "the syncs were not slow"
             slow_syncs.unlink(missing_ok=True)
             writer.finish()
         print(json.dumps(result | {"elections": term(prefix, cluster) - first_term}))

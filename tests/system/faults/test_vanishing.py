@@ -4,12 +4,15 @@ import json
 import os
 import subprocess
 import sys
+import time
 from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
 WAYS = ("stopped", "cut-off", "cannot-send", "cannot-receive")
+# A quarter of a round, so that the clusters do not all fail over at the same moment.
+STAGGER_S = 2
 BUSY_PER_CORE = 8
 MORE_ELECTIONS_MAX = 2
 IDLE_PERCENT_MAX = 1
@@ -40,7 +43,10 @@ def test_vanished_leaders(start, stage, setting):
     ways = setting("VANISH_WAYS", "cannot-receive", long=" ".join(WAYS)).split()
     rounds = setting("VANISH_ROUNDS", 1, campaign=20)
     prefix = Path(setting("VANISH_PREFIX", str(stage.path))).resolve()
-    processes = [start("vanishing.py", prefix, way, rounds) for way in ways]
+    processes = []
+    for way in ways:
+        time.sleep(STAGGER_S if processes else 0)
+        processes.append(start("vanishing.py", prefix, way, rounds))
     print("", *map(output_of, processes), sep="\n")
 
 
