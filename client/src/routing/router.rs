@@ -124,9 +124,9 @@ impl Router {
                 biased;
                 outcome = &mut work => break outcome,
                 reason = Box::pin(timeout_at(deadline, self.why_to_leave(peer))) => match reason {
-                    Err(_) => break Err(CallError::Lost(Cause::Timeout)),
                     Ok(Some(text)) => break Err(CallError::lost(text)),
-                    Ok(None) => {}
+                    Ok(None) if Instant::now() < deadline => {}
+                    _ => break Err(CallError::Lost(Cause::Timeout)),
                 }
             }
         };
