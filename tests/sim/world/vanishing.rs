@@ -30,7 +30,9 @@ impl World {
             quick_ms: quick.iter().map(|is_quick| is_quick.then_some(QUICK_TIMEOUT_MS)).collect(),
             sync_us: (500, 5000),
             late: 0,
-            bad_reads: 0,
+            // The simulated disk takes election timeouts for some snapshots and old entries.
+            threshold: u64::MAX / 8,
+            log_memory: 1 << 30,
             think_us: (1000, 40_000),
             clients: 2,
             appends: 500,
