@@ -14,6 +14,7 @@ use crate::pages::link::{Link, until};
 use crate::pages::writer::Writer;
 use crate::pages::{Page, now};
 use crate::rules::page_commit::{Attempt, CommitRetry, Decision, new_commit};
+use crate::rules::silence::CHECK_AFTER;
 use crate::values::CallError;
 use crate::wire::failure::DATABASE_LOCKED;
 use crate::wire::pages::{Commit, Committed, Operation, Version, Wants};
@@ -23,8 +24,6 @@ use crate::wire::response::Response;
 const GRANT_FRESHNESS: Duration = Duration::from_millis(50);
 /// Time for which a wait in vain also answers the next attempt, which SQLite makes at once.
 const REFUSAL_FRESHNESS: Duration = Duration::from_millis(1);
-/// Longest wait for the answer to UNLOCK. Closing the link has the same effect a moment later.
-const UNLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Longest wait after a commit for the lock that the session keeps.
 const RELOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
@@ -192,8 +191,9 @@ impl Session {
         if link.socket.is_inherited() {
             return;
         }
-        // Without the answer, the next writer of this program could still find the lock taken.
-        let mut wait = until(now() + UNLOCK_TIMEOUT.min(self.options.timeout));
+        // Without the answer, the next writer of this program could still find the lock taken. If the
+        // leader is silent, closing the link has the same effect.
+        let mut wait = until(now() + CHECK_AFTER.min(self.options.timeout));
         if let Ok(Response::Empty) = link.call(&self.database.request(Operation::Unlock), &mut wait) {
             self.database.with_entry(|entry| entry.keep(link));
         }
