@@ -32,7 +32,7 @@ FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
-	mutants mixed go deb-swap lxd incus architectures
+	forged-pages mutants mixed go deb-swap lxd incus architectures
 MEASUREMENTS := failover read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -210,6 +210,9 @@ waiters: deps stage ## Measure what 1000 waiters for commits cost, and how soon 
 
 kill9: deps stage ## Kill a node with kill -9 while clients write: 200 rounds, and 1000 with tiny segments (KILL9_ROUNDS=, KILL9_SMALL=, KILL9_SEED=)
 	@$(FULL_SIZE) tests/system/faults/test_kill9.py
+
+forged-pages: deps stage ## Commit damaged and crafted pages, and use them through SQL, status tables and backups (MINUTES=, 20; FORGED_SEED=, FORGED_FIRST=)
+	@FORGED_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_forged_pages.py
 
 ifneq ($(HAS_NAME),)
 bench: $(call chosen,$(MEASUREMENTS))

@@ -877,10 +877,13 @@ int dqlite_node_set_tls(struct dqlite_node *n,
 /**
  * Accepts clients whose certificate contains the DNS name `name` and is signed with the key of the node.
  * `access` says what they may do: "admin" everything, "read-write" SQL, "read-only" SQL that changes
- * nothing, "dump" only copy databases.
+ * nothing, "dump" only copy databases, "write-pages" SQL and the writes of SQLite programs. All but "admin"
+ * can be limited to databases, as in "write-pages:shop,shop-* read-only:catalog".
  *
- * Allowed in every state after dqlite_node_set_tls, and from every thread; applies to new connections.
- * Returns DQLITE_OK, or DQLITE_MISUSE for NULL, another `access`, or a node without a certificate.
+ * Allowed in every state after dqlite_node_set_tls, and from every thread; applies to new connections. A
+ * line NAME=ACCESS in the file cluster.rights, beside cluster.crt, takes its place, also for open
+ * connections. Returns DQLITE_OK, or DQLITE_MISUSE for NULL, another `access`, or a node without a
+ * certificate.
  *
  * Not in C.
  */

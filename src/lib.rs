@@ -91,7 +91,7 @@ pub use client::{blocking, named_params, params};
 #[cfg(feature = "node")]
 pub use member::app::{Event, Events, Node, NodeBuilder, NodeError};
 #[cfg(feature = "node")]
-pub use node::Access;
+pub use node::{Access, Rights};
 
 /// Modules of the library, for the tests and measurements of this repository only.
 #[cfg(feature = "internals")]

@@ -84,6 +84,12 @@ pub mod readiness {
     }
 }
 
+/// Rights of clients, and their file.
+pub mod rights {
+    pub use crate::net::grants::{read_rights, rights_path};
+    pub use crate::node::{Right, parse_named};
+}
+
 /// Rules of role management.
 pub mod role_management {
     pub use crate::node::roles::rules::{Member, Metadata, RoleChange, Targets, next_change, successors};

@@ -1,6 +1,7 @@
 //! Parts of a node that all its database connections use. The Raft thread updates leadership and disk space.
 
 use super::fairness::turns::Turns;
+use super::fairness::watchdog::Watchdog;
 use super::outcomes::TrackedConnections;
 use super::replication::proposal_group::ProposalGroup;
 use super::{
@@ -27,6 +28,8 @@ pub struct Resources {
     pub timeouts: Arc<Timeouts>,
     /// Turns of long statements.
     pub turns: Turns,
+    /// Watchdog for statements that are stuck.
+    pub watchdog: Arc<Watchdog>,
     /// Durations of requests and their stages.
     pub latency: Arc<Latency>,
     /// Figures about the read leases of all databases.
@@ -59,6 +62,7 @@ impl Resources {
             disk_space: Arc::default(),
             timeouts,
             turns: Turns::default(),
+            watchdog: Arc::default(),
             latency: Arc::default(),
             leases: Arc::default(),
             page_commits: Arc::default(),

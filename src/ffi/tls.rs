@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::node::{NodeHandle, call};
 use super::{Failure, path, text};
-use crate::node::Access;
+use crate::node::Rights;
 
 /// Encrypts all connections of the node with TLS, those of clients too, and refuses everybody without a
 /// certificate of the cluster.
@@ -50,10 +50,13 @@ pub(super) unsafe fn files<'a>(
 
 /// Accepts clients whose certificate contains the DNS name `name` and is signed with the key of the node.
 /// `access` says what they may do: "admin" everything, "read-write" SQL, "read-only" SQL that changes
-/// nothing, "dump" only copy databases.
+/// nothing, "dump" only copy databases, "write-pages" SQL and the writes of SQLite programs. All but "admin"
+/// can be limited to databases, as in "write-pages:shop,shop-* read-only:catalog".
 ///
-/// Allowed in every state after dqlite_node_set_tls, and from every thread; applies to new connections.
-/// Returns DQLITE_OK, or DQLITE_MISUSE for NULL, another `access`, or a node without a certificate.
+/// Allowed in every state after dqlite_node_set_tls, and from every thread; applies to new connections. A
+/// line NAME=ACCESS in the file cluster.rights, beside cluster.crt, takes its place, also for open
+/// connections. Returns DQLITE_OK, or DQLITE_MISUSE for NULL, another `access`, or a node without a
+/// certificate.
 ///
 /// Not in C.
 #[unsafe(no_mangle)]
@@ -73,8 +76,9 @@ pub unsafe extern "C" fn dqlite_node_set_tls_access(
     unsafe { call(n, body) }
 }
 
-/// Returns the rights with this name.
-pub(super) fn access_named(name: &str) -> Result<Access, Failure> {
-    Access::from_name(name)
-        .ok_or_else(|| Failure::misuse("access is not admin, read-write, read-only or dump"))
+/// Returns the rights that this text states.
+pub(super) fn access_named(text: &str) -> Result<Rights, Failure> {
+    let wrong =
+        |cause| format!("access is not admin, read-write, read-only or dump, nor other rights: {cause}");
+    text.parse().map_err(|cause: String| Failure::misuse(wrong(cause)))
 }

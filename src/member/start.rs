@@ -25,7 +25,7 @@ use crate::net::advertised::resolve;
 use crate::net::connect::Connect;
 use crate::node::membership::lookout::Named;
 use crate::node::membership::{self, moves::check_before_start};
-use crate::node::{self, Access, LiveSettings, Observer, RawNode, Settings};
+use crate::node::{self, LiveSettings, Observer, RawNode, Rights, Settings};
 use crate::raft;
 
 /// Settings of a member.
@@ -40,7 +40,7 @@ pub struct Setup {
     /// Files with the certificate and its key.
     pub tls: Option<[PathBuf; 2]>,
     /// Rights of the clients whose certificates have these names.
-    pub access: Vec<(String, Access)>,
+    pub access: Vec<(String, Rights)>,
     /// Address for metrics.
     pub metrics_address: Option<String>,
     /// All servers of the cluster, with or without this one.
@@ -258,7 +258,7 @@ impl Setup {
             node.set_tls(certificate, key).map_err(Error::Certificate)?;
         }
         for (name, access) in &self.access {
-            node.set_tls_access(name, *access)?;
+            node.set_tls_access(name, access.clone())?;
         }
         if let Some(address) = &self.metrics_address {
             node.set_metrics_address(&resolve(address).map_err(Error::Address)?)?;

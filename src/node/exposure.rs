@@ -1,5 +1,5 @@
-//! Warnings about how a node can be reached: a certificate that expires, encryption that was turned off, and
-//! an address that others cannot use.
+//! Warnings about how a node can be reached: a certificate that expires, encryption that was turned off, a
+//! file of rights with a mistake, and an address that others cannot use.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio::runtime::Runtime;
 
 use super::report::Records;
+use crate::config::TLS_FILES_CHECK_MS;
 use crate::net::advertised::is_wildcard;
 use crate::net::tls::Tls;
 use crate::store::LockedDirectory;
@@ -44,6 +45,7 @@ pub fn watch(
     if let Err(error) = directory.set_encryption_mark() {
         tracing::warn!(%error, "cannot note that this node has TLS");
     }
+    clients.spawn(follow_rights(tls.clone(), records.clone()));
     let mut told = None;
     let mut look = move || {
         let warning = tls.warning(SystemTime::now());
@@ -59,6 +61,19 @@ pub fn watch(
             look();
         }
     });
+}
+
+/// Applies the changes of the file of rights to open connections, and warns of its mistakes.
+async fn follow_rights(tls: Arc<Tls>, records: Arc<Records>) {
+    let mut told = None;
+    loop {
+        tokio::time::sleep(Duration::from_millis(TLS_FILES_CHECK_MS)).await;
+        let problem = tls.grants().settle();
+        if let Some(problem) = problem.as_ref().filter(|problem| told.as_ref() != Some(*problem)) {
+            alert(&records, format!("the rights of clients stay as they were: {problem}"));
+        }
+        told = problem;
+    }
 }
 
 /// Logs a warning. Most programs of the C API keep no log, so it then goes to standard error.

@@ -31,6 +31,7 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
 pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
+pub use crate::wire::rights::{Right, Rights, parse_named};
 pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use membership::lookout::Hints;
@@ -325,18 +326,19 @@ impl RawNode {
     /// Must be called before the start.
     pub fn set_tls(&self, certificate: &Path, key: &Path) -> Result<(), Error> {
         self.before_start(|settings| {
-            settings.tls = Some(Arc::new(Tls::load(certificate, key).map_err(Error::failed)?));
+            settings.tls = Some(Arc::new(Tls::load_for_node(certificate, key).map_err(Error::failed)?));
             Ok(())
         })
     }
 
     /// Gives rights to clients whose certificate contains this DNS name and is signed by one of the node's.
     /// Applies to connections that are opened later. Can be called at any time after [`RawNode::set_tls`].
-    pub fn set_tls_access(&self, name: &str, access: Access) -> Result<(), Error> {
+    pub fn set_tls_access(&self, name: &str, rights: impl Into<Rights>) -> Result<(), Error> {
         let lifecycle = self.lifecycle.lock();
         let tls = lifecycle.settings.tls.as_ref();
         tls.ok_or_else(|| Error::misuse("no certificate set: call dqlite_node_set_tls first"))?
-            .grant(name, access);
+            .grants()
+            .give(name, rights.into());
         Ok(())
     }
 

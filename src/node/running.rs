@@ -124,6 +124,7 @@ impl Running {
         manage_memory(node, settings, &clients, &shared);
         let Shared { resources, membership, records, fence, orders, log, .. } = shared;
         clients.spawn(resources.turns.reserve.clone().watch());
+        clients.spawn(resources.watchdog.clone().run());
         records.journal.info(format!("clients and servers can connect to {}", socket.address()));
         let gateway = Gateway {
             resources: resources.clone(),
@@ -566,8 +567,8 @@ async fn accept_clients(
 
 /// Serves a client if it completes the TLS handshake with an accepted certificate before the timeout.
 async fn serve_encrypted(handshake: Handshake, memory: RequestMemory, room: Room, gateway: Gateway) {
-    if let Some((stream, access)) = handshake.complete().await {
-        gateway::serve(Client::new(stream, memory).with_access(access), room, gateway).await;
+    if let Some((stream, grant)) = handshake.complete().await {
+        gateway::serve_granted(Client::new(stream, memory), grant, room, gateway).await;
     }
 }
 

@@ -5,7 +5,7 @@ use std::ffi::{CStr, CString, c_int, c_void};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::ptr;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use parking_lot::{Mutex, ReentrantMutex};
 
@@ -54,6 +54,19 @@ const LIMITS: [(c_int, c_int); 4] = [
 pub struct Connection {
     pub(super) inner: Arc<Inner>,
     pub(super) checked: Mutex<Checked>,
+}
+
+/// Means to interrupt the statement of a connection from another thread.
+#[derive(Debug)]
+pub struct Interrupter(Weak<Inner>);
+
+impl Interrupter {
+    /// Makes the running statement fail with `SQLITE_INTERRUPT` soon.
+    pub fn interrupt(&self) {
+        let Some(inner) = self.0.upgrade() else { return };
+        // SAFETY: `inner` keeps the handle open. This function only sets a flag, and needs no lock.
+        unsafe { ffi::sqlite3_interrupt(inner.handle) };
+    }
 }
 
 /// Kind of transaction that is open on the main database.
@@ -115,7 +128,7 @@ pub(super) struct Inner {
     _keep_alive: Option<Arc<dyn Any + Send + Sync>>,
 }
 
-// SAFETY: the handle is used only under `Inner::enter`.
+// SAFETY: the handle is used only under `Inner::enter`, and by `Interrupter`, for which SQLite allows that.
 unsafe impl Send for Inner {}
 // SAFETY: see `Send`.
 unsafe impl Sync for Inner {}
@@ -484,6 +497,11 @@ impl Connection {
         unsafe {
             ffi::sqlite3_progress_handler(self.inner.handle, opcodes, Some(progress), inner.cast_mut().cast())
         };
+    }
+
+    /// Returns the means to interrupt a statement from another thread.
+    pub fn interrupter(&self) -> Interrupter {
+        Interrupter(Arc::downgrade(&self.inner))
     }
 
     /// Removes the progress hook.

@@ -19,7 +19,7 @@ mod table;
 mod tokens;
 
 pub use complete::is_complete;
-pub use conn::{Activity, Connection, SchemaEpoch, TransactionState};
+pub use conn::{Activity, Connection, Interrupter, SchemaEpoch, TransactionState};
 pub(crate) use guard::authorizer::DELETE_MUST_BE_ALONE;
 pub use guard::expansion::Definitions;
 pub use guard::heap::{available_memory, limit_heap};

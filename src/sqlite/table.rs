@@ -64,6 +64,8 @@ pub struct Table {
     /// `CREATE TABLE` statement that declares the columns.
     declaration: CString,
     compute: Box<dyn Fn() -> Rows + Send + Sync>,
+    /// Message of the error for every statement that reads the table.
+    refusal: Option<CString>,
 }
 
 impl std::fmt::Debug for Table {
@@ -84,7 +86,28 @@ impl Table {
         let list = columns.iter().map(|(name, kind)| format!("{name} {kind}")).collect::<Vec<_>>().join(", ");
         let text = |text: String| CString::new(text).expect("names in the source have no NUL");
         let declaration = text(format!("CREATE TABLE x({list})"));
-        Table { name: text(name.to_owned()), columns, declaration, compute: Box::new(compute) }
+        Table { name: text(name.to_owned()), columns, declaration, compute: Box::new(compute), refusal: None }
+    }
+
+    /// Returns a table with the same name and columns, whose rows pass through `filter`.
+    pub fn filtered(self: &Arc<Table>, filter: impl Fn(&mut Rows) + Send + Sync + 'static) -> Table {
+        let whole = self.clone();
+        Table::new(self.name(), self.columns, move || {
+            let mut rows = whole.rows();
+            filter(&mut rows);
+            rows
+        })
+    }
+
+    /// Returns a table with the same name and columns, which fails with `SQLITE_AUTH` and this message.
+    pub fn refusing(&self, message: &str) -> Table {
+        let refusal = Some(CString::new(message).unwrap_or_default());
+        Table { refusal, ..Table::new(self.name(), self.columns, Rows::new) }
+    }
+
+    /// Returns the name.
+    pub fn name(&self) -> &str {
+        self.name.to_str().expect("the name was a text")
     }
 
     /// Returns the names of the columns.
@@ -137,7 +160,7 @@ static MODULE: ffi::sqlite3_module = ffi::sqlite3_module {
 };
 
 impl Connection {
-    /// Adds a table to this connection.
+    /// Adds a table to this connection, in the place of an earlier one with its name.
     pub fn add_table(&self, table: &Arc<Table>) -> Result<(), Error> {
         let _guard = self.inner.enter();
         let handle = self.inner.handle();
@@ -229,7 +252,12 @@ unsafe extern "C" fn filter(
     _: *mut *mut ffi::sqlite3_value,
 ) -> c_int {
     // SAFETY: SQLite has set the table of the cursor after `open`, and keeps it until `close`.
-    let table = unsafe { &*(*cursor).pVtab.cast::<OpenTable>() };
+    let table = unsafe { &mut *(*cursor).pVtab.cast::<OpenTable>() };
+    if let Some(refusal) = &table.table.refusal {
+        // SAFETY: both texts end with a NUL. SQLite takes the message after this call, and frees it.
+        table.base.zErrMsg = unsafe { ffi::sqlite3_mprintf(c"%s".as_ptr(), refusal.as_ptr()) };
+        return ffi::SQLITE_AUTH;
+    }
     // SAFETY: `open` made the cursor, and SQLite makes one call for it at a time.
     let cursor = unsafe { &mut *cursor.cast::<Cursor>() };
     guarded(|| {

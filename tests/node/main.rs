@@ -29,6 +29,7 @@ mod pages;
 mod random_sql;
 mod read_leases;
 mod replication;
+mod rights;
 mod roles;
 mod rust_client;
 mod saboteur;

@@ -10,6 +10,7 @@
 //! client.
 
 mod authority;
+mod listing;
 mod pair;
 
 use std::net::IpAddr;
@@ -17,7 +18,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::builder::{PathBufValueParser, TypedValueParser};
-use dqlite::Access;
+use dqlite::Rights;
+use dqlite::tooling::rights::Right;
 use jiff::Timestamp;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair,
@@ -29,6 +31,7 @@ use tokio_rustls::rustls::pki_types::DnsName;
 use crate::output::{Outcome, failed, print_json, printable};
 use crate::units::duration_in;
 use authority::Authority;
+use listing::Listing;
 use pair::Pair;
 
 /// Time for which a new certificate has been valid already, for machines whose clocks are behind.
@@ -75,16 +78,21 @@ struct ClusterArguments {
 
 /// Makes NAME.crt and NAME.key for a client, signed with the key of the cluster
 ///
-/// The certificate has the name, and the nodes have the rights of that name: `serve --allow NAME=RIGHTS`.
+/// The certificate has the name, and the nodes have the rights of that name: `serve --allow NAME=RIGHTS`, or
+/// such a line in the file cluster.rights beside cluster.crt, which --database writes.
 #[derive(clap::Args)]
 struct ClientArguments {
     /// Name of the client, in the form of a DNS name, as in reports
     #[arg(value_parser = name)]
     name: String,
-    /// Rights in the option --allow that the command prints for the nodes: dump, read-only, read-write or
-    /// admin. They are not in the certificate
-    #[arg(long, value_name = "RIGHTS", default_value = "read-only", value_parser = rights)]
-    rights: String,
+    /// Databases of the client, which may use no others. In a name, * stands for any text. The command adds a
+    /// line to cluster.rights, which running nodes read
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = pattern)]
+    database: Vec<String>,
+    /// Right of the client: dump, read-only, read-write, write-pages or admin. It is not in the certificate.
+    /// The default is write-pages with --database, and else read-only
+    #[arg(long, value_name = "RIGHTS", value_parser = str::parse::<Right>)]
+    rights: Option<Right>,
     /// Certificate of the cluster. The client will trust all certificates in this file
     #[arg(short = 'c', long = "cert", value_name = "FILE", default_value = "cluster.crt")]
     certificate: PathBuf,
@@ -111,6 +119,9 @@ struct Made {
     expires: String,
     /// Value for `serve --allow`, for a client.
     allow: Option<String>,
+    /// File of rights that has this value as a line, with `--database`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rights_file: Option<String>,
 }
 
 fn name(text: &str) -> Result<String, String> {
@@ -124,8 +135,12 @@ fn name_or_address(text: &str) -> Result<String, String> {
     if text.parse::<IpAddr>().is_ok() { Ok(text.to_owned()) } else { name(text) }
 }
 
-fn rights(text: &str) -> Result<String, String> {
-    Access::from_name(text).ok_or("the rights are admin, read-write, read-only or dump")?;
+fn pattern(text: &str) -> Result<String, String> {
+    // The word after a space would be another right.
+    if text.contains(|sign: char| sign.is_ascii_whitespace()) {
+        return Err("write a space in a name as %20".into());
+    }
+    format!("dump:{text}").parse::<Rights>()?;
     Ok(text.to_owned())
 }
 
@@ -151,13 +166,21 @@ pub fn run(arguments: &Arguments) -> Outcome {
     };
     match made {
         Ok(made) if json => print_json(&made),
-        Ok(Made { certificate, key, expires, allow }) => {
+        Ok(Made { certificate, key, expires, allow, rights_file }) => {
             let certificate = printable(&certificate);
             let key = printable(&key);
             println!("Wrote {certificate} and {key}, valid until {expires}.");
-            match allow {
-                None => println!("Give both to every node, with --cert {certificate} --key {key}"),
-                Some(allow) => println!("Give both to the client, and start every node with --allow {allow}"),
+            match (allow, rights_file.as_deref().map(printable)) {
+                (None, _) => println!("Give both to every node, with --cert {certificate} --key {key}"),
+                (Some(allow), None) => {
+                    println!("Give both to the client, and start every node with --allow {allow}")
+                }
+                (Some(allow), Some(file)) => {
+                    println!("Give both to the client. Its rights are in {file}: {}", printable(&allow));
+                    println!(
+                        "Every node needs that file beside its certificate, and reads it without a restart."
+                    );
+                }
             }
         }
         Err(problem) => return failed(json, &printable(&problem)),
@@ -179,11 +202,16 @@ fn cluster(arguments: &ClusterArguments, now_s: i64) -> Result<Made, String> {
 }
 
 fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
-    let ClientArguments { name, rights, .. } = arguments;
+    let name = &arguments.name;
+    let rights = arguments.rights()?;
     let authority = Authority::read(&arguments.certificate, &arguments.key, now_s)?;
     // The first name of the cluster is in every client's certificate, so its rights would be everybody's.
     if authority.names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
         return Err(format!("{name} is a name of the cluster itself: choose another one for the client"));
+    }
+    let mut listing = None;
+    if !arguments.database.is_empty() {
+        listing = Some(Listing::prepare(&arguments.certificate, name, &rights)?);
     }
     let names = authority.names.first().into_iter().chain([name]).cloned().collect();
     let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs()).min(authority.end_s);
@@ -194,7 +222,19 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
     let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(cannot_sign)?;
     let chain = authority.sign(params, &key)?;
     let pair = Pair::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
-    Ok(Made { allow: Some(format!("{name}={rights}")), ..store(&pair, &chain, &key, end_s)? })
+    let made = store(&pair, &chain, &key, end_s)?;
+    listing.iter().try_for_each(Listing::append).inspect_err(|_| pair.remove())?;
+    let rights_file = listing.map(|listing| listing.path.display().to_string());
+    Ok(Made { allow: Some(format!("{name}={rights}")), rights_file, ..made })
+}
+
+impl ClientArguments {
+    fn rights(&self) -> Result<Rights, String> {
+        if self.database.is_empty() {
+            return self.rights.unwrap_or(Right::ReadOnly).name().parse();
+        }
+        format!("{}:{}", self.rights.unwrap_or(Right::WritePages).name(), self.database.join(",")).parse()
+    }
 }
 
 /// Returns what both kinds of certificates have.
@@ -214,7 +254,7 @@ fn store(pair: &Pair, certificates: &str, key: &KeyPair, end_s: i64) -> Result<M
     let expires = Timestamp::from_second(end_s).map_err(|error| error.to_string())?.to_string();
     pair.create(certificates, &key.serialize_pem())?;
     let [certificate, key] = [&pair.certificate, &pair.key].map(|path| path.display().to_string());
-    Ok(Made { certificate, key, expires, allow: None })
+    Ok(Made { certificate, key, expires, allow: None, rights_file: None })
 }
 
 fn cannot_sign(error: rcgen::Error) -> String {

@@ -29,6 +29,11 @@ impl Pair {
         create(&self.key, key, 0o600)?;
         create(&self.certificate, certificates, 0o644).inspect_err(|_| drop(fs::remove_file(&self.key)))
     }
+
+    /// Removes the files that [`Pair::create`] has written, so that the command can be repeated.
+    pub fn remove(&self) {
+        [&self.certificate, &self.key].into_iter().for_each(|path| drop(fs::remove_file(path)));
+    }
 }
 
 fn create(path: &Path, text: &str, mode: u32) -> Result<(), String> {

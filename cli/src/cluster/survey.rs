@@ -131,6 +131,9 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
             Err(reason) => format!("{address} does not answer: {reason}"),
         });
         let reasons = reasons.collect::<Vec<_>>().join("; ");
+        if reasons.contains("does not permit this request") {
+            return Err(reasons.replace(" does not answer: ", ": "));
+        }
         return Err(format!("{reasons}. Start a server of the cluster, or name another one after -s"));
     };
     let mut members = Vec::new();

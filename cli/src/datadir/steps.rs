@@ -11,7 +11,7 @@ use super::advice::{beside, path_word, print_command, real, write_command};
 use super::report::harmless;
 
 /// Files of a directory that may differ between servers, and that a start needs.
-const OWN_FILES: [&str; 3] = ["cluster.crt", "cluster.key", "failure-domain"];
+const OWN_FILES: [&str; 4] = ["cluster.crt", "cluster.key", "cluster.rights", "failure-domain"];
 
 /// Directory with which a server starts.
 #[derive(Serialize)]

@@ -195,7 +195,7 @@ async fn lock(holder: &mut PageCopy) -> Result<(Current, Header), String> {
     let locked = holder.lock().await.map_err(|error| explain_read(&error))?;
     let (current, page) = locked.ok_or(
         "the database cannot be locked: the leader is C dqlite or an older release, or the certificate of \
-         the link lacks the right admin. `backup` copies it without a lock",
+         the link lacks the right admin or write-pages. `backup` copies it without a lock",
     )?;
     Ok((current, Header(page)))
 }

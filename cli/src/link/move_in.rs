@@ -82,7 +82,9 @@ impl Move<'_> {
         match runtime()?.block_on(async { PageCopy::new(&db).lock().await }) {
             Ok(Some(_)) => Ok(()),
             Ok(None) => {
-                Err("a SQLite program could not write with this certificate: it lacks the right admin".into())
+                Err("a SQLite program could not write with this certificate: it lacks the right admin, or \
+                     write-pages for this database"
+                    .into())
             }
             Err(error) => Err(explain_read(&error)),
         }

@@ -84,8 +84,13 @@ impl Databases {
     pub fn connect(&self) -> Result<(), String> {
         let met = self.options(FIRST_NAME, None).and_then(|options| {
             let mut session = Session::open(&options)?;
-            session.begin_read()?;
-            Ok(session.cluster())
+            match session.begin_read() {
+                // Only a node that serves pages refuses a certificate for other databases in these words.
+                Err(error) if !error.message.ends_with(&format!("for the database {FIRST_NAME}")) => {
+                    Err(error)
+                }
+                _ => Ok(session.cluster()),
+            }
         });
         self.note_cluster(met.map_err(without_first_name)?);
         Ok(())

@@ -1,12 +1,14 @@
 //! Options of `dqlite serve`: one for each setting of [`NodeBuilder`].
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
-use dqlite::{Access, Node, NodeBuilder};
+use dqlite::tooling::rights::parse_named;
+use dqlite::{Node, NodeBuilder, Rights};
 
 use super::own_address;
 use crate::cluster::arguments::{TlsArguments, address, positive};
@@ -49,9 +51,10 @@ pub struct Arguments {
     #[command(flatten)]
     pub(super) tls: TlsArguments,
     /// Rights of a client whose certificate has this name and is signed with the key of the cluster: admin,
-    /// read-write, read-only or dump. May be repeated
+    /// write-pages, read-write, read-only or dump. As in shop=write-pages:shop,shop-*, they can be limited to
+    /// databases. May be repeated. Such lines in cluster.rights, beside cluster.crt, need no restart
     #[arg(long, value_name = "NAME=RIGHTS", requires = "certificate", value_parser = rights)]
-    allow: Vec<(String, Access)>,
+    allow: Vec<(String, Rights)>,
     /// Number of voters that the cluster should have. The same for all servers. The default is 3, or 5 or 7
     /// if --cluster has that many servers
     #[arg(long, value_name = "NUMBER", value_parser = positive())]
@@ -148,13 +151,26 @@ fn mebibytes(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a name and its rights, as in `reports=read-only`.
-fn rights(argument: &str) -> Result<(String, Access), String> {
-    let (name, access) = argument.split_once('=').ok_or("expected NAME=RIGHTS")?;
-    if access.contains(',') {
+fn rights(argument: &str) -> Result<(String, Rights), String> {
+    if argument.matches('=').count() > 1 && argument.contains(',') {
         return Err("each name needs an --allow of its own".into());
     }
-    let access = Access::from_name(access).ok_or("the rights are admin, read-write, read-only or dump")?;
-    Ok((name.to_owned(), access))
+    parse_named(argument)
+}
+
+/// Returns the rights of each name. Those of several options add up, except that `none` replaces what came
+/// before it, and so does a right to all databases unless one for some databases came before.
+fn by_name(allowed: &[(String, Rights)]) -> BTreeMap<&str, Rights> {
+    let mut all = BTreeMap::<&str, Rights>::new();
+    for (name, rights) in allowed {
+        let sum = all.entry(name).or_default();
+        let is_unlimited = rights.greatest() == rights.everywhere();
+        if is_unlimited && sum.greatest() == sum.everywhere() || rights.greatest().is_none() {
+            *sum = Rights::default();
+        }
+        sum.add(rights);
+    }
+    all
 }
 
 /// Calls a method of the builder if its option is given.
@@ -204,7 +220,7 @@ impl Arguments {
             .if_given(self.transaction_timeout, |node, timeout| node.transaction_timeout(timeout))
             .slow_requests(self.slow_requests)
             .if_given(self.hide_sql.then_some(()), |node, ()| node.hide_sql());
-        self.allow.iter().fold(node, |node, (name, access)| node.allow(name, *access))
+        by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }
 
     /// Returns threshold and trailing entries. The default of each gives way to the other one.

@@ -20,7 +20,7 @@ pub(crate) fn told(answer: Result<Response, CallError>) -> Option<Told> {
         Ok(_) => Err(TOO_OLD),
         Err(error) if error.is_unknown_format() => Err(TOO_OLD),
         Err(error) if error.says(failure::NOT_PERMITTED) => {
-            Err("the certificate of this client does not permit it to ask")
+            Err("the certificate of this client does not permit it to ask: it needs the right read-write")
         }
         Err(CallError::NotSent(Cause::TwoClusters(_))) => Err("the servers belong to two clusters"),
         Err(CallError::NotSent(Cause::OtherCluster(_))) => {

@@ -27,9 +27,11 @@ use crate::wire::frame::{HEADER_SIZE, Header};
 use crate::wire::handshake::Protocol;
 use crate::wire::options::{ConnectionState, Options};
 use crate::wire::outcome::{Ticket, Tracking};
+use crate::wire::permission::Need;
 use crate::wire::reads::ReadRequest;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
+use crate::wire::rights::Right;
 use crate::wire::rows::{Rows, RowsEnd};
 use crate::wire::tuple::{Params, Schema};
 
@@ -221,7 +223,7 @@ impl ServerConnection {
         let opened = self.call(&Request::Options { options, last_insert_id }).await;
         // The response to OPTIONS follows.
         self.phase = Phase::Busy;
-        match opened? {
+        match opened.map_err(|error| error.naming(Need::On(Right::ReadOnly, database.as_bytes())))? {
             Response::Db { id: 0 } => {}
             other => return Err(CallError::unexpected(&other)),
         }

@@ -1,6 +1,7 @@
 //! Errors of the client. They say what is known about the changes of a call that failed.
 
 use crate::wire::failure::{self, CODE_NOT_LEADER};
+use crate::wire::permission::Need;
 use crate::wire::response::Response;
 
 /// Refusal of a request by SQLite or by the server.
@@ -212,7 +213,9 @@ impl SqlError {
 
     /// Whether this is that failure of the server.
     pub(crate) fn says(&self, failure: failure::Failure) -> bool {
-        self.code as u64 == failure.code && self.message == failure.text
+        // The right that a request needs may follow its refusal.
+        let is_extended = failure == failure::NOT_PERMITTED && self.message.starts_with(failure.text);
+        self.code as u64 == failure.code && (self.message == failure.text || is_extended)
     }
 
     /// Whether the server is not the leader any more, or has closed the database because it was not for a
@@ -272,6 +275,16 @@ impl CallError {
     /// Whether the server has returned this failure.
     pub(crate) fn says(&self, failure: failure::Failure) -> bool {
         matches!(self, CallError::Refused(error) if error.says(failure))
+    }
+
+    /// Adds the right that a request needs to a refusal that does not name it.
+    pub(crate) fn naming(self, need: Need<'_>) -> CallError {
+        match self {
+            CallError::Refused(error) if error.message == failure::NOT_PERMITTED.text => {
+                CallError::Refused(SqlError::new(failure::NOT_PERMITTED.code, need.refusal().as_bytes()))
+            }
+            other => other,
+        }
     }
 
     /// Whether the server does not know an extension of CLUSTER, because it runs C dqlite.

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 use tracing::info;
 
+use super::grants::Grant;
 use super::stream::Stream;
 use super::tls::Tls;
 use crate::config::TLS_HANDSHAKES_MAX;
-use crate::wire::access::Access;
 
 /// Name of this part in log lines. Those of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::net::listen";
@@ -45,7 +45,7 @@ impl Handshakes {
 
 impl Handshake {
     /// Returns the encrypted connection and the rights of the other side. Logs why there is none.
-    pub async fn complete(self) -> Option<(Stream, Access)> {
+    pub async fn complete(self) -> Option<(Stream, Grant)> {
         let address = self.stream.peer_address();
         let accepted = tokio::select! {
             biased;

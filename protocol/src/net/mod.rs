@@ -6,6 +6,7 @@ pub mod connect;
 #[cfg(feature = "tls")]
 mod encrypted;
 pub mod framed;
+pub mod grants;
 pub mod handshakes;
 pub mod resolver;
 pub mod stream;

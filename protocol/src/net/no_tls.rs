@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
+use super::grants::{Grant, Grants};
 use super::stream::Stream;
-use crate::wire::access::Access;
 
 /// Certificate of this side, which does not exist.
 #[derive(Debug)]
@@ -20,8 +20,13 @@ impl Tls {
         Err("this library was built without TLS: see the feature `tls` in its documentation".into())
     }
 
-    /// Gives rights to a name in certificates.
-    pub fn grant(&self, _: &str, _: Access) {
+    /// Returns an error.
+    pub fn load_for_node(certificate: &Path, key: &Path) -> Result<Tls, String> {
+        Tls::load(certificate, key)
+    }
+
+    /// Returns the rights of the names in certificates.
+    pub fn grants(&self) -> &Grants {
         match *self {}
     }
 
@@ -31,7 +36,7 @@ impl Tls {
     }
 
     /// Performs the handshake with a client or server that has connected.
-    pub async fn accept(&self, _: Stream) -> io::Result<(Stream, Access)> {
+    pub async fn accept(&self, _: Stream) -> io::Result<(Stream, Grant)> {
         match *self {}
     }
 

@@ -1,7 +1,5 @@
-//! Rights of a client, and the requests that need them. Without certificates every client has all rights, as
-//! in C.
-
-use super::request::Request;
+//! Rights of a client to all databases. [`super::rights`] has the general form. Without certificates every
+//! client has all rights, as in C.
 
 /// Rights of a client, which are bound to a name in its certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,44 +31,5 @@ impl Access {
     /// Returns the rights with this name, or `None` if it is unknown.
     pub fn from_name(name: &str) -> Option<Access> {
         Access::ALL.into_iter().find(|access| access.name() == name)
-    }
-
-    /// Whether a client with these rights may send this request. Whether the SQL in it writes is another
-    /// question, which the database connection answers.
-    #[doc(hidden)]
-    pub fn permits(self, request: &Request) -> bool {
-        let required = match request {
-            Request::Leader
-            | Request::Client { .. }
-            | Request::Cluster { .. }
-            | Request::Members
-            | Request::Describe { .. }
-            | Request::Interrupt { .. }
-            | Request::Changes { .. }
-            | Request::Digest { .. }
-            | Request::Options { .. }
-            | Request::Patience { .. }
-            | Request::Reads(_)
-            | Request::Dump { .. } => Access::Dump,
-            Request::Outcome(_) => Access::ReadWrite,
-            Request::Pages(request) if request.writes() => Access::Admin,
-            Request::Open { .. }
-            | Request::Pages(_)
-            | Request::Prepare { .. }
-            | Request::Exec(_)
-            | Request::Query(_)
-            | Request::Finalize { .. }
-            | Request::ExecSql(_)
-            | Request::QuerySql(_) => Access::ReadOnly,
-            Request::Connect(_)
-            | Request::ConnectWithId(..)
-            | Request::Add(_)
-            | Request::Moves(..)
-            | Request::Assign { .. }
-            | Request::Remove { .. }
-            | Request::Transfer { .. }
-            | Request::Weight { .. } => Access::Admin,
-        };
-        self >= required
     }
 }

@@ -169,10 +169,11 @@ failures! {
     /// CHANGES after a position that the log of this node does not have: it is older than the log, or
     /// belongs to another history. Clients compare code and text.
     POSITION_UNKNOWN = NOTFOUND, "the log does not have this position any more: take a new copy";
-    /// Request for which the certificate of the client has no rights.
+    /// Request for which the certificate of the client has no rights. The right that it needs may follow.
     NOT_PERMITTED = AUTH, "the certificate of this client does not permit this request";
     /// Statement or pragma that may write, from a client whose certificate permits only reading.
-    MAY_ONLY_READ = READONLY, "the certificate of this client permits only reading";
+    MAY_ONLY_READ = READONLY, "the certificate of this client permits only reading: writing needs the right \
+        read-write";
     /// Statement or pragma that may write, after LOCAL.
     COPY_IS_READ_ONLY = READONLY, "this connection reads the copy of a node and cannot write: \
         write without a read mode or a greatest age";

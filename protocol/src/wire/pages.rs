@@ -207,11 +207,6 @@ pub(super) fn is_damaged_commit(header: Header, body: &[u8]) -> bool {
 }
 
 impl PageRequest {
-    /// Whether the request needs the right to write pages.
-    pub fn writes(&self) -> bool {
-        matches!(self.operation, Operation::Lock { .. } | Operation::Commit(_))
-    }
-
     pub(super) fn encode_body(&self, out: &mut BytesMut) {
         out.put_u64_le(match self.operation {
             Operation::Version { .. } => VERSION_FORMAT,

@@ -184,6 +184,8 @@ impl DatabaseConnection {
         let sqlite = resources.registry.vfs().connect(name)?;
         resources.add_tables(&sqlite)?;
         let budget = connection.budget.clone();
+        budget.interrupter.get_or_init(|| sqlite.interrupter());
+        resources.watchdog.add(&budget);
         sqlite.set_progress_hook(PROGRESS_OPCODES, move |activity| match activity {
             Activity::Executing => budget.check(),
             Activity::Compiling => budget.must_end(),
@@ -196,6 +198,11 @@ impl DatabaseConnection {
     pub fn set_access(&mut self, access: Access) -> Result<(), Failure> {
         self.is_read_only = access < Access::ReadWrite || self.local.is_some();
         Ok(self.sqlite()?.set_may_write_schema(access == Access::Admin)?)
+    }
+
+    /// Puts a table in the place of the table about the node that has its name.
+    pub fn replace_table(&self, table: &Arc<sqlite::Table>) -> Result<(), Failure> {
+        Ok(self.sqlite()?.add_table(table)?)
     }
 
     /// Must be called when no statement runs until the next request, or until the client has read its rows.

@@ -8,9 +8,9 @@ use crate::db::replication::command::{self, Additions, Mark};
 use crate::db::{Failure, Proposal, SessionRequest};
 use crate::sqlite;
 use crate::vfs::Transaction;
-use crate::wire::access::Access;
 use crate::wire::outcome::{Receipt, Tracking};
 use crate::wire::result_code::CONSTRAINT;
+use crate::wire::rights::Rights;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
@@ -27,13 +27,15 @@ pub(super) struct RequestIds {
 impl DatabaseConnection {
     /// Gives the requests ids from now on, unless they have some. `first_id` must be random, and not 0.
     /// Returns `None` if that is not possible.
-    pub fn track_commits(&mut self, first_id: u64, access: Access) -> Option<Tracking> {
+    pub fn track_commits(&mut self, first_id: u64, rights: &Rights) -> Option<Tracking> {
         // In this order, the two checks show that the current leadership is that of the connection.
         let leads = || self.resources.leadership.is_leading() && !self.budget.leadership_ended();
         if self.ids.is_none() && self.is_read_only {
             self.ids = Some(RequestIds { first: 0, current: 0, registration: None });
         } else if self.ids.is_none() && leads() {
-            let registration = self.resources.tracked.register(first_id, access, &self.budget.client())?;
+            let name = &self.database.name;
+            let registration =
+                self.resources.tracked.register(first_id, name, rights, &self.budget.client())?;
             self.ids =
                 Some(RequestIds { first: first_id, current: first_id, registration: Some(registration) });
         }

@@ -13,11 +13,12 @@
 use super::turns::{CompilationPlace, Place, Stopped, Turn, Turns, blocking_runtime};
 use crate::config::{CLIENT_CHECK_INTERVAL_MS, STATEMENT_BUDGET_US, STATEMENT_STACK_SIZE};
 use crate::db::replication::leadership::Leadership;
+use crate::sqlite::Interrupter;
 use crate::wire::failure;
 use parking_lot::Mutex;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -75,6 +76,17 @@ pub struct Budget {
     /// Number of the leadership in which the connection was opened.
     period: u64,
     watch: ClientWatch,
+    call: Mutex<Call>,
+    /// Means to interrupt the connection from another thread.
+    pub interrupter: OnceLock<Interrupter>,
+}
+
+/// Call of SQLite that a connection is in, as the [watchdog](super::watchdog) knows it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Call {
+    None,
+    New,
+    Seen,
 }
 
 struct BudgetState {
@@ -129,6 +141,8 @@ impl Budget {
             takes_long: AtomicBool::new(false),
             period,
             watch,
+            call: Mutex::new(Call::None),
+            interrupter: OnceLock::new(),
         }
     }
 
@@ -201,7 +215,24 @@ impl Budget {
                 return Err(failure::TOO_MANY_STATEMENTS);
             }
         }
-        Ok(self.turns.reserve.call(takes_long, call))
+        *self.call.lock() = Call::New;
+        let result = self.turns.reserve.call(takes_long, call);
+        *self.call.lock() = Call::None;
+        Ok(result)
+    }
+
+    /// Interrupts a call of SQLite that has lasted since the last time, if its request must end.
+    pub(super) fn interrupt_if_stuck(&self) {
+        // The lock keeps the session in its call, so that no other reads the socket, and no later call is
+        // hit.
+        let mut call = self.call.lock();
+        match *call {
+            Call::New => *call = Call::Seen,
+            Call::Seen if self.must_end() => {
+                self.interrupter.get().into_iter().for_each(Interrupter::interrupt)
+            }
+            Call::Seen | Call::None => {}
+        }
     }
 
     /// Calls SQLite to end a statement, which must never fail for lack of a thread.

@@ -4,3 +4,4 @@ pub mod budget;
 mod confinement;
 pub mod reserve;
 pub mod turns;
+pub mod watchdog;

@@ -73,6 +73,7 @@ pub struct PageConnection {
     writing: Option<Writing>,
     /// Set while LOCK is refused without a wait.
     poller: Option<Poller>,
+    schema: schema::SchemaCheck,
     _history: HistoryClient,
 }
 
@@ -98,8 +99,14 @@ impl PageConnection {
             period,
             writing: None,
             poller: None,
+            schema: schema::SchemaCheck::default(),
             _history,
         })
+    }
+
+    /// Lets the checks of later commits expect forged pages.
+    pub fn distrust(&mut self) {
+        self.schema.is_strict = true;
     }
 
     /// Returns the database.
@@ -334,7 +341,7 @@ impl PageConnection {
     ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
         let vfs = &self.database.vfs;
         let count = commit.numbers.len();
-        let checked = checks::check_growth(&commit, head).and_then(|()| schema::check(&commit, vfs));
+        let checked = checks::check_growth(&commit, head).and_then(|()| self.schema.check(&commit, vfs));
         checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
         if self.resources.disk_space.is_low() {
             return Err(failure::DISK_FULL.into());

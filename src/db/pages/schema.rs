@@ -2,49 +2,137 @@
 //! have. A schema beyond them would exhaust the stack of a node as soon as a SQL client uses it.
 //!
 //! SQLite would parse the schema in order to read it, so this module reads the table `sqlite_schema` itself
-//! (SQLite file format, sections 1.6 and 2.1). It skips what is malformed, which SQLite reports to those who
-//! read it. The check protects against programs, not against forged pages: it runs when the schema cookie
-//! changes.
+//! (SQLite file format, sections 1.6 and 2.1).
+//!
+//! For an admin, the check runs when the schema cookie changes, and skips what is malformed. The pages of
+//! other clients may be forged. For them it runs whenever a page of the table changes, and refuses whatever
+//! SQLite might read in another way than this module.
 
 use super::checks::{first_page, malformed};
 use crate::config::PAGE_SIZE;
 use crate::db::Failure;
 use crate::sqlite::check_definitions;
-use crate::vfs::{VfsDatabase, schema_cookie};
+use crate::vfs::{Head, VfsDatabase, schema_cookie};
+use crate::wire::failure;
 use crate::wire::pages::Commit;
+use parking_lot::Mutex;
 use std::collections::HashSet;
 
 const INTERIOR_TABLE_PAGE: u8 = 5;
 const LEAF_TABLE_PAGE: u8 = 13;
-/// Position of `sql` among the columns of the table.
-const SQL_COLUMN: usize = 4;
+/// Size of the header of the database in page 1.
+const HEADER_SIZE: usize = 100;
+/// Largest offset of `sql` in its record. Before a later one, SQLite could skip an overflow page, and with
+/// auto_vacuum it then takes the next one from the pointer map instead of the chain.
+const SQL_OFFSET_MAX: usize = 4000;
 
-/// Fails if the commit gives the database a schema that is nested too deeply.
-pub(super) fn check(commit: &Commit, database: &VfsDatabase) -> Result<(), Failure> {
-    let Some(header) = first_page(commit) else { return Ok(()) };
-    let head = database.head();
-    if head.exists && schema_cookie(header) == database.schema_version() as u32 {
-        return Ok(());
+/// Check for the commits of one connection.
+#[derive(Default)]
+pub(super) struct SchemaCheck {
+    /// Whether the pages may be forged.
+    pub is_strict: bool,
+    passed: Mutex<Option<Passed>>,
+}
+
+/// Schema that has passed the strict check. It spares most commits the reading of the table.
+struct Passed {
+    /// State of the database that has this schema.
+    head: Head,
+    first_page: Box<[u8; PAGE_SIZE]>,
+    /// Numbers of the other pages of the table.
+    pages: HashSet<u32>,
+}
+
+impl Passed {
+    /// Whether the database still has this schema after a commit, which gives it this first page.
+    fn covers(&self, commit: &Commit, first: &[u8; PAGE_SIZE], database: &VfsDatabase) -> bool {
+        let old = &*self.first_page;
+        let (head, changed) = database.changes_since(self.head.last_change, self.head.digest);
+        // Forged pages can have the digest of others, and then none would count as changed.
+        if head.last_change != self.head.last_change && head.digest == self.head.digest {
+            return false;
+        }
+        let is_spared = |numbers: &[u32]| !numbers.iter().any(|number| self.pages.contains(number));
+        Format::of(old) == Format::of(first)
+            && old[HEADER_SIZE..] == first[HEADER_SIZE..]
+            && self.pages.iter().all(|number| *number <= commit.size)
+            && is_spared(&commit.numbers)
+            && changed.is_some_and(|changed| is_spared(&changed))
     }
-    let read = |number: u32| match commit.numbers.binary_search(&number) {
+}
+
+impl SchemaCheck {
+    /// Fails if the commit gives the database a schema that is nested too deeply, or that cannot be checked.
+    pub fn check(&self, commit: &Commit, database: &VfsDatabase) -> Result<(), Failure> {
+        let head = database.head();
+        let read = |number| page_after(commit, database, head, number);
+        if !self.is_strict {
+            let Some(first) = first_page(commit) else { return Ok(()) };
+            if head.exists && schema_cookie(first) == database.schema_version() as u32 {
+                return Ok(());
+            }
+            return check_nesting(&mut SchemaTable::new(first, read));
+        }
+        let first = read(1).ok_or(failure::PAGE_UNREADABLE)?;
+        let mut passed = self.passed.lock();
+        if let Some(known) = passed.as_mut().filter(|known| known.covers(commit, &first, database)) {
+            known.head = head;
+            return Ok(());
+        }
+        let mut table = SchemaTable::new(&first, read);
+        check_nesting(&mut table)?;
+        if !table.is_sound() {
+            return Err(malformed("the table sqlite_schema is damaged"));
+        }
+        let mut pages = table.seen;
+        pages.remove(&1);
+        // The commit may still fail. Only pages that it leaves as they are belong to `head`.
+        let is_in_head = !commit.numbers.iter().any(|number| pages.contains(number));
+        *passed = is_in_head.then(|| Passed { head, first_page: Box::new(first), pages });
+        Ok(())
+    }
+}
+
+fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), Failure> {
+    check_definitions(statements).map_err(|error| malformed(&error.message))
+}
+
+/// Returns a page as it is after a commit that follows `head`.
+fn page_after(commit: &Commit, database: &VfsDatabase, head: Head, number: u32) -> Option<[u8; PAGE_SIZE]> {
+    match commit.numbers.binary_search(&number) {
         Ok(position) => commit.images[position * PAGE_SIZE..].first_chunk().copied(),
         Err(_) if number == 0 || number > commit.size => None,
         Err(_) => {
             let pages = database.pages_at(head.last_change, head.digest, number, 1)?;
             pages.first()?.read(&mut [0; PAGE_SIZE]).ok().copied()
         }
-    };
-    check_definitions(SchemaTable::new(header, read)).map_err(|error| malformed(&error.message))
+    }
+}
+
+/// Fields of page 1 on which the reading of a table depends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Format {
+    /// Size of a page without its reserved bytes.
+    usable: usize,
+    /// Text encoding: 1 is UTF-8; 2 and 3 are UTF-16, little-endian and big-endian.
+    encoding: u8,
+}
+
+impl Format {
+    fn of(first_page: &[u8; PAGE_SIZE]) -> Format {
+        Format { usable: PAGE_SIZE - usize::from(first_page[20]), encoding: first_page[59] & 3 }
+    }
 }
 
 /// Iterator over the column `sql` of a schema, in UTF-8. Reads each page at most once.
 struct SchemaTable<R> {
     read: R,
-    /// Size of a page without its reserved bytes.
-    usable: usize,
-    /// Text encoding: 2 and 3 are UTF-16, little-endian and big-endian.
-    encoding: u8,
+    format: Format,
     seen: HashSet<u32>,
+    /// Root pages of the tables and indexes.
+    roots: Vec<u32>,
+    /// Whether something was skipped, or is not as SQLite writes it.
+    is_damaged: bool,
     /// Pages of the b-tree that were found and not read.
     unread: Vec<u32>,
     /// Current leaf, and the offsets of its cells that were not read.
@@ -55,12 +143,18 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
     fn new(header: &[u8; PAGE_SIZE], read: R) -> SchemaTable<R> {
         SchemaTable {
             read,
-            usable: PAGE_SIZE - usize::from(header[20]),
-            encoding: header[59],
+            format: Format::of(header),
             seen: HashSet::new(),
+            roots: Vec::new(),
+            is_damaged: false,
             unread: vec![1],
             leaf: Default::default(),
         }
+    }
+
+    /// Whether the texts that were read are all that SQLite finds, and no other table begins in this one.
+    fn is_sound(&self) -> bool {
+        !self.is_damaged && !self.roots.iter().any(|root| self.seen.contains(root))
     }
 
     fn read_once(&mut self, number: u32) -> Option<[u8; PAGE_SIZE]> {
@@ -70,7 +164,7 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
     /// Notes the children of an interior page, or makes a leaf the current one.
     fn enter(&mut self, number: u32) -> Option<()> {
         let page = self.read_once(number)?;
-        let header = &page[if number == 1 { 100 } else { 0 }..];
+        let header = &page[if number == 1 { HEADER_SIZE } else { 0 }..];
         let count = usize::from(u16::from_be_bytes([header[3], header[4]]));
         let offsets = |start: usize| {
             header[start..]
@@ -78,11 +172,18 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
                 .take(count)
                 .map(|at| usize::from(u16::from_be_bytes([at[0], at[1]])))
         };
-        if header[0] == INTERIOR_TABLE_PAGE {
-            self.unread.extend(offsets(12).filter_map(|at| page_number(page.get(at..)?)));
-            self.unread.extend(page_number(&header[8..]));
-        } else if header[0] == LEAF_TABLE_PAGE {
-            self.leaf = (page.to_vec(), offsets(8).collect());
+        match header[0] {
+            INTERIOR_TABLE_PAGE => {
+                let before = self.unread.len();
+                self.unread.extend(offsets(12).filter_map(|at| page_number(page.get(at..)?)));
+                self.is_damaged |= self.unread.len() - before != count;
+                self.unread.extend(page_number(&header[8..]));
+            }
+            LEAF_TABLE_PAGE => {
+                self.leaf = (page.to_vec(), offsets(8).collect());
+                self.is_damaged |= self.leaf.1.len() != count;
+            }
+            _ => return None,
         }
         Some(())
     }
@@ -90,20 +191,21 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
     /// Returns the record in a cell of the current leaf, with its part in overflow pages.
     fn record(&mut self, offset: usize) -> Option<Vec<u8>> {
         let mut cell = self.leaf.0.get(offset..)?;
-        let size = usize::try_from(varint(&mut cell)?).ok()?;
+        let size = length(&mut cell)?;
         varint(&mut cell)?;
-        let local_max = self.usable - 35;
-        let local_min = (self.usable - 12) * 32 / 255 - 23;
+        let usable = self.format.usable;
+        let local_max = usable - 35;
+        let local_min = (usable - 12) * 32 / 255 - 23;
         if size <= local_max {
             return cell.get(..size).map(<[u8]>::to_vec);
         }
-        let local = local_min + (size - local_min) % (self.usable - 4);
+        let local = local_min + (size - local_min) % (usable - 4);
         let (local, rest) = cell.split_at_checked(if local <= local_max { local } else { local_min })?;
         let mut record = local.to_vec();
         let mut next = page_number(rest)?;
         while record.len() < size {
             let page = self.read_once(next)?;
-            let part = (size - record.len()).min(self.usable - 4);
+            let part = (size - record.len()).min(usable - 4);
             record.try_reserve(part).ok()?;
             record.extend_from_slice(&page[4..4 + part]);
             next = page_number(&page)?;
@@ -111,20 +213,41 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> SchemaTable<R> {
         Some(record)
     }
 
-    fn sql(&self, record: &[u8]) -> Option<Vec<u8>> {
+    /// Returns the column `sql` of a record, and notes its root page.
+    fn sql(&mut self, record: &[u8]) -> Option<Vec<u8>> {
         let mut types = record;
-        let mut start = usize::try_from(varint(&mut types)?).ok()?;
-        for _ in 0..SQL_COLUMN {
-            start = start.checked_add(value_size(varint(&mut types)?)?)?;
-        }
-        let text = record.get(start..)?.get(..value_size(varint(&mut types)?)?)?;
-        let unit = match self.encoding & 3 {
+        let header_size = length(&mut types)?;
+        let mut values = record.get(header_size..)?;
+        let mut column = || {
+            let serial_type = length(&mut types)?;
+            let (value, rest) = values.split_at_checked(value_size(serial_type))?;
+            values = rest;
+            Some((serial_type, value))
+        };
+        let [_, _, _, (root_type, root), (_, text)] = [column()?, column()?, column()?, column()?, column()?];
+        self.is_damaged |= record.len() - types.len() > header_size
+            || record.len() - values.len() - text.len() > SQL_OFFSET_MAX
+            || !matches!(root_type, 0..=6 | 8);
+        self.roots.push(root.iter().fold(0, |number, byte| number << 8 | u32::from(*byte)));
+        let text = self.decode(text);
+        self.is_damaged |= text.contains(&0);
+        Some(text)
+    }
+
+    fn decode(&mut self, text: &[u8]) -> Vec<u8> {
+        let unit = match self.format.encoding {
             2 => u16::from_le_bytes,
             3 => u16::from_be_bytes,
-            _ => return Some(text.to_vec()),
+            encoding => {
+                // Without an encoding, SQLite takes the one that its connection has chosen.
+                self.is_damaged |= encoding == 0;
+                return text.to_vec();
+            }
         };
         let units: Vec<u16> = text.chunks_exact(2).map(|pair| unit([pair[0], pair[1]])).collect();
-        Some(String::from_utf16_lossy(&units).into_bytes())
+        // SQLite joins half of a surrogate pair with whatever follows, also with a quote.
+        self.is_damaged |= char::decode_utf16(units.iter().copied()).any(|sign| sign.is_err());
+        String::from_utf16_lossy(&units).into_bytes()
     }
 }
 
@@ -135,11 +258,12 @@ impl<R: FnMut(u32) -> Option<[u8; PAGE_SIZE]>> Iterator for SchemaTable<R> {
         loop {
             let Some(offset) = self.leaf.1.pop() else {
                 let number = self.unread.pop()?;
-                self.enter(number);
+                self.is_damaged |= self.enter(number).is_none();
                 continue;
             };
-            if let Some(sql) = self.record(offset).and_then(|record| self.sql(&record)) {
-                return Some(sql);
+            match self.record(offset).and_then(|record| self.sql(&record)) {
+                Some(sql) => return Some(sql),
+                None => self.is_damaged = true,
             }
         }
     }
@@ -167,11 +291,18 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     Some(value << 8 | u64::from(next()?))
 }
 
+/// Does the same for a size or a serial type. SQLite reads these with other code, which agrees only on
+/// numbers of up to 31 bits in up to five bytes.
+fn length(bytes: &mut &[u8]) -> Option<usize> {
+    let before = bytes.len();
+    let value = i32::try_from(varint(bytes)?).ok()?;
+    (before - bytes.len() <= 5).then_some(value as usize)
+}
+
 /// Returns the number of bytes of a value with this serial type.
-fn value_size(serial_type: u64) -> Option<usize> {
-    let serial_type = usize::try_from(serial_type).ok()?;
+fn value_size(serial_type: usize) -> usize {
     let fixed_sizes = [0, 1, 2, 3, 4, 6, 8, 8, 0, 0, 0, 0];
-    Some(fixed_sizes.get(serial_type).copied().unwrap_or_else(|| (serial_type - 12) / 2))
+    fixed_sizes.get(serial_type).copied().unwrap_or_else(|| (serial_type - 12) / 2)
 }
 
 #[cfg(test)]
@@ -192,19 +323,21 @@ mod tests {
         (std::fs::read(path).unwrap(), texts.into_iter().map(String::into_bytes).collect())
     }
 
-    fn texts(file: &[u8]) -> Vec<Vec<u8>> {
+    /// Returns the texts of a file in their order, and whether its schema is sound.
+    fn texts(file: &[u8]) -> (Vec<Vec<u8>>, bool) {
         let read =
             |number: u32| file.chunks(PAGE_SIZE).nth((number as usize).checked_sub(1)?)?.try_into().ok();
-        let mut texts: Vec<_> = SchemaTable::new(file.first_chunk().unwrap(), read).collect();
+        let mut table = SchemaTable::new(file.first_chunk().unwrap(), read);
+        let mut texts: Vec<_> = table.by_ref().collect();
         texts.sort();
-        texts
+        (texts, table.is_sound())
     }
 
     #[test]
     fn the_texts_are_those_that_sqlite_has_stored_in_every_encoding() {
         for encoding in ["UTF-8", "UTF-16le", "UTF-16be"] {
             let (file, expected) = file(encoding);
-            assert!(texts(&file) == expected, "{encoding}");
+            assert!(texts(&file) == (expected, true), "{encoding}");
         }
     }
 
@@ -221,6 +354,6 @@ mod tests {
             }
             texts(&file);
         }
-        assert!(texts(&file) != expected, "the damage has reached the schema");
+        assert!(matches!(texts(&file), (found, false) if found != expected), "the damage is noticed");
     }
 }

@@ -5,9 +5,10 @@ use super::command::Mark;
 use crate::wire::outcome::Outcome;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
+use twox_hash::XxHash3_64;
 
-/// Largest number of ids in the list, which then takes 8 MiB. At 16,000 transactions a second they reach back
-/// for 16 seconds.
+/// Largest number of ids in the list, which then takes 10 MiB. At 16,000 transactions a second they reach
+/// back for 16 seconds.
 const COMMIT_IDS_MAX: usize = 262_144;
 
 /// Result of a search for an id.
@@ -29,27 +30,40 @@ pub struct CommitIds {
 
 #[derive(Debug, Default)]
 struct List {
-    /// Index and mark of each entry, oldest first.
-    entries: VecDeque<(u64, Mark)>,
+    /// Entries with an id, oldest first.
+    entries: VecDeque<Entry>,
     /// Index after which the list has all entries with an id.
     complete_after: u64,
 }
 
+#[derive(Debug)]
+struct Entry {
+    index: u64,
+    mark: Mark,
+    /// See [`name_digest`].
+    database: u64,
+}
+
+/// Returns the number that stands for the name of a database in the list.
+pub fn name_digest(name: &[u8]) -> u64 {
+    XxHash3_64::oneshot(name)
+}
+
 impl List {
-    fn newest(&self, id: u64, after: u64) -> Option<&(u64, Mark)> {
-        self.entries.iter().rev().take_while(|(index, _)| *index > after).find(|(_, mark)| mark.id == id)
+    fn newest(&self, id: u64, after: u64) -> Option<&Entry> {
+        self.entries.iter().rev().take_while(|entry| entry.index > after).find(|entry| entry.mark.id == id)
     }
 }
 
 impl CommitIds {
     /// Adds the id of a committed entry, if it has one.
-    pub fn add(&self, index: u64, mark: Option<Mark>) {
+    pub fn add(&self, index: u64, database: &[u8], mark: Option<Mark>) {
         let Some(mark) = mark else { return };
         let list = &mut *self.list.lock();
         if list.entries.len() == COMMIT_IDS_MAX {
-            list.complete_after = list.entries.pop_front().map_or(index, |(index, _)| index);
+            list.complete_after = list.entries.pop_front().map_or(index, |oldest| oldest.index);
         }
-        list.entries.push_back((index, mark));
+        list.entries.push_back(Entry { index, mark, database: name_digest(database) });
     }
 
     /// Empties the list, because a snapshot up to `index` has replaced the databases.
@@ -61,19 +75,20 @@ impl CommitIds {
     pub fn find(&self, id: u64, after: u64) -> Found {
         let list = self.list.lock();
         match list.newest(id, after) {
-            Some((index, _)) => Found::At(*index),
+            Some(entry) => Found::At(entry.index),
             None if list.complete_after <= after => Found::No,
             None => Found::Forgotten,
         }
     }
 
-    /// Does the same for a SQL request, which may have several entries.
-    pub fn search(&self, id: u64, after: u64) -> Outcome {
+    /// Does the same for a SQL request, which may have several entries. Also returns the [`name_digest`] of
+    /// its database if it is committed.
+    pub fn search(&self, id: u64, after: u64) -> (Outcome, Option<u64>) {
         let list = self.list.lock();
         match list.newest(id, after) {
-            Some((_, mark)) => Outcome::Committed(mark.receipt),
-            None if list.complete_after <= after => Outcome::NotCommitted,
-            None => Outcome::Forgotten,
+            Some(entry) => (Outcome::Committed(entry.mark.receipt), Some(entry.database)),
+            None if list.complete_after <= after => (Outcome::NotCommitted, None),
+            None => (Outcome::Forgotten, None),
         }
     }
 
@@ -95,11 +110,11 @@ mod tests {
         let mark = |id| Some(Mark { id, receipt: Receipt::NONE });
         assert_eq!(ids.find(7, 0), Found::No);
         ids.restart(10);
-        ids.add(11, None);
-        ids.add(12, mark(7));
+        ids.add(11, b"db", None);
+        ids.add(12, b"db", mark(7));
         assert_eq!([9, 11, 12].map(|after| ids.find(7, after)), [Found::At(12), Found::At(12), Found::No]);
         assert_eq!([9, 10].map(|after| ids.find(8, after)), [Found::Forgotten, Found::No]);
-        (0..COMMIT_IDS_MAX as u64).for_each(|n| ids.add(20 + n, mark(100 + n)));
+        (0..COMMIT_IDS_MAX as u64).for_each(|n| ids.add(20 + n, b"db", mark(100 + n)));
         assert_eq!(ids.extent(), (COMMIT_IDS_MAX, 12));
         assert_eq!([11, 12].map(|after| ids.find(7, after)), [Found::Forgotten, Found::No]);
         assert_eq!(ids.find(100, 11), Found::At(20));

@@ -67,7 +67,7 @@ impl Fsm {
             }
             database.append(&pages)
         })?;
-        self.registry.ids().add(self.registry.vfs().index(), mark);
+        self.registry.ids().add(self.registry.vfs().index(), &frames.database, mark);
         self.registry.note_applied();
         Ok(())
     }
@@ -75,7 +75,8 @@ impl Fsm {
     /// Publishes a committed transaction that this node has executed.
     pub fn publish(&self, proposal: &Proposal) -> Result<(), vfs::Error> {
         // A session that finds the pipeline empty must find the ids of all its transactions.
-        self.registry.ids().add(self.registry.vfs().index(), command::mark(&proposal.command));
+        let mark = command::mark(&proposal.command);
+        self.registry.ids().add(self.registry.vfs().index(), &proposal.database.name, mark);
         proposal.database.publish(proposal.transaction)?;
         self.registry.note_applied();
         Ok(())

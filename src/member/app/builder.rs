@@ -11,7 +11,7 @@ use super::{Node, NodeError, on_thread};
 use crate::config::{NODE_BUSY_TIMEOUT_MS, NODE_STANDBYS};
 use crate::member::start::Setup;
 use crate::net::connect::Connect;
-use crate::node::{Access, AutoRecovery};
+use crate::node::{Access, AutoRecovery, Rights};
 
 /// Time limit that stands for none. A longer one could not be added to the clock.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(u32::MAX as u64);
@@ -139,7 +139,15 @@ impl NodeBuilder {
     /// and limits what they may do. Without this, only the certificate of the cluster itself is accepted. Use
     /// it with [`NodeBuilder::tls`].
     pub fn allow(mut self, name: impl ToString, access: Access) -> NodeBuilder {
-        self.member.access.push((name.to_string(), access));
+        self.member.access.push((name.to_string(), access.into()));
+        self
+    }
+
+    /// Does the same as [`NodeBuilder::allow`] with rights that may be limited to databases, as in
+    /// `grant("shop", "write-pages:shop".parse()?)`. A line for this name in the file `cluster.rights`,
+    /// beside `cluster.crt`, takes their place.
+    pub fn grant(mut self, name: impl ToString, rights: Rights) -> NodeBuilder {
+        self.member.access.push((name.to_string(), rights));
         self
     }
 

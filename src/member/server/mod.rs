@@ -29,7 +29,7 @@ use crate::config::{BOOTSTRAP_IDS, SERVER_JOIN_TIMEOUT_MS, STOP_TIMEOUT_MS};
 use crate::net::addr::BindAddress;
 use crate::net::advertised::{canonical, is_own, is_wildcard, resolve};
 use crate::net::connect::Connect;
-use crate::node::{self, Access, ConnectFunc, RawNode, connect_with, generate_node_id};
+use crate::node::{self, ConnectFunc, RawNode, Rights, connect_with, generate_node_id};
 use files::{Files, ServerInfo, is_line};
 
 /// Server of a cluster. All methods may be called in any thread.
@@ -182,10 +182,10 @@ impl Server {
     }
 
     /// Gives rights to the clients with this name in their certificate: see [`RawNode::set_tls_access`].
-    pub fn set_tls_access(&self, name: &str, access: Access) {
+    pub fn set_tls_access(&self, name: &str, rights: Rights) {
         let granted = &mut self.settings.lock().member.access;
         granted.retain(|(other, _)| other != name);
-        granted.push((name.to_owned(), access));
+        granted.push((name.to_owned(), rights));
     }
 
     /// Sets the address for metrics: see [`RawNode::set_metrics_address`].

@@ -16,9 +16,9 @@ use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
 use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
 use crate::net::stream::{Detached, Stream};
-use crate::wire::access::Access;
 use crate::wire::frame::{Header, TooLarge};
 use crate::wire::handshake;
+use crate::wire::rights::Rights;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::io;
@@ -114,7 +114,7 @@ pub struct Client {
     /// Address of the client; empty for a Unix socket.
     pub address: String,
     /// Rights of the client.
-    pub access: Access,
+    pub rights: Rights,
     memory: RequestMemory,
     socket: ClientSocket,
     input: Mutex<Input>,
@@ -229,7 +229,7 @@ impl Client {
     pub fn new(stream: Stream, memory: RequestMemory) -> Client {
         Client {
             address: stream.peer_address(),
-            access: Access::Admin,
+            rights: Rights::ADMIN,
             memory,
             socket: ClientSocket::new(stream),
             input: Mutex::default(),
@@ -241,8 +241,8 @@ impl Client {
     }
 
     /// Limits the rights of the client.
-    pub fn with_access(self, access: Access) -> Client {
-        Client { access, ..self }
+    pub fn with_rights(self, rights: Rights) -> Client {
+        Client { rights, ..self }
     }
 
     /// Reads the first word of the connection, which contains the protocol version.

@@ -96,7 +96,7 @@ impl NodeWithoutRaft {
     /// Does the same for a client with these rights.
     pub async fn connect_as(&self, access: Access, room: Room) -> TestClient {
         let (ours, theirs) = stream_pair();
-        let client = Client::new(ours, RequestMemory::new(Arc::default())).with_access(access);
+        let client = Client::new(ours, RequestMemory::new(Arc::default())).with_rights(access.into());
         tokio::spawn(gateway::serve(client, room, self.gateway.clone()));
         theirs.write_all(&Protocol::Current.encode()).await.unwrap();
         TestClient { stream: theirs, received: ReadBuffer::new() }

@@ -8,8 +8,8 @@ use super::tasks::Sim;
 use super::{Fate, World, trace};
 use bytes::Bytes;
 use dqlite::internals::db::{ClientState, DatabaseConnection, Failure, WatchedClient};
-use dqlite::internals::wire::access::Access;
 use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket};
+use dqlite::internals::wire::rights::Rights;
 use dqlite::internals::wire::tuple::Params;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
@@ -80,7 +80,7 @@ impl World {
         let name = Bytes::from_static(NAMES[DATABASE].as_bytes());
         let mut connection = DatabaseConnection::open(&resources, &name, socket.clone()).ok()?;
         let ticket =
-            connection.track_commits(value << 32, Access::Admin).expect("a leader gives ids").ticket(1);
+            connection.track_commits(value << 32, &Rights::ADMIN).expect("a leader gives ids").ticket(1);
         trace!(self, "value {value} is sent to server {}, and gets no answer", node + 1);
         self.fates[DATABASE].insert(value, Fate::Unknown);
 
@@ -117,7 +117,7 @@ impl World {
     fn send_question(&mut self, ticket: Ticket, answer: oneshot::Sender<Result<Outcome, Failure>>) {
         if let Some(node) = self.answering_leader() {
             self.spawn_on(node, |resources| async move {
-                let _ = answer.send(resources.outcome(ticket, Access::Admin).await);
+                let _ = answer.send(resources.outcome(ticket, &Rights::ADMIN).await);
             });
         }
     }

@@ -161,7 +161,8 @@ pub fn with_reason(problem: String, reason: &str) -> String {
     }
 }
 
-const NO_PAGES: &str = "the leader is C dqlite or an older release, or the certificate lacks the right admin";
+const NO_PAGES: &str = "the leader is C dqlite or an older release, or the certificate lacks the right \
+                        admin or write-pages";
 const NOT_EMPTY: &str = "the database is not empty";
 
 async fn lock(link: &mut PageCopy) -> Result<Option<Target>, String> {

@@ -7,6 +7,7 @@ use crate::pages::error::{
 };
 use crate::pages::now;
 use crate::values::{CallError, Cause, SqlError};
+use crate::wire::failure::NOT_PERMITTED;
 
 /// Longest pause between two calls of one busy handler. That of SQLite sleeps for at most 100 ms.
 const RETRY_GAP: Duration = Duration::from_millis(250);
@@ -131,14 +132,17 @@ impl Failures {
             // Programs look for the words "database is locked" too, with which the node's text begins.
             (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
             (Stage::Read, _) => self.error(IOERR_READ, message),
-            (_, AUTH) => self.error(CANTOPEN, format_args!("{message}: reading needs the right read-only")),
+            (_, AUTH) if message == NOT_PERMITTED.text => {
+                self.error(CANTOPEN, format_args!("{message}: reading needs the right read-only"))
+            }
             _ => self.error(CANTOPEN, message),
         })
     }
 
     pub(super) fn missing_right(&self) -> Error {
         let problem = "the certificate of this client may not write pages, which bypass the checks of SQL: \
-            give it the right admin, or write with a SQL client";
+            give it the right admin, or write with a SQL client. The right write-pages for this database \
+            is enough";
         self.error(READONLY, problem)
     }
 }

@@ -9,6 +9,8 @@ use tokio_rustls::rustls::version::TLS12;
 
 use super::tests::{connect, read, socket_pair, soon};
 use super::*;
+use crate::wire::access::Access;
+use crate::wire::rights::Rights;
 
 /// Functions for the scripts below. `own NAME [OPTIONS]` makes a certificate that signs itself, and
 /// `signed NAME EXTENSIONS [OPTIONS]` one that the authority `ca` signs, with that of the authority after it.
@@ -74,7 +76,7 @@ async fn files_in_every_encoding_and_order_work() {
         "KEY=rsa:2048; own a; edit a.key openssl rsa -traditional -outform DER",
     ] {
         let tls = Made::by(&format!("own a; {script}")).load("a").unwrap_or_else(|e| panic!("{script}: {e}"));
-        assert_eq!(connect(&tls, &tls).await, Ok(Access::Admin), "{script}");
+        assert_eq!(connect(&tls, &tls).await, Ok(Rights::ADMIN), "{script}");
     }
 }
 
@@ -141,8 +143,8 @@ async fn nodes_with_certificates_of_their_own_need_a_common_name_or_rights() {
           signed same subjectAltName=DNS:ca",
     );
     let [one, two, other, host] = ["one", "two", "other", "host"].map(|name| made.tls(name));
-    assert_eq!(connect(&one, &two).await, Ok(Access::Admin));
-    assert_eq!(connect(&two, &one).await, Ok(Access::Admin));
+    assert_eq!(connect(&one, &two).await, Ok(Rights::ADMIN));
+    assert_eq!(connect(&two, &one).await, Ok(Rights::ADMIN));
     // Neither a client with that name, nor a wildcard, nor what the certificate of a cluster has signed.
     for (server, client) in [("one", "client"), ("x", "wild"), ("ca", "same")] {
         assert_eq!(
@@ -151,15 +153,19 @@ async fn nodes_with_certificates_of_their_own_need_a_common_name_or_rights() {
             "{client}"
         );
     }
-    one.grant("two", Access::ReadOnly);
-    assert_eq!(connect(&one, &two).await, Ok(Access::ReadOnly));
+    one.grants().give("two", Access::ReadOnly.into());
+    assert_eq!(connect(&one, &two).await, Ok(Access::ReadOnly.into()));
 
-    one.grant("other", Access::Admin);
+    one.grants().give("other", Access::Admin.into());
     assert!(connect(&one, &other).await.unwrap_err()[1].contains("of another host"));
-    other.grant("one", Access::Admin);
-    assert_eq!(connect(&one, &other).await, Ok(Access::Admin));
-    host.grant("other", Access::Dump);
-    assert_eq!(connect(&host, &other).await, Ok(Access::Dump), "the server has the host that was dialed");
+    other.grants().give("one", Access::Admin.into());
+    assert_eq!(connect(&one, &other).await, Ok(Rights::ADMIN));
+    host.grants().give("other", Access::Dump.into());
+    assert_eq!(
+        connect(&host, &other).await,
+        Ok(Access::Dump.into()),
+        "the server has the host that was dialed"
+    );
 }
 
 #[tokio::test]
@@ -179,6 +185,14 @@ async fn a_signed_certificate_that_is_refused_gets_its_cause() {
 }
 
 #[tokio::test]
+async fn both_sides_say_why_a_client_that_is_signed_with_sha_512_is_refused() {
+    let made = Made::by("own ca; signed a subjectAltName=DNS:a -sha512");
+    let [refused, learned] = connect(&made.tls("ca"), &made.tls("a")).await.unwrap_err();
+    assert_eq!(refused, "the signature of its certificate is not supported");
+    assert_eq!(learned, "it cannot verify the signature of the certificate of this side");
+}
+
+#[tokio::test]
 async fn a_side_that_has_only_tls_1_2_is_served_and_reached() {
     let made = Made::by("own a");
     let tls = made.tls("a");
@@ -195,7 +209,7 @@ async fn a_side_that_has_only_tls_1_2_is_served_and_reached() {
         async { tokio::join!(old.connect(trust.server_name.clone(), near), tls.accept(Stream::Tcp(far))) };
     let (near, far) = soon(both).await;
     assert_eq!(near.unwrap().get_ref().1.protocol_version(), Some(ProtocolVersion::TLSv1_2));
-    assert_eq!(far.unwrap().1, Access::Admin);
+    assert_eq!(far.unwrap().1.rights, Rights::ADMIN);
 
     let old = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS12]).unwrap();
     let old =

@@ -2,8 +2,9 @@
 //! sides show a certificate. TLS 1.3 is preferred, and TLS 1.2 is accepted as in go-dqlite.
 //!
 //! ```text
-//! cluster.crt   certificates: the own one and those that are trusted, see `trust`
-//! cluster.key   key of the own certificate; `credentials` has the formats of both
+//! cluster.crt     certificates: the own one and those that are trusted, see `trust`
+//! cluster.key     key of the own certificate; `credentials` has the formats of both
+//! cluster.rights  rights of clients, for a node only: see `grants`
 //! ```
 //!
 //! The files are read again when they have changed. To replace the certificate of a cluster, its servers
@@ -12,6 +13,7 @@
 //! The certificate is checked for each connection, because sessions are never resumed.
 
 pub mod credentials;
+mod refusals;
 mod trust;
 pub mod x509;
 
@@ -22,6 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::rustls::client::Resumption;
@@ -36,16 +39,21 @@ use tokio_rustls::{TlsAcceptor, TlsConnector};
 use tracing::{info, warn};
 
 use super::encrypted::Encrypted;
+use super::grants::{Grant, Grants, rights_path};
 use super::stream::Stream;
 use crate::config::{PEER_CONNECT_TIMEOUT_MS, TLS_FILES_CHECK_MS};
-use crate::wire::access::Access;
-use trust::{Dialed, Rights, Trust};
+use refusals::Refusals;
+use trust::{Dialed, Trust};
 
 /// Name of this part in log lines. Those of all our crates begin with `dqlite::`.
 const LOG_TARGET: &str = "dqlite::net::tls";
 
 /// Longest time for the beginning of an encrypted connection, in milliseconds.
 const TLS_HANDSHAKE_MS: u64 = 5000;
+
+/// Longest time for which a refused connection stays open, so that the other side can read why, in
+/// milliseconds.
+const REFUSAL_LINGER_MS: u64 = 1000;
 
 /// Time before the expiry of a certificate from which a node warns: enough to get a new one over holidays.
 const EXPIRY_NOTICE_S: i64 = 14 * 86_400;
@@ -72,7 +80,8 @@ type Stamp = [Option<(u64, u64, i64, i64)>; 2];
 /// Certificate of this side, and the rules for the other.
 pub struct Tls {
     files: Files,
-    rights: Rights,
+    grants: Arc<Grants>,
+    refusals: Arc<Refusals>,
     state: Mutex<TlsState>,
 }
 
@@ -97,21 +106,29 @@ struct Loaded {
 impl Tls {
     /// Reads the files. The error names the one that cannot be used.
     pub fn load(certificate: &Path, key: &Path) -> Result<Tls, String> {
-        let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
-        let rights = Rights::default();
-        let stamp = files.stamp();
-        let loaded = Loaded::read(&files, &rights)?;
-        // The host may change its working directory before the files are read again.
-        let absolute = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
-        let files = Files { certificate: absolute(certificate), key: absolute(key) };
-        let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
-        Ok(Tls { files, rights, state: Mutex::new(state) })
+        Tls::with_grants(certificate, key, Grants::default())
     }
 
-    /// Gives rights to certificates that contain this DNS name and are signed by one of the file. Applies to
-    /// new connections.
-    pub fn grant(&self, name: &str, access: Access) {
-        self.rights.lock().insert(name.to_lowercase(), access);
+    /// Does the same for a node, which also has the file of rights beside its certificate.
+    pub fn load_for_node(certificate: &Path, key: &Path) -> Result<Tls, String> {
+        let grants = Grants::with_file(rights_path(&absolute(certificate)))?;
+        Tls::with_grants(certificate, key, grants)
+    }
+
+    fn with_grants(certificate: &Path, key: &Path, grants: Grants) -> Result<Tls, String> {
+        let files = Files { certificate: certificate.to_owned(), key: key.to_owned() };
+        let grants = Arc::new(grants);
+        let refusals = Arc::default();
+        let stamp = files.stamp();
+        let loaded = Loaded::read(&files, &grants, &refusals)?;
+        let files = Files { certificate: absolute(certificate), key: absolute(key) };
+        let state = TlsState { loaded, stamp, refused: None, checked: Instant::now() };
+        Ok(Tls { files, grants, refusals, state: Mutex::new(state) })
+    }
+
+    /// Returns the rights of the DNS names in certificates that are signed by one of the file.
+    pub fn grants(&self) -> &Grants {
+        &self.grants
     }
 
     /// Returns a warning if the own certificate is not valid at this time, or expires soon.
@@ -125,12 +142,13 @@ impl Tls {
     /// Returns the content of the files, which are read again if they have changed. If the new ones cannot be
     /// used, the old ones stay in force: somebody may be replacing one after the other.
     fn current(&self) -> Loaded {
+        self.grants.refresh();
         let mut state = self.state.lock();
         if state.checked.elapsed() >= Duration::from_millis(TLS_FILES_CHECK_MS) {
             state.checked = Instant::now();
             let stamp = self.files.stamp();
             if stamp != state.stamp {
-                match Loaded::read(&self.files, &self.rights) {
+                match Loaded::read(&self.files, &self.grants, &self.refusals) {
                     Ok(loaded) => {
                         let file = self.files.certificate.display();
                         info!(target: LOG_TARGET, %file, "new certificate in use");
@@ -152,17 +170,45 @@ impl Tls {
 
     /// Performs the handshake with a client or server that has connected. Returns the encrypted connection
     /// and the rights of the other side. A connection within this process needs no encryption.
-    pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, Access)> {
-        let Stream::Tcp(socket) = stream else { return Ok((stream, Access::Admin)) };
+    pub async fn accept(&self, stream: Stream) -> io::Result<(Stream, Grant)> {
+        let address = stream.peer_address();
+        let Stream::Tcp(socket) = stream else { return Ok((stream, Grant::ADMIN)) };
         let Loaded { acceptor, trust, .. } = self.current();
         let limit = Duration::from_millis(TLS_HANDSHAKE_MS);
-        let accepted = timeout(limit, acceptor.accept(Stream::Tcp(socket))).await;
-        let accepted = accepted.map_err(|_| io::Error::other("it was silent"))?.map_err(explained)?;
-        let (socket, connection) = accepted.into_inner();
+        let accepted = timeout(limit, acceptor.accept(Stream::Tcp(socket)).into_fallible()).await;
+        let (socket, connection) = match accepted.map_err(|_| io::Error::other("it was silent"))? {
+            Ok(accepted) => accepted.into_inner(),
+            Err((error, socket)) => return Err(self.refuse(socket, &address, error).await),
+        };
         let shown = connection.peer_certificates().and_then(<[_]>::split_first);
-        let access = shown.and_then(|(certificate, others)| trust.access(certificate, others));
-        let access = access.ok_or_else(|| io::Error::other(NO_RIGHTS))?;
-        Ok((encrypted(socket, connection.into()), access))
+        let grant = shown.and_then(|(certificate, others)| trust.grant(certificate, others));
+        let grant = grant.ok_or_else(|| io::Error::other(NO_RIGHTS))?;
+        Ok((encrypted(socket, connection.into()), grant))
+    }
+
+    /// Tells both sides why a handshake has failed, if a certificate is the cause. Returns the explained
+    /// error.
+    async fn refuse(&self, mut socket: Stream, address: &str, error: io::Error) -> io::Error {
+        let cause = error.get_ref().and_then(|inner| inner.downcast_ref());
+        // The rules have warned of a certificate without rights, because only they know its names.
+        let was_told = cause == Some(&CertificateError::ApplicationVerificationFailure.into());
+        let is_refusal = matches!(cause, Some(Error::InvalidCertificate(_) | Error::AlertReceived(_)));
+        let error = explained(error);
+        if !is_refusal {
+            return error;
+        }
+        if !was_told {
+            self.refusals.warn(address, &error.to_string());
+        }
+        // In TLS 1.3 the other side sends its first request before it reads. If the socket were closed by
+        // then, that write would fail with "broken pipe", and the alert would never be read.
+        let discard = async {
+            socket.shutdown().await?;
+            while socket.read(&mut [0; 512]).await? > 0 {}
+            io::Result::Ok(())
+        };
+        let _ = timeout(Duration::from_millis(REFUSAL_LINGER_MS), discard).await;
+        error
     }
 
     /// Performs the handshake with the server at `address`, to which this side has connected.
@@ -192,13 +238,13 @@ impl Tls {
 }
 
 impl Loaded {
-    fn read(files: &Files, rights: &Rights) -> Result<Loaded, String> {
+    fn read(files: &Files, grants: &Arc<Grants>, refusals: &Arc<Refusals>) -> Result<Loaded, String> {
         // The alternative, aws-lc-rs, has post-quantum key exchange, but takes minutes to compile, and does
         // not support all processors of Debian.
         #[allow(deprecated)]
         let provider = Arc::new(ring::default_provider());
         let own = credentials::read(&files.certificate, &files.key, &provider)?;
-        let trust = Trust::new(own.cert.clone(), rights.clone(), provider.clone());
+        let trust = Trust::new(own.cert.clone(), grants.clone(), refusals.clone(), provider.clone());
         let trust = Arc::new(trust.map_err(|cause| format!("{}: {cause}", files.certificate.display()))?);
         let own = Arc::new(SingleCertAndKey::from(own));
         let server =
@@ -214,6 +260,11 @@ impl Loaded {
         client.resumption = Resumption::disabled();
         Ok(Loaded { acceptor: Arc::new(server).into(), client: Arc::new(client), trust })
     }
+}
+
+/// Returns a path that stays valid if the host changes its working directory before the file is read again.
+fn absolute(path: &Path) -> PathBuf {
+    std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }
 
 /// Returns the connection after its handshake. That runs over a [`Stream`], because the socket of the runtime
@@ -240,11 +291,15 @@ pub fn explained(error: io::Error) -> io::Error {
             CertificateError::NotValidForName => {
                 "its certificate is that of a client, or of another host: it has neither the first DNS \
                  name of the certificate of this side, nor the host of its address, nor a name with the \
-                 rights admin"
+                 rights admin. Nodes with different names need --allow NAME=admin for each other"
             }
             CertificateError::InvalidPurpose => {
                 "the extended key usage of its certificate forbids this: a node needs serverAuth and \
                  clientAuth"
+            }
+            CertificateError::UnsupportedSignatureAlgorithmContext { .. } => {
+                "the signature of its certificate is not supported: the authority must sign with SHA-256 or \
+                 SHA-384, and a key for RSA, Ed25519, or the curve P-256 or P-384"
             }
             CertificateError::Other(cause) => return io::Error::other(cause.to_string()),
             CertificateError::ApplicationVerificationFailure => NO_RIGHTS,
@@ -258,7 +313,13 @@ pub fn explained(error: io::Error) -> io::Error {
             AlertDescription::AccessDenied => {
                 "it gives no rights to the certificate of this side: a client needs --allow NAME=RIGHTS \
                  there, for a DNS name in its certificate. A server needs the certificate of the cluster, \
-                 one with the same first DNS name, or the rights admin. Start no server with a client's"
+                 one with the same first DNS name, or the rights admin. Start no server with a client's. \
+                 A line NAME=RIGHTS in the file .rights beside the certificate there needs no restart"
+            }
+            AlertDescription::DecryptError => {
+                "it cannot verify the signature of the certificate of this side: an authority with a key on \
+                 a curve must sign with SHA-256 or SHA-384, not with SHA-512 or SHA-1. Sign it again, as \
+                 with openssl x509 -sha256"
             }
             AlertDescription::UnsupportedCertificate => {
                 "it refuses the extended key usage of the certificate of this side: a node needs \

@@ -8,6 +8,8 @@ use super::*;
 use crate::config::TLS_HANDSHAKES_MAX;
 use crate::net::framed::TryRead;
 use crate::net::handshakes::Handshakes;
+use crate::wire::access::Access;
+use crate::wire::rights::Rights;
 
 /// Longest wait for an event that must happen.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -53,7 +55,7 @@ pub(super) async fn read(stream: &Stream) -> io::Result<Vec<u8>> {
 
 /// Connects a client to a server. Returns the rights of the client, or the errors of server and client
 /// without their remedies.
-pub(super) async fn connect(server: &Tls, client: &Tls) -> Result<Access, [String; 2]> {
+pub(super) async fn connect(server: &Tls, client: &Tls) -> Result<Rights, [String; 2]> {
     let (near, far) = socket_pair().await;
     let dialed = async {
         // The client learns only from its first read whether its certificate was accepted.
@@ -61,15 +63,15 @@ pub(super) async fn connect(server: &Tls, client: &Tls) -> Result<Access, [Strin
         read(&stream).await
     };
     let accepted = async {
-        let (stream, access) = server.accept(Stream::Tcp(far)).await?;
+        let (stream, grant) = server.accept(Stream::Tcp(far)).await?;
         stream.write_all(b"welcome").await?;
-        io::Result::Ok(access)
+        io::Result::Ok(grant.rights)
     };
     let (accepted, dialed) = soon(async { tokio::join!(accepted, dialed) }).await;
     match (accepted, dialed) {
-        (Ok(access), Ok(bytes)) => {
+        (Ok(rights), Ok(bytes)) => {
             assert_eq!(bytes, b"welcome");
-            Ok(access)
+            Ok(rights)
         }
         (accepted, dialed) => {
             let cause = |error: io::Error| error.to_string().split(": ").next().unwrap().to_owned();
@@ -81,7 +83,7 @@ pub(super) async fn connect(server: &Tls, client: &Tls) -> Result<Access, [Strin
 #[tokio::test]
 async fn only_certificates_of_the_cluster_are_accepted_and_both_sides_say_why() {
     let server = tls(&["cluster"]);
-    assert_eq!(connect(&server, &tls(&["cluster"])).await, Ok(Access::Admin));
+    assert_eq!(connect(&server, &tls(&["cluster"])).await, Ok(Rights::ADMIN));
     let unknown = "its certificate does not belong to this cluster".to_owned();
     let [refused, learned] = connect(&server, &tls(&["next"])).await.unwrap_err();
     assert_eq!(learned, unknown);
@@ -102,11 +104,29 @@ async fn a_signed_certificate_has_the_rights_that_its_name_was_given() {
     let client = tls(&["client", "cluster"]);
     let [refused, learned] = connect(&server, &client).await.unwrap_err();
     assert_eq!((&*refused, &*learned), (NO_RIGHTS, "it gives no rights to the certificate of this side"));
-    server.grant("Client", Access::ReadOnly);
-    assert_eq!(connect(&server, &client).await, Ok(Access::ReadOnly));
+    server.grants().give("Client", Access::ReadOnly.into());
+    assert_eq!(connect(&server, &client).await, Ok(Access::ReadOnly.into()));
     // Otherwise a client could get the requests of others.
     let [_, learned] = connect(&client, &tls(&["cluster"])).await.unwrap_err();
     assert_eq!(learned, "its certificate is that of a client, or of another host");
+}
+
+#[tokio::test]
+async fn a_refused_client_that_writes_before_it_reads_still_learns_why() {
+    let (near, far) = socket_pair().await;
+    let dialed = async {
+        let stream = tls(&["client", "cluster"]).connect(near, "127.0.0.1:1").await?;
+        // The server refuses meanwhile. A closed socket would answer the first write with a reset.
+        stream.readable().await?;
+        for _ in 0..3 {
+            stream.write_all(b"request").await?;
+            tokio::task::yield_now().await;
+        }
+        read(&stream).await
+    };
+    let server = tls(&["cluster"]);
+    let error = soon(async { tokio::join!(server.accept(Stream::Tcp(far)), dialed) }).await.1.unwrap_err();
+    assert!(error.to_string().starts_with("it gives no rights"), "{error}");
 }
 
 #[tokio::test]
@@ -191,9 +211,9 @@ async fn changed_files_are_used_without_a_restart_and_unusable_ones_are_not() {
     let new_key = fs::read(&key).unwrap();
     fs::write(&key, old_key).unwrap();
     check_now();
-    assert_eq!(connect(&server, &tls(&["cluster"])).await, Ok(Access::Admin));
+    assert_eq!(connect(&server, &tls(&["cluster"])).await, Ok(Rights::ADMIN));
     fs::File::create(&key).unwrap().write_all(&new_key).unwrap();
     check_now();
-    assert_eq!(connect(&server, &next).await, Ok(Access::Admin));
+    assert_eq!(connect(&server, &next).await, Ok(Rights::ADMIN));
     assert!(connect(&server, &tls(&["cluster"])).await.is_err());
 }

@@ -11,12 +11,10 @@
 //! first DNS name of the own certificate, which is the rule of go-dqlite, or the host that was dialed, or a
 //! name with all rights.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use parking_lot::Mutex;
 use tokio_rustls::rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use tokio_rustls::rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
@@ -26,10 +24,10 @@ use tokio_rustls::rustls::{
 };
 use webpki::{EndEntityCert, KeyUsage};
 
-use crate::wire::access::Access;
-
-/// Rights of the names in certificates.
-pub type Rights = Arc<Mutex<BTreeMap<String, Access>>>;
+use super::NO_RIGHTS;
+use super::refusals::Refusals;
+use crate::net::grants::{Grant, Grants};
+use crate::wire::rights::Rights;
 
 /// Rules for the certificate of the other side.
 #[derive(Debug)]
@@ -42,7 +40,8 @@ pub struct Trust {
     /// Whether other servers have certificates of their own with the same name. A certificate that signs
     /// itself is that of the whole cluster, and signs only clients.
     shares_name: bool,
-    rights: Rights,
+    grants: Arc<Grants>,
+    refusals: Arc<Refusals>,
     provider: Arc<CryptoProvider>,
 }
 
@@ -50,7 +49,8 @@ impl Trust {
     /// Creates the rules for the certificates of a file, of which the first is the own one.
     pub fn new(
         certificates: Vec<CertificateDer<'static>>,
-        rights: Rights,
+        grants: Arc<Grants>,
+        refusals: Arc<Refusals>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Trust, String> {
         let unusable = |error| match error {
@@ -68,7 +68,7 @@ impl Trust {
             .iter()
             .map(|certificate| webpki::anchor_from_trusted_cert(certificate).map(|anchor| anchor.to_owned()));
         let anchors = anchors.collect::<Result<_, _>>().map_err(unusable)?;
-        Ok(Trust { certificates, anchors, server_name, shares_name, rights, provider })
+        Ok(Trust { certificates, anchors, server_name, shares_name, grants, refusals, provider })
     }
 
     /// Checks that a certificate is in the file, or is signed by one of it, and is valid at this time.
@@ -102,37 +102,48 @@ impl Trust {
             Err(Wrong::CaUsedAsEndEntity) => {
                 other("its certificate has CA:TRUE, which only an authority may have")
             }
+            // This error has an alert of its own, from which the other side learns the cause.
             Err(
                 Wrong::UnsupportedSignatureAlgorithmContext(_)
                 | Wrong::UnsupportedSignatureAlgorithmForPublicKeyContext(_),
-            ) => other(
-                "the signature of its certificate is not supported: the authority must sign with SHA-256 or \
-                 SHA-384, and a key for RSA, Ed25519, or the curve P-256 or P-384",
-            ),
+            ) => CertificateError::UnsupportedSignatureAlgorithmContext {
+                signature_algorithm_id: Vec::new(),
+                supported_algorithms: Vec::new(),
+            },
             Err(_) => CertificateError::UnknownIssuer,
         };
         Err(refusal.into())
     }
 
-    /// Returns the greatest rights of a certificate that was checked; `None` if it has none. `others` are the
+    /// Returns the rights of a certificate that was checked; `None` if it has none. `others` are the
     /// certificates that came with it.
-    pub fn access(&self, certificate: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Option<Access> {
+    pub fn grant(&self, certificate: &CertificateDer<'_>, others: &[CertificateDer<'_>]) -> Option<Grant> {
         if self.certificates.contains(certificate) {
-            return Some(Access::Admin);
+            return Some(Grant::ADMIN);
         }
         let parsed = EndEntityCert::try_from(certificate).ok()?;
         // Whoever is accepted as a server gets all requests and all data anyway.
-        let is_server = || {
-            self.shares_name
-                && parsed.valid_dns_names().any(|name| name.eq_ignore_ascii_case(&self.server_name.to_str()))
-                && self.check(certificate, others, UnixTime::now(), KeyUsage::server_auth()).is_ok()
-        };
-        self.granted(&parsed).or_else(|| is_server().then_some(Access::Admin))
+        let is_server = self.shares_name
+            && parsed.valid_dns_names().any(|name| name.eq_ignore_ascii_case(&self.server_name.to_str()))
+            && self.check(certificate, others, UnixTime::now(), KeyUsage::server_auth()).is_ok();
+        let otherwise = if is_server { Rights::ADMIN } else { Rights::default() };
+        let grant = self.grants.grant_of(parsed.valid_dns_names(), otherwise);
+        grant.rights.greatest().is_some().then_some(grant)
     }
 
-    fn granted(&self, certificate: &EndEntityCert<'_>) -> Option<Access> {
-        let rights = self.rights.lock();
-        certificate.valid_dns_names().filter_map(|name| rights.get(&name.to_lowercase())).max().copied()
+    fn has_name_of_admin(&self, certificate: &EndEntityCert<'_>) -> bool {
+        self.grants.grant_of(certificate.valid_dns_names(), Rights::default()).rights == Rights::ADMIN
+    }
+
+    /// Tells the operator which names a signed certificate without rights has.
+    fn warn_of_names(&self, certificate: &CertificateDer<'_>) {
+        let Ok(parsed) = EndEntityCert::try_from(certificate) else { return };
+        let names = parsed.valid_dns_names().collect::<Vec<_>>().join(", ");
+        let cause = format!(
+            "{NO_RIGHTS} (DNS names: {names}). Give one of them rights with --allow NAME=RIGHTS, or with \
+             such a line in the file .rights beside the certificate of this node. A server needs NAME=admin"
+        );
+        self.refusals.warn("a client or server", &cause);
     }
 }
 
@@ -165,9 +176,7 @@ impl ServerCertVerifier for Dialed {
         let is_server = self.trust.certificates.contains(certificate)
             || EndEntityCert::try_from(certificate).is_ok_and(|parsed| {
                 let has = |name: &ServerName<'_>| parsed.verify_is_valid_for_subject_name(name).is_ok();
-                has(name)
-                    || self.host.as_ref().is_some_and(has)
-                    || self.trust.granted(&parsed) == Some(Access::Admin)
+                has(name) || self.host.as_ref().is_some_and(has) || self.trust.has_name_of_admin(&parsed)
             });
         match is_server {
             true => Ok(ServerCertVerified::assertion()),
@@ -210,10 +219,11 @@ impl ClientCertVerifier for Trust {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.check(certificate, others, now, KeyUsage::client_auth())?;
-        match self.access(certificate, others) {
-            Some(_) => Ok(ClientCertVerified::assertion()),
-            None => Err(CertificateError::ApplicationVerificationFailure.into()),
+        if self.grant(certificate, others).is_none() {
+            self.warn_of_names(certificate);
+            return Err(CertificateError::ApplicationVerificationFailure.into());
         }
+        Ok(ClientCertVerified::assertion())
     }
 
     fn verify_tls12_signature(

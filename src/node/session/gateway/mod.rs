@@ -11,6 +11,7 @@ mod local;
 mod options;
 mod outcome;
 mod pages;
+mod visible;
 mod wait;
 mod watch;
 
@@ -23,6 +24,7 @@ use crate::cluster_id::record::IdRecord;
 use crate::config::{ANSWER_MEMORY_MAX, HELD_ROWS_GRACE_MS, HELD_ROWS_SIZE_MAX};
 use crate::db::{self, ClientState, DatabaseConnection, Failure, Fill, Query, Resources, WatchedClient};
 use crate::memory_budget::Charge;
+use crate::net::grants::Grant;
 use crate::net::listen::Room;
 use crate::net::receive::SpoolSource;
 use crate::node::membership::Membership;
@@ -36,6 +38,7 @@ use crate::wire::failure;
 use crate::wire::frame::Header;
 use crate::wire::handshake::{self, Protocol};
 use crate::wire::options::Options;
+use crate::wire::permission;
 use crate::wire::request::{DecodeError, Request, Server, status_table};
 use crate::wire::response::{self, ClusterFormat, FileEntry, ServerEntry, Stmt};
 use crate::wire::result_code::INTERRUPT;
@@ -48,6 +51,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 /// Heartbeat timeout that the WELCOME response announces, in milliseconds. It has no effect, as in C.
@@ -103,6 +107,27 @@ pub struct Gateway {
 /// enough to ask for the leader. The limits do not apply to connections of other servers, which are handed
 /// over to the Raft thread.
 pub async fn serve(client: Client, room: Room, gateway: Gateway) {
+    serve_in(Arc::new(client), room, gateway).await;
+}
+
+/// Does the same for a client with a certificate, until its rights change. It then connects again, so that no
+/// transaction, lock or statement outlives the rights with which it began.
+pub async fn serve_granted(client: Client, grant: Grant, room: Room, gateway: Gateway) {
+    let client = Arc::new(client.with_rights(grant.rights.clone()));
+    let watched = Arc::downgrade(&client);
+    // A long statement occupies the task of its session. The set ends this other task when it is dropped.
+    let mut watcher = JoinSet::new();
+    watcher.spawn(async move {
+        grant.outdated().await;
+        if let Some(client) = watched.upgrade() {
+            tracing::info!(client = %client.address, "connection closed: its rights have changed");
+            client.dismiss();
+        }
+    });
+    serve_in(client, room, gateway).await;
+}
+
+async fn serve_in(client: Arc<Client>, room: Room, gateway: Gateway) {
     match room {
         Room::Ample => serve_session(client, false, gateway).await,
         Room::Brief => {
@@ -114,8 +139,7 @@ pub async fn serve(client: Client, room: Room, gateway: Gateway) {
     }
 }
 
-async fn serve_session(client: Client, is_brief: bool, gateway: Gateway) {
-    let client = Arc::new(client);
+async fn serve_session(client: Arc<Client>, is_brief: bool, gateway: Gateway) {
     let Ok(word) = client.read_protocol().await else { return };
     let Some(protocol) = Protocol::decode(word) else {
         match handshake::is_tls(word) {
@@ -230,10 +254,14 @@ impl Session {
                 self.databases.unlock_pages();
                 Err(failure::OVER_BUDGET.into())
             }
-            Ok(request) if !self.client.access.permits(&request) => Err(failure::NOT_PERMITTED.into()),
-            Ok(Request::Connect(server)) => return self.receive_from(server, None).await,
-            Ok(Request::ConnectWithId(server, id)) => return self.receive_from(server, Some(*id)).await,
-            Ok(request) => Ok(request),
+            Ok(request) => match (permission::refusal(&self.client.rights, &request), request) {
+                (Some(text), _) => Err(Failure { code: failure::NOT_PERMITTED.code, text: text.into() }),
+                (None, Request::Connect(server)) => return self.receive_from(server, None).await,
+                (None, Request::ConnectWithId(server, id)) => {
+                    return self.receive_from(server, Some(*id)).await;
+                }
+                (None, request) => Ok(request),
+            },
             Err(DecodeError::DamagedCommit) => return Box::pin(self.refuse_damaged_commit()).await,
             Err(error) => match error.failure() {
                 Some(failure) => Err(failure.into()),
@@ -554,7 +582,10 @@ impl Session {
             return Err(failure::ALREADY_OPEN.into());
         }
         let mut connection = self.open_connection(name)?;
-        connection.set_access(self.client.access)?;
+        connection.set_access(self.client.rights.on(name).ok_or(failure::NOT_PERMITTED)?.in_sql())?;
+        for part in self.gateway.resources.tables().iter().filter_map(|table| self.visible_part(table)) {
+            connection.replace_table(&part)?;
+        }
         self.activity.open_database(name, connection.progress());
         self.databases.sql = Some(connection);
         response::db(&mut self.out, 0);
@@ -575,7 +606,7 @@ impl Session {
 
     fn cluster(&mut self, format: u64, tells_id: bool) -> Result<(), Failure> {
         if let Some(table) = status_table(format).and_then(|n| self.gateway.resources.tables().get(n)) {
-            return Ok(report::answer(table, &mut self.out)?);
+            return Ok(report::answer(self.visible_part(table).as_ref().unwrap_or(table), &mut self.out)?);
         }
         let format = ClusterFormat::from_u64(format).ok_or(failure::UNKNOWN_CLUSTER_FORMAT)?;
         let servers = self.gateway.membership.servers();

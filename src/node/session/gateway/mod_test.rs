@@ -157,7 +157,9 @@ async fn a_request_beyond_the_rights_of_a_client_is_refused_and_the_connection_s
         let mut client = node.connect_as(access, Room::Ample).await;
         for request in changes.clone() {
             let name = format!("{access:?}: {request:?}");
-            assert_eq!(client.call(request).await.unwrap_err(), NOT_PERMITTED.into(), "{name}");
+            let refusal = client.call(request).await.unwrap_err();
+            assert_eq!(refusal.code, NOT_PERMITTED.code, "{name}");
+            assert_eq!(refusal.text, format!("{}: it needs the right admin", NOT_PERMITTED.text), "{name}");
         }
         let opened = client.call(open()).await;
         assert_eq!(opened.is_ok(), access != Access::Dump, "{access:?}");

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
-use crate::wire::access::Access;
 use crate::wire::failure;
 use crate::wire::pages::{Current, Operation, PageRequest};
 use crate::wire::response;
+use crate::wire::rights::Right;
 
 impl Session {
     /// Executes a request of a page client, and appends its response to the buffer.
@@ -72,7 +72,9 @@ impl Session {
 
     /// Appends the response VERSION, with the rights of the client.
     pub(super) fn put_current(&mut self, current: Current) {
-        Current { may_write: self.client.access == Access::Admin, ..current }.encode(&mut self.out);
+        let right =
+            self.databases.pages.as_ref().and_then(|open| self.client.rights.on(&open.database().name));
+        Current { may_write: right >= Some(Right::WritePages), ..current }.encode(&mut self.out);
     }
 
     /// Opens a database unless it is open.
@@ -88,7 +90,10 @@ impl Session {
         if needs_leader {
             self.require_leadership()?;
         }
-        let pages = PageConnection::open(&self.gateway.resources, name)?;
+        let mut pages = PageConnection::open(&self.gateway.resources, name)?;
+        if self.client.rights.everywhere() != Some(Right::Admin) {
+            pages.distrust();
+        }
         self.activity.open_pages(name, pages.progress());
         self.databases.pages = Some(pages);
         Ok(())

@@ -1,0 +1,56 @@
+//! Line of a new client in the file of rights, which the nodes read.
+
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+use dqlite::Rights;
+use dqlite::tooling::rights::{read_rights, rights_path};
+
+/// File of rights, and what must be appended to it.
+pub struct Listing {
+    pub path: PathBuf,
+    /// Empty if the file has these rights already, as at the renewal of a certificate.
+    addition: String,
+}
+
+impl Listing {
+    /// Prepares the line of a name for the file beside the certificate of the cluster. Fails if the name has
+    /// other rights there: older certificates have them too, and some of those may be revoked.
+    pub fn prepare(certificate: &Path, name: &str, rights: &Rights) -> Result<Listing, String> {
+        let path = rights_path(certificate);
+        let shown = path.display();
+        let line = format!("{name}={rights}\n");
+        let addition = match read_rights(&path)?.get(name) {
+            Some(listed) if listed == rights => String::new(),
+            Some(listed) => {
+                return Err(format!(
+                    "{shown} has {name}={listed}, which applies to every certificate with this name. Nothing \
+                     was written: edit that file, or choose another name"
+                ));
+            }
+            None => match fs::read(&path).unwrap_or_default() {
+                old if old.contains(&0) => return Err(format!("{shown} is in UTF-16: convert it to UTF-8")),
+                old if old.last().is_some_and(|last| *last != b'\n') => format!("\n{line}"),
+                _ => line,
+            },
+        };
+        Ok(Listing { path, addition })
+    }
+
+    /// Appends the line. A part of it could give greater rights, so a failure removes that part.
+    pub fn append(&self) -> Result<(), String> {
+        if self.addition.is_empty() {
+            return Ok(());
+        }
+        let file = OpenOptions::new().append(true).create(true).open(&self.path);
+        let appended = file.and_then(|file| append_whole(file, &self.addition));
+        appended.map_err(|error| format!("cannot write {}: {error}", self.path.display()))
+    }
+}
+
+fn append_whole(mut file: File, text: &str) -> io::Result<()> {
+    let size = file.metadata()?.len();
+    let written = file.write_all(text.as_bytes()).and_then(|()| file.sync_all());
+    written.inspect_err(|_| drop(file.set_len(size)))
+}

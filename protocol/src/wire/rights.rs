@@ -1,0 +1,278 @@
+//! Rights of a client, for all databases or for some, and their text.
+//!
+//! ```text
+//! rights   "none", or grants with spaces between them    write-pages:shop,shop-* read-only:catalog
+//! grant    RIGHT for all databases, or RIGHT:PATTERN,... for those that match
+//! pattern  name of a database, in which * stands for any bytes and %XX for one byte
+//! ```
+//!
+//! [`super::permission`] says which request needs which right.
+
+use std::fmt;
+use std::str::FromStr;
+
+use super::access::Access;
+
+/// Text of the rights of a client that is refused.
+const NONE: &str = "none";
+
+/// Right to a database. Each one includes those before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Right {
+    /// Copy it.
+    Dump,
+    /// Read it with SQL, and read its pages.
+    ReadOnly,
+    /// Write to it with SQL.
+    ReadWrite,
+    /// Write its pages.
+    WritePages,
+    /// Everything. This right is never limited to databases.
+    Admin,
+}
+
+impl Right {
+    /// All rights, from the least to the greatest.
+    pub const ALL: [Right; 5] =
+        [Right::Dump, Right::ReadOnly, Right::ReadWrite, Right::WritePages, Right::Admin];
+
+    /// Returns the name for users.
+    pub fn name(self) -> &'static str {
+        if self == Right::WritePages { "write-pages" } else { self.in_sql().name() }
+    }
+
+    /// Returns what SQL may do with this right.
+    pub fn in_sql(self) -> Access {
+        match self {
+            Right::Dump => Access::Dump,
+            Right::ReadOnly => Access::ReadOnly,
+            Right::ReadWrite | Right::WritePages => Access::ReadWrite,
+            Right::Admin => Access::Admin,
+        }
+    }
+}
+
+impl FromStr for Right {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Right, String> {
+        let found = Right::ALL.into_iter().find(|right| right.name() == name);
+        found.ok_or_else(|| "the rights are admin, read-write, read-only or dump, and write-pages".into())
+    }
+}
+
+/// Names of databases.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Pattern {
+    text: String,
+    /// Bytes before, between and after the stars. There is at least one part.
+    parts: Vec<Vec<u8>>,
+}
+
+impl Pattern {
+    fn parse(text: &str) -> Result<Pattern, String> {
+        if text.is_empty() {
+            return Err("the name of a database is missing, as in read-only:shop,blog".into());
+        }
+        // These would be a second client, or a pattern of the shell that never matches here.
+        if let Some(sign) = text.chars().find(|sign| "=?[".contains(*sign) || sign.is_ascii_control()) {
+            let code = u32::from(sign);
+            return Err(format!("{text:?} has {sign:?}: only * is a wildcard. In a name, write %{code:02X}"));
+        }
+        let parts = text.split('*').map(unescape).collect::<Option<_>>();
+        let parts = parts.ok_or_else(|| format!("in {text:?}, % needs two hexadecimal digits, as in %25"))?;
+        Ok(Pattern { text: text.into(), parts })
+    }
+
+    fn matches(&self, name: &[u8]) -> bool {
+        let [first, between @ .., last] = &self.parts[..] else { return self.parts[0] == name };
+        let rest = name.strip_prefix(&first[..]).and_then(|rest| rest.strip_suffix(&last[..]));
+        let Some(mut rest) = rest else { return false };
+        for part in between.iter().filter(|part| !part.is_empty()) {
+            let Some(at) = rest.windows(part.len()).position(|found| found == part) else { return false };
+            rest = &rest[at + part.len()..];
+        }
+        true
+    }
+}
+
+fn unescape(text: &str) -> Option<Vec<u8>> {
+    let mut bytes = text.bytes();
+    let mut plain = Vec::new();
+    while let Some(byte) = bytes.next() {
+        let mut digit = || char::from(bytes.next()?).to_digit(16);
+        plain.push(if byte == b'%' { (digit()? * 16 + digit()?) as u8 } else { byte });
+    }
+    Some(plain)
+}
+
+/// Rights of a client, which may be limited to databases.
+///
+/// They are parsed from a right, which is `dump`, `read-only`, `read-write`, `write-pages` or `admin`. A
+/// colon and names limit it to those databases. In a name, `*` stands for any text, and `%20` for a space.
+/// Spaces separate several rights, as in `write-pages:shop,shop-* read-only:catalog`. The default is `none`.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rights {
+    /// Right to all databases, and to the facts about the node.
+    everywhere: Option<Right>,
+    /// Greater rights to some databases, sorted, so that the same grants are equal in any order.
+    limited: Vec<(Right, Pattern)>,
+}
+
+impl Rights {
+    /// All rights, which every client has without certificates.
+    #[doc(hidden)]
+    pub const ADMIN: Rights = Rights { everywhere: Some(Right::Admin), limited: Vec::new() };
+
+    /// Returns the right to a database.
+    #[doc(hidden)]
+    pub fn on(&self, database: &[u8]) -> Option<Right> {
+        let greatest = self.limited.iter().rev().find(|(_, pattern)| pattern.matches(database));
+        greatest.map(|(right, _)| *right).max(self.everywhere)
+    }
+
+    /// Returns the right to all databases.
+    #[doc(hidden)]
+    pub fn everywhere(&self) -> Option<Right> {
+        self.everywhere
+    }
+
+    /// Returns the greatest right to any database; `None` if the client has no rights.
+    #[doc(hidden)]
+    pub fn greatest(&self) -> Option<Right> {
+        self.limited.last().map(|(right, _)| *right).max(self.everywhere)
+    }
+
+    /// Adds other rights to these.
+    #[doc(hidden)]
+    pub fn add(&mut self, other: &Rights) {
+        self.everywhere = self.everywhere.max(other.everywhere);
+        self.limited.extend_from_slice(&other.limited);
+        self.limited.retain(|(right, _)| Some(*right) > self.everywhere);
+        self.limited.sort();
+        self.limited.dedup();
+    }
+}
+
+impl From<Access> for Rights {
+    fn from(access: Access) -> Rights {
+        let everywhere = Right::ALL.into_iter().find(|right| right.in_sql() == access);
+        Rights { everywhere, limited: Vec::new() }
+    }
+}
+
+impl FromStr for Rights {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Rights, String> {
+        let mut rights = Rights::default();
+        if text.trim_ascii() == NONE {
+            return Ok(rights);
+        }
+        for grant in text.trim_ascii().split([' ', '\t']).filter(|grant| !grant.is_empty()) {
+            rights.add(&parse_grant(grant)?);
+        }
+        match rights.greatest() {
+            Some(_) => Ok(rights),
+            None => Err("the rights are missing, as in reports=read-only".into()),
+        }
+    }
+}
+
+fn parse_grant(text: &str) -> Result<Rights, String> {
+    let Some((right, patterns)) = text.split_once(':') else {
+        return Ok(Rights { everywhere: Some(text.parse()?), limited: Vec::new() });
+    };
+    let right = right.parse()?;
+    if right == Right::Admin {
+        return Err("admin is for the whole cluster. The greatest right to a database is write-pages".into());
+    }
+    let limited = patterns.split(',').map(|pattern| Ok((right, Pattern::parse(pattern)?)));
+    Ok(Rights { everywhere: None, limited: limited.collect::<Result<_, String>>()? })
+}
+
+impl fmt::Display for Rights {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut grants: Vec<String> = self.everywhere.iter().map(|right| right.name().into()).collect();
+        for same in self.limited.chunk_by(|one, other| one.0 == other.0) {
+            let patterns: Vec<&str> = same.iter().map(|(_, pattern)| &*pattern.text).collect();
+            grants.push(format!("{}:{}", same[0].0.name(), patterns.join(",")));
+        }
+        if grants.is_empty() { f.write_str(NONE) } else { f.write_str(&grants.join(" ")) }
+    }
+}
+
+/// Parses the name in a certificate and its rights, as in `reports = read-only`.
+pub fn parse_named(text: &str) -> Result<(String, Rights), String> {
+    let (name, rights) = text.split_once('=').ok_or("expected NAME=RIGHTS")?;
+    let name = name.trim_ascii();
+    let is_in_dns_names = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte);
+    if name.is_empty() || !name.bytes().all(is_in_dns_names) {
+        return Err(format!("{name:?} is no DNS name, so no certificate has it: expected NAME=RIGHTS"));
+    }
+    Ok((name.to_ascii_lowercase(), rights.parse()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rights(text: &str) -> Rights {
+        text.parse().unwrap()
+    }
+
+    #[test]
+    fn a_pattern_matches_whole_names() {
+        for (pattern, matching, others) in [
+            ("shop", &["shop"][..], &["Shop", "shop2", "myshop", "sho", "", "shop*"][..]),
+            ("shop-*", &["shop-", "shop-a/b"], &["shop", "a-shop-b"]),
+            ("*.db", &[".db", "a.db.db"], &["a.db2", "adb"]),
+            ("ab*ba", &["abba", "ab-ba"], &["aba"]),
+            ("a*b**c*d", &["abcd", "a-c-b-c-d"], &["acbd", "abc"]),
+            ("a%20b%2A%25", &["a b*%"], &["a bx%", "a%20b%2A%25"]),
+        ] {
+            let rights = rights(&format!("dump:{pattern}"));
+            assert!(matching.iter().all(|name| rights.on(name.as_bytes()).is_some()), "{pattern}");
+            assert!(others.iter().all(|name| rights.on(name.as_bytes()).is_none()), "{pattern}");
+        }
+    }
+
+    #[test]
+    fn the_greatest_grant_that_matches_counts() {
+        let mixed = rights(" write-pages:shop  read-only:s*,catalog\tdump ");
+        let found = ["shop", "stock", "other"].map(|name| mixed.on(name.as_bytes()).unwrap());
+        assert_eq!(found, [Right::WritePages, Right::ReadOnly, Right::Dump]);
+        assert_eq!(mixed.to_string(), "dump read-only:catalog,s* write-pages:shop");
+        assert_eq!(rights(&mixed.to_string()), mixed);
+        assert_eq!(rights("none").greatest(), None);
+        assert!(Access::ALL.into_iter().all(|access| rights(access.name()) == access.into()));
+    }
+
+    #[test]
+    fn spaces_around_the_sign_belong_to_no_name() {
+        assert_eq!(parse_named(" Reports = read-only "), Ok(("reports".into(), Access::ReadOnly.into())));
+    }
+
+    #[test]
+    fn a_mistake_never_gives_rights() {
+        for (text, cause) in [
+            ("a", "NAME=RIGHTS"),
+            ("=dump", "no DNS name"),
+            ("a b=dump", "no DNS name"),
+            ("a,b=dump", "no DNS name"),
+            ("a=", "missing"),
+            ("a=all", "the rights are"),
+            ("a=dump none", "the rights are"),
+            ("a=dump :shop", "the rights are"),
+            ("a=dump: shop", "database is missing"),
+            ("a=dump:shop, admin", "database is missing"),
+            ("a=dump:shop,b=dump", "%3D"),
+            ("a=dump:shop?", "only *"),
+            ("a=dump:100%", "hexadecimal"),
+            ("a=admin:shop", "whole cluster"),
+        ] {
+            let error = parse_named(text).unwrap_err();
+            assert!(error.contains(cause), "{text}: {error}");
+        }
+    }
+}

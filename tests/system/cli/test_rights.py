@@ -1,0 +1,108 @@
+"""A certificate for one database, as an application and its operator use it."""
+
+import json
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+CLUSTER = ["-c", "cluster.crt", "-k", "cluster.key"]
+SHOP = ["-c", "shop.crt", "-k", "shop.key"]
+
+
+@pytest.fixture
+def start(stage, work, dqlite):
+    """start(address, *options) starts a node with the certificate of the cluster, and returns its log."""
+    dqlite("certificate", "cluster")
+
+    def start_node(address, *options):
+        log = work / f"node{address[-5:]}.log"
+        command = [stage.program, "serve", "--dir", log.stem, "--address", address, *options]
+        with open(log, "wb") as output:
+            subprocess.Popen(command, cwd=work, stdout=output, stderr=output)
+        return log
+
+    return start_node
+
+
+def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, start, work, free_address):
+    servers = ["-s", free_address()]
+    start(servers[1], *CLUSTER)
+    dqlite(*servers, *CLUSTER, "other", "CREATE TABLE t AS SELECT 1 AS a")
+    assert "cluster.rights" in dqlite("certificate", "client", "shop", "--database", "shop")
+    with closing(sqlite3.connect(work / "app.db")) as file:
+        file.execute("CREATE TABLE t AS SELECT 1 AS a")
+    dqlite("link", *servers, *SHOP, "--move", "shop", "app.db")
+    program = "import sqlite3; sqlite3.connect('app.db').executescript('UPDATE t SET a = 42; CREATE TABLE u(a)')"
+    dqlite("run", "--", sys.executable, "-c", program)
+    assert dqlite(*servers, *SHOP, "shop", "SELECT a FROM t") == "42\n"
+    dqlite("backup", *servers, *SHOP, "shop", "copy.db")
+    dqlite("restore", *servers, *SHOP, "--yes", "shop", "copy.db")
+    for right, *command in (
+        ("read-only", *servers, *SHOP, "other", "SELECT 1"),
+        ("read-only", "link", *servers, *SHOP, "other", "other.db"),
+        ("dump", "backup", *servers, *SHOP, "other", "other.db"),
+    ):
+        assert f"needs the right {right} for the database other" in dqlite(*command, code=1)
+    assert "without a limit to databases (code 23)\n" in dqlite("status", *servers, *SHOP, code=1)
+    dqlite("link", "--move-back", "app.db")
+    with closing(sqlite3.connect(work / "app.db")) as file:
+        assert file.execute("SELECT a FROM t").fetchall() == [(42,)]
+
+
+def test_a_mount_has_only_the_databases_of_its_certificate(dqlite, start, work, free_address, mount_host):
+    address = free_address()
+    start(address, *CLUSTER)
+    dqlite("-s", address, *CLUSTER, "other", "CREATE TABLE t(a)")
+    dqlite("certificate", "client", "shop", "--database", "shop*")
+    mount = mount_host.mount(address, "-c", work / "shop.crt", "-k", work / "shop.key")
+    mount_host.connect(mount.db / "shop2").exec("CREATE TABLE t(a)")
+    assert mount_host.output("ls", mount.db) == "shop2"
+    mount_host.refusal("cat", mount.db / "other")
+    assert "for the database other" in mount.logged()
+
+
+def test_the_command_adds_one_line_and_never_changes_the_rights_of_a_name(dqlite, work):
+    dqlite("certificate", "cluster")
+    rights = work / "cluster.rights"
+    dqlite("certificate", "client", "unlisted")
+    assert not rights.exists()
+    rights.write_text("old=none")
+    command = ["certificate", "client", "shop", "--database", "b,a-*", "--rights", "dump"]
+    assert json.loads(dqlite(*command, "--json"))["rights_file"] == "cluster.rights"
+    dqlite(*command, "--out", "renewed")
+    for cause, *arguments in (
+        ("old=none", "old", "--database", "a"),
+        ("whole cluster", "new", "--database", "a", "--rights", "admin"),
+        ("exists already", "unlisted", "--database", "a"),
+    ):
+        assert cause in dqlite("certificate", "client", *arguments, code=1)
+    assert "%20" in dqlite("certificate", "client", "new", "--database", "a admin", code=2)
+    assert rights.read_text() == "old=none\nshop=dump:a-*,b\n"
+    assert not [*work.glob("old.*"), *work.glob("new.*")]
+
+
+def test_allow_takes_spaces_and_databases(dqlite, start, free_address):
+    dqlite("certificate", "client", "shop")
+    servers = ["-s", free_address()]
+    start(servers[1], *CLUSTER, "--allow", "shop =dump", "--allow", "shop = read-write:shop")
+    dqlite(*servers, *CLUSTER, "other", "CREATE TABLE t(a)")
+    dqlite(*servers, *SHOP, "shop", "CREATE TABLE t(a)")
+    dqlite("backup", *servers, *SHOP, "other", "other.db")
+    assert "needs the right read-only" in dqlite(*servers, *SHOP, "other", "SELECT 1", code=1)
+
+
+def test_a_node_says_whose_certificate_it_refuses_and_the_file_mends_that(dqlite, start, work, free_address):
+    from cluster import wait_for
+
+    dqlite("certificate", "client", "shop")
+    servers = ["-s", free_address()]
+    log = start(servers[1], *CLUSTER)
+    dqlite(*servers, *CLUSTER, "shop", "CREATE TABLE t(a)")
+    assert "gives no rights" in dqlite(*servers, *SHOP, "--timeout=1", "shop", "SELECT 1", code=1)
+    wait_for("the warning", lambda: "(DNS names: dqlite, shop)" in log.read_text())
+    assert log.read_text().count("DNS names") == 1
+    (work / "cluster.rights").write_text("shop = read-only\n")
+    assert dqlite(*servers, *SHOP, "shop", "SELECT 1") == "1\n"
