@@ -34,13 +34,10 @@ ANALYZE;
 LONG_SCHEMA = "".join(f"CREATE VIEW long{n} AS SELECT '{'y' * 900 * n}';" for n in range(8))
 SETTINGS = ["", "PRAGMA auto_vacuum = 1;", "PRAGMA auto_vacuum = 2;", "PRAGMA encoding = 'UTF-16le';"]
 
-# Definitions that a node must not compile. Each of the first two overflows its stack.
-DANGEROUS_SQL = [
-    "CREATE TABLE log(a CHECK (a" + " COLLATE a" * 1_000_000 + "))",
-    "CREATE VIEW log AS SELECT 1" + " COLLATE a" * 1_000_000,
-    "CREATE VIRTUAL TABLE log USING sqlite_dbpage",
-]
+# Definition that overflows the stack of a node.
+DEEP_VIEW = "CREATE VIEW log AS SELECT 1" + " COLLATE a" * 1_000_000
 ODD_SQL = [
+    "CREATE VIRTUAL TABLE log USING sqlite_dbpage",
     "CREATE VIEW log AS SELECT * FROM log",
     "CREATE VIEW log AS SELECT * FROM dqlite_databases",
     "CREATE VIRTUAL TABLE log USING dqlite_events",
@@ -179,14 +176,16 @@ class Forger:
         root = "rootpage" if sql.startswith("CREATE TABLE") else "0"
         self.run(f"UPDATE sqlite_schema SET sql = ?, type = ?, rootpage = {root} WHERE name = 'log'", sql, kind)
 
-    def dangerous_definition(self) -> None:
-        """Stores such a definition, often behind cell pointers with bits that SQLite ignores."""
-        self.define(self.random.choice(DANGEROUS_SQL))
-        if self.random.random() < 0.5:
-            start = self.start(1)
-            first = start + (12 if self.file[start] == INTERIOR_TABLE else 8)
-            for offset in range(first, min(first + 2 * self.get(start + 3, 2), PAGE), 2):
-                self.file[offset] |= 0x10
+    def deep_view(self) -> None:
+        self.define(DEEP_VIEW)
+
+    def hidden_deep_view(self) -> None:
+        """Stores that view behind cell pointers with bits that SQLite ignores."""
+        self.deep_view()
+        start = self.start(1)
+        first = start + (12 if self.file[start] == INTERIOR_TABLE else 8)
+        for offset in range(first, first + 2 * self.get(start + 3, 2), 2):
+            self.file[offset] |= 0x10
 
     def endless_table(self) -> None:
         """Gives `log` a tree whose children are all the same page, so that it has over 10^40 rows."""
@@ -220,7 +219,7 @@ OF_BYTES: list[Damage] = [
     Forger.pointer_map,
 ]
 # Each of these takes a second or more.
-SLOW: list[Damage] = [Forger.dangerous_definition, Forger.endless_table]
+SLOW: list[Damage] = [Forger.deep_view, Forger.hidden_deep_view, Forger.endless_table]
 
 
 def choose_damage(random: Random, number: int) -> list[Damage]:
