@@ -12,6 +12,7 @@ use parking_lot::{Mutex, ReentrantMutex};
 use super::guard::authorizer::{self, Noticed};
 use super::guard::json_paths;
 use super::guard::schema_check::Checked;
+use super::guard::schema_load::{self, LoadGuard};
 use super::{Error, Guard, Prepared, Statement, Step, ffi};
 use super::{connection_guard, copy_text, initialize, version_number};
 use crate::config::{COMPOUND_TERMS_MAX, EXPRESSION_DEPTH_MAX, LIKE_PATTERN_MAX, TRIGGER_DEPTH_MAX};
@@ -121,6 +122,7 @@ pub(super) struct Inner {
     handle: *mut ffi::sqlite3,
     lock: Ordered<ReentrantMutex<()>, CONNECTION>,
     noticed: Noticed,
+    load_guard: LoadGuard,
     progress: Mutex<Option<ProgressHook>>,
     panic: Mutex<Option<Box<dyn Any + Send>>>,
     schema_epoch: OnceLock<Arc<SchemaEpoch>>,
@@ -152,6 +154,10 @@ impl Inner {
 
     pub(super) fn noticed(&self) -> &Noticed {
         &self.noticed
+    }
+
+    pub(super) fn load_guard(&self) -> &LoadGuard {
+        &self.load_guard
     }
 
     /// Returns code and message of the last error.
@@ -191,15 +197,22 @@ impl Inner {
         if code == ffi::SQLITE_OK { Ok(()) } else { Err(self.last_error()) }
     }
 
-    /// Discards the cached schema if it may belong to a dropped state. Does nothing inside a transaction,
-    /// because the schema belongs to the state that the transaction sees.
+    /// Discards the cached schema if it may belong to a dropped state, or if [`LoadGuard`] asks for that.
+    /// Does nothing inside a transaction, because the schema belongs to the state that the transaction sees.
     pub(super) fn refresh_schema(&self) -> Result<(), Error> {
-        let Some(epoch) = self.schema_epoch.get().filter(|epoch| epoch.is_stale()) else { return Ok(()) };
+        self.allow_parsing();
+        let epoch = self.schema_epoch.get().filter(|epoch| epoch.is_stale());
+        if epoch.is_none() && !self.load_guard.has_news() {
+            return Ok(());
+        }
         let _guard = self.enter();
         // SAFETY: the handle is open and locked, and the name ends with a NUL.
         if unsafe { ffi::sqlite3_txn_state(self.handle, c"main".as_ptr()) } != ffi::SQLITE_TXN_NONE {
             return Ok(());
         }
+        let Some(epoch) = epoch else {
+            return if self.load_guard.is_stale() { self.forget_schema() } else { Ok(()) };
+        };
         // The VFS refuses its locks while the epoch is stale, and some versions of ATTACH read the schema.
         let stale = epoch.parsed.swap(epoch.current.load(Ordering::Acquire), Ordering::AcqRel);
         self.forget_schema().inspect_err(|_| epoch.parsed.store(stale, Ordering::Release))
@@ -208,11 +221,12 @@ impl Inner {
     /// Discards the cached schema, so that the next statement reads it. The caller must hold the lock.
     pub(super) fn forget_schema(&self) -> Result<(), Error> {
         if version_number() < RESET_VERSION_NUMBER {
-            return self.fail_to_attach();
+            return self.fail_to_attach().inspect(|()| self.load_guard.forget());
         }
         // RESET also turns the setting off.
         let is_writable = self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, -1)?;
         self.check(self.execute_own(c"PRAGMA writable_schema=RESET"))?;
+        self.load_guard.forget();
         self.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, is_writable).map(drop)
     }
 
@@ -228,7 +242,8 @@ impl Inner {
     }
 
     /// Executes a statement that clients may not execute. The caller must hold the lock.
-    fn execute_own(&self, sql: &CStr) -> c_int {
+    pub(super) fn execute_own(&self, sql: &CStr) -> c_int {
+        self.allow_parsing();
         self.noticed.as_library(|| {
             // SAFETY: the handle is open and locked. Callback and message may be NULL.
             unsafe { ffi::sqlite3_exec(self.handle, sql.as_ptr(), None, ptr::null_mut(), ptr::null_mut()) }
@@ -243,10 +258,10 @@ impl Inner {
         Ok(value)
     }
 
-    /// Sets a limit. The caller must hold the lock.
-    fn set_limit(&self, limit: c_int, value: c_int) {
+    /// Sets a limit, and returns its earlier value. The caller must hold the lock.
+    pub(super) fn set_limit(&self, limit: c_int, value: c_int) -> c_int {
         // SAFETY: the handle is open and locked. SQLite ignores unknown limits.
-        unsafe { ffi::sqlite3_limit(self.handle, limit, value) };
+        unsafe { ffi::sqlite3_limit(self.handle, limit, value) }
     }
 
     /// Calls the progress hook. Returns whether the statement must be interrupted.
@@ -302,6 +317,7 @@ impl Connection {
                 handle,
                 lock: Ordered::default(),
                 noticed: Noticed::default(),
+                load_guard: LoadGuard::default(),
                 progress: Mutex::new(None),
                 panic: Mutex::new(None),
                 schema_epoch: OnceLock::new(),
@@ -325,6 +341,12 @@ impl Connection {
         for (limit, value) in LIMITS {
             self.inner.set_limit(limit, value);
         }
+        let inner = Arc::as_ptr(&self.inner).cast_mut();
+        let check_row = Some(schema_load::check_row as _);
+        // SAFETY: the `Arc` outlives the handle.
+        self.inner.check(unsafe {
+            ffi::sqlite3_trace_v2(handle, ffi::SQLITE_TRACE_ROW, check_row, inner.cast())
+        })?;
         let is_malformed = self.turn_syncs_off()?;
         // `PRAGMA wal_autocheckpoint` keeps SQLite's default, which clients see in C, too. It has no effect,
         // because the VFS refuses the lock for checkpoints.
@@ -338,7 +360,6 @@ impl Connection {
             self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 0)?;
             self.inner.forget_schema()?;
         }
-        let inner = Arc::as_ptr(&self.inner).cast_mut();
         // SAFETY: the `Arc` outlives the handle.
         let code = unsafe { ffi::sqlite3_set_authorizer(handle, Some(authorizer::authorize), inner.cast()) };
         self.inner.check(code)
@@ -349,7 +370,8 @@ impl Connection {
     fn turn_syncs_off(&self) -> Result<bool, Error> {
         let execute = || self.execute(b"PRAGMA synchronous=OFF");
         match execute() {
-            Err(error) if error.primary_code() == ffi::SQLITE_CORRUPT => {
+            // The second code is that of several definitions which `LoadGuard` has refused.
+            Err(error) if matches!(error.primary_code(), ffi::SQLITE_CORRUPT | ffi::SQLITE_TOOBIG) => {
                 self.inner.option(ffi::SQLITE_DBCONFIG_WRITABLE_SCHEMA, 1)?;
                 execute().map(|()| true)
             }

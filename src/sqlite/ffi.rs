@@ -14,6 +14,7 @@ pub const SQLITE_INNOCUOUS: c_int = 0x20_0000;
 pub const SQLITE_PREPARE_NO_VTAB: c_uint = 4;
 pub const SQLITE_STMTSTATUS_REPREPARE: c_int = 5;
 pub const SQLITE_SUBTYPE: c_int = 0x10_0000;
+pub const SQLITE_TRACE_ROW: c_uint = 4;
 pub const SQLITE_TXN_NONE: c_int = 0;
 pub const SQLITE_TXN_READ: c_int = 1;
 pub const SQLITE_TXN_WRITE: c_int = 2;

@@ -24,6 +24,8 @@ pub struct Statement {
     inner: Arc<Inner>,
     writes: bool,
     deepens_schema: bool,
+    /// Whether the statement parses the stored texts of the schema.
+    parses_schema: bool,
     pragma: Option<Pragma>,
     begins_savepoint: bool,
 }
@@ -135,9 +137,10 @@ impl Statement {
         };
         let changes_rows = || begins_with(sql, &["INSERT", "REPLACE", "UPDATE", "WITH"]);
         let deepens_schema = writes && (found.defines || found.writes_schema_table && changes_rows());
+        let parses_schema = writes && begins_with(sql, &["ALTER", "VACUUM"]);
         let inner = Arc::clone(inner);
         let Properties { pragma, begins_savepoint, .. } = found;
-        Statement { raw, inner, writes, deepens_schema, pragma, begins_savepoint }
+        Statement { raw, inner, writes, deepens_schema, parses_schema, pragma, begins_savepoint }
     }
 
     /// Whether this statement may write to a database. SQLite reports `PRAGMA optimize` as read-only, but it
@@ -296,6 +299,9 @@ impl Statement {
     /// Executes one step. The caller must hold the lock of the connection.
     fn make_step(&self) -> Result<Step, Error> {
         self.inner.refresh_schema()?;
+        if self.parses_schema {
+            self.inner.check_stored_schema()?;
+        }
         // SAFETY: the statement exists as long as `self`, and the caller holds the lock.
         let code = unsafe { ffi::sqlite3_step(self.raw) };
         self.inner.resume_hook_panic();

@@ -280,7 +280,7 @@ pub unsafe extern "C" fn authorize(
 
 /// # Safety
 /// `text` must be NULL or end with a NUL, and must not change while the result is used.
-unsafe fn bytes<'a>(text: *const c_char) -> Option<&'a [u8]> {
+pub(super) unsafe fn bytes<'a>(text: *const c_char) -> Option<&'a [u8]> {
     // SAFETY: guaranteed by the caller.
     (!text.is_null()).then(|| unsafe { CStr::from_ptr(text) }.to_bytes())
 }

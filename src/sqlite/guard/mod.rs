@@ -8,4 +8,5 @@ pub mod json_paths;
 pub mod nesting;
 pub mod pragma;
 pub mod schema_check;
+pub mod schema_load;
 pub mod stack;

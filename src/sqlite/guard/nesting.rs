@@ -30,8 +30,13 @@ const NAMES_MAX: usize = 1 << 20;
 
 /// Whether the stack is sufficient for the first statement of `sql`.
 pub fn fits(sql: &[u8]) -> bool {
+    fits_in(sql, STACK_MAX)
+}
+
+/// Whether this many bytes of stack are sufficient for it.
+pub(super) fn fits_in(sql: &[u8], stack: usize) -> bool {
     // No byte needs more than a level.
-    sql.len() <= STACK_MAX / LEVEL_STACK || Nesting::of(sql, false).stack() <= STACK_MAX
+    sql.len() <= stack / LEVEL_STACK || Nesting::of(sql, false).stack() <= stack
 }
 
 /// Whether the first statement contains common table expressions or generated columns.

@@ -14,8 +14,8 @@ use super::nesting::{self, STACK_MAX};
 use crate::sqlite::tokens::{Tokens, name_hash};
 use crate::sqlite::{Connection, Error, Step, Value, ffi};
 
-const TOO_DEEP: &str = "the schema would be nested too deeply: use fewer views, generated columns or \
-                        subqueries in each other";
+pub(super) const TOO_DEEP: &str = "the schema would be nested too deeply: use fewer views, generated columns \
+                                   or subqueries in each other";
 const RAW_PAGES: &str = "a schema may not contain a table of the module sqlite_dbpage";
 
 /// Number of definitions that a connection remembers beyond twice the size of its schemas.
@@ -128,18 +128,26 @@ fn stack_on_top(old: &Definitions, old_stack: usize, new: &Definitions) -> Optio
     old_stack.checked_add(link.stack).filter(|stack| is_on_top && *stack <= STACK_MAX)
 }
 
-/// Checks a statement of a schema by itself. Returns its link if it can be part of a chain. A virtual table
-/// can, because full-text indexes read their content from views.
-fn check_definition(sql: &[u8]) -> Result<Option<Link>, Error> {
+/// Whether a statement of a schema has this word in its beginning, of which the longest is CREATE TEMP VIEW.
+fn begins_with(sql: &[u8], keyword: &[u8]) -> bool {
     let mut tokens = Tokens::of(sql);
-    // The longest beginning is CREATE TEMP VIEW.
-    let words: Vec<_> = std::iter::from_fn(|| tokens.next().map(|_| tokens.last())).take(3).collect();
-    let has = |keyword: &[u8]| words.iter().any(|word| word.eq_ignore_ascii_case(keyword));
-    if !has(b"VIEW") && !has(b"VIRTUAL") {
+    let words = std::iter::from_fn(|| tokens.next().map(|_| tokens.last()));
+    words.take(3).any(|word| word.eq_ignore_ascii_case(keyword))
+}
+
+/// Whether a statement of a schema can be part of a chain. A virtual table can, because full-text indexes
+/// read their content from views.
+pub(super) fn is_link(sql: &[u8]) -> bool {
+    begins_with(sql, b"VIEW") || begins_with(sql, b"VIRTUAL")
+}
+
+/// Checks a statement of a schema by itself. Returns its link if it has one.
+fn check_definition(sql: &[u8]) -> Result<Option<Link>, Error> {
+    if !is_link(sql) {
         return if nesting::fits(sql) { Ok(None) } else { Err(Error::new(ffi::SQLITE_ERROR, TOO_DEEP)) };
     }
     let link = nesting::link(sql);
-    if has(b"VIRTUAL") && link.uses.contains(&name_hash(super::authorizer::PAGE_TABLE)) {
+    if begins_with(sql, b"VIRTUAL") && link.uses.contains(&name_hash(super::authorizer::PAGE_TABLE)) {
         return Err(Error::new(ffi::SQLITE_AUTH, RAW_PAGES));
     }
     Ok(Some(link))

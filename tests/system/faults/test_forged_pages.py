@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from forgery import PAGE, Forger, choose_damage, intact_files
+from forgery import PAGE, SLOW, Forger, choose_damage, intact_files
 
 CORRUPT = 11
 # Time after which a client gives a statement up, and number of its responses that it reads.
@@ -242,6 +242,8 @@ def play_round(scene, random, name, intact, forged):
             return False
         use(scene, leader, name, [READS[0], *random.sample(READS, 2)])
         use(scene, random.choice(scene.addresses), name, random.sample(READS, 2), is_local=True)
+        use(scene, leader, name, ["DELETE FROM w WHERE v = 1"])
+        use(scene, leader, name, ["SELECT * FROM planted"])
         earlier.attempt(random.choice(READS + WRITES))
     use(scene, leader, name, random.sample(WRITES, 5))
     use(scene, leader, name, random.sample(READS + WRITES, 3))
@@ -253,7 +255,7 @@ def play_round(scene, random, name, intact, forged):
 def test_forged_pages_neither_crash_nor_hang_a_node(run, stage, work, free_address, setting, seed):
     first_seed = seed("FORGED_SEED")
     first = setting("FORGED_FIRST", 0)
-    rounds = setting("FORGED_ROUNDS", 24, long=300, campaign=10**9)
+    rounds = setting("FORGED_ROUNDS", 18, long=300, campaign=10**9)
     end = time.monotonic() + 60 * setting("FORGED_MINUTES", 20.0)
     files = intact_files(work / "scratch.db")
     scene = Scene(run, stage.program, work, [free_address() for _ in range(3)])
@@ -269,9 +271,9 @@ def test_forged_pages_neither_crash_nor_hang_a_node(run, stage, work, free_addre
             damage(forger)
         accepted += play_round(scene, random, name, intact, forger.finish())
         scene.check_nodes(name)
-        if number % 4 == 1:
+        if number % 4 == 0 or set(kinds) & set(SLOW):
             scene.command("backup", *scene.client, name, "copy.db")
-        if number % 100 == 20:
+        if number % 100 == 15:
             scene.restart(scene.leader())
             scene.command("backup", "verify", "place")
         if number + 1 - first == rounds or time.monotonic() > end:

@@ -12,6 +12,8 @@ LOCK_BYTE_PAGE = (1 << 30) // PAGE + 1
 INTERIOR_TABLE, LEAF_TABLE = 5, 13
 # Deepest b-tree that SQLite follows.
 DEPTH_MAX = 19
+# Offset of the cell in a page that is made here.
+CELL = 4000
 
 CONTENT = """
 CREATE TABLE t(id INTEGER PRIMARY KEY AUTOINCREMENT, a, b UNIQUE, c AS (length(a)));
@@ -187,14 +189,33 @@ class Forger:
         for offset in range(first, first + 2 * self.get(start + 3, 2), 2):
             self.file[offset] |= 0x10
 
+    def shared_schema_page(self) -> None:
+        """Makes a page of the schema the last leaf of `log`. Its trigger `plant` then stores the deep view."""
+        pad = f"CREATE VIEW pad AS SELECT '{'p' * 3500}'; CREATE VIEW last AS SELECT 1; DROP VIEW pad"
+        plant = "CREATE TRIGGER plant AFTER DELETE ON w WHEN old.v = 1 BEGIN INSERT INTO log {}; END"
+        # With this length, little of the row stays in the leaf, so that it fits there.
+        deep = "'CREATE VIEW planted AS SELECT 1' || replace(hex(zeroblob(1000131)), '00', ' COLLATE a')"
+        self.run(plant.format(f"VALUES ('view', 'planted', 'planted', 0, {deep})") + ";" + pad)
+        self.define("CREATE TABLE log(a, b, c, d, e)")
+        leaf = self.get(self.start(1) + 8) if self.file[self.start(1)] == INTERIOR_TABLE else 1
+        self.set_root(self.add_interior(leaf, 1))
+
+    def add_interior(self, child: int, cells: int) -> int:
+        """Adds an interior page whose children are all the same."""
+        head = struct.pack(f">BHHHBI{cells}H", INTERIOR_TABLE, 0, cells, CELL, 0, child, *[CELL] * cells)
+        return self.add_page(head.ljust(CELL, b"\0") + struct.pack(">IB", child, 1))
+
+    def set_root(self, number: int) -> None:
+        self.put(28, self.size())
+        self.run("UPDATE sqlite_schema SET rootpage = ? WHERE name = 'log'", number)
+
     def endless_table(self) -> None:
         """Gives `log` a tree whose children are all the same page, so that it has over 10^40 rows."""
-        child = self.add_page(struct.pack(">BHHHBH", LEAF_TABLE, 0, 1, 4000, 0, 4000).ljust(4000, b"\0") + b"\2\1\2\0")
+        head = struct.pack(">BHHHBH", LEAF_TABLE, 0, 1, CELL, 0, CELL)
+        child = self.add_page(head.ljust(CELL, b"\0") + bytes([2, 1, 2, 0]))
         for _ in range(DEPTH_MAX - 1):
-            head = struct.pack(">BHHHBI", INTERIOR_TABLE, 0, 300, 4000, 0, child) + struct.pack(">H", 4000) * 300
-            child = self.add_page(head.ljust(4000, b"\0") + struct.pack(">IB", child, 1))
-        self.put(28, self.size())
-        self.run("UPDATE sqlite_schema SET rootpage = ? WHERE name = 'log'", child)
+            child = self.add_interior(child, 300)
+        self.set_root(child)
 
     def finish(self) -> bytes:
         """Returns the file. Its size is in its header, because a node refuses all others at once."""
@@ -219,7 +240,7 @@ OF_BYTES: list[Damage] = [
     Forger.pointer_map,
 ]
 # Each of these takes a second or more.
-SLOW: list[Damage] = [Forger.deep_view, Forger.hidden_deep_view, Forger.endless_table]
+SLOW: list[Damage] = [Forger.deep_view, Forger.hidden_deep_view, Forger.shared_schema_page, Forger.endless_table]
 
 
 def choose_damage(random: Random, number: int) -> list[Damage]:
