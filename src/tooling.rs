@@ -71,7 +71,8 @@ pub mod node_settings {
 /// Copies of files, page by page.
 pub mod page_copy {
     pub use crate::client::page_copy::{CommitError, PageCopy};
-    pub use crate::config::{PAGE_SIZE, TRANSACTION_PAGES_MAX};
+    pub use crate::config::{PAGE_SIZE, STATEMENT_STACK_SIZE, TRANSACTION_PAGES_MAX};
+    pub use crate::node::is_schema_loadable;
     pub use crate::sqlite::check_definitions;
     pub use crate::wire::pages::{Current, LOCK_BYTE_PAGE, Version};
 }

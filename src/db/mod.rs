@@ -25,7 +25,7 @@ pub use connection::wait_pragma::WaitPragma;
 pub use fairness::budget::{ClientState, WatchedClient};
 pub use fairness::reserve::Reserve;
 pub use local_copy::{FOLLOWER_READ_TIMEOUT, LocalCopy, Question};
-pub use pages::{PageCommits, PageConnection};
+pub use pages::{PageCommits, PageConnection, is_schema_loadable};
 pub use read_leases::{LeaseFigures, ReadLease};
 pub use registry::{Registry, ReplicatedDatabase};
 pub use replication::command::{

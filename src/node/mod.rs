@@ -27,6 +27,7 @@ mod stopping;
 pub(crate) mod testing;
 pub mod threads;
 
+pub use crate::db::is_schema_loadable;
 pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
 pub use crate::vfs::FileSizeSignalBlock;

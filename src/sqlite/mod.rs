@@ -24,6 +24,7 @@ pub(crate) use guard::authorizer::DELETE_MUST_BE_ALONE;
 pub use guard::expansion::Definitions;
 pub use guard::heap::{available_memory, limit_heap};
 pub use guard::schema_check::check_definitions;
+pub use guard::schema_load::is_loadable;
 pub use guard::stack::thread_begins;
 pub use loadable::{extension_names, load_extension};
 pub use stmt::{Prepared, Run, Statement, Step, Value};

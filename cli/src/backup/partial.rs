@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
 use crate::files::{beside, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
-use crate::sqlite_file::{CheckedFile, check};
+use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
 
 /// Number of symbolic links that are followed, as in Linux.
 const LINKS_MAX: u32 = 40;
@@ -144,6 +144,10 @@ impl Partial {
     /// Merges the write-ahead log into the file, and lets SQLite check the result. An error continues a
     /// sentence about the file, as that of [`check`] does.
     pub fn check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile, String> {
+        with_safe_schema(&self.path, || self.merge_and_check(mode, is_quick))
+    }
+
+    fn merge_and_check(&self, mode: JournalMode, is_quick: bool) -> Result<CheckedFile, String> {
         let failed = |error: rusqlite::Error| match error.sqlite_error_code() {
             Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => format!("is damaged: {error}"),
             _ => format!("cannot be checked: {error}"),

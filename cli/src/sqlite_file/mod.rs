@@ -6,6 +6,7 @@
 
 mod definitions;
 mod reports;
+mod stack;
 mod structure;
 
 use rusqlite::{Connection, ErrorCode};
@@ -13,6 +14,7 @@ use rusqlite::{Connection, ErrorCode};
 use crate::output::printable;
 use crate::quoting::{identifier, text};
 use definitions::Definition;
+pub use stack::with_safe_schema;
 pub use structure::back_up;
 
 /// Number of objects that are named of those that were not checked.

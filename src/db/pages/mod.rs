@@ -24,6 +24,7 @@ use crate::wire::pages::{Changed, Commit, Committed, Current, READ_PAGES_MAX, Ve
 use bytes::{Bytes, BytesMut};
 use pollers::Poller;
 pub(super) use pollers::Pollers;
+pub use schema::is_schema_loadable;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};

@@ -11,7 +11,7 @@
 use super::checks::{first_page, malformed};
 use crate::config::PAGE_SIZE;
 use crate::db::Failure;
-use crate::sqlite::check_definitions;
+use crate::sqlite::{check_definitions, is_loadable};
 use crate::vfs::{Head, VfsDatabase, schema_cookie};
 use crate::wire::failure;
 use crate::wire::pages::Commit;
@@ -91,6 +91,11 @@ impl SchemaCheck {
         *passed = is_in_head.then(|| Passed { head, first_page: Box::new(first), pages });
         Ok(())
     }
+}
+
+/// Whether the schema in the pages that `read` returns by their numbers is within the limit for loading it.
+pub fn is_schema_loadable(mut read: impl FnMut(u32) -> Option<[u8; PAGE_SIZE]>) -> bool {
+    read(1).is_none_or(|first| is_loadable(SchemaTable::new(&first, read)))
 }
 
 fn check_nesting(statements: impl Iterator<Item = Vec<u8>>) -> Result<(), Failure> {

@@ -94,6 +94,12 @@ impl Chains {
     }
 }
 
+/// Whether a connection would load a schema with these statements. They must be in UTF-8.
+pub fn is_loadable(mut statements: impl Iterator<Item = Vec<u8>>) -> bool {
+    let mut chains = Chains::default();
+    statements.all(|sql| chains.add(&sql).is_none())
+}
+
 impl LoadGuard {
     /// Whether SQLite has parsed definitions since the last call of [`LoadGuard::is_stale`].
     pub fn has_news(&self) -> bool {
