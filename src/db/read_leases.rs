@@ -45,8 +45,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 const HOLDERS_MAX: usize = 64;
 /// Delay of a commit that a holder may cause without consequences, as on a machine that is busy.
 const TOLERATED_DELAY: Duration = Duration::from_millis(2);
-/// Time without leases after a longer delay, as a multiple of the excess. So slow holders cost the writers
-/// about a tenth of the time.
+/// Time without leases after a longer delay, as a multiple of the excess. So slow holders cost the writers of
+/// a node about a tenth of the time.
 const DELAY_PAUSE_FACTOR: u32 = 10;
 /// Longest time for which a request waits until a lease can be granted. It covers an ordinary commit, so that
 /// a holder gets its next lease with the request by which it returns the recalled one.
@@ -65,6 +65,21 @@ pub struct LeaseFigures {
     pub lapsed: AtomicU64,
     /// Time that writers have waited in all recalls, in microseconds.
     pub recall_us: AtomicU64,
+    /// End of the last delay, and of the pause that all delays so far have caused.
+    delays: Mutex<Option<(Instant, Instant)>>,
+}
+
+impl LeaseFigures {
+    /// Notes a delay that is not tolerated. Returns the end of the pause for its database, which follows the
+    /// pauses of other databases: otherwise a slow holder of many would delay every commit.
+    fn pause_after(&self, begin: Instant, end: Instant) -> Instant {
+        let mut delays = self.delays.lock();
+        let (counted_until, paused_until) = delays.unwrap_or((begin, end));
+        let excess = end.saturating_duration_since(begin.max(counted_until));
+        let paused_until = paused_until.max(end) + excess * DELAY_PAUSE_FACTOR;
+        *delays = Some((counted_until.max(end), paused_until));
+        paused_until
+    }
 }
 
 /// Read leases of one database.
@@ -106,8 +121,9 @@ impl Holders {
             let Some(since) = holder.delays_since else { continue };
             let left_at = now.min(holder.end);
             let delay = left_at.saturating_duration_since(since);
-            let pause = delay.saturating_sub(TOLERATED_DELAY) * DELAY_PAUSE_FACTOR;
-            self.paused_until = self.paused_until.max(Some(left_at + pause));
+            if delay > TOLERATED_DELAY {
+                self.paused_until = Some(holder.figures.pause_after(since + TOLERATED_DELAY, left_at));
+            }
             if longest.as_ref().is_none_or(|(other, _)| *other < delay) {
                 longest = Some((delay, holder.figures.clone()));
             }

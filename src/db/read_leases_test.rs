@@ -127,6 +127,16 @@ async fn a_silent_holder_delays_one_write_and_prevents_leases_for_ten_times_as_l
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_pauses_of_all_databases_add_up_but_delays_at_the_same_time_count_once() {
+    let figures = LeaseFigures::default();
+    let at = |count| Instant::now() + ms(count);
+    assert_eq!(figures.pause_after(at(0), at(10)), at(110));
+    assert_eq!(figures.pause_after(at(5), at(10)), at(110));
+    assert_eq!(figures.pause_after(at(20), at(30)), at(210));
+    assert_eq!(figures.pause_after(at(300), at(301)), at(311));
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_open_transaction_prevents_no_lease_and_recalls_none_before_its_commit() {
     let leader = Leader::new();
     let begin = Instant::now();

@@ -28,10 +28,12 @@ use crate::wire::handshake::Protocol;
 use crate::wire::options::{ConnectionState, Options};
 use crate::wire::outcome::{Ticket, Tracking};
 use crate::wire::pages::{Operation, PageRequest};
+use crate::wire::permission::Need;
 use crate::wire::program::Program;
 use crate::wire::reads::ReadRequest;
 use crate::wire::request::{self, EncodeError, Request, RequestType, Sql};
 use crate::wire::response::{ClusterFormat, ExecResult, Response, ResponseType, Stmt};
+use crate::wire::rights::Right;
 use crate::wire::rows::{Rows, RowsEnd};
 use crate::wire::tuple::{Params, Schema};
 
@@ -223,7 +225,7 @@ impl ServerConnection {
         let opened = self.call(&Request::Options { options, last_insert_id }).await;
         // The response to OPTIONS follows.
         self.phase = Phase::Busy;
-        match opened? {
+        match opened.map_err(|error| error.naming(Need::On(Right::ReadOnly, database.as_bytes())))? {
             Response::Db { id: 0 } => {}
             other => return Err(CallError::unexpected(&other)),
         }

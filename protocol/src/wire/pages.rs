@@ -273,11 +273,6 @@ impl PageRequest {
         PageRequest { name, operation, wants: Wants::default() }
     }
 
-    /// Whether the request needs the right to write pages.
-    pub fn writes(&self) -> bool {
-        matches!(self.operation, Operation::Lock { .. } | Operation::Commit(_))
-    }
-
     pub(super) fn encode_body(&self, out: &mut BytesMut) {
         out.put_u64_le(match self.operation {
             Operation::Version { .. } => VERSION_FORMAT,

@@ -30,6 +30,7 @@ use bytes::{Bytes, BytesMut};
 pub use lease::PageLease;
 use pollers::Poller;
 pub(super) use pollers::Pollers;
+pub use schema::is_schema_loadable;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -90,6 +91,7 @@ pub struct PageConnection {
     transaction: Arc<WriteTransaction>,
     /// Whether an operator has ended the transaction, and the client has not been told.
     was_ended: bool,
+    schema: schema::SchemaCheck,
     _history: HistoryClient,
 }
 
@@ -119,8 +121,14 @@ impl PageConnection {
             poller: None,
             wants: Wants::default(),
             continued: None,
+            schema: schema::SchemaCheck::default(),
             _history,
         })
+    }
+
+    /// Lets the checks of later commits expect forged pages.
+    pub fn distrust(&mut self) {
+        self.schema.is_strict = true;
     }
 
     /// Returns the database.
@@ -373,7 +381,7 @@ impl PageConnection {
     ) -> Result<oneshot::Receiver<Result<(), Refused>>, Failure> {
         let vfs = &self.database.vfs;
         let count = commit.numbers.len();
-        let checked = checks::check_growth(&commit, head).and_then(|()| schema::check(&commit, vfs));
+        let checked = checks::check_growth(&commit, head).and_then(|()| self.schema.check(&commit, vfs));
         checked.inspect_err(|_| self.count(|commits| &commits.malformed))?;
         if self.resources.disk_space.is_low() {
             return Err(failure::DISK_FULL.into());

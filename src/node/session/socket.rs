@@ -16,9 +16,9 @@ use crate::memory_budget::{Charge, MemoryBudget};
 use crate::net::client_socket::ClientSocket;
 use crate::net::framed::{Frame, ReadBuffer, ReadOutcome};
 use crate::net::stream::{Detached, ShownCertificate, Stream};
-use crate::wire::access::Access;
 use crate::wire::frame::{Header, TooLarge};
 use crate::wire::handshake;
+use crate::wire::rights::Rights;
 use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use std::io;
@@ -116,7 +116,7 @@ pub struct Client {
     /// Certificate of the client, if the connection is encrypted.
     pub certificate: Option<ShownCertificate>,
     /// Rights of the client.
-    pub access: Access,
+    pub rights: Rights,
     memory: RequestMemory,
     socket: ClientSocket,
     input: Mutex<Input>,
@@ -232,7 +232,7 @@ impl Client {
         Client {
             address: stream.peer_address(),
             certificate: stream.shown_certificate(),
-            access: Access::Admin,
+            rights: Rights::ADMIN,
             memory,
             socket: ClientSocket::new(stream),
             input: Mutex::default(),
@@ -244,8 +244,8 @@ impl Client {
     }
 
     /// Limits the rights of the client.
-    pub fn with_access(self, access: Access) -> Client {
-        Client { access, ..self }
+    pub fn with_rights(self, rights: Rights) -> Client {
+        Client { rights, ..self }
     }
 
     /// Reads the first word of the connection, which contains the protocol version.

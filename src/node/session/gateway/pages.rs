@@ -8,10 +8,10 @@ use bytes::Bytes;
 use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
-use crate::wire::access::Access;
 use crate::wire::failure;
 use crate::wire::pages::{Current, Operation, PageRequest, Wants};
 use crate::wire::response;
+use crate::wire::rights::Right;
 
 impl Session {
     /// Executes a request of a page client, and appends its response to the buffer.
@@ -45,7 +45,7 @@ impl Session {
 
     async fn execute_pages(&mut self, operation: Operation, mut wants: Wants) -> Result<(), Failure> {
         wants.lease = wants.lease && self.may_lease();
-        wants.idle_lock &= self.client.access == Access::Admin;
+        wants.idle_lock &= self.may_write_pages();
         let pages = self.databases.pages.as_mut().ok_or(failure::NOT_LEADER)?;
         pages.progress().begin(shown_text(&operation).as_bytes(), Instant::now());
         let mut current = match operation {
@@ -82,7 +82,12 @@ impl Session {
 
     /// Appends the response VERSION, with the rights of the client.
     pub(super) fn put_current(&mut self, current: Current) {
-        Current { may_write: self.client.access == Access::Admin, ..current }.encode(&mut self.out);
+        Current { may_write: self.may_write_pages(), ..current }.encode(&mut self.out);
+    }
+
+    fn may_write_pages(&self) -> bool {
+        let open = self.databases.pages.as_ref();
+        open.and_then(|open| self.client.rights.on(&open.database().name)) >= Some(Right::WritePages)
     }
 
     /// Opens a database unless it is open.
@@ -98,7 +103,10 @@ impl Session {
         if needs_leader {
             self.require_leadership()?;
         }
-        let pages = PageConnection::open(&self.gateway.resources, name)?;
+        let mut pages = PageConnection::open(&self.gateway.resources, name)?;
+        if self.client.rights.everywhere() != Some(Right::Admin) {
+            pages.distrust();
+        }
         self.activity.open_pages(name, pages.progress(), pages.transaction());
         self.databases.pages = Some(pages);
         Ok(())
