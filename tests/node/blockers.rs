@@ -2,7 +2,7 @@
 
 use crate::support::*;
 use dqlite::internals::wire::failure::{self, ENDED_BY_OPERATOR, NO_SUCH_BLOCKER};
-use dqlite::{Access, Error, params};
+use dqlite::{Error, params};
 
 const ENDLESS: &str = "WITH RECURSIVE c(n) AS (VALUES (1) UNION ALL SELECT n + 1 FROM c)";
 
@@ -36,11 +36,6 @@ fn assert_nothing_is_left(node: &TestNode) {
     other.exec("BEGIN IMMEDIATE").unwrap();
     assert_eq!(other.integer("SELECT count(*) FROM t"), 0);
     assert_eq!(other.integer("SELECT count(*) FROM dqlite_blockers"), 0);
-}
-
-#[test]
-fn only_an_admin_may_end_a_transaction() {
-    let request = Request::EndTransaction { id: 1 };
 }
 
 #[test]
