@@ -151,6 +151,11 @@ impl PageConnection {
         self.writing.is_some()
     }
 
+    /// Whether it does, and another writer waits.
+    pub fn blocks_writers(&self) -> bool {
+        self.holds_lane() && self.database.lane.waiting() > 0
+    }
+
     /// Executes VERSION.
     pub async fn version(&self, held: Version) -> Result<Current, Failure> {
         self.confirm().await?;

@@ -69,6 +69,12 @@ impl Databases {
         self.sql.as_ref().is_some_and(DatabaseConnection::holds_lane) || self.has_page_lock()
     }
 
+    /// Whether other writers wait for the next request of this client.
+    pub fn blocks_writers(&self) -> bool {
+        self.sql.as_ref().is_some_and(DatabaseConnection::blocks_writers)
+            || self.pages.as_ref().is_some_and(PageConnection::blocks_writers)
+    }
+
     /// Whether the client has an open transaction, or the lock of a page client.
     pub fn is_in_transaction(&self) -> bool {
         self.sql.as_ref().is_some_and(DatabaseConnection::is_in_transaction) || self.has_page_lock()

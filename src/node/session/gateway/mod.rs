@@ -428,9 +428,7 @@ impl Session {
         self.note_waiting();
         if self.polling.is_active() {
             self.client.poll_for_request();
-        } else if self.databases.sql.as_ref().is_some_and(DatabaseConnection::blocks_writers)
-            && !self.gateway.resources.group.are_threads_busy()
-        {
+        } else if self.databases.blocks_writers() && !self.gateway.resources.group.are_threads_busy() {
             self.polling.poll_in_transaction(|| self.client.poll_for_request());
         }
         if self.rollback.is_some() { Ok(None) } else { self.client.try_next_frame() }
