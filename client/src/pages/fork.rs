@@ -9,8 +9,9 @@ use std::os::fd::RawFd;
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, RwLockWriteGuard};
 
-use super::database::{Caches, Registry, caches_mut, registry};
+use super::database::{Caches, caches_mut};
 use super::process::{FORKS, Inode, certificates, sockets};
+use super::registry::{Registry, registry};
 use crate::net::resolver;
 
 /// All locks, in the order in which a thread takes them.

@@ -5,18 +5,22 @@
 //! databases. Sessions hand it links that have just worked, and may take them back at any time.
 
 use std::io::{Read, Write};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags};
 
-use super::database::registry;
 use super::now;
 use super::socket::{Socket, wait_for_any};
 
 /// Longest sleep of the thread.
 const TICK: Duration = Duration::from_millis(500);
 const STACK_SIZE: usize = 512 << 10;
+
+/// Function that handles what has arrived, and is told whether the sockets of the thread still work. Returns
+/// the sockets to watch, or `None` to end the thread.
+type Turn = fn(bool) -> Option<Vec<Arc<Socket>>>;
 
 /// Handle of the thread.
 pub(super) struct LeaseThread {
@@ -27,10 +31,10 @@ pub(super) struct LeaseThread {
 
 impl LeaseThread {
     /// Starts the thread. Without one there are no leases.
-    pub(super) fn start() -> Option<LeaseThread> {
+    pub(super) fn start(turn: Turn) -> Option<LeaseThread> {
         let [bell, ear] = Socket::pair().ok()?;
         let builder = std::thread::Builder::new().name("dqlite/leases".into()).stack_size(STACK_SIZE);
-        let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear))).ok()?;
+        let thread = crate::host::without_signals(|| builder.spawn(move || run(&ear, turn))).ok()?;
         Some(LeaseThread { bell, thread })
     }
 
@@ -53,24 +57,15 @@ impl LeaseThread {
         std::mem::forget(self.thread);
     }
 
-    fn is_current(&self) -> bool {
+    /// Whether the caller is this thread.
+    pub(super) fn is_current(&self) -> bool {
         self.thread.thread().id() == std::thread::current().id()
     }
 }
 
-fn run(mut ear: &Socket) {
+fn run(mut ear: &Socket, turn: Turn) {
     let mut is_intact = true;
-    loop {
-        let sockets = {
-            let mut registry = registry();
-            if !registry.lease_thread.as_ref().is_some_and(LeaseThread::is_current) {
-                return;
-            }
-            if !is_intact {
-                return drop(registry.take_lease_thread());
-            }
-            registry.proceed_with_leases()
-        };
+    while let Some(sockets) = turn(is_intact) {
         let all = [ear].into_iter().chain(sockets.iter().map(|socket| &**socket));
         let mut polled: Vec<_> = all.map(|socket| PollFd::new(socket, PollFlags::IN)).collect();
         let is_ready = wait_for_any(&mut polled, now() + TICK);

@@ -5,8 +5,9 @@
 //! Session             transactions of one SQLite connection
 //!   Call              one request until its time limit: leader, retries
 //!     Link, Socket    frames and TLS on one connection
-//!   Database          what the sessions of a process share: cache, idle links, servers
+//!   Database          the cache that the sessions of a process share
 //!     core            cache and lease, without input and output
+//!   Registry          all else that they share: idle links, servers
 //!     Leases          links with a read lease or the idle lock, and the pause between two leases
 //!     Writer          the open write transaction, which outlives a lost lock
 //!   LeaseThread       answers recalls while the program does something else
@@ -23,6 +24,7 @@ mod leases;
 mod link;
 mod options;
 mod process;
+mod registry;
 mod route;
 mod session;
 mod socket;
@@ -31,11 +33,12 @@ mod writer;
 use std::time::Duration;
 
 pub use self::core::set_memory_low;
-pub use database::{before_exit, empty_caches};
+pub use database::empty_caches;
 pub use error::Error;
 pub use fork::{after_fork_in_child, after_fork_in_parent, before_fork};
 pub use options::Options;
 pub use process::Inode;
+pub use registry::before_exit;
 pub use session::{Session, View};
 
 pub use crate::config::PAGE_SIZE;
