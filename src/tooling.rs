@@ -88,7 +88,7 @@ pub mod readiness {
 /// Rights of clients, and their file.
 pub mod rights {
     pub use crate::net::grants::{read_rights, rights_path};
-    pub use crate::node::{Right, parse_named};
+    pub use crate::node::{Right, check_name, parse_named};
 }
 
 /// Rules of role management.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
-use dqlite::tooling::rights::parse_named;
+use dqlite::tooling::rights::{check_name, parse_named};
 use dqlite::{Node, NodeBuilder, Rights};
 
 use super::own_address;
@@ -221,6 +221,10 @@ impl Arguments {
             .if_given(self.transaction_timeout, |node, timeout| node.transaction_timeout(timeout))
             .slow_requests(self.slow_requests)
             .if_given(self.hide_sql.then_some(()), |node, ()| node.hide_sql());
+        // An error would keep a node from starting again after its upgrade.
+        for problem in self.allow.iter().filter_map(|(name, _)| check_name(name).err()) {
+            eprintln!("dqlite: warning: an --allow has no effect: {problem}");
+        }
         by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }
 

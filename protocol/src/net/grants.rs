@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::text;
-use crate::wire::rights::{Rights, parse_named};
+use crate::wire::rights::{Rights, check_name, parse_named};
 
 /// Largest file of rights, which is enough for 100,000 clients.
 const FILE_BYTES_MAX: u64 = 8 << 20;
@@ -57,6 +57,7 @@ pub fn read_rights(path: &Path) -> Result<Listed, String> {
         }
         let wrong = |cause: &str| about(&format!("line {number}: {cause}"));
         let (name, rights) = parse_named(line).map_err(|cause| wrong(&cause))?;
+        check_name(&name).map_err(|cause| wrong(&cause))?;
         // Whoever appends NAME=none wants to revoke, and must not be ignored.
         if listed.get(&name).is_some_and(|before| before.greatest().is_some() != rights.greatest().is_some())
         {

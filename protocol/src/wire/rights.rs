@@ -205,12 +205,16 @@ impl fmt::Display for Rights {
 /// Parses the name in a certificate and its rights, as in `reports = read-only`.
 pub fn parse_named(text: &str) -> Result<(String, Rights), String> {
     let (name, rights) = text.split_once('=').ok_or("expected NAME=RIGHTS")?;
-    let name = name.trim_ascii();
+    Ok((name.trim_ascii().to_ascii_lowercase(), rights.parse()?))
+}
+
+/// Fails for a name that no certificate can have.
+pub fn check_name(name: &str) -> Result<(), String> {
     let is_in_dns_names = |byte: u8| byte.is_ascii_alphanumeric() || b"-._*".contains(&byte);
     if name.is_empty() || !name.bytes().all(is_in_dns_names) {
         return Err(format!("{name:?} is no DNS name, so no certificate has it: expected NAME=RIGHTS"));
     }
-    Ok((name.to_ascii_lowercase(), rights.parse()?))
+    Ok(())
 }
 
 #[cfg(test)]
@@ -271,7 +275,7 @@ mod tests {
             ("a=dump:100%", "hexadecimal"),
             ("a=admin:shop", "whole cluster"),
         ] {
-            let error = parse_named(text).unwrap_err();
+            let error = parse_named(text).and_then(|(name, _)| check_name(&name)).unwrap_err();
             assert!(error.contains(cause), "{text}: {error}");
         }
     }

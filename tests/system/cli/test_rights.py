@@ -87,7 +87,8 @@ def test_the_command_adds_one_line_and_never_changes_the_rights_of_a_name(dqlite
 def test_allow_takes_spaces_and_databases(dqlite, start, free_address):
     dqlite("certificate", "client", "shop")
     servers = ["-s", free_address()]
-    start(servers[1], *CLUSTER, "--allow", "shop =dump", "--allow", "shop = read-write:shop")
+    allowed = ["shop =dump", "shop = read-write:shop", "=admin"]
+    start(servers[1], *CLUSTER, *(f"--allow={each}" for each in allowed))
     dqlite(*servers, *CLUSTER, "other", "CREATE TABLE t(a)")
     dqlite(*servers, *SHOP, "shop", "CREATE TABLE t(a)")
     dqlite("backup", *servers, *SHOP, "other", "other.db")
