@@ -223,7 +223,7 @@ ifneq ($(HAS_NAME),)
 bench: $(call chosen,$(MEASUREMENTS))
 	$(call demand_name,$(MEASUREMENTS))
 else
-bench: deps stage ## Measure the table of docs/performance.md in ten minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
+bench: deps stage ## Measure the table of docs/performance.md in a quarter of an hour, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
 	@[ '$(BENCH_LONG)' != 1 ] || python3 benches/pages/pages.py
 	@sh tests/deps.sh etcd
 	@sh benches/load/bench.sh

@@ -3,7 +3,8 @@
 # (c-tests/member.c) and the same load generator (load.c). Writes all numbers to a file. Fails only if an
 # answer is wrong or a write is lost.
 #
-# The short form measures and prints the table of docs/performance.md, and draws its chart, in ten minutes.
+# The short form measures and prints the table of docs/performance.md, and draws its chart, in a quarter of
+# an hour.
 #
 #     BASE_PREFIX      an installation of an earlier release, measured too for the ratios of targets.py
 #     UPDATE_DOCS      1: writes table and chart into the documents

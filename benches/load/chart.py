@@ -9,18 +9,18 @@ from html import escape
 
 from table import ETCD, OURS, ROWS, SQLITE, C, Results, Row, number
 
-CLIENTS = 64
-SHOWN = [
-    row
-    for row in ROWS
-    if row.clients == CLIENTS and row.workload in ("insert", "transaction", "read", "mix", "kine", "juju")
+# Workloads and their clients.
+SHOWN_CELLS = [
+    *((workload, 64) for workload in ("insert", "insert~0.5", "transaction", "read", "mix", "kine", "juju")),
+    *((f"processes-writes-{percent}", 4) for percent in ("0", "0.1", "1")),
 ]
-HEADING = f"Operations per second with {CLIENTS} clients"
+SHOWN = [row for cell in SHOWN_CELLS for row in ROWS if row[:2] == cell]
+HEADING = "Operations per second"
 # These differ also in brightness, for readers who cannot tell colours apart.
 COLOURS = {OURS: "#0a58a8", C: "#e8912d", SQLITE: "#c3c9d0"}
 ETCD_COLOUR = "#5f6b76"
 VANISHED = "Milliseconds without writes after the leader vanishes"
-WIDTH, MARGIN, BARS_LEFT, BAR_LENGTH_MAX = 680, 16, 200, 400
+WIDTH, MARGIN, BARS_LEFT, BAR_LENGTH_MAX = 760, 16, 270, 410
 BARS_TOP, BAR_PITCH, GROUP_PITCH = 68, 14, 54
 
 
@@ -39,7 +39,10 @@ def pauses_ms(results: Results) -> dict[str, float | None]:
 def alternative(results: Results) -> str:
     """Returns the contents of the chart as a text."""
     ours, c, sqlite = names(results).values()
-    rows = (f"{row.title}: {' / '.join(map(number, rates(results, row).values()))}" for row in SHOWN)
+    rows = (
+        f"{row.title}, {row.clients} clients: {' / '.join(map(number, rates(results, row).values()))}"
+        for row in SHOWN
+    )
     pauses = " / ".join(map(number, pauses_ms(results).values()))
     return f"{HEADING}, for {ours} / {c} / {sqlite}. {'; '.join(rows)}. {VANISHED}, with etcd last: {pauses}."
 
@@ -63,7 +66,8 @@ def legend(results: Results) -> Iterator[str]:
 def group(results: Results, row: Row, top: int) -> Iterator[str]:
     measured = rates(results, row)
     highest = max(rate or 1 for rate in measured.values())
-    yield text(MARGIN, top + BAR_PITCH + 10, row.title)
+    yield text(MARGIN, top + 16, row.title)
+    yield text(MARGIN, top + 32, f"{row.clients} clients", ' font-size="12" fill="#59636e"')
     for place, (library, rate) in enumerate(measured.items()):
         y, length = top + place * BAR_PITCH, (rate or 0) / highest * BAR_LENGTH_MAX
         yield bar(BARS_LEFT, y, length, library)

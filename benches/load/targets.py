@@ -8,7 +8,18 @@ import statistics
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from table import BASE, ETCD, FAR_INSERT, OPEN_READ, OURS, READING, SQLITE, C, Results, number
+from table import (
+    BASE,
+    ETCD,
+    FAR_INSERT,
+    OPEN_READ,
+    OURS,
+    READING,
+    SQLITE,
+    C,
+    Results,
+    number,
+)
 
 
 class Side(NamedTuple):

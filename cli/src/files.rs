@@ -6,7 +6,7 @@ use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use dqlite::tooling::link_files::{LINK_BYTES_MAX, is_link};
+use dqlite::tooling::link_files::{LINK_BYTES_MAX, Uri, is_link};
 
 /// Creates a file for data that only its owner may read.
 pub fn create(path: &Path) -> io::Result<File> {
@@ -33,9 +33,23 @@ pub fn remove_companions(path: &Path) {
     }
 }
 
+/// Returns as much of a regular file as a link may have.
+fn start_of(path: &Path) -> Option<Vec<u8>> {
+    // Opening a pipe would wait for a writer.
+    if !path.is_file() {
+        return None;
+    }
+    let mut start = Vec::new();
+    File::open(path).ok()?.take(LINK_BYTES_MAX as u64).read_to_end(&mut start).ok()?;
+    Some(start)
+}
+
 /// Whether a path leads to a link file, as `dqlite link` writes it.
 pub fn is_link_file(path: &Path) -> bool {
-    let mut start = Vec::new();
-    let mut read = |file: File| file.take(LINK_BYTES_MAX as u64).read_to_end(&mut start);
-    path.is_file() && File::open(path).and_then(&mut read).is_ok() && is_link(&start)
+    start_of(path).is_some_and(|start| is_link(&start))
+}
+
+/// Returns the name of the database to which a file is a link, if it is one.
+pub fn linked_database(path: &Path) -> Option<String> {
+    Uri::from_link(&start_of(path)?).ok().map(|uri| uri.name)
 }

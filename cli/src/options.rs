@@ -4,13 +4,11 @@
 //! of the environment get none: they are meant for all commands that have a use for them.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command, FromArgMatches};
 use dqlite::tooling::link_files::COPIES;
 
-use crate::cluster::arguments::ANSWER_TIMEOUT;
 use crate::{backup, import};
 
 /// Form of a command in which some options have no effect.
@@ -48,8 +46,6 @@ const FORMS: &[Form] = &[
         is_given: |given| given.get_flag("no_role_management") && !given.contains_id("cluster"),
         reason: "--no-role-management leaves the roles to `assign`",
     },
-    Form { command: "status", unused: &["timeout"], is_given: exceeds_answer_timeout, reason: HASTY },
-    Form { command: "describe", unused: &["timeout"], is_given: exceeds_answer_timeout, reason: HASTY },
     Form {
         command: "backup",
         unused: &["keep", "copy-every", "store-every", "part-size"],
@@ -100,12 +96,6 @@ const FORMS: &[Form] = &[
     },
     Form {
         command: "link",
-        unused: &["yes"],
-        is_given: |given| !given.get_flag("moves") && !given.contains_id("move_back"),
-        reason: "it is for --move and --move-back. A link alone replaces no data",
-    },
-    Form {
-        command: "link",
         unused: &["refuse-copies"],
         is_given: |given| parameter_names(given).any(|name| name == COPIES),
         reason: "-p copies takes its place",
@@ -120,18 +110,12 @@ const FORMS: &[Form] = &[
     },
 ];
 
-const HASTY: &str = "this command waits at most 3s for each server";
-
 fn text<'a>(given: &'a ArgMatches, id: &str) -> Option<&'a str> {
     given.get_one::<String>(id).map(String::as_str)
 }
 
 fn has_shell_command(input: &str) -> bool {
     input.lines().any(|line| line.trim_start().starts_with('.'))
-}
-
-fn exceeds_answer_timeout(given: &ArgMatches) -> bool {
-    given.get_one::<Duration>("timeout").is_some_and(|timeout| *timeout > ANSWER_TIMEOUT)
 }
 
 fn inspects_backup(given: &ArgMatches) -> bool {

@@ -14,8 +14,8 @@ const ALWAYS_USED: &[(&str, &str)] = &[
     ("probe", "metrics alive timeout"),
     ("certificate cluster", "name valid-for out json"),
     ("certificate client", "database rights cert key valid-for out json"),
-    ("status", "servers cert key table json"),
-    ("describe", "servers cert key json"),
+    ("status", "CLUSTER table json"),
+    ("describe", "CLUSTER json"),
     ("add", "CLUSTER role json"),
     ("remove", "CLUSTER force json"),
     ("move", "CLUSTER force json"),
@@ -33,7 +33,7 @@ const ALWAYS_USED: &[(&str, &str)] = &[
     ("restore", "at index extension yes json"),
     ("load", "CLUSTER conflicts duplicates sql extension json"),
     ("bench", "CLUSTER clients seconds size json"),
-    ("link", "CLUSTER move move-back json"),
+    ("link", "CLUSTER move move-back yes json"),
     ("run", "libraries"),
     ("mount", "CLUSTER parameter owner mode allow-other"),
     ("check", "json"),
@@ -52,10 +52,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("serve --dir d --address a:1 --join-timeout 1 --voters 1 --standbys 1", "join-timeout"),
     ("serve --dir d --address a:1 --no-role-management --voters 1 --standbys 1", "standbys voters"),
     ("serve --dir d --cluster a:1 --join-timeout 1 --no-role-management --voters 1", ""),
-    ("status -s a:1 --timeout 4", "timeout"),
-    ("status -s a:1 --timeout 3", ""),
     ("status -s a:1", ""),
-    ("describe -s a:1 --timeout 4 1", "timeout"),
     ("backup -s a:1 app file --keep 1 --copy-every 1 --quick", "keep copy-every"),
     ("backup -s a:1 app file --store-every 1 --part-size 5MiB", "store-every part-size"),
     ("backup -s a:1 app --continuous place --keep 1 --part-size 5MiB", "part-size"),
@@ -70,7 +67,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("restore -s a:1 place --at now no-such-directory/app", ""),
     ("restore -s a:1 app file --replace", "replace"),
     ("load -s a:1 app file --sql --piece-pages 2", "piece-pages"),
-    ("link -s a:1 app file --yes --refuse-copies -p copies=warn", "yes refuse-copies"),
+    ("link -s a:1 app file --yes --refuse-copies -p copies=warn", "refuse-copies"),
     ("link -s a:1 app file --move --yes -p lease=0 -p lease=1", "parameter"),
     ("link --move-back file --yes --timeout 1", ""),
 ];
@@ -124,5 +121,4 @@ fn an_option_gets_its_warning_exactly_where_it_has_no_effect() {
         seen.extend(found.iter().map(|long| named(matches.subcommand_name().unwrap_or(""), long)));
     }
     assert_eq!(seen, sometimes_unused(), "each warning needs an example");
-    assert!(HASTY.contains(&format!(" {}s ", ANSWER_TIMEOUT.as_secs())));
 }

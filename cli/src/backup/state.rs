@@ -65,6 +65,14 @@ pub fn open(location: &str) -> Result<Archive, String> {
     })
 }
 
+/// Returns the note for a moment after the end of a backup, which is `known`.
+pub fn unknown_time_note(known: &str) -> String {
+    format!(
+        "The backup knows nothing of the time between {known} UTC and the wanted one, so this state may lack \
+         commits. A backup that runs stores them within 10 s, or --store-every: wait, and run this again"
+    )
+}
+
 fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
     let archive = open(location)?;
     let contents = archive.contents()?;
@@ -95,7 +103,7 @@ fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -
         println!("{}", unchecked_note("The state", &unchecked));
     }
     if matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
-        println!("The backup knows nothing of the time between {known} UTC and the wanted one");
+        println!("{}", unknown_time_note(&known));
     }
     Ok(Outcome::Good)
 }

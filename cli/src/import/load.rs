@@ -20,7 +20,7 @@ use super::full_text::{self, Changes};
 use super::pages::{Copied, Copy, Way, with_reason};
 use super::plan::{self, Plan, TableProgress};
 use super::rows::{Batch, Inserter};
-use super::schema::{MISSING_PARENTS, VirtualRows, key};
+use super::schema::{MISSING_PARENTS, VirtualRows, all, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, about, begin};
 use super::{compare, reading};
@@ -42,7 +42,7 @@ const BATCH_SIZES: (usize, usize) = (32 << 10, 4 << 20);
 ///
 /// An empty database gets the pages of the file, as with `restore`: it stays empty until the end, and is then
 /// an exact copy. The rest of this text is about other databases, leaders of C dqlite, and clients without
-/// the right admin.
+/// the right write-pages.
 ///
 /// This is not atomic: the rows are committed in many short transactions. Other clients see them appear, and
 /// other writers never wait for long. Tables that do not exist are created. Existing tables keep their rows
@@ -468,7 +468,10 @@ impl Load {
                 }
                 Some(_) => match count(&compare::presence(reader, source, table).await?, false) {
                     0 => {}
-                    missing if self.conflicts == Conflicts::Skip => compared.conflicts += missing,
+                    missing if self.conflicts == Conflicts::Skip => {
+                        compared.conflicts += missing;
+                        compared.notes.extend(self.adoption_note(reader, table).await?);
+                    }
                     missing => {
                         compared.differences.push(format!("{} lacks {}", table.name, counted(missing, "row")))
                     }
@@ -493,6 +496,28 @@ impl Load {
             }
         }
         Ok(compared)
+    }
+
+    /// Returns a warning if rows of `parent` were skipped, and the load has rows that may refer to them.
+    async fn adoption_note(
+        &self,
+        reader: &mut Transaction,
+        parent: &Table,
+    ) -> Result<Option<String>, Failure> {
+        let sql = "SELECT DISTINCT child.name FROM sqlite_master AS child, pragma_foreign_key_list(child.name) \
+                   WHERE child.type = 'table' AND \"table\" = ? COLLATE NOCASE";
+        let mut children: Vec<String> =
+            all(&self.source.db, sql, [&parent.name], |row| row.get(0)).map_err(unreadable)?;
+        let filled = Plan::filled(reader).await?;
+        children.retain(|child| filled.contains(&key(child)));
+        let parent = &parent.name;
+        Ok((!children.is_empty()).then(|| {
+            format!(
+                "Rows of {parent} were skipped because of a conflict. If a newer row has taken the key of one, \
+                 loaded rows of {} now refer to that row: check them",
+                children.join(", ")
+            )
+        }))
     }
 
     /// Checks the foreign keys of all loaded rows. This is done last, because a row may refer to a row that

@@ -53,7 +53,7 @@ impl Recovery<'_> {
         let known = utc(known_ms);
         // This comes before the question, because it may change the answer.
         if !json && matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
-            println!("The backup knows nothing of the time between {known} UTC and the wanted one");
+            println!("{}", state::unknown_time_note(&known));
         }
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database);
         let advice = "Name a new database, or add --replace. Without -s, the command writes a file";

@@ -22,6 +22,7 @@ use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::Failure;
+use crate::files::linked_database;
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, failed, print_json, printable, program_name};
@@ -47,7 +48,7 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 ///
 /// The pages of the file are copied as they are, whatever its schema uses. A file above 520 MB needs a new or
 /// empty database; if the command is interrupted, run it again, and it continues. With a leader of C dqlite
-/// or without the right admin, the content is copied through SQL and compared, up to 480 MB.
+/// or without the right write-pages, the content is copied through SQL and compared, up to 480 MB.
 ///
 /// With --at or --index, PLACE is a continuous backup. Its state goes into a database if -s or --replace is
 /// typed, by way of a file in TMPDIR. Otherwise it goes into FILE, also if DQLITE_SERVERS is set. A path in a
@@ -124,6 +125,11 @@ impl Arguments {
         let Some(database) = file.to_str() else {
             return failed(self.json, "the name of the database is not UTF-8");
         };
+        if let Some(linked) = linked_database(file).filter(|linked| linked != database) {
+            let problem =
+                format!("{database} is a link to the database {linked}: name that. Nothing was changed");
+            return failed(self.json, &printable(&problem));
+        }
         let recovery = Recovery { cluster, location, target, database, way, replaces: self.replace, consent };
         recovery.run().map_or_else(|problem| failed(self.json, &printable(&problem)), |()| Outcome::Good)
     }

@@ -1,5 +1,6 @@
 //! `dqlite link`: its arguments, and the form that only writes a link file.
 
+use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use dqlite::tooling::link_files::{COPIES, Options, Session, Uri, is_link};
@@ -11,7 +12,8 @@ use super::move_in::{Move, Moved};
 use super::parameters::{CLUSTER_PARAMETER, Parameters};
 use super::writing::{DATABASE_START, Prepared, read_start};
 use crate::cluster::arguments::ClusterArguments;
-use crate::files::beside;
+use crate::files::{beside, linked_database};
+use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, failed, print_json, printable, program_name};
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
@@ -46,7 +48,7 @@ pub struct Arguments {
         ["servers", "certificate", "key", "parameters", "refuse_copies", "moves", "database", "file"])]
     move_back: Option<PathBuf>,
     /// With --move, replace other content of the database. With --move-back, go on although clients are
-    /// connected to it
+    /// connected to it. Otherwise, replace a link to another database without a question
     #[arg(long)]
     yes: bool,
     /// Print the result as one JSON object
@@ -103,6 +105,7 @@ impl Arguments {
         let has_data = self.moves && has_data_to_move(&path, &uri)?;
         if !has_data {
             check_place(&path)?;
+            self.confirm_other_database(&path, database)?;
         }
         let met =
             Session::open(&options).and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
@@ -130,6 +133,21 @@ impl Arguments {
             database,
             &Linked { result: "done", file, uri: uri.to_string(), database_exists, of_move },
         );
+        Ok(())
+    }
+
+    /// Asks before a link gets another database. A script gets a warning instead, because 0.1.0 has let it.
+    fn confirm_other_database(&self, path: &Path, database: &str) -> Result<(), String> {
+        let Some(old) = linked_database(path).filter(|old| old != database) else { return Ok(()) };
+        let change = format!(
+            "{} is a link to the database {old}. It will lead to {database} instead, while programs that run \
+             keep using {old} until they are restarted.",
+            path.display()
+        );
+        if !self.yes && !self.json && std::io::stdin().is_terminal() {
+            return consent::demand(&Consent { yes: false, json: false }, &change);
+        }
+        eprintln!("{}: warning: {}", program_name(), printable(&change));
         Ok(())
     }
 

@@ -120,6 +120,12 @@ impl Shell {
     /// Adds to a failure within a transaction that the transaction has ended with it, if it has.
     pub async fn with_fate_of_transaction(&mut self, failure: Failure) -> Failure {
         if self.connection.is_transaction_lost() {
+            // Lines that were pasted for the transaction may follow, and must not commit alone.
+            if self.is_interactive {
+                let text = failure.to_string();
+                let text = text.trim_end_matches('.');
+                return format!("{text}. Statements fail until ROLLBACK ends the lost transaction").into();
+            }
             self.roll_back().await;
         }
         match failure {

@@ -40,8 +40,9 @@ fn options_come_from_the_environment_and_the_command_line_wins() {
 
 #[test]
 fn serve_calls_every_setting_of_the_builder() {
-    // `tls` is `tls_files` with fixed names. The other two need code in the process of the node.
-    const WITHOUT_OPTION: [&str; 4] = ["tls", "connect_with", "setup", "start_blocking"];
+    // `tls` is `tls_files` with fixed names, and `grant` includes `allow`. The others need code in the
+    // process of the node.
+    const WITHOUT_OPTION: [&str; 5] = ["tls", "allow", "connect_with", "setup", "start_blocking"];
     let builder = include_str!("../../../src/member/app/builder.rs");
     let serve = include_str!("../../src/serve/arguments.rs");
     let methods =

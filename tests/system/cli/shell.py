@@ -255,6 +255,27 @@ def a_terminal_has_lines_history_and_interrupts():
         assert "AS answer" in history.read()
 
 
+def a_terminal_commits_nothing_of_a_transaction_that_was_ended():
+    run("CREATE TABLE ended (a)")
+    terminal = Terminal()
+    terminal.type("BEGIN; INSERT INTO ended VALUES (1);\r")
+    terminal.expect(f"test@{ADDRESS}*> ")
+    writer = subprocess.Popen([*SHELL, "INSERT INTO ended VALUES (0)"], stderr=subprocess.DEVNULL)
+    deadline = time.monotonic() + PATIENCE_S
+    while not (blocker := run("SELECT transaction_id FROM dqlite_blockers").strip()):
+        assert time.monotonic() < deadline, "there is no blocker"
+        time.sleep(0.2)
+    run("end-transaction", "-s", ADDRESS, blocker, program=[PROGRAM])
+    writer.wait()
+    for statement in "INSERT INTO ended VALUES (2)", "INSERT INTO ended VALUES (3)", "COMMIT":
+        terminal.type(f"{statement};\r")
+        terminal.expect("Error: ")
+        terminal.expect("> ")
+    terminal.type("quit\r")
+    os.waitpid(terminal.process, 0)
+    assert run("SELECT count(*) FROM ended WHERE a > 0") == "0\n"
+
+
 def sessions_of_the_manual_look_as_they_stand_there():
     with open("docs/shell.md") as page:
         blocks = re.findall("^```(text|csv)\n(.*?)^```$", page.read(), re.M | re.S)
@@ -300,3 +321,4 @@ a_terminal_has_lines_history_and_interrupts()
 if LIBRARY == "ours":
     sessions_of_the_manual_look_as_they_stand_there()
     the_shell_of_debian_reads_the_tables_about_the_node()
+    a_terminal_commits_nothing_of_a_transaction_that_was_ended()

@@ -52,6 +52,29 @@ def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, s
         assert file.execute("SELECT a FROM t").fetchall() == [(42,)]
 
 
+REVOKED = """
+import pathlib, sqlite3, time
+db = sqlite3.connect("app.db")
+db.execute("CREATE TABLE t(a)")
+pathlib.Path("cluster.rights").write_text("shop = none")
+end = time.monotonic() + 100
+try:
+    while time.monotonic() < end:
+        db.execute("SELECT * FROM t").fetchall()
+        time.sleep(0.05)
+except sqlite3.Error as error:
+    print(error)
+"""
+
+
+def test_a_program_whose_rights_are_revoked_is_not_told_to_retry(dqlite, start, free_address):
+    address = free_address()
+    start(address, *CLUSTER)
+    dqlite("certificate", "client", "shop", "--database", "shop")
+    dqlite("link", "-s", address, *SHOP, "shop", "app.db")
+    assert "unable to open database file" in dqlite("run", "--", sys.executable, "-c", REVOKED)
+
+
 def test_a_mount_has_only_the_databases_of_its_certificate(dqlite, start, work, free_address, mount_host):
     address = free_address()
     start(address, *CLUSTER)

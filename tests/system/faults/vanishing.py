@@ -57,6 +57,8 @@ def pauses_of_round(way: str, cluster: Any, switch: Any, writers: list[Writer]) 
         wait_for("writes with another leader", lambda: all(each.has_written_since(end) for each in writers))
         pauses_s = [writer.longest_pause_s(begin) for writer in writers]
     time.sleep(RECOVERY_S)
+    statuses = [member.process.poll() for member in cluster.members]
+    assert statuses == [None] * 3, f"a node has ended: {statuses}"
     return pauses_s
 
 

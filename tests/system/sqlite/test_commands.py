@@ -44,6 +44,23 @@ def test_link_writes_one_line_that_a_program_can_open(serve, dqlite, work):
     assert dqlite("run", "sqlite3", "-readonly", "symbolic", "SELECT a FROM t") == (0, "1\n")
 
 
+def test_link_says_that_it_replaces_a_link_to_another_database(serve, dqlite, stage, work):
+    link = ["link", "-s", serve(1).servers]
+    for database, warns in ("shop", False), ("shop", False), ("staging", True):
+        code, output = dqlite(*link, database, "db")
+        assert (code, "is a link to the database shop. It will lead to staging" in output) == (0, warns)
+    keyboard, terminal = os.openpty()
+    for answer, code, database in (b"no\n", 1, "staging"), (b"yes\n", 0, "shop"):
+        os.write(keyboard, answer)
+        done = subprocess.run([stage.program, *link, "shop", "db"], cwd=work, stdin=terminal, check=False)
+        assert done.returncode == code
+        assert (work / "db").read_text().startswith(f"file:{database}?")
+    os.close(keyboard)
+    os.close(terminal)
+    code, output = dqlite("restore", *link[1:], "backup", "--at", "now", "db", "--replace", "--yes")
+    assert code == 1 and "db is a link to the database shop" in output
+
+
 def test_link_refuses_without_changing_a_file(serve, dqlite, work, free_address):
     servers, place = serve(1).servers, work / "place"
     place.mkdir()

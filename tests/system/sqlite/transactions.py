@@ -203,8 +203,11 @@ class Transactions(unittest.TestCase):
             reader.execute("BEGIN")
             self.assertEqual(self.value("SELECT count(*) FROM u", reader), 0)
             manage(verb, self.name)
-            self.assertEqual(self.value("SELECT a FROM t", reader), 7)
-            reader.execute("COMMIT")
+            try:
+                self.assertEqual(self.value("SELECT a FROM t", reader), 7)
+            except sqlite3.OperationalError as error:
+                self.assertEqual((verb, str(error)), ("drop", "disk I/O error"))
+            reader.rollback()
             self.assertRaisesRegex(sqlite3.OperationalError, "no such table", self.db.execute, "SELECT a FROM t")
             self.db.execute("CREATE TABLE t AS SELECT 3 AS a")
             self.assertEqual(on_the_wire(self.name, "SELECT a FROM t"), "3")

@@ -336,6 +336,22 @@ fn a_client_that_may_not_write_the_schema_gets_virtual_tables_from_their_rows() 
 }
 
 #[test]
+fn a_load_that_skips_a_parent_names_the_tables_whose_rows_may_now_have_another() {
+    let scene = Scene::serving(&[]);
+    let schema =
+        "CREATE TABLE orders (id INTEGER PRIMARY KEY, who); CREATE TABLE items (id REFERENCES ORDERS);";
+    scene.file(
+        "file",
+        &format!("{schema} INSERT INTO orders VALUES (1, 'ada'); INSERT INTO items VALUES (1)"),
+    );
+    for (who, warns) in [("ada", false), ("bob", true)] {
+        scene.sql(who, &format!("{schema} INSERT INTO orders VALUES (1, '{who}')"));
+        let text = scene.bring("load", &[who, "file", "--conflicts", "skip"], 0);
+        assert_eq!(text.contains("loaded rows of items now refer to that row"), warns, "{text}");
+    }
+}
+
+#[test]
 fn a_load_into_an_existing_schema_keeps_row_ids() {
     let scene = Scene::serving(&[]);
     let schema =

@@ -13,6 +13,9 @@ use crate::wire::failure::NOT_PERMITTED;
 const RETRY_GAP: Duration = Duration::from_millis(250);
 /// Time between the attempts of a session in an outage, and their time limit.
 const PROBE_PERIOD: Duration = Duration::from_secs(1);
+/// Time for which a session that was served retries when all servers refuse its certificate. Their files may
+/// be in the middle of a change.
+const CERTIFICATE_GRACE: Duration = Duration::from_secs(3);
 
 const VERSION_LOST: &str = "the transaction has failed, because the leader does not have the state that it \
     reads any more: repeat it from its beginning";
@@ -47,11 +50,13 @@ pub(super) struct Failures {
     /// Whether a leader has served the session.
     pub(super) was_served: bool,
     outage: Option<Outage>,
+    /// Time since which all servers refuse the certificate.
+    refused_since: Option<Duration>,
 }
 
 impl Failures {
     pub(super) fn new(database: &str, timeout: Duration) -> Failures {
-        Failures { database: database.into(), timeout, was_served: false, outage: None }
+        Failures { database: database.into(), timeout, was_served: false, outage: None, refused_since: None }
     }
 
     pub(super) fn error(&self, code: i32, message: impl std::fmt::Display) -> Error {
@@ -60,6 +65,7 @@ impl Failures {
 
     pub(super) fn end_outage(&mut self) {
         self.outage = None;
+        self.refused_since = None;
     }
 
     /// Returns the time limit of a request, or the error of the outage if it is too early for an attempt.
@@ -102,7 +108,12 @@ impl Failures {
     }
 
     /// Returns the error for a failure that another attempt would not change.
-    pub(super) fn final_error(&self, stage: Stage, error: &CallError, has_searched: bool) -> Option<Error> {
+    pub(super) fn final_error(
+        &mut self,
+        stage: Stage,
+        error: &CallError,
+        has_searched: bool,
+    ) -> Option<Error> {
         let later = if stage == Stage::Read { IOERR_READ } else { BUSY_RECOVERY };
         let code = if self.was_served { later } else { CANTOPEN };
         match error {
@@ -113,14 +124,23 @@ impl Failures {
             // Later, such a leader is mostly a step of a rolling upgrade.
             CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
             CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
-            CallError::NotSent(Cause::NoLeader(problems)) if !self.was_served => {
-                let is_about_tls = problems.split("; ").all(|problem| problem.contains("certificate"));
-                let remedy = "Check the parameters cert= and key=";
-                is_about_tls.then(|| self.error(code, format_args!("{problems}. {remedy}")))
-            }
+            CallError::NotSent(Cause::NoLeader(problems)) => self.certificate_error(stage, problems),
             CallError::Refused(error) if !error.ends_connection() => self.refusal(stage, error),
             _ => None,
         }
+    }
+
+    /// Returns the error for a search in which all servers have refused the certificate. It is not BUSY,
+    /// because a retry would not help.
+    fn certificate_error(&mut self, stage: Stage, problems: &str) -> Option<Error> {
+        if !problems.split("; ").all(|problem| problem.contains("certificate")) {
+            return None;
+        }
+        if self.was_served && now() < *self.refused_since.get_or_insert_with(now) + CERTIFICATE_GRACE {
+            return None;
+        }
+        let code = if self.was_served && stage == Stage::Read { IOERR_READ } else { CANTOPEN };
+        Some(self.error(code, format_args!("{problems}. Check the parameters cert= and key=")))
     }
 
     fn refusal(&self, stage: Stage, refusal: &SqlError) -> Option<Error> {
@@ -141,8 +161,7 @@ impl Failures {
 
     pub(super) fn missing_right(&self) -> Error {
         let problem = "the certificate of this client may not write pages, which bypass the checks of SQL: \
-            give it the right admin, or write with a SQL client. The right write-pages for this database \
-            is enough";
+            give it the right write-pages for this database or the right admin, or write with a SQL client";
         self.error(READONLY, problem)
     }
 }
