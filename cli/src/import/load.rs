@@ -504,8 +504,8 @@ impl Load {
         reader: &mut Transaction,
         parent: &Table,
     ) -> Result<Option<String>, Failure> {
-        let sql = "SELECT DISTINCT child.name FROM sqlite_master AS child, pragma_foreign_key_list(child.name) \
-                   WHERE child.type = 'table' AND \"table\" = ? COLLATE NOCASE";
+        let sql = "SELECT DISTINCT child.name FROM sqlite_master AS child, \
+                   pragma_foreign_key_list(child.name) WHERE child.type = 'table' AND \"table\" = ? COLLATE NOCASE";
         let mut children: Vec<String> =
             all(&self.source.db, sql, [&parent.name], |row| row.get(0)).map_err(unreadable)?;
         let filled = Plan::filled(reader).await?;
@@ -513,8 +513,8 @@ impl Load {
         let parent = &parent.name;
         Ok((!children.is_empty()).then(|| {
             format!(
-                "Rows of {parent} were skipped because of a conflict. If a newer row has taken the key of one, \
-                 loaded rows of {} now refer to that row: check them",
+                "Rows of {parent} were skipped because of a conflict. If a newer row has taken the key of \
+                 one, loaded rows of {} now refer to that row: check them",
                 children.join(", ")
             )
         }))
