@@ -505,7 +505,8 @@ impl Load {
         parent: &Table,
     ) -> Result<Option<String>, Failure> {
         let sql = "SELECT DISTINCT child.name FROM sqlite_master AS child, \
-                   pragma_foreign_key_list(child.name) WHERE child.type = 'table' AND \"table\" = ? COLLATE NOCASE";
+                   pragma_foreign_key_list(child.name) \
+                   WHERE child.type = 'table' AND \"table\" = ? COLLATE NOCASE";
         let mut children: Vec<String> =
             all(&self.source.db, sql, [&parent.name], |row| row.get(0)).map_err(unreadable)?;
         let filled = Plan::filled(reader).await?;
