@@ -1,12 +1,13 @@
 //! Read lease of a session, which its client gets with WATCH or COMMIT.
 //!
 //! ```text
-//! client   WATCH                                                      any request: returns the lease
+//! client   WATCH                           any request: returns the lease
 //! node            VERSION with a lease     EMPTY: at a recall, or at half of the lease
 //! ```
 //!
 //! Exactly one EMPTY follows each lease. If the next request comes first, EMPTY precedes its response. The
-//! end of the connection returns nothing, because the client may not have noticed it.
+//! end of the connection returns nothing, because the client may not have noticed it. Nor does a LOCK that
+//! takes up [an idle lock](PageLease::end_by).
 
 use super::{Closed, Session};
 use crate::db::{Failure, PageLease};
