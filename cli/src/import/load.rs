@@ -483,7 +483,7 @@ impl Load {
         let existing = plan::names(&found);
         let kept = method.objects(source).filter(|object| !plan.is_new(&object.table, &existing));
         let kept = compare::schema(kept, &found);
-        compared.notes = compare::properties(reader, source).await?;
+        compared.notes.extend(compare::properties(reader, source).await?);
         compared.notes.extend(method.note(source));
         let note =
             |difference| format!("Existing tables and views stay as they are defined, so {difference}");
