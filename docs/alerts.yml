@@ -96,6 +96,14 @@ groups:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
           description: "Replace it as tls.md describes. A running node reads the new files."
 
+      - alert: DqliteUnusableFile
+        expr: dqlite_unusable_file == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use its changed certificate, key or file of rights."
+          description: "dqlite status names the mistake. Correct it before the node restarts."
+
       # Clients come and go, so this ends an hour after the last connection with the old certificate.
       - alert: DqliteClientCertificateExpires
         expr: min by (job, certificate) (min_over_time(dqlite_client_certificate_remaining_seconds[1h])) < 14 * 86400

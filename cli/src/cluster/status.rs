@@ -20,8 +20,8 @@ use crate::output::{Outcome, failed, print_json, printable};
 ///
 /// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
 /// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, servers
-/// disagree, or a transaction blocks other writers. If the servers belong to two clusters, the first line
-/// says so.
+/// disagree, a transaction blocks other writers, or a server cannot use a changed file of TLS. If the servers
+/// belong to two clusters, the first line says so.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -76,6 +76,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
     details.ids = ClusterIds::of(&tables);
     details.warnings.extend(reports::different_extensions(&tables));
+    details.warnings.extend(reports::different_rights(&tables));
     match &survey.leader {
         Some(leader) => {
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
@@ -99,6 +100,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
         }
     }
     problems.extend(reports::lost_commits(&tables));
+    problems.extend(reports::unusable_files(&tables));
     problems.append(&mut details.comparison.problems);
     problems.extend(details.blockers.iter().map(|blocker| blocker.problem(&arguments.cluster)));
     if arguments.json {

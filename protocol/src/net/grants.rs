@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use twox_hash::XxHash3_64;
 
 use super::text;
 use crate::wire::rights::{Rights, check_name, parse_named};
@@ -146,6 +147,18 @@ impl Grants {
         }
         state.age = if state.age == Age::New { Age::SeenOnce } else { Age::Settled };
         state.problem.clone()
+    }
+
+    /// Returns why the file cannot be used, as of the last time that it was read.
+    pub fn problem(&self) -> Option<String> {
+        self.state.lock().problem.clone()
+    }
+
+    /// Returns a checksum of the rights that the file gives. Comments and the order of lines do not count.
+    pub fn digest(&self) -> u64 {
+        let listed = self.state.lock().listed.clone();
+        let lines: String = listed.iter().map(|(name, rights)| format!("{name}={rights}\n")).collect();
+        XxHash3_64::oneshot(lines.as_bytes())
     }
 
     /// Returns the grant of a certificate with these names. It has the rights `otherwise` if none of them is

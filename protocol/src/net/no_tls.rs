@@ -45,6 +45,11 @@ impl Tls {
         match *self {}
     }
 
+    /// Returns why a file is not in use.
+    pub fn unusable_file(&self) -> Option<String> {
+        match *self {}
+    }
+
     /// Performs the handshake with a client or server that has connected.
     pub async fn accept(&self, _: Stream) -> io::Result<(Stream, Grant)> {
         match *self {}

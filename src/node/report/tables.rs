@@ -86,6 +86,8 @@ const STATUS: &[(&str, &str)] = &[
     ("not_ready", "TEXT"),
     ("lost_commits", "TEXT"),
     ("certificate_remaining_ms", "INTEGER"),
+    ("unusable_file", "TEXT"),
+    ("rights_digest", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -250,6 +252,7 @@ fn status(sources: &Sources) -> Rows {
     let (ids, ids_after) = sources.registry.ids().extent();
     let commits = &sources.page_commits;
     let record = sources.membership.record();
+    let tls = sources.records.tls.get();
     vec![vec![
         id_cell(own.id),
         own.address.as_str().into(),
@@ -292,7 +295,9 @@ fn status(sources: &Sources) -> Rows {
         record.as_ref().map(|record| record.state()).into(),
         sources.fence.reason().or_else(|| sources.records.why_not_ready()).into(),
         sources.records.loss_alarm.directories().into(),
-        sources.records.tls.get().and_then(|tls| tls.expires_at()).map(remaining).into(),
+        tls.and_then(|tls| tls.expires_at()).map(remaining).into(),
+        tls.and_then(|tls| tls.unusable_file()).into(),
+        tls.map(|tls| format!("{:016x}", tls.grants().digest())).into(),
     ]]
 }
 

@@ -29,6 +29,7 @@ OUTAGES = {
     "DqliteWritesBlocked": (10, {"dqlite_blocker_seconds": "3+60x10"}),
     "DqliteBackupTooOld": (1600, {"dqlite_database_backup_age_seconds": "0+60x1600"}),
     "DqliteCertificateExpires": (10, {"dqlite_certificate_remaining_seconds": f"{13 * DAY_S}x10"}),
+    "DqliteUnusableFile": (10, {"dqlite_unusable_file": "1x10"}),
     "DqliteClientCertificateExpires": (10, {"dqlite_client_certificate_remaining_seconds": f"{DAY_S} _x9"}),
 }
 

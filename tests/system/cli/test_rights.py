@@ -1,6 +1,7 @@
 """A certificate for one database, as an application and its operator use it."""
 
 import json
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -130,3 +131,52 @@ def test_a_node_says_whose_certificate_it_refuses_and_the_file_mends_that(dqlite
     assert log.read_text().count("DNS names") == 1
     (work / "cluster.rights").write_text("shop = read-only\n")
     assert dqlite(*servers, *SHOP, "shop", "SELECT 1") == "1\n"
+
+
+def own_copy(work, name):
+    """Copies the certificate or the key of the cluster, as for another machine, and returns the name."""
+    shutil.copy((work / name).with_stem("cluster"), work / name)
+    return name
+
+
+def test_status_names_a_changed_file_that_a_node_cannot_use(dqlite, start, work, free_address):
+    from cluster import wait_for
+
+    admin = ["-s", free_address(), *CLUSTER]
+    start(admin[1], "-c", own_copy(work, "own.crt"), "-k", own_copy(work, "own.key"))
+    dqlite(*admin, "shop", "CREATE TABLE t(a)")
+
+    def unusable_file():
+        [server] = json.loads(dqlite("status", *admin, "--table", "status", "--json"))
+        return server["rows"][0]["unusable_file"]
+
+    (work / "own.rights").write_text("# revoked\nshop = non\n")
+    assert "own.rights: line 2: the rights are" in dqlite("status", *admin, code=1)
+    (work / "own.rights").write_text("shop = none\n")
+    dqlite("status", *admin)
+    (work / "own.key").write_text("")
+    wait_for("the node to read the key", unusable_file)
+    assert "own.key" in dqlite("status", *admin, code=1)
+    own_copy(work, "own.key")
+    dqlite("status", *admin)
+
+
+def test_status_warns_of_a_file_of_rights_that_was_not_copied_to_all(dqlite, start, work, free_address):
+    from cluster import wait_for
+
+    addresses = [free_address() for _ in range(3)]
+    admin = ["-s", addresses[0], *CLUSTER]
+    options = ["-k", "cluster.key", "--cluster", ",".join(addresses)]
+    certificates = ["cluster.crt", "cluster.crt", own_copy(work, "own.crt")]
+    logs = [start(address, "-c", file, *options) for address, file in zip(addresses, certificates, strict=True)]
+    dqlite(*admin, "shop", "CREATE TABLE t(a)")
+    wait_for("all nodes", lambda: all("is ready at" in log.read_text() for log in logs))
+
+    def warnings():
+        return json.loads(dqlite("status", *admin, "--json"))["warnings"]
+
+    (work / "cluster.rights").write_text("shop = write-pages:shop\nreports = none\n")
+    [warning] = warnings()
+    assert "different files of rights" in warning and all(address in warning for address in addresses)
+    (work / "own.rights").write_text("# the same\r\nReports=none\r\nshop=write-pages:shop\r\n")
+    assert warnings() == []

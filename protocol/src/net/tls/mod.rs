@@ -90,9 +90,16 @@ struct TlsState {
     loaded: Loaded,
     /// Files from which `loaded` was read.
     stamp: Stamp,
-    /// Changed files that cannot be used.
-    refused: Option<Stamp>,
+    /// Changed files that cannot be used, and the reason.
+    refused: Option<(Stamp, String)>,
     checked: Instant,
+}
+
+impl TlsState {
+    fn refusal_of(&self, stamp: Stamp) -> Option<&String> {
+        let (refused, reason) = self.refused.as_ref()?;
+        (*refused == stamp).then_some(reason)
+    }
 }
 
 /// Content of the files.
@@ -140,6 +147,14 @@ impl Tls {
         Some(format!("{}: {warning}", self.files.certificate.display()))
     }
 
+    /// Returns why the present certificate, key or file of rights is not in use. It would stop a start.
+    pub fn unusable_file(&self) -> Option<String> {
+        self.current();
+        let stamp = self.files.stamp();
+        let refusal = self.state.lock().refusal_of(stamp).cloned();
+        refusal.or_else(|| self.grants.problem())
+    }
+
     /// Returns the content of the files, which are read again if they have changed. If the new ones cannot be
     /// used, the old ones stay in force: somebody may be replacing one after the other.
     fn current(&self) -> Loaded {
@@ -157,10 +172,10 @@ impl Tls {
                         state.stamp = stamp;
                         state.refused = None;
                     }
-                    Err(error) if state.refused != Some(stamp) => {
+                    Err(error) if state.refusal_of(stamp).is_none() => {
                         let text = "cannot use the new certificate, the old one stays in use";
                         warn!(target: LOG_TARGET, %error, "{text}");
-                        state.refused = Some(stamp);
+                        state.refused = Some((stamp, error));
                     }
                     Err(_) => {}
                 }
