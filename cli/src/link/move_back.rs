@@ -181,8 +181,8 @@ async fn check_unused(client: &Client, database: &str) -> Result<(), String> {
         }
         if Instant::now() >= deadline {
             return Err(format!(
-                "{database} has {} of other clients, which `status --table connections` shows. Stop them \
-                 first, or add --yes if they do not write",
+                "{database} has {} of other clients, which `status --table connections` shows. Stop its \
+                 programs and its continuous backup first, or add --yes if they do not write",
                 counted(count, "connection")
             ));
         }

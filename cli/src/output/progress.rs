@@ -53,7 +53,18 @@ pub fn counted(number: u64, thing: &str) -> String {
     format!("{number} {thing}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Returns a size in megabytes with one decimal place, as people read it.
+/// Returns a size in megabytes with one decimal place. A small size has three, or it would look like nothing.
 pub fn megabytes(bytes: u64) -> String {
-    format!("{:.1}", bytes as f64 / 1e6)
+    let places = if (1..100_000).contains(&bytes) { 3 } else { 1 };
+    format!("{:.places$}", bytes as f64 / 1e6)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_small_database_does_not_look_empty() {
+        assert_eq!([0, 4096, 100_000, 1_540_000].map(megabytes), ["0.0", "0.004", "0.1", "1.5"]);
+    }
 }
