@@ -85,7 +85,7 @@ def test_compiles_with_libsqlite3_sys(host, version):
 @pytest.mark.parametrize("end", ["lowest", "highest"])
 def test_works_with_libsqlite3_sys(run, host, work, end):
     """The crate is a shared library, too, which must not get the SONAME of ours."""
-    lowest, above = re.findall(r"0\.(\d+)", MANIFEST["workspace"]["dependencies"]["libsqlite3-sys"]["version"])
+    lowest, above = re.findall(r"0\.(\d+)", MANIFEST["workspace"]["dependencies"]["libsqlite3-sys"])
     minor = lowest if end == "lowest" else int(above) - 1
     (work / "src/lib.rs").write_text("pub use dqlite::Node;\n")
     host.depend(DQLITE, TOKIO, f'libsqlite3-sys = "0.{minor}"', "[lib]", 'crate-type = ["cdylib"]')
