@@ -95,8 +95,9 @@ fn clients_that_hold_all_descriptors_cost_nobody_else_anything() {
     writer.exec("CREATE TABLE t (b BLOB)").unwrap();
     // Both ends of a connection are in this process.
     let mut crowd: Vec<_> = (0..116).map(|_| node.connect()).collect();
-    wait_until("the last of the crowd are not served", || {
-        crowd.iter_mut().rev().take(20).all(|client| client.leader().is_err())
+    // One that arrives when the node has just closed a file gets that descriptor, and stays.
+    wait_until("most of the last of the crowd are not served", || {
+        crowd.iter_mut().rev().take(20).filter_map(|client| client.leader().err()).count() >= 16
     });
     for _ in 0..40 {
         writer.exec("INSERT INTO t VALUES (randomblob(100000))").unwrap();
