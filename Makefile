@@ -245,7 +245,7 @@ compare-store: deps stage ## Measure start, snapshots and memory beside Debian's
 faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the network 50 times, in 3 and 5 nodes under load (FAULT_ROUNDS=, FAULT_SEED=)
 	@$(FULL_SIZE) tests/system/faults/test_chaos.py -k 'counted_faults or stalled'
 
-chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=, CHAOS_LIBRARIES=, CHAOS_MOUNTS=)
+chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=, CHAOS_LIBRARIES=, CHAOS_MOUNTS=, MEMBER_QUICK_FAILOVER=1)
 	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py -k 'random_faults or stalled'
 
 mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)

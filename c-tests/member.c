@@ -7,7 +7,8 @@
  * waits until a client adds it to a cluster. On the signal it hands leadership over and stops; exit code 0 if all
  * worked. Runs with our library and with C releases, of which Debian's 1.11 cannot hand over and compresses all
  * snapshots. With MEMBER_MANAGES_ROLES in its environment the node gives the servers their roles while it leads, which
- * Debian's 1.11 cannot do either. With MEMBER_DISK_MODE it keeps its databases on the disk.
+ * Debian's 1.11 cannot do either. With MEMBER_DISK_MODE it keeps its databases on the disk. With
+ * MEMBER_QUICK_FAILOVER and no latency it replaces a vanished leader within a second, which only our library can.
  */
 #include <dqlite.h>
 
@@ -22,6 +23,7 @@
 #pragma weak dqlite_node_enable_role_management
 #pragma weak dqlite_node_set_snapshot_compression
 #pragma weak dqlite_node_enable_disk_mode
+#pragma weak dqlite_node_set_quick_failover
 
 static int set(dqlite_node *node, int argc, char **argv)
 {
@@ -37,6 +39,8 @@ static int set(dqlite_node *node, int argc, char **argv)
         rc = dqlite_node_enable_role_management(node);
     if (rc == 0 && getenv("MEMBER_DISK_MODE") != NULL && dqlite_node_enable_disk_mode != NULL)
         rc = dqlite_node_enable_disk_mode(node);
+    if (rc == 0 && getenv("MEMBER_QUICK_FAILOVER") != NULL && dqlite_node_set_quick_failover != NULL)
+        rc = dqlite_node_set_quick_failover(node, true);
     if (rc == 0 && argc > 7 && dqlite_node_set_snapshot_compression != NULL)
         rc = dqlite_node_set_snapshot_compression(node, strcmp(argv[7], "lz4") == 0);
     return rc;

@@ -37,7 +37,8 @@ from registers import Undecided
 from transactions import Wrong
 from workloads import BRANCHES, WHOLE_S, WORKLOADS, Bank, Clients, Reached
 
-LATENCY_MS, DURING_S = int(2 * WHOLE_S), 3 * WHOLE_S
+LATENCY_MS = 0 if "MEMBER_QUICK_FAILOVER" in os.environ else int(2 * WHOLE_S)
+DURING_S = 3 * WHOLE_S
 # Rounds in which every branch of the generator must have been taken.
 LONG = 2
 # Of a process, beyond what it had when clients had come to it and left for the first few times.

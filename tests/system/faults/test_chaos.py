@@ -30,7 +30,7 @@ def chaos(request, scenario, cc, work, namespaces, loop_disks, setting):
 @pytest.mark.takes(70)
 @pytest.mark.timeout(600)
 def test_random_faults(chaos, setting, seed):
-    """CHAOS_ONLY is a regular expression for the only faults."""
+    """CHAOS_ONLY is a regular expression for the only faults. MEMBER_QUICK_FAILOVER=1 turns that on."""
     chaos(setting("CHAOS_MINUTES", 1, long=3, campaign=30), seed("CHAOS_SEED"))
 
 
@@ -38,6 +38,13 @@ def test_random_faults(chaos, setting, seed):
 @pytest.mark.takes(70)
 def test_wipes(chaos, seed):
     chaos(1, seed("CHAOS_SEED"), CHAOS_ONLY="^(wipe|roll back) ")
+
+
+@pytest.mark.long
+@pytest.mark.takes(70)
+@pytest.mark.timeout(600)
+def test_quick_failover(chaos, seed):
+    chaos(2, seed("CHAOS_SEED"), MEMBER_QUICK_FAILOVER=1)
 
 
 @pytest.mark.campaign
