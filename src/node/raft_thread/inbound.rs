@@ -374,14 +374,19 @@ mod tests {
         theirs
     }
 
-    /// Returns the sender of the next message and its term, or `None` and whether the server of a closed
-    /// connection has no other one.
+    /// Returns the sender of the next message and its term, or the server of a closed connection and whether
+    /// it has no other one.
     async fn next(receivers: &mut Receivers) -> (u64, Result<u64, bool>) {
-        match timeout(MAX_WAIT, receivers.next()).await.expect("an event") {
-            Received::Message(from, message) => (from.id.0, Ok(message.term().0)),
-            Received::Part(id) => (id.0, Ok(0)),
-            Received::Closed(number, peer, _) => (peer.id.0, Err(receivers.remove(number, &peer))),
-            Received::Admissions => unreachable!("the admissions are not followed"),
+        loop {
+            match timeout(MAX_WAIT, receivers.next()).await.expect("an event") {
+                Received::Message(from, message) => return (from.id.0, Ok(message.term().0)),
+                // On a busy machine, any message can take so long that its parts are reported.
+                Received::Part(_) => {}
+                Received::Closed(number, peer, _) => {
+                    return (peer.id.0, Err(receivers.remove(number, &peer)));
+                }
+                Received::Admissions => unreachable!("the admissions are not followed"),
+            }
         }
     }
 
