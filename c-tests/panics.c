@@ -46,8 +46,8 @@ static void a_panic_in_a_call_is_its_error(void)
     dqlite_node *node;
     CHECK(dqlite_node_create(1, other_address, directory("refused"), &node), DQLITE_OK);
     CHECK(dqlite_node_set_bind_address(node, other_address), DQLITE_OK);
-    prctl(PR_SET_NAME, "caller");
-    victim = "caller";
+    /* This thread passes its panic on to the caller, so both stacks are unwound. */
+    victim = "dqlite/start";
     CHECK(dqlite_node_start(node), DQLITE_ERROR);
     CHECK(strstr(dqlite_node_errmsg(node), "internal error") != NULL, 1);
     dqlite_node_destroy(node);
