@@ -11,7 +11,7 @@ pytestmark = [
 
 
 @pytest.mark.busy
-def test_contents(run):
+def test_contents(run, stage):
     run("sh", "tests/packaging/contents.sh")
 
 
