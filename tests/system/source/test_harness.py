@@ -88,6 +88,17 @@ def test_a_test_that_hangs_ends_with_all_its_processes(suite, work):
     assert "Timeout" in output and f"log {work}/logs/small.hangs.log" in output
 
 
+def test_what_gives_way_to_others_has_more_time_in_the_long_form(suite):
+    text = """
+        @pytest.mark.busy
+        @pytest.mark.timeout(0.5)
+        def test_busy(): time.sleep(1000)
+        def test_build(builds): builds.once("slow", lambda run: run("sleep", 1000, seconds=0.25), niceness=12)
+    """
+    output = suite(text, "--long")[1]
+    assert "Timeout (>1.5s)" in output and "no end after 0.75 s" in output
+
+
 def test_workers_share_builds_but_no_ports_and_leave_a_test_alone(suite, work):
     text = """
         @pytest.mark.alone

@@ -14,6 +14,8 @@ TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 CARGO = (os.environ.get("CARGO") or "cargo").split()
 # Factor of all time limits, for slow machines.
 PATIENCE = int(os.environ.get("CHECK_PATIENCE") or 1)
+# Further factor for what has a lower priority. In the long form, others take the processors for up to an hour.
+LOW_PRIORITY_FACTOR = 3
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import PATIENCE, ROOT
+from harness import LOW_PRIORITY_FACTOR, PATIENCE, ROOT
 
 PR_SET_CHILD_SUBREAPER = 36
 # Exit code of a script that cannot run here. Its line with "skipped: " says why.
@@ -111,6 +111,7 @@ class Runner:
     def __call__(self, *command: object, seconds: float | None = None, **options) -> str:
         """Runs a program and returns its output. Exit code 77 skips the test; any other but 0 fails it."""
         __tracebackhide__ = True
+        factor = PATIENCE * (LOW_PRIORITY_FACTOR if self.niceness else 1)
         self.log.touch()
         with open(self.log, errors="replace") as log:
             log.seek(0, os.SEEK_END)
@@ -124,8 +125,8 @@ class Runner:
                     print(more, end="", flush=True)
                 if process.returncode is not None:
                     break
-                if seconds is not None and time.monotonic() - begun > seconds * PATIENCE:
-                    pytest.fail(f"{describe(command)}: no end after {seconds * PATIENCE} s", pytrace=False)
+                if seconds is not None and time.monotonic() - begun > seconds * factor:
+                    pytest.fail(f"{describe(command)}: no end after {seconds * factor} s", pytrace=False)
         output = text.partition("\n")[2]
         if process.returncode == SKIPPED:
             pytest.skip(" ".join(re.findall("skipped: (.*)", output)) or output.strip())

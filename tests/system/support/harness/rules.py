@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, PATIENCE, ROOT, SUPPORT, locked
+from harness import BUILD, LOW_PRIORITY_FACTOR, PATIENCE, ROOT, SUPPORT, locked
 from harness.builds import LEAN
 from harness.processes import adopt_orphans, end_descendants
 
@@ -103,6 +103,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group("alone"))
         marker = item.get_closest_marker("timeout")
         seconds = marker.args[0] if marker else float(config.getini("timeout"))
+        if config.option.long and item.get_closest_marker("busy"):
+            seconds *= LOW_PRIORITY_FACTOR
         limit = pytest.mark.timeout(0 if config.option.campaign else seconds * PATIENCE, func_only=True)
         item.add_marker(limit, append=False)
 
