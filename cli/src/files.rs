@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use dqlite::tooling::link_files::{LINK_BYTES_MAX, Uri, is_link};
 
+use crate::output::print_warning;
+
 /// Creates a file for data that only its owner may read.
 pub fn create(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
@@ -49,7 +51,26 @@ pub fn is_link_file(path: &Path) -> bool {
     start_of(path).is_some_and(|start| is_link(&start))
 }
 
-/// Returns the name of the database to which a file is a link, if it is one.
-pub fn linked_database(path: &Path) -> Option<String> {
-    Uri::from_link(&start_of(path)?).ok().map(|uri| uri.name)
+/// Returns the URI in a file, if that is a link.
+pub fn link_uri(path: &Path) -> Option<Uri> {
+    Uri::from_link(&start_of(path)?).ok()
+}
+
+/// Fails if a `name` that should be that of a database is the path of a link to another one.
+pub fn refuse_link_as_database(name: &str) -> Result<(), String> {
+    let Some(linked) = other_database_at(name) else { return Ok(()) };
+    Err(format!("{name} is a link to the database {linked}: name that. Nothing was changed"))
+}
+
+/// Warns of such a `name`, for the commands that accept it in 0.1.0.
+pub fn warn_of_link_as_database(name: &str) {
+    if let Some(linked) = other_database_at(name) {
+        print_warning(&format!(
+            "{name} is a link to the database {linked}, but this command writes a database named {name}"
+        ));
+    }
+}
+
+fn other_database_at(path: &str) -> Option<String> {
+    link_uri(Path::new(path)).map(|uri| uri.name).filter(|linked| linked != path)
 }

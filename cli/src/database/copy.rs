@@ -6,6 +6,7 @@ use super::list::{demand_existing, shown};
 use crate::backup::copy::copy;
 use crate::cluster::arguments::{ClusterArguments, runtime};
 use crate::extensions::ExtensionArguments;
+use crate::files::refuse_link_as_database;
 use crate::import::Way;
 use crate::import::delivery::{Delivered, Delivery, temporary_file};
 use crate::output::consent::Consent;
@@ -55,6 +56,7 @@ impl Arguments {
         if source == target {
             return Err(format!("{origin} cannot be copied onto itself: give the copy another name"));
         }
+        refuse_link_as_database(target)?;
         extensions.load()?;
         let client = cluster.client()?;
         if runtime()?.block_on(demand_existing(cluster, &client, source))?.is_none() {

@@ -1,4 +1,4 @@
-//! Rules of `load` for a table that the database has already: how it takes row ids and NULL.
+//! Rules of `load` for a table that the database has already: how it takes row ids, conflicts and NULL.
 
 use dqlite::{Transaction, params};
 
@@ -45,6 +45,15 @@ pub async fn row_ids(reader: &mut Transaction, table: &Table) -> Result<RowIds, 
     let insertion = ["into".to_owned(), key(&table.name)];
     let is_filled = triggers.iter().any(|sql| tokens(sql).windows(2).any(|pair| pair == insertion));
     Ok(if is_filled { RowIds::Kept } else { RowIds::Key })
+}
+
+/// Whether the existing table has ON CONFLICT REPLACE, with which a plain INSERT can delete its rows.
+pub async fn replaces_on_conflict(reader: &mut Transaction, table: &Table) -> Result<bool, Failure> {
+    let sql = "SELECT sql FROM sqlite_master WHERE type = 'table' AND name = ? COLLATE NOCASE";
+    let definition = query::<String>(reader, sql, &params![table.name]).await?.pop().unwrap_or_default();
+    // After NOT NULL, the clause replaces a value and no row.
+    let is_clause = |words: &[String]| words[0] != "null" && words[1..] == ["on", "conflict", "replace"];
+    Ok(tokens(&definition).windows(4).any(is_clause))
 }
 
 /// Refuses a file with NULL in a column in which the existing table cannot store it. SQLite may store a

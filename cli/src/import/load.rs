@@ -27,6 +27,7 @@ use super::{compare, reading};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::Failure;
+use crate::files::warn_of_link_as_database;
 use crate::output::progress::{Progress, counted};
 use crate::output::{Outcome, failed, print_json};
 
@@ -93,16 +94,6 @@ enum Conflicts {
     Replace,
 }
 
-impl Conflicts {
-    fn verb(self) -> &'static str {
-        match self {
-            Conflicts::Stop => "INSERT",
-            Conflicts::Skip => "INSERT OR IGNORE",
-            Conflicts::Replace => "INSERT OR REPLACE",
-        }
-    }
-}
-
 /// Result of a load.
 #[derive(Serialize, Default)]
 struct Loaded {
@@ -120,6 +111,7 @@ struct Loaded {
 /// Runs the command.
 pub fn run(arguments: Arguments) -> Outcome {
     let Arguments { cluster, database, file, conflicts, duplicates, way, extensions, json } = arguments;
+    warn_of_link_as_database(&database);
     let loaded = extensions.load().and_then(|()| Source::open(&file, !json)).and_then(|source| {
         let client = cluster.builder()?.setup("PRAGMA foreign_keys = OFF").build();
         let load =
@@ -365,10 +357,22 @@ impl Load {
             RowIds::Kept | RowIds::Key if self.conflicts == Conflicts::Skip && !step.is_new => {
                 Inserter::of_free_row_ids(table)
             }
-            _ => Inserter::new(self.conflicts.verb(), table, row_ids != RowIds::Omitted),
+            _ => Inserter::new(self.verb(table).await?, table, row_ids != RowIds::Omitted),
         };
         let ignores_checks = step.is_new && key(&table.sql).contains("check");
         Ok(Route { table, inserter, row_ids, ignores_checks, is_renumbered: Cell::new(false) })
+    }
+
+    /// Returns the words before INTO for the rows of a table.
+    async fn verb(&self, table: &Table) -> Result<&'static str, Failure> {
+        let replaces = async |reader: &mut Transaction| existing::replaces_on_conflict(reader, table).await;
+        Ok(match self.conflicts {
+            // OR ABORT also overrides the clauses in triggers, so it is used only where it saves rows.
+            Conflicts::Stop if self.read(replaces).await? => "INSERT OR ABORT",
+            Conflicts::Stop => "INSERT",
+            Conflicts::Skip => "INSERT OR IGNORE",
+            Conflicts::Replace => "INSERT OR REPLACE",
+        })
     }
 
     /// Adds the remaining rows of a table. Returns the number of those for which it has an equal one.

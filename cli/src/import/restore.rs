@@ -22,7 +22,7 @@ use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::Failure;
-use crate::files::linked_database;
+use crate::files::{refuse_link_as_database, warn_of_link_as_database};
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, failed, print_json, printable, program_name};
@@ -125,9 +125,7 @@ impl Arguments {
         let Some(database) = file.to_str() else {
             return failed(self.json, "the name of the database is not UTF-8");
         };
-        if let Some(linked) = linked_database(file).filter(|linked| linked != database) {
-            let problem =
-                format!("{database} is a link to the database {linked}: name that. Nothing was changed");
+        if let Err(problem) = refuse_link_as_database(database) {
             return failed(self.json, &printable(&problem));
         }
         let recovery = Recovery { cluster, location, target, database, way, replaces: self.replace, consent };
@@ -162,6 +160,7 @@ pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
 /// Restores the file. Returns `None` if the operator does not agree.
 fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
     let Arguments { cluster, database, file, way, yes, json, .. } = arguments;
+    warn_of_link_as_database(database);
     let source = Source::open(file, !json)?;
     let destination = Destination::new(cluster, database)?;
     let content = destination.content(&source, file)?;

@@ -12,9 +12,9 @@ use super::move_in::{Move, Moved};
 use super::parameters::{CLUSTER_PARAMETER, Parameters};
 use super::writing::{DATABASE_START, Prepared, read_start};
 use crate::cluster::arguments::ClusterArguments;
-use crate::files::{beside, linked_database};
+use crate::files::{beside, link_uri};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, failed, print_json, printable, program_name};
+use crate::output::{Outcome, failed, print_json, print_warning, printable, program_name};
 
 const USAGE: &str = "dqlite link [OPTIONS] -s <ADDRESS,...> [--move] <DATABASE> <FILE>
        dqlite link [OPTIONS] --move-back <FILE>";
@@ -124,6 +124,7 @@ impl Arguments {
         } else {
             // A program may have created its database while the cluster was asked.
             let replaced = check_place(&path)?;
+            warn_of_dropped_parameters(&path, &uri);
             let written = Prepared::new(&path, &mut uri, replaced.as_ref()).and_then(Prepared::publish);
             written.map_err(|error| format!("cannot write {}: {error}", path.display()))?;
         }
@@ -138,7 +139,9 @@ impl Arguments {
 
     /// Asks before a link gets another database. A script gets a warning instead, because 0.1.0 has let it.
     fn confirm_other_database(&self, path: &Path, database: &str) -> Result<(), String> {
-        let Some(old) = linked_database(path).filter(|old| old != database) else { return Ok(()) };
+        let Some(old) = link_uri(path).map(|uri| uri.name).filter(|old| old != database) else {
+            return Ok(());
+        };
         let change = format!(
             "{} is a link to the database {old}. It will lead to {database} instead, while programs that run \
              keep using {old} until they are restarted.",
@@ -147,7 +150,7 @@ impl Arguments {
         if !self.yes && !self.json && std::io::stdin().is_terminal() {
             return consent::demand(&Consent { yes: false, json: false }, &change);
         }
-        eprintln!("{}: warning: {}", program_name(), printable(&change));
+        print_warning(&change);
         Ok(())
     }
 
@@ -175,6 +178,21 @@ impl Arguments {
             uri.set(COPIES, "refuse");
         }
         Uri::from_link(format!("{uri}\n").as_bytes())
+    }
+}
+
+/// Warns if the link at this path has settings that the `new` one lacks, such as the safeguard `mode=ro`.
+fn warn_of_dropped_parameters(path: &Path, new: &Uri) {
+    let Some(old) = link_uri(path) else { return };
+    // The command itself sets the parameters that begin with an underscore.
+    let dropped = old.pairs().filter(|(name, _)| !name.starts_with('_') && new.parameter(name).is_none());
+    let dropped: Vec<String> = dropped.map(|(name, value)| format!("{name}={value}")).collect();
+    if !dropped.is_empty() {
+        print_warning(&format!(
+            "the new link lacks these settings of the old one: {}. To keep them, run the command again with \
+             their options",
+            dropped.join(", ")
+        ));
     }
 }
 

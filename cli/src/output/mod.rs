@@ -74,6 +74,11 @@ pub fn failed(json: bool, problem: &str) -> Outcome {
     Outcome::Bad
 }
 
+/// Prints a warning on standard error.
+pub fn print_warning(text: &str) {
+    eprintln!("{}: warning: {}", program_name(), printable(text));
+}
+
 /// Prints an event of a command that runs until it is stopped: a sentence, or a JSON object in one line,
 /// which also has the members of `details`.
 pub fn announce(json: bool, event: &str, text: &str, details: &impl Serialize) {

@@ -37,7 +37,7 @@ def shop(run, stage, serve, work):
             return [each["name"] for each in json.loads(self.dqlite("database", "list", "--json"))["databases"]]
 
     made = Shop()
-    made.dqlite("shop", "CREATE TABLE orders (id INTEGER PRIMARY KEY AUTOINCREMENT, customer TEXT)")
+    made.dqlite("shop", "CREATE TABLE orders (id INTEGER PRIMARY KEY ON CONFLICT REPLACE AUTOINCREMENT, customer TEXT)")
     made.dqlite("shop", "INSERT INTO orders (customer) VALUES ('ada'), ('bob'), ('ada')")
     return made
 
@@ -69,6 +69,11 @@ def test_a_mistake_is_found_and_undone(shop, run, stage, work):
     good = int(re.findall(r"Index (\d+) is good", found)[0])
     assert good == mistake - 1
 
+    shop.dqlite("shop", "INSERT INTO orders VALUES (3, 'newer')")
+    with pytest.raises(pytest.fail.Exception, match="exit code 1"):
+        shop.follow("backup.md", "Some deleted rows", GOOD=good)
+    assert shop.dqlite("shop", ORDERS).split() == ["3|newer", "4|dan", "5|eve"]
+    shop.dqlite("shop", "DELETE FROM orders WHERE id = 3")
     shop.follow("backup.md", "Some deleted rows", GOOD=good)
     assert shop.dqlite("shop", ORDERS).split() == ["1|ada", "3|ada", "4|dan", "5|eve"]
     assert shop.names() == ["other", "shop"]

@@ -57,8 +57,30 @@ def test_link_says_that_it_replaces_a_link_to_another_database(serve, dqlite, st
         assert (work / "db").read_text().startswith(f"file:{database}?")
     os.close(keyboard)
     os.close(terminal)
-    code, output = dqlite("restore", *link[1:], "backup", "--at", "now", "db", "--replace", "--yes")
-    assert code == 1 and "db is a link to the database shop" in output
+
+
+def test_link_names_the_settings_that_it_drops(serve, dqlite):
+    link = ["link", "-s", serve(1).servers, "shop", "db"]
+    assert dqlite(*link[1:4], "CREATE TABLE t (a)")[0] == 0
+    for _ in range(2):
+        assert "warning" not in dqlite(*link, "-p", "mode=ro", "--refuse-copies")[1]
+    code, output = dqlite(*link)
+    assert code == 0 and "settings of the old one: mode=ro, copies=refuse. " in output
+
+
+def test_the_path_of_a_link_is_not_silently_taken_for_a_database(serve, dqlite, run, work):
+    servers = "-s", serve(1).servers
+    run("sqlite3", work / "file", "CREATE TABLE t (a)")
+    dqlite("restore", *servers, "other", "file")
+    dqlite("link", *servers, "shop", "db")
+    for expected, *command in (
+        (1, "restore", "backup", "--at", "now", "db", "--replace", "--yes"),
+        (1, "database", "copy", "other", "db"),
+        (0, "restore", "db", "file"),
+        (0, "load", "db", "file"),
+    ):
+        code, output = dqlite(*command, *servers)
+        assert code == expected and "db is a link to the database shop" in output
 
 
 def test_link_refuses_without_changing_a_file(serve, dqlite, work, free_address):

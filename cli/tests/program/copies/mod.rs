@@ -404,6 +404,22 @@ fn an_index_of_another_table_finds_the_right_rows_after_a_load() {
 }
 
 #[test]
+fn a_table_that_replaces_on_conflict_keeps_its_rows_unless_the_load_may_replace_them() {
+    let scene = Scene::serving(&[]);
+    scene.file("file", "CREATE TABLE t (a, b); INSERT INTO t VALUES (1, 'file')");
+    for (name, columns) in [
+        ("key", "a INTEGER PRIMARY KEY ON CONFLICT REPLACE, b"),
+        ("unique", "a, b, UNIQUE (a) on /* its */ conflict replace"),
+    ] {
+        scene.sql(name, &format!("CREATE TABLE T ({columns}); INSERT INTO t VALUES (1, 'own')"));
+        assert_says(&scene.bring("load", &[name, "file"], 1), "--conflicts skip or replace");
+        assert_eq!(scene.sql(name, "SELECT * FROM t"), "1|own\n");
+        scene.bring("load", &[name, "file", "--conflicts", "replace"], 0);
+        assert_eq!(scene.sql(name, "SELECT * FROM t"), "1|file\n");
+    }
+}
+
+#[test]
 fn null_that_the_table_would_replace_is_refused_before_anything_changes() {
     let scene = Scene::serving(&[]);
     scene.file("file", "CREATE TABLE t (a, b); INSERT INTO t VALUES (1, NULL), (2, 2)");
