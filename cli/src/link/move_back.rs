@@ -97,6 +97,15 @@ impl MoveBack<'_> {
         access.demand_owner(&partial.file, path)?;
         // The lock is not held during the copy. A writer would wait for it, and commit after the last look.
         let (before, header) = runtime.block_on(lock(&mut PageCopy::new(&db))).map_err(stays)?;
+        // An empty file would pass for the data of a database whose name is mistyped in the link.
+        if !before.exists {
+            return Err(stays(format!(
+                "the cluster has no database {}, so there is nothing to move. `database list` shows the \
+                 names. To begin with an empty file instead, remove the link and {}",
+                uri.name,
+                record_path(path).display()
+            )));
+        }
         if header.is_empty() {
             (&partial.file).write_all(&header.with_free_pages(1, 0, 0).0).map_err(unwritable)?;
         } else {

@@ -145,8 +145,16 @@ def test_files_without_tables_and_with_newer_syntax_move_in_and_back(site):
         assert bool(site.link("--move-back", name)["unchecked"]) == (name == "newer")
         after = file.read_bytes()
         assert after[100:] == before[100:] and after[60:64] == (7).to_bytes(4, "big")
-    site.link("-s", site.cluster.servers, "unused", "unused")
-    assert site.link("--move-back", "unused")["moved"] and site.content("unused").startswith("ok\n0\n")
+
+
+def test_a_database_that_does_not_exist_is_not_moved_back(site):
+    site.create("dropped")
+    site.move("dropped")
+    site.run(site.program, "database", "drop", "-s", site.cluster.servers, "dropped", "--yes")
+    site.link("-s", site.cluster.servers, "mistyped", "mistyped")
+    for name in "dropped", "mistyped":
+        assert f"has no database {name}" in site.link("--move-back", name, "--yes")["error"]
+        assert (site.folder / name).read_text().startswith(f"file:{name}?")
 
 
 def test_a_move_that_could_lose_something_is_refused_and_changes_nothing(site, free_address):
