@@ -1,4 +1,4 @@
-//! Line of a new client in the file of rights, which the nodes read.
+//! Line of a client in the file of rights, which the nodes read.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -7,35 +7,41 @@ use std::path::{Path, PathBuf};
 use dqlite::Rights;
 use dqlite::tooling::rights::{read_rights, rights_path};
 
-/// File of rights, and what must be appended to it.
+/// Rights of a name in the file of rights, and what must be appended to that.
 pub struct Listing {
     pub path: PathBuf,
+    pub rights: Rights,
     /// Empty if the file has these rights already, as at the renewal of a certificate.
     addition: String,
 }
 
 impl Listing {
-    /// Prepares the line of a name for the file beside the certificate of the cluster. Fails if the name has
-    /// other rights there: older certificates have them too, and some of those may be revoked.
-    pub fn prepare(certificate: &Path, name: &str, rights: &Rights) -> Result<Listing, String> {
+    /// Finds a name in the file beside the certificate of the cluster. Fails if it is revoked there, or has
+    /// other rights than the `wanted` ones: the file decides, for all certificates with that name.
+    pub fn find(certificate: &Path, name: &str, wanted: Option<&Rights>) -> Result<Option<Listing>, String> {
+        let path = rights_path(certificate);
+        let Some(rights) = read_rights(&path)?.remove(name) else { return Ok(None) };
+        if rights == Rights::default() || wanted.is_some_and(|wanted| *wanted != rights) {
+            return Err(format!(
+                "{} has {name}={rights}, which applies to every certificate with this name. Nothing was \
+                 written: edit that file, or choose another name",
+                path.display()
+            ));
+        }
+        Ok(Some(Listing { path, rights, addition: String::new() }))
+    }
+
+    /// Prepares the line of a name that the file does not have.
+    pub fn prepare(certificate: &Path, name: &str, rights: Rights) -> Result<Listing, String> {
         let path = rights_path(certificate);
         let shown = path.display();
         let line = format!("{name}={rights}\n");
-        let addition = match read_rights(&path)?.get(name) {
-            Some(listed) if listed == rights => String::new(),
-            Some(listed) => {
-                return Err(format!(
-                    "{shown} has {name}={listed}, which applies to every certificate with this name. Nothing \
-                     was written: edit that file, or choose another name"
-                ));
-            }
-            None => match fs::read(&path).unwrap_or_default() {
-                old if old.contains(&0) => return Err(format!("{shown} is in UTF-16: convert it to UTF-8")),
-                old if old.last().is_some_and(|last| *last != b'\n') => format!("\n{line}"),
-                _ => line,
-            },
+        let addition = match fs::read(&path).unwrap_or_default() {
+            old if old.contains(&0) => return Err(format!("{shown} is in UTF-16: convert it to UTF-8")),
+            old if old.last().is_some_and(|last| *last != b'\n') => format!("\n{line}"),
+            _ => line,
         };
-        Ok(Listing { path, addition })
+        Ok(Listing { path, rights, addition })
     }
 
     /// Appends the line. A part of it could give greater rights, so a failure removes that part.

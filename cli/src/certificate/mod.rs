@@ -119,7 +119,7 @@ struct Made {
     expires: String,
     /// Value for `serve --allow`, for a client.
     allow: Option<String>,
-    /// File of rights that has this value as a line, with `--database`.
+    /// File of rights that has this value as a line, if there is one.
     #[serde(skip_serializing_if = "Option::is_none")]
     rights_file: Option<String>,
 }
@@ -138,7 +138,7 @@ fn name_or_address(text: &str) -> Result<String, String> {
 fn pattern(text: &str) -> Result<String, String> {
     // The word after a space would be another right.
     if text.contains(|sign: char| sign.is_ascii_whitespace()) {
-        return Err("write a space in a name as %20".into());
+        return Err("put no space after a comma, and write one in a name as %20".into());
     }
     format!("dump:{text}").parse::<Rights>()?;
     Ok(text.to_owned())
@@ -177,8 +177,10 @@ pub fn run(arguments: &Arguments) -> Outcome {
                 }
                 (Some(allow), Some(file)) => {
                     println!("Give both to the client. Its rights are in {file}: {}", printable(&allow));
+                    println!("They apply to every certificate with this name, in place of an --allow.");
                     println!(
-                        "Every node needs that file beside its certificate, and reads it without a restart."
+                        "Every node needs that file beside its certificate and named like it, and reads it \
+                         without a restart."
                     );
                 }
             }
@@ -209,9 +211,10 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
     if authority.names.iter().any(|own| own.eq_ignore_ascii_case(name)) {
         return Err(format!("{name} is a name of the cluster itself: choose another one for the client"));
     }
-    let mut listing = None;
-    if !arguments.database.is_empty() {
-        listing = Some(Listing::prepare(&arguments.certificate, name, &rights)?);
+    let names_rights = arguments.rights.is_some() || !arguments.database.is_empty();
+    let mut listing = Listing::find(&arguments.certificate, name, names_rights.then_some(&rights))?;
+    if listing.is_none() && !arguments.database.is_empty() {
+        listing = Some(Listing::prepare(&arguments.certificate, name, rights.clone())?);
     }
     let names = authority.names.first().into_iter().chain([name]).cloned().collect();
     let end_s = now_s.saturating_add_unsigned(arguments.valid_for.as_secs()).min(authority.end_s);
@@ -224,7 +227,8 @@ fn client(arguments: &ClientArguments, now_s: i64) -> Result<Made, String> {
     let pair = Pair::at(arguments.out.as_deref().unwrap_or(name.as_ref()))?;
     let made = store(&pair, &chain, &key, end_s)?;
     listing.iter().try_for_each(Listing::append).inspect_err(|_| pair.remove())?;
-    let rights_file = listing.map(|listing| listing.path.display().to_string());
+    let rights_file = listing.as_ref().map(|listing| listing.path.display().to_string());
+    let rights = listing.map_or(rights, |listing| listing.rights);
     Ok(Made { allow: Some(format!("{name}={rights}")), rights_file, ..made })
 }
 

@@ -97,8 +97,12 @@ def test_the_command_adds_one_line_and_never_changes_the_rights_of_a_name(dqlite
     command = ["certificate", "client", "shop", "--database", "b,a-*", "--rights", "dump"]
     assert json.loads(dqlite(*command, "--json"))["rights_file"] == "cluster.rights"
     dqlite(*command, "--out", "renewed")
+    renewal = json.loads(dqlite("certificate", "client", "shop", "--out", "again", "--json"))
+    assert (renewal["allow"], renewal["rights_file"]) == ("shop=dump:a-*,b", "cluster.rights")
     for cause, *arguments in (
         ("old=none", "old", "--database", "a"),
+        ("old=none", "old"),
+        ("shop=dump:a-*,b", "shop", "--rights", "read-only", "--out", "new"),
         ("whole cluster", "new", "--database", "a", "--rights", "admin"),
         ("exists already", "unlisted", "--database", "a"),
     ):
