@@ -11,8 +11,8 @@ use crate::backup::partial::Partial;
 use crate::backup::{notice, signals};
 use crate::cluster::arguments::{explain_read, runtime};
 use crate::files::{beside, create};
+use crate::output::print_json;
 use crate::output::progress::{Progress, megabytes};
-use crate::output::{print_json, program_name};
 
 /// Number of times that a copy is begun. Each may wait for another leader.
 const ATTEMPTS_MAX: u32 = 5;
@@ -95,9 +95,7 @@ pub fn copy(
             }
             // There is no such database.
             Err(Failure::Refused(error @ Error::Sql(_))) => {
-                let problem = explain_read(&error);
-                let program = program_name();
-                return Err(format!("{problem}. To list all: {program} status -s ADDRESS --table databases"));
+                return Err(format!("{}. `database list` shows the names", explain_read(&error)));
             }
             Err(Failure::Interrupted(error) | Failure::Refused(error)) => return Err(explain_read(&error)),
             Err(Failure::File(error)) => {

@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, stdin};
 use std::path::Path;
+use std::time::SystemTime;
 
 use serde::Serialize;
 
@@ -65,12 +66,26 @@ pub fn open(location: &str) -> Result<Archive, String> {
     })
 }
 
-/// Returns the note for a moment after the end of a backup, which is `known`.
-pub fn unknown_time_note(known: &str) -> String {
-    format!(
-        "The backup knows nothing of the time between {known} UTC and the wanted one, so this state may lack \
-         commits. A backup that runs stores them within 10 s, or --store-every: wait, and run this again"
-    )
+/// Returns a note if the target is a moment after the end of a backup, which is `known_ms`.
+pub fn unknown_time_note(target: Target, known_ms: u64) -> Option<String> {
+    let Target::Time(wanted_ms) = target else { return None };
+    if wanted_ms <= known_ms {
+        return None;
+    }
+    let is_future = wanted_ms != time::NEWEST && wanted_ms > time::milliseconds(SystemTime::now());
+    let advice = if is_future {
+        format!(
+            "{} UTC is in the future: a local time needs its offset, as in 15:05:00+01:00",
+            utc(wanted_ms)
+        )
+    } else {
+        "A backup that runs stores them within 10 s, or --store-every: wait, and run this again".into()
+    };
+    Some(format!(
+        "The backup knows nothing of the time between {} UTC and the wanted one, so this state may lack \
+         commits. {advice}",
+        utc(known_ms)
+    ))
 }
 
 fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -> Result<Outcome, String> {
@@ -102,8 +117,23 @@ fn write_state(location: &str, file: &Path, target: Target, consent: &Consent) -
     if let Some(unchecked) = unchecked {
         println!("{}", unchecked_note("The state", &unchecked));
     }
-    if matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
-        println!("{}", unknown_time_note(&known));
+    if let Some(note) = unknown_time_note(target, known_ms) {
+        println!("{note}");
     }
     Ok(Outcome::Good)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_in_the_future_is_taken_for_a_local_one() {
+        let note = |wanted_ms| unknown_time_note(Target::Time(wanted_ms), 1000);
+        let next_hour_ms = time::milliseconds(SystemTime::now()) + 3_600_000;
+        assert!(note(next_hour_ms).unwrap().contains("needs its offset"));
+        assert!(note(1001).unwrap().contains("run this again"));
+        assert!(note(time::NEWEST).unwrap().contains("run this again"));
+        assert_eq!(note(1000), None);
+    }
 }

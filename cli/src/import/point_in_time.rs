@@ -52,8 +52,8 @@ impl Recovery<'_> {
         let time = utc(time_ms);
         let known = utc(known_ms);
         // This comes before the question, because it may change the answer.
-        if !json && matches!(target, Target::Time(wanted_ms) if wanted_ms > known_ms) {
-            println!("{}", state::unknown_time_note(&known));
+        if !json && let Some(note) = state::unknown_time_note(target, known_ms) {
+            println!("{note}");
         }
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database);
         let advice = "Name a new database, or add --replace. Without -s, the command writes a file";

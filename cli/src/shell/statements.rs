@@ -9,6 +9,7 @@ use dqlite::{Client, Connection, Error, ReadMode, Value, params};
 use super::output::{Format, Printer};
 use super::screen::{Destination, warn};
 use super::text::Encoding;
+use crate::cluster::arguments::explain_read;
 use crate::failure::Failure;
 
 /// Whether this is rather a statement or a command of the shell than the name of a database.
@@ -122,7 +123,11 @@ impl Shell {
         if self.connection.is_transaction_lost() {
             // Lines that were pasted for the transaction may follow, and must not commit alone.
             if self.is_interactive {
-                let text = failure.to_string();
+                // The usual text says that the call can be repeated.
+                let text = match &failure {
+                    Failure::Client(error) => explain_read(error),
+                    _ => failure.to_string(),
+                };
                 let text = text.trim_end_matches('.');
                 return format!("{text}. Statements fail until ROLLBACK ends the lost transaction").into();
             }
