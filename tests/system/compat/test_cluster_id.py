@@ -69,9 +69,11 @@ def test_no_server_is_refused_if_most_have_joined_under_the_other_library(member
         joined = [cluster.join(C), cluster.join(C)]
         write(cluster, 20)
         restart(cluster, OURS, joined)
+        # C 1.11.1 can crash after a transfer to a server to which it has not connected again yet.
+        write(cluster, 40)
         cluster.lead(joined[0])
         second = common_id(joined)
         restart(cluster, OURS, [founder])
-        write(cluster, 40)
+        write(cluster, 60)
         assert common_id(cluster.members) == second
         assert first.replace("id", "former") in (Path(founder.directory) / "cluster-id").read_text()
