@@ -12,7 +12,13 @@ from harness import BUILD, CARGO, ROOT, SUPPORT
 from harness.builds import BUILD_S
 from harness.processes import succeeds
 
-pytestmark = [pytest.mark.long, pytest.mark.takes(60), pytest.mark.xdist_group("static")]
+pytestmark = [
+    pytest.mark.long,
+    pytest.mark.takes(60),
+    pytest.mark.xdist_group("static"),
+    # The builds here have a low priority and lock the directory of the stage, for which most tests wait.
+    pytest.mark.usefixtures("stage"),
+]
 # Not build/static, where these files would pass for optimised ones.
 PREFIX = BUILD / "static-tests"
 # What a host has of its own, beside our library.
