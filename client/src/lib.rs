@@ -58,9 +58,12 @@ pub use wire::changes::{Change, Position};
 pub use wire::role::Role;
 
 // For the node, the C API and the program.
+#[cfg(target_os = "linux")]
+#[doc(hidden)]
+pub use api::page_copy;
 #[doc(hidden)]
 pub use {
-    api::{c_session, page_copy},
+    api::c_session,
     routing::{census, server_list},
     transport::WaitingStream,
     values::{Cell, sql},

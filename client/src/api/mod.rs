@@ -7,6 +7,7 @@ pub(crate) mod connection;
 mod database;
 pub(crate) mod export;
 mod migration;
+#[cfg(target_os = "linux")]
 pub mod page_copy;
 pub(crate) mod reads;
 pub(crate) mod stream;

@@ -3,6 +3,7 @@
 
 pub(crate) mod framing;
 pub(crate) mod outcome;
+#[cfg(target_os = "linux")]
 pub(crate) mod page_commit;
 pub(crate) mod retry;
 pub(crate) mod silence;

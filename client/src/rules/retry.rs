@@ -17,6 +17,7 @@ impl Backoff {
     /// Pauses of the SQL client.
     const SQL: Backoff = Backoff::from_millis(2, 2, 200);
     /// Pauses of the page client, whose first retry follows at once.
+    #[cfg(target_os = "linux")]
     pub(crate) const PAGES: Backoff = Backoff::from_millis(0, 5, 100);
 
     const fn from_millis(first: u64, min: u64, max: u64) -> Backoff {

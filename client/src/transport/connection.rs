@@ -573,6 +573,7 @@ impl ServerConnection {
     }
 
     /// Sends a part of an encoded request that executes no SQL.
+    #[cfg(target_os = "linux")]
     pub(crate) async fn send_part(&mut self, part: BytesMut) -> Result<(), CallError> {
         self.out.unsplit(part);
         self.send(false).await
