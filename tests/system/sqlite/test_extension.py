@@ -78,6 +78,7 @@ def test_transactions(serve, program):
 
 
 @pytest.mark.takes(10)
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("sqlite", ["system", "newest"])
 def test_random_sql(sqlite, request, serve, program, setting, seed):
     python = request.getfixturevalue("apsw_python") if sqlite == "newest" else None

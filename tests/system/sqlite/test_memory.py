@@ -34,7 +34,8 @@ def test_a_large_transaction_is_in_the_memory_of_each_node_twice(serve, run, sta
     # With this latency there is no election, after which the entry would be sent again.
     cluster = serve(3, "--network-latency", "2s")
     cluster.exec("CREATE TABLE IF NOT EXISTS t (a)", "app")
-    run(stage.program, "link", "-s", cluster.servers, "app", work / "link.db")
+    # After a quarter of its timeout, the program would send the commit again.
+    run(stage.program, "link", "-s", cluster.servers, "--timeout=240", "app", work / "link.db")
     index = wait_for("all nodes to have the log", all_have_the_log)
     before = [peak_bytes(member) for member in cluster.members]
     if client == "program":
