@@ -85,7 +85,8 @@ def test_node(run, stage, serve, work):
     prefix = os.path.dirname(os.path.dirname(os.path.realpath(node)))
     cook = Cook(run, stage, serve, work)
     # From source and with the installed headers, so that nothing but the registry is asked.
-    cook.follow("Node", path=f"{prefix}/bin", npm_config_build_from_source="true", npm_config_nodedir=prefix)
+    env = {"npm_config_build_from_source": "true", "npm_config_nodedir": prefix, "CFLAGS": "-O0"}
+    cook.follow("Node", path=f"{prefix}/bin", **env)
     assert cook.greetings() == ["run", "Node"]
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from harness import BUILD, ROOT, SUPPORT, locked
-from harness.builds import Builds
+from harness.builds import BUILD_S, Builds
 from harness.processes import Runner, descendants, end_descendants, excerpt, succeeds
 from harness.rules import log_of, logs
 
@@ -261,7 +261,7 @@ def python_with(builds: Builds) -> Callable[..., Path]:
             with locked(folder.with_suffix(".lock")):
                 if not (folder / "packages").exists():
                     run(python, "-m", "venv", "--clear", "--without-pip", folder)
-                    run(*pip, "install", "--no-compile", *packages, seconds=600)
+                    run(*pip, "install", "--no-compile", *packages, seconds=BUILD_S)
                     (folder / "packages").write_text("\n".join(packages))
 
         builds.once(f"python-{name}", build)
