@@ -5,8 +5,9 @@ name: dqlite
 x-node: &node
   image: dqlite
   pull_policy: never
-  # Each node takes the entry with its host name.
-  command: [serve, "--cluster=node1:9001,node2:9001,node3:9001"]
+  # Each node takes the entry with its host name. Without the timeout, a program that is stopped in a
+  # transaction blocks all writers.
+  command: [serve, "--cluster=node1:9001,node2:9001,node3:9001", --transaction-timeout=60s]
   healthcheck:
     test: [CMD, /usr/bin/dqlite, probe]
     interval: 5s

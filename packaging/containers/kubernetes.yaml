@@ -81,6 +81,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             # Clients are sent to the address of the leader, so it must also work in other namespaces.
             - {name: DOMAIN, value: dqlite.$(NAMESPACE).svc}
+            # Without a limit, a program that is stopped in a transaction blocks all writers.
+            - {name: DQLITE_TRANSACTION_TIMEOUT, value: 60s}
             # These accept IPv6 and IPv4. Remove them if the kernel was started without IPv6.
             - {name: DQLITE_LISTEN, value: "[::]:9001"}
             - {name: DQLITE_METRICS, value: "[::]:9101"}
