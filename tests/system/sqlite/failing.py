@@ -1,261 +1,238 @@
-"""failing.py SEED ADDRESS WAY: fails each request of a transaction in turn, with each failure of a cluster.
+"""failing.py ADDRESS WAY PART SIZE SEED: fails each begin, fetch, lock and commit of transactions in turn.
 
 The node is at SERVERS, and tells its clients ADDRESS, where the proxy is. The program reacts to an error in
-each ordinary way. The database must then equal a plain file with the statements that were reported as
-committed. ctypes is the driver, because it can repeat a step.
+each ordinary way. Its answers and the database must agree with a plain file (failing_oracle.py), and its
+connection must work afterwards. One example of each kind of violation is printed.
 
-WAY is "extension" or "mount". For mounts, it must run in a mount namespace of its own.
+    WAY   "link", or "mount", for which it must run in a mount namespace of its own
+    PART  "statements": the corpus of failing_corpus.py; "faults": a few of them, with each failure
+    SIZE  "long", or "short", in which SEED chooses one form of transaction for each subject or failure
+
+FAILING_ONLY is a regular expression for the only subjects.
 """
 
-import ctypes
-import dataclasses
+import contextlib
 import itertools
 import os
 import random
-import sqlite3
+import re
+import struct
 import sys
+import time
 from collections import Counter
+from collections.abc import Iterator
+from typing import NamedTuple
 
-from failing_proxy import Fault, Proxy
+import failing_oracle as oracle
+from failing_corpus import AFTERWARDS, AUTOCOMMIT, BALANCES, FORMS, SCHEMA, SUBJECTS, Form
+from failing_oracle import Untrue
+from failing_program import OTHER_LIBRARY, UNKNOWN, VERSION, Answer, Connection, Program, Reaction
+from failing_proxy import CLUSTER_REQUEST, DATABASE, Fault, Proxy
 from linked import SERVERS
 
-from cluster import Client, wait_for
-from mounts import UNKNOWN_COMMIT, Mount
+from cluster import PATIENCE_S, Client, text, wait_for, word
+from mounts import Mount
 
-ROW, DONE, BUSY, UNKNOWN = 100, 101, 5, 10506
-PATIENCE_S = 120
-ROWS = 12
-SCHEMA = f"""
-    CREATE TABLE t (id INTEGER PRIMARY KEY, n, pad); CREATE TABLE other (a);
-    CREATE VIRTUAL TABLE words USING fts5(word);
-    CREATE TABLE people (name, town); CREATE INDEX by_name ON people (name); CREATE INDEX by_town ON people (town);
-    WITH RECURSIVE c(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM c WHERE i < {ROWS})
-    INSERT INTO t SELECT i, 0, zeroblob(1300) FROM c"""
-CONTENT = """SELECT (SELECT group_concat(n) FROM t), (SELECT count(*) FROM other),
-    (SELECT coalesce(group_concat(name || town), '') FROM people)"""
-# Statements that only read, with their right rows.
-READS = {
-    "SELECT id FROM t": [str(number) for number in range(1, ROWS + 1)],
-    "PRAGMA integrity_check": ["ok"],
-    # SQLite ignores the errors of the queries with which it connects to virtual tables here.
-    "PRAGMA table_list(words)": ["main"],
-}
-# Busy, no memory, read-only, I/O, refused pages, full, no right, an old version, forgotten, not the leader.
-REFUSALS = [5, 7, 8, 10, 11, 13, 23, 517, 1010, 10250]
+PAGE_SIZE = 4096
+SCHEMA_COOKIE_OFFSET = 40
+VERSION_RESPONSE, COMMITTED_RESPONSE = 131, 133
+OLD_VERSION, NOT_LEADER = 517, 10250
+# Busy, no memory, read-only, I/O, refused pages, full, no right, forgotten.
+REFUSALS = [5, 7, 8, 10, 11, 13, 23, 1010, OLD_VERSION, NOT_LEADER]
+# A client gives a request up at once after these, so they take no time.
+FINAL_FAULTS = [Fault(OLD_VERSION), Fault(OLD_VERSION, lasts=True)]
+OUTAGES = [Fault(is_executed=is_executed, lasts=True) for is_executed in (False, True)]
 FAULTS = [
     *(Fault(code) for code in REFUSALS),
-    *(Fault(code, has_other_writer=True) for code in (517, 10250)),
-    *(
-        Fault(code, is_executed, has_other_writer)
-        for code, is_executed, has_other_writer in itertools.product(
-            [None, UNKNOWN], [False, True], [False, True]
-        )
-    ),
-    *(Fault(is_executed=is_executed, lasts=True) for is_executed in (False, True)),
+    *(Fault(code, has_other_writer=True) for code in (OLD_VERSION, NOT_LEADER)),
+    *itertools.starmap(Fault, itertools.product([None, UNKNOWN], [False, True], [False, True])),
+    *OUTAGES,
 ]
-REACTIONS = ["repeat the step", "repeat the statement", "skip", "roll back"]
-
-library = ctypes.CDLL("libsqlite3.so.0")
-library.sqlite3_column_text.restype = ctypes.c_char_p
-
-
-class Program:
-    """One connection, and what it has been told about its writes."""
-
-    def __init__(self, reaction, timeout):
-        self.reaction = reaction
-        self.db = ctypes.c_void_p()
-        self.pending = []
-        self.committed = []
-        self.unknown = []
-        self.codes = []
-        # Whether SQLite has rolled writes back without an error.
-        self.is_misled = False
-        uri = f"file:failing?vfs=dqlite&servers={address}&cache_size=0&lease=0&timeout={timeout}"
-        self.mount = mounts.get(timeout)
-        if self.mount:
-            uri = f"file:{self.mount.db}/failing"
-            self.log_size = self.mount.log_size()
-        assert library.sqlite3_open_v2(uri.encode(), ctypes.byref(self.db), 0x46, None) == 0
-        library.sqlite3_extended_result_codes(self.db, 1)
-
-    def is_in_transaction(self):
-        return not library.sqlite3_get_autocommit(self.db)
-
-    def run(self, statements):
-        for sql in statements:
-            if self.execute(sql) or self.reaction == "skip":
-                continue
-            # That includes COMMIT.
-            if self.reaction == "repeat the statement":
-                self.execute(sql)
-            elif self.reaction == "roll back":
-                self.execute("ROLLBACK")
-                break
-        assert library.sqlite3_close(self.db) == 0
-
-    def execute(self, sql):
-        """Returns whether the statement has succeeded."""
-        statement = ctypes.c_void_p()
-        was_in_transaction = self.is_in_transaction()
-        if code := library.sqlite3_prepare_v2(self.db, sql.encode(), -1, ctypes.byref(statement), None):
-            self.note_error(sql, code, was_in_transaction)
-            return False
-        rows = []
-        retries = 2 if self.reaction == "repeat the step" else 0
-        while (code := library.sqlite3_step(statement)) != DONE:
-            if code == ROW:
-                rows.append(library.sqlite3_column_text(statement, 0).decode())
-                assert rows == READS[sql][: len(rows)] or self.may_hide_failure(sql), f"{sql} returns {rows}"
-                continue
-            self.note_error(sql, code, was_in_transaction)
-            was_in_transaction = self.is_in_transaction()
-            # After any other error, SQLite begins the statement again.
-            if code & 0xFF != BUSY:
-                rows = []
-            if (retries := retries - 1) < 0:
-                break
-        library.sqlite3_finalize(statement)
-        if code == DONE and self.may_hide_failure(sql):
-            if self.pending and not self.is_in_transaction():
-                self.pending = []
-                self.is_misled = True
-        elif code == DONE:
-            assert self.is_in_transaction() or not was_in_transaction or sql in ("COMMIT", "ROLLBACK"), sql
-            assert rows == READS.get(sql, []), f"{sql} returns {rows}"
-            self.note_success(sql)
-        return code == DONE
-
-    def may_hide_failure(self, sql):
-        """The two pragmas go on after a failed read. Only a VFS can prevent that; see docs/mount.md."""
-        return self.mount and sql.startswith("PRAGMA") and proxy.countdown < 0
-
-    def note_success(self, sql):
-        assert not self.is_misled, f"{sql} succeeds after a rollback that nobody has reported"
-        if is_write(sql):
-            self.pending.append(sql)
-        if not self.is_in_transaction():
-            self.committed += [] if sql == "ROLLBACK" else self.pending
-            self.pending = []
-
-    def note_error(self, sql, code, was_in_transaction):
-        self.codes.append(code)
-        self.is_misled = False
-        proxy.is_down = False
-        assert code & 0xFF not in (11, 26), f"{sql}: the code {code} says that the database is damaged"
-        if code & 0xFF == BUSY:
-            assert self.is_in_transaction() == was_in_transaction, f"{sql}: {code} has ended the transaction"
-        if self.is_unknown(code):
-            self.unknown.append([*self.pending, sql] if is_write(sql) else self.pending)
-        if not self.is_in_transaction():
-            self.pending = []
-
-    def is_unknown(self, code):
-        """Whether a failed commit may have happened. With a mount, only its log says so."""
-        if not self.mount:
-            return code == UNKNOWN
-        logged = self.mount.logged(self.log_size)
-        self.log_size = self.mount.log_size()
-        return UNKNOWN_COMMIT in logged
+# Timeouts of the clients that meet an outage. A mount must find the leader in that time when it starts.
+SHORT_TIMEOUTS_MS = {"link": 50, "mount": 500}
+# An outage ends after so many of them, because a commit on a mount waits for its outcome.
+OUTAGE_TIMEOUTS = 3
 
 
-def is_write(sql):
-    return sql.startswith(("UPDATE", "INSERT"))
+class Case(NamedTuple):
+    subject: str
+    form: Form
+    fault: Fault
 
 
-def write_elsewhere():
-    node.exec("INSERT INTO other VALUES (1)")
-    oracle.execute("INSERT INTO other VALUES (1)")
+class Database:
+    """The database as other clients see it, which do not pass the proxy."""
+
+    def __init__(self) -> None:
+        self.sql = wait_for("the node to lead", self.connect)
+        self.sql.open(DATABASE)
+        self.pages = Client(SERVERS, PATIENCE_S)
+        self.commit_ids = itertools.count(1)
+        self.writes = 0
+
+    @staticmethod
+    def connect() -> Client | None:
+        try:
+            client = Client(SERVERS, PATIENCE_S)
+        except OSError:
+            return None
+        return client if client.leader()[1] else client.socket.close()
+
+    def replace(self, image: bytes) -> None:
+        lock = b"lockpage"[::-1] + text(DATABASE) + bytes(16) + word(PATIENCE_S * 10**6)
+        version = self.pages.call(CLUSTER_REQUEST, lock, VERSION_RESPONSE).bytes(16)
+        count = len(image) // PAGE_SIZE
+        numbers = struct.pack(f"<II{count}I{count % 2 * 4}x", count, count, *range(1, count + 1))
+        commit = b"commit\0\0"[::-1] + text(DATABASE) + version + word(next(self.commit_ids)) + numbers
+        self.pages.call(CLUSTER_REQUEST, commit + image, COMMITTED_RESPONSE)
+        self.writes = 0
+
+    def write(self) -> None:
+        self.sql.exec("UPDATE other SET writes = writes + 1")
+        self.writes += 1
+
+    def image(self) -> bytes:
+        image = self.sql.dump(DATABASE)[DATABASE]
+        if self.writes and oracle.query(image, "SELECT writes FROM other") != ((str(self.writes),),):
+            raise Untrue("the write of another client is lost")
+        return image
 
 
-def compare(program):
-    """Brings the file to the state that the program was told, and compares the database with it."""
-    # A write waits for a commit that is still under way, whose program has given up.
-    node.exec("DELETE FROM other WHERE 0")
-    found = [tuple(row) for row in node.query(CONTENT)]
-    for sql in program.committed:
-        oracle.execute(sql)
-    # The statements commute, so those with an unknown outcome may come last.
-    for doubtful in itertools.product(*([[], statements] for statements in program.unknown)):
-        oracle.execute("BEGIN")
-        for sql in itertools.chain(*doubtful):
-            oracle.execute(sql)
-        expected = oracle.execute(CONTENT).fetchall()
-        oracle.execute("COMMIT" if found == expected else "ROLLBACK")
-        if found == expected:
-            break
-    assert found == expected, f"the cluster has {found}, and a file {expected}"
-    assert [tuple(row) for row in node.query("PRAGMA integrity_check")] == [("ok",)]
-    if found[0][2]:
-        node.exec("DELETE FROM people")
-        oracle.execute("DELETE FROM people")
+class Sweep:
+    def __init__(self, address: str, way: str) -> None:
+        self.address = address
+        self.way = way
+        self.database = Database()
+        outage_s = OUTAGE_TIMEOUTS * SHORT_TIMEOUTS_MS[way] / 1000
+        self.proxy = Proxy(address, SERVERS, self.database.write, outage_s)
+        self.image = oracle.created(SCHEMA)
+        self.tables = dict(oracle.query(self.image, "SELECT rootpage, name FROM sqlite_master"))
+        self.mounts: dict[str, Mount] = {}
+        self.reactions = itertools.cycle(Reaction)
+        self.requests: Counter[str] = Counter()
+        self.codes: Counter[int] = Counter()
+        self.violations: Counter[tuple[str, str]] = Counter()
 
+    def path(self, fault: Fault) -> str:
+        timeout = f"{SHORT_TIMEOUTS_MS[self.way]}ms" if fault in OUTAGES else f"{4 * PATIENCE_S}s"
+        if self.way == "link":
+            return f"file:{DATABASE}?vfs=dqlite&servers={self.address}&cache_size=0&lease=0&timeout={timeout}"
+        if timeout not in self.mounts:
+            directory = f"mount-{timeout}"
+            os.mkdir(directory)
+            options = ["--timeout", timeout, "-p", "cache_size=0", "-p", "lease=0"]
+            self.mounts[timeout] = Mount(os.environ["DQLITE"], directory, self.address, *options).start()
+        return str(self.mounts[timeout].db / DATABASE)
 
-def attempt(statements, position, fault, reaction):
-    """Returns the codes that the program has got, or None if it has sent fewer requests."""
-    # A program that gives up for lack of time is as right as one that gets the planted failure.
-    program = Program(reaction, short_timeout if fault.lasts else PATIENCE_S)
-    proxy.plant(position, fault)
-    try:
-        program.run(statements)
-        has_happened = proxy.heal()
-        compare(program)
-    except AssertionError as error:
-        error.add_note(f"request {position}, {fault}, {reaction}, codes {program.codes}, {statements}")
-        raise
-    return program.codes if has_happened else None
-
-
-def fail_each_request(statements):
-    tried = set()
-    for fault in FAULTS:
+    def fail_each_request(self, case: Case) -> None:
+        """The reactions take turns. All of them meet each different error of the subject."""
+        first_errors = {None}
         for position in itertools.count():
-            if (codes := attempt(statements, position, fault, REACTIONS[0])) is None:
-                break
-            seen.update(codes)
-            # Refusals that the program cannot tell apart leave it in the same state.
-            state = position, tuple(codes), dataclasses.replace(fault, code=bool(fault.code))
-            if codes and state not in tried:
-                tried.add(state)
-                for reaction in REACTIONS[1:]:
-                    seen.update(attempt(statements, position, fault, reaction) or [])
+            reaction = next(self.reactions)
+            answers = self.attempt(case, position, reaction)
+            if not self.proxy.failed_request:
+                return
+            first_error = next((answer for answer in answers if answer.code), None)
+            is_new = first_error not in first_errors
+            first_errors.add(first_error)
+            if is_new and first_error.sql in (SUBJECTS[case.subject] or [first_error.sql]):
+                for other in Reaction:
+                    if other != reaction:
+                        self.attempt(case, position, other)
+
+    def attempt(self, case: Case, position: int, reaction: Reaction) -> list[Answer]:
+        with self.connected(case) as connection:
+            program = Program(connection, self.note)
+            self.proxy.plant(position, case.fault)
+            program.run(case.form.around(SUBJECTS[case.subject]), reaction)
+            self.proxy.heal()
+            works = self.works_afterwards(program, case.fault)
+        try:
+            oracle.judge(self.image, program.answers, self.database.image())
+            if not works:
+                raise Untrue("the connection fails afterwards")
+            has_errors = any(answer.code for answer in program.answers)
+            if has_errors and not self.proxy.failed_request and case.fault not in OUTAGES:
+                raise Untrue("an error without a failure")
+        except Untrue as problem:
+            self.report(case, reaction, program.answers, str(problem))
+        if self.proxy.failed_request:
+            self.requests[self.proxy.failed_request.split()[0]] += 1
+        return program.answers
+
+    @contextlib.contextmanager
+    def connected(self, case: Case) -> Iterator[Connection]:
+        """Yields a new connection to the database in its first state."""
+        first = bytearray(self.image)
+        first[SCHEMA_COOKIE_OFFSET + 3] -= case.form.has_old_schema
+        self.database.replace(bytes(first))
+        with contextlib.closing(Connection(self.path(case.fault))) as connection:
+            connection.script(oracle.SETTINGS)
+            if case.form.has_old_schema:
+                connection.script(BALANCES)
+                self.database.replace(self.image)
+            yield connection
+
+    def note(self, answer: Answer) -> None:
+        self.proxy.end_outage()
+        self.codes[answer.code] += 1
+        if answer.code == UNKNOWN:
+            # After this write, the commit is either stored or refused for good.
+            self.database.write()
+
+    def works_afterwards(self, program: Program, fault: Fault) -> bool:
+        # The node may not yet have seen the end of a connection that had the lock.
+        program.connection.script(f"PRAGMA busy_timeout = {1000 * PATIENCE_S}")
+        # On a busy machine, the short timeout may be over at any time.
+        end = time.monotonic() + (PATIENCE_S if fault in OUTAGES else 0)
+        while not program.run(AFTERWARDS, Reaction.ROLL_BACK):
+            if time.monotonic() > end:
+                return False
+            time.sleep(0.05)
+        return True
+
+    def report(self, case: Case, reaction: Reaction, answers: list[Answer], problem: str) -> None:
+        request = self.proxy.failed_request
+        table = self.tables.get(request.rpartition(" ")[2], "")
+        # Every subject loads the statistics, which would hide its own violations.
+        kind = table if table.startswith("sqlite_stat") else case.subject, problem.partition(":")[0]
+        self.violations[kind] += 1
+        if self.violations[kind] == 1:
+            heading = f"{case.subject}: {problem[:600]}"
+            print(heading, f"{request} {table}, {reaction}", case.form, case.fault, sep="\n  ")
+            print(*(f"    {answer}" for answer in answers), sep="\n", flush=True)
 
 
-def connect():
-    try:
-        client = Client(SERVERS, PATIENCE_S)
-    except OSError:
-        return None
-    if client.leader()[1]:
-        return client
-    return client.socket.close()
+def cases_of_statements(is_long: bool, source: random.Random) -> Iterator[Case]:
+    for subject in SUBJECTS:
+        forms = FORMS if is_long or subject == "nothing" else [source.choice(FORMS)]
+        for form in [AUTOCOMMIT] if subject == "vacuum" else forms:
+            yield Case(subject, form, source.choice(FINAL_FAULTS))
 
 
-def start_mount(timeout):
-    options = ["--timeout", timeout, "-p", "cache_size=0", "-p", "lease=0"]
-    directory = f"mount-{seed}-{timeout}"
-    os.mkdir(directory)
-    return Mount(os.environ["DQLITE"], directory, address, *options).start()
+def cases_of_faults(is_long: bool, source: random.Random) -> Iterator[Case]:
+    forms = [Form("BEGIN", "COMMIT"), Form("BEGIN IMMEDIATE", "COMMIT")]
+    for fault in FAULTS:
+        for form in forms if is_long else [source.choice(forms)]:
+            yield Case("nothing", form, fault)
+        if is_long:
+            yield Case("table_list", Form("BEGIN", "COMMIT", writes_first=True), fault)
 
 
-seed, address, way = sys.argv[1:]
-choose = random.Random(int(seed))
-proxy = Proxy(address, SERVERS, write_elsewhere)
-node = wait_for("the node to lead", connect)
-node.open("failing")
-node.exec(SCHEMA)
-oracle = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-oracle.executescript(SCHEMA)
-# A mount must find the leader in that time when it starts.
-short_timeout = "400ms" if way == "mount" else "50ms"
-timeouts = [short_timeout, PATIENCE_S] if way == "mount" else []
-mounts = {timeout: start_mount(timeout) for timeout in timeouts}
-seen = Counter()
-writes = ["UPDATE t SET n = n + 1", f"INSERT INTO people VALUES ('Ada', {choose.randrange(1000)})"]
-choose.shuffle(writes)
-scan, check, listing = READS
-fail_each_request(["BEGIN IMMEDIATE", writes[0], listing, writes[1], "COMMIT"])
-fail_each_request(["BEGIN", scan, writes[0], check, writes[1], "COMMIT"])
-print(dict(seen))
-# Conflicts, failed fetches, failed commits, and with the extension an interrupted check have all happened.
-assert ({5, 266, 778} if mounts else {9, 266, 517, 778}) <= seen.keys()
+def main(address: str, way: str, part: str, size: str, seed: str) -> None:
+    if way == "link" and OTHER_LIBRARY:
+        Connection(":memory:").load_extension(os.environ["VFS"])
+    sweep = Sweep(address, way)
+    cases = {"statements": cases_of_statements, "faults": cases_of_faults}[part]
+    for case in cases(size == "long", random.Random(seed)):
+        if re.search(os.environ.get("FAILING_ONLY", ""), case.subject):
+            sweep.fail_each_request(case)
+    for (subject, problem), count in sweep.violations.items():
+        print(f"{count:5} {subject}: {problem}")
+    print(f"SQLite {VERSION}, {way}: failed {dict(sweep.requests)}, codes {dict(sweep.codes)}")
+    assert not sweep.violations, f"{sweep.violations.total()} violations in {sweep.requests.total()} runs"
+    assert {"version", "readpage", "lockpage", "commit"} <= sweep.requests.keys()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

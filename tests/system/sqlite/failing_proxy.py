@@ -1,14 +1,21 @@
-"""A proxy in front of a node, which makes one chosen request of a page client fail."""
+"""A proxy in front of a node, which makes one chosen request of a page client fail.
+
+It cuts each fetch down to one page, so that no page arrives with another and each can fail.
+"""
 
 import contextlib
 import socket
 import struct
 import threading
+import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
 CLUSTER_REQUEST = 16
 READ_FORMAT = b"readpage"[::-1]
+DATABASE = "failing"
+# Offsets in a fetch, with a name of that length.
+FIRST_PAGE_OFFSET, PAGE_COUNT_OFFSET = 40, 44
 
 
 @dataclass(frozen=True)
@@ -20,7 +27,7 @@ class Fault:
     is_executed: bool = False
     # Whether another client commits before the page client learns of the failure.
     has_other_writer: bool = False
-    # Whether all further requests fail too, until the program has got an error.
+    # Whether further requests of the statement fail too: with a code its fetches, and otherwise all.
     lasts: bool = False
 
 
@@ -40,19 +47,29 @@ def failure(code: int) -> bytes:
     return struct.pack("<IBBHQ", 2, 0, 0, 0, code) + b"planted\0"
 
 
+def describe(request: bytes) -> str:
+    name = request[8:16][::-1].rstrip(b"\0").decode()
+    if request[8:16] != READ_FORMAT:
+        return name
+    return f"{name} {struct.unpack_from('<I', request, FIRST_PAGE_OFFSET)[0]}"
+
+
 def split(address: str) -> tuple[str, int]:
     host, port = address.rsplit(":", 1)
     return host, int(port)
 
 
 class Proxy:
-    def __init__(self, address: str, node: str, write: Callable[[], None]) -> None:
+    def __init__(self, address: str, node: str, write: Callable[[], None], outage_s: float) -> None:
         self.node = split(node)
         self.write = write
         self.fault = Fault()
         # Number of the requests of page clients until the fault. It is negative afterwards.
         self.countdown = -1
-        self.is_down = False
+        # Description of the request that the fault has hit, if there was one.
+        self.failed_request = ""
+        self.outage_s = outage_s
+        self.outage_end = 0.0
         # Held while a request is with the node.
         self.busy = threading.Lock()
         self.listener = socket.create_server(split(address))
@@ -61,14 +78,16 @@ class Proxy:
     def plant(self, position: int, fault: Fault) -> None:
         self.fault = fault
         self.countdown = position
+        self.failed_request = ""
 
-    def heal(self) -> bool:
-        """Ends the fault, and waits for the request under way. Returns whether the fault has happened."""
+    def end_outage(self) -> None:
+        self.outage_end = 0.0
+
+    def heal(self) -> None:
+        """Ends the fault, and waits for the request under way."""
         with self.busy:
-            has_happened = self.countdown < 0
             self.countdown = -1
-            self.is_down = False
-        return has_happened
+            self.end_outage()
 
     def accept(self) -> None:
         while True:
@@ -87,12 +106,19 @@ class Proxy:
     def forward(self, client: socket.socket, node: socket.socket) -> None:
         """Returns when the node must have dropped the write lock, as it does when it refuses a write."""
         while True:
-            request = frame(client)
+            request = bytearray(frame(client))
+            is_fetch = request[8:16] == READ_FORMAT
+            if is_fetch:
+                struct.pack_into("<I", request, PAGE_COUNT_OFFSET, 1)
             with self.busy:
-                if self.is_down:
-                    raise ConnectionError
+                if time.monotonic() < self.outage_end:
+                    if self.fault.code is None:
+                        raise ConnectionError
+                    if is_fetch:
+                        client.sendall(failure(self.fault.code))
+                        continue
                 # Only the requests of page clients have the name of a database.
-                is_about_pages = request[4] == CLUSTER_REQUEST and b"failing\0" in request
+                is_about_pages = request[4] == CLUSTER_REQUEST and DATABASE.encode() in request
                 is_chosen = is_about_pages and self.countdown == 0
                 self.countdown -= is_about_pages
                 fault = self.fault
@@ -102,12 +128,14 @@ class Proxy:
                 if not is_chosen:
                     client.sendall(answer)
                     continue
-                keeps_lock = request[8:16] == READ_FORMAT and not fault.has_other_writer
+                self.failed_request = describe(request)
+                keeps_lock = is_fetch and not fault.has_other_writer
                 if not keeps_lock:
                     node.close()
                 if fault.has_other_writer:
                     self.write()
-                self.is_down = fault.lasts
+                if fault.lasts:
+                    self.outage_end = time.monotonic() + self.outage_s
                 if fault.code is None:
                     raise ConnectionError
                 client.sendall(failure(fault.code))

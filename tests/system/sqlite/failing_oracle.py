@@ -1,0 +1,114 @@
+"""Judges what a program of failing.py was told, by doing the same on a plain file in WAL mode.
+
+The file executes the statements that have succeeded, and must give the same rows. It rolls back only where
+the program has got an error and was in no transaction afterwards. So a rollback that SQLite hides shows in
+a later answer, or in the content at the end.
+"""
+
+import contextlib
+import functools
+import itertools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from failing_program import BUSY, ERROR, OK, UNKNOWN, Answer, Connection, Rows
+
+CORRUPT, CONSTRAINT, NOTADB, IOERR_WRITE = 11, 19, 26, 778
+FILE = Path("oracle.db")
+SETTINGS = "PRAGMA foreign_keys = ON"
+# The storage of a full-text index depends on when it was flushed, so only its answers are compared.
+TABLES = """SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT IN ('other', 'sqlite_stat4')
+    AND name NOT GLOB 'words_*' AND name NOT GLOB 'notes_*'"""
+CHECKS = [
+    "SELECT name, sql FROM sqlite_master",
+    "SELECT rowid FROM notes WHERE text MATCH 'apple'",
+    "INSERT INTO words (words) VALUES ('integrity-check')",
+    "INSERT INTO notes (notes) VALUES ('integrity-check')",
+    "PRAGMA integrity_check",
+    "PRAGMA user_version",
+]
+Content = dict[str, tuple[int, list]]
+
+
+class Untrue(Exception):
+    """A program was told something that is not so."""
+
+
+@contextlib.contextmanager
+def opened(image: bytes) -> Iterator[Connection]:
+    FILE.unlink(missing_ok=True)
+    FILE.write_bytes(image)
+    with contextlib.closing(Connection(str(FILE))) as file:
+        file.script("PRAGMA synchronous = OFF")
+        yield file
+
+
+def created(schema: str) -> bytes:
+    with opened(b"") as file:
+        file.script(schema)
+    return FILE.read_bytes()
+
+
+def query(image: bytes, sql: str) -> Rows:
+    with opened(image) as file:
+        return file.execute(sql).rows
+
+
+@functools.lru_cache(maxsize=64)
+def content(image: bytes) -> Content:
+    with opened(image) as file:
+        queries = [f"SELECT * FROM {name}" for (name,) in file.execute(TABLES).rows]
+        return {each.sql: (each.code, sorted(each.rows)) for each in map(file.execute, queries + CHECKS)}
+
+
+def judge(before: bytes, answers: Sequence[Answer], after: bytes) -> None:
+    """Raises `Untrue` unless the answers are right, and lead from one database file to the other."""
+    found = content(after)
+    readings = (
+        [answer, answer._replace(code=OK)] if answer.code == UNKNOWN else [answer] for answer in answers
+    )
+    for reading in itertools.product(*readings):
+        try:
+            expected = content_after(before, reading)
+        except Untrue as error:
+            problem = error
+            continue
+        if found == expected:
+            return
+        sql = next(sql for sql in found | expected if found.get(sql) != expected.get(sql))
+        problem = Untrue(f"wrong data is stored: {sql} gives {found.get(sql)}, not {expected.get(sql)}")
+    raise problem
+
+
+@functools.lru_cache(maxsize=256)
+def content_after(image: bytes, answers: tuple[Answer, ...]) -> Content:
+    with opened(image) as file:
+        file.script(SETTINGS)
+        for answer in answers:
+            if answer.code != OK:
+                follow_error(file, answer)
+                continue
+            right = file.execute(answer.sql)
+            file.close_queries()
+            if right.code != OK or right.rows != answer.rows:
+                raise Untrue(f"a wrong answer: {answer}; a file has {right}")
+    return content(FILE.read_bytes())
+
+
+def follow_error(file: Connection, answer: Answer) -> None:
+    kind = answer.code & 0xFF
+    if kind in (CORRUPT, NOTADB):
+        raise Untrue(f"an error reports damage: {answer}")
+    is_about_schema = kind == ERROR and answer.message.startswith(("no such table", "no such column"))
+    is_about_data = is_about_schema or kind == CONSTRAINT
+    if answer.rows or is_about_data:
+        right = file.execute(answer.sql)
+        if answer.rows != right.rows[: len(answer.rows)] or (is_about_data and right.code != answer.code):
+            raise Untrue(f"a wrong answer with an error: {answer}; a file has {right}")
+    if answer.sql.startswith("RELEASE") and answer.code == IOERR_WRITE and answer.is_in_transaction:
+        # If the commit of a RELEASE fails, SQLite rolls back and keeps the savepoint, also with a file.
+        file.script(answer.sql.replace("RELEASE", "ROLLBACK TO"))
+    if file.is_in_transaction() and not answer.is_in_transaction:
+        if kind == BUSY:
+            raise Untrue(f"an error that invites a retry has ended the transaction: {answer}")
+        file.script("ROLLBACK")
