@@ -18,9 +18,14 @@ use super::routines::Routines;
 use super::vfs;
 
 const TRIAL_VFS: &CStr = c"dqlite-trial";
+const NOMEM: c_int = 7;
+const FULL: c_int = 13;
+const UNSUPPORTED: &str = "this SQLite lacks WAL mode, was compiled to need temporary files that it cannot \
+    write (set SQLITE_TMPDIR), or needs a newer release of dqlite";
 
-/// The small cache makes SQLite write frames before the commit, overwrite some, and roll others back.
-const WRITE: &CStr = c"PRAGMA cache_size = 4; CREATE TABLE trial(x); BEGIN;
+/// The small cache makes SQLite write frames before the commit, overwrite some, and roll others back. The
+/// journal of the savepoint stays in memory, because a hardened service can write no temporary file.
+const WRITE: &CStr = c"PRAGMA temp_store = MEMORY; PRAGMA cache_size = 4; CREATE TABLE trial(x); BEGIN;
     INSERT INTO trial VALUES (zeroblob(40000)), (zeroblob(40000));
     SAVEPOINT s; INSERT INTO trial VALUES (zeroblob(40000)); ROLLBACK TO s;
     UPDATE trial SET x = hex(substr(x, 1, 20000)); COMMIT";
@@ -107,10 +112,18 @@ pub fn run(routines: Routines) -> Result<(), String> {
     unsafe { routines.unregister(vfs.cast()) };
     // SAFETY: SQLite has forgotten it.
     drop(unsafe { Box::from_raw(vfs) });
-    let problem = match rows.as_deref() {
-        Ok("2") => return Ok(()),
-        Ok(_) => "loses rows".into(),
-        Err(code) => format!("fails with code {code}"),
-    };
-    Err(format!("a trial commit {problem}: this SQLite lacks WAL mode, or needs a newer release of dqlite"))
+    match rows.as_deref() {
+        Ok("2") => Ok(()),
+        Ok(_) => Err(format!("a trial commit loses rows: {UNSUPPORTED}")),
+        Err(&code) => Err(format!("a trial commit fails with code {code}: {}", cause(code))),
+    }
+}
+
+/// Returns the likely cause of an error of the trial.
+fn cause(code: c_int) -> &'static str {
+    match code {
+        NOMEM => "the program has no memory left, or has reached SQLite's heap limit",
+        CANTOPEN | FULL => "SQLite cannot write a temporary file: set SQLITE_TMPDIR to a writable directory",
+        _ => UNSUPPORTED,
+    }
 }
