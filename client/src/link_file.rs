@@ -5,6 +5,8 @@
 //! file:app?vfs=dqlite&servers=10.0.0.1:9001,10.0.0.2:9001
 //! ```
 //!
+//! People and editors may add comments after `#`, empty lines and quotes, and may save it in UTF-16.
+//!
 //! Plain SQLite refuses such a file as "not a database". It takes only files of 0 bytes or 1 byte for empty
 //! databases.
 //!
@@ -22,8 +24,8 @@ use std::path::{Path, PathBuf};
 pub const VFS_NAME: &str = "dqlite";
 /// Largest link file. It has room for some hundred servers, and for the longest paths of two files.
 pub const LINK_BYTES_MAX: usize = 32 * 1024;
-/// Bytes at the start of a file that tell whether it is a link file.
-pub const START_BYTES: usize = 64;
+/// Bytes at the start of a file that tell whether it is a link file. Comments may precede the URI.
+pub const START_BYTES: usize = 4096;
 /// Parameter with the path at which the link was written. A link at another path is a copy.
 pub const ORIGINAL: &str = "_original";
 /// Parameter of a record with the inode of its directory, which stays when that is moved or mounted
@@ -34,11 +36,85 @@ pub const COPIES: &str = "copies";
 
 const SCHEME: &str = "file:";
 const BYTE_ORDER_MARK: &str = "\u{feff}";
+const DATABASE_START: &[u8] = b"SQLite format 3\0";
 
 /// Whether a file with this start is meant as a link file. No database starts like this.
 pub fn is_link(start: &[u8]) -> bool {
-    let start = start.strip_prefix(BYTE_ORDER_MARK.as_bytes()).unwrap_or(start);
-    start.trim_ascii_start().starts_with(SCHEME.as_bytes())
+    if start.starts_with(DATABASE_START) {
+        return false;
+    }
+    let text = text_of(start);
+    // After a comment the scheme alone proves little, and `dqlite link` replaces what counts as a link.
+    let has_uri = |(_, line): (usize, &str)| {
+        let line = line.to_ascii_lowercase();
+        line.starts_with(SCHEME) && line.contains("vfs=dqlite")
+    };
+    text.trim_ascii_start().starts_with(SCHEME) || lines_of(&text).next().is_some_and(has_uri)
+}
+
+/// Decodes UTF-8 or UTF-16, with any line ends. Zeros at the end do not count, because a VFS pads with them.
+fn text_of(content: &[u8]) -> String {
+    let utf16 = |unit: fn([u8; 2]) -> u16| {
+        let units = content.chunks(2).map(|pair| unit([pair[0], pair.get(1).copied().unwrap_or(0)]));
+        String::from_utf16_lossy(&units.collect::<Vec<_>>())
+    };
+    let text = match content {
+        [0xff, 0xfe, ..] | [1..0x80, 0, ..] => utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] | [0, 1..0x80, ..] => utf16(u16::from_be_bytes),
+        _ => String::from_utf8_lossy(content).into_owned(),
+    };
+    text.trim_start_matches(BYTE_ORDER_MARK).trim_end_matches('\0').replace("\r\n", "\n").replace('\r', "\n")
+}
+
+/// Returns the lines that are not empty with their numbers, without comments and enclosing quotes.
+fn lines_of(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    let lines = text.lines().map(|line| {
+        let line = line.split('#').next().unwrap_or(line).trim();
+        let unquoted = |quote| line.strip_prefix(quote)?.strip_suffix(quote);
+        unquoted('"').or(unquoted('\'')).unwrap_or(line)
+    });
+    (1..).zip(lines).filter(|(_, line)| !line.is_empty())
+}
+
+/// Whether the name of a database begins or ends with a blank or a quote, which is rarely meant.
+pub fn has_stray_edge(name: &str) -> bool {
+    let is_stray = |sign: char| sign.is_whitespace() || "\"'\u{200b}\u{feff}\u{201c}\u{201d}".contains(sign);
+    name.trim_matches(is_stray) != name
+}
+
+/// Likely typing error in a valid link file. It keeps its meaning, because data may be stored under that.
+#[derive(Debug)]
+pub struct Typo {
+    /// Line, cause and remedy.
+    pub text: String,
+    /// Whether the link must not create its database.
+    pub forbids_creation: bool,
+}
+
+impl Typo {
+    /// Examines a link file with its escapes, so that nothing counts which `dqlite link` has written.
+    pub fn find(content: &[u8]) -> Option<Typo> {
+        let text = text_of(content);
+        let (number, line) = lines_of(&text).next()?;
+        let (name, query) = line.strip_prefix(SCHEME)?.split_once('?')?;
+        let is_ours = |pair: &&str| [ORIGINAL, "_cluster"].iter().any(|name| pair.starts_with(name));
+        let forbids_creation = has_stray_edge(name);
+        let cause = if forbids_creation {
+            format!(
+                "the name {name:?} begins or ends with a blank or a quote, so this link creates no database. \
+                 Remove that sign, or write it as %XX if it is meant"
+            )
+        } else if name.starts_with('/') || name.starts_with("./") || name.ends_with('/') {
+            format!(
+                "{name:?} is the name of a database and no path, so it is another one than without slashes. \
+                 Write a slash as %2F if it is meant"
+            )
+        } else {
+            let joined = query.split('&').filter(is_ours).find(|pair| pair.matches('=').count() > 1)?;
+            format!("{joined:?} counts as one parameter: put & between two")
+        };
+        Some(Typo { text: format!("line {number}: {cause}"), forbids_creation })
+    }
 }
 
 /// Returns the path of the record of a link. It is hidden, so that `rm app.db*` spares it.
@@ -74,13 +150,24 @@ pub struct Uri {
 }
 
 impl Uri {
-    /// Reads a link file. Editors may add a byte order mark, carriage returns and empty lines.
+    /// Reads a link file.
     pub fn from_link(content: &[u8]) -> Result<Uri, String> {
         if content.len() > LINK_BYTES_MAX {
             return Err(format!("a link file has at most {LINK_BYTES_MAX} bytes"));
         }
-        let text = std::str::from_utf8(content).map_err(|_| "a link file must be UTF-8")?;
-        let line = text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text).trim_ascii();
+        let text = text_of(content);
+        let mut lines = lines_of(&text);
+        let (number, line) = lines.next().unwrap_or((1, ""));
+        if let Some((number, _)) = lines.next() {
+            return Err(format!("line {number}: a link file has one line, apart from comments after #"));
+        }
+        Uri::from_line(line).map_err(|cause| format!("line {number}: {cause}"))
+    }
+
+    fn from_line(line: &str) -> Result<Uri, String> {
+        if line.contains(char::REPLACEMENT_CHARACTER) {
+            return Err("a link file must be UTF-8 or UTF-16".into());
+        }
         if line.contains(char::is_control) {
             return Err("a link file has one line, without control characters".into());
         }
@@ -188,6 +275,12 @@ mod tests {
     }
 
     #[test]
+    fn other_text_with_a_comment_is_no_link() {
+        assert!(!is_link(b"# settings\nfile: app.db\n"));
+        assert!(!is_link(format!("#!/bin/sh\nsqlite3 '{LINE}'").as_bytes()));
+    }
+
+    #[test]
     fn a_wrong_link_file_is_refused() {
         let two_lines = format!("{LINE}\n{LINE}");
         let long = format!("{LINE}{}", ",a:1".repeat(LINK_BYTES_MAX));
@@ -204,6 +297,7 @@ mod tests {
             let parameters = vec![("vfs".into(), "dqlite".into()), ("cert".into(), text.into())];
             let uri = Uri { name: text.into(), parameters };
             assert_eq!(Uri::from_link(uri.to_string().as_bytes()).as_ref(), Ok(&uri));
+            assert!(Typo::find(uri.to_string().as_bytes()).is_none());
             assert!(is_uri(uri.to_string().as_bytes()));
         }
         assert_eq!(Uri::parse("file:///a%2%41#b").unwrap().name, "/a%2A");

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
-use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Uri, record_path};
+use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path};
 
 /// `SQLITE_READONLY_DBMOVED`, which a file gives when another one has taken its name.
 const READONLY_DBMOVED: i32 = 8 | 4 << 8;
@@ -22,18 +22,26 @@ pub struct Link {
     pub write_warning: Option<String>,
     /// Path of the link file, unless the program has named a URI.
     pub path: Option<PathBuf>,
+    /// Likely typing error, of which opening warns.
+    pub typo: Option<Typo>,
 }
 
 impl From<Uri> for Link {
     fn from(uri: Uri) -> Link {
-        Link { uri, write_warning: None, path: None }
+        // SQLite has decoded the escapes, so a blank that is meant looks the same.
+        let typo = has_stray_edge(&uri.name).then(|| Typo {
+            text: format!("the name {:?} begins or ends with a blank or a quote", uri.name),
+            forbids_creation: false,
+        });
+        Link { uri, write_warning: None, path: None, typo }
     }
 }
 
 impl Link {
     /// Reads the content of a link file. Fails for a copy of a link that refuses copies.
     pub fn read(content: &[u8], path: &Path, record: Option<Record>) -> Result<Link, String> {
-        Link::at(Uri::from_link(content)?, path, record.as_ref())
+        let link = Link::at(Uri::from_link(content)?, path, record.as_ref())?;
+        Ok(Link { typo: Typo::find(content), ..link })
     }
 
     fn at(mut uri: Uri, path: &Path, record: Option<&Record>) -> Result<Link, String> {
@@ -54,7 +62,7 @@ impl Link {
             Some(reason) if uri.parameter(COPIES) == Some("refuse") => Err(reason),
             _ => {
                 resolve_files(&mut uri, path);
-                Ok(Link { uri, write_warning, path: Some(path.into()) })
+                Ok(Link { uri, write_warning, path: Some(path.into()), typo: None })
             }
         }
     }

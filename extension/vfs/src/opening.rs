@@ -178,7 +178,13 @@ impl Opening {
         let is_read_only = flags & OPEN_READONLY != 0;
         let mode = if is_read_only { Some(("mode", "ro")) } else { None };
         let options = Options::parse(&link.uri.name, link.uri.pairs().chain(mode))?;
-        let must_exist = flags & OPEN_CREATE == 0 || matches!(link.uri.parameter("mode"), Some("ro" | "rw"));
+        let mut must_exist =
+            flags & OPEN_CREATE == 0 || matches!(link.uri.parameter("mode"), Some("ro" | "rw"));
+        if let Some(typo) = &link.typo {
+            let place = link.path.as_ref().map_or("URI".into(), |path| path.to_string_lossy());
+            warn(&self.routines, &format!("{place}: {}", typo.text));
+            must_exist |= typo.forbids_creation;
+        }
         let mut connection = Connection::new(Box::new(Session::open(&options)?));
         connection.must_exist = must_exist.then(|| link.uri.name.clone());
         connection.write_warning.clone_from(&link.write_warning);
