@@ -1,9 +1,11 @@
-//! Signals that end the commands of this folder: SIGTERM, SIGINT and SIGHUP.
+//! Signals that end the commands of this folder: SIGTERM and SIGINT, and SIGHUP unless the backup is
+//! continuous.
 //!
 //! A signal that was ignored when the program began stays ignored, as `nohup` and the `&` of scripts expect.
 
 use std::ffi::c_int;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 
 use parking_lot::Mutex;
@@ -44,12 +46,18 @@ pub fn remove_at_the_end(path: PathBuf) -> Result<(), String> {
     })
 }
 
-/// Makes the first signal ask for an orderly stop, see [`is_stopping`]. A second one ends the program at
-/// once, unless it is SIGHUP: a service manager may send that together with SIGTERM.
+/// Makes the first SIGTERM or SIGINT ask for an orderly stop, see [`is_stopping`]. A second one ends the
+/// program at once. SIGHUP does nothing: systemd would call that end clean, and not restart the backup.
 pub fn stop_in_order() -> Result<(), String> {
+    // `watch` leaves this signal alone where /proc is hidden.
+    let caught = signal_hook::flag::register(SIGHUP, Arc::default());
+    caught.map_err(|error| format!("cannot catch SIGHUP: {error}"))?;
     watch(|signal| {
+        if signal == SIGHUP {
+            return;
+        }
         let is_first = RECEIVED.compare_exchange(0, signal, Ordering::Relaxed, Ordering::Relaxed).is_ok();
-        if !is_first && signal != SIGHUP {
+        if !is_first {
             end_by(signal);
         }
     })

@@ -12,7 +12,7 @@ use std::time::Duration;
 use dqlite::{Event, Node, NodeError, Role, Server};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -117,12 +117,14 @@ pub fn raise_descriptor_limit() {
 }
 
 /// Returns a channel that changes at the first signal to stop. At the second one the process ends.
+///
+/// SIGHUP does nothing. A node outlives its terminal, and reads changed certificates and rights by itself.
 fn stop_signals() -> Result<watch::Receiver<()>, String> {
-    let signals = Signals::new([SIGTERM, SIGINT]);
+    let signals = Signals::new([SIGTERM, SIGINT, SIGHUP]);
     let mut signals = signals.map_err(|error| format!("cannot wait for signals: {error}"))?;
     let (sender, receiver) = watch::channel(());
     std::thread::spawn(move || {
-        for (number, _) in signals.forever().enumerate() {
+        for (number, _) in signals.forever().filter(|signal| *signal != SIGHUP).enumerate() {
             if number > 0 {
                 eprintln!("dqlite: ended by a second signal, without handing anything over");
                 exit(Outcome::Bad as i32);
