@@ -6,8 +6,8 @@ use tokio::signal::{ctrl_c, unix};
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
-    let address = arguments.next().ok_or("usage: myapp ADDRESS [ADDRESS TO JOIN]...")?;
-    let node = Node::builder(format!("data/{address}"), &address).join(arguments).start().await?;
+    let address = arguments.next().ok_or("usage: myapp ADDRESS [SERVER]...")?;
+    let node = Node::builder(format!("data/{address}"), &address).cluster(arguments).start().await?;
     let db = node.database("mydb");
     db.execute("CREATE TABLE IF NOT EXISTS visits (at TEXT)", params![]).await?;
     db.execute("INSERT INTO visits VALUES (datetime())", params![]).await?;

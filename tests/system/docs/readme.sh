@@ -88,17 +88,17 @@ if [ -n "${README_CARGO:-}" ]; then
     [ -x "$RUST" ] || fail "docs/embedding.md: In Rust"
 fi
 cd "$WORK/rust"
-start_here rust-1 "$RUST" "$RUST_1"
+start_here rust-1 "$RUST" "$RUST_1" "$RUST_1" "$RUST_2" "$RUST_3"
 first=$PID
-wait_for_line "$WORK/rust-1.log" "visits: 1"
-start_here rust-2 "$RUST" "$RUST_2" "$RUST_1"
+start_here rust-2 "$RUST" "$RUST_2" "$RUST_1" "$RUST_2" "$RUST_3"
 second=$PID
-wait_for_line "$WORK/rust-2.log" "visits: 2"
-start_here rust-3 "$RUST" "$RUST_3" "$RUST_1"
+start_here rust-3 "$RUST" "$RUST_3" "$RUST_1" "$RUST_2" "$RUST_3"
 third=$PID
-wait_for_line "$WORK/rust-3.log" "visits: 3"
+for number in 1 2 3; do
+    wait_for_line "$WORK/rust-$number.log" "visits: "
+done
 stop "$first" TERM 0
-start_here rust-1 "$RUST" "$RUST_1"
+start_here rust-1 "$RUST" "$RUST_1" "$RUST_1" "$RUST_2" "$RUST_3"
 wait_for_line "$WORK/rust-1.log" "visits: 4"
 stop "$second" INT 0
 stop "$PID" TERM 0
