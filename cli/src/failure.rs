@@ -2,6 +2,8 @@
 
 use std::io;
 
+use dqlite::tooling::rights::Right;
+
 use crate::cluster::arguments::explain;
 
 /// Reason why a statement or a command has no result.
@@ -32,4 +34,11 @@ impl Failure {
             failure => Failure::Text(format!("{place}{number}: {failure}")),
         }
     }
+}
+
+/// Makes a refusal name the right that the whole command needs. A node knows only the request that it has
+/// refused, and a command that writes begins by reading.
+pub fn needing(right: Right, problem: &str) -> String {
+    let words = |right: Right| format!("needs the right {}", right.name());
+    problem.replace(&words(Right::ReadOnly), &words(right))
 }

@@ -224,6 +224,10 @@ fn main() -> ExitCode {
         run(&matches)
     });
     let outcome = done.unwrap_or_else(|error| {
+        if let Some(problem) = naming::unknown_verb(&definition, &arguments).filter(|_| error.use_stderr()) {
+            eprintln!("{}: {problem}", program_name());
+            return Outcome::Unusable;
+        }
         let outcome = wrong_usage(&error, word.as_deref(), &variables);
         if matches!(error.kind(), ErrorKind::UnknownArgument | ErrorKind::ArgumentConflict) {
             tell_order(&definition, &arguments);

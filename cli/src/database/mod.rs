@@ -7,6 +7,8 @@ mod removal;
 
 use crate::output::{Outcome, failed, printable};
 
+pub use removal::drop_database;
+
 /// Lists, copies, empties or deletes databases
 ///
 /// Without one of these verbs after it, "database" is the name of a database for the SQL shell.

@@ -48,6 +48,32 @@ pub fn put_verb_first(shell: &Command, arguments: &mut [OsString]) -> bool {
     has_verb
 }
 
+/// Returns the error for a command line that has an unknown verb after [`COMMAND`]. The hints of clap go by
+/// spelling alone, and would answer `create` with `reset`, which empties a database.
+pub fn unknown_verb(shell: &Command, arguments: &[OsString]) -> Option<String> {
+    arguments.get(1).filter(|word| *word == COMMAND)?;
+    let word = arguments[first_word(shell, arguments, 2)?].to_string_lossy();
+    // With a space it is SQL for the shell.
+    if is_verb(&word) || word.contains(char::is_whitespace) {
+        return None;
+    }
+    let program = program_name();
+    let advice = match &*word.to_lowercase() {
+        "create" | "new" | "add" | "init" => {
+            format!("The first write creates a database: {program} -s ADDRESS NAME \"CREATE TABLE ...\"")
+        }
+        "rename" | "move" | "mv" => {
+            format!("Stop its programs, run `{program} database copy OLD NEW`, and then drop the old one")
+        }
+        "delete" | "remove" | "rm" | "destroy" => format!("To delete a database: {program} database drop"),
+        "clear" | "empty" | "truncate" => format!("To empty a database: {program} database reset"),
+        "backup" | "dump" | "export" => format!("Try: {program} backup"),
+        "restore" | "import" | "load" => format!("Try: {program} restore, or {program} load"),
+        _ => "There are list, copy, reset (empties a database) and drop (deletes it)".into(),
+    };
+    Some(format!("there is no command {COMMAND} {}. {advice}", shown(&word)))
+}
+
 /// Names the command that was probably `meant`, if the cluster says that it has no database of this name.
 pub fn hint_unless_existing(cluster: &ClusterArguments, name: &str, meant: &str) {
     let listed = cluster.client().and_then(|client| {

@@ -3,11 +3,13 @@
 use std::path::Path;
 
 use dqlite::tooling::page_copy::PAGE_SIZE;
+use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, params};
 use serde::Serialize;
 
 use super::list::{demand_existing, shown};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
+use crate::failure::needing;
 use crate::import::delivery::temporary_file;
 use crate::import::restore::{Destination, Existing, content_of};
 use crate::import::source::Source;
@@ -61,6 +63,12 @@ struct Removed<'a> {
 }
 
 impl RemovalArguments {
+    /// Returns words for the tables and views of the database. Fails if it does not exist.
+    async fn content(&self, client: &Client) -> Result<Option<String>, String> {
+        let content = demand_existing(&self.cluster, client, &self.database).await;
+        content.map_err(|problem| needing(Right::ReadWrite, &problem))
+    }
+
     /// Fails unless the operator agrees that the database meets this fate.
     fn ask(&self, fate: &str, content: Option<String>) -> Result<(), String> {
         let content = content.unwrap_or("no tables".into());
@@ -84,7 +92,7 @@ impl ResetArguments {
         let RemovalArguments { cluster, database, .. } = &self.common;
         let client = cluster.client()?;
         let runtime = runtime()?;
-        let content = runtime.block_on(demand_existing(cluster, &client, database))?;
+        let content = runtime.block_on(self.common.content(&client))?;
         self.common.ask("emptied", content)?;
         // Connections that are open could not read another encoding.
         let db = client.database(database);
@@ -123,42 +131,52 @@ impl DropArguments {
         let RemovalArguments { cluster, database, .. } = &self.common;
         let client = cluster.client()?;
         let runtime = runtime()?;
-        let content = runtime.block_on(demand_existing(cluster, &client, database))?;
-        runtime.block_on(self.check_servers(&client))?;
+        let content = runtime.block_on(self.common.content(&client))?;
+        if !self.force {
+            runtime.block_on(check_servers(&client, database))?;
+        }
         self.common.ask("deleted", content)?;
-        runtime.block_on(self.delete(&client.database(database)))?;
+        let db = client.database(database);
+        runtime.block_on(delete(&db))?;
+        // To an old leader in C the pragma is unknown, and SQLite passes over those.
+        if self.force && runtime.block_on(content_of(&db))?.is_some() {
+            return Err(format!(
+                "{} still has tables: either the leader cannot delete databases, or a program has created it \
+                 again",
+                shown(database)
+            ));
+        }
         self.common.print("deleted");
         Ok(())
     }
+}
 
-    async fn check_servers(&self, client: &Client) -> Result<(), String> {
-        if self.force || !may_have_c_server(client).await {
-            return Ok(());
-        }
-        Err(format!(
-            "{} was not deleted: a server runs C dqlite, or has not told the leader its library. C dqlite \
-             before 1.18.5 fails after a deletion. If no server has such a release, add --force. `database \
-             reset` is safe with all",
-            shown(&self.common.database)
-        ))
-    }
+/// Deletes a database without a question, unless a server may run C dqlite.
+pub async fn drop_database(client: &Client, name: &str) -> Result<(), String> {
+    check_servers(client, name).await?;
+    delete(&client.database(name)).await
+}
 
-    async fn delete(&self, db: &Database) -> Result<(), String> {
-        let name = shown(db.name());
-        let deleted = db.transaction(|mut transaction| async move {
-            transaction.execute_batch("PRAGMA delete_database").await
-        });
-        deleted.await.map_err(|error| match error {
-            Error::Unknown(cause) => format!("{name} may have been deleted. `database list` tells: {cause}"),
-            error => format!("{name} was not deleted: {}", explain(&error)),
-        })?;
-        // To an old leader in C the pragma is unknown, and SQLite passes over those.
-        if self.force && content_of(db).await?.is_some() {
-            return Err(format!(
-                "{name} still has tables: either the leader cannot delete databases, or a program has \
-                 created it again"
-            ));
-        }
-        Ok(())
+async fn check_servers(client: &Client, name: &str) -> Result<(), String> {
+    if !may_have_c_server(client).await {
+        return Ok(());
     }
+    Err(format!(
+        "{} was not deleted: a server runs C dqlite, or has not told the leader its library. C dqlite before \
+         1.18.5 fails after a deletion. If no server has such a release, add --force. `database reset` is \
+         safe with all",
+        shown(name)
+    ))
+}
+
+async fn delete(db: &Database) -> Result<(), String> {
+    let name = shown(db.name());
+    let deleted =
+        db.transaction(
+            |mut transaction| async move { transaction.execute_batch("PRAGMA delete_database").await },
+        );
+    deleted.await.map_err(|error| match error {
+        Error::Unknown(cause) => format!("{name} may have been deleted. `database list` tells: {cause}"),
+        error => format!("{name} was not deleted: {}", explain(&error)),
+    })
 }

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
 use rusqlite::ffi;
 use serde::Serialize;
@@ -26,7 +27,7 @@ use super::target::{self, about, begin};
 use super::{compare, reading};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, needing};
 use crate::files::warn_of_link_as_database;
 use crate::output::progress::{Progress, counted};
 use crate::output::{Outcome, failed, print_json};
@@ -131,7 +132,7 @@ pub fn run(arguments: Arguments) -> Outcome {
             }
             notes.iter().for_each(|note| eprintln!("{note}"));
         }
-        Err(problem) => return failed(json, &problem),
+        Err(problem) => return failed(json, &needing(Right::ReadWrite, &problem)),
     }
     Outcome::Good
 }

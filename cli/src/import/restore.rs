@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
 use dqlite::tooling::page_copy::PAGE_SIZE;
+use dqlite::tooling::rights::Right;
 use dqlite::{Client, Database, Error, Transaction, params};
 use serde::Serialize;
 use tokio::runtime::Runtime;
@@ -21,7 +22,7 @@ use crate::backup::archive::Target;
 use crate::backup::state::{self, Moment};
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
-use crate::failure::Failure;
+use crate::failure::{Failure, needing};
 use crate::files::{refuse_link_as_database, warn_of_link_as_database};
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
@@ -212,7 +213,8 @@ impl Destination {
 
     /// Returns words for its tables and views, if it has any. Then it refuses a file that has none.
     pub fn content(&self, source: &Source, file: &Path) -> Result<Option<String>, String> {
-        let content = self.runtime.block_on(content_of(&self.db))?;
+        let content = self.runtime.block_on(content_of(&self.db));
+        let content = content.map_err(|problem| needing(Right::ReadWrite, &problem))?;
         if content.is_some() && source.objects.is_empty() {
             // A copy that lacks its write-ahead log can look like this.
             let database = self.db.name();

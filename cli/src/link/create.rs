@@ -4,6 +4,7 @@ use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 
 use dqlite::tooling::link_files::{COPIES, Options, Session, Uri, is_link};
+use dqlite::tooling::rights::Right;
 use serde::Serialize;
 
 use super::access::Access;
@@ -12,6 +13,7 @@ use super::move_in::{Move, Moved};
 use super::parameters::{CLUSTER_PARAMETER, Parameters};
 use super::writing::{DATABASE_START, Prepared, read_start};
 use crate::cluster::arguments::ClusterArguments;
+use crate::failure::needing;
 use crate::files::{beside, link_uri};
 use crate::output::consent::{self, Consent};
 use crate::output::{Outcome, failed, print_json, print_warning, printable, program_name};
@@ -109,7 +111,9 @@ impl Arguments {
         }
         let met =
             Session::open(&options).and_then(|mut session| Ok((session.begin_read()?, session.cluster())));
-        let (view, cluster) = met.map_err(|error| format!("{}. No link file was written", error.message))?;
+        let right = if has_data { Right::WritePages } else { Right::ReadOnly };
+        let (view, cluster) =
+            met.map_err(|error| format!("{}. No link file was written", needing(right, &error.message)))?;
         if let Some(cluster) = cluster
             && !self.parameters.names_cluster()
         {
