@@ -10,6 +10,34 @@ groups:
           summary: "{{ $labels.instance }} does not answer."
           description: "Start the node. Stop no other one until dqlite status finds no problem."
 
+      # A node that leaves service discovery has no series "up" any more. The rule compares numbers, because a
+      # pod returns with another address. If only spares answer, whose lists of servers may be old, it expects
+      # as many nodes as in the last day.
+      - alert: DqliteNodeMissing
+        expr: |
+          (
+            max by (job) (
+              count by (job, instance) (dqlite_server_role) unless on (job, instance) dqlite_role{role="spare"}
+            )
+            or max_over_time(count by (job) (dqlite_info)[1d:1m])
+          )
+          - count by (job) (up and on (job, instance) last_over_time(dqlite_info[7d])) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Prometheus does not find {{ $value }} of the servers of {{ $labels.job }}."
+          description: "dqlite status names those that do not answer. If all do, check --metrics and service discovery."
+
+      - alert: DqliteClusterDown
+        expr: |
+          group by (job) (last_over_time(dqlite_info[7d])) unless on (job) dqlite_info
+          or absent_over_time(dqlite_info[7d])
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No node of {{ or $labels.job `any cluster` }} sends metrics."
+          description: "Start the nodes. If dqlite status reaches them, check --metrics and service discovery."
+
       - alert: DqliteNoLeader
         expr: dqlite_info unless on (job, instance) dqlite_leader
         for: 1m
@@ -103,6 +131,22 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} cannot use its changed certificate, key or file of rights."
           description: "dqlite status names the mistake. Correct it before the node restarts."
+
+      - alert: DqliteRightsDiffer
+        expr: count by (job) (group by (job, rights_digest, allow_digest) (dqlite_rights)) > 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The nodes of {{ $labels.job }} give clients different rights."
+          description: "dqlite status names them. Give all the same file of rights and the same --allow."
+
+      - alert: DqliteRightsProblem
+        expr: dqlite_rights_problem == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A revocation has no effect on {{ $labels.instance }}, or its file of rights is missing."
+          description: "dqlite status names the line or the file."
 
       # Clients come and go, so this ends an hour after the last connection with the old certificate.
       - alert: DqliteClientCertificateExpires

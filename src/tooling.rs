@@ -58,6 +58,7 @@ pub mod main_file {
     pub use crate::client::main_file::*;
     pub use crate::client::pages::{Program, before_exit as return_leases};
     pub use crate::config::DATABASE_NAME_MAX;
+    pub use crate::node::Pattern;
     pub use crate::wal_index::{REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal};
 }
 
@@ -87,8 +88,8 @@ pub mod readiness {
 
 /// Rights of clients, and their file.
 pub mod rights {
-    pub use crate::net::grants::{read_rights, rights_path};
-    pub use crate::node::{Right, check_name, parse_named};
+    pub use crate::net::grants::{read_rights, rights_digest, rights_path};
+    pub use crate::node::{Right, parse_named};
 }
 
 /// Rules of role management.

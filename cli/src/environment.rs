@@ -43,7 +43,8 @@ fn connect(command: Command, typed: &ArgMatches, variables: &mut Vec<String>) ->
     command.mut_args(|option| match set.iter().find(|(id, _)| id == option.get_id()) {
         Some((_, name)) => match option.get_action() {
             ArgAction::SetTrue => option.value_parser(BoolishValueParser::new()).env(name.clone()),
-            ArgAction::Append => option.value_delimiter(',').env(name.clone()),
+            // Rights have commas of their own, so their parser splits the list.
+            ArgAction::Append if option.get_id() != "allow" => option.value_delimiter(',').env(name.clone()),
             _ => option.env(name.clone()),
         },
         None => option,

@@ -66,14 +66,17 @@ pub fn watch(
 
 /// Applies the changes of the file of rights to open connections, and warns of its mistakes.
 async fn follow_rights(tls: Arc<Tls>, records: Arc<Records>) {
-    let mut told = None;
+    let mut told = Vec::new();
     loop {
-        tokio::time::sleep(Duration::from_millis(TLS_FILES_CHECK_MS)).await;
-        let problem = tls.grants().settle();
-        if let Some(problem) = problem.as_ref().filter(|problem| told.as_ref() != Some(*problem)) {
-            alert(&records, format!("the rights of clients stay as they were: {problem}"));
+        let mistake = tls.grants().settle();
+        let mistake = mistake.map(|mistake| format!("the rights of clients stay as they were: {mistake}"));
+        let findings = tls.rights_findings();
+        let texts: Vec<_> = mistake.into_iter().chain(findings.problems).chain(findings.warnings).collect();
+        for text in texts.iter().filter(|text| !told.contains(*text)) {
+            alert(&records, text.clone());
         }
-        told = problem;
+        told = texts;
+        tokio::time::sleep(Duration::from_millis(TLS_FILES_CHECK_MS)).await;
     }
 }
 

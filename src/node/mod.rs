@@ -32,7 +32,7 @@ pub use crate::raft::TrailingStrategy;
 pub use crate::store::AutoRecovery;
 pub use crate::vfs::FileSizeSignalBlock;
 pub use crate::wire::access::Access;
-pub use crate::wire::rights::{Right, Rights, check_name, parse_named};
+pub use crate::wire::rights::{Pattern, Right, Rights, parse_named};
 pub(crate) use fault::panic_text;
 pub use id::generate_node_id;
 pub use membership::lookout::Hints;

@@ -33,7 +33,7 @@ pub struct ClusterArguments {
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = positive_duration)]
     timeout: Duration,
     #[command(flatten)]
-    tls: TlsArguments,
+    pub(super) tls: TlsArguments,
 }
 
 /// Files of a cluster that encrypts its connections.

@@ -11,5 +11,6 @@ pub mod members;
 pub mod moves;
 mod readiness;
 pub mod reports;
+mod rights;
 pub mod status;
 pub mod survey;

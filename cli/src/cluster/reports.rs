@@ -1,6 +1,6 @@
 //! Tables that servers have about themselves, for `dqlite status --table`. Needs no leader.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 
 use dqlite::{Client, Row, Value};
 use serde::{Serialize, Serializer};
@@ -131,26 +131,6 @@ pub fn unusable_files(reports: &[Report]) -> Vec<String> {
         ))
     };
     reports.iter().filter_map(problem).collect()
-}
-
-/// Returns a warning if the servers have different files of rights, from their tables `status`. It is no
-/// problem of the cluster, because the file is copied to one machine after the other.
-pub fn different_rights(reports: &[Report]) -> Option<String> {
-    let mut groups: BTreeMap<String, Vec<&str>> = BTreeMap::new();
-    for report in reports {
-        if let Some(digest) = text_of(report, "rights_digest") {
-            groups.entry(digest).or_default().push(&report.address);
-        }
-    }
-    if groups.len() < 2 {
-        return None;
-    }
-    let groups: Vec<String> = groups.values().map(|addresses| addresses.join(", ")).collect();
-    Some(format!(
-        "The servers have different files of rights, so clients gain or lose rights with another leader. \
-         Copy the right file to all of them. One is at {}.",
-        groups.join("; another at ")
-    ))
 }
 
 /// Returns a warning if the servers have different SQLite extensions, from their tables `status`. It is no

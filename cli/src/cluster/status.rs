@@ -12,6 +12,7 @@ use crate::cluster::ids::ClusterIds;
 use crate::cluster::json::{MemberJson, ServerJson, list_json, member_json};
 use crate::cluster::readiness::{lost_majority, unready_voters};
 use crate::cluster::reports::{self, Explanation, Report};
+use crate::cluster::rights;
 use crate::cluster::survey::{Foreign, Member, Survey};
 use crate::output::table::aligned;
 use crate::output::{Outcome, failed, print_json, printable};
@@ -20,8 +21,9 @@ use crate::output::{Outcome, failed, print_json, printable};
 ///
 /// Every server is asked itself, so this also works while there is no leader. The exit code is 1 if there is
 /// no leader, a server does not answer, a voter lacks data or gives no votes, commits were lost, servers
-/// disagree, a transaction blocks other writers, or a server cannot use a changed file of TLS. If the servers
-/// belong to two clusters, the first line says so.
+/// disagree, a transaction blocks other writers, a server cannot use a changed file of TLS, the rights of
+/// clients differ or are missing, or a revocation has no effect. If the servers belong to two clusters, the
+/// first line says so.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -76,7 +78,8 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     let mut details = Details { versions: reports::versions(&tables), ..Details::default() };
     details.ids = ClusterIds::of(&tables);
     details.warnings.extend(reports::different_extensions(&tables));
-    details.warnings.extend(reports::different_rights(&tables));
+    let certificate = arguments.cluster.tls.files().map(|(certificate, _)| certificate);
+    details.warnings.extend(rights::warnings(&tables, certificate));
     match &survey.leader {
         Some(leader) => {
             let tables = reports::collect(client, vec![leader.address.clone()], "servers").await;
@@ -101,6 +104,7 @@ async fn report(arguments: &Arguments, client: &Client) -> Result<Outcome, Strin
     }
     problems.extend(reports::lost_commits(&tables));
     problems.extend(reports::unusable_files(&tables));
+    problems.extend(rights::problems(&tables));
     problems.append(&mut details.comparison.problems);
     problems.extend(details.blockers.iter().map(|blocker| blocker.problem(&arguments.cluster)));
     if arguments.json {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use dqlite::tooling::node_settings::{
     CLIENT_THREADS_MAX, NETWORK_LATENCY_MAX_MS, SNAPSHOT_THRESHOLD, SNAPSHOT_TRAILING,
 };
-use dqlite::tooling::rights::{check_name, parse_named};
+use dqlite::tooling::rights::parse_named;
 use dqlite::{Node, NodeBuilder, Rights};
 
 use super::own_address;
@@ -54,7 +54,7 @@ pub struct Arguments {
     /// write-pages, read-write, read-only or dump. As in shop=write-pages:shop,shop-*, they can be limited to
     /// databases. May be repeated. Such lines in cluster.rights, beside cluster.crt, need no restart
     #[arg(long, value_name = "NAME=RIGHTS", requires = "certificate", value_parser = rights)]
-    allow: Vec<(String, Rights)>,
+    allow: Vec<Allowed>,
     /// Number of voters that the cluster should have. The same for all servers. The default is 3, or 5 or 7
     /// if --cluster has that many servers
     #[arg(long, value_name = "NUMBER", value_parser = positive())]
@@ -151,19 +151,21 @@ fn mebibytes(text: &str) -> Result<u64, String> {
     size_in(text, 1 << 20)
 }
 
-/// Parses a name and its rights, as in `reports=read-only`.
-fn rights(argument: &str) -> Result<(String, Rights), String> {
-    if argument.matches('=').count() > 1 && argument.contains(',') {
-        return Err("each name needs an --allow of its own".into());
-    }
-    parse_named(argument)
+/// Names and their rights, from one `--allow`.
+type Allowed = Vec<(String, Rights)>;
+
+/// Parses names and their rights, as in `shop=read-write:shop,blog,reports=read-only`. A comma begins the
+/// next name if `=` follows that, which no name of a database has.
+fn rights(argument: &str) -> Result<Allowed, String> {
+    let pieces: Vec<&str> = argument.split(',').collect();
+    pieces.chunk_by(|_, next| !next.contains('=')).map(|pieces| parse_named(&pieces.join(","))).collect()
 }
 
 /// Returns the rights of each name. Those of several options add up, except that `none` replaces what came
 /// before it, and so does a right to all databases unless one for some databases came before.
-fn by_name(allowed: &[(String, Rights)]) -> BTreeMap<&str, Rights> {
+fn by_name(allowed: &[Allowed]) -> BTreeMap<&str, Rights> {
     let mut all = BTreeMap::<&str, Rights>::new();
-    for (name, rights) in allowed {
+    for (name, rights) in allowed.iter().flatten() {
         let sum = all.entry(name).or_default();
         let is_unlimited = rights.greatest() == rights.everywhere();
         if is_unlimited && sum.greatest() == sum.everywhere() || rights.greatest().is_none() {
@@ -221,10 +223,6 @@ impl Arguments {
             .if_given(self.transaction_timeout, |node, timeout| node.transaction_timeout(timeout))
             .slow_requests(self.slow_requests)
             .if_given(self.hide_sql.then_some(()), |node, ()| node.hide_sql());
-        // An error would keep a node from starting again after its upgrade.
-        for problem in self.allow.iter().filter_map(|(name, _)| check_name(name).err()) {
-            eprintln!("dqlite: warning: an --allow has no effect: {problem}");
-        }
         by_name(&self.allow).into_iter().fold(node, |node, (name, rights)| node.grant(name, rights))
     }
 

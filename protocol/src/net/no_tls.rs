@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use tokio::net::TcpStream;
 
-use super::grants::{Grant, Grants};
+use super::grants::{Findings, Grant, Grants};
 use super::stream::{ShownCertificate, Stream};
 
 /// Certificate of this side, which does not exist.
@@ -27,6 +27,16 @@ impl Tls {
 
     /// Returns the rights of the names in certificates.
     pub fn grants(&self) -> &Grants {
+        match *self {}
+    }
+
+    /// Returns the rights that have no effect.
+    pub fn rights_findings(&self) -> Findings {
+        match *self {}
+    }
+
+    /// Returns a checksum of the rights that the program has given.
+    pub fn allow_digest(&self) -> String {
         match *self {}
     }
 

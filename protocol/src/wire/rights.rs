@@ -61,16 +61,17 @@ impl FromStr for Right {
     }
 }
 
-/// Names of databases.
+/// Names of databases, in which `*` stands for any bytes and `%XX` for one byte.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-struct Pattern {
+pub struct Pattern {
     text: String,
     /// Bytes before, between and after the stars. There is at least one part.
     parts: Vec<Vec<u8>>,
 }
 
 impl Pattern {
-    fn parse(text: &str) -> Result<Pattern, String> {
+    /// Parses one pattern.
+    pub fn parse(text: &str) -> Result<Pattern, String> {
         if text.is_empty() {
             return Err("the name of a database is missing, as in read-only:shop,blog".into());
         }
@@ -84,7 +85,8 @@ impl Pattern {
         Ok(Pattern { text: text.into(), parts })
     }
 
-    fn matches(&self, name: &[u8]) -> bool {
+    /// Whether the whole name matches.
+    pub fn matches(&self, name: &[u8]) -> bool {
         let [first, between @ .., last] = &self.parts[..] else { return self.parts[0] == name };
         let rest = name.strip_prefix(&first[..]).and_then(|rest| rest.strip_suffix(&last[..]));
         let Some(mut rest) = rest else { return false };
@@ -141,6 +143,26 @@ impl Rights {
     #[doc(hidden)]
     pub fn greatest(&self) -> Option<Right> {
         self.limited.last().map(|(right, _)| *right).max(self.everywhere)
+    }
+
+    /// Whether these are the rights `none`.
+    pub(crate) fn is_none(&self) -> bool {
+        self.greatest().is_none()
+    }
+
+    /// Whether these rights allow all that the others do. It is for hints, and takes `%2A` for a star.
+    pub(crate) fn includes(&self, other: &Rights) -> bool {
+        let has = |(right, pattern): &(Right, Pattern)| self.on(&pattern.parts.join(&b'*')) >= Some(*right);
+        self.everywhere >= other.everywhere && other.limited.iter().all(has)
+    }
+
+    /// Returns a name of a database that seems to include quotes, a separator or the next right.
+    pub(crate) fn mistyped_database(&self) -> Option<&str> {
+        let is_stray = |sign: char| sign.is_whitespace() || "\"';\u{200b}\u{201c}\u{201d}".contains(sign);
+        let has_right =
+            |text: &str| text.split_once(':').is_some_and(|(word, _)| word.parse::<Right>().is_ok());
+        let mut texts = self.limited.iter().map(|(_, pattern)| &*pattern.text);
+        texts.find(|text| text.contains(is_stray) || has_right(text))
     }
 
     /// Adds other rights to these.

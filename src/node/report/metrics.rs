@@ -74,6 +74,12 @@ const METRICS: [Metrics; 7] = [
             ("dqlite_not_ready", IsSet("not_ready"), "Whether the cluster cannot count on this server."),
             ("dqlite_lost_commits", IsSet("lost_commits"), "Whether it keeps commits that a leader lacked."),
             ("dqlite_unusable_file", IsSet("unusable_file"), "Whether a changed file of TLS has a mistake."),
+            ("dqlite_rights", Names(&["rights_digest", "allow_digest"]), "Checksums of the clients' rights."),
+            (
+                "dqlite_rights_problem",
+                IsSet("rights_problem"),
+                "Whether a revocation fails, or the file of rights is missing.",
+            ),
             ("dqlite_uptime_seconds", Seconds("uptime_ms"), "Time since the start."),
             (
                 "dqlite_certificate_remaining_seconds",

@@ -88,6 +88,9 @@ const STATUS: &[(&str, &str)] = &[
     ("certificate_remaining_ms", "INTEGER"),
     ("unusable_file", "TEXT"),
     ("rights_digest", "TEXT"),
+    ("allow_digest", "TEXT"),
+    ("rights_problem", "TEXT"),
+    ("rights_warning", "TEXT"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -253,6 +256,8 @@ fn status(sources: &Sources) -> Rows {
     let commits = &sources.page_commits;
     let record = sources.membership.record();
     let tls = sources.records.tls.get();
+    let rights = tls.map(|tls| tls.rights_findings()).unwrap_or_default();
+    let sentences = |texts: &[String]| (!texts.is_empty()).then(|| texts.join(". "));
     vec![vec![
         id_cell(own.id),
         own.address.as_str().into(),
@@ -297,7 +302,10 @@ fn status(sources: &Sources) -> Rows {
         sources.records.loss_alarm.directories().into(),
         tls.and_then(|tls| tls.expires_at()).map(remaining).into(),
         tls.and_then(|tls| tls.unusable_file()).into(),
-        tls.map(|tls| format!("{:016x}", tls.grants().digest())).into(),
+        tls.map(|tls| tls.grants().digest()).into(),
+        tls.map(|tls| tls.allow_digest()).into(),
+        sentences(&rights.problems).into(),
+        sentences(&rights.warnings).into(),
     ]]
 }
 

@@ -15,9 +15,13 @@ from harness import BUILD, PATIENCE
 
 DAY_S = 86400
 RULES = Path("docs/alerts.yml")
-# For each rule: minutes after which it fires, and the values of a healthy cluster that change for that.
+VANISHED = "{value} stale"
+# For each rule: minutes after which it fires, and the values of a healthy cluster that change for that. The
+# name of a metric stands for that of the leader, and the name of a node for all its series.
 OUTAGES = {
     "DqliteNodeDown": (10, {"up": "1 0x10"}),
+    "DqliteNodeMissing": (10, {"third": VANISHED}),
+    "DqliteClusterDown": (10, {"leader": VANISHED, "second": VANISHED, "third": VANISHED}),
     "DqliteNoLeader": (10, {"dqlite_leader": "_"}),
     "DqliteNodeFault": (10, {"dqlite_fault": "1x10"}),
     "DqliteDiskFull": (10, {"dqlite_disk_full": "1x10"}),
@@ -30,6 +34,8 @@ OUTAGES = {
     "DqliteBackupTooOld": (1600, {"dqlite_database_backup_age_seconds": "0+60x1600"}),
     "DqliteCertificateExpires": (10, {"dqlite_certificate_remaining_seconds": f"{13 * DAY_S}x10"}),
     "DqliteUnusableFile": (10, {"dqlite_unusable_file": "1x10"}),
+    "DqliteRightsDiffer": (10, {"third": VANISHED, "without_rights": "_ 1x9"}),
+    "DqliteRightsProblem": (10, {"dqlite_rights_problem": "1x10"}),
     "DqliteClientCertificateExpires": (10, {"dqlite_client_certificate_remaining_seconds": f"{DAY_S} _x9"}),
 }
 
@@ -176,12 +182,22 @@ def promtool(run):
 
 
 def rule_test(metrics, minutes, changes, alerts):
-    """A test for promtool: with the values of a node, some of them changed, exactly these alerts fire."""
+    """A test for promtool: with the values of three nodes, some of them changed, exactly these alerts fire."""
+    shared = ("up", "dqlite_info", "dqlite_leader", "dqlite_role", "dqlite_server_role", "dqlite_rights")
+    follower = {name: value for name, value in metrics.items() if name.partition("{")[0] in shared}
+    without_rights = {name.replace('rights_digest="', 'rights_digest="0'): "1" for name in follower}
+    nodes = {"leader": metrics, "second": follower, "third": follower}
+    nodes |= {node: own for node, own in (("moved", follower), ("without_rights", without_rights)) if node in changes}
     series = []
-    for name, value in metrics.items():
-        metric, _, labels = name.removesuffix("}").partition("{")
-        values = changes.get(metric, f"{value}x{minutes}")
-        series.append({"series": f'{metric}{{job="db",instance="node",{labels}}}', "values": values})
+    for node, own in nodes.items():
+        for name, value in own.items():
+            metric, _, labels = name.removesuffix("}").partition("{")
+            steady = f"{value}x{minutes}"
+            values = changes.get(node, changes.get(name, steady) if labels else steady)
+            if node == "leader":
+                values = changes.get(metric, values)
+            values = values.format(value=value)
+            series.append({"series": f'{metric}{{job="db",instance="{node}",{labels}}}', "values": values})
     firing = {
         "expr": 'group by (alertname) (ALERTS{alertstate="firing"})',
         "eval_time": f"{minutes}m",
@@ -207,6 +223,7 @@ def test_each_alert_fires_on_the_metrics_of_a_real_node_and_none_without_a_cause
     metrics["up"] = "1"
 
     age = "dqlite_database_backup_age_seconds"
+    membership = max(name for name in metrics if name.startswith("dqlite_server_role"))
     healthy = {"dqlite_blocker_seconds": "3 stale"}
     cases = [(minutes, changes, [alert]) for alert, (minutes, changes) in OUTAGES.items()]
     cases += [
@@ -216,6 +233,13 @@ def test_each_alert_fires_on_the_metrics_of_a_real_node_and_none_without_a_cause
         (1600, {age: "_x200 0+60x10 stale"}, []),
         (1600, {age: "0+60x100 stale"}, ["DqliteBackupTooOld"]),
         (60, {age: "_"}, []),
+        (10, {"leader": VANISHED}, ["DqliteNodeMissing"]),
+        (60, {"second": VANISHED, "third": VANISHED}, ["DqliteNodeMissing"]),
+        (10, {"third": "_"}, ["DqliteNodeMissing"]),
+        (10, {"leader": "_", "second": "_", "third": "_"}, ["DqliteClusterDown"]),
+        # A pod that returns with another address, and a server that was removed from the cluster.
+        (10, {"third": VANISHED, "moved": "_ 1x9"}, []),
+        (10, {"third": VANISHED, membership: VANISHED}, []),
     ]
     tests = [rule_test(metrics, minutes, healthy | changes, alerts) for minutes, changes, alerts in cases]
     plan = {"rule_files": [str(RULES.resolve())], "evaluation_interval": "5m", "tests": tests}

@@ -1,6 +1,7 @@
 """A certificate for one database, as an application and its operator use it."""
 
 import json
+import re
 import shutil
 import sqlite3
 import subprocess
@@ -165,22 +166,81 @@ def test_status_names_a_changed_file_that_a_node_cannot_use(dqlite, start, work,
     dqlite("status", *admin)
 
 
-def test_status_warns_of_a_file_of_rights_that_was_not_copied_to_all(dqlite, start, work, free_address):
+def test_status_fails_while_the_rights_of_the_nodes_differ(dqlite, start, work, free_address):
     from cluster import wait_for
 
     addresses = [free_address() for _ in range(3)]
     admin = ["-s", addresses[0], *CLUSTER]
     options = ["-k", "cluster.key", "--cluster", ",".join(addresses)]
-    certificates = ["cluster.crt", "cluster.crt", own_copy(work, "own.crt")]
-    logs = [start(address, "-c", file, *options) for address, file in zip(addresses, certificates, strict=True)]
+    logs = [start(address, "-c", "cluster.crt", *options) for address in addresses[:2]]
+    logs.append(start(addresses[2], "-c", own_copy(work, "own.crt"), *options, "--allow", "reports=dump"))
     dqlite(*admin, "shop", "CREATE TABLE t(a)")
     wait_for("all nodes", lambda: all("is ready at" in log.read_text() for log in logs))
 
-    def warnings():
-        return json.loads(dqlite("status", *admin, "--json"))["warnings"]
+    def problems(code):
+        return json.loads(dqlite("status", *admin, "--json", code=code))["problems"]
 
+    [problem] = problems(1)
+    assert "different rights with --allow" in problem
     (work / "cluster.rights").write_text("shop = write-pages:shop\nreports = none\n")
-    [warning] = warnings()
-    assert "different files of rights" in warning and all(address in warning for address in addresses)
+    [problem] = problems(1)
+    assert "different files of rights" in problem and all(address in problem for address in addresses)
     (work / "own.rights").write_text("# the same\r\nReports=none\r\nshop=write-pages:shop\r\n")
-    assert warnings() == []
+    assert problems(0) == []
+
+
+def test_status_names_a_file_that_no_node_has_and_a_revocation_without_effect(dqlite, start, work, free_address):
+    from cluster import wait_for
+
+    dqlite("certificate", "client", "shop", "--database", "shop")
+    servers = ["-s", free_address()]
+    status = ["status", *servers, *CLUSTER]
+    log = start(servers[1], "-c", own_copy(work, "own.crt"), "-k", "cluster.key")
+    dqlite(*servers, *CLUSTER, "shop", "CREATE TABLE t(a)")
+    assert "No server has the rights that cluster.rights has" in dqlite(*status)
+    assert "gives no rights" in dqlite(*servers, *SHOP, "--timeout=1", "shop", "SELECT 1", code=1)
+    assert "own.rights does not exist" in dqlite(*status, code=1)
+    own_copy(work, "own.rights")
+    assert "rights" not in dqlite(*status)
+    (work / "own.rights").write_text("shop = read-only\nsh* = none\n")
+    assert "own.rights: line 2 has no effect" in dqlite(*status, code=1)
+    wait_for("the warning", lambda: "line 2 has no effect" in log.read_text())
+
+
+def test_the_variable_of_allow_takes_several_names_with_several_databases(dqlite, start, free_address, monkeypatch):
+    dqlite("certificate", "client", "shop")
+    servers = ["-s", free_address()]
+    monkeypatch.setenv("DQLITE_ALLOW", "a=dump:x,y, shop=read-write:shop,shop-*,b=dump")
+    start(servers[1], *CLUSTER)
+    dqlite(*servers, *SHOP, "shop-eu", "CREATE TABLE t(a)")
+    assert "needs the right" in dqlite(*servers, *SHOP, "b", "SELECT 1", code=1)
+
+
+def test_a_command_works_with_the_right_that_its_refusal_names(dqlite, start, work, free_address):
+    dqlite("certificate", "client", "shop", "--database", "shop")
+    client = ["-s", free_address(), *SHOP]
+    start(client[1], *CLUSTER)
+    dqlite(*client, "shop", "CREATE TABLE t AS SELECT 1 AS a")
+    dqlite("backup", *client, "shop", "copy.db")
+    for command in (
+        "database copy shop new",
+        "database reset --yes new",
+        "load new copy.db",
+        "restore --yes new copy.db",
+        "database drop --yes new",
+        "link --move new copy.db",
+    ):
+        (work / "cluster.rights").write_text("shop = read-only:shop")
+        refusal = dqlite(*command.split(), *client, code=1)
+        [right] = re.findall(r"needs the right (\S+) for the database new", refusal)
+        (work / "cluster.rights").write_text(f"shop = read-only:shop {right}:new")
+        dqlite(*command.split(), *client)
+
+
+def test_an_unknown_verb_of_database_never_leads_to_reset(dqlite, free_address):
+    servers = ["-s", free_address()]
+    hints = {"create": "first write", "rename": "database copy", "delete": "database drop", "restore": "dqlite restore"}
+    for verb, hint in hints.items():
+        for words in [verb, *servers], [*servers, verb], [verb]:
+            said = dqlite("database", *words, "shop", code=2)
+            assert hint in said and "reset" not in said

@@ -71,7 +71,7 @@ def test_wrong_values_are_refused(dqlite, work):
         ("--address=127.0.0.1:0 --network-latency=0.5", 2, "from 1ms to 1h"),
         ("--address=127.0.0.1:0 --client-threads=0", 2, "--client-threads"),
         ("--address=127.0.0.1:0 --snapshot-threshold=9 --snapshot-trailing=8", 1, "fewer than the snapshot"),
-        ("--address=127.0.0.1:0 -c a -k b --allow=a=dump,b=dump", 2, "an --allow of its own"),
+        ("--address=127.0.0.1:0 -c a -k b --allow=a=dump,b", 2, "the rights are"),
         ("--cluster=127.0.0.1:1,127.0.0.1:2", 1, "choose one with --address"),
     ]:
         assert cause in dqlite("serve", "--dir=node", *options.split(), code=code)

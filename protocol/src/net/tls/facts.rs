@@ -8,6 +8,7 @@ use webpki::EndEntityCert;
 use super::Tls;
 use super::credentials::first_to_expire;
 use super::x509::Certificate;
+use crate::net::grants::Findings;
 use crate::net::stream::ShownCertificate;
 
 /// Number of the DNS names of a certificate that reports show.
@@ -17,6 +18,22 @@ impl Tls {
     /// Returns when the own certificate expires, or one that has signed it if that is earlier.
     pub fn expires_at(&self) -> Option<SystemTime> {
         expires_at(&self.current().trust.certificates)
+    }
+
+    /// Returns the rights of this node that have no effect.
+    pub fn rights_findings(&self) -> Findings {
+        let trust = self.current().trust;
+        let mut names = Vec::new();
+        for certificate in trust.certificates.iter().filter_map(|der| EndEntityCert::try_from(der).ok()) {
+            names.extend(certificate.valid_dns_names().map(str::to_lowercase));
+        }
+        self.grants.findings(&trust.server_name.to_str().to_lowercase(), &names)
+    }
+
+    /// Returns a checksum of the rights that the program has given. Nodes with signed certificates of their
+    /// own each give `admin` to the others, so there this right does not count.
+    pub fn allow_digest(&self) -> String {
+        self.grants.given_digest(!self.current().trust.shares_name)
     }
 
     /// Removes the name of the cluster from a certificate that has others. Those of clients have it for the

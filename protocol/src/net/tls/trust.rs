@@ -39,7 +39,7 @@ pub struct Trust {
     pub server_name: ServerName<'static>,
     /// Whether other servers have certificates of their own with the same name. A certificate that signs
     /// itself is that of the whole cluster, and signs only clients.
-    shares_name: bool,
+    pub shares_name: bool,
     grants: Arc<Grants>,
     refusals: Arc<Refusals>,
     provider: Arc<CryptoProvider>,

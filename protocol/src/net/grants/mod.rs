@@ -1,28 +1,25 @@
 //! Rights of the names in certificates: those that the program of a node has given, and those in its file of
 //! rights, which is read again when it has changed.
-//!
-//! ```text
-//! # A name in the file has the rights of all its lines, and none that the program has given it.
-//! shop = write-pages:shop
-//! reports = none
-//! ```
+
+mod file;
+mod review;
 
 use std::collections::BTreeMap;
-use std::fs::File;
-use std::io::{self, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use twox_hash::XxHash3_64;
 
-use super::text;
-use crate::wire::rights::{Rights, check_name, parse_named};
+use crate::wire::rights::Rights;
+use file::RightsFile;
+use review::{History, Review};
 
-/// Largest file of rights, which is enough for 100,000 clients.
-const FILE_BYTES_MAX: u64 = 8 << 20;
+pub use file::{read_rights, rights_path};
+pub use review::Findings;
 
 /// Rights by name, in lower case.
 pub type Listed = BTreeMap<String, Rights>;
@@ -30,43 +27,10 @@ pub type Listed = BTreeMap<String, Rights>;
 /// Inode, size and time of the last change of a file.
 type Stamp = Option<(u64, u64, i64, i64)>;
 
-/// Returns the path of the file of rights that belongs to a certificate: `cluster.rights` for `cluster.crt`.
-pub fn rights_path(certificate: &Path) -> PathBuf {
-    certificate.with_extension("rights")
-}
-
-/// Reads a file of rights. One that does not exist is empty.
-pub fn read_rights(path: &Path) -> Result<Listed, String> {
-    let about = |cause: &dyn std::fmt::Display| format!("{}: {cause}", path.display());
-    // Opening a pipe would wait for a writer.
-    match std::fs::metadata(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Listed::new()),
-        Ok(found) if !found.is_file() || found.len() > FILE_BYTES_MAX => {
-            return Err(about(&"expected a file of at most 8 MiB, with a line NAME=RIGHTS for each client"));
-        }
-        _ => {}
-    }
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_end(&mut bytes));
-    read.map_err(|error| about(&error))?;
-    let content = text::decode(&bytes).ok_or_else(|| about(&"this is no text in UTF-8 or UTF-16"))?;
-    let mut listed = Listed::new();
-    for (number, line) in (1..).zip(content.lines()) {
-        let line = line.split(" #").next().unwrap_or_default().trim_ascii();
-        if line.is_empty() || line.starts_with('#') {
-            continue;
-        }
-        let wrong = |cause: &str| about(&format!("line {number}: {cause}"));
-        let (name, rights) = parse_named(line).map_err(|cause| wrong(&cause))?;
-        check_name(&name).map_err(|cause| wrong(&cause))?;
-        // Whoever appends NAME=none wants to revoke, and must not be ignored.
-        if listed.get(&name).is_some_and(|before| before.greatest().is_some() != rights.greatest().is_some())
-        {
-            return Err(wrong(&format!("{name} has both rights and none: remove one of its lines")));
-        }
-        listed.entry(name).or_default().add(&rights);
-    }
-    Ok(listed)
+/// Returns a checksum of rights that are sorted by name. Nodes of different releases must agree on it.
+pub fn rights_digest<'a>(listed: impl Iterator<Item = (&'a String, &'a Rights)>) -> String {
+    let lines: String = listed.map(|(name, rights)| format!("{name}={rights}\n")).collect();
+    format!("{:016x}", XxHash3_64::oneshot(lines.as_bytes()))
 }
 
 fn stamp(path: &Path) -> Stamp {
@@ -81,18 +45,19 @@ pub struct Grants {
     path: Option<PathBuf>,
     state: Mutex<State>,
     /// Content of the file for open connections.
-    settled: watch::Sender<Arc<Listed>>,
+    settled: watch::Sender<Arc<RightsFile>>,
 }
 
 #[derive(Debug, Default)]
 struct State {
     given: Listed,
     /// Last content of the file that could be used.
-    listed: Arc<Listed>,
+    file: Arc<RightsFile>,
     /// Reason why the present content cannot be used.
     problem: Option<String>,
     stamp: Stamp,
     age: Age,
+    history: History,
 }
 
 /// Number of calls of [`Grants::settle`] since the file was read.
@@ -108,7 +73,10 @@ impl Grants {
     /// Reads the file of rights at this absolute path, and follows its changes.
     pub fn with_file(path: PathBuf) -> Result<Grants, String> {
         let stamp = stamp(&path);
-        let state = State { listed: Arc::new(read_rights(&path)?), stamp, ..State::default() };
+        let file = Arc::new(RightsFile::read(&path)?);
+        let mut history = History::default();
+        history.note_names(file.listed.keys());
+        let state = State { file, stamp, history, ..State::default() };
         Ok(Grants { path: Some(path), state: Mutex::new(state), ..Grants::default() })
     }
 
@@ -126,10 +94,13 @@ impl Grants {
         if stamp == state.stamp && state.problem.is_none() {
             return;
         }
+        state.history.had_file |= state.stamp.is_some();
         state.stamp = stamp;
-        match read_rights(path) {
-            Ok(listed) => {
-                state.listed = Arc::new(listed);
+        match RightsFile::read(path) {
+            Ok(file) => {
+                let with_rights = file.listed.keys().filter(|name| !file.revocations.contains_key(*name));
+                state.history.note_names(with_rights);
+                state.file = Arc::new(file);
                 state.problem = None;
                 state.age = Age::New;
             }
@@ -143,7 +114,7 @@ impl Grants {
         self.refresh();
         let mut state = self.state.lock();
         if state.age == Age::SeenOnce {
-            self.settled.send_replace(state.listed.clone());
+            self.settled.send_replace(state.file.clone());
         }
         state.age = if state.age == Age::New { Age::SeenOnce } else { Age::Settled };
         state.problem.clone()
@@ -155,20 +126,35 @@ impl Grants {
     }
 
     /// Returns a checksum of the rights that the file gives. Comments and the order of lines do not count.
-    pub fn digest(&self) -> u64 {
-        let listed = self.state.lock().listed.clone();
-        let lines: String = listed.iter().map(|(name, rights)| format!("{name}={rights}\n")).collect();
-        XxHash3_64::oneshot(lines.as_bytes())
+    pub fn digest(&self) -> String {
+        let file = self.state.lock().file.clone();
+        rights_digest(file.listed.iter())
+    }
+
+    /// Returns a checksum of the rights that the program has given and the file does not override.
+    pub fn given_digest(&self, counts_admins: bool) -> String {
+        let state = self.state.lock();
+        let given = state.given.iter().filter(|(name, _)| !state.file.listed.contains_key(*name));
+        let counts = |rights: &Rights| !rights.is_none() && (counts_admins || *rights != Rights::ADMIN);
+        rights_digest(given.filter(|(_, rights)| counts(rights)))
+    }
+
+    /// Returns the rights that have no effect. `trusted_names` are those in the node's file of certificates.
+    pub fn findings(&self, cluster_name: &str, trusted_names: &[String]) -> Findings {
+        let Some(path) = &self.path else { return Findings::default() };
+        Review { state: &self.state.lock(), path, cluster_name, trusted_names }.findings()
     }
 
     /// Returns the grant of a certificate with these names. It has the rights `otherwise` if none of them is
     /// known.
     pub fn grant_of<'a>(&self, names: impl Iterator<Item = &'a str>, otherwise: Rights) -> Grant {
-        let state = self.state.lock();
-        let with_given = |name: String| (name.clone(), state.given.get(&name).cloned());
-        let names = names.map(str::to_lowercase).map(with_given).collect();
-        let source = Source { names, otherwise, file: self.settled.subscribe() };
-        Grant { rights: source.rights_with(&state.listed), source: Some(source) }
+        let mut state = self.state.lock();
+        let names: Vec<String> = names.map(str::to_lowercase).collect();
+        let with_given = names.iter().map(|name| (name.clone(), state.given.get(name).cloned())).collect();
+        let source = Source { names: with_given, otherwise, file: self.settled.subscribe() };
+        let rights = source.rights_with(&state.file.listed);
+        state.history.note_certificate(names, rights.is_none().then(Instant::now));
+        Grant { rights, source: Some(source) }
     }
 }
 
@@ -185,7 +171,7 @@ struct Source {
     /// Names in the certificate, with the rights that the program had given them at the handshake.
     names: Vec<(String, Option<Rights>)>,
     otherwise: Rights,
-    file: watch::Receiver<Arc<Listed>>,
+    file: watch::Receiver<Arc<RightsFile>>,
 }
 
 impl Source {
@@ -208,8 +194,8 @@ impl Grant {
     pub async fn outdated(self) {
         if let Some(mut source) = self.source {
             while source.file.changed().await.is_ok() {
-                let listed = source.file.borrow_and_update().clone();
-                if source.rights_with(&listed) != self.rights {
+                let file = source.file.borrow_and_update().clone();
+                if source.rights_with(&file.listed) != self.rights {
                     return;
                 }
             }
@@ -263,6 +249,71 @@ mod tests {
         std::fs::remove_file(&path).unwrap();
         assert_eq!(grants.settle(), None);
         assert_eq!(grant(&grants, "a").rights, Rights::default());
+    }
+
+    #[test]
+    fn a_revocation_works_as_editors_save_it() {
+        let utf16: Vec<u8> = "\u{feff}a = none\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for content in [
+            &b"a = none\t# has left"[..],
+            b"a=none# note: has left",
+            b"b = dump:x\t#why\n\tA\t=\tnone\t",
+            b"# M\xfcller\ra = none # f\xfcr immer\r",
+            b"\xef\xbb\xbfa = none\r\n\xc2\xa0\r\n",
+            &utf16,
+        ] {
+            let (_directory, path, grants) = with_file("");
+            let grants = grants.unwrap();
+            grants.give("a", Rights::ADMIN);
+            write(&path, content).unwrap();
+            assert!(grant(&grants, "a").rights.is_none(), "{}", content.escape_ascii());
+            assert_eq!(grants.findings("dqlite", &[]), Findings::default());
+        }
+    }
+
+    #[test]
+    fn a_line_without_effect_is_named_and_the_node_starts() {
+        for (line, is_problem, cause) in [
+            ("a-* = none", true, "no certificate has"),
+            ("* = none", true, "no certificate has"),
+            ("a.eu. = none", true, "no certificate has"),
+            ("10.0.0.1 = none", true, "no certificate has"),
+            ("*.eu = none", true, "does not revoke a.eu"),
+            ("node = none", true, "file of certificates"),
+            ("alias = none", true, "also has the name a.eu"),
+            ("a-* = admin", false, "no certificate has"),
+            ("a.eu = read-only:shop", false, "add up"),
+            ("b = dump:\"shop\"", false, "name of a database"),
+            ("b = dump:shop;", false, "name of a database"),
+            ("b = dump:shop\u{a0}", false, "name of a database"),
+            ("b = dump:shop,read-only:blog", false, "name of a database"),
+        ] {
+            let sound = "dqlite = none\nold = none\n*.us = dump:caf\u{e9},a:b";
+            let (_directory, _, grants) = with_file(&format!("a.eu = read-write:s*\n{line}\n{sound}"));
+            let grants = grants.unwrap();
+            let grant = grants.grant_of(["dqlite", "alias", "a.eu"].into_iter(), Rights::default());
+            assert!(grant.rights.includes(&"read-write:shop".parse().unwrap()));
+            let Findings { problems, warnings } =
+                grants.findings("dqlite", &["dqlite".into(), "node".into()]);
+            assert_eq!(problems.len() + warnings.len(), 1, "{line}: {problems:?} {warnings:?}");
+            let text = if is_problem { problems.concat() } else { warnings.concat() };
+            assert!(text.contains("line 2") && text.contains(cause), "{line}: {text}");
+        }
+    }
+
+    #[test]
+    fn a_new_revocation_of_an_unknown_name_and_a_lost_file_are_named() {
+        let (_directory, path, grants) = with_file("shop = dump");
+        let grants = grants.unwrap();
+        write(&path, "shop = none\nsohp = none").unwrap();
+        grants.refresh();
+        let warnings = grants.findings("dqlite", &[]).warnings;
+        assert!(matches!(&warnings[..], [text] if text.contains("line 2 revokes sohp")), "{warnings:?}");
+        std::fs::rename(&path, path.with_extension("rights.txt")).unwrap();
+        grants.refresh();
+        let findings = grants.findings("dqlite", &[]);
+        assert!(findings.problems[0].contains("is gone"));
+        assert!(findings.warnings[0].contains("cluster.rights.txt is not read"));
     }
 
     #[test]

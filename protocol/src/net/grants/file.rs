@@ -1,0 +1,126 @@
+//! Reads a file of rights.
+//!
+//! ```text
+//! # A name in the file has the rights of all its lines, and none that the program has given it.
+//! shop = write-pages:shop
+//! reports = none   # has left
+//! ```
+//!
+//! A line that cannot be parsed is an error. One that is valid and has no effect is only a finding, because
+//! the node must still start with it.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use super::Listed;
+use super::review::Findings;
+use crate::net::text;
+use crate::wire::rights::{check_name, parse_named};
+
+/// Largest file of rights, which is enough for 100,000 clients.
+const FILE_BYTES_MAX: u64 = 8 << 20;
+
+/// Content of a file of rights.
+#[derive(Debug, Default)]
+pub(super) struct RightsFile {
+    pub listed: Listed,
+    /// Numbers of the lines `NAME = none`, by name.
+    pub revocations: BTreeMap<String, usize>,
+    /// Findings for which the file alone is enough.
+    pub findings: Findings,
+}
+
+/// Returns the path of the file of rights that belongs to a certificate: `cluster.rights` for `cluster.crt`.
+pub fn rights_path(certificate: &Path) -> PathBuf {
+    certificate.with_extension("rights")
+}
+
+/// Returns the rights in a file. One that does not exist is empty.
+pub fn read_rights(path: &Path) -> Result<Listed, String> {
+    RightsFile::read(path).map(|file| file.listed)
+}
+
+/// Returns the words with which a message names a line.
+pub(super) fn place(path: &Path, number: usize) -> String {
+    format!("{}: line {number}", path.display())
+}
+
+impl RightsFile {
+    /// Reads a file. One that does not exist is empty.
+    pub fn read(path: &Path) -> Result<RightsFile, String> {
+        let content = read_text(path).map_err(|cause| format!("{}: {cause}", path.display()))?;
+        let mut file = RightsFile::default();
+        for (number, line) in (1..).zip(content.lines()) {
+            let line = without_comment(line).trim_ascii();
+            if !line.trim().is_empty() {
+                file.add_line(path, number, line).map_err(|cause| {
+                    // The escapes show characters that an editor hides.
+                    let start = format!("{line:.100}");
+                    format!("{}: {cause}. The line is {start:?}", place(path, number))
+                })?;
+            }
+        }
+        Ok(file)
+    }
+
+    fn add_line(&mut self, path: &Path, number: usize, line: &str) -> Result<(), String> {
+        if line.contains(char::REPLACEMENT_CHARACTER) {
+            return Err("this is no text in UTF-8 or UTF-16".into());
+        }
+        let (name, rights) = parse_named(line)?;
+        check_name(&name)?;
+        let place = place(path, number);
+        if let Some(before) = self.listed.get(&name) {
+            // Whoever appends NAME=none wants to revoke, and must not be ignored.
+            if before.is_none() != rights.is_none() {
+                return Err(format!("{name} has both rights and none: remove one of its lines"));
+            }
+            if before.includes(&rights) && *before != rights {
+                self.findings.add_warning(format!(
+                    "{place} takes no right away, because the lines of a name add up: change the earlier \
+                     line of {name}"
+                ));
+            }
+        }
+        self.findings.check_grant(&place, &name, &rights);
+        if rights.is_none() {
+            self.revocations.insert(name.clone(), number);
+        }
+        self.listed.entry(name).or_default().add(&rights);
+        Ok(())
+    }
+}
+
+fn read_text(path: &Path) -> io::Result<String> {
+    // Opening a pipe would wait for a writer.
+    match std::fs::metadata(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+        Ok(found) if !found.is_file() || found.len() > FILE_BYTES_MAX => {
+            let expected = "expected a file of at most 8 MiB, with a line NAME=RIGHTS for each client";
+            return Err(io::Error::other(expected));
+        }
+        _ => {}
+    }
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    // A comment may be in any encoding that extends ASCII.
+    let with_foreign_comments = || text::decode(String::from_utf8_lossy(&bytes).as_bytes());
+    let content = if bytes.contains(&0) { text::decode(&bytes) } else { with_foreign_comments() };
+    content.ok_or_else(|| io::Error::other("this is no text in UTF-8 or UTF-16"))
+}
+
+/// Removes the comment, which begins at the first `#` that is not within a list of databases.
+fn without_comment(line: &str) -> &str {
+    let mut is_in_databases = false;
+    for (at, sign) in line.char_indices() {
+        match sign {
+            '#' if !is_in_databases => return &line[..at],
+            ':' => is_in_databases = true,
+            ' ' | '\t' => is_in_databases = false,
+            _ => {}
+        }
+    }
+    line
+}

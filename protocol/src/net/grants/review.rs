@@ -1,0 +1,199 @@
+//! Finds rights that do not have the effect which their author expects, for the log, `dqlite status` and the
+//! metrics. Nothing here changes what a client may do.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use super::State;
+use super::file::place;
+use crate::wire::rights::Rights;
+
+/// Number of problems that are reported at a time, and of warnings.
+const FINDINGS_MAX: usize = 8;
+/// Number of certificates that a node remembers.
+const CERTIFICATES_MAX: usize = 1024;
+/// Number of names from its file that a node remembers.
+const NAMES_MAX: usize = 200_000;
+/// Time after its last attempt for which a refused client counts as locked out.
+const LOCKED_OUT_PERIOD: Duration = Duration::from_secs(600);
+
+/// Sentences about the rights of a node.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct Findings {
+    /// Revocations that fail, and a missing file that locks clients out.
+    pub problems: Vec<String>,
+    /// Likely mistakes.
+    pub warnings: Vec<String>,
+}
+
+impl Findings {
+    fn add_problem(&mut self, text: String) {
+        if self.problems.len() < FINDINGS_MAX {
+            self.problems.push(text);
+        }
+    }
+
+    pub(super) fn add_warning(&mut self, text: String) {
+        if self.warnings.len() < FINDINGS_MAX {
+            self.warnings.push(text);
+        }
+    }
+
+    /// Checks the spelling of one `NAME=RIGHTS`.
+    pub(super) fn check_grant(&mut self, place: &str, name: &str, rights: &Rights) {
+        if !is_dns_name(name) {
+            let text = format!(
+                "{place} has no effect: no certificate has the name {name:?}. Write the whole DNS name of \
+                 each client, without * or a final dot"
+            );
+            if rights.is_none() { self.add_problem(text) } else { self.add_warning(text) }
+        }
+        if let Some(database) = rights.mistyped_database() {
+            self.add_warning(format!(
+                "{place} takes all of {database:?} as the name of a database. Put commas between databases \
+                 and spaces between rights. If the name is right, write its signs as %XX"
+            ));
+        }
+    }
+}
+
+/// Whether a certificate can have this name. That of a wildcard certificate begins with `*.`.
+fn is_dns_name(name: &str) -> bool {
+    let is_label = |label: &str| {
+        let has_valid_bytes = label.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+        has_valid_bytes && !label.is_empty() && label.trim_matches('-') == label
+    };
+    let is_address = name.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
+    !is_address && name.strip_prefix("*.").unwrap_or(name).split('.').all(is_label)
+}
+
+/// Names and certificates that a node has met since its start.
+#[derive(Debug, Default)]
+pub(super) struct History {
+    /// Names that were in the file at the start, or have had rights since.
+    names: BTreeSet<String>,
+    /// Names of each signed certificate, with the time of its last handshake if that was refused.
+    certificates: BTreeMap<Vec<String>, Option<Instant>>,
+    /// Whether the file has existed.
+    pub had_file: bool,
+}
+
+impl History {
+    pub fn note_names<'a>(&mut self, names: impl Iterator<Item = &'a String>) {
+        if self.names.len() < NAMES_MAX {
+            self.names.extend(names.cloned());
+        }
+    }
+
+    pub fn note_certificate(&mut self, names: Vec<String>, refused_at: Option<Instant>) {
+        if self.certificates.len() >= CERTIFICATES_MAX && !self.certificates.contains_key(&names) {
+            self.certificates.pop_first();
+        }
+        self.certificates.insert(names, refused_at);
+    }
+}
+
+/// Review of the rights of a node.
+pub(super) struct Review<'a> {
+    pub state: &'a State,
+    pub path: &'a Path,
+    /// Name that the certificates of clients share with that of the cluster.
+    pub cluster_name: &'a str,
+    /// Names in the node's own file of certificates.
+    pub trusted_names: &'a [String],
+}
+
+impl Review<'_> {
+    pub fn findings(&self) -> Findings {
+        let mut findings = self.state.file.findings.clone();
+        for (name, rights) in &self.state.given {
+            findings.check_grant("an --allow", name, rights);
+        }
+        self.check_revocations(&mut findings);
+        self.check_second_names(&mut findings);
+        if self.state.stamp.is_none() {
+            self.check_missing_file(&mut findings);
+        }
+        findings
+    }
+
+    fn rights_of(&self, name: &str) -> Option<&Rights> {
+        self.state.file.listed.get(name).or(self.state.given.get(name))
+    }
+
+    fn has_rights(&self, name: &str) -> bool {
+        self.rights_of(name).is_some_and(|rights| !rights.is_none())
+    }
+
+    fn check_revocations(&self, findings: &mut Findings) {
+        let State { file, given, history, .. } = self.state;
+        for (name, number) in file.revocations.iter().filter(|(name, _)| is_dns_name(name)) {
+            let place = place(self.path, *number);
+            let spared = name.strip_prefix('*').and_then(|domain| {
+                let mut names = file.listed.keys().chain(given.keys());
+                names.find(|other| other.ends_with(domain) && self.has_rights(other))
+            });
+            if let Some(spared) = spared {
+                findings.add_problem(format!(
+                    "{place} does not revoke {spared}: {name} means only a wildcard certificate. Write a \
+                     line for each client instead"
+                ));
+            } else if name != self.cluster_name && self.trusted_names.contains(name) {
+                findings.add_problem(format!(
+                    "{place} does not revoke {name}: its certificate is in the file of certificates of this \
+                     node, and has all rights until it is removed there"
+                ));
+            } else if !given.contains_key(name) && !history.names.contains(name) {
+                findings.add_warning(format!(
+                    "{place} revokes {name}, to which no line and no --allow had given rights: check the \
+                     spelling"
+                ));
+            }
+        }
+    }
+
+    /// Finds certificates that keep their rights through another name than the revoked one.
+    fn check_second_names(&self, findings: &mut Findings) {
+        for names in self.state.history.certificates.keys() {
+            let mut own_names = names.iter().filter(|name| *name != self.cluster_name);
+            let revoked = own_names.find_map(|name| self.state.file.revocations.get_key_value(name));
+            let Some((name, number)) = revoked else { continue };
+            if let Some(other) = names.iter().find(|other| self.has_rights(other)) {
+                findings.add_problem(format!(
+                    "{} does not lock {name} out: its certificate also has the name {other}, which has \
+                     rights. Revoke that too, or remove the line",
+                    place(self.path, *number)
+                ));
+            }
+        }
+    }
+
+    fn check_missing_file(&self, findings: &mut Findings) {
+        let path = self.path;
+        let shown = path.display();
+        let locked_out = self.state.history.certificates.iter().find(|(names, refused_at)| {
+            let is_recent = refused_at.is_some_and(|at| at.elapsed() < LOCKED_OUT_PERIOD);
+            is_recent && names.iter().all(|name| self.rights_of(name).is_none())
+        });
+        if let Some((names, _)) = locked_out {
+            findings.add_problem(format!(
+                "{shown} does not exist, and a signed certificate was refused for lack of rights (names: \
+                 {}). Copy the file of rights there, or create an empty one if that client shall stay out",
+                names.join(", ")
+            ));
+        } else if self.state.history.had_file || path.is_symlink() {
+            findings.add_problem(format!(
+                "{shown} is gone, and with it its rights and revocations. Put it back, or create an empty one"
+            ));
+        }
+        let similar = [
+            path.with_file_name("cluster.rights"),
+            path.with_extension("crt.rights"),
+            path.with_extension("rights.txt"),
+        ];
+        if let Some(other) = similar.iter().find(|other| other.exists()) {
+            findings.add_warning(format!("{} is not read: the file of rights is {shown}", other.display()));
+        }
+    }
+}
