@@ -26,12 +26,13 @@
 use std::ops::RangeInclusive;
 
 use dqlite::tooling::main_file::codes::{
-    BUSY, IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, UNKNOWN, is_busy,
+    BUSY, FULL, IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, UNKNOWN, is_busy,
 };
 use dqlite::tooling::main_file::first_page::{PLACEHOLDER_PAGES, placeholder};
-use dqlite::tooling::main_file::{Error, MainFile, PAGE_SIZE, Source, error, page_offset};
+use dqlite::tooling::main_file::wal::Wal;
+use dqlite::tooling::main_file::{Error, MainFile, PAGE_SIZE, Phase, Source, error, page_offset};
 
-use super::wal::Wal;
+use super::index::FRAMES_MAX;
 
 /// Length of the WAL at which the mount empties it. At 1000 frames SQLite would copy them all in vain.
 const RESTART_FRAMES: usize = 900;
@@ -106,9 +107,7 @@ pub struct Connection {
     /// Holder of `locks` and of the transaction.
     holder: Option<Owner>,
     locks: u8,
-    is_reading: bool,
-    /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
-    is_relocking: bool,
+    phase: Phase,
     /// Whether the next transaction begins with an empty WAL, even if the view is the same.
     needs_restart: bool,
     /// Reason for which the open write transaction cannot commit.
@@ -131,8 +130,7 @@ impl Connection {
             has_process_locks: false,
             holder: None,
             locks: 0,
-            is_reading: false,
-            is_relocking: false,
+            phase: Phase::Idle,
             needs_restart: true,
             write_failure: None,
             has_unreported_rollback: false,
@@ -266,16 +264,21 @@ impl Connection {
 
     /// Takes a read lock. A writer also changes its lock for another one before its first frame.
     fn lock_for_reading(&mut self, store_header: StoreHeader<'_>) -> Result<(), Error> {
-        self.is_relocking = false;
-        if self.is_reading {
+        self.end_relocking();
+        if self.phase != Phase::Idle {
             return Ok(());
         }
         if let Err(error) = self.begin_read() {
             self.fail_begin(&error);
         }
-        self.is_relocking = self.restart_if_needed(store_header)?;
-        self.is_reading = true;
+        self.phase = if self.restart_if_needed(store_header)? { Phase::Relocking } else { Phase::Reading };
         Ok(())
+    }
+
+    fn end_relocking(&mut self) {
+        if self.phase == Phase::Relocking {
+            self.phase = Phase::Reading;
+        }
     }
 
     fn begin_read(&mut self) -> Result<(), Error> {
@@ -306,14 +309,14 @@ impl Connection {
 
     /// Takes the write lock. With a busy timeout, some builds of SQLite do this before they take a read lock.
     fn lock_for_writing(&mut self, store_header: StoreHeader<'_>) -> Result<(), Error> {
-        if !self.is_reading {
+        if self.phase == Phase::Idle {
             match self.begin_read() {
                 Err(error) if is_busy(&error) => return Err(error),
                 Err(error) => self.fail_begin(&error),
                 Ok(()) => {}
             }
             self.restart_if_needed(store_header)?;
-            self.is_reading = true;
+            self.phase = Phase::Reading;
         }
         let locked = match self.may_write {
             true => self.main.lock(),
@@ -326,6 +329,7 @@ impl Connection {
             }
             locked => self.write_failure = locked.err(),
         }
+        self.phase = Phase::Writing;
         Ok(())
     }
 
@@ -333,6 +337,7 @@ impl Connection {
         let ends_write = self.is_writing() && bits & WRITE_LOCK != 0;
         let is_lost = ends_write && self.write_failure.is_none() && self.wal.has_unsent_commit();
         if ends_write {
+            self.phase = Phase::Reading;
             self.wal.end_write();
             self.main.source().unlock();
         }
@@ -349,15 +354,15 @@ impl Connection {
 
     /// Whether a write transaction is open.
     pub fn is_writing(&self) -> bool {
-        self.is_reading && self.locks & WRITE_LOCK != 0
+        self.phase == Phase::Writing
     }
 
     fn end_if_unlocked(&mut self) {
-        if self.locks != 0 || self.is_relocking {
+        if self.locks != 0 || self.phase == Phase::Relocking {
             return;
         }
         self.holder = None;
-        if std::mem::take(&mut self.is_reading) {
+        if std::mem::replace(&mut self.phase, Phase::Idle) != Phase::Idle {
             self.wal.end_read();
             self.main.source().end();
         }
@@ -379,7 +384,7 @@ impl Connection {
     pub fn drop_locks(&mut self) {
         // The holder may have stopped anywhere, also between a commit and its entry in the index.
         self.needs_restart |= self.holder.is_some();
-        self.is_relocking = false;
+        self.end_relocking();
         self.locks = 0;
         self.wal.end_write();
         self.end_if_unlocked();
@@ -387,7 +392,7 @@ impl Connection {
 
     /// Whether a read or a write belongs to the open transaction, and not to a child that has inherited it.
     fn is_in_transaction(&self, process: Option<Owner>) -> bool {
-        self.is_reading && (!self.has_process_locks || process.is_none() || process == self.holder)
+        self.phase != Phase::Idle && (!self.has_process_locks || process.is_none() || process == self.holder)
     }
 
     /// Whether SQLite has closed the WAL to change the journal mode. It must not find the file meanwhile.
@@ -397,7 +402,7 @@ impl Connection {
 
     /// Whether SQLite is copying frames into the main file, which has their pages already.
     pub fn is_checkpointing(&self) -> bool {
-        !self.is_reading && (self.locks & CHECKPOINT_LOCK != 0 || self.mode == Mode::ClosingWal)
+        self.phase == Phase::Idle && (self.locks & CHECKPOINT_LOCK != 0 || self.mode == Mode::ClosingWal)
     }
 
     /// Reads from the main file. Returns the number of bytes, which is smaller at its end.
@@ -473,7 +478,12 @@ impl Connection {
 
     fn write_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         self.main.view()?;
+        if self.wal.frames() > FRAMES_MAX && !self.wal.has_committed() {
+            let text = format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it");
+            return Err(error(FULL, text));
+        }
         let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
+        self.wal.verify(&commit)?;
         self.main.commit(commit.size, self.wal.pages(&commit))?;
         self.wal.mark_sent(&commit);
         self.set_pages(commit.size);

@@ -4,12 +4,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use dqlite::tooling::main_file::codes::{BUSY_SNAPSHOT, FULL};
+use dqlite::tooling::main_file::wal::{FRAME_BYTES, FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, checksum};
 use dqlite::tooling::main_file::{Page, View};
 use parking_lot::Mutex;
 
 use super::LockKind::{Exclusive, Shared, Unlock};
 use super::*;
-use crate::mount::wal::tests::{ORDERS, Order, Write, Writer, page_of_frame};
+
+#[path = "../../../client/src/main_file/wal_writer_test.rs"]
+mod writer;
+
+use writer::{ORDERS, Order, Write, Writer, page_of_frame};
 
 const PROCESS: Owner = 1;
 const CHILD: Owner = 2;

@@ -8,8 +8,8 @@
 
 use dqlite::tooling::main_file::{REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal};
 
-use super::wal::FRAMES_MAX;
-
+/// Most frames of a WAL. Only a query that stays open across many commits comes near it.
+pub const FRAMES_MAX: usize = 4 << 20;
 /// Largest file. SQLite needs 8 bytes for each frame, and grows the file by regions or by pages of memory.
 const BYTES_MAX: usize = 8 * FRAMES_MAX + 32 * REGION_BYTES;
 

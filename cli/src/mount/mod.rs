@@ -12,7 +12,7 @@
 //!     file_name, inodes              spelling of names, and their table; without input and output
 //!     databases                      what the cluster has
 //!   open_database                    the three files of a connection; error numbers
-//!     connection, wal, index         locks, commits and bytes; without input and output
+//!     connection, index              locks, commits and bytes; without input and output
 //! log                                reasons, on standard error
 //! ```
 
@@ -31,7 +31,6 @@ mod mount_point;
 mod open_database;
 mod opener;
 mod threads;
-mod wal;
 
 pub use arguments::Arguments;
 pub use command::run;

@@ -1,5 +1,5 @@
 //! Main file of a database of a cluster, as one connection of a program's own SQLite sees it. The extension
-//! and `dqlite mount` build on it; each adds the WAL, the WAL-index and the locks.
+//! and `dqlite mount` build on it, with its [`wal`] and its [`Phase`]; each adds the WAL-index and the locks.
 //!
 //! * In a transaction the file is the state of the database at its beginning, or after its last commit.
 //! * A read that fails ends the transaction for good: its later reads, its write lock and its commit fail
@@ -10,6 +10,7 @@
 pub mod codes;
 pub mod first_page;
 mod source;
+pub mod wal;
 
 pub use crate::pages::{Error, PAGE_SIZE, Page, View};
 pub use codes::error;
@@ -17,6 +18,19 @@ pub use source::Source;
 
 use codes::IOERR_READ;
 use first_page::Cookie;
+
+/// Phase of the transaction of a connection, as its locks on the WAL-index show it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Phase {
+    /// No transaction is open. A checkpoint may hold locks.
+    Idle,
+    /// The header of the index has changed, so SQLite is about to release its read lock and take it again.
+    Relocking,
+    /// SQLite has a read lock.
+    Reading,
+    /// SQLite has the write lock.
+    Writing,
+}
 
 /// Transactions of one SQLite connection.
 pub struct MainFile {

@@ -15,14 +15,14 @@ use std::time::Instant;
 
 use dqlite_client::main_file::codes::{IOERR_LOCK, IOERR_READ, IOERR_WRITE, is_contention};
 use dqlite_client::main_file::first_page::{self, PLACEHOLDER_PAGES};
-use dqlite_client::main_file::{Error, MainFile, PAGE_SIZE, Source, error, page_offset};
+use dqlite_client::main_file::wal::Wal;
+use dqlite_client::main_file::{Error, MainFile, PAGE_SIZE, Phase, Source, error, page_offset};
 use dqlite_protocol::wal_index::WalIndex;
 
 use super::busy::Writer;
 use super::c_types::CANTOPEN;
 use super::link::check_not_moved_back;
 use super::memory;
-use super::wal::Wal;
 
 /// Memory that the lists of a commit take for each page.
 const COMMIT_BYTES_PER_PAGE: usize = 96;
@@ -33,12 +33,7 @@ pub struct Connection {
     /// The memory that SQLite maps.
     pub index: WalIndex,
     wal: Wal,
-    /// Whether the source has an open read transaction.
-    is_reading: bool,
-    has_read_lock: bool,
-    has_write_lock: bool,
-    /// Whether SQLite is about to release its read lock and take it again, because the header has changed.
-    is_relocking: bool,
+    phase: Phase,
     writer: Writer,
     /// Whether SQLite has taken the exclusive lock to close the WAL, and still has a lock.
     pub is_leaving_wal: bool,
@@ -57,10 +52,7 @@ impl Connection {
             main: MainFile::new(source),
             index: WalIndex::default(),
             wal: Wal::default(),
-            is_reading: false,
-            has_read_lock: false,
-            has_write_lock: false,
-            is_relocking: false,
+            phase: Phase::Idle,
             writer: Writer::new(),
             is_leaving_wal: false,
             must_exist: None,
@@ -71,11 +63,11 @@ impl Connection {
 
     /// Takes a read lock. A writer also changes its lock for another one before its first frame.
     pub fn lock_for_reading(&mut self) -> Result<(), Error> {
-        self.is_relocking = false;
-        if !self.is_reading {
-            self.begin_read()?;
+        match self.phase {
+            Phase::Idle => self.begin_read()?,
+            Phase::Relocking => self.phase = Phase::Reading,
+            Phase::Reading | Phase::Writing => {}
         }
-        self.has_read_lock = true;
         Ok(())
     }
 
@@ -99,24 +91,28 @@ impl Connection {
             return Err(error(CANTOPEN, problem));
         }
         self.must_exist = None;
-        self.is_reading = true;
+        self.phase = Phase::Reading;
         if begun.has_changed {
             self.index.restart(begun.view.size);
             self.wal = Wal::default();
-            self.is_relocking = true;
+            self.phase = Phase::Relocking;
         }
         Ok(())
     }
 
     /// Releases the read lock.
     pub fn unlock_for_reading(&mut self) {
-        self.has_read_lock = false;
-        self.end_if_unlocked();
+        if self.phase == Phase::Reading {
+            self.phase = Phase::Idle;
+            self.index.mark_checkpointed();
+            self.wal.end_read();
+            self.main.source().end();
+        }
     }
 
     /// Takes the write lock. Without a read lock it is for a checkpoint, which has nothing to do.
     pub fn lock_for_writing(&mut self) -> Result<(), Error> {
-        if !self.has_read_lock {
+        if self.phase == Phase::Idle {
             return Ok(());
         }
         if let Err(error) = self.main.lock() {
@@ -132,28 +128,28 @@ impl Connection {
         if self.index.frames() == 0 {
             self.wal = Wal::default();
         }
-        self.has_write_lock = true;
+        self.phase = Phase::Writing;
         Ok(())
     }
 
     /// Releases the write lock, after a commit or a rollback.
     pub fn unlock_for_writing(&mut self) {
-        if !std::mem::take(&mut self.has_write_lock) {
+        if !self.is_writing() {
             return;
         }
+        self.phase = Phase::Reading;
         self.main.source().unlock();
         self.wal.end_write();
         if self.index.frames() as usize != self.wal.committed_frames() {
             self.invalidate();
         }
-        self.end_if_unlocked();
     }
 
     /// Takes a lock on the main file above the shared one. Between transactions SQLite asks for it to close
     /// the WAL, which is harmless: the next transaction opens it again. Any other use would bypass the locks
     /// of the index, by which transactions are recognised.
     pub fn lock_main_file(&mut self, may_close_wal: bool) -> Result<(), Error> {
-        if may_close_wal && !self.is_reading {
+        if may_close_wal && self.phase == Phase::Idle {
             self.is_leaving_wal = true;
             return Ok(());
         }
@@ -164,21 +160,12 @@ impl Connection {
 
     /// Whether a write transaction is open.
     pub fn is_writing(&self) -> bool {
-        self.has_write_lock
+        self.phase == Phase::Writing
     }
 
     /// Says whether the write lock stays between transactions, from the next write on.
     pub fn keep_write_lock(&mut self, keeps: bool) {
         self.main.source().keep_lock(keeps);
-    }
-
-    fn end_if_unlocked(&mut self) {
-        if self.is_reading && !(self.has_read_lock || self.has_write_lock || self.is_relocking) {
-            self.is_reading = false;
-            self.index.mark_checkpointed();
-            self.wal.end_read();
-            self.main.source().end();
-        }
     }
 
     /// Makes the rest of the transaction fail, and the next one begin with empty caches.
@@ -211,7 +198,7 @@ impl Connection {
 
     /// Reads from the main file. Returns false if it ends before the buffer is full.
     pub fn read_database(&mut self, offset: u64, buffer: &mut [u8]) -> Result<bool, Error> {
-        if !self.is_reading {
+        if self.phase == Phase::Idle {
             return self.read_placeholder(offset, buffer);
         }
         memory::check(0).inspect_err(|error| self.main.fail(error))?;
@@ -242,8 +229,12 @@ impl Connection {
 
     /// Writes to the WAL, and commits if that completes a transaction.
     pub fn write_wal(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        if !self.has_write_lock {
+        if !self.is_writing() {
             return Err(error(IOERR_WRITE, "SQLite writes without the write lock"));
+        }
+        // After the commit, an error would deny a transaction that the cluster has.
+        if !self.wal.has_committed() {
+            memory::check(self.wal.growth_bytes())?;
         }
         let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
         self.main.view()?;

@@ -19,7 +19,6 @@ mod routines;
 mod standard_error;
 mod trial;
 mod vfs;
-mod wal;
 
 use std::cell::Cell;
 use std::ffi::{c_char, c_int, c_void};

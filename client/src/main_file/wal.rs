@@ -7,31 +7,32 @@
 //! ```
 //!
 //! A transaction commits at the write that completes a frame with a size, because an error of that write
-//! makes SQLite roll back. Salts and checksums must then hold for all its frames, as recovery would demand.
+//! makes SQLite roll back. Salts and checksums then hold for all its frames; see [`Wal::verify`].
 //!
 //! The exception is a commit frame without salts. SQLite writes one after it has overwritten a page, and adds
 //! the checksums afterwards. Before 3.50.2 it may forget them after `ROLLBACK TO`, and still report the
-//! commit. So the mount does not wait for them.
+//! commit. So nothing waits for them.
 //!
 //! Only the frames of the open and of the last transaction are in memory. Of the others SQLite reads only the
 //! newest frame of a page, which equals the page of the database, so their page numbers are enough.
 
 use std::ops::Range;
 
-use dqlite::tooling::main_file::codes::{FULL, IOERR_WRITE};
-use dqlite::tooling::main_file::{Error, PAGE_SIZE, Page, error};
-use dqlite::tooling::page_copy::TRANSACTION_PAGES_MAX;
+use super::codes::{FULL, IOERR_WRITE};
+use super::{Error, PAGE_SIZE, Page, error};
+use crate::config::TRANSACTION_PAGES_MAX;
 
+/// Size of the header of the file.
 pub const HEADER_BYTES: usize = 32;
+/// Size of the header of a frame.
 pub const FRAME_HEADER_BYTES: usize = 24;
+/// Size of a frame with its header.
 pub const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_SIZE;
 /// Most frames of a transaction. A page has one frame, apart from the last, which SQLite may write twice.
 const OPEN_FRAMES_MAX: usize = TRANSACTION_PAGES_MAX as usize + 1;
-/// Most frames of the file. Only a query that stays open across many commits comes near it.
-pub const FRAMES_MAX: usize = 4 << 20;
 
 /// Magic number of a WAL whose checksums read little-endian words. The next one is for big-endian words.
-const MAGIC: u32 = 0x377f_0682;
+pub const MAGIC: u32 = 0x377f_0682;
 const HEADER_SALTS: Range<usize> = 16..24;
 const HEADER_CHECKSUM: Range<usize> = 24..32;
 const FRAME_SALTS: Range<usize> = 8..16;
@@ -90,6 +91,21 @@ impl Wal {
         self.committed.len()
     }
 
+    /// Returns the number of all frames.
+    pub fn frames(&self) -> usize {
+        self.committed.len() + self.open.len()
+    }
+
+    /// Returns the size of the file.
+    pub fn bytes(&self) -> u64 {
+        HEADER_BYTES as u64 + self.frames() as u64 * FRAME_BYTES as u64
+    }
+
+    /// Returns the memory that the next frame takes beside its own bytes.
+    pub fn growth_bytes(&self) -> usize {
+        if self.open.len() == self.open.capacity() { 2 * size_of_val(&*self.open) } else { 0 }
+    }
+
     /// Whether the open write transaction is in the cluster.
     pub fn has_committed(&self) -> bool {
         self.has_committed
@@ -123,9 +139,6 @@ impl Wal {
         if self.has_committed {
             return self.take_padding().ok_or_else(|| unexpected(offset, bytes.len()));
         }
-        if !lacks_checksums && !self.checksums_hold(&self.open[..commit.frames]) {
-            return Err(error(IOERR_WRITE, "the checksums of the frames that SQLite has written are wrong"));
-        }
         Ok(Some(commit))
     }
 
@@ -142,10 +155,6 @@ impl Wal {
     fn append(&mut self, part: &Range<usize>) -> Result<(), Error> {
         if self.open.len() == OPEN_FRAMES_MAX {
             let text = format!("a transaction can change at most {TRANSACTION_PAGES_MAX} pages: split it");
-            return Err(error(FULL, text));
-        }
-        if self.committed.len() + self.open.len() >= FRAMES_MAX && !self.has_committed {
-            let text = format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it");
             return Err(error(FULL, text));
         }
         let last_part_end = if part.start == 0 { FRAME_BYTES } else { FRAME_HEADER_BYTES };
@@ -171,8 +180,18 @@ impl Wal {
         if !self.open.is_empty() || copy.bytes[..8] != original.bytes[..8] || copy.page() != original.page() {
             return None;
         }
-        self.note_committed(vec![copy]);
+        self.last.push(copy);
+        self.note_committed(self.last.len() - 1);
         Some(None)
+    }
+
+    /// Checks salts and checksums of a transaction, as recovery would. The mount needs this, because any
+    /// program can write to it. The extension has tried its SQLite, and confirms each commit.
+    pub fn verify(&self, commit: &Commit) -> Result<(), Error> {
+        if commit.lacks_checksums || self.checksums_hold(&self.open[..commit.frames]) {
+            return Ok(());
+        }
+        Err(error(IOERR_WRITE, "the checksums of the frames that SQLite has written are wrong"))
     }
 
     fn checksums_hold(&self, frames: &[Frame]) -> bool {
@@ -196,18 +215,17 @@ impl Wal {
 
     /// Records that the cluster has the transaction, and frees the pages of the one before.
     pub fn mark_sent(&mut self, commit: &Commit) {
-        let mut frames = std::mem::take(&mut self.open);
-        frames.truncate(commit.frames);
-        self.last = Vec::new();
-        self.note_committed(frames);
+        self.last = std::mem::take(&mut self.open);
+        self.last.truncate(commit.frames);
+        self.note_committed(0);
         self.has_committed = true;
     }
 
-    fn note_committed(&mut self, frames: Vec<Frame>) {
-        for frame in frames {
-            self.committed.push(frame.number());
+    /// Counts the frames of `last` from this position on as committed.
+    fn note_committed(&mut self, first: usize) {
+        self.committed.extend(self.last[first..].iter().map(Frame::number));
+        if let Some(frame) = self.last.last() {
             self.last_header.copy_from_slice(&frame.bytes[..FRAME_HEADER_BYTES]);
-            self.last.push(frame);
         }
     }
 
@@ -222,7 +240,7 @@ impl Wal {
         self.last = Vec::new();
     }
 
-    /// Fills a buffer of zeros. For a page that is not in memory it returns the page's number instead.
+    /// Fills a buffer. For a page that is not in memory it returns the page's number instead.
     pub fn read(&self, offset: u64, buffer: &mut [u8]) -> Result<Option<u32>, Error> {
         let length = buffer.len();
         let in_header =
@@ -246,14 +264,16 @@ impl Wal {
                 .ok_or_else(|| unexpected(offset, length));
         } else if part.end > FRAME_HEADER_BYTES {
             return Err(unexpected(offset, length));
+        } else {
+            // SQLite reads another header after a commit, to correct checksums that nobody needs.
+            buffer.fill(0);
         }
-        // Other headers stay zeros. SQLite reads one after a commit, to correct checksums that nobody needs.
         Ok(None)
     }
 }
 
 /// Continues a checksum of the WAL format over bytes whose length is a multiple of 8.
-fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
+pub fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
     let decode = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
     for &[a, b, c, d, e, f, g, h] in bytes.as_chunks::<8>().0 {
         first = first.wrapping_add(decode([a, b, c, d])).wrapping_add(second);
@@ -280,4 +300,4 @@ fn unexpected(offset: u64, length: usize) -> Error {
 
 #[cfg(test)]
 #[path = "wal_test.rs"]
-pub mod tests;
+mod tests;
