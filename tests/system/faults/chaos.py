@@ -12,6 +12,7 @@ what is new; then, that all hold the same databases; and that descriptors and me
 The seed sets the faults, their order, who is hit together, and for how long. CHAOS_ONLY, a regular
 expression, leaves out faults whose names it does not match. A run of LONG rounds fails if a branch of the
 generator was never taken. CHAOS_COUNT ends the run after that many faults, half of them in each of two rounds.
+With CHAOS_SERVE, the nodes are `dqlite serve`.
 """
 
 import contextlib
@@ -34,6 +35,7 @@ from mount_clients import MOUNTS, MountClients
 from network import Switch
 from page_clients import PageClients
 from registers import Undecided
+from served_members import ServedMembers
 from transactions import Wrong
 from workloads import BRANCHES, WHOLE_S, WORKLOADS, Bank, Clients, Reached
 
@@ -44,6 +46,7 @@ LONG = 2
 # Of a process, beyond what it had when clients had come to it and left for the first few times.
 WARM, DESCRIPTORS_GROWTH, MEMORY_GROWTH_MB = 6, 8, 32
 COUNT = int(os.environ.get("CHAOS_COUNT", "0"))
+SERVES = bool(os.environ.get("CHAOS_SERVE"))
 # Further kinds of clients. Each is made for a round, begins before each fault and ends after it.
 GUESTS = (PageClients, MountClients) if MOUNTS else (PageClients,)
 BRANCHES += [branch for guest in GUESTS for branch in guest.BRANCHES]
@@ -122,7 +125,8 @@ class Run:
         """Whether there was time for all faults."""
         with contextlib.ExitStack() as stack:
             network = stack.enter_context(contextlib.closing(Switch(len(libraries))))
-            cluster = Cluster(self.directory, LATENCY_MS, threshold=100, trailing=100, network=network)
+            kind = ServedMembers if SERVES else Cluster
+            cluster = kind(self.directory, LATENCY_MS, threshold=100, trailing=100, network=network)
             disks = [LoopDisk(os.path.join(cluster.directory, f"node{id + 1}")) for id in range(len(libraries))]
             for disk in disks:
                 stack.callback(disk.close)
@@ -162,6 +166,8 @@ class Run:
         writes_s = time.monotonic() - begin
         ours = [member for member in cluster.members if member.library == OURS]
         wait_for("all nodes to vote", lambda: all(map(votes, ours)), begin + WHOLE_S - time.monotonic())
+        if SERVES:
+            wait_for("all servers to be voters", cluster.is_whole, begin + WHOLE_S - time.monotonic())
         bank.arrives(begin + WHOLE_S - time.monotonic())
         whole_s = time.monotonic() - begin
         bank.rushing.clear()

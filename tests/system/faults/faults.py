@@ -11,7 +11,7 @@ import subprocess
 import time
 from typing import NamedTuple
 
-from cluster import OURS, PATIENCE_S, Client, Member, Refused, Work
+from cluster import OURS, PATIENCE_S, Client, Refused, Work, word
 from disk_faults import LoopDisk
 from full_disk import fill
 from network import CLIENTS, LOST, Treatment, both_ways, one_way
@@ -49,10 +49,11 @@ def pause(_, victims):
 
 
 @contextlib.contextmanager
-def transfer(cluster, victims):
-    others = [member for member in cluster.members if member not in victims]
+def transfer(_, victims):
     with contextlib.suppress(OSError, Refused), Client(victims[0].address, 5.0) as client:
-        client.transfer(random.choice(others).id)
+        reader = client.call(16, word(1), 3)
+        servers = [(reader.word(), reader.text(), reader.word()) for _ in range(reader.word())]
+        client.transfer(random.choice([id for id, address, _ in servers if address != victims[0].address]))
     yield
 
 
@@ -297,8 +298,8 @@ class Kind(NamedTuple):
 
 
 KINDS = {
-    "kill": Kind(end(Member.kill), (LEADER, FOLLOWER, FEW, MOST, ALL), restarts=True),
-    "stop": Kind(end(Member.stop), (LEADER, FOLLOWER), restarts=True),
+    "kill": Kind(end(lambda member: member.kill()), (LEADER, FOLLOWER, FEW, MOST, ALL), restarts=True),
+    "stop": Kind(end(lambda member: member.stop()), (LEADER, FOLLOWER), restarts=True),
     "pause": Kind(pause, (LEADER, FOLLOWER, FEW, MOST)),
     "transfer from": Kind(transfer, (LEADER,)),
     "isolate": Kind(isolate, (LEADER, FOLLOWER, FEW, ALL)),

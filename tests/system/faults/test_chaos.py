@@ -47,6 +47,26 @@ def test_quick_failover(chaos, seed):
     chaos(2, seed("CHAOS_SEED"), MEMBER_QUICK_FAILOVER=1)
 
 
+@pytest.mark.long
+@pytest.mark.takes(130)
+@pytest.mark.timeout(600)
+def test_served_chaos(chaos, setting, seed):
+    """A cluster gets longer to be whole again, because a server that returns must get its vote back."""
+    minutes = setting("CHAOS_MINUTES", 2, campaign=20)
+    chaos(minutes, seed("CHAOS_SEED"), CHAOS_SERVE=1, CHAOS_WHOLE_S=setting("CHAOS_WHOLE_S", 30))
+
+
+@pytest.mark.long
+@pytest.mark.takes(70)
+def test_late_packets(scenario, stage, namespaces, fuse, setting, seed):
+    """A lost leader may fail a commit, so elections begin late, unless PACKETS_LATENCY=default."""
+    seconds = 60 * setting("PACKETS_MINUTES", 1.0, campaign=10.0)
+    latency = setting("PACKETS_LATENCY", "500ms")
+    options = [] if latency == "default" else ["--network-latency", latency]
+    arguments = stage.path, seconds, seed("PACKETS_SEED"), *options
+    scenario("late_packets.py", *arguments, enter=namespaces, seconds=seconds + 300)
+
+
 @pytest.mark.campaign
 @pytest.mark.parametrize(
     "only",

@@ -368,7 +368,7 @@ class Clients:
 def leading(member):
     """A client of a node that says that it leads."""
     with Client(member.address, 2 * ANSWER_S) as client:
-        if client.leader()[0] != member.id:
+        if client.leader()[1] != member.address:
             raise ConnectionError("not the leader")
         client.open("test.db")
         yield client

@@ -20,12 +20,14 @@ TABLE = "CREATE TABLE IF NOT EXISTS t (n)"
 
 
 @contextlib.contextmanager
-def served_cluster(directory: Path, prefix: Path, switch: Any, enter: Sequence[str] = ()) -> Iterator[Any]:
-    """Yields three voters with default settings. `enter` is a command that runs each of them."""
+def served_cluster(
+    directory: Path, prefix: Path, switch: Any, enter: Sequence[str] = (), options: Sequence[str] = ()
+) -> Iterator[Any]:
+    """Yields three voters. `enter` is a command that runs each of them."""
     ids = iter([1, 2, 3])
     with ServedCluster(directory, lambda: switch.address(next(ids))) as cluster:
         for id in (1, 2, 3):
-            cluster.serve(prefix / "bin/dqlite", enter=[*switch.command(id), *enter])
+            cluster.serve(prefix / "bin/dqlite", options, enter=[*switch.command(id), *enter])
         cluster.wait_for_voters(3)
         yield cluster
 
