@@ -23,12 +23,15 @@ use crate::wire::response::Response;
 const STAND_IN_DELAY: Duration = Duration::from_secs(1);
 /// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
 const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
+/// Time limit from which a prolonged call does not double it.
+const DOUBLED_LIMIT_MAX: Duration = Duration::from_secs(300);
 /// End of the text for an attempt that the time limit has cut off.
 const TOO_LATE: &str = "has not answered within the time limit";
 
 /// Attempts of one request.
 pub(super) struct Call<'a> {
     database: &'a Database,
+    limit: Duration,
     deadline: Duration,
     /// Time at which a link that is still silent is replaced, although its server leads and can be reached.
     /// After a network has lost packets for long, TCP waits as long again before it repeats them.
@@ -52,6 +55,7 @@ impl<'a> Call<'a> {
         let sent = now();
         Call {
             database,
+            limit,
             deadline: sent + limit,
             renewal: sent + limit / 4,
             link,
@@ -76,9 +80,12 @@ impl<'a> Call<'a> {
         let answer = match send(&mut link, &mut wait).and_then(|()| link.receive(&mut wait)) {
             Ok(Response::Servers(_)) => Err(unsupported(&address)),
             Err(error) if error.is_unknown_format() => Err(unsupported(&address)),
-            Ok(response @ (Response::Version(_) | Response::Pages(_) | Response::Committed(_))) => {
-                Ok(response)
-            }
+            Ok(
+                response @ (Response::Version(_)
+                | Response::Pages(_)
+                | Response::Committed(_)
+                | Response::Outcome(_)),
+            ) => Ok(response),
             Ok(other) => Err(CallError::unexpected(&other)),
             // The node has done nothing, and has room again when other clients leave.
             Err(CallError::Refused(error)) if error.message == TOO_MANY_CLIENTS.text => {
@@ -103,6 +110,17 @@ impl<'a> Call<'a> {
         }
         self.previous = Some(error);
         Ok(())
+    }
+
+    /// Begins the time limit again, at most until `end`, with longer pauses. Doubles it if it has cut the
+    /// `last` attempt off: a leader that is slow, or searches a long log, would otherwise never finish.
+    pub(super) fn prolong(&mut self, last: &CallError, end: Duration) {
+        if is_cut_off(last) && self.limit < DOUBLED_LIMIT_MAX {
+            self.limit *= 2;
+        }
+        self.deadline = end.min(now() + self.limit);
+        self.renewal = now() + self.limit / 4;
+        self.backoff = Backoff::PAGES_IN_OUTAGE;
     }
 
     /// Whether the last attempt was answered by a server in place of the leader.
@@ -242,12 +260,15 @@ impl Drop for Call<'_> {
 fn more_telling(earlier: Option<CallError>, later: CallError) -> CallError {
     match (earlier, later) {
         (Some(earlier), CallError::NotSent(Cause::Timeout)) => earlier,
-        (
-            Some(earlier @ CallError::Misuse(_)),
-            CallError::NotSent(Cause::Connection(text)) | CallError::Lost(Cause::Connection(text)),
-        ) if text.ends_with(TOO_LATE) => earlier,
+        (Some(earlier @ CallError::Misuse(_)), later) if is_cut_off(&later) => earlier,
         (_, later) => later,
     }
+}
+
+/// Whether the time limit has ended an attempt that had a link.
+fn is_cut_off(error: &CallError) -> bool {
+    let (CallError::NotSent(cause) | CallError::Lost(cause)) = error else { return false };
+    matches!(cause, Cause::Connection(text) if text.ends_with(TOO_LATE))
 }
 
 fn unsupported(address: &str) -> CallError {

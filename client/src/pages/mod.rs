@@ -34,12 +34,12 @@ use std::time::Duration;
 
 pub use self::core::set_memory_low;
 pub use database::empty_caches;
-pub use error::Error;
+pub use error::{Denial, Error};
 pub use fork::{after_fork_in_child, after_fork_in_parent, before_fork};
 pub use options::Options;
 pub use process::Inode;
 pub use registry::before_exit;
-pub use session::{Session, View};
+pub use session::{CommitTicket, Session, View};
 
 pub use crate::config::PAGE_SIZE;
 pub use crate::host::set_signal_blocker;

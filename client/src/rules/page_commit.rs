@@ -50,7 +50,7 @@ pub enum Decision {
     Conflict,
     /// Not committed, now or later, for the reason in the failure.
     Refused,
-    /// Nobody can tell whether it is committed.
+    /// The leader's ids do not tell whether it is committed.
     Unknown,
 }
 

@@ -19,6 +19,9 @@ impl Backoff {
     /// Pauses of the page client, whose first retry follows at once.
     #[cfg(target_os = "linux")]
     pub(crate) const PAGES: Backoff = Backoff::from_millis(0, 5, 100);
+    /// Pauses of a page client that waits beyond its timeout.
+    #[cfg(target_os = "linux")]
+    pub(crate) const PAGES_IN_OUTAGE: Backoff = Backoff::from_millis(100, 100, 500);
 
     const fn from_millis(first: u64, min: u64, max: u64) -> Backoff {
         let next = Duration::from_millis(first);

@@ -333,7 +333,7 @@ impl PageConnection {
         self.progress.enter(Stage::Commit);
         outcome.await.unwrap_or(Err(Refused::LeadershipLost))?;
         self.count(|commits| &commits.committed);
-        match self.resources.registry.ids().find(id, base.index) {
+        match self.resources.registry.ids().find(&self.database.name, id, base.index) {
             Found::At(index) => Ok(self.committed_at(index)),
             Found::No | Found::Forgotten => Err(Refused::LeadershipLost.into()),
         }
@@ -343,7 +343,7 @@ impl PageConnection {
     fn accepts(&self, head: Head, base: Version, id: u64) -> bool {
         let vfs = &self.database.vfs;
         let registry = &self.resources.registry;
-        let is_retry = || matches!(registry.ids().find(id, base.index), Found::At(_));
+        let is_retry = || matches!(registry.ids().find(&self.database.name, id, base.index), Found::At(_));
         let is_current =
             head.digest == base.digest && (head.last_change..=registry.vfs().index()).contains(&base.index);
         is_current
@@ -355,7 +355,7 @@ impl PageConnection {
     async fn earlier_outcome(&mut self, base: Version, id: u64) -> Result<Committed, Failure> {
         // Another leader may have committed a copy.
         self.confirm().await?;
-        let refusal = match self.resources.registry.ids().find(id, base.index) {
+        let refusal = match self.resources.registry.ids().find(&self.database.name, id, base.index) {
             Found::At(index) => {
                 self.count(|commits| &commits.retried);
                 return Ok(self.committed_at(index));

@@ -1,6 +1,7 @@
 //! Clusters that cannot serve a page client.
 
 use dqlite::Access;
+use dqlite::internals::pages::Denial;
 
 use super::proxy::Old;
 use super::*;
@@ -74,6 +75,9 @@ fn a_certificate_decides_what_a_client_may_do() {
     assert_eq!(counter(&mut client), 1);
     client.begin_read().unwrap();
     assert_fails(client.lock(), 8, "right admin");
+    assert_eq!(client.lock().unwrap_err().denial(), Some(Denial::Write));
+    assert_eq!([admin.may_write(), client.may_write()], [Ok(true), Ok(false)]);
+    assert_eq!(with("next.crt", "next.key").may_write().unwrap_err().denial(), Some(Denial::Certificate));
     assert_fails(session(&[node.address], "").begin_read(), 14, "cert= and key=");
     assert_fails(with("next.crt", "next.key").begin_read(), 14, "certificate");
     let options = Options::parse(NAME, [("servers", "@none"), ("cert", "/none.crt"), ("key", "/none.key")]);

@@ -3,6 +3,7 @@
 mod commits;
 mod failures;
 mod messages;
+mod outcomes;
 mod proxy;
 mod reads;
 
@@ -27,14 +28,20 @@ struct Proxied {
 
 impl Proxied {
     fn start() -> Proxied {
-        let mut node = TestNode::new(1);
+        let node = TestNode::new(1);
         let proxy = Proxy::to(node.address);
-        let raw = RawNode::create(1, &proxy.address.to_string(), node.directory.path()).unwrap();
-        raw.set_bind_address(&node.address.to_string()).unwrap();
+        let mut served = Proxied { node, proxy };
+        served.run();
+        served.node.open(NAME).exec(SCHEMA).unwrap();
+        served
+    }
+
+    fn run(&mut self) {
+        let raw = RawNode::create(1, &self.proxy.address.to_string(), self.node.directory.path()).unwrap();
+        raw.set_bind_address(&self.node.address.to_string()).unwrap();
         raw.set_busy_timeout(60_000).unwrap();
-        node.run(raw);
-        node.open(NAME).exec(SCHEMA).unwrap();
-        Proxied { node, proxy }
+        raw.set_snapshot_params(32, 8192, Default::default()).unwrap();
+        self.node.run(raw);
     }
 
     fn session(&self, query: &str) -> Session {

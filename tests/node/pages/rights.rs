@@ -1,9 +1,11 @@
 //! Rights of page clients under TLS.
 
 use super::*;
-use dqlite::internals::pages::{Options, Session};
+use dqlite::internals::pages::{Denial, Options, Session};
 use dqlite::tooling::page_copy::{CommitError, PageCopy};
 use dqlite::{Access, Dialer, Error};
+use dqlite_protocol::net::tls::Tls;
+use tokio::net::{TcpListener, TcpStream};
 
 #[test]
 fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
@@ -15,7 +17,8 @@ fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
         let parameters =
             [("servers", &*address), ("cert", certificate.to_str().unwrap()), ("key", key.to_str().unwrap())];
         let mut reader = Session::open(&Options::parse(NAME, parameters).unwrap()).unwrap();
-        assert_eq!(reader.begin_read().is_ok(), access >= Access::ReadOnly, "{access:?}");
+        let expected = if access >= Access::ReadOnly { Ok(()) } else { Err(Some(Denial::Read)) };
+        assert_eq!(reader.begin_read().map(drop).map_err(|error| error.denial()), expected, "{access:?}");
         // This client sends LOCK and COMMIT without a look at its rights.
         runtime.block_on(async {
             let dialer = Dialer::tls_files(&certificate, &key).unwrap();
@@ -39,4 +42,26 @@ fn reading_pages_needs_the_right_read_only_and_writing_them_admin() {
             }
         });
     }
+}
+
+#[test]
+fn a_client_that_has_lost_its_right_learns_that_its_commit_is_stored_and_stores_no_other() {
+    let mut node = lone_node();
+    let (stored, committed) = node.connect().write("CREATE TABLE t (n)").unwrap();
+    let next = node.connect().transaction("INSERT INTO t VALUES (1)");
+    node.stop();
+    node.start_with(|raw| encrypt(raw, Access::ReadOnly));
+
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let tls = Tls::load(&tls_file("client-chain.crt"), &tls_file("client.key")).unwrap();
+    let listener = runtime.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
+    let mut client = RawClient::connect(listener.local_addr().unwrap()).unwrap();
+    let address = node.address;
+    runtime.spawn(async move {
+        let (mut plain, _) = listener.accept().await?;
+        let mut encrypted = tls.connect(TcpStream::connect(address).await?, &address.to_string()).await?;
+        tokio::io::copy_bidirectional(&mut plain, &mut encrypted).await
+    });
+    assert_eq!(wait_until("the log to be applied", || client.commit(&stored).ok()).index, committed.index);
+    assert_eq!(client.commit(&next), refusal(failure::NOT_PERMITTED));
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::pages::error::{
-    AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Error, FULL, IOERR_READ, NOMEM, READONLY,
+    AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Denial, Error, FULL, IOERR_READ, NOMEM, READONLY,
 };
 use crate::pages::now;
 use crate::values::{CallError, Cause, SqlError};
@@ -140,7 +140,7 @@ impl Failures {
             return None;
         }
         let code = if self.was_served && stage == Stage::Read { IOERR_READ } else { CANTOPEN };
-        Some(self.error(code, format_args!("{problems}. Check the parameters cert= and key=")))
+        Some(self.error(code, format_args!("{problems}. {}", Denial::Certificate.remedy())))
     }
 
     fn refusal(&self, stage: Stage, refusal: &SqlError) -> Option<Error> {
@@ -151,17 +151,17 @@ impl Failures {
             (_, BUSY | NOMEM) | (Stage::Begin, BUSY_SNAPSHOT) => return None,
             // Programs look for the words "database is locked" too, with which the node's text begins.
             (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
-            (Stage::Read, _) => self.error(IOERR_READ, message),
-            (_, AUTH) if message == NOT_PERMITTED.text => {
-                self.error(CANTOPEN, format_args!("{message}: reading needs the right read-only"))
+            (_, AUTH) if message.starts_with(NOT_PERMITTED.text) => {
+                let code = if stage == Stage::Read { IOERR_READ } else { CANTOPEN };
+                self.error(code, format_args!("{message}: {}", Denial::Read.remedy()))
             }
+            (Stage::Read, _) => self.error(IOERR_READ, message),
             _ => self.error(CANTOPEN, message),
         })
     }
 
     pub(super) fn missing_right(&self) -> Error {
-        let problem = "the certificate of this client may not write pages, which bypass the checks of SQL: \
-            give it the right write-pages for this database or the right admin, or write with a SQL client";
-        self.error(READONLY, problem)
+        let problem = "the certificate of this client may not write pages, which bypass the checks of SQL";
+        self.error(READONLY, format_args!("{problem}: {}", Denial::Write.remedy()))
     }
 }

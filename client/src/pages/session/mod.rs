@@ -8,6 +8,8 @@
 //! transaction. So only a begin and a lock return such a code, as with a file; a read and a commit never do.
 
 mod failure;
+mod outcome;
+mod ticket;
 mod write;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use crate::wire::pages::{Current, Operation, Version, Wants};
 use crate::wire::program::Program;
 use crate::wire::response::Response;
 use failure::{Failures, Stage};
+pub use ticket::CommitTicket;
 
 /// Largest number of pages that one miss fetches.
 const READ_AHEAD_MAX: u32 = 64;
@@ -66,6 +69,11 @@ struct ReadAhead {
     images: Bytes,
 }
 
+/// Function that is told of each commit before it is sent.
+type CommitHook = Box<dyn FnMut(CommitTicket) + Send>;
+/// Function that is told why an outcome is still unknown.
+type UnknownHook = Box<dyn FnMut(&Error) + Send>;
+
 /// Page client of one SQLite connection.
 pub struct Session {
     database: Arc<Database>,
@@ -90,6 +98,10 @@ pub struct Session {
     writer: Option<Arc<Writer>>,
     /// Whether the write lock stays between transactions.
     keeps_lock: bool,
+    /// Longest wait for the outcome of a commit that may have been sent.
+    commit_timeout: Duration,
+    before_commit: Option<CommitHook>,
+    while_unknown: Option<UnknownHook>,
     failures: Failures,
 }
 
@@ -111,6 +123,9 @@ impl Session {
             begun_at: Duration::ZERO,
             writer: None,
             keeps_lock: false,
+            commit_timeout: options.timeout,
+            before_commit: None,
+            while_unknown: None,
             failures: Failures::new(&options.identity.name, options.timeout),
         })
     }
@@ -118,6 +133,18 @@ impl Session {
     /// Returns the id of the cluster, once it is known.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.database.with_entry(|entry| entry.known.cluster)
+    }
+
+    /// Asks whether the certificate has the right to write pages. Takes no lock and recalls no lease.
+    pub fn may_write(&mut self) -> Result<bool, Error> {
+        let held = self.database.with_cache(Cache::snapshot).version;
+        let operation = |is_stand_in| {
+            let max_age_ms = if is_stand_in { MaxAge::Any.milliseconds() } else { 0 };
+            Operation::Version { held, max_age_ms }
+        };
+        let (current, _) =
+            self.ask(Stage::Begin, self.options.timeout, operation, Wants::default(), current)?;
+        Ok(current.may_write)
     }
 
     /// Begins a transaction on a state with every commit that was acknowledged before this call, or before

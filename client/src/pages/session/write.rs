@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::failure::Stage;
-use super::{Lane, Session, View, current};
+use super::{CommitTicket, Lane, Session, View, current};
 use crate::config::TRANSACTION_PAGES_MAX;
 use crate::pages::call::Call;
 use crate::pages::core::{Cache, Snapshot};
-use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY, UNKNOWN};
+use crate::pages::error::{AUTH, BUSY, BUSY_SNAPSHOT, Error, FULL, IOERR_WRITE, NOMEM, READONLY};
 use crate::pages::leases::{Grant, IMAGES_MAX};
 use crate::pages::link::{Link, until};
 use crate::pages::writer::Writer;
@@ -28,6 +28,9 @@ const REFUSAL_FRESHNESS: Duration = Duration::from_millis(1);
 const RELOCK_WAIT: Duration = Duration::from_secs(1);
 /// Time by which each page extends the time limit of its commit: that of a network with 8 MB/s.
 const TIME_PER_PAGE: Duration = Duration::from_micros(500);
+
+const CONFLICT: &str = "nothing was committed, because the write lock was lost and the database has changed: \
+    repeat the transaction";
 
 impl Session {
     /// Takes the write lock for the open transaction. Fails at once if another client has it, or if the
@@ -157,7 +160,7 @@ impl Session {
         (now < at + GRANT_FRESHNESS).then_some(snapshot)
     }
 
-    fn check_writable(&self) -> Result<(), Error> {
+    pub(super) fn check_writable(&self) -> Result<(), Error> {
         match self.options.is_read_only() {
             true => Err(self.error(READONLY, "max_age and mode=ro only read: write with another connection")),
             false => Ok(()),
@@ -276,57 +279,69 @@ impl Session {
         commit: &Commit,
         pages: &[(u32, &Page)],
     ) -> Result<(Committed, Option<(Link, Grant)>), Error> {
+        let ticket = CommitTicket::of(commit);
+        self.before_commit.iter_mut().for_each(|hook| hook(ticket));
         // A copy on a link that is known to be broken would raise a needless doubt.
         let link = self.lane.take().and_then(|mut lane| lane.link.is_open().then_some(lane.link));
-        let limit = self.options.timeout + TIME_PER_PAGE * pages.len() as u32;
-        let mut call = Call::new(&self.database, link, limit);
+        let transfer = TIME_PER_PAGE * pages.len() as u32;
+        let end = (now() + transfer).saturating_add(self.commit_timeout);
+        let database = self.database.clone();
+        let mut call = Call::new(&database, link, self.options.timeout.min(self.commit_timeout) + transfer);
         let mut copies = CommitRetry::default();
         loop {
-            let answer = call.attempt(|link, wait| {
-                let mut checksum =
-                    commit.encode_head(self.database.name(), &mut link.out).expect("the size is checked");
-                pages.iter().for_each(|(_, page)| checksum.add(page));
-                link.send_pages(pages, &checksum.finish(), wait)
-            });
-            let error = match answer {
-                Ok(Response::Committed(committed)) => {
+            let error = match self.send_copy(&mut call, commit, pages) {
+                Ok(committed) => {
                     let grant = Grant::of_commit(&committed, call.sent);
                     let lease = grant.and_then(|grant| Some((call.take_link()?, grant)));
                     return Ok((committed, lease));
                 }
-                Ok(other) => CallError::unexpected(&other),
                 Err(error) => error,
             };
-            let decision = copies.decide(Attempt::from(&error));
-            let retried = if decision == Decision::Retry { call.retry_after(error) } else { Err(error) };
-            retried.map_err(|error| self.commit_error(decision, copies.is_in_doubt(), &error))?;
+            match copies.decide(Attempt::from(&error)) {
+                Decision::Retry if copies.is_in_doubt() => self.retry_in_doubt(&mut call, error, end)?,
+                Decision::Retry => call.retry_after(error).map_err(|last| self.unsent_error(&last))?,
+                Decision::Refused => return Err(self.refusal_error(&error)),
+                Decision::Conflict => return Err(self.error(IOERR_WRITE, CONFLICT)),
+                Decision::Unknown => break,
+            }
+        }
+        match self.wait_for_outcome(&mut call, &ticket, end)? {
+            true => Ok((Committed::default(), None)),
+            false => Err(self.error(IOERR_WRITE, CONFLICT)),
         }
     }
 
-    fn commit_error(&self, decision: Decision, is_in_doubt: bool, last: &CallError) -> Error {
-        const LOOK: &str =
-            "the transaction may or may not be committed, look at the data before you repeat it";
-        let (code, problem) = match (decision, last) {
-            (Decision::Conflict, _) => {
-                let problem = "nothing was committed, because the write lock was lost and the database has \
-                    changed: repeat the transaction";
-                (IOERR_WRITE, problem.into())
-            }
-            (Decision::Unknown, _) => {
-                (UNKNOWN, format!("{LOOK}: the answer was lost, and the leader does not remember that far"))
-            }
-            (Decision::Refused, CallError::Refused(refusal)) => {
-                // Refused pages are no damage of the database, which a program might discard.
-                let code = match refusal.code {
-                    AUTH => return self.failures.missing_right(),
-                    code @ (FULL | NOMEM | READONLY) => code,
-                    _ => IOERR_WRITE,
-                };
-                (code, format!("nothing was committed: {}", refusal.message))
-            }
-            _ if is_in_doubt => (UNKNOWN, format!("{LOOK}: {}", self.failures.unavailable(last))),
-            _ => (IOERR_WRITE, format!("nothing was committed: {}", self.failures.unavailable(last))),
+    /// Sends one copy of a COMMIT.
+    pub(super) fn send_copy(
+        &self,
+        call: &mut Call,
+        commit: &Commit,
+        pages: &[(u32, &Page)],
+    ) -> Result<Committed, CallError> {
+        let answer = call.attempt(|link, wait| {
+            let mut checksum =
+                commit.encode_head(self.database.name(), &mut link.out).expect("the size is checked");
+            pages.iter().for_each(|(_, page)| checksum.add(page));
+            link.send_pages(pages, &checksum.finish(), wait)
+        });
+        match answer? {
+            Response::Committed(committed) => Ok(committed),
+            other => Err(CallError::unexpected(&other)),
+        }
+    }
+
+    fn unsent_error(&self, last: &CallError) -> Error {
+        self.error(IOERR_WRITE, format_args!("nothing was committed: {}", self.failures.unavailable(last)))
+    }
+
+    fn refusal_error(&self, error: &CallError) -> Error {
+        let CallError::Refused(refusal) = error else { return self.unsent_error(error) };
+        // Refused pages are no damage of the database, which a program might discard.
+        let code = match refusal.code {
+            AUTH => return self.failures.missing_right(),
+            code @ (FULL | NOMEM | READONLY) => code,
+            _ => IOERR_WRITE,
         };
-        self.error(code, problem)
+        self.error(code, format_args!("nothing was committed: {}", refusal.message))
     }
 }

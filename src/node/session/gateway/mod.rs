@@ -261,7 +261,13 @@ impl Session {
                 Err(failure::OVER_BUDGET.into())
             }
             Ok(request) => match (permission::refusal(&self.client.rights, &request), request) {
-                (Some(text), _) => Err(Failure { code: failure::NOT_PERMITTED.code, text: text.into() }),
+                (Some(text), request) => match self.stored_commit(&request) {
+                    Some(committed) => {
+                        committed.encode(&mut self.out);
+                        return Box::pin(self.send()).await;
+                    }
+                    None => Err(Failure { code: failure::NOT_PERMITTED.code, text: text.into() }),
+                },
                 (None, Request::Connect(server)) => return self.receive_from(server, None).await,
                 (None, Request::ConnectWithId(server, id)) => {
                     return self.receive_from(server, Some(*id)).await;

@@ -9,7 +9,8 @@ use super::{Closed, Session};
 use crate::config::ANSWER_MEMORY_MAX;
 use crate::db::{Failure, PageConnection};
 use crate::wire::failure;
-use crate::wire::pages::{Current, Operation, PageRequest, Wants};
+use crate::wire::pages::{Committed, Current, Operation, PageRequest, Wants};
+use crate::wire::request::Request;
 use crate::wire::response;
 use crate::wire::rights::Right;
 
@@ -69,6 +70,16 @@ impl Session {
         self.databases.pages.iter().for_each(|pages| pages.add_images(&mut current, wants));
         self.put_current(current);
         Ok(())
+    }
+
+    /// Returns the answer to a request without the right, if it repeats a COMMIT that is stored. A change of
+    /// rights ends the connection, also in a commit, and a refusal would leave the client in doubt.
+    pub(super) fn stored_commit(&self, request: &Request) -> Option<Committed> {
+        let Request::Pages(PageRequest { name, operation: Operation::Commit(commit), .. }) = request else {
+            return None;
+        };
+        let index = self.gateway.resources.registry.ids().find(name, commit.id, commit.base.index).index()?;
+        Some(Committed { index, ..Committed::default() })
     }
 
     /// Answers a COMMIT with a wrong checksum, and ends the session: the rest of its pages may follow, and

@@ -1,0 +1,46 @@
+//! Ticket of a commit, which a process can keep for its successor.
+
+use crate::wire::pages::{Commit, Version};
+
+/// Name of a commit, by which any session of the same database and cluster can ask for its outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CommitTicket {
+    pub(super) id: u64,
+    pub(super) base: Version,
+}
+
+impl CommitTicket {
+    /// Size of the byte form.
+    pub const SIZE: usize = 24;
+
+    pub(super) fn of(commit: &Commit) -> CommitTicket {
+        CommitTicket { id: commit.id, base: commit.base }
+    }
+
+    /// Returns the byte form, which never changes: the id, and index and digest of the base, little-endian.
+    pub fn to_bytes(self) -> [u8; CommitTicket::SIZE] {
+        let words = [self.id, self.base.index, self.base.digest].map(u64::to_le_bytes);
+        std::array::from_fn(|at| words[at / 8][at % 8])
+    }
+
+    /// Reads the byte form. Returns `None` for the id 0, which no commit has.
+    pub fn from_bytes(bytes: [u8; CommitTicket::SIZE]) -> Option<CommitTicket> {
+        let word = |start: usize| u64::from_le_bytes(std::array::from_fn(|at| bytes[start + at]));
+        let base = Version { index: word(8), digest: word(16) };
+        (word(0) != 0).then_some(CommitTicket { id: word(0), base })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ticket_has_a_fixed_byte_form_and_zeros_are_none() {
+        let ticket = CommitTicket { id: 0x201, base: Version { index: 3, digest: 4 << 56 } };
+        let bytes = [1, 2, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4];
+        assert_eq!(ticket.to_bytes(), bytes);
+        assert_eq!(CommitTicket::from_bytes(bytes), Some(ticket));
+        assert_eq!(CommitTicket::from_bytes([0; CommitTicket::SIZE]), None);
+    }
+}
