@@ -95,7 +95,7 @@ second=$PID
 start_here rust-3 "$RUST" "$RUST_3" "$RUST_1" "$RUST_2" "$RUST_3"
 third=$PID
 for number in 1 2 3; do
-    wait_for_line "$WORK/rust-$number.log" "visits: "
+    wait_for_line "$WORK/rust-$number.log" "visits: [123]"
 done
 stop "$first" TERM 0
 start_here rust-1 "$RUST" "$RUST_1" "$RUST_1" "$RUST_2" "$RUST_3"
