@@ -11,8 +11,8 @@
 //! ```
 
 use std::ffi::c_void;
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
 
 use crate::config::PAGE_SIZE;
 
@@ -35,9 +35,9 @@ pub const START_BYTES: usize = 4 * WORDS_BEFORE_FRAMES;
 /// Offsets of the words in there that SQLite does not use. It keeps their values when it writes a header.
 pub const STAMP_OFFSETS: [usize; 3] = [4 * UNUSED, 4 * (HEADER_WORDS + UNUSED), START_BYTES - 4];
 
-/// Source of salts. With one for the whole process, `sqlite3_snapshot_open` takes no header of another state
-/// or connection for the present one.
-static NEXT_SALT: AtomicU64 = AtomicU64::new(0);
+/// Source of second salts. With one for the whole process, `sqlite3_snapshot_open` takes no header of another
+/// state or connection for the present one.
+static NEXT_SALT: AtomicU32 = AtomicU32::new(1);
 
 /// Regions of the index. They are atomics because SQLite writes through pointers that it keeps.
 #[derive(Debug, Default)]
@@ -53,7 +53,7 @@ impl WalIndex {
             self.regions.push((0..REGION_BYTES / 4).map(|_| AtomicU32::new(0)).collect());
         }
         if is_new {
-            self.restart(0);
+            self.restart(0, 0);
         }
         self.regions[region].as_ptr().cast_mut().cast()
     }
@@ -65,9 +65,10 @@ impl WalIndex {
 
     /// Writes the header of an empty WAL for a database of so many pages. It differs from all earlier ones,
     /// so SQLite drops its page cache. With 0 pages, SQLite asks the main file for its size.
-    pub fn restart(&self, pages: u32) {
+    /// `log_index` is the position of that state in the Raft log.
+    pub fn restart(&self, pages: u32, log_index: u64) {
         let Some(words) = self.regions.first() else { return };
-        write_header(words, empty_header(pages));
+        write_header(words, empty_header(pages, log_index, NEXT_SALT.fetch_add(1, Relaxed)));
         words[CHECKPOINTED..WORDS_BEFORE_FRAMES].iter().for_each(|word| word.store(0, Relaxed));
     }
 
@@ -110,26 +111,35 @@ impl WalIndex {
 
 /// Returns the first bytes of an index whose WAL is empty, for one that is in the memory of another process.
 /// The stamp is at [`STAMP_OFFSETS`].
-pub fn start_for_empty_wal(pages: u32, stamp: u32) -> [u8; START_BYTES] {
+pub fn start_for_empty_wal(pages: u32, log_index: u64, stamp: u32) -> [u8; START_BYTES] {
+    start_with(empty_header(pages, log_index, stamp), stamp)
+}
+
+/// Returns the first bytes of a valid index in a format that no SQLite knows.
+pub fn start_in_unknown_format() -> [u8; START_BYTES] {
+    let mut header = empty_header(0, 0, 0);
+    header[0] = u32::MAX;
+    start_with(header, 0)
+}
+
+fn start_with(mut header: [u32; HEADER_WORDS], stamp: u32) -> [u8; START_BYTES] {
     let words = [const { AtomicU32::new(0) }; WORDS_BEFORE_FRAMES];
-    let mut header = empty_header(pages);
     header[UNUSED] = stamp;
     write_header(&words, header);
     words[WORDS_BEFORE_FRAMES - 1].store(stamp, Relaxed);
     std::array::from_fn(|offset| words[offset / 4].load(Relaxed).to_ne_bytes()[offset % 4])
 }
 
-/// Returns the header of an empty WAL with a new salt.
-fn empty_header(pages: u32) -> [u32; HEADER_WORDS] {
-    let salt = NEXT_SALT.fetch_add(1, Relaxed);
+/// Returns the header of an empty WAL.
+fn empty_header(pages: u32, log_index: u64, salt: u32) -> [u32; HEADER_WORDS] {
     let page_size = (PAGE_SIZE as u16).to_ne_bytes();
     let mut header = [0; HEADER_WORDS];
     header[0] = FORMAT_VERSION;
     header[3] = u32::from_ne_bytes([1, 0, page_size[0], page_size[1]]);
     header[PAGES] = pages;
-    // SQLite increments the first word when it restarts the WAL, so the second one does the counting.
-    header[8] = (salt >> 32) as u32;
-    header[9] = salt as u32;
+    // `sqlite3_snapshot_cmp` orders states by the first salt.
+    header[8] = log_index as u32;
+    header[9] = salt;
     header
 }
 

@@ -1,7 +1,7 @@
 //! One SQLite connection, as its locks, reads and writes show it. It has no input and output but through its
-//! [`Source`] and the function that stores a header of the WAL-index.
+//! [`Source`] and the function that changes the WAL-index.
 //!
-//! | state | event | action | next state |
+//! | phase | event | action | next phase |
 //! |---|---|---|---|
 //! | idle | read lock | begin; the view is the same | reading |
 //! | idle | read lock | begin; another view or a long WAL: empty the WAL, store a header | relocking |
@@ -12,29 +12,38 @@
 //! | writing | write unlock | drop unsent frames, unlock in the cluster | reading |
 //! | reading | last unlock | end | idle |
 //! | any | the holder of the locks closes the index | drop frames and locks | idle |
-//! | idle | checkpoint | grant its locks, discard its writes | idle |
+//! | idle | checkpoint | grant its locks, mark all frames as checkpointed | idle |
 //!
 //! SQLite takes every refusal of a lock for "busy". So a failure that no retry mends is granted the lock, and
-//! comes out at the next read or write.
-//!
-//! After a failed read SQLite rolls back, and then commits each statement by itself. But it hides the errors
-//! of some of its own queries, as in `PRAGMA table_list`, so the program would commit the second half of its
-//! transaction alone. Therefore the first write after a read that has failed under the write lock fails too.
+//! comes out at the next read or at the commit.
 //!
 //! After `fork`, several processes may use the connection. Only one of them at a time gets locks.
+
+mod exclusive;
+mod hidden_rollback;
+mod own_tables;
+mod record;
+mod statistics;
 
 use std::ops::RangeInclusive;
 
 use dqlite::tooling::main_file::codes::{
-    BUSY, FULL, IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, UNKNOWN, is_busy,
+    BUSY, BUSY_RECOVERY, FULL, IOERR_LOCK, IOERR_READ, IOERR_WRITE, READONLY, UNKNOWN, is_busy,
 };
-use dqlite::tooling::main_file::first_page::{PLACEHOLDER_PAGES, placeholder};
-use dqlite::tooling::main_file::wal::Wal;
+use dqlite::tooling::main_file::first_page::{
+    ENCRYPTED, PLACEHOLDER_PAGES, move_schema_to_page_2, placeholder,
+};
+use dqlite::tooling::main_file::wal::{Commit, Wal};
 use dqlite::tooling::main_file::{Error, MainFile, PAGE_SIZE, Phase, Source, error, page_offset};
+use serde::{Deserialize, Serialize};
 
-use super::index::FRAMES_MAX;
+use super::index::{Change, FRAMES_MAX};
+use exclusive::OpenFrames;
+use hidden_rollback::{HiddenRollback, UNKNOWN_PAGE};
+pub use record::Record;
+use statistics::Statistics;
 
-/// Length of the WAL at which the mount empties it. At 1000 frames SQLite would copy them all in vain.
+/// Length of the WAL at which the mount empties it. At 1000 frames SQLite would begin to checkpoint.
 const RESTART_FRAMES: usize = 900;
 
 /// Bytes of the index that SQLite locks for transactions and checkpoints, and the bits that stand for them.
@@ -42,7 +51,10 @@ const LOCK_BYTES: RangeInclusive<u64> = 120..=127;
 const WRITE_LOCK: u8 = 1;
 const CHECKPOINT_LOCK: u8 = 1 << 1;
 const RECOVERY_LOCK: u8 = 1 << 2;
-const READ_LOCKS: u8 = 0b1_1111 << 3;
+const FIRST_READ_BIT: usize = 3;
+const READ_LOCKS: u8 = 0b1_1111 << FIRST_READ_BIT;
+/// Last of the read locks that are granted in turn; see [`super::index`].
+const LAST_SLOT: usize = 3;
 /// Byte of the index on which each of its users has a shared lock.
 const IN_USE_BYTE: u64 = 128;
 /// Byte of the main file that a writer with a rollback journal locks, and the first one of the shared lock.
@@ -51,6 +63,8 @@ const SHARED_BYTE: u64 = RESERVED_BYTE + 1;
 
 /// Size of the header, which SQLite reads without a lock when it opens a database.
 const DATABASE_HEADER_BYTES: u64 = 100;
+/// Size of the salt at the start of an encrypted database. Plain SQLite never reads just these bytes.
+const SALT_BYTES: usize = 16;
 
 /// Holder of locks, as the kernel names it: a process, or an open file for locks that belong to one.
 pub type Owner = u64;
@@ -71,11 +85,11 @@ pub struct Lock {
     pub bytes: RangeInclusive<u64>,
 }
 
-/// Function that gives SQLite the header of an empty WAL, for a database of so many pages.
-pub type StoreHeader<'a> = &'a mut dyn FnMut(u32) -> Result<(), Error>;
+/// Function that changes the WAL-index in the memory of the program.
+pub type Store<'a> = &'a mut dyn FnMut(Change) -> Result<(), Error>;
 
 /// Use that SQLite makes of the files.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 enum Mode {
     /// Nothing was locked, and only the header was read.
     Opened,
@@ -89,6 +103,8 @@ enum Mode {
     /// SQLite has closed the WAL and still has its lock. Page 1 tells it that the change of the journal mode
     /// is done, so that it writes nothing.
     AfterWal,
+    /// SQLite keeps the exclusive lock; see [`exclusive`].
+    Exclusive,
 }
 
 /// State of a connection.
@@ -112,15 +128,26 @@ pub struct Connection {
     needs_restart: bool,
     /// Reason for which the open write transaction cannot commit.
     write_failure: Option<Error>,
-    /// Whether a read has failed in a write transaction, and no write has failed since.
-    has_unreported_rollback: bool,
+    hidden_rollback: HiddenRollback,
+    statistics: Statistics,
+    /// Whether SQLite may be in a transaction that began with an earlier process.
+    may_have_lost_transaction: bool,
+    /// Digest of the one state that a snapshot or the exclusive mode can read.
+    pinned_digest: Option<u64>,
+    open_frames: OpenFrames,
+    /// Whether the last read or write was the read of a frame, which a checkpoint then copies.
+    has_read_frame: bool,
 }
 
 impl Connection {
     /// Returns a connection without a transaction, to a database that last had so many pages.
     pub fn new(source: Box<dyn Source>, pages: u32, may_write: bool) -> Connection {
+        Connection::with_main_file(MainFile::new(source), pages, may_write)
+    }
+
+    fn with_main_file(main: MainFile, pages: u32, may_write: bool) -> Connection {
         Connection {
-            main: MainFile::new(source),
+            main,
             wal: Wal::default(),
             mode: Mode::Opened,
             may_write,
@@ -133,7 +160,12 @@ impl Connection {
             phase: Phase::Idle,
             needs_restart: true,
             write_failure: None,
-            has_unreported_rollback: false,
+            hidden_rollback: HiddenRollback::default(),
+            statistics: Statistics::default(),
+            may_have_lost_transaction: false,
+            pinned_digest: None,
+            open_frames: OpenFrames::None,
+            has_read_frame: false,
         }
     }
 
@@ -141,6 +173,7 @@ impl Connection {
     pub fn take_snapshot(&mut self) -> Result<(), Error> {
         let view = self.main.begin_read()?.view;
         self.pages = if view.exists { view.size } else { 0 };
+        self.pinned_digest = Some(view.version.digest);
         self.mode = Mode::Snapshot;
         Ok(())
     }
@@ -151,8 +184,30 @@ impl Connection {
         self.take_snapshot()?;
         // The reader may have asked for the size already, and would take the file for damaged.
         if self.pages != shown_pages {
+            self.pinned_digest = None;
             self.main
                 .fail(&error(IOERR_READ, "it has changed since it was opened without locks: open it again"));
+        }
+        Ok(())
+    }
+
+    /// Makes the present view the only one that the connection reads.
+    fn pin_state(&mut self) -> Result<(), Error> {
+        let view = self.main.view()?;
+        self.pinned_digest = Some(view.version.digest);
+        self.pages = view.size;
+        Ok(())
+    }
+
+    /// Continues a snapshot or the exclusive mode after a failure or a handover.
+    fn return_to_pinned_state(&mut self) -> Result<(), Error> {
+        let Some(digest) = self.pinned_digest.filter(|_| self.main.view().is_err()) else { return Ok(()) };
+        self.main.source().keep_lock(false);
+        self.main.continue_at(digest)?;
+        if self.is_exclusive() {
+            self.main.source().keep_lock(true);
+            // Reads need no lock, and the next commit asks for it again.
+            let _ = self.main.lock();
         }
         Ok(())
     }
@@ -172,11 +227,20 @@ impl Connection {
         let is_user = self.file_user == Some(lock.owner);
         match lock.kind {
             LockKind::Shared if !lock.bytes.contains(&SHARED_BYTE) => {}
+            LockKind::Shared if self.is_exclusive() && !is_user => return Err(used_by_other_process()),
+            LockKind::Shared if self.is_exclusive() => {
+                self.leave_exclusive_mode(if self.index_user.is_some() {
+                    Mode::Wal
+                } else {
+                    Mode::BeforeWal
+                });
+            }
             LockKind::Shared => {
                 if self.mode == Mode::Snapshot {
+                    self.pinned_digest = None;
                     self.main.source().end();
                 }
-                if !(is_user && self.mode == Mode::AfterWal) {
+                if !(is_user && matches!(self.mode, Mode::Wal | Mode::AfterWal)) {
                     self.mode = Mode::BeforeWal;
                 }
                 self.file_user = Some(lock.owner);
@@ -185,6 +249,9 @@ impl Connection {
             LockKind::Exclusive => return self.lock_main_exclusively(lock, is_user),
             LockKind::Unlock if is_user && lock.bytes.contains(&SHARED_BYTE) => {
                 self.file_user = None;
+                if self.is_exclusive() {
+                    self.leave_exclusive_mode(Mode::BeforeWal);
+                }
                 if matches!(self.mode, Mode::ClosingWal | Mode::AfterWal) {
                     self.mode = Mode::BeforeWal;
                 }
@@ -195,23 +262,29 @@ impl Connection {
     }
 
     /// Grants the lock with which SQLite closes the WAL between transactions. That is harmless, because the
-    /// next one opens it again. Any other use would bypass the locks of the index.
+    /// next one opens it again. At other times the lock begins the exclusive mode.
     fn lock_main_exclusively(&mut self, lock: &Lock, is_user: bool) -> Result<(), Error> {
         let is_other = |owner: Owner| owner != lock.owner;
         if self.file_user.is_some_and(is_other) || self.has_process_locks && self.holder.is_some_and(is_other)
         {
             return Err(used_by_other_process());
         }
-        let has_wal = matches!(self.mode, Mode::Wal | Mode::ClosingWal);
-        if !is_user || !has_wal || self.holder.is_some() || lock.bytes.contains(&RESERVED_BYTE) {
-            let problem = "a database of a cluster has no exclusive locking mode and no rollback journal: \
-                remove locking_mode=EXCLUSIVE from the program's settings";
+        if !is_user || self.mode == Mode::AfterWal || lock.bytes.contains(&RESERVED_BYTE) {
+            let problem = "a database of a cluster has no rollback journal, and needs SQLite's usual locks: \
+                remove journal_mode and the VFS from the program's settings";
             return Err(error(IOERR_LOCK, problem));
         }
-        if lock.bytes.contains(&SHARED_BYTE) {
-            self.mode = Mode::ClosingWal;
-            self.needs_restart = true;
+        if !lock.bytes.contains(&SHARED_BYTE) || self.is_exclusive() {
+            return Ok(());
         }
+        if self.phase != Phase::Idle {
+            return self.enter_exclusive_mode();
+        }
+        if self.mode == Mode::BeforeWal {
+            return self.enter_exclusive_mode().inspect_err(|_| self.main.source().end());
+        }
+        self.mode = Mode::ClosingWal;
+        self.needs_restart = true;
         Ok(())
     }
 
@@ -222,7 +295,7 @@ impl Connection {
     }
 
     /// Changes a lock on the index. An unlock takes effect even if it returns an error.
-    pub fn lock_index(&mut self, lock: &Lock, store_header: StoreHeader<'_>) -> Result<(), Error> {
+    pub fn lock_index(&mut self, lock: &Lock, store: Store<'_>) -> Result<(), Error> {
         if lock.bytes.contains(&IN_USE_BYTE) {
             return self.lock_in_use_byte(lock);
         }
@@ -231,16 +304,22 @@ impl Connection {
         let bits = bits.fold(0, |bits, (position, _)| bits | 1 << position);
         match lock.kind {
             LockKind::Unlock if is_foreign => return Ok(()),
-            LockKind::Unlock => return self.unlock(bits),
+            _ if self.is_exclusive() => return self.lock_index_in_exclusive_mode(lock, bits, store),
+            LockKind::Unlock => return self.unlock(bits, store),
             _ if is_foreign || self.mode == Mode::ClosingWal => return Err(used_by_other_process()),
             _ if self.mode == Mode::Snapshot => return Err(error(IOERR_LOCK, "the main file is not locked")),
-            LockKind::Shared if bits & READ_LOCKS != 0 => self.lock_for_reading(store_header)?,
+            LockKind::Shared if bits & READ_LOCKS != 0 => self.lock_for_reading(bits, store)?,
             LockKind::Exclusive if bits & RECOVERY_LOCK != 0 => {
                 self.main.fail(&error(IOERR_READ, "the WAL-index was overwritten: retry the transaction"));
             }
+            LockKind::Exclusive if bits == CHECKPOINT_LOCK && self.phase == Phase::Idle => {
+                self.begin_checkpoint(store)?;
+            }
+            // With these locks a checkpoint empties the WAL.
+            LockKind::Exclusive if (bits & READ_LOCKS).count_ones() > 1 => self.needs_restart = true,
             // A checkpoint takes the write lock too, and has nothing to write.
             LockKind::Exclusive if bits & WRITE_LOCK != 0 && self.locks & CHECKPOINT_LOCK == 0 => {
-                self.lock_for_writing(store_header)?;
+                self.lock_for_writing(store)?;
             }
             _ => {}
         }
@@ -252,7 +331,7 @@ impl Connection {
 
     fn lock_in_use_byte(&mut self, lock: &Lock) -> Result<(), Error> {
         match lock.kind {
-            LockKind::Shared if self.mode != Mode::Snapshot => {
+            LockKind::Shared if !matches!(self.mode, Mode::Snapshot | Mode::Exclusive) => {
                 self.index_user = Some(lock.owner);
                 self.mode = Mode::Wal;
             }
@@ -262,8 +341,27 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes a read lock. A writer also changes its lock for another one before its first frame.
-    fn lock_for_reading(&mut self, store_header: StoreHeader<'_>) -> Result<(), Error> {
+    /// Leaves a checkpoint nothing to copy, because the main file has all pages.
+    fn begin_checkpoint(&mut self, store: Store<'_>) -> Result<(), Error> {
+        if self.needs_restart {
+            self.empty_wal(store)?;
+        }
+        store(Change::Checkpointed { frames: self.frames() })
+    }
+
+    fn frames(&self) -> u32 {
+        self.wal.committed_frames() as u32
+    }
+
+    /// Takes a read lock, after it has made SQLite choose another one the next time.
+    fn lock_for_reading(&mut self, bits: u8, store: Store<'_>) -> Result<(), Error> {
+        let slot = (bits >> FIRST_READ_BIT).trailing_zeros() as usize;
+        if !(1..=LAST_SLOT).contains(&slot) {
+            store(Change::FirstMark { frames: self.frames() })?;
+            return Err(error(BUSY, "SQLite must choose another read lock"));
+        }
+        store(Change::Mark { slot: slot + 1, frames: self.frames() })?;
+        self.may_have_lost_transaction = false;
         self.end_relocking();
         if self.phase != Phase::Idle {
             return Ok(());
@@ -271,7 +369,7 @@ impl Connection {
         if let Err(error) = self.begin_read() {
             self.fail_begin(&error);
         }
-        self.phase = if self.restart_if_needed(store_header)? { Phase::Relocking } else { Phase::Reading };
+        self.phase = if self.restart_if_needed(store)? { Phase::Relocking } else { Phase::Reading };
         Ok(())
     }
 
@@ -285,7 +383,7 @@ impl Connection {
         let begun = self.main.begin_read()?;
         self.set_pages(begun.view.size);
         self.needs_restart |= begun.has_changed || self.wal.committed_frames() > RESTART_FRAMES;
-        Ok(())
+        self.hidden_rollback.begin(self.main.source()).inspect_err(|_| self.main.source().end())
     }
 
     /// Lets a transaction without a state begin. With a new header SQLite drops its cache, reads page 1, and
@@ -296,34 +394,42 @@ impl Connection {
     }
 
     /// Empties the WAL at the beginning of a transaction, if that is due. Returns whether it was.
-    fn restart_if_needed(&mut self, store_header: StoreHeader<'_>) -> Result<bool, Error> {
+    fn restart_if_needed(&mut self, store: Store<'_>) -> Result<bool, Error> {
         if !self.needs_restart {
             return Ok(false);
         }
-        let pages = self.main.view().map_or(self.pages, |view| view.size);
-        store_header(pages).inspect_err(|_| self.main.source().end())?;
-        self.wal = Wal::default();
+        self.empty_wal(store).inspect_err(|_| self.main.source().end())?;
         self.needs_restart = false;
         Ok(true)
     }
 
+    fn empty_wal(&mut self, store: Store<'_>) -> Result<(), Error> {
+        store(match self.main.view() {
+            Ok(view) => Change::Restart { pages: view.size, log_index: view.version.index },
+            Err(_) => Change::Restart { pages: self.pages, log_index: 0 },
+        })?;
+        self.wal = Wal::default();
+        Ok(())
+    }
+
     /// Takes the write lock. With a busy timeout, some builds of SQLite do this before they take a read lock.
-    fn lock_for_writing(&mut self, store_header: StoreHeader<'_>) -> Result<(), Error> {
+    fn lock_for_writing(&mut self, store: Store<'_>) -> Result<(), Error> {
         if self.phase == Phase::Idle {
             match self.begin_read() {
                 Err(error) if is_busy(&error) => return Err(error),
                 Err(error) => self.fail_begin(&error),
                 Ok(()) => {}
             }
-            self.restart_if_needed(store_header)?;
+            self.restart_if_needed(store)?;
             self.phase = Phase::Reading;
         }
         let locked = match self.may_write {
-            true => self.main.lock(),
+            true => self.main.lock().and_then(|()| self.load_statistics()),
             false => Err(error(READONLY, "the database was opened for reading only")),
         };
         match locked {
             Err(error) if is_busy(&error) => {
+                self.hidden_rollback.note_busy();
                 self.end_if_unlocked();
                 return Err(error);
             }
@@ -333,12 +439,28 @@ impl Connection {
         Ok(())
     }
 
-    fn unlock(&mut self, bits: u8) -> Result<(), Error> {
+    /// Loads the statistics, or gives the write lock back, so that SQLite tries again.
+    fn load_statistics(&mut self) -> Result<(), Error> {
+        self.statistics.load(&mut self.main).map_err(|cause| {
+            self.main.source().unlock();
+            error(BUSY_RECOVERY, cause.message)
+        })
+    }
+
+    fn unlock(&mut self, bits: u8, store: Store<'_>) -> Result<(), Error> {
+        if bits & WRITE_LOCK != 0 && self.locks & CHECKPOINT_LOCK == 0 {
+            self.hidden_rollback.note_end_of_write();
+        }
+        if bits == 1 << (FIRST_READ_BIT + LAST_SLOT) {
+            // Otherwise SQLite asks for the next lock, whose refusal stores this.
+            let _ = store(Change::FirstMark { frames: self.frames() });
+        }
         let ends_write = self.is_writing() && bits & WRITE_LOCK != 0;
         let is_lost = ends_write && self.write_failure.is_none() && self.wal.has_unsent_commit();
         if ends_write {
             self.phase = Phase::Reading;
             self.wal.end_write();
+            self.statistics.clear();
             self.main.source().unlock();
         }
         self.locks &= !bits;
@@ -382,17 +504,24 @@ impl Connection {
 
     /// Drops the locks on the index and the transaction, whoever has them.
     pub fn drop_locks(&mut self) {
+        // The kernel may report the end of the index late, and this mode does not depend on it.
+        if self.is_exclusive() {
+            return;
+        }
         // The holder may have stopped anywhere, also between a commit and its entry in the index.
         self.needs_restart |= self.holder.is_some();
         self.end_relocking();
         self.locks = 0;
         self.wal.end_write();
+        self.statistics.clear();
         self.end_if_unlocked();
     }
 
     /// Whether a read or a write belongs to the open transaction, and not to a child that has inherited it.
     fn is_in_transaction(&self, process: Option<Owner>) -> bool {
-        self.phase != Phase::Idle && (!self.has_process_locks || process.is_none() || process == self.holder)
+        let owner = if self.is_exclusive() { self.file_user } else { self.holder };
+        let is_open = self.phase != Phase::Idle || self.is_exclusive();
+        is_open && (!self.has_process_locks || process.is_none() || process == owner)
     }
 
     /// Whether SQLite has closed the WAL to change the journal mode. It must not find the file meanwhile.
@@ -401,8 +530,14 @@ impl Connection {
     }
 
     /// Whether SQLite is copying frames into the main file, which has their pages already.
-    pub fn is_checkpointing(&self) -> bool {
+    fn is_checkpointing(&self) -> bool {
         self.phase == Phase::Idle && (self.locks & CHECKPOINT_LOCK != 0 || self.mode == Mode::ClosingWal)
+    }
+
+    /// Answers a write to the main file or a change of its size. Returns true for one of a checkpoint, which
+    /// is to be discarded. Any other must be refused.
+    pub fn change_main(&mut self) -> bool {
+        std::mem::take(&mut self.has_read_frame) && self.is_exclusive() || self.is_checkpointing()
     }
 
     /// Reads from the main file. Returns the number of bytes, which is smaller at its end.
@@ -413,84 +548,141 @@ impl Connection {
         buffer: &mut [u8],
     ) -> Result<usize, Error> {
         self.has_process_locks |= process.is_some() && process == self.file_user;
+        self.has_read_frame = false;
+        if self.file_user.is_some() && offset == 0 && buffer.len() == SALT_BYTES {
+            return Err(error(IOERR_READ, ENCRYPTED));
+        }
         if self.mode == Mode::Opened && offset.saturating_add(buffer.len() as u64) > DATABASE_HEADER_BYTES {
             self.take_late_snapshot()?;
         }
         if self.mode == Mode::Snapshot || self.is_in_transaction(process) {
-            self.main.view()?;
             let length = self.main_bytes().saturating_sub(offset).min(buffer.len() as u64) as usize;
-            self.main.read(offset, &mut buffer[..length]).inspect_err(|_| self.note_failed_read())?;
+            return self.read_pages(offset, &mut buffer[..length]).map(|()| length);
+        }
+        if matches!(self.mode, Mode::Wal | Mode::ClosingWal | Mode::Exclusive) || offset >= PAGE_SIZE as u64 {
+            return Err(self.refuse_read(page_at(offset)));
+        }
+        let start = offset as usize;
+        let length = buffer.len().min(PAGE_SIZE - start);
+        if self.mode == Mode::AfterWal || self.phase != Phase::Idle {
+            buffer[..length]
+                .copy_from_slice(&placeholder(self.mode != Mode::AfterWal)[start..start + length]);
             return Ok(length);
         }
-        if matches!(self.mode, Mode::Wal | Mode::ClosingWal) || offset >= PAGE_SIZE as u64 {
-            return Err(without_locks(IOERR_READ));
+        let source = self.main.source();
+        let read = source.begin_read().and_then(|_| source.read(1, start, &mut buffer[..length]));
+        source.end();
+        read.map(|()| length)
+    }
+
+    /// Reads from the state of the transaction.
+    fn read_pages(&mut self, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
+        let number = page_at(offset);
+        let withholds_schema = self.hidden_rollback.withholds_schema() && self.main.view().is_ok();
+        if withholds_schema && number != 1 {
+            let failure = self.hidden_rollback.fail_statement();
+            self.main.fail(&failure);
+            return Err(failure);
         }
-        let page = placeholder(self.mode != Mode::AfterWal);
-        let rest = &page[offset as usize..];
-        let length = rest.len().min(buffer.len());
-        buffer[..length].copy_from_slice(&rest[..length]);
-        Ok(length)
+        if let Some(page) = self.statistics.page(number).filter(|_| number != 1)
+            && let Some(part) = page[(offset % PAGE_SIZE as u64) as usize..].get(..buffer.len())
+        {
+            buffer.copy_from_slice(part);
+            return Ok(());
+        }
+        self.return_to_pinned_state()
+            .and_then(|()| self.main.view())
+            .and_then(|_| self.main.read(offset, buffer))
+            .inspect_err(|_| self.hidden_rollback.note_failed_read(number))?;
+        if withholds_schema && let Ok(page) = buffer.try_into() {
+            move_schema_to_page_2(page);
+        }
+        Ok(())
+    }
+
+    /// Returns the error for a read outside a transaction.
+    fn refuse_read(&mut self, number: u32) -> Error {
+        if !self.may_have_lost_transaction {
+            return without_locks(IOERR_READ);
+        }
+        self.hidden_rollback.note_failed_read(number);
+        restarted(IOERR_READ)
     }
 
     /// Reads from the WAL into a buffer of zeros.
     pub fn read_wal(&mut self, process: Option<Owner>, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
-        if self.is_checkpointing() {
+        // After a lost transaction, the lock that closes the WAL may have been meant for the exclusive mode.
+        if self.is_checkpointing() && !self.may_have_lost_transaction {
             return Ok(());
         }
         if !self.is_in_transaction(process) {
-            return Err(without_locks(IOERR_READ));
+            return Err(self.refuse_read(UNKNOWN_PAGE));
         }
-        self.main.view()?;
-        let read = match self.wal.read(offset, buffer).inspect_err(|error| self.main.fail(error)) {
-            Ok(Some(number)) => self.main.read(page_offset(number), buffer).map(drop),
-            in_memory => in_memory.map(drop),
-        };
-        read.inspect_err(|_| self.note_failed_read())
-    }
-
-    fn note_failed_read(&mut self) {
-        self.has_unreported_rollback |= self.is_writing();
+        let number = self.wal.read(offset, buffer).inspect_err(|error| {
+            self.main.fail(error);
+            self.hidden_rollback.note_failed_read(UNKNOWN_PAGE);
+        })?;
+        if let Some(number) = number {
+            self.read_pages(page_offset(number), buffer)?;
+        }
+        self.has_read_frame = buffer.len() == PAGE_SIZE;
+        Ok(())
     }
 
     /// Writes to the WAL, and commits if that completes a transaction. After an error nothing is committed,
     /// unless it has the code [`UNKNOWN`].
     pub fn write_wal(&mut self, process: Option<Owner>, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        self.has_read_frame = false;
+        if self.is_exclusive() && self.is_in_transaction(process) {
+            return self.write_wal_in_exclusive_mode(offset, bytes);
+        }
         if !self.is_writing() || !self.is_in_transaction(process) {
-            return Err(without_locks(IOERR_WRITE));
-        }
-        if std::mem::take(&mut self.has_unreported_rollback) && self.write_failure.is_none() {
-            let problem = "nothing was committed, because a read has failed in an earlier transaction, and \
-                this may be the rest of that one: retry the transaction from its beginning";
-            let reason = self.main.view().err().unwrap_or_else(|| error(IOERR_WRITE, problem));
-            self.write_failure = Some(reason);
-        }
-        if let Some(failure) = &self.write_failure {
-            return Err(failure.clone());
+            let refusal = if self.may_have_lost_transaction { restarted } else { without_locks };
+            // The program gets this error, so the reads of its rollback hide nothing.
+            self.may_have_lost_transaction &= self.mode == Mode::ClosingWal;
+            return Err(refusal(IOERR_WRITE));
         }
         let Err(mut failure) = self.write_frame(offset, bytes) else { return Ok(()) };
         if self.wal.has_committed() {
             failure = error(UNKNOWN, format!("it is committed, but the program gets an error: {failure}"));
             self.main.fail(&failure);
         }
-        self.write_failure = Some(failure.clone());
-        Err(failure)
+        Err(self.write_failure.get_or_insert(failure).clone())
     }
 
+    /// Takes frames also if their commit will fail, because SQLite may write them in a query of its own.
     fn write_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
-        self.main.view()?;
+        let Some(commit) = self.store_frame(offset, bytes)? else { return Ok(()) };
+        self.hidden_rollback.check_commit().inspect_err(|error| self.main.fail(error))?;
+        self.write_failure.clone().map_or_else(|| self.commit(&commit), Err)
+    }
+
+    fn store_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<Option<Commit>, Error> {
         if self.wal.frames() > FRAMES_MAX && !self.wal.has_committed() {
             let text = format!("a query has stayed open while {FRAMES_MAX} pages were written: finish it");
             return Err(error(FULL, text));
         }
-        let Some(commit) = self.wal.write(offset, bytes)? else { return Ok(()) };
-        self.wal.verify(&commit)?;
-        self.main.commit(commit.size, self.wal.pages(&commit))?;
-        self.wal.mark_sent(&commit);
+        self.wal.write(offset, bytes)
+    }
+
+    fn commit(&mut self, commit: &Commit) -> Result<(), Error> {
+        self.wal.verify(commit)?;
+        self.main.commit(commit.size, self.wal.pages(commit))?;
+        self.wal.mark_sent(commit);
+        self.statistics.clear();
         self.set_pages(commit.size);
         // SQLite has more to do for such a commit. If that fails, its cache is that of the old state.
         self.needs_restart |= commit.lacks_checksums;
         Ok(())
     }
+}
+
+fn page_at(offset: u64) -> u32 {
+    u32::try_from(offset / PAGE_SIZE as u64 + 1).unwrap_or(UNKNOWN_PAGE)
+}
+
+fn restarted(code: i32) -> Error {
+    error(code, "the mount has restarted during the transaction, and nothing of it is committed: retry it")
 }
 
 fn used_by_other_process() -> Error {

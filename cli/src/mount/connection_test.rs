@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use dqlite::tooling::main_file::codes::{BUSY_SNAPSHOT, FULL};
 use dqlite::tooling::main_file::wal::{FRAME_BYTES, FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, checksum};
-use dqlite::tooling::main_file::{Page, View};
+use dqlite::tooling::main_file::{Page, Version, View, first_page};
 use parking_lot::Mutex;
 
 use super::LockKind::{Exclusive, Shared, Unlock};
@@ -20,10 +20,9 @@ const PROCESS: Owner = 1;
 const CHILD: Owner = 2;
 const WRITE_BYTE: u64 = 120;
 const CHECKPOINT_BYTE: u64 = 121;
-const READ_BYTE: u64 = 123;
-const BUSY_RECOVERY: i32 = BUSY | 1 << 8;
+const READ_BYTE: u64 = 124;
 
-/// Database whose pages are each filled with one byte.
+/// Database whose pages differ in their first byte, and whose schema is empty.
 #[derive(Default)]
 struct Cluster {
     pages: Vec<u8>,
@@ -47,7 +46,8 @@ impl Cluster {
 
     fn show(&mut self) -> View {
         self.snapshot = Some(self.pages.clone());
-        View { serial: self.commits + 1, generation: 0, size: self.pages.len() as u32, exists: true }
+        let version = Version { index: self.commits + 1, digest: self.commits + 1 };
+        View { serial: self.commits + 1, generation: 0, version, size: self.pages.len() as u32, exists: true }
     }
 }
 
@@ -60,10 +60,12 @@ impl Source for Client {
         Ok(cluster.show())
     }
 
-    fn read(&mut self, number: u32, _: usize, buffer: &mut [u8]) -> Result<(), Error> {
+    fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
         let mut cluster = self.0.lock();
         cluster.request()?;
-        buffer.fill(cluster.snapshot.as_ref().expect("a transaction is open")[number as usize - 1]);
+        let mut page = first_page::empty();
+        page[0] = cluster.snapshot.as_ref().expect("a transaction is open")[number as usize - 1];
+        buffer.copy_from_slice(&page[offset..offset + buffer.len()]);
         Ok(())
     }
 
@@ -97,9 +99,7 @@ impl Source for Client {
         self.0.lock().is_locked = false;
     }
 
-    fn keep_lock(&mut self, _: bool) {
-        unreachable!("the mount never keeps the lock")
-    }
+    fn keep_lock(&mut self, _: bool) {}
 
     fn end(&mut self) {
         self.unlock();
@@ -137,7 +137,7 @@ impl Sqlite {
     fn open(order: Order) -> Sqlite {
         let mut sqlite = Sqlite::unlocked(order, true);
         sqlite.open_wal();
-        sqlite.begin().unwrap();
+        sqlite.begin_write();
         sqlite.end();
         sqlite.headers.clear();
         sqlite.cluster.lock().requests = 0;
@@ -165,9 +165,11 @@ impl Sqlite {
 
     fn lock(&mut self, kind: LockKind, byte: u64) -> Result<(), i32> {
         let lock = Lock { owner: self.process, kind, bytes: byte..=byte };
-        let mut store = |pages| {
-            self.headers.push(pages);
-            self.writer = Writer::new(self.order);
+        let mut store = |change| {
+            if let Change::Restart { pages, .. } = change {
+                self.headers.push(pages);
+                self.writer = Writer::new(self.order);
+            }
             Ok(())
         };
         self.connection.lock_index(&lock, &mut store).map_err(|error| error.code)
@@ -218,6 +220,24 @@ impl Sqlite {
         self.lock(Exclusive, WRITE_BYTE).unwrap();
     }
 
+    /// Gives the connection to another process.
+    fn hand_over(&mut self) {
+        let record = serde_json::to_string(&self.connection.record()).unwrap();
+        let mut client = Client(self.cluster.clone());
+        client.end();
+        self.connection = Connection::resume(Box::new(client), serde_json::from_str(&record).unwrap());
+    }
+
+    /// Returns a connection in exclusive mode that has committed once.
+    fn exclusive(order: Order) -> Sqlite {
+        let mut sqlite = Sqlite::unlocked(order, true);
+        sqlite.lock_main(Shared, SHARED_BYTE).unwrap();
+        sqlite.lock_main(Exclusive, SHARED_BYTE).unwrap();
+        assert!(sqlite.cluster.lock().is_locked);
+        sqlite.write(2, 21, 3).unwrap();
+        sqlite
+    }
+
     fn commit_elsewhere(&self, pages: &[u8]) {
         let mut cluster = self.cluster.lock();
         cluster.pages = pages.into();
@@ -266,7 +286,11 @@ fn a_header_that_cannot_be_stored_refuses_the_lock_and_is_stored_later() {
     let mut sqlite = Sqlite::open(Order::HeaderFirst);
     sqlite.commit_elsewhere(&[10, 21]);
     let lock = Lock { owner: PROCESS, kind: Shared, bytes: READ_BYTE..=READ_BYTE };
-    assert!(sqlite.connection.lock_index(&lock, &mut |_| Err(error(IOERR_LOCK, "planted"))).is_err());
+    let mut store = |change| match change {
+        Change::Restart { .. } => Err(error(IOERR_LOCK, "planted")),
+        _ => Ok(()),
+    };
+    assert!(sqlite.connection.lock_index(&lock, &mut store).is_err());
     assert!(sqlite.is_idle());
     sqlite.begin().unwrap();
     assert_eq!(sqlite.headers, [2]);
@@ -401,15 +425,11 @@ fn another_journal_mode_writes_nothing_and_ends_in_the_wal() {
 }
 
 #[test]
-fn exclusive_locking_and_rollback_journals_are_refused() {
+fn unusual_locks_and_rollback_journals_are_refused() {
     let mut sqlite = Sqlite::unlocked(Order::HeaderFirst, true);
     assert_eq!(sqlite.lock_main(Exclusive, SHARED_BYTE), Err(IOERR_LOCK));
-    sqlite.lock_main(Shared, SHARED_BYTE).unwrap();
-    assert_eq!(sqlite.lock_main(Exclusive, SHARED_BYTE), Err(IOERR_LOCK), "before the WAL is open");
     sqlite.open_wal();
     assert_eq!(sqlite.lock_main(Exclusive, RESERVED_BYTE), Err(IOERR_LOCK));
-    sqlite.begin().unwrap();
-    assert_eq!(sqlite.lock_main(Exclusive, SHARED_BYTE), Err(IOERR_LOCK), "in a transaction");
 }
 
 #[test]
@@ -476,14 +496,93 @@ fn whichever_request_fails_a_transaction_is_all_or_nothing_and_the_next_one_work
 }
 
 #[test]
-fn after_a_rollback_that_sqlite_may_have_hidden_the_next_write_fails_once() {
+fn transactions_leave_the_record_as_it_is_and_an_idle_connection_resumes() {
     let mut sqlite = Sqlite::open(Order::HeaderFirst);
-    sqlite.cluster.lock().fault = Some((3, IOERR_READ));
+    let record = sqlite.connection.record();
+    sqlite.commit_elsewhere(&[10, 20, 30, 40]);
     sqlite.begin_write();
-    assert_eq!(sqlite.read(2), Err(IOERR_READ));
+    sqlite.write(5, 50, 5).unwrap();
+    assert!(sqlite.connection.record() == record && !sqlite.connection.is_idle());
     sqlite.end();
-    assert_eq!((careless_transaction(&mut sqlite), sqlite.pages()), (Err(IOERR_WRITE), vec![10, 20, 30]));
-    assert_eq!(careless_transaction(&mut sqlite), Ok(()));
+    assert!(sqlite.connection.record() == record && sqlite.connection.is_idle());
+    sqlite.hand_over();
+    assert_eq!((careless_transaction(&mut sqlite), &sqlite.headers[..]), (Ok(()), &[4, 5][..]));
+}
+
+#[test]
+fn a_transaction_that_is_open_at_a_handover_fails_once() {
+    for order in ORDERS {
+        let writes = Writer::new(order).frame(2, 22, 3);
+        for done in 0..writes.len() {
+            let mut sqlite = Sqlite::open(order);
+            sqlite.begin_write();
+            sqlite.play(&writes[..done]).unwrap();
+            sqlite.hand_over();
+            assert_eq!((sqlite.read(2), sqlite.play(&writes[done..])), (Err(IOERR_READ), Err(IOERR_WRITE)));
+            sqlite.end();
+            assert_eq!((sqlite.pages(), careless_transaction(&mut sqlite)), (vec![10, 20, 30], Ok(())));
+        }
+    }
+}
+
+#[test]
+fn a_reader_that_begins_to_write_after_a_handover_finds_a_new_header_and_gets_no_page() {
+    let mut sqlite = Sqlite::open(Order::HeaderFirst);
+    sqlite.begin().unwrap();
+    sqlite.hand_over();
+    sqlite.lock(Exclusive, WRITE_BYTE).unwrap();
+    sqlite.lock(Unlock, WRITE_BYTE).unwrap();
+    assert_eq!((sqlite.headers.len(), sqlite.read(2)), (1, Err(IOERR_READ)));
+}
+
+#[test]
+fn a_snapshot_survives_a_handover_unless_the_database_has_changed() {
+    let mut sqlite = Sqlite::unlocked(Order::HeaderFirst, false);
+    sqlite.connection.take_snapshot().unwrap();
+    sqlite.hand_over();
+    assert_eq!(sqlite.read(3), Ok(30));
+    sqlite.commit_elsewhere(&[10, 20, 31]);
+    sqlite.hand_over();
+    assert_eq!(sqlite.read(3), Err(IOERR_READ));
+}
+
+#[test]
+fn the_exclusive_mode_survives_a_handover_unless_the_database_has_changed() {
+    for order in ORDERS {
+        let mut sqlite = Sqlite::exclusive(order);
+        sqlite.hand_over();
+        sqlite.connection.renew_exclusive_lock().unwrap();
+        assert!(sqlite.cluster.lock().is_locked);
+        assert_eq!((sqlite.read_frame(0), sqlite.write(3, 31, 3)), (Ok(21), Ok(())));
+        assert_eq!(sqlite.pages(), [10, 21, 31]);
+        sqlite.hand_over();
+        sqlite.commit_elsewhere(&[10, 22, 32]);
+        assert!(sqlite.read(2).is_err() && sqlite.write(3, 33, 3).is_err());
+        assert!(sqlite.is_idle() && sqlite.pages() == [10, 22, 32]);
+    }
+}
+
+#[test]
+fn half_a_frame_before_a_handover_fails_an_exclusive_commit_once() {
+    for order in ORDERS {
+        let mut sqlite = Sqlite::exclusive(order);
+        let writes = sqlite.writer.frame(3, 31, 3);
+        sqlite.play(&writes[..1]).unwrap();
+        // The next process may end too, before it has answered.
+        for _ in 0..2 {
+            sqlite.hand_over();
+            assert_eq!(sqlite.play(&writes[1..]), Err(IOERR_WRITE));
+        }
+        assert_eq!((sqlite.play(&writes), sqlite.pages()), (Ok(()), vec![10, 21, 31]));
+    }
+}
+
+#[test]
+fn the_exclusive_mode_discards_only_the_writes_of_a_checkpoint() {
+    let mut sqlite = Sqlite::exclusive(Order::HeaderFirst);
+    assert!(!sqlite.connection.change_main());
+    sqlite.read_frame(0).unwrap();
+    assert!(sqlite.connection.change_main() && !sqlite.connection.change_main());
 }
 
 #[test]

@@ -1,17 +1,57 @@
 //! WAL-index of one connection (the file `-shm`), without input and output.
 //!
 //! SQLite maps this file, so its true content is in the kernel's cache. This is the copy to which the kernel
-//! writes back, and from which it reads after an eviction. The mount changes only the header, in both places.
+//! writes back, and from which it reads after an eviction. The mount changes only its start, in both places.
 //!
 //! A write-back of the old header can arrive after that. So each header of the mount has a new stamp, in
 //! words that SQLite does not use but preserves, and a header with another stamp is not taken.
+//!
+//! # Read marks
+//!
+//! If the mount dies during a transaction, SQLite's unlock fails. It then believes that it still has that
+//! read lock, and would take it for the next transaction without asking the kernel, and read its old cache
+//! for ever. So before the mount grants a read lock, it makes SQLite choose another one the next time.
+//!
+//! SQLite takes lock 0 if the number of checkpointed frames equals that of all frames. Otherwise, or if that
+//! is refused, it takes the last of the locks 1 to 4 with the highest mark. The mount grants only 1 to 3, and
+//! copies the mark to the next one. When lock 3 is released, it begins at 1 again.
 
-use dqlite::tooling::main_file::{REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal};
+use std::ops::Range;
+
+use dqlite::tooling::main_file::{
+    REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal, start_in_unknown_format,
+};
 
 /// Most frames of a WAL. Only a query that stays open across many commits comes near it.
 pub const FRAMES_MAX: usize = 4 << 20;
 /// Largest file. SQLite needs 8 bytes for each frame, and grows the file by regions or by pages of memory.
 const BYTES_MAX: usize = 8 * FRAMES_MAX + 32 * REGION_BYTES;
+
+/// Offsets of the number of checkpointed frames, of the marks, and of the frames that a checkpoint has tried.
+const CHECKPOINTED_OFFSET: usize = 96;
+const MARKS_OFFSET: usize = 100;
+const TRIED_OFFSET: usize = 128;
+/// Number of frames that no WAL has. As a mark it is unused. As the number of checkpointed frames, it keeps
+/// SQLite from lock 0 and from copying frames, and hides no frame, because SQLite adds 1 to it.
+const NO_FRAMES: u32 = u32::MAX;
+
+/// Change that the mount makes while SQLite waits for a lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Change {
+    /// Header of an empty WAL, for a database of so many pages at this position of the Raft log.
+    Restart { pages: u32, log_index: u64 },
+    /// Marks with which SQLite chooses read lock 1, for a WAL of so many frames.
+    FirstMark { frames: u32 },
+    /// Mark of one read lock.
+    Mark { slot: usize, frames: u32 },
+    /// Number of checkpointed frames.
+    Checkpointed { frames: u32 },
+}
+
+/// Returns the start of an index with which each transaction fails with `SQLITE_CANTOPEN`, before any lock.
+pub fn farewell_header() -> [u8; START_BYTES] {
+    start_in_unknown_format()
+}
 
 /// Bytes of the file.
 pub struct Index {
@@ -22,17 +62,50 @@ pub struct Index {
 impl Index {
     /// Returns the index of an empty WAL. Its header is valid, so that SQLite never runs recovery.
     pub fn new() -> Index {
-        let mut index = Index { bytes: vec![0; REGION_BYTES], stamp: 0 };
-        index.restart(0);
+        Index::resume(0, 0)
+    }
+
+    /// Returns the index for a file that another process has served with lower stamps. SQLite may see either
+    /// content, because a resumed connection serves no page before it has stored a header.
+    pub fn resume(size: u64, stamp: u32) -> Index {
+        let size = size.clamp(REGION_BYTES as u64, BYTES_MAX as u64);
+        let mut index = Index { bytes: vec![0; size as usize], stamp };
+        index.apply(Change::Restart { pages: 0, log_index: 0 });
         index
     }
 
-    /// Writes the header of an empty WAL for a database of so many pages, and returns it for the kernel.
-    pub fn restart(&mut self, pages: u32) -> [u8; START_BYTES] {
-        self.stamp = self.stamp.wrapping_add(1);
-        let start = start_for_empty_wal(pages, self.stamp);
-        self.bytes[..START_BYTES].copy_from_slice(&start);
-        start
+    /// Returns the stamp of the last header.
+    pub fn stamp(&self) -> u32 {
+        self.stamp
+    }
+
+    /// Makes a change, and returns offset and bytes of it for the kernel.
+    pub fn apply(&mut self, change: Change) -> (u64, Vec<u8>) {
+        let changed = match change {
+            Change::Restart { pages, log_index } => {
+                self.stamp = self.stamp.wrapping_add(1);
+                self.bytes[..START_BYTES].copy_from_slice(&start_for_empty_wal(pages, log_index, self.stamp));
+                self.set_first_mark(0);
+                // The main file has the newest state, so `sqlite3_snapshot_open` must take no earlier one.
+                self.set_words(TRIED_OFFSET, &[NO_FRAMES]);
+                0..START_BYTES
+            }
+            Change::FirstMark { frames } => self.set_first_mark(frames),
+            Change::Mark { slot, frames } => self.set_words(MARKS_OFFSET + 4 * slot, &[frames]),
+            Change::Checkpointed { frames } => self.set_words(CHECKPOINTED_OFFSET, &[frames]),
+        };
+        (changed.start as u64, self.bytes[changed].to_vec())
+    }
+
+    fn set_first_mark(&mut self, frames: u32) -> Range<usize> {
+        self.set_words(CHECKPOINTED_OFFSET, &[NO_FRAMES, 0, frames, NO_FRAMES, NO_FRAMES, NO_FRAMES])
+    }
+
+    fn set_words(&mut self, offset: usize, words: &[u32]) -> Range<usize> {
+        for (place, word) in self.bytes[offset..].chunks_mut(4).zip(words) {
+            place.copy_from_slice(&word.to_ne_bytes());
+        }
+        offset..offset + size_of_val(words)
     }
 
     /// Returns the size of the file.
@@ -46,7 +119,7 @@ impl Index {
         &rest[..length.min(rest.len())]
     }
 
-    /// Stores bytes, apart from an outdated header. Returns false if the file would get too large.
+    /// Stores bytes, apart from the marks and an outdated header. Returns false if the file gets too large.
     pub fn write(&mut self, offset: u64, bytes: &[u8]) -> bool {
         if offset.saturating_add(bytes.len() as u64) > BYTES_MAX as u64 {
             return false;
@@ -58,7 +131,10 @@ impl Index {
         }
         let stamp = self.stamp.to_ne_bytes();
         let is_current = start == 0 && STAMP_OFFSETS.iter().all(|&at| bytes.get(at..at + 4) == Some(&stamp));
-        let first = if is_current { start } else { START_BYTES.clamp(start, end) };
+        if is_current {
+            self.bytes[..CHECKPOINTED_OFFSET].copy_from_slice(&bytes[..CHECKPOINTED_OFFSET]);
+        }
+        let first = START_BYTES.clamp(start, end);
         self.bytes[first..end].copy_from_slice(&bytes[first - start..]);
         true
     }
@@ -89,13 +165,31 @@ mod tests {
         for new_bytes in [0, 48, 96, START_BYTES - 4] {
             let mut index = Index::new();
             let mut page = after_commit(&index);
-            let header = index.restart(5);
+            let (_, header) = index.apply(Change::Restart { pages: 5, log_index: 0 });
             page[..new_bytes].copy_from_slice(&header[..new_bytes]);
             page[96] = 1;
             assert!(index.write(0, &page));
             assert_eq!(index.read(0, START_BYTES), header);
             assert_eq!(index.read(START_BYTES as u64, 1), [7]);
         }
+    }
+
+    #[test]
+    fn a_late_write_back_does_not_undo_a_mark() {
+        let mut index = Index::new();
+        let page = after_commit(&index);
+        let (offset, mark) = index.apply(Change::Mark { slot: 2, frames: 1 });
+        assert!(index.write(0, &page));
+        assert_eq!(index.read(offset, 4), mark);
+    }
+
+    #[test]
+    fn a_resumed_index_keeps_its_size_and_takes_no_old_header() {
+        let old = Index::new();
+        let mut index = Index::resume(2 * old.size(), old.stamp() + 1);
+        let header = index.read(0, START_BYTES).to_vec();
+        assert!(index.write(0, &after_commit(&old)));
+        assert_eq!((index.read(0, START_BYTES), index.size()), (&header[..], 2 * old.size()));
     }
 
     #[test]

@@ -18,7 +18,7 @@ use super::attributes::Rights;
 use super::connection::{Connection, Lock, LockKind, Owner};
 use super::databases::Database;
 use super::file_name::Part;
-use super::index::Index;
+use super::index::{Change, Index};
 use super::inodes::Node;
 use super::log;
 
@@ -111,7 +111,7 @@ impl OpenDatabase {
 
     /// Answers a write to the main file or a change of its size. Those of a checkpoint are discarded.
     pub fn change_main(&self) -> Result<(), Errno> {
-        if self.with_connection(|connection| connection.is_checkpointing()) {
+        if self.with_connection(Connection::change_main) {
             return Ok(());
         }
         Err(refuse_overwriting(&self.database.name))
@@ -127,7 +127,7 @@ impl OpenDatabase {
         }
         let locked = self.with_connection(|connection| match part {
             Part::Main => connection.lock_main(lock),
-            Part::Index => connection.lock_index(lock, &mut |pages| self.store_header(pages, kernel)),
+            Part::Index => connection.lock_index(lock, &mut |change| self.store_header(change, kernel)),
             Part::Wal => Ok(()),
         });
         let Err(error) = locked else { return Ok(()) };
@@ -143,10 +143,10 @@ impl OpenDatabase {
 
     /// Changes the header of the index in the memory of the program, which is waiting for its lock. The
     /// kernel may first have to finish a read or a write of that page, so the index stays unlocked.
-    fn store_header(&self, pages: u32, kernel: &Notifier) -> Result<(), Error> {
-        let header = self.index.lock().restart(pages);
+    fn store_header(&self, change: Change, kernel: &Notifier) -> Result<(), Error> {
+        let (offset, bytes) = self.index.lock().apply(change);
         let inode = INodeNo(Node::File(self.identity.serial, Part::Index).inode());
-        let stored = kernel.store(inode, 0, &header);
+        let stored = kernel.store(inode, offset, &bytes);
         stored.map_err(|cause| error(IOERR_LOCK, format!("the kernel does not take the WAL-index: {cause}")))
     }
 

@@ -8,6 +8,8 @@ pub const BUSY: i32 = 5;
 pub const READONLY: i32 = 8;
 /// The transaction or the disk has reached its limit.
 pub const FULL: i32 = 13;
+/// The cluster cannot serve a begin or a lock just now.
+pub const BUSY_RECOVERY: i32 = BUSY | 1 << 8;
 /// The database has changed since the transaction began.
 pub const BUSY_SNAPSHOT: i32 = BUSY | 2 << 8;
 /// A read has failed, and the transaction with it.

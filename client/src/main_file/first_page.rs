@@ -5,15 +5,20 @@
 //! would then write into the wrong b-trees. So whenever the history has a gap, the connection chooses an
 //! offset that makes the cookie higher than any that it has shown, and subtracts it again in commits.
 
-use crate::pages::{PAGE_SIZE, Page};
+use super::codes::{IOERR_WRITE, error};
+use crate::pages::{Error, PAGE_SIZE, Page};
 
+const MAGIC: &[u8] = b"SQLite format 3\0";
 const COOKIE_OFFSET: usize = 40;
+/// Number of cookies that are skipped after a failure. SQLite may have given them to changes of the schema
+/// that the connection has not seen.
+const UNSEEN_COOKIES: u32 = 10_000;
 
 /// Returns page 1 of an empty database in WAL mode.
 pub fn empty() -> Page {
     let mut page = [0; PAGE_SIZE];
     let page_size = (PAGE_SIZE as u16).to_be_bytes();
-    page[..16].copy_from_slice(b"SQLite format 3\0");
+    page[..16].copy_from_slice(MAGIC);
     page[16..24].copy_from_slice(&[page_size[0], page_size[1], 2, 2, 0, 64, 32, 32]);
     // The counter of changes, the size, and the counter for which the size is valid.
     for last_byte in [27, 31, 95] {
@@ -40,10 +45,36 @@ pub fn placeholder(is_in_wal_mode: bool) -> Page {
     }
     page[28..32].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
     set_cookie(&mut page, u32::MAX);
-    // An interior page without cells, and its rightmost child.
-    page[100] = 0x05;
-    page[108..112].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
+    move_schema_to_page_2(&mut page);
     page
+}
+
+/// Makes the root of the schema an interior page without cells, so that SQLite must read page 2 to load it.
+pub fn move_schema_to_page_2(page: &mut Page) {
+    let content_start = (PAGE_SIZE as u16 - u16::from(page[20])).to_be_bytes();
+    page[100..108].copy_from_slice(&[0x05, 0, 0, 0, 0, content_start[0], content_start[1], 0]);
+    page[108..112].copy_from_slice(&PLACEHOLDER_PAGES.to_be_bytes());
+}
+
+/// Reason for which an encrypted database is refused.
+pub const ENCRYPTED: &str = "the program encrypts its database, but the nodes must be able to read the \
+    pages: remove its key, and encrypt the disks of the nodes instead";
+
+/// Returns the error for a database with pages of another size.
+pub(super) fn wrong_page_size(bytes: u32) -> Error {
+    let problem = format!(
+        "the program writes pages of {bytes} bytes, but those of a cluster have {PAGE_SIZE}: remove \
+         page_size from its settings"
+    );
+    error(IOERR_WRITE, problem)
+}
+
+/// Checks page 1 of a commit.
+pub(super) fn check(page: &Page) -> Result<(), Error> {
+    if !page.starts_with(MAGIC) {
+        return Err(error(IOERR_WRITE, format!("nothing was committed: {ENCRYPTED}")));
+    }
+    Ok(())
 }
 
 /// Difference between the schema cookie of the database and the one that SQLite sees.
@@ -51,22 +82,42 @@ pub fn placeholder(is_in_wal_mode: bool) -> Page {
 pub struct Cookie {
     offset: u32,
     highest_shown: Option<u32>,
-    /// Whether the next page that is shown determines the offset.
-    is_after_gap: bool,
+    /// Number of cookies to skip, if the next page that is shown determines the offset.
+    gap: Option<u32>,
 }
 
 impl Cookie {
+    /// Continues after a [`Cookie::record`] of another process.
+    pub fn resume((offset, highest_shown): (u32, Option<u32>)) -> Cookie {
+        Cookie { offset, highest_shown, gap: Some(UNSEEN_COOKIES) }
+    }
+
+    /// Returns the offset and the highest cookie that was shown. They change only with the schema or a gap.
+    pub fn record(&self) -> (u32, Option<u32>) {
+        (self.offset, self.highest_shown)
+    }
+
     /// Records that the database may have been replaced.
     pub fn note_gap(&mut self) {
-        self.is_after_gap = true;
+        self.gap.get_or_insert(0);
+    }
+
+    /// Records that SQLite may have a schema that was never committed.
+    pub fn note_failure(&mut self) {
+        self.gap = Some(UNSEEN_COOKIES);
+    }
+
+    /// Records that the database is the one that SQLite knows.
+    pub fn close_gap(&mut self) {
+        self.gap = None;
     }
 
     /// Turns page 1 of the database into the one for SQLite.
     pub fn show(&mut self, page: &mut Page) {
         let stored = cookie(page);
-        if std::mem::take(&mut self.is_after_gap) {
-            let lag = self.highest_shown.and_then(|highest| highest.checked_sub(stored));
-            self.offset = lag.map_or(0, |lag| lag.wrapping_add(1));
+        if let Some(skipped) = self.gap.take() {
+            let lowest = self.highest_shown.take().map_or(0, |highest| highest.wrapping_add(skipped + 1));
+            self.offset = lowest.saturating_sub(stored);
         }
         set_cookie(page, stored.wrapping_add(self.offset));
         self.highest_shown = self.highest_shown.max(Some(cookie(page)));

@@ -13,6 +13,7 @@ mod source;
 pub mod wal;
 
 pub use crate::pages::{Error, PAGE_SIZE, Page, View};
+pub use crate::wire::pages::Version;
 pub use codes::error;
 pub use source::Source;
 
@@ -59,6 +60,16 @@ impl MainFile {
         MainFile { source, view: None, generation: None, cookie: Cookie::default(), failure: None }
     }
 
+    /// Returns a file without a transaction, for a SQLite that another process has served.
+    pub fn resume(source: Box<dyn Source>, cookie: Cookie) -> MainFile {
+        MainFile { cookie, ..MainFile::new(source) }
+    }
+
+    /// Returns the state of the schema cookie.
+    pub fn cookie(&self) -> &Cookie {
+        &self.cookie
+    }
+
     /// Returns the source, for the calls that do not depend on the view.
     pub fn source(&mut self) -> &mut dyn Source {
         &mut *self.source
@@ -74,6 +85,20 @@ impl MainFile {
         }
         let has_changed = self.view.replace(view) != Some(view);
         Ok(Begun { view, has_changed })
+    }
+
+    /// Begins again for a SQLite that cannot be made to drop its cache, which is that of this digest.
+    pub fn continue_at(&mut self, digest: u64) -> Result<(), Error> {
+        if self.begin_read()?.view.version.digest == digest {
+            self.cookie.close_gap();
+            return Ok(());
+        }
+        self.source.end();
+        let problem = "it has changed, which a program that reads without locks or in exclusive locking mode \
+            cannot follow: open it again";
+        let changed = error(IOERR_READ, problem);
+        self.fail(&changed);
+        Err(changed)
     }
 
     /// Returns the state that SQLite knows, or the reason for which the transaction has failed.
@@ -92,7 +117,7 @@ impl MainFile {
     /// whose idea of the database differs from that of the cluster.
     pub fn invalidate(&mut self) {
         self.view = None;
-        self.cookie.note_gap();
+        self.cookie.note_failure();
     }
 
     /// Does what [`MainFile::invalidate`] does, and keeps the reason for the calls that fail later.
@@ -147,11 +172,16 @@ impl MainFile {
         let mut pages = pages;
         if let Some(position) = pages.iter().rposition(|(number, _)| *number == 1) {
             first_page = *pages[position].1;
+            first_page::check(&first_page)?;
             self.cookie.store(&mut first_page);
             pages[position].1 = &first_page;
         }
         // SQLite keeps its cache and its schema, which are those of the new state.
-        self.view = Some(self.source.commit(size, &pages)?);
+        let view = self.view.insert(self.source.commit(size, &pages)?);
+        // The source follows the history from the state before, so it cannot tell whether this one is in it.
+        if view.version == Version::default() {
+            self.generation = None;
+        }
         Ok(())
     }
 }

@@ -18,7 +18,8 @@
 
 use std::ops::Range;
 
-use super::codes::{FULL, IOERR_WRITE};
+use super::codes::{FULL, IOERR_READ, IOERR_WRITE};
+use super::first_page::wrong_page_size;
 use super::{Error, PAGE_SIZE, Page, error};
 use crate::config::TRANSACTION_PAGES_MAX;
 
@@ -86,6 +87,21 @@ pub struct Wal {
 }
 
 impl Wal {
+    /// Continues a WAL of another process after a commit. The page number 0 stands for an unknown one.
+    pub fn resume(committed: Vec<u32>) -> Wal {
+        Wal { committed, has_committed: true, ..Wal::default() }
+    }
+
+    /// Returns the page numbers of the committed frames.
+    pub fn page_numbers(&self) -> &[u32] {
+        &self.committed
+    }
+
+    /// Whether an offset is in a committed frame.
+    pub fn is_committed(&self, offset: u64) -> bool {
+        locate(offset, 0).is_some_and(|(frame, _)| frame < self.committed.len())
+    }
+
     /// Returns the number of frames that were committed.
     pub fn committed_frames(&self) -> usize {
         self.committed.len()
@@ -145,8 +161,11 @@ impl Wal {
     /// Takes a new header, with which SQLite begins an empty WAL.
     fn restart(&mut self, bytes: &[u8]) -> Result<(), Error> {
         let header: [u8; HEADER_BYTES] = bytes.try_into().map_err(|_| unexpected(0, bytes.len()))?;
-        if self.has_committed || word(&header, 0) & !1 != MAGIC || word(&header, 8) as usize != PAGE_SIZE {
-            return Err(error(IOERR_WRITE, format!("this is no WAL with pages of {PAGE_SIZE} bytes")));
+        if self.has_committed || word(&header, 0) & !1 != MAGIC {
+            return Err(error(IOERR_WRITE, "this is no WAL of SQLite, or it is encrypted"));
+        }
+        if word(&header, 8) as usize != PAGE_SIZE {
+            return Err(wrong_page_size(word(&header, 8)));
         }
         *self = Wal { header, ..Wal::default() };
         Ok(())
@@ -188,7 +207,8 @@ impl Wal {
     /// Checks salts and checksums of a transaction, as recovery would. The mount needs this, because any
     /// program can write to it. The extension has tried its SQLite, and confirms each commit.
     pub fn verify(&self, commit: &Commit) -> Result<(), Error> {
-        if commit.lacks_checksums || self.checksums_hold(&self.open[..commit.frames]) {
+        let is_resumed = self.header == [0; HEADER_BYTES] && !self.committed.is_empty();
+        if commit.lacks_checksums || is_resumed || self.checksums_hold(&self.open[..commit.frames]) {
             return Ok(());
         }
         Err(error(IOERR_WRITE, "the checksums of the frames that SQLite has written are wrong"))
@@ -257,15 +277,13 @@ impl Wal {
         } else if let Some(frame) = in_memory {
             buffer.copy_from_slice(&frame.bytes[part]);
         } else if part == (FRAME_HEADER_BYTES..FRAME_BYTES) {
-            return self
-                .committed
-                .get(frame)
-                .map(|number| Some(*number))
-                .ok_or_else(|| unexpected(offset, length));
-        } else if part.end > FRAME_HEADER_BYTES {
+            let number = self.committed.get(frame).copied().filter(|number| *number != 0);
+            let problem = "SQLite reads a frame that its WAL does not have: open the database again";
+            return number.map(Some).ok_or_else(|| error(IOERR_READ, problem));
+        } else if part.end > FRAME_HEADER_BYTES && !self.has_committed {
             return Err(unexpected(offset, length));
         } else {
-            // SQLite reads another header after a commit, to correct checksums that nobody needs.
+            // SQLite reads these after a commit, to correct checksums that nobody needs.
             buffer.fill(0);
         }
         Ok(None)

@@ -93,7 +93,7 @@ impl Connection {
         self.must_exist = None;
         self.phase = Phase::Reading;
         if begun.has_changed {
-            self.index.restart(begun.view.size);
+            self.index.restart(begun.view.size, begun.view.version.index);
             self.wal = Wal::default();
             self.phase = Phase::Relocking;
         }
@@ -156,6 +156,18 @@ impl Connection {
         let problem = "a database of a cluster has no exclusive locking mode and no rollback journal. Beside \
             an attached link, name the file that is meant, as in PRAGMA main.locking_mode";
         Err(error(IOERR_LOCK, problem))
+    }
+
+    /// Answers the lock with which SQLite begins the exclusive mode, which was declined just now. In a
+    /// transaction it stands for the write lock, until SQLite unlocks the main file.
+    pub fn lock_for_exclusive_mode(&mut self) -> Result<(), Error> {
+        self.keep_write_lock(true);
+        self.lock_for_writing()
+    }
+
+    /// Whether no transaction is open.
+    pub fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
     }
 
     /// Whether a write transaction is open.

@@ -38,7 +38,7 @@ struct Memory(Arc<Mutex<(Vec<Page>, u64)>>);
 impl Source for Memory {
     fn begin_read(&mut self) -> Result<View, Error> {
         let (pages, commits) = &*self.0.lock();
-        Ok(View { serial: commits + 1, generation: 0, size: pages.len() as u32, exists: true })
+        Ok(View { serial: commits + 1, size: pages.len() as u32, exists: true, ..View::default() })
     }
 
     fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {

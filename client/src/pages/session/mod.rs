@@ -53,6 +53,8 @@ pub struct View {
     pub size: u32,
     /// Whether something was committed to the database, and it was not deleted since.
     pub exists: bool,
+    /// Version at which the session first saw this content. The default if a commit was not told its version.
+    pub version: Version,
 }
 
 /// Write lock that the leader has granted. It may have ended since, which only makes the commit fail.
@@ -186,7 +188,7 @@ impl Session {
         let Snapshot { version, generation, size, exists, .. } = snapshot;
         let is_same = version.digest == self.snapshot.version.digest && generation == self.view.generation;
         if !is_same || self.is_overtaken {
-            self.view = View { serial: self.view.serial + 1, generation, size, exists };
+            self.view = View { serial: self.view.serial + 1, generation, size, exists, version };
             self.ahead.images.clear();
         }
         self.snapshot = snapshot;

@@ -245,7 +245,8 @@ impl Session {
             // Open statements read the new pages from their WAL, and the others are those of the snapshot.
             None => {
                 self.is_overtaken = true;
-                self.view = View { serial: self.view.serial + 1, size, exists: true, ..self.view };
+                let version = Version::default();
+                self.view = View { serial: self.view.serial + 1, size, exists: true, version, ..self.view };
                 self.view
             }
         }

@@ -1,0 +1,111 @@
+//! `locking_mode=EXCLUSIVE`, in which SQLite locks the main file once, and never drops its cache.
+//!
+//! The connection keeps the write lock of the cluster for that time, and reads one state, which only its own
+//! commits change. After a failure it continues if the database still has that state. Each commit names it,
+//! so none succeeds after another client has written.
+
+use dqlite::tooling::main_file::codes::{BUSY, IOERR_WRITE};
+use dqlite::tooling::main_file::wal::Wal;
+use dqlite::tooling::main_file::{Error, Phase, error};
+
+use super::{Change, Connection, HiddenRollback, Lock, LockKind, Mode, READ_LOCKS, Store, restarted};
+
+/// Frames that SQLite has written since its last commit. It does not show a rollback.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OpenFrames {
+    None,
+    Kept,
+    /// An earlier process has got them.
+    Lost,
+}
+
+impl Connection {
+    /// Whether SQLite is in exclusive locking mode, and so takes no lock for a transaction.
+    pub fn is_exclusive(&self) -> bool {
+        self.mode == Mode::Exclusive
+    }
+
+    /// Takes the write lock again for a connection that was resumed in this mode.
+    pub fn renew_exclusive_lock(&mut self) -> Result<(), Error> {
+        if self.is_exclusive() { self.return_to_pinned_state() } else { Ok(()) }
+    }
+
+    /// Enters the mode: before SQLite opens the WAL, or in a transaction that is about to write.
+    pub(super) fn enter_exclusive_mode(&mut self) -> Result<(), Error> {
+        if self.phase == Phase::Idle {
+            self.begin_read()?;
+            self.wal = Wal::default();
+        } else if self.hidden_rollback.withholds_schema() {
+            self.main.fail(&error(BUSY, "the schema must be read again: retry the transaction"));
+        }
+        self.hidden_rollback.leave_to_commit();
+        self.main.lock()?;
+        self.main.source().keep_lock(true);
+        self.pin_state()?;
+        self.mode = Mode::Exclusive;
+        self.phase = Phase::Idle;
+        self.holder = None;
+        self.locks = 0;
+        Ok(())
+    }
+
+    /// Leaves the mode. After `locking_mode=NORMAL`, SQLite has just taken a read lock.
+    pub(super) fn leave_exclusive_mode(&mut self, next: Mode) {
+        self.mode = next;
+        self.pinned_digest = None;
+        self.open_frames = OpenFrames::None;
+        self.needs_restart = true;
+        self.wal.end_write();
+        self.main.source().keep_lock(false);
+        self.main.source().unlock();
+        self.phase = Phase::Reading;
+        self.end_if_unlocked();
+    }
+
+    /// Answers the unlock with which SQLite enters the mode, and the read lock with which it leaves.
+    pub(super) fn lock_index_in_exclusive_mode(
+        &mut self,
+        lock: &Lock,
+        bits: u8,
+        store: Store<'_>,
+    ) -> Result<(), Error> {
+        if lock.kind == LockKind::Unlock {
+            // From now on, only the checkpoints of SQLite can empty the WAL.
+            return store(Change::Checkpointed { frames: 0 });
+        }
+        self.locks = bits & READ_LOCKS;
+        self.holder = Some(lock.owner);
+        Ok(())
+    }
+
+    /// Writes to the WAL. A transaction ends with an error, or when the next one writes.
+    pub(super) fn write_wal_in_exclusive_mode(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        if self.wal.has_committed() {
+            if self.wal.is_committed(offset) {
+                return self.wal.write(offset, bytes).map(drop);
+            }
+            self.wal.end_write();
+        }
+        let written = match std::mem::replace(&mut self.open_frames, OpenFrames::Kept) {
+            OpenFrames::Lost => Err(restarted(IOERR_WRITE)),
+            _ => self.write_exclusive_frame(offset, bytes),
+        };
+        written.inspect_err(|error| {
+            self.hidden_rollback = HiddenRollback::default();
+            self.wal.end_write();
+            self.main.fail(error);
+        })
+    }
+
+    fn write_exclusive_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        let Some(commit) = self.store_frame(offset, bytes)? else { return Ok(()) };
+        self.return_to_pinned_state()?;
+        self.hidden_rollback.begin(self.main.source())?;
+        self.hidden_rollback.leave_to_commit();
+        self.hidden_rollback.check_commit()?;
+        self.main.lock()?;
+        self.commit(&commit)?;
+        self.open_frames = OpenFrames::None;
+        self.pin_state()
+    }
+}

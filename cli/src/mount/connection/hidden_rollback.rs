@@ -1,0 +1,143 @@
+//! Makes sure that a program learns of the rollback that follows a failed read.
+//!
+//! SQLite ignores the errors of some queries that it runs for itself. It has then rolled back, and commits
+//! each later statement alone. The mount sees no statements, but such queries read only [`OwnTables`]. So the
+//! next transaction looks up the pages that have failed:
+//!
+//! | page | what may be hidden | remedy |
+//! |---|---|---|
+//! | of an ordinary table or index | nothing | none |
+//! | of statistics or a shadow table, or unknown | the loss of reads and writes | the statement fails |
+//! | of the schema; page 1 only with virtual tables | the loss of a bare BEGIN | a late commit fails |
+//!
+//! Both remedies use that the schema cookie changes after each failure. A statement in autocommit mode then
+//! needs one transaction to notice that, a second one to load the schema, and runs in the third.
+//!
+//! * **The statement fails** because its load of the schema does. A query of a virtual table cannot load the
+//!   schema, and tries many transactions first. The error after those may be hidden again, so it does not
+//!   count.
+//! * **A late commit** is one after the second transaction. An earlier one follows a new BEGIN or a load of
+//!   the schema that has failed, so the program was told.
+
+use dqlite::tooling::main_file::codes::{IOERR_READ, IOERR_WRITE};
+use dqlite::tooling::main_file::{Error, Source, error};
+use serde::{Deserialize, Serialize};
+
+use super::own_tables::OwnTables;
+
+/// Number that stands for a page that is not known.
+pub const UNKNOWN_PAGE: u32 = 0;
+/// Most failed pages that are told apart, and most pages that are read to look them up.
+const FAILED_PAGES_MAX: usize = 8;
+const LOOKUP_PAGES_MAX: usize = 256;
+
+const REASON: &str = "a read has failed before, and SQLite may have rolled back without telling the program: \
+    retry the transaction from its beginning";
+
+/// Error that the program is still to get.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+enum Remedy {
+    #[default]
+    None,
+    FailLateCommit,
+    FailCommit,
+    FailStatement,
+}
+
+/// Failed reads of which the program may not know.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HiddenRollback {
+    /// Pages that were not looked up yet.
+    failed_pages: Vec<u32>,
+    remedy: Remedy,
+    /// Transactions since the remedy was chosen, without those that another writer has made SQLite repeat.
+    transactions: u8,
+    has_virtual_tables: bool,
+}
+
+impl HiddenRollback {
+    /// Records a failed read.
+    pub fn note_failed_read(&mut self, number: u32) {
+        let number = if self.failed_pages.len() < FAILED_PAGES_MAX { number } else { UNKNOWN_PAGE };
+        if !self.failed_pages.contains(&number) {
+            self.failed_pages.push(number);
+        }
+    }
+
+    /// Records the end of a write transaction. That reads page 1 only for a rollback that has another cause.
+    pub fn note_end_of_write(&mut self) {
+        self.failed_pages.retain(|number| *number != 1);
+    }
+
+    /// Records that SQLite will repeat the open transaction.
+    pub fn note_busy(&mut self) {
+        self.transactions = self.transactions.saturating_sub(1);
+    }
+
+    /// Counts a transaction that the source has begun, and chooses the remedy for reads that have failed.
+    pub fn begin(&mut self, source: &mut dyn Source) -> Result<(), Error> {
+        if !self.failed_pages.is_empty() {
+            let remedy = self.choose_remedy(source)?;
+            self.remedy = self.remedy.max(remedy);
+            self.failed_pages.clear();
+            self.transactions = 0;
+        }
+        if self.remedy != Remedy::None {
+            self.transactions = self.transactions.saturating_add(1);
+        }
+        Ok(())
+    }
+
+    fn choose_remedy(&mut self, source: &mut dyn Source) -> Result<Remedy, Error> {
+        let own = OwnTables::find(source)?;
+        self.has_virtual_tables = own.has_virtual_tables || !own.is_complete;
+        let (in_schema, others): (Vec<u32>, Vec<u32>) =
+            self.failed_pages.iter().partition(|number| **number == 1 || own.schema_pages.contains(number));
+        if !others.is_empty() {
+            let roots = [&own.statistics_roots[..], &own.shadow_roots].concat();
+            let trees = own.read(source, &roots, LOOKUP_PAGES_MAX)?;
+            let may_be_own = |number: &u32| match *number {
+                UNKNOWN_PAGE => !roots.is_empty(),
+                _ => trees.pages.contains_key(number),
+            };
+            if !own.is_complete || !trees.is_complete || others.iter().any(may_be_own) {
+                return Ok(Remedy::FailStatement);
+            }
+        }
+        let may_have_lost_begin = in_schema.iter().any(|number| *number != 1 || self.has_virtual_tables);
+        Ok(if may_have_lost_begin { Remedy::FailLateCommit } else { Remedy::None })
+    }
+
+    /// Whether page 1 must lack the schema, and other pages must fail with
+    /// [`HiddenRollback::fail_statement`].
+    pub fn withholds_schema(&self) -> bool {
+        self.remedy == Remedy::FailStatement
+    }
+
+    /// Returns the error for the load of the schema.
+    pub fn fail_statement(&mut self) -> Error {
+        self.remedy = match std::mem::take(&mut self.transactions) {
+            // After a new BEGIN, the many tries of a virtual table are all in one transaction.
+            0 | 1 if self.has_virtual_tables => Remedy::FailLateCommit,
+            0..=2 => Remedy::None,
+            _ => Remedy::FailStatement,
+        };
+        error(IOERR_READ, REASON)
+    }
+
+    /// Leaves the remedy to the next commit, for a SQLite that shows no transactions.
+    pub fn leave_to_commit(&mut self) {
+        if self.remedy != Remedy::None {
+            self.remedy = Remedy::FailCommit;
+        }
+    }
+
+    /// Fails a commit that may be the rest of a transaction. SQLite hides no error of a commit.
+    pub fn check_commit(&mut self) -> Result<(), Error> {
+        let HiddenRollback { remedy, transactions, .. } = std::mem::take(self);
+        match (remedy, transactions) {
+            (Remedy::None, _) | (Remedy::FailLateCommit, 0..=2) => Ok(()),
+            _ => Err(error(IOERR_WRITE, format!("nothing was committed, because {REASON}"))),
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! State of a connection that outlives the process of the mount.
+//!
+//! Locks and views are not recorded, so a resumed connection is idle, and stores a header at its first lock.
+//! If SQLite is in a transaction, that cannot mix two states:
+//!
+//! | SQLite's next call | outcome |
+//! |---|---|
+//! | a read or a write | fails, and SQLite rolls back |
+//! | the write lock | SQLite finds the new header, and reports `SQLITE_BUSY_SNAPSHOT` |
+//! | an unlock | the transaction has read its cache only |
+//!
+//! A snapshot and the exclusive mode have one state, and continue if the database still has it.
+
+use dqlite::tooling::main_file::first_page::{Cookie, PLACEHOLDER_PAGES};
+use dqlite::tooling::main_file::wal::Wal;
+use dqlite::tooling::main_file::{MainFile, Phase, Source};
+use serde::{Deserialize, Serialize};
+
+use super::{Connection, HiddenRollback, Mode, OpenFrames, Owner, UNKNOWN_PAGE};
+
+/// Most frames whose page numbers are recorded. By default SQLite checkpoints at 1000, and then reads none.
+const RECORDED_FRAMES_MAX: usize = 1200;
+
+/// All that the next process needs. Transactions change it only with the schema, or in exclusive mode.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Record {
+    mode: Mode,
+    may_write: bool,
+    pages: u32,
+    file_user: Option<Owner>,
+    index_user: Option<Owner>,
+    has_process_locks: bool,
+    cookie: (u32, Option<u32>),
+    hidden_rollback: HiddenRollback,
+    pinned_digest: Option<u64>,
+    /// Number of committed frames in exclusive mode, and the pages of the first ones.
+    frames: usize,
+    page_numbers: Vec<u32>,
+    has_open_frames: bool,
+}
+
+impl Connection {
+    /// Returns the record, which must be stored before the answer to a call that has changed it.
+    pub fn record(&self) -> Record {
+        let has_fixed_size = matches!(self.mode, Mode::Opened | Mode::Snapshot | Mode::Exclusive);
+        let page_numbers = if self.is_exclusive() { self.wal.page_numbers() } else { &[] };
+        Record {
+            mode: self.mode,
+            may_write: self.may_write,
+            pages: if has_fixed_size { self.pages } else { PLACEHOLDER_PAGES },
+            file_user: self.file_user,
+            index_user: self.index_user,
+            has_process_locks: self.has_process_locks,
+            cookie: self.main.cookie().record(),
+            hidden_rollback: self.hidden_rollback.clone(),
+            pinned_digest: self.pinned_digest,
+            frames: page_numbers.len(),
+            page_numbers: page_numbers[..page_numbers.len().min(RECORDED_FRAMES_MAX)].to_vec(),
+            has_open_frames: self.open_frames != OpenFrames::None,
+        }
+    }
+
+    /// Continues a connection of a process that may have ended at any moment. Sends no request.
+    pub fn resume(source: Box<dyn Source>, mut record: Record) -> Connection {
+        let main = MainFile::resume(source, Cookie::resume(record.cookie));
+        record.page_numbers.resize(record.frames, UNKNOWN_PAGE);
+        Connection {
+            wal: Wal::resume(record.page_numbers),
+            mode: record.mode,
+            file_user: record.file_user,
+            index_user: record.index_user,
+            has_process_locks: record.has_process_locks,
+            hidden_rollback: record.hidden_rollback,
+            pinned_digest: record.pinned_digest,
+            open_frames: if record.has_open_frames { OpenFrames::Lost } else { OpenFrames::None },
+            may_have_lost_transaction: true,
+            ..Connection::with_main_file(main, record.pages, record.may_write)
+        }
+    }
+
+    /// Whether no transaction or checkpoint is under way, so that the program would not notice a handover.
+    pub fn is_idle(&self) -> bool {
+        self.phase == Phase::Idle
+            && self.locks == 0
+            && self.mode != Mode::ClosingWal
+            && self.wal.frames() == self.wal.committed_frames()
+    }
+}
