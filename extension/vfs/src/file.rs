@@ -49,7 +49,15 @@ struct Database {
     routines: Routines,
     /// Place at which SQLite keeps the connection that is using the file. A shared cache has several.
     owner: *const *mut c_void,
+    /// Address of the path with which SQLite has opened the file. It tells the databases of an owner apart.
+    path: *const c_char,
     has_wal: bool,
+    /// Whether the extension itself is running a pragma.
+    is_in_own_pragma: bool,
+    /// Whether the exclusive mode of the owner is turned off until SQLite has opened the WAL.
+    has_paused_exclusive_mode: bool,
+    /// Whether SQLite has the exclusive lock, and so could begin that mode without another call.
+    has_exclusive_lock: bool,
     /// The setting `SQLITE_FCNTL_PERSIST_WAL`, which changes nothing for a WAL in memory.
     persists_wal: bool,
     /// The answer to `PRAGMA dqlite_last_error`.
@@ -71,21 +79,33 @@ impl Database {
         }
     }
 
+    /// Returns the name by which the calling connection knows this database.
+    fn name(&self) -> Option<String> {
+        // SAFETY: the connection is calling a method.
+        unsafe { self.routines.name_of(self.owner()?, self.path) }
+    }
+
     /// Keeps SQLite from hiding a read that has failed.
+    ///
+    /// After an I/O error SQLite rolls back, and commits each later statement by itself. But it ignores the
+    /// errors of some queries that it runs for itself. So a query that may be one of these gets another code,
+    /// with which the transaction stays open. If it has read or written before, its commit fails.
     fn make_noticed(&self, error: Error) -> Error {
-        let Some(owner) = self.owner() else { return error };
+        let Some(owner) = self.owner().filter(|_| error.code & 0xff == IOERR) else { return error };
         // SAFETY: the connection is calling this method.
         let running = unsafe { self.routines.running(owner) };
-        // A check would go on, and return a row that reports damage.
-        if running.iter().any(|statement| statement.is_check) {
+        let is_attached = self.name().as_deref() != Some("main");
+        let may_be_own = running.iter().any(|each| !each.changes_pages && (each.names_main || is_attached));
+        let changes_pages = running.iter().any(|statement| statement.changes_pages);
+        // A check would go on, and return a row that reports damage. A write needs its rollback.
+        if running.iter().any(|statement| statement.is_check) || may_be_own && changes_pages {
             // SAFETY: the connection is open.
             unsafe { self.routines.interrupt(owner) };
         }
-        // After an I/O error SQLite rolls back, and commits each later statement by itself. But it ignores
-        // the errors of some of its own queries, as in `PRAGMA table_list`. With this code the transaction
-        // stays open, and its commit fails.
-        let only_queries = !running.is_empty() && !running.iter().any(|statement| statement.changes_pages);
-        if only_queries && self.connection.is_writing() && error.code == IOERR_READ {
+        // SAFETY: the connection is calling this method.
+        let may_be_hidden = may_be_own && unsafe { self.routines.has_begun(owner) };
+        let would_lose_writes = self.connection.is_writing() && error.code == IOERR_READ;
+        if !running.is_empty() && !changes_pages && (may_be_hidden || would_lose_writes) {
             return Error { code: ABORT, ..error };
         }
         error
@@ -122,7 +142,11 @@ pub unsafe fn open_main(routines: Routines, path: &CStr, file: *mut File, connec
         connection,
         routines,
         owner: ptr::null(),
+        path: path.as_ptr(),
         has_wal: false,
+        is_in_own_pragma: false,
+        has_exclusive_lock: false,
+        has_paused_exclusive_mode: false,
         persists_wal: false,
         last_error: String::new(),
     };
@@ -154,7 +178,12 @@ pub unsafe fn open_wal(path: &CStr, file: *mut File) -> bool {
     let Some(database) = owner_of_wal(path) else { return false };
     LOCKED.set(ptr::null_mut());
     // SAFETY: the database is open, and belongs to the calling connection.
-    unsafe { (*database).has_wal = true };
+    let state = unsafe { &mut *database };
+    state.has_wal = true;
+    if std::mem::take(&mut state.has_paused_exclusive_mode) {
+        // SAFETY: the connection is calling the VFS, and the reference has ended.
+        unsafe { set_locking_mode(database, None, "exclusive") };
+    }
     // SAFETY: the VFS asks for at least this much memory.
     unsafe { file.cast::<OpenFile>().write(OpenFile { base: File { methods: &WAL }, database }) };
     true
@@ -302,6 +331,17 @@ extern "C" fn sync(_: *mut File, _: c_int) -> c_int {
 }
 
 unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
+    // SAFETY: SQLite calls this method.
+    if level == LOCK_EXCLUSIVE && unsafe { decline_exclusive_mode(file) } {
+        let lock = |database: &mut Database| {
+            warn(&database.routines, EXCLUSIVE_WARNING);
+            database.connection.lock_for_exclusive_mode()?;
+            database.has_exclusive_lock = true;
+            Ok(OK)
+        };
+        // SAFETY: SQLite calls this method.
+        return unsafe { call(file, lock) };
+    }
     if level > LOCK_SHARED {
         let lock = |Database { connection, has_wal, .. }: &mut Database| {
             connection.lock_main_file(level == LOCK_EXCLUSIVE && *has_wal).map(|()| OK)
@@ -314,10 +354,58 @@ unsafe extern "C" fn lock(file: *mut File, level: c_int) -> c_int {
     OK
 }
 
+/// Sets the normal locking mode if SQLite wants its exclusive lock for the other one. Returns whether it has.
+/// A pragma without the name of a database reaches an attached one unseen.
+///
+/// # Safety
+///
+/// SQLite has called a method of this file.
+unsafe fn decline_exclusive_mode(file: *mut File) -> bool {
+    // SAFETY: the file is one of ours.
+    let place = unsafe { (*file.cast::<OpenFile>()).database };
+    // SAFETY: no other method is running, and the reference ends before the pragma calls one.
+    let database = unsafe { &mut *place };
+    if database.connection.is_leaving_wal || database.has_wal && database.connection.is_idle() {
+        return false;
+    }
+    let Some(name) = database.name() else { return false };
+    let has_wal = database.has_wal;
+    // SAFETY: promised by the caller.
+    if unsafe { set_locking_mode(place, Some(&name), "normal") } {
+        return true;
+    }
+    // While ATTACH loads the schema, SQLite takes no name in a pragma.
+    // SAFETY: promised by the caller.
+    let is_paused = !has_wal && unsafe { set_locking_mode(place, None, "normal") };
+    // SAFETY: the pragma has returned.
+    unsafe { (*place).has_paused_exclusive_mode = is_paused };
+    is_paused
+}
+
+/// Runs `PRAGMA locking_mode` on the owner of a database. Returns whether that has worked.
+///
+/// # Safety
+///
+/// The owner is calling the VFS, and there is no reference to the database.
+unsafe fn set_locking_mode(place: *mut Database, name: Option<&str>, mode: &str) -> bool {
+    // SAFETY: the reference ends before the pragma calls a method.
+    let database = unsafe { &mut *place };
+    let Some(owner) = database.owner() else { return false };
+    let routines = database.routines;
+    database.is_in_own_pragma = true;
+    // SAFETY: promised by the caller.
+    let is_set = unsafe { routines.set_locking_mode(owner, name, mode) };
+    // SAFETY: the pragma has returned.
+    unsafe { (*place).is_in_own_pragma = false };
+    is_set
+}
+
 unsafe extern "C" fn unlock(file: *mut File, level: c_int) -> c_int {
     LOCKED.set(ptr::null_mut());
     let unlock = |database: &mut Database| {
         database.connection.is_leaving_wal &= level >= LOCK_SHARED;
+        database.has_exclusive_lock = false;
+        database.connection.unlock_for_writing();
         Ok(OK)
     };
     // SAFETY: SQLite calls this method.
@@ -371,13 +459,26 @@ unsafe extern "C" fn unmap_index(file: *mut File, _: c_int) -> c_int {
 }
 
 unsafe extern "C" fn lock_index(file: *mut File, first: c_int, _: c_int, flags: c_int) -> c_int {
-    let change = |Database { connection, last_error, .. }: &mut Database| {
+    // SAFETY: the file is one of ours.
+    let place = unsafe { (*file.cast::<OpenFile>()).database };
+    // SAFETY: no other method is running.
+    let database = unsafe { &*place };
+    if database.has_exclusive_lock && database.connection.is_idle() {
+        if let Some(name) = database.name() {
+            // SAFETY: SQLite calls this method, and the reference has ended.
+            unsafe { set_locking_mode(place, Some(&name), "normal") };
+        }
+    }
+    let change = |database: &mut Database| {
+        let connection = &mut database.connection;
         match (flags, first) {
-            (INDEX_LOCK_SHARED, FIRST_READ_LOCK..) => connection.lock_for_reading()?,
+            (INDEX_LOCK_SHARED, FIRST_READ_LOCK..) => {
+                connection.lock_for_reading().map_err(|error| database.make_noticed(error))?
+            }
             (INDEX_UNLOCK_SHARED, FIRST_READ_LOCK..) => connection.unlock_for_reading(),
             (INDEX_LOCK_EXCLUSIVE, WRITE_LOCK) => match connection.lock_for_writing() {
                 Err(refusal) if is_contention(&refusal) => {
-                    *last_error = refusal.message;
+                    database.last_error = refusal.message;
                     return Ok(refusal.code);
                 }
                 locked => locked?,
@@ -399,6 +500,7 @@ extern "C" fn control_wal(_: *mut File, _: c_int, _: *mut c_void) -> c_int {
 unsafe extern "C" fn control(file: *mut File, operation: c_int, argument: *mut c_void) -> c_int {
     let control = |database: &mut Database| match operation {
         CONTROL_COMMIT_PHASE_TWO => database.connection.confirm_commit().map(|()| OK),
+        CONTROL_PRAGMA if database.is_in_own_pragma => Ok(NOTFOUND),
         // SAFETY: the argument is an array of result, name and value.
         CONTROL_PRAGMA => Ok(unsafe { pragma(database, &mut *argument.cast()) }),
         CONTROL_VFS_NAME => {

@@ -32,6 +32,8 @@ pub struct Routines {
     stmt_busy: unsafe extern "C" fn(*mut c_void) -> c_int,
     stmt_readonly: unsafe extern "C" fn(*mut c_void) -> c_int,
     sql: unsafe extern "C" fn(*mut c_void) -> *const c_char,
+    get_autocommit: unsafe extern "C" fn(*mut c_void) -> c_int,
+    db_filename: unsafe extern "C" fn(*mut c_void, *const c_char) -> *const c_char,
     db_name: Option<unsafe extern "C" fn(*mut c_void, c_int) -> *const c_char>,
     /// The function that allocates texts.
     pub texts: Texts,
@@ -43,6 +45,8 @@ pub struct Running {
     pub changes_pages: bool,
     /// Whether it is `integrity_check` or `quick_check`.
     pub is_check: bool,
+    /// Whether it has the word `main`. Each query that SQLite runs for itself names its database.
+    pub names_main: bool,
 }
 
 /// `sqlite3_mprintf`, which every SQLite has.
@@ -103,6 +107,8 @@ impl Table {
                 stmt_busy: self.function(184)?,
                 stmt_readonly: self.function(185)?,
                 sql: self.function(153)?,
+                get_autocommit: self.function(60)?,
+                db_filename: self.function(180)?,
                 db_name: if version >= VERSION_WITH_DB_NAME { self.function(264).ok() } else { None },
                 texts: self.texts()?,
             })
@@ -196,6 +202,52 @@ impl Routines {
         self.db_name.is_some_and(|name| !unsafe { name(connection, 2) }.is_null())
     }
 
+    /// Whether a connection is between BEGIN and the end of that transaction.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS.
+    pub unsafe fn has_begun(&self, connection: *mut c_void) -> bool {
+        // SAFETY: promised by the caller.
+        unsafe { (self.get_autocommit)(connection) == 0 }
+    }
+
+    /// Returns the name of the database whose main file was opened with the path at this address. An old
+    /// SQLite tells only `main`.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS.
+    pub unsafe fn name_of(&self, connection: *mut c_void, path: *const c_char) -> Option<String> {
+        // SAFETY: promised by the caller.
+        let attached =
+            (2..).map_while(|position| self.db_name.map(|name| unsafe { name(connection, position) }));
+        let mut names = [c"main".as_ptr()].into_iter().chain(attached).take_while(|name| !name.is_null());
+        // SAFETY: promised by the caller.
+        let name = names.find(|name| unsafe { (self.db_filename)(connection, *name) } == path)?;
+        // SAFETY: SQLite has returned a string.
+        Some(unsafe { CStr::from_ptr(name) }.to_string_lossy().into_owned())
+    }
+
+    /// Sets the locking mode for one database or for all. Returns whether that has worked.
+    ///
+    /// # Safety
+    ///
+    /// `connection` is open, and is calling the VFS, which can take another call.
+    pub unsafe fn set_locking_mode(
+        &self,
+        connection: *mut c_void,
+        database: Option<&str>,
+        wanted: &str,
+    ) -> bool {
+        let prefix = database.map_or(String::new(), |name| format!("\"{}\".", name.replace('"', "\"\"")));
+        let sql = c_string(&format!("PRAGMA {prefix}locking_mode = {wanted}"));
+        let mut mode = String::new();
+        // SAFETY: promised by the caller, and `keep` gets the string that it expects.
+        unsafe { (self.exec)(connection, sql.as_ptr(), keep, (&raw mut mode).cast(), ptr::null_mut()) };
+        mode == wanted
+    }
+
     /// Returns the statements that a connection is executing, also those that SQLite runs for itself.
     ///
     /// # Safety
@@ -222,6 +274,7 @@ impl Routines {
             running.push(Running {
                 changes_pages: !is_read_only || sql.contains("rollback"),
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
+                names_main: sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
             });
         }
     }
@@ -239,20 +292,6 @@ impl Routines {
     /// Opens a connection, executes statements and closes it. Returns the first column of the last row, or
     /// SQLite's code.
     pub fn execute(&self, vfs: &CStr, path: &CStr, sql: &CStr) -> Result<String, c_int> {
-        unsafe extern "C" fn keep(
-            last: *mut c_void,
-            _: c_int,
-            row: *mut *mut c_char,
-            _: *mut *mut c_char,
-        ) -> c_int {
-            // SAFETY: a row has at least one column.
-            let text = unsafe { *row };
-            if !text.is_null() {
-                // SAFETY: `last` is the string of `execute`, and SQLite passes columns as strings.
-                unsafe { *last.cast::<String>() = CStr::from_ptr(text).to_string_lossy().into_owned() };
-            }
-            OK
-        }
         let mut connection = ptr::null_mut();
         let mut last = String::new();
         let flags = OPEN_READWRITE | OPEN_CREATE | OPEN_PRIVATECACHE;
@@ -268,4 +307,15 @@ impl Routines {
         unsafe { (self.close)(connection) };
         if code == OK { Ok(last) } else { Err(code) }
     }
+}
+
+/// Keeps the first column of a row in a string.
+unsafe extern "C" fn keep(last: *mut c_void, _: c_int, row: *mut *mut c_char, _: *mut *mut c_char) -> c_int {
+    // SAFETY: a row has at least one column.
+    let text = unsafe { *row };
+    if !text.is_null() {
+        // SAFETY: `last` is a string, and SQLite passes columns as strings.
+        unsafe { *last.cast::<String>() = CStr::from_ptr(text).to_string_lossy().into_owned() };
+    }
+    OK
 }

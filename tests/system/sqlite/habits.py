@@ -225,17 +225,21 @@ print(library.sqlite3_exec(db, b"SELECT a FROM t", None, None, None))"""
         self.assert_as_on_a_file(code)
         self.assertEqual(self.rows(), 9)
 
-    def test_the_exclusive_mode_beside_an_attached_link_is_refused_with_a_reason(self):
-        code = """
-            db = connect(":memory:")
-            db.executescript("ATTACH 'link' AS far; PRAGMA locking_mode=EXCLUSIVE")
-            show(db, "DELETE FROM t")
-            db.execute("PRAGMA journal_mode=OFF")
-            show(db, "SELECT a FROM t")"""
-        output, errors = python(code)
-        self.assertRegex(output, "^SQLITE_IOERR_LOCK\nSQLITE_IOERR")
-        self.assertIn("main.locking_mode", errors)
-        self.assertEqual(self.rows(), 1)
+    def test_the_exclusive_mode_reaches_an_attached_link(self):
+        self.assert_as_on_a_file("""
+            steps = [f"ATTACH '{sys.argv[1]}' AS far", "PRAGMA locking_mode=EXCLUSIVE"]
+            for order in steps, steps[::-1]:
+                db = connect("near")
+                db.executescript(";".join(order))
+                other = connect(sys.argv[1])
+                for _ in "12":
+                    show(db, "INSERT INTO t VALUES (1)")
+                    show(other, "DELETE FROM t")
+                show(db, "PRAGMA main.locking_mode")
+                db.close()
+                show(other, "SELECT count(*) FROM t")
+                other.close()""")
+        self.assertEqual(self.rows(), 5)
 
     def test_the_pragmas_of_sql_clients_are_refused(self):
         for pragma in "delete_database", "dqlite_wait", "dqlite_wait = 5", "dqlite_last_error = 1":
