@@ -33,7 +33,7 @@ FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
-	forged-pages mutants mixed go deb-swap lxd incus architectures
+	served-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus architectures
 MEASUREMENTS := failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -247,6 +247,12 @@ faults: deps stage ## Kill the leader 100 times, pause 50 times and cut the netw
 
 chaos: deps stage ## Check what clients see while processes, network, disks and limits fail at random (MINUTES=, CHAOS_SEED=, CHAOS_ONLY=, CHAOS_LIBRARIES=, CHAOS_MOUNTS=, MEMBER_QUICK_FAILOVER=1)
 	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py -k 'random_faults or stalled'
+
+served-chaos: deps stage ## Run the chaos on `dqlite serve`, while mounts are reloaded, killed and restarted (MINUTES=, 20; CHAOS_SEED=, CHAOS_ONLY=, CHAOS_MOUNTS=)
+	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py::test_served_chaos
+
+late-packets: deps stage ## Delay and drop packets under links and mounts; no BEGIN IMMEDIATE transaction may fail (MINUTES=, 10; PACKETS_SEED=, PACKETS_LATENCY=)
+	@PACKETS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py::test_late_packets
 
 mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)
 	@$(FULL_SIZE) tests/system/compat/test_mixed.py
