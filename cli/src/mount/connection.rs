@@ -580,9 +580,10 @@ impl Connection {
         let number = page_at(offset);
         let withholds_schema = self.hidden_rollback.withholds_schema() && self.main.view().is_ok();
         if withholds_schema && number != 1 {
-            let failure = self.hidden_rollback.fail_statement();
-            self.main.fail(&failure);
-            return Err(failure);
+            return Err(self.hidden_rollback.fail_statement(&mut self.main));
+        }
+        if self.is_writing() && number != 1 {
+            self.hidden_rollback.note_writer_at_work();
         }
         if let Some(page) = self.statistics.page(number).filter(|_| number != 1)
             && let Some(part) = page[(offset % PAGE_SIZE as u64) as usize..].get(..buffer.len())

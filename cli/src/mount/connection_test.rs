@@ -30,6 +30,10 @@ struct Cluster {
     /// Pages of the open read transaction.
     snapshot: Option<Vec<u8>>,
     is_locked: bool,
+    /// Real database, which reads get instead.
+    file: Option<Vec<u8>>,
+    /// Whether the answer to a commit lacks its version.
+    hides_version: bool,
     requests: usize,
     /// Number of the request that fails, and its code.
     fault: Option<(usize, i32)>,
@@ -53,6 +57,10 @@ impl Cluster {
 
 struct Client(Arc<Mutex<Cluster>>);
 
+pub fn source_of_file(bytes: Vec<u8>) -> Box<dyn Source> {
+    Box::new(Client(Arc::new(Mutex::new(Cluster { file: Some(bytes), ..Cluster::default() }))))
+}
+
 impl Source for Client {
     fn begin_read(&mut self) -> Result<View, Error> {
         let mut cluster = self.0.lock();
@@ -63,6 +71,10 @@ impl Source for Client {
     fn read(&mut self, number: u32, offset: usize, buffer: &mut [u8]) -> Result<(), Error> {
         let mut cluster = self.0.lock();
         cluster.request()?;
+        if let Some(file) = &cluster.file {
+            buffer.copy_from_slice(&file[page_offset(number) as usize + offset..][..buffer.len()]);
+            return Ok(());
+        }
         let mut page = first_page::empty();
         page[0] = cluster.snapshot.as_ref().expect("a transaction is open")[number as usize - 1];
         buffer.copy_from_slice(&page[offset..offset + buffer.len()]);
@@ -92,7 +104,8 @@ impl Source for Client {
             cluster.pages[*number as usize - 1] = page[0];
         }
         cluster.commits += 1;
-        Ok(cluster.show())
+        let view = cluster.show();
+        Ok(if cluster.hides_version { View { version: Version::default(), ..view } } else { view })
     }
 
     fn unlock(&mut self) {
@@ -591,4 +604,29 @@ fn a_failed_begin_empties_the_cache_of_sqlite() {
     sqlite.cluster.lock().fault = Some((1, BUSY_RECOVERY));
     sqlite.begin().unwrap();
     assert_eq!((sqlite.headers.len(), sqlite.read(1)), (1, Err(BUSY_RECOVERY)));
+}
+
+#[test]
+fn after_a_commit_without_a_version_sqlite_loads_the_schema_again() {
+    for hides_version in [false, true] {
+        let mut sqlite = Sqlite::open(Order::HeaderFirst);
+        sqlite.cluster.lock().hides_version = hides_version;
+        let mut cookies = [[0; 4]; 2];
+        for cookie in &mut cookies {
+            sqlite.begin_write();
+            sqlite.connection.read_main(Some(PROCESS), 40, cookie).unwrap();
+            sqlite.write(2, 21, 3).unwrap();
+            sqlite.end();
+        }
+        assert_eq!(cookies[0] != cookies[1], hides_version);
+    }
+}
+
+#[test]
+fn encryption_is_named_as_the_cause() {
+    let mut sqlite = Sqlite::open(Order::HeaderFirst);
+    sqlite.begin_write();
+    assert_eq!(sqlite.connection.read_main(None, 0, &mut [0; SALT_BYTES]).unwrap_err().message, ENCRYPTED);
+    assert_eq!(sqlite.write(1, 99, 3), Err(IOERR_WRITE));
+    assert!(sqlite.connection.write_failure.unwrap().message.contains(ENCRYPTED));
 }

@@ -193,6 +193,15 @@ mod tests {
     }
 
     #[test]
+    fn snapshots_compare_by_their_position_in_the_log() {
+        let first_salt = |log_index| {
+            let (_, header) = Index::new().apply(Change::Restart { pages: 1, log_index });
+            u32::from_ne_bytes(header[32..36].try_into().unwrap())
+        };
+        assert!(first_salt(255) < first_salt(256));
+    }
+
+    #[test]
     fn the_file_grows_up_to_its_limit() {
         let mut index = Index::new();
         assert!(index.write(2 * REGION_BYTES as u64 - 1, &[0]));

@@ -95,7 +95,7 @@ impl Database {
         // SAFETY: the connection is calling this method.
         let running = unsafe { self.routines.running(owner) };
         let is_attached = self.name().as_deref() != Some("main");
-        let may_be_own = running.iter().any(|each| !each.changes_pages && (each.names_main || is_attached));
+        let may_be_own = running.iter().any(|each| !each.changes_pages && (each.may_be_own || is_attached));
         let changes_pages = running.iter().any(|statement| statement.changes_pages);
         // A check would go on, and return a row that reports damage. A write needs its rollback.
         if running.iter().any(|statement| statement.is_check) || may_be_own && changes_pages {

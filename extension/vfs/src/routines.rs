@@ -45,8 +45,8 @@ pub struct Running {
     pub changes_pages: bool,
     /// Whether it is `integrity_check` or `quick_check`.
     pub is_check: bool,
-    /// Whether it has the word `main`. Each query that SQLite runs for itself names its database.
-    pub names_main: bool,
+    /// Whether SQLite may run it for itself on `main`. Such a query names its database, or has no text.
+    pub may_be_own: bool,
 }
 
 /// `sqlite3_mprintf`, which every SQLite has.
@@ -274,7 +274,8 @@ impl Routines {
             running.push(Running {
                 changes_pages: !is_read_only || sql.contains("rollback"),
                 is_check: sql.contains("integrity_check") || sql.contains("quick_check"),
-                names_main: sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
+                may_be_own: sql.is_empty()
+                    || sql.split(|c: char| !c.is_alphanumeric()).any(|word| word == "main"),
             });
         }
     }

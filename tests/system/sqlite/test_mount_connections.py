@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import BUSY, Refused
+from cluster import BUSY, Refused, Work
 
 VERSION_LOST = 517
 VALUE = "SELECT a FROM t"
@@ -119,3 +119,26 @@ def test_the_header_is_that_of_the_database(mount_host, cluster, path):
         for flags in os.O_RDONLY, os.O_RDWR:
             print(*struct.unpack_from(">28xI28xI4xI", os.read(os.open(sys.argv[1], flags), 100)))"""
     assert mount_host.output(sys.executable, "-c", code, path) == "3 7 9\n3 7 9"
+
+
+@pytest.mark.takes(15)
+def test_no_cache_answers_after_the_mount_has_vanished_in_a_transaction(mount_host, path):
+    """Each connection has another read lock when its unlock fails."""
+    histories = [[VALUE] * count for count in range(5)]
+    histories += [[INCREMENT, f"PRAGMA wal_checkpoint({mode})"] for mode in ("PASSIVE", "TRUNCATE")]
+    histories += [[INCREMENT], [INCREMENT, VALUE], ["BEGIN", INCREMENT, "ROLLBACK"]]
+    connections = mount_host.pool(len(histories)).connections
+    for db, history in zip(connections, histories):
+        db.open(path, 60)
+        for sql in *history, "BEGIN", VALUE:
+            db.query(sql)
+    # This cuts the kernel off from all processes of the mount at once, and then finds the directory busy.
+    mount_host.attempt("umount", "--force", path.parent.parent)
+
+    def read_again(db):
+        db.exec("COMMIT")
+        with pytest.raises(Refused):
+            db.query(VALUE)
+
+    for work in [Work(lambda db=db: read_again(db)) for db in connections]:
+        work.finish()

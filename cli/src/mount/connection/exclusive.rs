@@ -100,6 +100,7 @@ impl Connection {
     fn write_exclusive_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
         let Some(commit) = self.store_frame(offset, bytes)? else { return Ok(()) };
         self.return_to_pinned_state()?;
+        self.hidden_rollback.note_end_of_write();
         self.hidden_rollback.begin(self.main.source())?;
         self.hidden_rollback.leave_to_commit();
         self.hidden_rollback.check_commit()?;

@@ -20,7 +20,7 @@
 //!   the schema that has failed, so the program was told.
 
 use dqlite::tooling::main_file::codes::{IOERR_READ, IOERR_WRITE};
-use dqlite::tooling::main_file::{Error, Source, error};
+use dqlite::tooling::main_file::{Error, MainFile, Source, error};
 use serde::{Deserialize, Serialize};
 
 use super::own_tables::OwnTables;
@@ -69,6 +69,13 @@ impl HiddenRollback {
         self.failed_pages.retain(|number| *number != 1);
     }
 
+    /// Records that a write transaction has got past the check of the cookie.
+    pub fn note_writer_at_work(&mut self) {
+        if self.remedy == Remedy::FailLateCommit && self.transactions <= 2 {
+            self.remedy = Remedy::None;
+        }
+    }
+
     /// Records that SQLite will repeat the open transaction.
     pub fn note_busy(&mut self) {
         self.transactions = self.transactions.saturating_sub(1);
@@ -91,6 +98,10 @@ impl HiddenRollback {
     fn choose_remedy(&mut self, source: &mut dyn Source) -> Result<Remedy, Error> {
         let own = OwnTables::find(source)?;
         self.has_virtual_tables = own.has_virtual_tables || !own.is_complete;
+        // Only virtual tables begin transactions of their own, so the program was told of a later failure.
+        if !self.has_virtual_tables && self.failed_pages.contains(&1) {
+            return Ok(Remedy::None);
+        }
         let (in_schema, others): (Vec<u32>, Vec<u32>) =
             self.failed_pages.iter().partition(|number| **number == 1 || own.schema_pages.contains(number));
         if !others.is_empty() {
@@ -104,8 +115,7 @@ impl HiddenRollback {
                 return Ok(Remedy::FailStatement);
             }
         }
-        let may_have_lost_begin = in_schema.iter().any(|number| *number != 1 || self.has_virtual_tables);
-        Ok(if may_have_lost_begin { Remedy::FailLateCommit } else { Remedy::None })
+        Ok(if in_schema.is_empty() { Remedy::None } else { Remedy::FailLateCommit })
     }
 
     /// Whether page 1 must lack the schema, and other pages must fail with
@@ -114,15 +124,21 @@ impl HiddenRollback {
         self.remedy == Remedy::FailStatement
     }
 
-    /// Returns the error for the load of the schema.
-    pub fn fail_statement(&mut self) -> Error {
+    /// Fails the transaction, and returns the error for the load of the schema.
+    pub fn fail_statement(&mut self, main: &mut MainFile) -> Error {
         self.remedy = match std::mem::take(&mut self.transactions) {
             // After a new BEGIN, the many tries of a virtual table are all in one transaction.
             0 | 1 if self.has_virtual_tables => Remedy::FailLateCommit,
             0..=2 => Remedy::None,
             _ => Remedy::FailStatement,
         };
-        error(IOERR_READ, REASON)
+        let failure = error(IOERR_READ, REASON);
+        match self.remedy {
+            // With yet another cookie, some releases would drop the error and prepare the statement again.
+            Remedy::None => main.forget_view(),
+            _ => main.fail(&failure),
+        }
+        failure
     }
 
     /// Leaves the remedy to the next commit, for a SQLite that shows no transactions.

@@ -186,3 +186,48 @@ fn varint(bytes: &mut &[u8]) -> Option<usize> {
 fn word(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().copied().map(u32::from_be_bytes)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::source_of_file;
+    use super::*;
+
+    const SCHEMA: &str = "CREATE TABLE plain (a UNIQUE); CREATE VIRTUAL TABLE Words USING fts5(text);
+        CREATE TABLE words_by_key (a PRIMARY KEY) WITHOUT ROWID; CREATE VIEW plainer AS SELECT 1;
+        WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 30)
+        INSERT INTO plain SELECT hex(zeroblob(150 * i)) FROM n;
+        INSERT INTO words SELECT a FROM plain; INSERT INTO words_by_key SELECT a FROM plain; ANALYZE";
+
+    #[test]
+    fn the_pages_are_those_that_sqlite_counts() {
+        for encoding in ["UTF-8", "UTF-16be"] {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            let database = rusqlite::Connection::open(file.path()).unwrap();
+            let long_row = format!("CREATE TABLE long (a DEFAULT '{}')", "x".repeat(9000));
+            database.execute_batch(&format!("PRAGMA encoding = '{encoding}'; {long_row}; {SCHEMA}")).unwrap();
+            let mut query =
+                database.prepare("SELECT pageno FROM dbstat WHERE name LIKE ? ORDER BY 1").unwrap();
+            let source = &mut *source_of_file(std::fs::read(file.path()).unwrap());
+            let own = OwnTables::find(source).unwrap();
+            assert!(own.is_complete && own.has_virtual_tables);
+            for (names, roots) in [("sqlite_stat%", &own.statistics_roots), ("words%", &own.shadow_roots)] {
+                let expected: Vec<u32> =
+                    query.query_map([names], |row| row.get(0)).unwrap().flatten().collect();
+                let trees = own.read(source, roots, expected.len()).unwrap();
+                assert_eq!((trees.is_complete, trees.pages.into_keys().collect()), (true, expected));
+            }
+            assert!(!own.read(source, &own.shadow_roots, 10).unwrap().is_complete);
+        }
+    }
+
+    #[test]
+    fn a_damaged_page_causes_no_panic() {
+        for kind in [INTERIOR_INDEX, INTERIOR_TABLE, LEAF_INDEX, LEAF_TABLE] {
+            for byte in 0..=u8::MAX {
+                let mut page = [byte; PAGE_SIZE];
+                page[..16].copy_from_slice(&[kind, 0, 0, 0, 2, 0, 0, 0, 1, 0, 16, 0, 1, 0, 16, 0]);
+                assert!(pointers(&page, 0, &mut |row| drop(entry(row))).is_none());
+            }
+        }
+    }
+}
