@@ -24,9 +24,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import failing_oracle as oracle
-from failing_corpus import AFTERWARDS, AUTOCOMMIT, BALANCES, FORMS, SCHEMA, SUBJECTS, Form
+from failing_corpus import AFTERWARDS, AUTOCOMMIT, BALANCES, FORMS, MOST_FRAGILE, SCHEMAS, SUBJECTS, Form
 from failing_oracle import Untrue
-from failing_program import OTHER_LIBRARY, UNKNOWN, VERSION, Answer, Connection, Program, Reaction
+from failing_program import OK, OTHER_LIBRARY, UNKNOWN, VERSION, Answer, Connection, Program, Reaction
 from failing_proxy import CLUSTER_REQUEST, DATABASE, Fault, Proxy
 from linked import SERVERS
 
@@ -36,7 +36,7 @@ from mounts import Mount
 PAGE_SIZE = 4096
 SCHEMA_COOKIE_OFFSET = 40
 VERSION_RESPONSE, COMMITTED_RESPONSE = 131, 133
-OLD_VERSION, NOT_LEADER = 517, 10250
+SCHEMA_CHANGED, OLD_VERSION, NOT_LEADER = 17, 517, 10250
 # Busy, no memory, read-only, I/O, refused pages, full, no right, forgotten.
 REFUSALS = [5, 7, 8, 10, 11, 13, 23, 1010, OLD_VERSION, NOT_LEADER]
 # A client gives a request up at once after these, so they take no time.
@@ -52,12 +52,19 @@ FAULTS = [
 SHORT_TIMEOUTS_MS = {"link": 50, "mount": 500}
 # An outage ends after so many of them, because a commit on a mount waits for its outcome.
 OUTAGE_TIMEOUTS = 3
+# Transactions that may still fail when the fault is over. A mount cannot see whether SQLite has hidden it.
+LATER_FAILURES_MAX = {"link": 0, "mount": 2}
 
 
 class Case(NamedTuple):
     subject: str
     form: Form
     fault: Fault
+    schema: str = "one page"
+
+    @property
+    def image(self) -> bytes:
+        return oracle.created(SCHEMAS[self.schema])
 
 
 class Database:
@@ -93,7 +100,7 @@ class Database:
 
     def image(self) -> bytes:
         image = self.sql.dump(DATABASE)[DATABASE]
-        if self.writes and oracle.query(image, "SELECT writes FROM other") != ((str(self.writes),),):
+        if self.writes and oracle.query(image, oracle.OTHERS_WRITES) != ((str(self.writes),),):
             raise Untrue("the write of another client is lost")
         return image
 
@@ -105,12 +112,11 @@ class Sweep:
         self.database = Database()
         outage_s = OUTAGE_TIMEOUTS * SHORT_TIMEOUTS_MS[way] / 1000
         self.proxy = Proxy(address, SERVERS, self.database.write, outage_s)
-        self.image = oracle.created(SCHEMA)
-        self.tables = dict(oracle.query(self.image, "SELECT rootpage, name FROM sqlite_master"))
         self.mounts: dict[str, Mount] = {}
         self.reactions = itertools.cycle(Reaction)
         self.requests: Counter[str] = Counter()
         self.codes: Counter[int] = Counter()
+        self.excuses = 0
         self.violations: Counter[tuple[str, str]] = Counter()
 
     def path(self, fault: Fault) -> str:
@@ -147,11 +153,14 @@ class Sweep:
             program.run(case.form.around(SUBJECTS[case.subject]), reaction)
             self.proxy.heal()
             works = self.works_afterwards(program, case.fault)
+        answers = [oracle.excused(answer, self.way, case.subject) for answer in program.answers]
+        self.excuses += answers != program.answers
         try:
-            oracle.judge(self.image, program.answers, self.database.image())
+            oracle.judge(case.image, answers, self.database.image())
             if not works:
                 raise Untrue("the connection fails afterwards")
-            has_errors = any(answer.code for answer in program.answers)
+            # With an old schema, a trigger on a virtual table fails like this on a file too.
+            has_errors = any(answer.code not in (OK, SCHEMA_CHANGED) for answer in program.answers)
             if has_errors and not self.proxy.failed_request and case.fault not in OUTAGES:
                 raise Untrue("an error without a failure")
         except Untrue as problem:
@@ -163,14 +172,14 @@ class Sweep:
     @contextlib.contextmanager
     def connected(self, case: Case) -> Iterator[Connection]:
         """Yields a new connection to the database in its first state."""
-        first = bytearray(self.image)
+        first = bytearray(case.image)
         first[SCHEMA_COOKIE_OFFSET + 3] -= case.form.has_old_schema
         self.database.replace(bytes(first))
         with contextlib.closing(Connection(self.path(case.fault))) as connection:
             connection.script(oracle.SETTINGS)
             if case.form.has_old_schema:
                 connection.script(BALANCES)
-                self.database.replace(self.image)
+                self.database.replace(case.image)
             yield connection
 
     def note(self, answer: Answer) -> None:
@@ -185,7 +194,11 @@ class Sweep:
         program.connection.script(f"PRAGMA busy_timeout = {1000 * PATIENCE_S}")
         # On a busy machine, the short timeout may be over at any time.
         end = time.monotonic() + (PATIENCE_S if fault in OUTAGES else 0)
+        failures = 0
         while not program.run(AFTERWARDS, Reaction.ROLL_BACK):
+            failures += 1
+            if failures <= LATER_FAILURES_MAX[self.way]:
+                continue
             if time.monotonic() > end:
                 return False
             time.sleep(0.05)
@@ -193,21 +206,31 @@ class Sweep:
 
     def report(self, case: Case, reaction: Reaction, answers: list[Answer], problem: str) -> None:
         request = self.proxy.failed_request
-        table = self.tables.get(request.rpartition(" ")[2], "")
+        tables = dict(oracle.query(case.image, "SELECT rootpage, name FROM sqlite_master"))
+        table = tables.get(request.rpartition(" ")[2], "")
         # Every subject loads the statistics, which would hide its own violations.
         kind = table if table.startswith("sqlite_stat") else case.subject, problem.partition(":")[0]
         self.violations[kind] += 1
         if self.violations[kind] == 1:
             heading = f"{case.subject}: {problem[:600]}"
-            print(heading, f"{request} {table}, {reaction}", case.form, case.fault, sep="\n  ")
+            print(
+                heading,
+                f"{request} {table}, {reaction}, schema with {case.schema}",
+                case.form,
+                case.fault,
+                sep="\n  ",
+            )
             print(*(f"    {answer}" for answer in answers), sep="\n", flush=True)
 
 
 def cases_of_statements(is_long: bool, source: random.Random) -> Iterator[Case]:
-    for subject in SUBJECTS:
+    for subject, statements in SUBJECTS.items():
+        schemas = [name for name, sql in SCHEMAS.items() if oracle.can_run(oracle.created(sql), statements)]
+        faults = [Fault(OLD_VERSION, has_other_writer=True)] if subject == "snapshot" else FINAL_FAULTS
         forms = FORMS if is_long or subject == "nothing" else [source.choice(FORMS)]
         for form in [AUTOCOMMIT] if subject == "vacuum" else forms:
-            yield Case(subject, form, source.choice(FINAL_FAULTS))
+            cases = [Case(subject, form, fault, schema) for fault in faults for schema in schemas]
+            yield from cases if is_long and subject in MOST_FRAGILE else [source.choice(cases)]
 
 
 def cases_of_faults(is_long: bool, source: random.Random) -> Iterator[Case]:
@@ -230,6 +253,7 @@ def main(address: str, way: str, part: str, size: str, seed: str) -> None:
     for (subject, problem), count in sweep.violations.items():
         print(f"{count:5} {subject}: {problem}")
     print(f"SQLite {VERSION}, {way}: failed {dict(sweep.requests)}, codes {dict(sweep.codes)}")
+    print(f"{sweep.requests.total()} runs, {sweep.excuses} with an excused answer")
     assert not sweep.violations, f"{sweep.violations.total()} violations in {sweep.requests.total()} runs"
     assert {"version", "readpage", "lockpage", "commit"} <= sweep.requests.keys()
 

@@ -3,9 +3,10 @@
 import itertools
 from dataclasses import dataclass
 
+from failing_oracle import OTHERS_WRITES
 from failing_program import STAYS_OPEN
 
-# Only other clients use the first table. Its page stays the same in a VACUUM.
+# Only other clients write to the first table. Its page stays the same in a VACUUM.
 SCHEMA = """
 PRAGMA journal_mode = WAL;
 CREATE TABLE other AS SELECT 0 AS writes;
@@ -43,6 +44,14 @@ INSERT INTO places VALUES (1, 0, 10), (2, 5, 15);
 ANALYZE;
 DELETE FROM moves;
 """
+LONG_VIEWS = "".join(f"CREATE VIEW long{n} AS SELECT '{'x' * 3000 * n}';" for n in (1, 2))
+WITHOUT_VIRTUAL_TABLES = """DROP TRIGGER moved; DROP VIEW fruit;
+    DROP TABLE terms; DROP TABLE words; DROP TABLE notes; DROP TABLE places;"""
+SCHEMAS = {
+    "one page": SCHEMA,
+    "several pages": SCHEMA + LONG_VIEWS,
+    "no virtual tables": SCHEMA + LONG_VIEWS + WITHOUT_VIRTUAL_TABLES,
+}
 
 SUBJECTS = {
     "nothing": [],
@@ -81,14 +90,19 @@ SUBJECTS = {
     "reload statistics": ["ANALYZE sqlite_master"],
     "optimize": ["SELECT count(*) FROM people WHERE town = 'Bern'", "PRAGMA optimize"],
     "table_list": ["PRAGMA table_list(fruit)"],
+    "table_list, open query": [f"SELECT name FROM towns {STAYS_OPEN}", "PRAGMA table_list(towns)"],
+    "table_list, savepoint": ["PRAGMA table_list(towns)", "SAVEPOINT s", "DELETE FROM places", "RELEASE s"],
+    "snapshot": [OTHERS_WRITES, "PRAGMA table_list(towns)", OTHERS_WRITES],
     "table_info": ["PRAGMA table_info(places)", "SELECT name FROM pragma_table_xinfo('notes')"],
     "header": ["PRAGMA user_version = 7", "PRAGMA user_version", "PRAGMA freelist_count"],
-    "writable_schema": ["PRAGMA writable_schema = ON", "PRAGMA index_list(people)"],
+    "writable_schema": ["PRAGMA writable_schema = ON", "SELECT count(*) FROM people"],
     "foreign_key_check": ["PRAGMA foreign_key_check"],
     "integrity_check": ["PRAGMA integrity_check"],
     "quick_check": ["SELECT * FROM pragma_quick_check"],
     "vacuum": ["VACUUM"],
 }
+# The long sweep tries these with each schema and each fault, and the others with one of them.
+MOST_FRAGILE = ("nothing", "table_list")
 
 DEBIT = "UPDATE accounts SET balance = balance - 10 WHERE id = 1"
 CREDIT = "UPDATE accounts SET balance = balance + 10 WHERE id = 2"

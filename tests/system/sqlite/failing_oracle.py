@@ -13,20 +13,23 @@ from pathlib import Path
 
 from failing_program import BUSY, ERROR, OK, UNKNOWN, Answer, Connection, Rows
 
-CORRUPT, CONSTRAINT, NOTADB, IOERR_WRITE = 11, 19, 26, 778
+CORRUPT, CONSTRAINT, NOTADB, IOERR_READ, CORRUPT_VTAB, IOERR_WRITE = 11, 19, 26, 266, 267, 778
 FILE = Path("oracle.db")
 SETTINGS = "PRAGMA foreign_keys = ON"
 # The storage of a full-text index depends on when it was flushed, so only its answers are compared.
 TABLES = """SELECT name FROM sqlite_master WHERE type = 'table' AND name NOT IN ('other', 'sqlite_stat4')
     AND name NOT GLOB 'words_*' AND name NOT GLOB 'notes_*'"""
+FTS4_CHECK = "INSERT INTO notes (notes) VALUES ('integrity-check')"
 CHECKS = [
     "SELECT name, sql FROM sqlite_master",
     "SELECT rowid FROM notes WHERE text MATCH 'apple'",
     "INSERT INTO words (words) VALUES ('integrity-check')",
-    "INSERT INTO notes (notes) VALUES ('integrity-check')",
+    FTS4_CHECK,
     "PRAGMA integrity_check",
     "PRAGMA user_version",
 ]
+# The file has no other writer. This query must only give the same answer throughout a transaction.
+OTHERS_WRITES = "SELECT writes FROM other"
 Content = dict[str, tuple[int, list]]
 
 
@@ -43,10 +46,16 @@ def opened(image: bytes) -> Iterator[Connection]:
         yield file
 
 
+@functools.cache
 def created(schema: str) -> bytes:
     with opened(b"") as file:
         file.script(schema)
     return FILE.read_bytes()
+
+
+def can_run(image: bytes, statements: Sequence[str]) -> bool:
+    with opened(image) as file:
+        return all(file.execute(sql).code == OK for sql in statements)
 
 
 def query(image: bytes, sql: str) -> Rows:
@@ -59,6 +68,23 @@ def content(image: bytes) -> Content:
     with opened(image) as file:
         queries = [f"SELECT * FROM {name}" for (name,) in file.execute(TABLES).rows]
         return {each.sql: (each.code, sorted(each.rows)) for each in map(file.execute, queries + CHECKS)}
+
+
+def excused(answer: Answer, way: str, subject: str) -> Answer:
+    """Corrects the wrong answers that SQLite itself makes of a failed read, and that no VFS can prevent."""
+    # FTS4 compares its checksums before it looks at the error.
+    if answer.sql == FTS4_CHECK and answer.code == CORRUPT_VTAB:
+        return answer._replace(code=IOERR_READ)
+    # With this setting, a program asks SQLite to go on with the part of the schema that it could load.
+    if subject == "writable_schema" and answer.message.startswith("no such table"):
+        return answer._replace(code=IOERR_READ)
+    # A view has no columns if its virtual table cannot be connected.
+    if answer.rows == (("main", "fruit", "view", "0", "0", "0"),):
+        return answer._replace(rows=(("main", "fruit", "view", "2", "0", "0"),))
+    # A check lists the pages that it cannot read. The extension interrupts it, which a mount cannot do.
+    if way == "mount" and answer.sql.endswith(("integrity_check", "quick_check")) and answer.code:
+        return answer._replace(rows=())
+    return answer
 
 
 def judge(before: bytes, answers: Sequence[Answer], after: bytes) -> None:
@@ -84,9 +110,17 @@ def judge(before: bytes, answers: Sequence[Answer], after: bytes) -> None:
 def content_after(image: bytes, answers: tuple[Answer, ...]) -> Content:
     with opened(image) as file:
         file.script(SETTINGS)
+        states = set()
         for answer in answers:
+            if not file.is_in_transaction():
+                states.clear()
             if answer.code != OK:
                 follow_error(file, answer)
+                continue
+            if answer.sql == OTHERS_WRITES:
+                states.add(answer.rows)
+                if len(states) > 1:
+                    raise Untrue(f"a transaction sees two states: {states}")
                 continue
             right = file.execute(answer.sql)
             file.close_queries()
