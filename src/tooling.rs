@@ -56,7 +56,7 @@ pub mod log_lines {
 /// Main file of a connection of a program's own SQLite, and the header of its WAL-index.
 pub mod main_file {
     pub use crate::client::main_file::*;
-    pub use crate::client::pages::{Program, before_exit as return_leases};
+    pub use crate::client::pages::{CommitTicket, Program, before_exit as return_leases};
     pub use crate::config::DATABASE_NAME_MAX;
     pub use crate::node::Pattern;
     pub use crate::wal_index::{

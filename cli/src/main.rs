@@ -132,7 +132,9 @@ fn definition() -> clap::Command {
                 .mut_arg("servers", |servers| servers.required(false).required_unless_present("move_back"))
         })
         .mut_subcommand("mount", |command| {
-            command.mut_arg("timeout", |timeout| timeout.default_value(link::parameters::DEFAULT_TIMEOUT.0))
+            command
+                .mut_arg("timeout", |timeout| timeout.default_value(link::parameters::DEFAULT_TIMEOUT.0))
+                .mut_arg("servers", |servers| servers.required(false).required_unless_present("check"))
         })
         // Without a cluster, it writes a state of a continuous backup into a file.
         .mut_subcommand("restore", |command| {

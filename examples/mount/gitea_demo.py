@@ -1,4 +1,5 @@
-"""Runs two instances of Gitea on three nodes, and kills their leader while people open issues.
+"""Runs two instances of Gitea on three nodes. While people open issues, it kills the leader, reloads the
+mounts and kills their workers.
 
 Gitea is the released program, with SQLite built in. Each instance has a mount of its own, as it would on a
 machine of its own. They share a directory for repositories, which are no part of the database.
@@ -9,20 +10,23 @@ Usage: gitea_demo.py PROGRAM [KILLS], where PROGRAM is `dqlite`. Gitea comes fro
 import json
 import os
 import shutil
+import signal
 import subprocess
 import sys
 import threading
 import urllib.request
 from collections import Counter
-from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 from three_nodes import TIMEOUT_S, ThreeNodes, play, wait_until
 
 AUTHORS = 4
+# Reloads, and kills of a worker, for each kill of the leader.
+MOUNT_EVENTS = 5
 ISSUES = "/repos/ada/notes/issues"
 # All but the section [database] only keeps the demo on this machine, and the instances apart.
 SETTINGS = """
@@ -78,6 +82,18 @@ class Deployment(ThreeNodes):
         wait_until(name, lambda: self.check(name) and (place / "db").is_dir())
         return place / "db"
 
+    def replace_worker(self, name: str, kills: bool) -> None:
+        """Reloads a mount or kills its worker, and waits for the next one."""
+        log = self.directory / f"{name}.log"
+        line = "dqlite: a new worker serves" if kills else "dqlite: reloaded"
+        count = log.read_text().count(line)
+        keeper = self.processes[name]
+        if kills:
+            self.run("pkill", "-KILL", "--parent", str(keeper.pid))
+        else:
+            keeper.send_signal(signal.SIGHUP)
+        wait_until(line, lambda: log.read_text().count(line) > count)
+
     def start_gitea(self, address: str, home: Path, databases: Path) -> None:
         home.mkdir()
         port = address.partition(":")[2]
@@ -94,15 +110,18 @@ class Deployment(ThreeNodes):
             self.token = self.run(*user, "generate-access-token", "--username=ada", "--raw").split()[-1]
 
     def request(self, address: str, path: str, content: dict[str, str] | None = None) -> Any:
-        """Returns the answer of Gitea's API, or None after an error."""
+        """Returns the answer of Gitea's API, {} for an issue that is missing, or None after an error."""
         headers = {"Content-Type": "application/json"}
         if self.token:
             headers["Authorization"] = f"token {self.token}"
         body = None if content is None else json.dumps(content).encode()
         request = urllib.request.Request(f"http://{address}/api/v1{path}", body, headers)
-        with suppress(OSError, HTTPException), self.opener.open(request, timeout=TIMEOUT_S) as answer:
-            return json.load(answer)
-        return None
+        try:
+            with self.opener.open(request, timeout=TIMEOUT_S) as answer:
+                return json.load(answer)
+        except (OSError, HTTPException) as error:
+            is_missing = isinstance(error, HTTPError) and error.code == 404 and content is None
+            return {} if is_missing else None
 
 
 class Authors:
@@ -114,6 +133,7 @@ class Authors:
         self.acknowledged: list[str] = []
         self.refused: list[str] = []
         self.read: list[str] = []
+        self.failed_reads: list[str] = []
         self.threads = [threading.Thread(target=self.write, args=[n], daemon=True) for n in range(AUTHORS)]
         for thread in self.threads:
             thread.start()
@@ -131,8 +151,13 @@ class Authors:
                 continue
             self.acknowledged.append(title)
             found = self.site.request(there, f"{ISSUES}/{issue['number']}")
-            if found and found["title"] == title:
+            if found is None:
+                self.failed_reads.append(title)
+            elif found.get("title") == title:
                 self.read.append(title)
+
+    def errors(self) -> int:
+        return len(self.refused) + len(self.failed_reads)
 
     def await_issues(self, count: int) -> None:
         wanted = len(self.acknowledged) + count
@@ -149,21 +174,33 @@ def report(site: Deployment, authors: Authors) -> bool:
     stored = Counter(site.query("gitea", "SELECT name FROM issue"))
     lost = len(set(authors.acknowledged) - stored.keys())
     doubled = stored.total() - len(stored)
-    unread = len(authors.acknowledged) - len(authors.read)
+    stale = len(authors.acknowledged) - len(authors.read) - len(authors.failed_reads)
     # Gitea opens an issue in several transactions, so one that has ended with an error may be stored.
     unacknowledged = len(stored.keys() & authors.refused)
     integrity = " ".join(site.query("gitea", "PRAGMA integrity_check"))
     print(f"issues: {len(authors.acknowledged)} opened, {len(authors.refused)} ended with an error")
-    print(f"read at once on the other instance: {len(authors.read)}")
+    print(f"read at once on the other instance: {len(authors.read)}, not found there: {stale}")
     print(f"issues lost: {lost}, doubled: {doubled}, stored after an error: {unacknowledged}")
     print(f"PRAGMA integrity_check: {integrity}")
-    return (lost, doubled, unread, integrity) == (0, 0, 0, "ok")
+    return (lost, doubled, stale, integrity) == (0, 0, 0, "ok")
+
+
+def replace_workers(site: Deployment, authors: Authors, count: int, kills: bool) -> int:
+    """Returns the number of requests that have failed meanwhile."""
+    before = authors.errors()
+    for number in range(count):
+        site.replace_worker(f"mount-{number % 2 + 1}", kills)
+        authors.await_issues(AUTHORS)
+    errors = authors.errors() - before
+    print(f"{count} times {'kill -9 of the worker' if kills else 'reload'} of a mount: {errors} errors", flush=True)
+    return errors
 
 
 def demonstrate(site: Deployment, kills: int) -> bool:
     site.create()
     authors = Authors(site)
     try:
+        errors = replace_workers(site, authors, kills * MOUNT_EVENTS, kills=False)
         for kill in range(1, kills + 1):
             authors.await_issues(20)
             leader = site.leader()
@@ -172,9 +209,12 @@ def demonstrate(site: Deployment, kills: int) -> bool:
             print(f"kill -9 of the leader, {kill} of {kills}, after {count} issues", flush=True)
             authors.await_issues(2 * AUTHORS)
             site.start_node(leader)
+        # Only the kill of a worker may fail a read.
+        errors += len(authors.failed_reads)
+        replace_workers(site, authors, kills * MOUNT_EVENTS, kills=True)
     finally:
         authors.stop()
-    return report(site, authors)
+    return report(site, authors) and errors == 0
 
 
 def find_gitea() -> str:

@@ -1,13 +1,19 @@
 //! Arguments of `dqlite mount`.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
+use dqlite::tooling::main_file::Pattern;
 use nix::unistd::{Group, Uid, User, getegid, geteuid};
 
 use super::attributes::Rights;
+use super::watched_link::WatchedLink;
 use crate::cluster::arguments::ClusterArguments;
 use crate::link::parameters::Parameters;
+use crate::units::positive_duration;
 
+/// Hidden option with which the keeper starts its worker.
+pub const WORKER_OPTION: &str = "mount-worker";
 /// Parameters that have an effect on a mount.
 const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluster"];
 
@@ -15,12 +21,13 @@ const PARAMETERS: [&str; 5] = ["cache_size", "lease", "max_age", "mode", "cluste
 ///
 /// The databases of the cluster appear as DIR/db/NAME. A program opens such a path, or a symbolic link to it,
 /// with its own unchanged SQLite. Its transactions are strictly serializable, and its first commit creates
-/// the database. The files cannot be removed, renamed or overwritten. They are symbolic links: plain `cp`
-/// copies the data, and `cp -a` only the link.
+/// the database. The files cannot be renamed or overwritten. They are symbolic links, so DIR/.snapshots has
+/// each database as a regular file for `cp -a`, tar and rsync.
 ///
-/// The command needs FUSE. It runs until SIGTERM or SIGINT, and then unmounts. Programs get only general
-/// errors; the reasons go to standard error, also whether a failed commit is refused or unknown. A small file
-/// DIR/db stays beneath the mount, so that no program makes a local database while nothing is mounted.
+/// The command needs FUSE. SIGHUP reloads it from the installed program. SIGTERM and SIGINT unmount, and
+/// SIGUSR2 stops it without unmounting. Open connections then wait for the next `dqlite mount DIR`, up to
+/// --timeout. Programs get only general errors; the reasons go to standard error. A small file DIR/db stays
+/// beneath the mount, so that no program makes a local database while nothing is mounted.
 #[derive(clap::Args)]
 pub struct Arguments {
     #[command(flatten)]
@@ -38,6 +45,27 @@ pub struct Arguments {
     /// /etc/fuse.conf needs the line user_allow_other
     #[arg(long)]
     pub(super) allow_other: bool,
+    /// Let programs delete the databases with these names from the cluster, by removing their files. * stands
+    /// for any text
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',', value_parser = pattern)]
+    pub(super) allow_remove: Vec<Pattern>,
+    /// Create a symbolic link at PATH to the database NAME, and watch it. If a program replaces it, the log
+    /// has an error and the health check fails. Can be repeated
+    #[arg(long = "link", value_name = "PATH=NAME", value_parser = WatchedLink::parse)]
+    pub(super) links: Vec<WatchedLink>,
+    /// Fail a commit whose outcome is still unknown after this time. It may be stored all the same, so a
+    /// retry can store it twice. Without this option, it waits
+    #[arg(long, value_name = "DURATION", value_parser = positive_duration)]
+    pub(super) commit_timeout: Option<Duration>,
+    /// Do not mount, but check the mount at DIR. Exits with status 0 if it serves, its links are in place and
+    /// the cluster answers. `cat DIR/.ready` does the same
+    #[arg(long)]
+    pub(super) check: bool,
+    /// With --check, do not ask the cluster: for liveness probes. `cat DIR/.health` does the same
+    #[arg(long, requires = "check")]
+    pub(super) alive: bool,
+    #[arg(long = WORKER_OPTION, hide = true)]
+    pub(super) worker: bool,
     /// Empty directory on which to mount
     #[arg(value_name = "DIR")]
     pub(super) directory: PathBuf,
@@ -51,7 +79,7 @@ impl Arguments {
     }
 
     /// Fails for an option that would have no effect.
-    pub(super) fn check(&self) -> Result<(), String> {
+    pub(super) fn validate(&self) -> Result<(), String> {
         if self.rights().user != geteuid().as_raw() && !self.allow_other {
             return Err("--owner names another user, whom only --allow-other admits: add it".into());
         }
@@ -94,6 +122,10 @@ fn owner(text: &str) -> Result<(u32, u32), String> {
         return Err(format!("{} is no valid number of a user or a group", u32::MAX));
     }
     Ok((user_id, group_id))
+}
+
+fn pattern(text: &str) -> Result<Pattern, String> {
+    Pattern::parse(text.trim())
 }
 
 fn mode(text: &str) -> Result<u16, String> {

@@ -3,7 +3,9 @@
 use std::time::SystemTime;
 
 use dqlite::tooling::main_file::PAGE_SIZE;
-use fuser::{FileAttr, FileType, INodeNo};
+use serde::{Deserialize, Serialize};
+
+use super::fuse::abi::Attributes;
 
 /// Bits that allow reading, writing and searching, for the owner, the group and the others.
 const READ_BITS: u16 = 0o444;
@@ -11,7 +13,7 @@ const WRITE_BITS: u16 = 0o222;
 const SEARCH_BITS: u16 = 0o111;
 
 /// Owner and mode of a file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     pub user: u32,
     pub group: u32,
@@ -20,35 +22,32 @@ pub struct Rights {
 
 impl Rights {
     /// Returns the attributes of a regular file.
-    pub fn file(self, inode: u64, size: u64, modified: SystemTime) -> FileAttr {
-        FileAttr {
-            ino: INodeNo(inode),
+    pub fn file(self, inode: u64, size: u64, modified: SystemTime) -> Attributes {
+        let time = modified.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        Attributes {
+            inode,
             size,
             blocks: size.div_ceil(512),
-            atime: modified,
-            mtime: modified,
-            ctime: modified,
-            crtime: modified,
-            kind: FileType::RegularFile,
-            perm: self.mode,
-            nlink: 1,
-            uid: self.user,
-            gid: self.group,
-            rdev: 0,
-            blksize: PAGE_SIZE as u32,
-            flags: 0,
+            times_s: [time.as_secs(); 3],
+            times_ns: [time.subsec_nanos(); 3],
+            mode: libc::S_IFREG | u32::from(self.mode),
+            links: 1,
+            user: self.user,
+            group: self.group,
+            block_bytes: PAGE_SIZE as u32,
+            ..Attributes::default()
         }
     }
 
     /// Returns the attributes of a symbolic link. Its size is 0, as in `/proc`, because its target changes.
-    pub fn link(self, inode: u64, modified: SystemTime) -> FileAttr {
-        FileAttr { kind: FileType::Symlink, perm: 0o777, ..self.file(inode, 0, modified) }
+    pub fn link(self, inode: u64, modified: SystemTime) -> Attributes {
+        Attributes { mode: libc::S_IFLNK | 0o777, ..self.file(inode, 0, modified) }
     }
 
     /// Returns the attributes of a directory, which all may enter who may read the databases.
-    pub fn directory(self, inode: u64, modified: SystemTime) -> FileAttr {
-        let perm = self.mode & (READ_BITS | WRITE_BITS) | (self.mode & READ_BITS) >> 2;
-        FileAttr { kind: FileType::Directory, perm, ..self.file(inode, 0, modified) }
+    pub fn directory(self, inode: u64, modified: SystemTime) -> Attributes {
+        let mode = self.mode & (READ_BITS | WRITE_BITS) | (self.mode & READ_BITS) >> 2;
+        Attributes { mode: libc::S_IFDIR | u32::from(mode), ..self.file(inode, 0, modified) }
     }
 
     /// Whether these rights keep out everybody whom a `chmod` or `chown` wants to keep out. It then succeeds

@@ -1,21 +1,25 @@
-//! Databases of the cluster: whether they exist, how large they are, and sessions of the page client for
-//! them. All calls but the plain getters may wait for the cluster.
+//! Cluster of the mount, and its databases that programs have asked for. Calls may wait for the cluster.
 
 use std::collections::{BTreeSet, HashMap};
+use std::io;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use dqlite::Client;
 use dqlite::tooling::census::ClusterId;
 use dqlite::tooling::link_files::{Options, Session, Uri};
-use dqlite::tooling::main_file::codes::is_busy;
-use dqlite::tooling::main_file::{Error, View};
+use dqlite::tooling::main_file::{Error, Pattern};
 use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
 use tokio::runtime::Runtime;
 
+use super::arguments::Arguments;
+use super::database::{Database, NewName, Status};
 use super::log;
-use crate::cluster::arguments::{ClusterArguments, explain_read, runtime};
-use crate::link::parameters::{CLUSTER_PARAMETER, Parameters};
+use super::records::{Cell, Kind, Records};
+use crate::cluster::arguments::{explain_read, runtime};
+use crate::database::drop_database;
+use crate::link::parameters::CLUSTER_PARAMETER;
 
 /// Most databases without a connection that keep their status and their sockets.
 const UNUSED_DATABASES_MAX: usize = 32;
@@ -24,37 +28,38 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Name of the database that is asked about at the start. Asking creates nothing.
 const FIRST_NAME: &str = "dqlite mount";
 
-/// Facts about a database that `stat` shows.
-#[derive(Debug, Clone, Copy)]
-pub struct Status {
-    /// Whether the cluster has the database, or a program has created it in this mount.
-    pub exists: bool,
-    /// Size in pages. It is 0 until the first commit.
-    pub pages: u32,
-    /// Time at which the mount has first seen this state.
-    pub modified: SystemTime,
+/// Facts by which a command tells whether an earlier mount was for its cluster.
+#[derive(Serialize, Deserialize)]
+pub struct ClusterName {
+    id: Option<String>,
+    servers: BTreeSet<String>,
 }
 
-/// Database that programs have asked for.
-pub struct Database {
-    pub name: String,
-    options: Options,
-    /// Session that asks for the status, and the last view that it has got. It also keeps sockets and cache
-    /// for programs that open a connection for each request.
-    observer: Mutex<(Session, View)>,
-    status: Mutex<Status>,
+impl ClusterName {
+    pub fn is_same(&self, other: &ClusterName) -> bool {
+        match (&self.id, &other.id) {
+            (Some(ours), Some(theirs)) => ours == theirs,
+            _ => self.servers == other.servers,
+        }
+    }
 }
 
 /// Cluster, and the databases that were asked for lately.
 pub struct Databases {
     /// Parameters of all sessions, without the cluster that was met.
     uri: Uri,
+    servers: BTreeSet<String>,
     status_timeout: Duration,
+    commit_timeout: Option<Duration>,
     keeps_to_cluster: bool,
+    /// First cluster that has told an id, so that a reused address leads into no other.
     cluster: OnceLock<ClusterId>,
+    /// Records, and the cell for that id. A worker has them once it serves.
+    saved: Option<(Arc<Records>, Cell)>,
     /// Whether programs may write, and whether they may create databases.
     pub may_write: bool,
     pub may_create: bool,
+    removable: Vec<Pattern>,
     client: Client,
     runtime: &'static Runtime,
     /// Databases with the time of their last use.
@@ -63,16 +68,24 @@ pub struct Databases {
 
 impl Databases {
     /// Checks the options. Connects later.
-    pub fn new(cluster: &ClusterArguments, parameters: &Parameters) -> Result<Databases, String> {
+    pub fn new(arguments: &Arguments) -> Result<Databases, String> {
+        let Arguments { cluster, parameters, .. } = arguments;
         let uri = parameters.uri(cluster, FIRST_NAME)?;
         let options = Options::parse(&uri.name, uri.pairs()).map_err(without_first_name)?;
         let may_write = !options.is_read_only();
+        if !may_write && !arguments.allow_remove.is_empty() {
+            return Err("--allow-remove does not go with mode=ro or max_age: remove one".into());
+        }
         Ok(Databases {
+            servers: cluster.servers().iter().cloned().collect(),
             status_timeout: cluster.timeout().min(STATUS_TIMEOUT),
+            commit_timeout: arguments.commit_timeout,
             keeps_to_cluster: !parameters.names_cluster(),
-            cluster: OnceLock::new(),
+            cluster: options.cluster().map(OnceLock::from).unwrap_or_default(),
+            saved: None,
             may_write,
             may_create: may_write && uri.parameter("mode") != Some("rw"),
+            removable: arguments.allow_remove.clone(),
             client: cluster.builder()?.cluster(options.cluster()).build(),
             runtime: runtime()?,
             known: Mutex::default(),
@@ -80,13 +93,33 @@ impl Databases {
         })
     }
 
+    /// Takes over what earlier workers have learnt. Their cluster counts, whichever has answered this one.
+    pub fn resume(&mut self, records: &Arc<Records>) -> io::Result<()> {
+        let (id, cell) = records.take_single::<Option<String>>(Kind::Cluster)?;
+        if self.keeps_to_cluster
+            && let Some(id) = id.and_then(|id| id.parse::<ClusterId>().ok())
+        {
+            self.cluster = id.into();
+        }
+        cell.store(&self.cluster_name().id);
+        self.saved = Some((records.clone(), cell));
+        // None is evicted before all are resumed.
+        let mut resumed = Vec::new();
+        for ((name, new_name), cell) in records.take::<(String, NewName)>(Kind::NewName)? {
+            let database = self.get(&name).map_err(io::Error::other)?;
+            database.resume(new_name, cell);
+            resumed.push(database);
+        }
+        Ok(())
+    }
+
     /// Checks that the cluster serves pages, and learns its id.
-    pub fn connect(&self) -> Result<(), String> {
-        let met = self.options(FIRST_NAME, None).and_then(|options| {
+    pub fn connect(&self, timeout: Duration) -> Result<(), String> {
+        let met = self.options(FIRST_NAME, Some(timeout)).and_then(|options| {
             let mut session = Session::open(&options)?;
             match session.begin_read() {
                 // Only a node that serves pages refuses a certificate for other databases in these words.
-                Err(error) if !error.message.ends_with(&format!("for the database {FIRST_NAME}")) => {
+                Err(error) if !error.message.contains(&format!("for the database {FIRST_NAME}")) => {
                     Err(error)
                 }
                 _ => Ok(session.cluster()),
@@ -96,12 +129,16 @@ impl Databases {
         Ok(())
     }
 
-    /// Keeps to the first cluster that tells an id, so that a reused address leads into no other.
+    pub fn cluster_name(&self) -> ClusterName {
+        ClusterName { id: self.cluster.get().map(ClusterId::to_string), servers: self.servers.clone() }
+    }
+
     fn note_cluster(&self, cluster: Option<ClusterId>) {
         if self.keeps_to_cluster
-            && let Some(cluster) = cluster
+            && cluster.is_some_and(|cluster| self.cluster.set(cluster).is_ok())
+            && let Some((_, cell)) = &self.saved
         {
-            self.cluster.get_or_init(|| cluster);
+            cell.store(&self.cluster_name().id);
         }
     }
 
@@ -124,17 +161,14 @@ impl Databases {
             return Ok(database.clone());
         }
         let observer = Session::open(&self.options(name, Some(self.status_timeout))?)?;
-        let database = Arc::new(Database {
-            name: name.into(),
-            options: self.options(name, None)?,
-            observer: Mutex::new((observer, View::default())),
-            status: Mutex::new(Status { exists: false, pages: 0, modified: SystemTime::now() }),
-        });
+        let (records, _) = self.saved.as_ref().expect("programs ask only a worker that serves");
+        let options = self.options(name, None)?;
+        let database = Arc::new(Database::new(name, options, self.commit_timeout, observer, records.clone()));
         known.insert(name.into(), (database.clone(), Instant::now()));
         // A database that is only created would be lost, so it goes last.
         let unused = known.values().filter(|(database, _)| Arc::strong_count(database) == 1);
         let mut unused: Vec<_> = unused
-            .map(|(database, used_at)| (database.is_unstored(), *used_at, database.name.clone()))
+            .map(|(database, used_at)| (database.is_created(), *used_at, database.name.clone()))
             .collect();
         unused.sort();
         unused.truncate(unused.len().saturating_sub(UNUSED_DATABASES_MAX));
@@ -145,87 +179,42 @@ impl Databases {
         Ok(database)
     }
 
-    /// Asks the cluster about a database. Without an answer, a database that has existed keeps its status.
-    /// Any other gives an error, because programs take a missing file for a new installation.
-    pub fn status(&self, database: &Database) -> Result<Status, Error> {
-        let mut observer = database.observer.lock();
-        let (session, last_view) = &mut *observer;
-        let begun = session.begin_read();
-        session.end();
-        let error = match begun {
-            Ok(view) => {
-                self.note_cluster(session.cluster());
-                return Ok(database.note(view, std::mem::replace(last_view, view) != view));
-            }
-            Err(error) => error,
-        };
-        drop(observer);
-        let last = *database.status.lock();
-        if !is_busy(&error) {
-            return Err(error);
-        }
-        if last.exists {
-            return Ok(last);
-        }
-        Ok(database.note(database.session()?.begin_read()?, true))
+    /// Returns the status of a database. That of a stored one may be up to so old.
+    pub fn status(&self, database: &Database, staleness_max: Duration) -> Result<Status, Error> {
+        database.status(staleness_max, |cluster| self.note_cluster(cluster))
     }
 
-    /// Returns the names of the databases that exist.
+    /// Deletes a database from the cluster, if the options allow that.
+    pub fn delete(&self, name: &str) -> Result<(), String> {
+        if !self.removable.iter().any(|pattern| pattern.matches(name.as_bytes())) {
+            return Err("a program may not remove it, which would delete it for all its users. To allow \
+                that, name it in --allow-remove; or run `dqlite database drop`"
+                .into());
+        }
+        let client = self.client().map_err(|error| explain_read(&error))?;
+        self.runtime.block_on(drop_database(client, name))
+    }
+
+    /// Returns the names of the stored databases.
     pub fn list(&self) -> Option<BTreeSet<String>> {
         let listed = self.runtime.block_on(self.stored_names());
         let report =
             |error: &_| log::say_once(&format!("cannot list the databases: {}", explain_read(error)));
-        let mut names = listed.inspect_err(report).ok()?;
-        let known = self.known.lock();
-        let unstored = known.values().filter(|(database, _)| database.is_unstored());
-        names.extend(unstored.map(|(database, _)| database.name.clone()));
-        Some(names)
+        listed.inspect_err(report).ok()
     }
 
-    async fn stored_names(&self) -> Result<BTreeSet<String>, dqlite::Error> {
+    fn client(&self) -> Result<&Client, dqlite::Error> {
         if let Some(cluster) = self.cluster.get() {
             self.client.keep_to(*cluster)?;
         }
-        let leader = self.client.leader().await?;
+        Ok(&self.client)
+    }
+
+    async fn stored_names(&self) -> Result<BTreeSet<String>, dqlite::Error> {
+        let leader = self.client()?.leader().await?;
         let rows = self.client.status_of(&leader.address, "dqlite_databases").await?;
         // No file name leads to a database whose name is not UTF-8.
         Ok(rows.iter().filter_map(|row| row.get("name").ok()).collect())
-    }
-}
-
-impl Database {
-    /// Returns a session for a new connection.
-    pub fn session(&self) -> Result<Session, Error> {
-        Session::open(&self.options)
-    }
-
-    /// Makes the database exist in this mount, until a commit stores it.
-    pub fn create(&self) -> Status {
-        let mut status = self.status.lock();
-        status.exists = true;
-        *status
-    }
-
-    /// Undoes [`Database::create`].
-    pub fn discard(&self) {
-        let mut status = self.status.lock();
-        status.exists = status.pages > 0;
-    }
-
-    fn is_unstored(&self) -> bool {
-        let status = self.status.lock();
-        status.exists && status.pages == 0
-    }
-
-    fn note(&self, view: View, has_changed: bool) -> Status {
-        let mut status = self.status.lock();
-        let is_unstored = status.exists && status.pages == 0;
-        status.exists = view.exists || is_unstored;
-        status.pages = if view.exists { view.size } else { 0 };
-        if has_changed {
-            status.modified = SystemTime::now();
-        }
-        *status
     }
 }
 

@@ -1,31 +1,37 @@
-//! Directory of the databases: what its names lead to, and what programs may do with them.
+//! Directories of the databases: what their names lead to, and what programs may do with them.
 //!
-//! The kernel locks the directory during a lookup, a create and an unlink. So the cluster is asked when a
-//! link is read, and the offer keeps the answer for the calls that follow.
+//! The kernel locks the directory during a lookup, a create and an unlink. So a lookup of a stored database
+//! takes a recent status, and the cluster is asked when the link is read.
 
+use std::collections::HashMap;
 use std::ffi::OsStr;
+use std::io;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
-use dqlite::tooling::main_file::{DATABASE_NAME_MAX, PAGE_SIZE, Program};
-use fuser::{Errno, FileAttr, OpenAccMode, OpenFlags};
+use dqlite::tooling::main_file::{DATABASE_NAME_MAX, PAGE_SIZE};
 use parking_lot::Mutex;
+use rustix::io::Errno;
 
 use super::attributes::Rights;
-use super::connection::Connection;
-use super::databases::{Database, Databases, Status};
+use super::caller::Caller;
+use super::database::{Database, Status};
+use super::databases::Databases;
 use super::file_name::{self, FileName, Part};
-use super::inodes::{DIRECTORY_INODE, Inodes, Node, Offer, ROOT_INODE, Turn, common_inode};
+use super::fuse::abi::Attributes;
+use super::fuse::{Device, Request};
+use super::inodes::{Inodes, Node, Offer, common_inode, file_inode};
+use super::last_commit::LastCommit;
 use super::log;
-use super::open_database::{Identity, OpenDatabase, refuse_overwriting, unreadable};
-use super::opener::Opener;
+use super::main_name::MainName;
+use super::open_database::{OpenDatabase, refuse_overwriting, unreadable};
+use super::open_files::{Handle, Identity, Record};
+use super::records::{Kind, Records};
 
-/// Age at which the status of an offer is asked for again. Programs keep the paths that they have resolved.
-const STATUS_AGE_MAX: Duration = Duration::from_millis(100);
-
-/// Longest wait of a lookup for its turn at a private name, and the time between its attempts.
-const TURN_MAX_WAIT: Duration = Duration::from_secs(1);
-const TURN_POLL_PERIOD: Duration = Duration::from_millis(1);
+/// Age at which a lookup asks for the status again. SQLite looks a name up ten times to open it.
+const STATUS_STALENESS_MAX: Duration = Duration::from_millis(100);
+/// Such an age for a public name that is a regular file, where no link is read.
+const REGULAR_FILE_STALENESS_MAX: Duration = Duration::from_millis(5);
 
 /// Change of attributes that a program asks for. Times are accepted and have no effect.
 pub struct Change {
@@ -35,248 +41,304 @@ pub struct Change {
     pub size: Option<u64>,
 }
 
-/// Status of an offer, and the time at which the cluster was asked.
-type Observed = (Status, Instant);
-
 /// Names of the mount.
 pub struct Directory {
     pub databases: Databases,
-    rights: Rights,
-    mounted_at: SystemTime,
-    inodes: Mutex<Inodes<Observed, Arc<OpenDatabase>>>,
+    pub rights: Rights,
+    pub mounted_at: SystemTime,
+    records: Arc<Records>,
+    inodes: Mutex<Inodes>,
+    opened: Mutex<Opened>,
+}
+
+/// Connections by their serials, and the names of their main files.
+#[derive(Default)]
+struct Opened {
+    connections: HashMap<u64, Arc<OpenDatabase>>,
+    names: HashMap<FileName, Arc<MainName>>,
+}
+
+impl Opened {
+    fn add(&mut self, mut open: OpenDatabase) -> Arc<OpenDatabase> {
+        open.share_name(self.names.entry(open.identity.name.clone()).or_default());
+        let open = Arc::new(open);
+        self.connections.insert(open.identity.serial, open.clone());
+        open
+    }
 }
 
 impl Directory {
-    pub fn new(databases: Databases, rights: Rights) -> Directory {
-        let mounted_at = SystemTime::now();
-        let token_base = mounted_at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-        let inodes = Mutex::new(Inodes::new(token_base as u64));
-        Directory { databases, rights, mounted_at, inodes }
+    /// Returns the directory with the connections that the records have.
+    pub fn resume(mut databases: Databases, rights: Rights, records: &Arc<Records>) -> io::Result<Directory> {
+        databases.resume(records)?;
+        let mut commits = LastCommit::resume_all(records)?;
+        let mut opened = Opened::default();
+        for (record, cell) in records.take::<Record>(Kind::Connection)? {
+            let Identity { serial, ref name, .. } = record.identity;
+            let database = databases.get(&name.database).map_err(io::Error::other)?;
+            let commit = commits.remove(&serial).unwrap_or_else(|| LastCommit::new(serial, records));
+            opened.add(OpenDatabase::resume(database, record, cell, commit).map_err(io::Error::other)?);
+        }
+        Ok(Directory {
+            databases,
+            rights,
+            mounted_at: SystemTime::now(),
+            records: records.clone(),
+            inodes: Mutex::new(Inodes::resume(records)?),
+            opened: Mutex::new(opened),
+        })
     }
 
     /// Returns the connection to which an inode belongs, and which of its files it is.
     pub fn open_file(&self, inode: u64) -> Result<(Arc<OpenDatabase>, Part), Errno> {
-        let Node::File(serial, part) = Node::of(inode) else { return Err(Errno::EBADF) };
-        Ok((self.inodes.lock().connection(serial).ok_or(Errno::EBADF)?.clone(), part))
+        let Node::File(serial, part) = Node::of(inode) else { return Err(Errno::BADF) };
+        Ok((self.opened.lock().connections.get(&serial).ok_or(Errno::BADF)?.clone(), part))
     }
 
     /// Returns all connections.
     pub fn connections(&self) -> Vec<Arc<OpenDatabase>> {
-        self.inodes.lock().connections().cloned().collect()
+        self.opened.lock().connections.values().cloned().collect()
     }
 
-    /// Returns the attributes of an inode. Never waits.
-    pub fn attributes(&self, inode: u64) -> Result<FileAttr, Errno> {
-        if inode == ROOT_INODE || inode == DIRECTORY_INODE {
-            return Ok(self.rights.directory(inode, self.mounted_at));
-        }
-        let Node::File(serial, part) = Node::of(inode) else {
-            return Ok(self.rights.link(inode, self.mounted_at));
-        };
-        let mut inodes = self.inodes.lock();
-        if let Some(Offer { shown_inode, status: (status, _), .. }) = inodes.offer(serial) {
+    /// Returns an offer. With the error for a missing one, the kernel looks the name up again.
+    fn offer(&self, inode: u64) -> Result<Offer, Errno> {
+        self.inodes.lock().offers.get(&(inode / 4)).cloned().ok_or(Errno::STALE)
+    }
+
+    /// Returns the attributes of a main file, a WAL or an index.
+    pub fn attributes(&self, inode: u64) -> Result<Attributes, Errno> {
+        let Ok((open, part)) = self.open_file(inode) else {
+            let Offer { shown_inode, status, .. } = self.offer(inode)?;
             return Ok(self.rights.file(
-                *shown_inode,
+                shown_inode,
                 u64::from(status.pages) * PAGE_SIZE as u64,
                 status.modified,
             ));
-        }
-        let open = inodes.connection(serial).ok_or(Errno::ESTALE)?;
-        let Identity { shown_inode, modified, companion_rights, .. } = open.identity;
+        };
+        let Identity { serial, shown_inode, modified, companion_rights, .. } = open.identity;
         Ok(match part {
-            Part::Main => self.rights.file(shown_inode, open.main_bytes(), modified),
+            Part::Main => {
+                open.await_turn()?;
+                open.name.show(serial, shown_inode);
+                self.rights.file(shown_inode, open.main_bytes(), modified)
+            }
             // Only recovery goes by this size, and must find nothing.
             Part::Wal => companion_rights.file(inode, 0, modified),
-            Part::Index => companion_rights.file(inode, open.index.lock().size(), modified),
+            Part::Index => companion_rights.file(inode, open.index_bytes(), modified),
         })
     }
 
-    /// Returns the inode of a name, for a thread of a program.
-    pub fn lookup(&self, name: &OsStr, thread: u32) -> Result<u64, Errno> {
-        let name = parse(name)?;
-        let node = self.lookup_in_turn(&name, thread).ok_or(Errno::ENOENT)?;
-        let exists = match node {
-            Node::File(serial, Part::Main) => self.offer_exists(serial, &name.database)?,
-            Node::File(_, Part::Wal) => {
-                self.open_file(node.inode()).is_ok_and(|(open, _)| !open.has_left_wal())
+    /// Returns the inode of a name in the directory of databases.
+    pub fn lookup(&self, name: &OsStr, caller: Caller) -> Result<u64, Errno> {
+        let (name, part) = parse(name)?;
+        let shared = self.opened.lock().names.get(&name).cloned();
+        if part != Part::Main {
+            return shared.and_then(|shared| self.find_companion(&shared, part)).ok_or(Errno::NOENT);
+        }
+        let (database, mut status) = self.ask(&name.database, STATUS_STALENESS_MAX)?;
+        if name.token.is_none() {
+            if database.is_link_for(caller, status) {
+                return Ok(self.inodes.lock().link(&name.database));
             }
-            _ => true,
+            if status.is_stored() {
+                status = self.ask(&name.database, REGULAR_FILE_STALENESS_MAX)?.1;
+            }
+        }
+        // SQLite opens no WAL unless its main file has a name, also after the database was deleted.
+        let is_needed = shared.as_ref().is_some_and(|shared| name.token.is_some() || shared.turn().is_some());
+        if !status.exists && !is_needed {
+            return Err(Errno::NOENT);
+        }
+        let shown_inode = shared.and_then(|shared| shared.shown_inode());
+        let shown_inode = shown_inode.unwrap_or_else(|| common_inode(&name.database, false));
+        Ok(self.inodes.lock().add_offer(Offer { name, is_snapshot: false, shown_inode, status }))
+    }
+
+    fn find_companion(&self, shared: &MainName, part: Part) -> Option<u64> {
+        let turn = shared.turn();
+        let inode = file_inode(turn.or_else(|| shared.only_user())?, part);
+        let (open, _) = self.open_file(inode).ok()?;
+        // Scripts copy the WAL of a public name if they find one.
+        let is_shown = turn.is_some() || open.identity.name.token.is_some() || open.is_exclusive();
+        (is_shown && !(part == Part::Wal && open.has_left_wal())).then_some(inode)
+    }
+
+    /// Returns the inode of a name in the directory of snapshots.
+    pub fn lookup_snapshot(&self, name: &OsStr) -> Result<u64, Errno> {
+        let (mut name @ FileName { token: None, .. }, Part::Main) = parse(name)? else {
+            return Err(Errno::NOENT);
         };
-        if exists { Ok(node.inode()) } else { Err(Errno::ENOENT) }
-    }
-
-    /// Returns the file with a name. Waits while another thread seems about to open it.
-    fn lookup_in_turn(&self, name: &FileName, thread: u32) -> Option<Node> {
-        let start = Instant::now();
-        loop {
-            let mut inodes = self.inodes.lock();
-            let node = inodes.lookup(name)?;
-            let Node::File(serial, Part::Main) = node else { return Some(node) };
-            let offer = inodes.offer(serial)?;
-            // The kernel locks the directory while it looks for a missing name, so nobody could open it.
-            let can_wait = offer.status.0.exists && start.elapsed() < TURN_MAX_WAIT;
-            if offer.turn.take(thread, Instant::now()) || !can_wait {
-                return Some(node);
-            }
-            drop(inodes);
-            std::thread::sleep(TURN_POLL_PERIOD);
+        let (_, status) = self.ask(&name.database, Duration::ZERO)?;
+        if !status.is_stored() {
+            return Err(Errno::NOENT);
         }
-    }
-
-    fn offer_exists(&self, serial: u64, database: &str) -> Result<bool, Errno> {
-        let (status, asked_at) = self.inodes.lock().offer(serial).ok_or(Errno::ESTALE)?.status;
-        if asked_at.elapsed() < STATUS_AGE_MAX {
-            return Ok(status.exists);
-        }
-        let (_, status) = self.ask(database)?;
+        let shown_inode = common_inode(&name.database, true);
         let mut inodes = self.inodes.lock();
-        let offer = inodes.offer(serial).ok_or(Errno::ESTALE)?;
-        offer.status = (status, Instant::now());
-        Ok(status.exists)
+        name.token = Some(inodes.new_serial());
+        Ok(inodes.add_offer(Offer { name, is_snapshot: true, shown_inode, status }))
     }
 
-    fn ask(&self, name: &str) -> Result<(Arc<Database>, Status), Errno> {
+    fn ask(&self, name: &str, staleness_max: Duration) -> Result<(Arc<Database>, Status), Errno> {
         let database = self.databases.get(name).map_err(|error| unreadable(name, &error))?;
-        let status = self.databases.status(&database).map_err(|error| unreadable(name, &error))?;
+        let status =
+            self.databases.status(&database, staleness_max).map_err(|error| unreadable(name, &error))?;
         Ok((database, status))
     }
 
     /// Returns the target of a link: a new private name.
     pub fn read_link(&self, inode: u64) -> Result<String, Errno> {
-        let Node::Link(serial) = Node::of(inode) else { return Err(Errno::EINVAL) };
-        let inodes = self.inodes.lock();
-        let database = inodes.database_of_link(serial).ok_or(Errno::ESTALE)?;
-        // SQLite takes its file for moved unless its name leads to its inode.
-        let own_inode = inodes.connection(serial).map(|open| open.identity.shown_inode);
-        drop(inodes);
-        let (_, mut status) = self.ask(&database)?;
-        status.exists |= own_inode.is_some();
-        let shown_inode = own_inode.unwrap_or_else(|| common_inode(&database));
-        let offer = Offer { database, shown_inode, status: (status, Instant::now()), turn: Turn::default() };
-        Ok(self.inodes.lock().add_offer(offer))
+        let Node::Link(serial) = Node::of(inode) else { return Err(Errno::INVAL) };
+        let database = self.inodes.lock().database_of_link(serial).ok_or(Errno::STALE)?;
+        self.ask(&database, Duration::ZERO)?;
+        Ok(file_name::private(&database, self.inodes.lock().new_serial()))
     }
 
     /// Creates a database and opens it. Returns the inode.
-    pub fn create(&self, name: &OsStr, flags: OpenFlags, opener: Opener) -> Result<u64, Errno> {
-        let node = parse(name).ok().and_then(|name| self.inodes.lock().lookup(&name));
-        let name = name.to_string_lossy();
-        let Some(node @ Node::File(serial, Part::Main)) = node else {
-            let problem = "the directory has only databases, and SQLite must follow their symbolic links";
-            log::say_once(&format!("refused: cannot create {name}: {problem}"));
-            return Err(Errno::EPERM);
-        };
+    pub fn create(&self, request: &Request<'_>, name: &OsStr, flags: i32) -> Result<u64, Errno> {
+        let Ok((name, Part::Main)) = parse(name) else { return Err(refuse("create", name)) };
         if !self.databases.may_create {
             log::say_once("refused: with mode=ro, mode=rw or max_age the mount creates no database");
-            return Err(Errno::EROFS);
+            return Err(Errno::ROFS);
         }
-        self.open_main(serial, flags, opener)?.database.create();
-        Ok(node.inode())
+        let handle = Handle::new(request, Part::Main);
+        let find = || self.connections().into_iter().find(|open| open.files.has(handle));
+        let open = match request.is_replayed.then(find).flatten() {
+            Some(open) => open,
+            None => {
+                let (_, status) = self.ask(&name.database, Duration::ZERO)?;
+                let shown_inode = common_inode(&name.database, false);
+                let serial = self.inodes.lock().new_serial();
+                self.open_main(
+                    request,
+                    serial,
+                    Offer { name, is_snapshot: false, shown_inode, status },
+                    flags,
+                )?
+            }
+        };
+        open.database.set_created(true);
+        Ok(file_inode(open.identity.serial, Part::Main))
     }
 
-    /// Opens a file, and returns which one it is.
-    pub fn open(&self, inode: u64, flags: OpenFlags, opener: Opener) -> Result<Part, Errno> {
-        let Node::File(serial, part) = Node::of(inode) else { return Err(Errno::ELOOP) };
-        if part == Part::Main {
-            return self.open_main(serial, flags, opener).map(|_| part);
+    /// Opens a main file, a WAL or an index.
+    pub fn open(&self, request: &Request<'_>, serial: u64, part: Part, flags: i32) -> Result<(), Errno> {
+        let handle = Handle::new(request, part);
+        if let Some(open) = self.opened.lock().connections.get(&serial) {
+            return match part {
+                _ if open.files.has(handle) => Ok(()),
+                Part::Main => Err(Errno::STALE),
+                _ => request.claim().and_then(|()| open.open_companion(handle)),
+            };
         }
-        let open = self.inodes.lock().open_companion(serial).ok_or(Errno::ENOENT)?.clone();
-        if part == Part::Index {
-            open.open_index();
-        }
-        Ok(part)
+        let offer = self.inodes.lock().offers.remove(&serial).ok_or(Errno::STALE)?;
+        self.open_main(request, serial, offer, flags).map(drop)
     }
 
-    fn open_main(&self, serial: u64, flags: OpenFlags, opener: Opener) -> Result<Arc<OpenDatabase>, Errno> {
-        let may_write = flags.acc_mode() != OpenAccMode::O_RDONLY;
-        if may_write && !self.databases.may_write {
-            return Err(Errno::EROFS);
+    fn open_main(
+        &self,
+        request: &Request<'_>,
+        serial: u64,
+        offer: Offer,
+        flags: i32,
+    ) -> Result<Arc<OpenDatabase>, Errno> {
+        let may_write = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        if may_write && (offer.is_snapshot || !self.databases.may_write) {
+            return Err(Errno::ROFS);
         }
-        // With this error the kernel looks the name up again, and finds a link.
-        let offer = self.inodes.lock().offer(serial).cloned().ok_or(Errno::ESTALE)?;
-        let (status, _) = offer.status;
-        let failed = |error| unreadable(&offer.database, &error);
-        let database = self.databases.get(&offer.database).map_err(failed)?;
-        let mut session = database.session().map_err(failed)?;
-        if may_write {
-            session.program = Some(opener.program().unwrap_or_else(Program::current));
-        }
-        let mut connection = Connection::new(Box::new(session), status.pages, may_write);
-        if !may_write {
-            connection.take_snapshot().map_err(failed)?;
+        let failed = |error| unreadable(&offer.name.database, &error);
+        let database = self.databases.get(&offer.name.database).map_err(failed)?;
+        // SQLite then opens it for reading, and answers a write as it does for a read-only file.
+        if may_write && database.is_write_denied() {
+            log::refused(
+                &database.name,
+                "it is read-only: the certificate lacks the right write-pages for it",
+            );
+            return Err(Errno::ACCESS);
         }
         // SQLite has resolved the links itself, and needs an inode of its own. `cp` needs the old one.
-        let may_be_sqlite = may_write || flags.0 & libc::O_NOFOLLOW != 0;
-        let shown_inode =
-            if may_be_sqlite { Node::File(serial, Part::Main).inode() } else { offer.shown_inode };
+        let may_be_sqlite = !offer.is_snapshot && (may_write || flags & libc::O_NOFOLLOW != 0);
         // A user who may only read the database must still write its index.
-        let (user, group) = opener.owner;
-        let companion_rights = if may_write { self.rights } else { Rights { user, group, mode: 0o600 } };
-        let identity = Identity { serial, shown_inode, modified: status.modified, companion_rights };
-        let open = Arc::new(OpenDatabase::new(database, identity, connection));
-        if !self.inodes.lock().take_offer(serial, open.clone()) {
-            return Err(Errno::ESTALE);
-        }
-        Ok(open)
+        let own_rights = Rights { user: request.header.user, group: request.header.group, mode: 0o600 };
+        let identity = Identity {
+            serial,
+            device: request.device.id,
+            name: offer.name.clone(),
+            shown_inode: if may_be_sqlite { file_inode(serial, Part::Main) } else { offer.shown_inode },
+            modified: offer.status.modified,
+            companion_rights: if may_write { self.rights } else { own_rights },
+            writer: may_write.then(|| Caller::of(&request.header).process()),
+        };
+        let handle = Handle::new(request, Part::Main);
+        let open = OpenDatabase::new(database, identity, handle, offer.status.pages, &self.records);
+        let open = open.map_err(failed)?;
+        request.claim()?;
+        Ok(self.opened.lock().add(open))
     }
 
-    /// Notes that an open file has lost its last descriptor.
-    pub fn release(&self, inode: u64) {
-        // This reference closes the session after the table is unlocked.
-        let Ok((open, part)) = self.open_file(inode) else { return };
-        if part == Part::Index {
-            open.release_index();
+    /// Notes that open files of a connection have lost their last descriptors. The last file ends it.
+    pub fn close(&self, open: &OpenDatabase, is_closed: impl Fn(&Handle) -> bool) {
+        let Identity { serial, ref name, .. } = open.identity;
+        open.close(is_closed);
+        let mut opened = self.opened.lock();
+        if open.files.is_empty() && opened.connections.remove(&serial).is_some() && open.name.remove(serial) {
+            opened.names.remove(name);
         }
-        self.inodes.lock().close(open.identity.serial);
     }
 
-    /// Removes a name. Only a database that nothing was committed to can go.
+    /// Closes the files of mounts that have ended. The kernel drops the requests that would say so.
+    pub fn close_files_beside(&self, devices: &[Arc<Device>]) {
+        let alive: Vec<_> =
+            devices.iter().filter(|device| !device.has_ended()).map(|device| device.id).collect();
+        for open in self.connections() {
+            self.close(&open, |handle| !alive.contains(&handle.device));
+        }
+    }
+
+    /// Removes a name.
     pub fn unlink(&self, name: &OsStr) -> Result<(), Errno> {
-        let name = parse(name)?;
         // The WAL and the index last as long as their connection, which may open them again.
-        if name.part != Part::Main {
-            return Ok(());
+        let (name, Part::Main) = parse(name)? else { return Ok(()) };
+        let (database, status) = self.ask(&name.database, Duration::ZERO)?;
+        if status.is_stored() {
+            if let Err(problem) = self.databases.delete(&database.name) {
+                log::refused(&database.name, &problem);
+                return Err(Errno::PERM);
+            }
+            log::say(&format!("deleted the database {:?}, because a program has removed it", database.name));
         }
-        let (database, status) = self.ask(&name.database)?;
-        if !status.exists {
-            return Err(Errno::ENOENT);
-        }
-        if status.pages > 0 {
-            let problem = "it cannot be removed here: drop its tables. To delete it for all its users, run \
-                `dqlite database drop`";
-            log::refused(&name.database, problem);
-            return Err(Errno::EPERM);
-        }
-        database.discard();
+        database.note_change(0);
         Ok(())
     }
 
     /// Checks a change of attributes. None has an effect.
     pub fn change(&self, inode: u64, change: &Change) -> Result<(), Errno> {
         match (self.open_file(inode), change.size) {
-            (Ok((_, Part::Index)), Some(_)) => return Err(Errno::EPERM),
+            (Ok((_, Part::Index)), Some(_)) => return Err(Errno::PERM),
             (Ok((_, Part::Index | Part::Wal)), _) => return Ok(()),
             (Ok((open, Part::Main)), Some(size)) if size != open.main_bytes() => return open.change_main(),
             (Err(_), Some(size)) if size != self.attributes(inode)?.size => {
-                let offer = self.inodes.lock().offer(inode / 4).cloned().ok_or(Errno::ESTALE)?;
-                return Err(refuse_overwriting(&offer.database));
+                return Err(refuse_overwriting(&self.offer(inode)?.name.database));
             }
             _ => {}
         }
         if !self.rights.satisfy(change.user, change.group, change.mode) {
             log::say_once("refused: chown and chmod have no effect in the mount: use --owner and --mode");
-            return Err(Errno::EPERM);
+            return Err(Errno::PERM);
         }
         Ok(())
     }
-
-    /// Returns the names and inodes of the databases that exist.
-    pub fn list(&self) -> Result<Vec<(String, u64)>, Errno> {
-        let names = self.databases.list().ok_or(Errno::ETIMEDOUT)?;
-        Ok(names.iter().map(|name| (file_name::public(name), common_inode(name))).collect())
-    }
 }
 
-fn parse(name: &OsStr) -> Result<FileName, Errno> {
-    let name = name.to_str().and_then(file_name::parse).ok_or(Errno::ENOENT)?;
-    if name.database.len() > DATABASE_NAME_MAX { Err(Errno::ENAMETOOLONG) } else { Ok(name) }
+/// Reports a call for something that the mount does not have, and returns the number for that.
+pub fn refuse(action: &str, name: &OsStr) -> Errno {
+    let name = name.to_string_lossy();
+    log::say_once(&format!(
+        "refused: cannot {action} {name}: the mount has only databases, in its directory db"
+    ));
+    Errno::PERM
+}
+
+fn parse(name: &OsStr) -> Result<(FileName, Part), Errno> {
+    let (name, part) = name.to_str().and_then(file_name::parse).ok_or(Errno::NOENT)?;
+    if name.database.len() > DATABASE_NAME_MAX { Err(Errno::NAMETOOLONG) } else { Ok((name, part)) }
 }

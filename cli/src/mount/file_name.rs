@@ -1,37 +1,48 @@
-//! Spelling of the names in the directory of databases.
+//! Spelling of the names in a mount. The directory of databases has these:
 //!
 //! ```text
-//! app            link to a new private name of the database "app"
-//! @5f3a@app      private name: the main file of one connection. Its WAL and index end with -wal and -shm
-//! a%2Fb          the database "a/b". An escape also spells a leading @, and the - of a final -shm
+//! app                link to a new private name of the database "app"
+//! @5f3a@app          private name: the main file of one connection. Its WAL and index end with -wal and -shm
+//! a%2Fb              the database "a/b". An escape also spells a leading @, and the - of a final -shm
+//! NAME-mj1A2B3C94D   super-journal of the connection with the main file NAME
 //! ```
 
+use std::ffi::OsStr;
+
 use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
+
+/// Name of the directory of databases, and of the guard beneath the mount.
+pub const DIRECTORY_NAME: &str = "db";
+/// Name of the directory that has the databases as regular files.
+pub const SNAPSHOTS_NAME: &str = ".snapshots";
+/// Names of the files for probes. No listing shows them, so they fail no copy of the mount.
+pub const ALIVE_NAME: &str = ".health";
+pub const READY_NAME: &str = ".ready";
 
 const JOURNAL_SUFFIX: &str = "-journal";
 const WAL_SUFFIX: &str = "-wal";
 const INDEX_SUFFIX: &str = "-shm";
 
 /// One of the files of a connection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Part {
     Main,
     Wal,
     Index,
 }
 
-/// Meaning of a name.
-#[derive(Debug, PartialEq, Eq)]
+/// Name of a main file, from which those of its WAL and its index follow.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct FileName {
     /// Name of the database in the cluster.
     pub database: String,
     /// Number in a private name.
     pub token: Option<u64>,
-    pub part: Part,
 }
 
 /// Returns the meaning of a name, or `None` if no file can have it.
-pub fn parse(name: &str) -> Option<FileName> {
+pub fn parse(name: &str) -> Option<(FileName, Part)> {
     let mut token = None;
     let mut rest = name;
     if let Some(private) = name.strip_prefix('@') {
@@ -47,12 +58,12 @@ pub fn parse(name: &str) -> Option<FileName> {
         part = Part::Index;
         rest = stem;
     }
-    // Only connections have a WAL and an index, and none has a journal.
-    if rest.is_empty() || suffix_start(rest).is_some() || token.is_none() && part != Part::Main {
+    // No connection has a rollback journal.
+    if rest.is_empty() || suffix_start(rest).is_some() {
         return None;
     }
     let database = percent_decode_str(rest).decode_utf8().ok()?.into_owned();
-    (!database.contains('\0')).then_some(FileName { database, token, part })
+    (!database.contains('\0')).then_some((FileName { database, token }, part))
 }
 
 /// Returns the name under which a database is listed.
@@ -80,6 +91,18 @@ fn suffix_start(name: &str) -> Option<usize> {
     [JOURNAL_SUFFIX, WAL_SUFFIX, INDEX_SUFFIX]
         .iter()
         .find_map(|suffix| Some(name.strip_suffix(suffix)?.len()))
+        .or_else(|| super_journal_suffix_start(name))
+}
+
+/// Whether this is a name that SQLite gives to super-journals.
+pub fn is_super_journal(name: &OsStr) -> bool {
+    name.to_str().and_then(super_journal_suffix_start).is_some()
+}
+
+fn super_journal_suffix_start(name: &str) -> Option<usize> {
+    let (stem, digits) = name.rsplit_once("-mj")?;
+    let is_hexadecimal = digits.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'A'..=b'F'));
+    (is_hexadecimal && matches!(digits.as_bytes(), [_, _, _, _, _, _, b'9', _, _])).then_some(stem.len())
 }
 
 #[cfg(test)]
@@ -88,14 +111,27 @@ mod tests {
 
     #[test]
     fn every_database_has_a_name_that_leads_back_to_it() {
-        let plain = ["app", "app.db", "a@b", "100%", "wal", "ä b", "a-wal.db"];
-        let odd =
-            ["a/b", "/", "@a", "@1@a", "a-wal", "-shm", "a-journal", "a-wal-wal", ".", "..", "%41", "%/"];
+        let plain = ["app", "app.db", "a@b", "100%", "wal", "ä b", "a-wal.db", "a-mj1"];
+        let odd = [
+            "a/b",
+            "/",
+            "@a",
+            "@1@a",
+            "a-wal",
+            "-shm",
+            "a-journal",
+            "a-wal-wal",
+            ".",
+            "..",
+            "%41",
+            "%/",
+            "a-mj1A2B3C94D",
+        ];
         for database in plain {
             assert_eq!(public(database), database);
         }
         for database in plain.into_iter().chain(odd) {
-            let meaning = |token, part| Some(FileName { database: database.into(), token, part });
+            let meaning = |token, part| Some((FileName { database: database.into(), token }, part));
             let name = public(database);
             assert!(!name.contains('/') && name != "." && name != "..", "{name}");
             assert_eq!(parse(&name), meaning(None, Part::Main), "{name}");
@@ -106,8 +142,8 @@ mod tests {
     }
 
     #[test]
-    fn the_companions_of_a_public_name_and_journals_do_not_exist() {
-        for name in ["a-wal", "a-shm", "a-journal", "@1@a-journal", "@a", "@x@a", "@1@", "%00", "%FF"] {
+    fn journals_and_malformed_names_are_no_databases() {
+        for name in ["a-mj1A2B3C94D", "a-journal", "@1@a-journal", "@a", "@x@a", "@1@", "%00", "%FF"] {
             assert_eq!(parse(name), None, "{name}");
         }
     }

@@ -1,466 +1,365 @@
-//! Requests of the kernel. The methods run on the readers of [`Threads`], and only convert arguments and
-//! answers. Whatever may wait, also for the lock of a connection, goes through [`FileSystem::run`].
+//! Requests of the kernel. The methods run on the readers of `fuse`, and only convert arguments and answers.
 //!
-//! `fsync` is left out, so the kernel stops asking: a commit is on the disks when its write returns.
+//! `fsync` is left out, so the kernel stops asking: a commit is on the disks when its write returns. The
+//! handle of an open file is the id of the request that has opened it, so that a replay opens or closes
+//! nothing twice.
 
 use std::collections::HashMap;
-use std::ffi::OsStr;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::os::fd::OwnedFd;
+use std::path::Path;
+use std::sync::Arc;
 
 use dqlite::tooling::main_file::PAGE_SIZE;
-use fuser::{
-    BsdFileFlags, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags, Generation, INodeNo,
-    InitFlags, KernelConfig, LockOwner, Notifier, OpenFlags, RenameFlags, ReplyAttr, ReplyCreate, ReplyData,
-    ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyLock, ReplyOpen, ReplyStatfs, ReplyWrite, Request,
-    TimeOrNow, WriteFlags,
-};
 use parking_lot::Mutex;
+use rustix::io::Errno;
+use zerocopy::{Immutable, IntoBytes};
 
-use super::connection::{Lock, LockKind};
-use super::directory::{Change, Directory};
-use super::file_name::Part;
-use super::inodes::{DIRECTORY_INODE, ROOT_INODE};
+use super::arguments::Arguments;
+use super::caller::Caller;
+use super::connection::{Lock, LockKind, Owner};
+use super::databases::Databases;
+use super::directory::{Change, Directory, refuse};
+use super::file_name::{
+    self, ALIVE_NAME, DIRECTORY_NAME, Part, READY_NAME, SNAPSHOTS_NAME, is_super_journal,
+};
+use super::fuse::abi::{
+    self, Attributes, AttributesOut, CreateIn, DirectoryEntry, EntryOut, FileLock, FlushIn, Init, InitOut,
+    LockIn, OpenOut, SetattrIn, StatfsOut, TransferIn, WriteOut, opcode,
+};
+use super::fuse::{Handler, Request, WRITE_BYTES_MAX};
+use super::gate::Gate;
+use super::health::Health;
+use super::inodes::{
+    ALIVE_INODE, DIRECTORY_INODE, Node, READY_INODE, ROOT_INODE, SNAPSHOTS_INODE, common_inode,
+    super_journal_inode,
+};
 use super::log;
-use super::mount_point::DIRECTORY_NAME;
-use super::opener::Opener;
-use super::threads::Threads;
+use super::open_database::OpenDatabase;
+use super::records::Records;
+use super::super_journals::SuperJournals;
 
-/// Time for which the kernel may keep what it knows about the two directories. It may keep nothing else.
-/// A health check finds a dead mount after this time.
-const DIRECTORY_TTL: Duration = Duration::from_secs(1);
+/// Time for which the kernel may keep what it knows about the directories. It may keep nothing else.
+const DIRECTORY_TTL_S: u64 = 1;
 /// Size that the file system claims to have free, in pages. Programs refuse to start on a full disk.
 const FREE_PAGES: u64 = 1 << 28;
 const NAME_BYTES_MAX: u32 = 255;
+/// Most requests under way for which no program waits: closes, and reads and writes of the kernel's cache.
+const BACKGROUND_REQUESTS_MAX: u16 = 64;
+/// Flags of an open file that bypasses the kernel's cache. Only the index does not, because SQLite maps it.
+const UNCACHED: u32 = abi::DIRECT_IO | abi::NO_FLUSH;
+
+/// Names in a directory, with their inodes and types.
+type Listing = Vec<(String, u64, u8)>;
 
 /// State that the requests share.
-pub struct Mount {
+pub struct FileSystem {
     pub directory: Directory,
-    pub threads: Arc<Threads>,
-    /// Way to the kernel's caches. It is set before the first request is read.
-    pub kernel: OnceLock<Notifier>,
-    /// Whether the command is about to end. No file is opened and no transaction begins any more.
-    pub is_stopping: AtomicBool,
-    /// Names and inodes of each directory that is open.
-    listings: Mutex<HashMap<u64, Vec<(String, u64)>>>,
-    last_listing: AtomicU64,
+    pub gate: Gate,
+    pub health: Health,
+    super_journals: SuperJournals,
+    /// Listings of the open directories, by device and handle.
+    listings: Mutex<HashMap<(u64, u64), Listing>>,
 }
 
-/// Receiver of the requests.
-pub struct FileSystem(pub Arc<Mount>);
-
-impl Mount {
-    pub fn new(directory: Directory) -> Arc<Mount> {
-        Arc::new(Mount {
-            directory,
-            threads: Threads::new(),
-            kernel: OnceLock::new(),
-            is_stopping: AtomicBool::new(false),
-            listings: Mutex::default(),
-            last_listing: AtomicU64::new(0),
-        })
-    }
-
-    /// Fails as a mount that is gone does, if the command is about to end.
-    fn check_running(&self) -> Result<(), Errno> {
-        if self.is_stopping.load(Ordering::SeqCst) { Err(Errno::ENOTCONN) } else { Ok(()) }
-    }
-
-    /// Returns the attributes for the answer to a lookup. The kernel takes their inode for its name of the
-    /// file, and asks for the inode that it shows separately.
-    fn entry(&self, inode: u64) -> Result<FileAttr, Errno> {
-        Ok(FileAttr { ino: INodeNo(inode), ..self.directory.attributes(inode)? })
-    }
-
-    /// Takes the names that the reads of an open directory return.
-    fn list(&self, inode: u64, handle: u64) -> Result<(), Errno> {
-        let mut names = vec![(".".into(), inode), ("..".into(), ROOT_INODE)];
-        match inode {
-            ROOT_INODE => names.push((DIRECTORY_NAME.into(), DIRECTORY_INODE)),
-            _ => names.extend(self.directory.list()?),
+impl Handler for FileSystem {
+    fn handle(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+        let inode = request.header.inode;
+        match request.header.opcode {
+            opcode::SETLK | opcode::SETLKW => self.lock(request)?,
+            opcode::GETLK => append(body, self.test_lock(request)?),
+            opcode::READ => self.read(request, body)?,
+            opcode::WRITE => append(body, self.write(request)?),
+            opcode::LOOKUP => append(body, self.entry(self.lookup(request)?)?),
+            opcode::READLINK => body.extend(self.directory.read_link(inode)?.bytes()),
+            opcode::GETATTR => append(body, self.timed_attributes(inode)?),
+            opcode::SETATTR => {
+                self.directory.change(inode, &change(request.arguments()?))?;
+                append(body, self.timed_attributes(inode)?);
+            }
+            opcode::OPEN | opcode::OPENDIR => append(body, opened(request, self.open(request)?)),
+            opcode::CREATE => {
+                append(body, self.entry(self.create(request)?)?);
+                append(body, opened(request, UNCACHED));
+            }
+            opcode::FLUSH => {
+                if let Ok((open, Part::Index)) = self.directory.open_file(inode) {
+                    open.answer_early_if_busy(request);
+                    open.flush_index(request.arguments::<FlushIn>()?.owner);
+                }
+            }
+            opcode::RELEASE => {
+                let handle = (request.device.id, request.arguments()?);
+                if let Ok((open, _)) = self.directory.open_file(inode) {
+                    open.answer_early_if_busy(request);
+                    self.directory.close(&open, |file| (file.device, file.id) == handle);
+                }
+            }
+            opcode::READDIR => self.read_directory(request, body)?,
+            opcode::RELEASEDIR => {
+                drop(self.listings.lock().remove(&(request.device.id, request.arguments()?)))
+            }
+            opcode::UNLINK => self.unlink(request)?,
+            opcode::STATFS => append(body, free_space()),
+            opcode::INIT => append(body, negotiate(request.arguments()?)?),
+            opcode::MKNOD => return Err(refuse("create", request.name_after::<[u64; 2]>())),
+            opcode::MKDIR => return Err(refuse("create the directory", request.name_after::<u64>())),
+            opcode::SYMLINK => return Err(refuse("create the link", request.name_after::<()>())),
+            opcode::LINK => return Err(refuse("create the link", request.name_after::<u64>())),
+            opcode::RMDIR => return Err(refuse("remove", request.name_after::<()>())),
+            opcode::RENAME => return Err(refuse("rename", request.name_after::<u64>())),
+            opcode::RENAME2 => return Err(refuse("rename", request.name_after::<[u64; 2]>())),
+            _ => return Err(Errno::NOSYS),
         }
-        self.listings.lock().insert(handle, names);
         Ok(())
     }
 }
 
 impl FileSystem {
-    fn run(&self, job: impl FnOnce(&Mount) + Send + 'static) {
-        let mount = self.0.clone();
-        self.0.threads.run(move || job(&mount));
-    }
-}
-
-fn ttl(inode: u64) -> Duration {
-    if inode <= DIRECTORY_INODE { DIRECTORY_TTL } else { Duration::ZERO }
-}
-
-/// Returns how the kernel treats an open file. Only the index is in its cache, because SQLite maps it.
-fn open_flags(part: Part) -> FopenFlags {
-    match part {
-        Part::Index => FopenFlags::FOPEN_KEEP_CACHE,
-        Part::Main | Part::Wal => FopenFlags::FOPEN_DIRECT_IO | FopenFlags::FOPEN_NOFLUSH,
-    }
-}
-
-fn caller(request: &Request) -> (u32, u32) {
-    // Only a mount that maps ids has requests without them.
-    (request.uid().unwrap_or_default(), request.gid().unwrap_or_default())
-}
-
-fn answer(reply: ReplyEmpty, result: Result<(), Errno>) {
-    match result {
-        Ok(()) => reply.ok(),
-        Err(number) => reply.error(number),
-    }
-}
-
-fn answer_attributes(reply: ReplyAttr, inode: u64, result: Result<FileAttr, Errno>) {
-    match result {
-        Ok(attributes) => reply.attr(&ttl(inode), &attributes),
-        Err(number) => reply.error(number),
-    }
-}
-
-fn answer_data(reply: ReplyData, result: Result<impl AsRef<[u8]>, Errno>) {
-    match result {
-        Ok(bytes) => reply.data(bytes.as_ref()),
-        Err(number) => reply.error(number),
-    }
-}
-
-fn answer_write(reply: ReplyWrite, length: usize, result: Result<(), Errno>) {
-    match result {
-        Ok(()) => reply.written(length as u32),
-        Err(number) => reply.error(number),
-    }
-}
-
-/// Reports a call for something that the mount does not have, and returns the number for that.
-fn refuse(action: &str, name: &OsStr) -> Errno {
-    let name = name.to_string_lossy();
-    log::say_once(&format!(
-        "refused: cannot {action} {name}: the mount has only databases, under their names"
-    ));
-    Errno::EPERM
-}
-
-impl Filesystem for FileSystem {
-    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        // With locks that stay in the kernel, the mount would see no transaction.
-        let needed = InitFlags::FUSE_POSIX_LOCKS | InitFlags::FUSE_PARALLEL_DIROPS;
-        config
-            .add_capabilities(needed)
-            .map_err(|missing| io::Error::other(format!("the kernel lacks {missing:?}")))
+    /// Returns the file system as the records describe it. Those of a new mount are empty.
+    pub fn resume(
+        arguments: &Arguments,
+        mount_point: &Path,
+        databases: Databases,
+        records: &Arc<Records>,
+        beneath: OwnedFd,
+    ) -> io::Result<FileSystem> {
+        Ok(FileSystem {
+            directory: Directory::resume(databases, arguments.rights(), records)?,
+            gate: Gate::default(),
+            health: Health::new(mount_point, &arguments.links),
+            super_journals: SuperJournals(beneath),
+            listings: Mutex::default(),
+        })
     }
 
-    fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        let thread = request.pid();
-        let name = name.to_owned();
-        self.run(move |mount| {
-            let inode = match parent.0 {
-                DIRECTORY_INODE => mount.check_running().and_then(|()| mount.directory.lookup(&name, thread)),
-                _ if name == DIRECTORY_NAME => Ok(DIRECTORY_INODE),
-                _ => Err(Errno::ENOENT),
-            };
-            match inode.and_then(|inode| mount.entry(inode)) {
-                Ok(entry) => reply.entry(&ttl(entry.ino.0), &entry, Generation(0)),
-                Err(number) => reply.error(number),
-            }
-        });
+    fn attributes(&self, inode: u64) -> Result<Attributes, Errno> {
+        let Directory { rights, mounted_at, .. } = self.directory;
+        Ok(match Node::of(inode) {
+            Node::Directory => rights.directory(inode, mounted_at),
+            Node::Link(_) => rights.link(inode, mounted_at),
+            Node::Health => rights.file(inode, 0, mounted_at),
+            Node::SuperJournal => rights.file(inode, self.super_journals.size(inode)?, mounted_at),
+            Node::File(..) => self.directory.attributes(inode)?,
+        })
     }
 
-    fn getattr(&self, _: &Request, inode: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        answer_attributes(reply, inode.0, self.0.directory.attributes(inode.0));
+    fn timed_attributes(&self, inode: u64) -> Result<AttributesOut, Errno> {
+        Ok(AttributesOut { ttl_s: ttl_s(inode), attributes: self.attributes(inode)?, ..Default::default() })
     }
 
-    fn setattr(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        mode: Option<u32>,
-        user: Option<u32>,
-        group: Option<u32>,
-        size: Option<u64>,
-        _: Option<TimeOrNow>,
-        _: Option<TimeOrNow>,
-        _: Option<SystemTime>,
-        _: Option<FileHandle>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<SystemTime>,
-        _: Option<BsdFileFlags>,
-        _: bool,
-        reply: ReplyAttr,
-    ) {
-        self.run(move |Mount { directory, .. }| {
-            let changed = directory.change(inode.0, &Change { user, group, mode, size });
-            answer_attributes(reply, inode.0, changed.and_then(|()| directory.attributes(inode.0)));
-        });
+    fn entry(&self, inode: u64) -> Result<EntryOut, Errno> {
+        Ok(EntryOut {
+            inode,
+            ttls_s: [ttl_s(inode); 2],
+            attributes: self.attributes(inode)?,
+            ..Default::default()
+        })
     }
 
-    fn readlink(&self, _: &Request, inode: INodeNo, reply: ReplyData) {
-        self.run(move |mount| answer_data(reply, mount.directory.read_link(inode.0)));
-    }
-
-    fn mknod(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        name: &OsStr,
-        _: u32,
-        _: u32,
-        _: u32,
-        _: fuser::Owner,
-        reply: ReplyEntry,
-    ) {
-        reply.error(refuse("create", name));
-    }
-
-    fn mkdir(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        name: &OsStr,
-        _: u32,
-        _: u32,
-        _: fuser::Owner,
-        reply: ReplyEntry,
-    ) {
-        reply.error(refuse("create the directory", name));
-    }
-
-    fn rmdir(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        reply.error(refuse("remove", name));
-    }
-
-    fn rename(
-        &self,
-        _: &Request,
-        _: INodeNo,
-        name: &OsStr,
-        _: INodeNo,
-        _: &OsStr,
-        _: RenameFlags,
-        _: Option<fuser::Owner>,
-        reply: ReplyEmpty,
-    ) {
-        reply.error(refuse("rename", name));
-    }
-
-    fn unlink(&self, _: &Request, _: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let name = name.to_owned();
-        self.run(move |mount| answer(reply, mount.directory.unlink(&name)));
-    }
-
-    fn create(
-        &self,
-        request: &Request,
-        parent: INodeNo,
-        name: &OsStr,
-        _: u32,
-        _: u32,
-        flags: i32,
-        _: bool,
-        _: fuser::Owner,
-        reply: ReplyCreate,
-    ) {
-        if parent.0 != DIRECTORY_INODE {
-            return reply.error(refuse("create a file beside the directory db, named", name));
+    fn lookup(&self, request: &Request<'_>) -> Result<u64, Errno> {
+        let name = request.name_after::<()>();
+        match (request.header.inode, name.to_str()) {
+            (DIRECTORY_INODE, _) if is_super_journal(name) => Ok(super_journal_inode(name)),
+            (DIRECTORY_INODE, _) => self.directory.lookup(name, Caller::of(&request.header)),
+            (SNAPSHOTS_INODE, _) => self.directory.lookup_snapshot(name),
+            (_, Some(DIRECTORY_NAME)) => Ok(DIRECTORY_INODE),
+            (_, Some(SNAPSHOTS_NAME)) => Ok(SNAPSHOTS_INODE),
+            (_, Some(ALIVE_NAME)) => Ok(ALIVE_INODE),
+            (_, Some(READY_NAME)) => Ok(READY_INODE),
+            _ => Err(Errno::NOENT),
         }
-        let name = name.to_owned();
-        let opener = Opener { owner: caller(request), thread: request.pid() };
-        self.run(move |mount| {
-            match mount.directory.create(&name, OpenFlags(flags), opener).and_then(|inode| mount.entry(inode))
-            {
-                Ok(entry) => {
-                    reply.created(
-                        &Duration::ZERO,
-                        &entry,
-                        Generation(0),
-                        FileHandle(0),
-                        open_flags(Part::Main),
-                    );
+    }
+
+    fn create(&self, request: &Request<'_>) -> Result<u64, Errno> {
+        let name = request.name_after::<CreateIn>();
+        match request.header.inode {
+            DIRECTORY_INODE if is_super_journal(name) => {
+                request.claim()?;
+                self.super_journals.create(name).map(|()| super_journal_inode(name))
+            }
+            DIRECTORY_INODE => self.directory.create(request, name, request.arguments::<CreateIn>()?.flags),
+            _ => Err(refuse("create", name)),
+        }
+    }
+
+    fn unlink(&self, request: &Request<'_>) -> Result<(), Errno> {
+        let name = request.name_after::<()>();
+        match request.header.inode {
+            DIRECTORY_INODE if is_super_journal(name) => self.super_journals.remove(name),
+            DIRECTORY_INODE => self.directory.unlink(name),
+            _ => Err(Errno::ROFS),
+        }
+    }
+
+    /// Opens a file, and returns how the kernel is to treat it.
+    fn open(&self, request: &Request<'_>) -> Result<u32, Errno> {
+        match Node::of(request.header.inode) {
+            Node::Directory => Ok(0),
+            Node::Health | Node::SuperJournal => Ok(UNCACHED),
+            Node::Link(_) => Err(Errno::LOOP),
+            Node::File(serial, part) => {
+                self.directory.open(request, serial, part, request.arguments()?)?;
+                Ok(if part == Part::Index { abi::KEEP_CACHE } else { UNCACHED })
+            }
+        }
+    }
+
+    fn read(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+        let inode = request.header.inode;
+        let read: TransferIn = request.arguments()?;
+        body.resize(read.length as usize, 0);
+        match Node::of(inode) {
+            Node::Health => {
+                let cluster = (inode == READY_INODE).then_some(&self.directory.databases);
+                *body = self.health.read(cluster, read.offset, body.len())?;
+                Ok(())
+            }
+            Node::SuperJournal => self.super_journals.read(inode, read.offset, body),
+            _ => {
+                let (open, part) = self.directory.open_file(inode)?;
+                open.read(request, part, owner(request, &open, &read), read.offset, body)
+            }
+        }
+    }
+
+    fn write(&self, request: &Request<'_>) -> Result<WriteOut, Errno> {
+        let inode = request.header.inode;
+        let write: TransferIn = request.arguments()?;
+        let bytes = request.bytes_after::<TransferIn>();
+        if Node::of(inode) == Node::SuperJournal {
+            self.super_journals.write(inode, write.offset, bytes)?;
+        } else {
+            match self.directory.open_file(inode)? {
+                (open, Part::Wal) => {
+                    open.write_wal(request, &self.gate, owner(request, &open, &write), write.offset, bytes)?
                 }
-                Err(number) => reply.error(number),
+                (open, Part::Index) => open.write_index(write.offset, bytes)?,
+                (open, Part::Main) => open.change_main()?,
             }
-        });
-    }
-
-    fn open(&self, request: &Request, inode: INodeNo, flags: OpenFlags, _: bool, reply: ReplyOpen) {
-        let opener = Opener { owner: caller(request), thread: request.pid() };
-        self.run(move |mount| match mount.directory.open(inode.0, flags, opener) {
-            Ok(part) => reply.opened(FileHandle(0), open_flags(part)),
-            Err(number) => reply.error(number),
-        });
-    }
-
-    fn read(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        _: FileHandle,
-        offset: u64,
-        length: u32,
-        _: OpenFlags,
-        process: Option<LockOwner>,
-        reply: ReplyData,
-    ) {
-        let process = process.map(|process| process.0);
-        match self.0.directory.open_file(inode.0) {
-            Ok((open, Part::Index)) => {
-                let bytes = open.index.lock().read(offset, length as usize).to_vec();
-                reply.data(&bytes);
-            }
-            Ok((open, part)) => self.run(move |_| {
-                answer_data(reply, open.read(part, process, offset, length as usize));
-            }),
-            Err(number) => reply.error(number),
         }
+        Ok(WriteOut { length: write.length, unused: 0 })
     }
 
-    fn write(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        _: FileHandle,
-        offset: u64,
-        bytes: &[u8],
-        _: WriteFlags,
-        _: OpenFlags,
-        process: Option<LockOwner>,
-        reply: ReplyWrite,
-    ) {
-        let length = bytes.len();
-        match self.0.directory.open_file(inode.0) {
-            Ok((open, Part::Index)) => {
-                let fits = open.index.lock().write(offset, bytes);
-                answer_write(reply, length, if fits { Ok(()) } else { Err(Errno::EFBIG) });
-            }
-            Ok((open, Part::Wal)) => {
-                let bytes = bytes.to_vec();
-                let process = process.map(|process| process.0);
-                self.run(move |_| answer_write(reply, length, open.write_wal(process, offset, &bytes)));
-            }
-            Ok((open, Part::Main)) => self.run(move |_| answer_write(reply, length, open.change_main())),
-            Err(number) => reply.error(number),
-        }
-    }
-
-    fn flush(&self, _: &Request, inode: INodeNo, _: FileHandle, process: LockOwner, reply: ReplyEmpty) {
-        let Ok((open, Part::Index)) = self.0.directory.open_file(inode.0) else { return reply.ok() };
-        self.run(move |_| {
-            open.flush_index(process.0);
-            reply.ok();
-        });
-    }
-
-    fn release(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        _: FileHandle,
-        _: OpenFlags,
-        _: Option<LockOwner>,
-        _: bool,
-        reply: ReplyEmpty,
-    ) {
-        // Nobody waits for the answer, but the kernel has only a few such requests under way.
-        reply.ok();
-        self.run(move |mount| mount.directory.release(inode.0));
-    }
-
-    fn getlk(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        _: FileHandle,
-        owner: LockOwner,
-        start: u64,
-        end: u64,
-        _: i32,
-        _: u32,
-        reply: ReplyLock,
-    ) {
-        let Ok((open, Part::Index)) = self.0.directory.open_file(inode.0) else {
-            return reply.locked(start, end, libc::F_UNLCK, 0);
+    fn test_lock(&self, request: &Request<'_>) -> Result<FileLock, Errno> {
+        let LockIn { owner, lock, .. } = request.arguments()?;
+        let seems_locked = match self.directory.open_file(request.header.inode) {
+            Ok((open, Part::Index)) => open.seems_locked(owner, &(lock.first..=lock.last)),
+            _ => false,
         };
-        self.run(move |_| {
-            let kind = if open.seems_locked(owner.0, &(start..=end)) { libc::F_RDLCK } else { libc::F_UNLCK };
-            reply.locked(start, end, kind, 0);
-        });
+        Ok(FileLock { kind: if seems_locked { libc::F_RDLCK } else { libc::F_UNLCK }, process: 0, ..lock })
     }
 
-    fn setlk(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        _: FileHandle,
-        owner: LockOwner,
-        start: u64,
-        end: u64,
-        kind: i32,
-        _: u32,
-        _: bool,
-        reply: ReplyEmpty,
-    ) {
-        let kind = match kind {
+    fn lock(&self, request: &Request<'_>) -> Result<(), Errno> {
+        let LockIn { owner, lock, flags, .. } = request.arguments()?;
+        let kind = match lock.kind {
             libc::F_RDLCK => LockKind::Shared,
             libc::F_WRLCK => LockKind::Exclusive,
             _ => LockKind::Unlock,
         };
-        let lock = Lock { owner: owner.0, kind, bytes: start..=end };
-        self.run(move |mount| {
-            let locked = mount.directory.open_file(inode.0).and_then(|(open, part)| {
-                if mount.check_running().is_err() && kind != LockKind::Unlock && !open.is_writing() {
-                    return Err(Errno::ENOTCONN);
-                }
-                open.lock(part, &lock, mount.kernel.wait())
-            });
-            answer(reply, locked);
-        });
+        let (open, part) = self.directory.open_file(request.header.inode).map_err(|_| Errno::NOLCK)?;
+        let lock = Lock { owner, kind, bytes: lock.first..=lock.last };
+        match (part, flags & abi::IS_FLOCK != 0) {
+            (Part::Index, false) => open.lock_index(request, &self.gate, &lock),
+            (Part::Main, false) => open.lock_main(request, &lock),
+            (Part::Main, true) => open.flock(request, kind, request.header.opcode == opcode::SETLKW),
+            _ => Err(Errno::NOLCK),
+        }
     }
 
-    fn opendir(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        reply.opened(FileHandle(self.0.last_listing.fetch_add(1, Ordering::Relaxed)), FopenFlags::empty());
-    }
-
-    fn readdir(
-        &self,
-        _: &Request,
-        inode: INodeNo,
-        handle: FileHandle,
-        offset: u64,
-        mut reply: ReplyDirectory,
-    ) {
-        self.run(move |mount| {
-            // SQLite opens the directory only to sync it, so the cluster is not asked before the first read.
-            if offset == 0
-                && let Err(number) = mount.list(inode.0, handle.0)
-            {
-                return reply.error(number);
+    fn read_directory(&self, request: &Request<'_>, body: &mut Vec<u8>) -> Result<(), Errno> {
+        let read: TransferIn = request.arguments()?;
+        let key = (request.device.id, read.handle);
+        // SQLite opens the directory only to sync it, so the cluster is not asked before the first read.
+        let kept = self.listings.lock().remove(&key).filter(|_| read.offset > 0);
+        let listing = kept.map_or_else(|| self.list(request.header.inode), Ok)?;
+        for (next_offset, (name, inode, kind)) in (1..).zip(&listing).skip(read.offset as usize) {
+            let end = body.len() + size_of::<DirectoryEntry>() + name.len().next_multiple_of(8);
+            if end > read.length as usize {
+                break;
             }
-            let listings = mount.listings.lock();
-            let names = listings.get(&handle.0).map(Vec::as_slice).unwrap_or_default();
-            for (next_offset, (name, inode)) in (1..).zip(names).skip(offset as usize) {
-                let kind = if *inode <= DIRECTORY_INODE { FileType::Directory } else { FileType::Symlink };
-                if reply.add(INodeNo(*inode), next_offset, kind, name) {
-                    break;
-                }
-            }
-            reply.ok();
-        });
+            let name_length = name.len() as u32;
+            append(body, DirectoryEntry { inode: *inode, next_offset, name_length, kind: u32::from(*kind) });
+            body.extend(name.bytes());
+            body.resize(end, 0);
+        }
+        request.claim()?;
+        self.listings.lock().insert(key, listing);
+        Ok(())
     }
 
-    fn releasedir(&self, _: &Request, _: INodeNo, handle: FileHandle, _: OpenFlags, reply: ReplyEmpty) {
-        self.0.listings.lock().remove(&handle.0);
-        reply.ok();
+    fn list(&self, inode: u64) -> Result<Listing, Errno> {
+        let directory = |(name, inode): (&str, u64)| (name.into(), inode, libc::DT_DIR);
+        let mut listing = Listing::from([(".", inode), ("..", ROOT_INODE)].map(directory));
+        if inode == ROOT_INODE {
+            listing.extend(
+                [(DIRECTORY_NAME, DIRECTORY_INODE), (SNAPSHOTS_NAME, SNAPSHOTS_INODE)].map(directory),
+            );
+            return Ok(listing);
+        }
+        let is_snapshot = inode == SNAPSHOTS_INODE;
+        // A new database is no link for every process, so only `lstat` tells.
+        let kind = if is_snapshot { libc::DT_REG } else { libc::DT_UNKNOWN };
+        let names = self.directory.databases.list().ok_or(Errno::TIMEDOUT)?;
+        listing.extend(
+            names.iter().map(|name| (file_name::public(name), common_inode(name, is_snapshot), kind)),
+        );
+        Ok(listing)
     }
+}
 
-    fn statfs(&self, _: &Request, _: INodeNo, reply: ReplyStatfs) {
-        let page = PAGE_SIZE as u32;
-        reply.statfs(FREE_PAGES, FREE_PAGES, FREE_PAGES, FREE_PAGES, FREE_PAGES, page, NAME_BYTES_MAX, page);
+fn append(body: &mut Vec<u8>, value: impl IntoBytes + Immutable) {
+    body.extend_from_slice(value.as_bytes());
+}
+
+fn ttl_s(inode: u64) -> u64 {
+    if Node::of(inode) == Node::Directory { DIRECTORY_TTL_S } else { 0 }
+}
+
+fn opened(request: &Request<'_>, flags: u32) -> OpenOut {
+    OpenOut { handle: request.header.id, flags, unused: 0 }
+}
+
+/// Returns the process that reads or writes, if it can be compared with the holders of locks.
+fn owner(request: &Request<'_>, open: &OpenDatabase, transfer: &TransferIn) -> Option<Owner> {
+    let is_comparable =
+        transfer.flags & abi::HAS_LOCK_OWNER != 0 && request.device.id == open.identity.device;
+    is_comparable.then_some(transfer.owner)
+}
+
+fn change(wanted: SetattrIn) -> Change {
+    let sets = |bit| wanted.valid & bit != 0;
+    Change {
+        user: sets(abi::SETS_USER).then_some(wanted.user),
+        group: sets(abi::SETS_GROUP).then_some(wanted.group),
+        mode: sets(abi::SETS_MODE).then_some(wanted.mode),
+        size: sets(abi::SETS_SIZE).then_some(wanted.size),
     }
+}
+
+fn free_space() -> StatfsOut {
+    StatfsOut {
+        counts: [FREE_PAGES; 5],
+        block_bytes: PAGE_SIZE as u32,
+        name_bytes_max: NAME_BYTES_MAX,
+        fragment_bytes: PAGE_SIZE as u32,
+        ..Default::default()
+    }
+}
+
+fn negotiate(kernel: Init) -> Result<InitOut, Errno> {
+    // With locks that stay in the kernel, the mount would see no transaction.
+    let flags =
+        abi::POSIX_LOCKS | abi::FLOCK_LOCKS | abi::PARALLEL_DIROPS | abi::ASYNC_READ | abi::BIG_WRITES;
+    if kernel.flags & flags != flags {
+        log::say("error: the FUSE of this kernel lacks locks or parallel lookups, so all calls fail");
+        return Err(Errno::PROTO);
+    }
+    Ok(InitOut {
+        init: Init { major: abi::MAJOR, minor: abi::MINOR, flags, ..kernel },
+        background_max: BACKGROUND_REQUESTS_MAX,
+        congestion: BACKGROUND_REQUESTS_MAX,
+        write_bytes_max: WRITE_BYTES_MAX as u32,
+        ..Default::default()
+    })
 }

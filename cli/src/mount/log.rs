@@ -24,6 +24,11 @@ pub fn commit_failed(database: &str, error: &Error) {
     say(&line(kind, database, &error.message));
 }
 
+/// Reports that a program waits for the outcome of its commit.
+pub fn commit_waits(database: &str, reason: &str) {
+    say_once(&line("commit waits", database, reason));
+}
+
 /// Reports that the state or a page of a database could not be read.
 pub fn read_failed(database: &str, error: &Error) {
     say_once(&line("read failed", database, &error.message));

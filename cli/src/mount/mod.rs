@@ -6,31 +6,44 @@
 //! of their locks.
 //!
 //! ```text
-//! command, arguments, mount_point    start and stop
-//! file_system                        the requests of the kernel; `threads` says where each one runs
-//!   directory                        what names lead to, with `attributes` and `opener`
-//!     file_name, inodes              spelling of names, and their table; without input and output
-//!     databases                      what the cluster has
+//! command, arguments, process/       start, reload and stop: the keeper and its worker
+//! file_system                        the requests of the kernel, which fuse/ brings
+//!   health, watched_link             the files for probes, and what they check
+//!   super_journals                   the only local files
+//!   directory                        what names lead to, with `attributes` and `caller`
+//!     file_name, inodes, main_name   spelling of names, their table, and connections with the same name
+//!     databases, database, flocks    what the cluster has, and what only this mount knows about it
 //!   open_database                    the three files of a connection; error numbers
 //!     connection, index              locks, commits and bytes; without input and output
+//!     gate, open_files, last_commit  how a connection passes to the next worker, through `records`
 //! log                                reasons, on standard error
 //! ```
 
 mod arguments;
 mod attributes;
+mod caller;
 mod command;
 mod connection;
+mod database;
 mod databases;
 mod directory;
 mod file_name;
 mod file_system;
+mod flocks;
+mod fuse;
+mod gate;
+mod health;
 mod index;
 mod inodes;
+mod last_commit;
 mod log;
-mod mount_point;
+mod main_name;
 mod open_database;
-mod opener;
-mod threads;
+mod open_files;
+mod process;
+mod records;
+mod super_journals;
+mod watched_link;
 
 pub use arguments::Arguments;
 pub use command::run;

@@ -1,65 +1,141 @@
-//! Main file, WAL and WAL-index of one connection, as the kernel calls them. Turns errors into error numbers
-//! and lines of the log.
+//! Main file, WAL and WAL-index of one connection, as the kernel calls them. Keeps its record current, and
+//! turns errors into error numbers and lines of the log.
 //!
 //! No error is `EIO`, `ENXIO` or `ERANGE`: after these SQLite reports damage, and some programs then discard
 //! their database.
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+use std::time::Duration;
 
 use dqlite::tooling::main_file::codes::{FULL, IOERR_LOCK, UNKNOWN, is_contention};
-use dqlite::tooling::main_file::{Error, error};
-use fuser::{Errno, INodeNo, Notifier};
-use parking_lot::Mutex;
+use dqlite::tooling::main_file::{Error, PAGE_SIZE, Program, Source, error};
+use parking_lot::{Mutex, MutexGuard};
+use rustix::io::Errno;
 
-use super::attributes::Rights;
-use super::connection::{Connection, Lock, LockKind, Owner};
-use super::databases::Database;
+use super::connection::{self, Connection, Lock, LockKind, Owner};
+use super::database::Database;
 use super::file_name::Part;
+use super::flocks::Flock;
+use super::fuse::{Device, Request};
+use super::gate::{Gate, Position};
 use super::index::{Change, Index};
-use super::inodes::Node;
+use super::inodes::file_inode;
+use super::last_commit::LastCommit;
 use super::log;
+use super::main_name::{MainName, Turn};
+use super::open_files::{Handle, Identity, MainLock, OpenFiles, Record};
+use super::records::{Cell, Kind, Records};
 
 const ONLY_SQLITE_WRITES: &str = "only transactions of SQLite can change it, so it cannot be overwritten or \
     truncated. `dqlite restore` replaces it by a file";
+/// Time after which a waiting request looks whether its caller still waits.
+const WAIT_PERIOD: Duration = Duration::from_millis(100);
+/// Longest wait for the turn at a name. Only a program that is stopped keeps its turn for so long.
+const TURN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Bytes of the main file that SQLite locks. The last one belongs to its shared and its exclusive lock.
+const SQLITE_BYTES: RangeInclusive<u64> = 1 << 30..=(1 << 30) + 511;
+/// Number of stamps that one write of the record reserves.
+const RESERVED_STAMPS: u32 = 1024;
+/// Most open files of a connection. SQLite has three.
+const HANDLES_MAX: usize = 64;
 
-/// Facts about the main file that do not change while it is open.
-pub struct Identity {
-    /// Number of the entry in the table of inodes.
-    pub serial: u64,
-    /// Inode that `fstat` shows.
-    pub shown_inode: u64,
-    pub modified: SystemTime,
-    /// Owner and mode of the WAL and the index.
-    pub companion_rights: Rights,
-}
-
-/// Files of a connection. Only [`OpenDatabase::main_bytes`] and the index never wait for the cluster.
+/// Files of a connection. Its sizes, its index and its record never wait for the cluster.
 pub struct OpenDatabase {
     pub database: Arc<Database>,
     pub identity: Identity,
-    /// Index, whose lock is never held while a thread waits.
-    pub index: Mutex<Index>,
+    pub name: Arc<MainName>,
+    pub files: OpenFiles,
+    index: Mutex<Index>,
     main_bytes: AtomicU64,
+    is_committing: AtomicBool,
     state: Mutex<State>,
 }
 
 struct State {
     connection: Connection,
-    /// Number of times that the index is open.
-    open_indexes: usize,
+    commit: LastCommit,
 }
 
 impl OpenDatabase {
-    pub fn new(database: Arc<Database>, identity: Identity, connection: Connection) -> OpenDatabase {
+    /// Returns a connection whose main file was just opened. The database last had so many pages.
+    pub fn new(
+        database: Arc<Database>,
+        identity: Identity,
+        handle: Handle,
+        pages: u32,
+        records: &Arc<Records>,
+    ) -> Result<OpenDatabase, Error> {
+        let commit = LastCommit::new(identity.serial, records);
+        let may_write = identity.writer.is_some();
+        let mut connection = Connection::new(source(&database, &identity, &commit)?, pages, may_write);
+        if !may_write {
+            connection.take_snapshot()?;
+        }
+        let index = Index::new();
+        let record = Record {
+            identity,
+            handles: vec![handle],
+            connection: connection.record(),
+            main_lock: MainLock::default(),
+            holder_alias: None,
+            flock: None,
+            index_bytes: index.size(),
+            stamp_limit: 0,
+        };
+        Ok(OpenDatabase::with(
+            database,
+            record,
+            records.cell(Kind::Connection),
+            index,
+            State { connection, commit },
+        ))
+    }
+
+    /// Returns a connection of an earlier worker.
+    pub fn resume(
+        database: Arc<Database>,
+        record: Record,
+        cell: Cell,
+        commit: LastCommit,
+    ) -> Result<OpenDatabase, Error> {
+        let connection =
+            Connection::resume(source(&database, &record.identity, &commit)?, record.connection.clone());
+        if let Some(flock) = record.flock {
+            database.flocks.take(record.identity.serial, flock, Duration::ZERO);
+        }
+        let index = Index::resume(record.index_bytes, record.stamp_limit);
+        Ok(OpenDatabase::with(database, record, cell, index, State { connection, commit }))
+    }
+
+    fn with(
+        database: Arc<Database>,
+        mut record: Record,
+        cell: Cell,
+        index: Index,
+        state: State,
+    ) -> OpenDatabase {
+        record.stamp_limit = index.stamp().wrapping_add(RESERVED_STAMPS);
         OpenDatabase {
             database,
-            identity,
-            index: Mutex::new(Index::new()),
-            main_bytes: AtomicU64::new(connection.main_bytes()),
-            state: Mutex::new(State { connection, open_indexes: 0 }),
+            identity: record.identity.clone(),
+            name: Arc::default(),
+            files: OpenFiles::new(record, cell),
+            index: Mutex::new(index),
+            main_bytes: AtomicU64::new(state.connection.main_bytes()),
+            is_committing: AtomicBool::new(false),
+            state: Mutex::new(state),
+        }
+    }
+
+    /// Joins the other connections with this name.
+    pub fn share_name(&mut self, name: &Arc<MainName>) {
+        self.name = name.clone();
+        name.show(self.identity.serial, self.identity.shown_inode);
+        if self.main_lock().turn == Turn::Held {
+            name.take_turn(self.identity.serial, Duration::ZERO);
         }
     }
 
@@ -68,68 +144,282 @@ impl OpenDatabase {
         self.main_bytes.load(Ordering::SeqCst)
     }
 
-    /// Whether the main file shows an inode of its own. SQLite shares locks among files with the same inode.
-    pub fn is_private(&self) -> bool {
-        self.identity.shown_inode == Node::File(self.identity.serial, Part::Main).inode()
+    /// Returns the size of the index.
+    pub fn index_bytes(&self) -> u64 {
+        self.index.lock().size()
     }
 
-    fn with_connection<T>(&self, call: impl FnOnce(&mut Connection) -> T) -> T {
-        let connection = &mut self.state.lock().connection;
+    /// Whether another worker could take over now without the program noticing.
+    pub fn is_idle(&self) -> bool {
+        self.state.try_lock().is_some_and(|state| state.connection.is_idle())
+    }
+
+    /// Whether a write to the WAL is under way.
+    pub fn is_committing(&self) -> bool {
+        self.is_committing.load(Ordering::SeqCst)
+    }
+
+    /// Whether SQLite has the exclusive lock on the main file.
+    pub fn is_exclusive(&self) -> bool {
+        self.main_lock().is_exclusive
+    }
+
+    /// Takes the write lock again that an earlier worker held for the exclusive locking mode.
+    pub fn renew_exclusive_lock(&self) {
+        if !self.is_exclusive() {
+            return;
+        }
+        let State { connection, commit } = &mut *self.state.lock();
+        // The question about a commit needs the lock itself.
+        commit.settle(&self.database);
+        if let Err(error) = self.change(connection, Connection::renew_exclusive_lock) {
+            log::read_failed(&self.database.name, &error);
+        }
+    }
+
+    /// Waits for the state, which the work of an abandoned request may still have.
+    fn state_for(&self, request: &Request<'_>) -> Result<MutexGuard<'_, State>, Errno> {
+        loop {
+            let state = self.state.try_lock_for(WAIT_PERIOD);
+            request.check_awaited()?;
+            if let Some(state) = state {
+                return Ok(state);
+            }
+        }
+    }
+
+    /// Waits for the state, and for the gate if the request would begin a transaction.
+    fn state_behind(
+        &self,
+        gate: &Gate,
+        request: &Request<'_>,
+        is_exempt: impl Fn(&State) -> bool,
+    ) -> Result<MutexGuard<'_, State>, Errno> {
+        loop {
+            let state = self.state_for(request)?;
+            match gate.position() {
+                Position::Ended if !is_exempt(&state) => return Err(Errno::NOTCONN),
+                Position::Closed if !is_exempt(&state) && state.connection.is_idle() => drop(state),
+                _ => return Ok(state),
+            }
+            gate.wait(WAIT_PERIOD);
+        }
+    }
+
+    /// Answers a close before it is carried out, if it has to wait. No signal would end that wait.
+    pub fn answer_early_if_busy(&self, request: &Request<'_>) {
+        if self.state.try_lock_for(WAIT_PERIOD).is_none() {
+            request.answer(Ok(&[]));
+        }
+    }
+
+    /// Runs a call that may change the connection, and records the change.
+    fn change<T>(&self, connection: &mut Connection, call: impl FnOnce(&mut Connection) -> T) -> T {
         let result = call(connection);
         self.main_bytes.store(connection.main_bytes(), Ordering::SeqCst);
+        let current: connection::Record = connection.record();
+        if self.files.get(|record| record.connection != current) {
+            self.files.update(|record| record.connection = current);
+        }
         result
     }
 
-    /// Reads from the main file or the WAL.
+    /// Reads into a buffer of zeros, and cuts it at the end of the file.
     pub fn read(
         &self,
+        request: &Request<'_>,
         part: Part,
         process: Option<Owner>,
         offset: u64,
-        length: usize,
-    ) -> Result<Vec<u8>, Errno> {
-        let mut buffer = vec![0; length];
-        let read = self.with_connection(|connection| match part {
-            Part::Wal => connection.read_wal(process, offset, &mut buffer).map(|()| length),
-            _ => connection.read_main(process, offset, &mut buffer),
+        buffer: &mut Vec<u8>,
+    ) -> Result<(), Errno> {
+        let length = buffer.len();
+        if part == Part::Index {
+            *buffer = self.index.lock().read(offset, length).to_vec();
+            return Ok(());
+        }
+        let State { connection, commit } = &mut *self.state_for(request)?;
+        let read = self.change(connection, |connection| match part {
+            Part::Wal if commit.lacks_frames_for(length) => Ok(length),
+            Part::Wal => connection.read_wal(process, offset, buffer).map(|()| length),
+            _ => connection.read_main(process, offset, buffer),
         });
         buffer.truncate(read.map_err(|error| unreadable(&self.database.name, &error))?);
-        Ok(buffer)
+        Ok(())
+    }
+
+    /// Takes a write-back of the index.
+    pub fn write_index(&self, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
+        let mut index = self.index.lock();
+        let old_bytes = index.size();
+        if !index.write(offset, bytes) {
+            return Err(Errno::FBIG);
+        }
+        if index.size() != old_bytes {
+            self.files.update(|record| record.index_bytes = index.size());
+        }
+        Ok(())
     }
 
     /// Writes to the WAL, which may commit.
-    pub fn write_wal(&self, process: Option<Owner>, offset: u64, bytes: &[u8]) -> Result<(), Errno> {
-        self.with_connection(|connection| connection.write_wal(process, offset, bytes)).map_err(|error| {
-            log::commit_failed(&self.database.name, &error);
-            match error.code {
-                FULL => Errno::ENOSPC,
-                UNKNOWN => Errno::ETIMEDOUT,
-                _ => Errno::ECANCELED,
-            }
-        })
+    pub fn write_wal(
+        &self,
+        request: &Request<'_>,
+        gate: &Gate,
+        process: Option<Owner>,
+        offset: u64,
+        bytes: &[u8],
+    ) -> Result<(), Errno> {
+        let write = offset..offset.saturating_add(bytes.len() as u64);
+        let is_of_commit = |state: &State| state.commit.includes(&write, state.connection.is_exclusive());
+        let State { connection, commit } = &mut *self.state_behind(gate, request, is_of_commit)?;
+        self.is_committing.store(true, Ordering::SeqCst);
+        let written = commit.write(&self.database, write.clone(), connection.is_exclusive(), || {
+            self.change(connection, |connection| connection.write_wal(process, offset, bytes))
+        });
+        if written.is_ok() && commit.is_sent() {
+            self.database.note_change((self.main_bytes() / PAGE_SIZE as u64) as u32);
+        }
+        let result = written.map_err(|error| self.fail_commit(request, &error));
+        self.is_committing.store(false, Ordering::SeqCst);
+        result
+    }
+
+    /// Reports a failed write, and returns the number for it. SQLite has one code for all numbers but that of
+    /// a full disk, and a program would retry. So an outcome that nobody can tell any more is a wait too.
+    fn fail_commit(&self, request: &Request<'_>, error: &Error) -> Errno {
+        let name = &self.database.name;
+        log::commit_failed(name, error);
+        let is_awaited = || request.check_awaited().is_ok() && !request.device.has_ended();
+        while error.code == UNKNOWN && self.database.commit_timeout.is_none() && is_awaited() {
+            log::commit_waits(name, "its outcome cannot be found out: kill the program, and check its data");
+            thread::sleep(WAIT_PERIOD);
+        }
+        match error.code {
+            FULL => Errno::NOSPC,
+            UNKNOWN => Errno::TIMEDOUT,
+            _ => Errno::CANCELED,
+        }
     }
 
     /// Answers a write to the main file or a change of its size. Those of a checkpoint are discarded.
     pub fn change_main(&self) -> Result<(), Errno> {
-        if self.with_connection(Connection::change_main) {
+        if self.change(&mut self.state.lock().connection, Connection::change_main) {
             return Ok(());
+        }
+        // A refused copy must not leave an empty file that looks like a backup. A lock file stays.
+        if self.files.get(|record| record.flock.is_none()) {
+            self.database.set_created(false);
         }
         Err(refuse_overwriting(&self.database.name))
     }
 
-    /// Changes a lock.
-    pub fn lock(&self, part: Part, lock: &Lock, kernel: &Notifier) -> Result<(), Errno> {
-        if !self.is_private() && lock.kind != LockKind::Unlock {
-            let problem = "a program locks it, but has not opened it as SQLite 3.31 and later do. Open it \
-                for writing";
-            log::refused(&self.database.name, problem);
-            return Err(Errno::ENOLCK);
+    /// Changes a lock of `fcntl` on the main file.
+    pub fn lock_main(&self, request: &Request<'_>, lock: &Lock) -> Result<(), Errno> {
+        self.check_locker(lock)?;
+        let connection = &mut self.state_for(request)?.connection;
+        let before = self.main_lock();
+        let after = match lock.kind {
+            _ if !lock.bytes.contains(SQLITE_BYTES.end()) => before,
+            LockKind::Unlock => MainLock::default(),
+            LockKind::Shared if before.holder.is_some() => MainLock { is_exclusive: false, ..before },
+            LockKind::Shared => {
+                let is_free = self.name.take_turn(self.identity.serial, Duration::ZERO);
+                let turn = if is_free { Turn::Held } else { Turn::Needed };
+                MainLock { holder: Some(lock.owner), is_exclusive: false, turn }
+            }
+            LockKind::Exclusive => MainLock { is_exclusive: true, ..before },
+        };
+        let locked = self.report_lock(lock, self.change(connection, |connection| connection.lock_main(lock)));
+        let locked = locked.and_then(|()| request.claim());
+        self.set_main_lock(if locked.is_ok() { after } else { before });
+        locked
+    }
+
+    /// Refuses the locks that would exclude nobody.
+    fn check_locker(&self, lock: &Lock) -> Result<(), Errno> {
+        let problem = match lock.kind {
+            LockKind::Unlock => return Ok(()),
+            _ if !SQLITE_BYTES.contains(lock.bytes.start()) || !SQLITE_BYTES.contains(lock.bytes.end()) => {
+                "only SQLite can lock it with fcntl or lockf: use flock, or a lock file outside the mount"
+            }
+            // SQLite shares locks among files with the same inode.
+            _ if self.identity.shown_inode != file_inode(self.identity.serial, Part::Main) => {
+                "a snapshot has no locks, nor has a file that SQLite before 3.31 has opened for reading. \
+                 Open it in the directory db for writing, or with immutable=1"
+            }
+            _ => return Ok(()),
+        };
+        log::refused(&self.database.name, problem);
+        Err(Errno::NOLCK)
+    }
+
+    fn main_lock(&self) -> MainLock {
+        self.files.get(|record| record.main_lock)
+    }
+
+    fn set_main_lock(&self, lock: MainLock) {
+        if lock != self.main_lock() {
+            self.files.update(|record| record.main_lock = lock);
         }
-        let locked = self.with_connection(|connection| match part {
-            Part::Main => connection.lock_main(lock),
-            Part::Index => connection.lock_index(lock, &mut |change| self.store_header(change, kernel)),
-            Part::Wal => Ok(()),
+        if lock.turn != Turn::Held {
+            self.name.end_turn(self.identity.serial);
+        }
+    }
+
+    /// Waits for the turn at the name, if SQLite is about to open its WAL.
+    pub fn await_turn(&self) -> Result<(), Errno> {
+        if self.main_lock().turn != Turn::Needed {
+            return Ok(());
+        }
+        let _state = self.state.lock();
+        let lock @ MainLock { turn: Turn::Needed, .. } = self.main_lock() else { return Ok(()) };
+        if !self.name.take_turn(self.identity.serial, TURN_TIMEOUT) {
+            log::refused(&self.database.name, "another program has stopped while it opened this very path");
+            return Err(Errno::TIMEDOUT);
+        }
+        self.set_main_lock(MainLock { turn: Turn::Held, ..lock });
+        Ok(())
+    }
+
+    fn end_turn(&self) {
+        if let lock @ MainLock { turn: Turn::Held, .. } = self.main_lock() {
+            self.set_main_lock(MainLock { turn: Turn::Unneeded, ..lock });
+        }
+    }
+
+    /// Changes a lock on the index.
+    pub fn lock_index(&self, request: &Request<'_>, gate: &Gate, lock: &Lock) -> Result<(), Errno> {
+        if request.device.id != self.identity.device && self.main_lock().turn == Turn::Held {
+            self.files.update(|record| record.holder_alias = Some(lock.owner));
+        }
+        self.end_turn();
+        let lock = &Lock { owner: self.without_alias(lock.owner), ..lock.clone() };
+        let is_unlock = lock.kind == LockKind::Unlock;
+        let State { connection, commit } = &mut *self.state_behind(gate, request, |_| is_unlock)?;
+        let locked = self.change(connection, |connection| {
+            let was_idle = connection.is_idle();
+            let store = &mut |change| self.store(change, request.device);
+            connection.lock_index(lock, store)?;
+            commit.forget();
+            // The caller has got `EINTR`, and so will not unlock.
+            if !is_unlock && request.claim().is_err() {
+                connection.lock_index(&Lock { kind: LockKind::Unlock, ..lock.clone() }, store)?;
+                if was_idle {
+                    connection.drop_locks();
+                }
+            }
+            Ok(())
         });
+        self.report_lock(lock, locked)
+    }
+
+    fn without_alias(&self, owner: Owner) -> Owner {
+        let holder = |record: &Record| record.main_lock.holder.filter(|_| record.holder_alias == Some(owner));
+        self.files.get(holder).unwrap_or(owner)
+    }
+
+    fn report_lock(&self, lock: &Lock, locked: Result<(), Error>) -> Result<(), Errno> {
         let Err(error) = locked else { return Ok(()) };
         if lock.kind == LockKind::Unlock {
             log::commit_failed(&self.database.name, &error);
@@ -138,66 +428,122 @@ impl OpenDatabase {
         if !is_contention(&error) {
             log::refused(&self.database.name, &error.message);
         }
-        Err(Errno::EAGAIN)
+        Err(Errno::AGAIN)
     }
 
-    /// Changes the header of the index in the memory of the program, which is waiting for its lock. The
-    /// kernel may first have to finish a read or a write of that page, so the index stays unlocked.
-    fn store_header(&self, change: Change, kernel: &Notifier) -> Result<(), Error> {
-        let (offset, bytes) = self.index.lock().apply(change);
-        let inode = INodeNo(Node::File(self.identity.serial, Part::Index).inode());
-        let stored = kernel.store(inode, offset, &bytes);
+    /// Changes the index in the memory of the program, which is waiting for its lock. The kernel may first
+    /// have to finish a read or a write of that page, so the index is unlocked meanwhile.
+    fn store(&self, change: Change, device: &Device) -> Result<(), Error> {
+        let mut index = self.index.lock();
+        let (offset, bytes) = index.apply(change);
+        let stamp = index.stamp();
+        drop(index);
+        if self.files.get(|record| record.stamp_limit == stamp) {
+            self.files.update(|record| record.stamp_limit = stamp.wrapping_add(RESERVED_STAMPS));
+        }
+        let stored = device.store(file_inode(self.identity.serial, Part::Index), offset, &bytes);
         stored.map_err(|cause| error(IOERR_LOCK, format!("the kernel does not take the WAL-index: {cause}")))
+    }
+
+    /// Changes the lock of `flock`. Even a call that must not block waits for a moment, because the kernel
+    /// reports the close of the last holder late.
+    pub fn flock(&self, request: &Request<'_>, kind: LockKind, blocks: bool) -> Result<(), Errno> {
+        let wanted = match kind {
+            LockKind::Shared => Some(Flock::Shared),
+            LockKind::Exclusive => Some(Flock::Exclusive),
+            LockKind::Unlock => None,
+        };
+        if self.files.get(|record| record.flock == wanted) {
+            return Ok(());
+        }
+        self.release_flock();
+        let Some(wanted) = wanted else { return Ok(()) };
+        while !self.database.flocks.take(self.identity.serial, wanted, WAIT_PERIOD) {
+            request.check_awaited()?;
+            if !blocks || !request.may_wait {
+                return Err(if blocks { Errno::NOLCK } else { Errno::AGAIN });
+            }
+        }
+        request.claim().inspect_err(|_| self.release_flock())?;
+        self.files.update(|record| record.flock = Some(wanted));
+        Ok(())
+    }
+
+    fn release_flock(&self) {
+        if self.files.get(|record| record.flock.is_some()) {
+            self.files.update(|record| record.flock = None);
+        }
+        self.database.flocks.release(self.identity.serial);
     }
 
     /// Whether a test of these bytes of the index finds a shared lock.
     pub fn seems_locked(&self, owner: Owner, bytes: &RangeInclusive<u64>) -> bool {
-        self.with_connection(|connection| connection.seems_locked(owner, bytes))
+        self.state.lock().connection.seems_locked(self.without_alias(owner), bytes)
     }
 
     /// Whether the WAL must seem deleted.
     pub fn has_left_wal(&self) -> bool {
-        self.with_connection(|connection| connection.has_left_wal())
+        self.state.lock().connection.has_left_wal()
     }
 
-    /// Whether a write transaction is open.
-    pub fn is_writing(&self) -> bool {
-        self.with_connection(|connection| connection.is_writing())
-    }
-
-    /// Ends the transaction, and returns when no call of the connection is under way any more.
-    pub fn abort(&self) {
-        self.with_connection(Connection::drop_locks);
-    }
-
-    /// Counts an open of the index.
-    pub fn open_index(&self) {
-        self.state.lock().open_indexes += 1;
+    /// Notes an open of the WAL or the index.
+    pub fn open_companion(&self, handle: Handle) -> Result<(), Errno> {
+        if self.files.get(|record| record.handles.len() >= HANDLES_MAX) {
+            return Err(Errno::NFILE);
+        }
+        // Under the exclusive lock SQLite opens no index.
+        if self.is_exclusive() {
+            self.end_turn();
+        }
+        self.files.update(|record| record.handles.push(handle));
+        Ok(())
     }
 
     /// Notes that a process has closed a descriptor of the index.
     pub fn flush_index(&self, process: Owner) {
-        self.with_connection(|connection| connection.close_index(process));
+        let process = self.without_alias(process);
+        self.change(&mut self.state.lock().connection, |connection| connection.close_index(process));
     }
 
-    /// Notes that an open index has lost its last descriptor. Locks that belong to an open file end only now.
-    pub fn release_index(&self) {
-        let mut state = self.state.lock();
-        state.open_indexes -= 1;
-        if state.open_indexes == 0 {
-            state.connection.drop_locks();
+    /// Notes that files have lost their last descriptors. Locks that belong to an open file end only now.
+    pub fn close(&self, is_closed: impl Fn(&Handle) -> bool) {
+        let closed: Vec<_> =
+            self.files.get(|record| record.handles.iter().copied().filter(is_closed).collect());
+        for handle in closed {
+            self.files.update(|record| record.handles.retain(|other| *other != handle));
+            if handle.part == Part::Main {
+                self.release_flock();
+                let _state = self.state.lock();
+                self.end_turn();
+            } else if handle.part == Part::Index {
+                let connection = &mut self.state.lock().connection;
+                if !self.files.is_open(Part::Index) {
+                    self.change(connection, Connection::drop_locks);
+                }
+            }
         }
     }
 }
 
+fn source(database: &Database, identity: &Identity, commit: &LastCommit) -> Result<Box<dyn Source>, Error> {
+    let mut session = database.session()?;
+    session.program = identity.writer.map(|writer| writer.program().unwrap_or_else(Program::current));
+    commit.watch(&mut session);
+    Ok(Box::new(session))
+}
+
 /// Reports that a database cannot be read, and returns the number for that.
 pub fn unreadable(database: &str, error: &Error) -> Errno {
+    if error.denial().is_some() {
+        log::refused(database, &error.message);
+        return Errno::ACCESS;
+    }
     log::read_failed(database, error);
-    Errno::ETIMEDOUT
+    Errno::TIMEDOUT
 }
 
 /// Reports a write that bypasses SQLite, and returns the number for that.
 pub fn refuse_overwriting(database: &str) -> Errno {
     log::refused(database, ONLY_SQLITE_WRITES);
-    Errno::EPERM
+    Errno::PERM
 }

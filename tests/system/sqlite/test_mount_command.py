@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster import Refused
+from cluster import Refused, wait_for
 from harness import ROOT
 
 TLS = ROOT / "tests/node/tls"
@@ -61,6 +61,8 @@ def test_wrong_options_are_named(refused, free_address):
         "--mode": ["--mode", "999"],
         "no-such-user": ["--owner", "no-such-user"],
         "--allow-other": ["--owner", OWNER],
+        "--link": ["--link", "app=/var/lib/app.db"],
+        "--allow-remove": ["--allow-remove", "app", "-p", "mode=ro"],
     }
     for name, options in wrong.items():
         assert name in refused(free_address(), *options, status=2)
@@ -128,10 +130,56 @@ def test_it_ends_after_an_unmount(mount_host, serve):
 
 
 @pytest.mark.long
+def test_it_never_unmounts_another_mount_at_its_path(mount_host, serve, stage):
+    servers = serve(1).servers
+    first = mount_host.mount(servers)
+    mount_host.connect(first.db / "app").exec("CREATE TABLE t AS SELECT 1 AS a")
+    mount_host.output("umount", "--lazy", first.directory)
+    second = mount_host.mount_at(first.directory, stage.program, servers)
+    first.stop()
+    mount_host.pools[0].close()
+    wait_for("the end of the first worker", lambda: not first.workers())
+    assert mount_host.connect(second.db / "app").query("SELECT a FROM t") == [(1,)]
+
+
+def test_the_health_check_notices_links_cluster_and_processes(mount_host, serve, stage, work):
+    cluster = serve(1)
+    link = work / "data.db"
+    mount = mount_host.mount(cluster.servers, f"--link={link}=app")
+    ready = [stage.program, "mount", "--check", mount.directory]
+    alive = [[*ready, "--alive"], ["cat", mount.directory / ".health"]]
+    mount_host.output("sqlite3", link, "CREATE TABLE t AS SELECT 1 AS a")
+    assert cluster.query("SELECT a FROM t", "app") == [(1,)]
+    assert [mount_host.output(*probe) for probe in [ready, *alive]] == ["ready", "alive", "ok"]
+
+    mount_host.output("sh", "-c", "cp data.db restored.db && mv restored.db data.db")
+    assert all("not replicated" in mount_host.refusal(*probe) for probe in [ready, *alive])
+    mount.await_line(f"error: {link} is not a link")
+    link.unlink()
+    assert "is gone" in mount_host.refusal(*ready)
+    assert mount.reload()
+
+    cluster.members[0].kill()
+    assert cluster.servers in mount_host.refusal(*ready)
+    assert [mount_host.output(*probe) for probe in alive] == ["alive", "ok"]
+    mount.pause()
+    assert "no answer" in mount_host.refusal(*ready, "--timeout=200ms")
+    mount.kill()
+    assert "have ended" in mount_host.refusal(*ready)
+    assert "not the DIR" in mount_host.refusal(*ready[:-1], work)
+
+
+def test_a_link_replaces_no_file(refused, work, free_address):
+    (work / "data.db").write_text("precious")
+    assert "dqlite restore" in refused(free_address(), "--link=data.db=app")
+    assert (work / "data.db").read_text() == "precious"
+
+
+@pytest.mark.long
 def test_tls_and_rights(refused, mount_host, stage, run, work, free_address):
     address = free_address()
     admin = ["--cert", TLS / "cluster.crt", "--key", TLS / "cluster.key"]
-    node = ["--dir", work / "node", "--address", address, "--allow", "client=read-write"]
+    node = ["--dir", work / "node", "--address", address, "--allow", "client=read-write:app"]
     run.start(stage.program, "serve", *node, *admin)
     db = mount_host.connect(mount_host.mount(address, *admin).db / "app")
     db.exec("CREATE TABLE t AS SELECT 1 AS a")
@@ -142,9 +190,11 @@ def test_tls_and_rights(refused, mount_host, stage, run, work, free_address):
     assert client.query("SELECT a FROM t") == [(1,)]
     with pytest.raises(Refused) as caught:
         client.exec("DELETE FROM t")
-    assert caught.value.code & 0xFF in (8, 10), "SQLITE_READONLY or SQLITE_IOERR, which invite no retry"
-    assert "admin" in mount.logged()
+    assert caught.value.code & 0xFF == 8, "SQLITE_READONLY"
+    assert "write-pages" in mount.logged()
     assert db.query("SELECT a FROM t") == [(1,)]
+    assert "Permission denied" in mount_host.refusal("cat", mount.db / "other")
+    assert 'refused: database "other"' in mount.logged()
 
 
 @pytest.mark.long
@@ -160,6 +210,7 @@ def test_an_ordinary_user_mounts_with_fusermount3(mount_host, public, serve, wor
     mount.kill()
     mount.start()
     mount_host.output(*user, "sqlite3", mount.db / "app", "UPDATE t SET a = 2")
+    assert mount.reload()
     mount.stop()
     assert str(mount.directory) not in mount_host.output("cat", "/proc/self/mounts")
     assert cluster.query("SELECT a FROM t", "app") == [(2,)]

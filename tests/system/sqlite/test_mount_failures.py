@@ -6,7 +6,8 @@ import time
 import pytest
 
 from cluster import BUSY, Refused, Work, wait_for
-from mounts import REFUSED_COMMIT, UNKNOWN_COMMIT
+from harness.mounting import SIDECAR
+from mounts import REFUSED_COMMIT, UNKNOWN_COMMIT, WAITING_COMMIT
 
 IOERR, PROTOCOL, IOERR_WRITE = 10, 15, 778
 VALUE = "SELECT a FROM t"
@@ -79,7 +80,7 @@ def test_another_writer_and_an_old_snapshot_give_busy(mount_host, cluster_of):
 @pytest.mark.long
 def test_without_a_majority_there_are_errors_until_it_returns(mount_host, cluster_of):
     cluster = cluster_of(3)
-    mount = mount_host.mount(cluster.servers, "--timeout=3s")
+    mount = mount_host.mount(cluster.servers, "--timeout=3s", "--commit-timeout=3s")
     db = mount_host.connect(mount.db / "app")
     begin_writing(db)
     leader = cluster.leader()
@@ -104,6 +105,51 @@ def test_without_a_majority_there_are_errors_until_it_returns(mount_host, cluste
     cluster.exec("UPDATE t SET a = 10")
     db.exec("UPDATE t SET a = a + 1")
     assert cluster.query(VALUE) == [(11,)]
+
+
+@pytest.mark.parametrize("place", [[], pytest.param(SIDECAR, marks=pytest.mark.long)], ids=["beside", "sidecar"])
+def test_a_commit_waits_for_its_outcome_and_only_a_fatal_signal_ends_the_wait(mount_host, cluster_of, place):
+    cluster = cluster_of(1)
+    cluster.exec("CREATE TABLE t AS SELECT 1 AS a", "other")
+    mount = mount_host.mount(cluster.servers, "--timeout=3s", user=place)
+    db, doomed = (mount_host.connect(mount.db / name) for name in ("app", "other"))
+    begin_writing(db)
+    begin_writing(doomed)
+    cluster.members[0].pause()
+    committing = Work(lambda: db.exec("COMMIT"))
+    Work(lambda: doomed.exec("COMMIT"))
+    for name in "app", "other":
+        mount.await_line(f'{WAITING_COMMIT}database "{name}"')
+    # These use up the one interrupt that the kernel sends for a request.
+    for pool in mount_host.pools:
+        pool.process.send_signal(signal.SIGSTOP)
+        time.sleep(0.7)
+        pool.process.send_signal(signal.SIGCONT)
+    mount_host.pools[1].kill()
+    assert committing.is_alive()
+    cluster.members[0].resume()
+    committing.finish()
+    db.exec("UPDATE t SET a = a + 10")
+    assert cluster.query(VALUE) == [(12,)]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("place", [[], SIDECAR], ids=["beside", "sidecar"])
+def test_a_program_that_waits_for_a_leader_can_be_killed(mount_host, cluster_of, place):
+    cluster = cluster_of(1)
+    mount = mount_host.mount(cluster.servers, "--timeout=1h", "-p", "lease=0", user=place)
+    reader, writer, opener = (mount_host.connect(mount.db / "app") for _ in range(3))
+    writer.exec("BEGIN")
+    assert reader.query(VALUE) == writer.query(VALUE)
+    cluster.members[0].kill()
+    calls = [lambda: reader.query(VALUE), lambda: writer.exec("DELETE FROM t"), lambda: opener.open(mount.db / "new")]
+    waiting = [Work(call) for call in calls]
+    time.sleep(1)
+    assert all(each.is_alive() for each in waiting)
+    for pool in mount_host.pools:
+        pool.kill()
+    cluster.members[0].start()
+    assert mount_host.connect(mount.db / "app", busy_timeout_s=30).exec("DELETE FROM t") == 1
 
 
 def test_a_killed_program_leaves_neither_changes_nor_a_lock(mount_host, cluster_of):
@@ -139,16 +185,15 @@ def test_a_program_waits_for_a_paused_mount_and_then_reads_fresh_data(mount_host
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("end", ["kill", "stop"])
-def test_old_connections_fail_after_the_end_of_the_mount_and_new_ones_work(mount_host, cluster_of, end):
+def test_old_connections_fail_after_both_processes_are_killed_and_new_ones_work(mount_host, cluster_of):
     cluster = cluster_of(1)
     mount = mount_host.mount(cluster.servers)
     reader, writer = (mount_host.connect(mount.db / "app") for _ in range(2))
     assert reader.query(VALUE) == [(1,)]
     begin_writing(writer)
-    getattr(mount, end)()
+    mount.kill()
     mount.start()
-    assert ("removed the dead mount" in mount.logged()) == (end == "kill")
+    assert "removed the dead mount" in mount.logged()
     db = mount_host.connect(mount.db / "app", busy_timeout_s=10)
     db.exec("UPDATE t SET a = a + 10")
     for pool, call, sql in zip(mount_host.pools, [reader.query, writer.exec], [VALUE, "COMMIT"]):

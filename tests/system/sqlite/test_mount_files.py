@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 
-from cluster import BUSY, Refused, Work, wait_for
+from cluster import Refused, Work, wait_for
 
 READONLY, CANTOPEN = 8, 14
 # Three pages for each row, so that a copy takes many reads.
@@ -36,7 +36,7 @@ def primary_code(call, *arguments):
 
 def test_a_database_is_missing_until_it_is_created(mount_host, cluster, mount):
     host, path = mount_host, mount.db / "new"
-    assert "No such file" in host.refusal("stat", "-L", path)
+    assert "No such file" in host.refusal("stat", path)
     assert primary_code(host.connect, f"file:{path}?mode=rw") == CANTOPEN
     assert host.output("ls", mount.db) == "app"
     db = host.connect(path)
@@ -125,6 +125,7 @@ def test_a_file_comes_in_by_restore_and_not_by_a_copy(mount_host, cluster, mount
     host.refusal("cp", "template.db", path)
     host.refusal("sh", "-c", 'cat template.db > "$0"', path)
     assert cluster.query("SELECT count(*) FROM sqlite_schema", "new") == [(0,)]
+    assert "No such file" in host.refusal("stat", path)
     host.output(stage.program, "restore", "-s", cluster.servers, "new", "template.db")
     assert host.connect(path).query("SELECT b FROM u") == [(2,)]
 
@@ -168,22 +169,16 @@ def test_a_second_reader_of_a_process_sees_new_commits(mount_host, cluster, moun
 
 
 @pytest.mark.long
-def test_modes_without_locks_are_refused(mount_host, cluster, mount):
-    def write_exclusively():
-        db = mount_host.connect(mount.db / "app")
-        db.query("PRAGMA locking_mode = EXCLUSIVE")
-        db.exec("UPDATE t SET a = 2")
-
+def test_a_mode_without_locks_is_refused(mount_host, cluster, mount):
     def write_without_locks():
         mount_host.connect(f"file:{mount.db}/app?nolock=1").exec("UPDATE t SET a = 2")
 
-    assert primary_code(write_exclusively) == BUSY
     assert primary_code(write_without_locks) == CANTOPEN
     assert cluster.exec("UPDATE t SET a = 3 WHERE a = 1") == 1
 
 
 @pytest.mark.long
-def test_shared_cache_and_flock_have_no_effect(mount_host, mount):
+def test_shared_cache_and_flock_block_no_transaction(mount_host, mount):
     uri = f"file:{mount.db}/app?cache=shared"
     writer, reader = (connection.open(uri) for connection in mount_host.pool(2).connections)
     writer.exec("BEGIN")

@@ -1,4 +1,4 @@
-"""PocketBase, unchanged, on two mounts while leaders are killed."""
+"""PocketBase, unchanged, on two mounts while leaders and workers are killed."""
 
 import itertools
 import json
@@ -49,7 +49,7 @@ def test_two_instances_lose_nothing(pocketbase, mount_host, serve, run, work, fr
     def start(name):
         data = work / name / "pb_data"
         data.mkdir(parents=True)
-        (data / "data.db").symlink_to(mount_host.mount(cluster.servers).db / "pocketbase")
+        mount_host.mount(cluster.servers, f"--link={data}/data.db=pocketbase")
         command = [*mount_host.enter, pocketbase, f"--dir={data}", "--automigrate=false"]
         # Without a superuser, it would try to open a browser.
         run(*command, "superuser", "upsert", *ACCOUNT.values())
@@ -66,6 +66,8 @@ def test_two_instances_lose_nothing(pocketbase, mount_host, serve, run, work, fr
     second = start("second")
     stopping = threading.Event()
     acknowledged = []
+    # The kill of a worker fails the reads that are under way.
+    steady = threading.Lock()
 
     def write(here, there):
         for number in itertools.count():
@@ -73,7 +75,8 @@ def test_two_instances_lose_nothing(pocketbase, mount_host, serve, run, work, fr
                 return
             if record := request(here, RECORDS, {"text": f"{here} {number}"}):
                 acknowledged.append(record["text"])
-                assert request(there, f"{RECORDS}/{record['id']}") == record
+                with steady:
+                    assert request(there, f"{RECORDS}/{record['id']}") == record
 
     def await_records(count):
         wanted = len(acknowledged) + count
@@ -86,6 +89,9 @@ def test_two_instances_lose_nothing(pocketbase, mount_host, serve, run, work, fr
         leader.kill()
         await_records(20)
         leader.start()
+        with steady:
+            mount_host.mounts[0].kill_worker()
+        mount_host.mounts[1].reload()
     stopping.set()
     for writer in writers:
         writer.finish()

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import tempfile
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from cluster import PATIENCE_S, wait_for
@@ -15,6 +16,7 @@ UNSHARE = ["unshare", *AS_ROOT, "--mount", "--propagation", "private"]
 # The words with which the log tells the two kinds of failed commits apart.
 UNKNOWN_COMMIT = "dqlite: commit unknown: "
 REFUSED_COMMIT = "dqlite: commit refused: "
+WAITING_COMMIT = "dqlite: commit waits: "
 
 
 def obstacle() -> str | None:
@@ -52,7 +54,7 @@ class Namespace:
 
 
 class Mount:
-    """One process of `dqlite mount`. Its databases are in `db`, and its output is in the file `log`.
+    """A `dqlite mount`, whose keeper is `process`. Its databases are in `db`, and its output is in `log`.
 
     `enter` leads into a namespace. It is empty only if the caller itself runs in one.
     """
@@ -88,21 +90,58 @@ class Mount:
     def is_running(self) -> bool:
         return self.process.poll() is None
 
+    def workers(self) -> list[int]:
+        """The workers that write to this log, also one that lingers."""
+        found = []
+        for pid in filter(str.isdigit, os.listdir("/proc")):
+            with suppress(OSError):
+                is_worker = b"\0--mount-worker\0" in Path(f"/proc/{pid}/cmdline").read_bytes()
+                if is_worker and self.log.samefile(f"/proc/{pid}/fd/2"):
+                    found.append(int(pid))
+        return found
+
+    def signal_workers(self, number: int) -> None:
+        for pid in self.workers():
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
     def kill(self) -> None:
-        """Leaves a dead mount behind."""
+        """Kills keeper and worker before either notices, and leaves a dead mount behind."""
+        self.process.send_signal(signal.SIGSTOP)
+        self.signal_workers(signal.SIGKILL)
+        self.kill_keeper()
+        wait_for("the end of the worker", lambda: self.signal_workers(signal.SIGKILL) or not self.workers())
+
+    def kill_keeper(self) -> None:
         self.process.kill()
         self.process.wait(PATIENCE_S)
 
-    def stop(self) -> None:
-        self.process.terminate()
+    def kill_worker(self) -> None:
+        """Returns when the next one serves."""
+        log_size = self.log_size()
+        self.signal_workers(signal.SIGKILL)
+        self.await_line("a new worker serves", log_size)
+
+    def reload(self) -> bool:
+        """Returns whether the keeper has accepted the new worker."""
+        log_size = self.log_size()
+        self.process.send_signal(signal.SIGHUP)
+        self.await_line("reloaded", log_size)
+        return "not reloaded" not in self.logged(log_size)
+
+    def stop(self, number: int = signal.SIGTERM) -> None:
+        self.process.send_signal(number)
         status = self.process.wait(PATIENCE_S)
         assert status == 0, f"the mount has ended with {status}, see {self.log}"
 
     def pause(self) -> None:
-        self.process.send_signal(signal.SIGSTOP)
+        self.signal_workers(signal.SIGSTOP)
 
     def resume(self) -> None:
-        self.process.send_signal(signal.SIGCONT)
+        self.signal_workers(signal.SIGCONT)
+
+    def await_line(self, text: str, since: int = 0) -> None:
+        wait_for(f"{text!r} in {self.log}", lambda: text in self.logged(since))
 
     def log_size(self) -> int:
         return self.log.stat().st_size
@@ -114,5 +153,6 @@ class Mount:
             return log.read().decode(errors="replace")
 
     def resident_mb(self) -> float:
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
+        [worker] = self.workers()
+        status = Path(f"/proc/{worker}/status").read_text()
         return int(re.search(r"RssAnon:\s*(\d+)", status)[1]) / 1024

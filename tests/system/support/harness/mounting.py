@@ -1,6 +1,8 @@
 """The fixtures for tests of `dqlite mount`. Like fixtures.py, they import the module `cluster` late."""
 
 import subprocess
+import sys
+import textwrap
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -9,6 +11,8 @@ import pytest
 from harness import PATIENCE
 
 COMMAND_S = 120
+# A command that runs a mount where it sees no other process, as in a sidecar.
+SIDECAR = ["unshare", "--pid", "--fork", "--kill-child"]
 
 
 class MountHost:
@@ -24,11 +28,11 @@ class MountHost:
         self.mounts = []
         self.pools = []
 
-    def mount(self, servers: str, *options: object, program: Path | None = None):
+    def mount(self, servers: str, *options: object, program: Path | None = None, user: Sequence = ()):
         """Returns a running `Mount` on a new directory."""
         directory = self.work / f"mount{len(self.mounts) + 1}"
         directory.mkdir()
-        return self.mount_at(directory, program or self.program, servers, *options)
+        return self.mount_at(directory, program or self.program, servers, *options, user=user)
 
     def mount_at(self, directory: Path, program: Path, servers: str, *options: object, user: Sequence = ()):
         """`user` is a command that runs another one as some user."""
@@ -67,6 +71,10 @@ class MountHost:
         done = self.attempt(*command)
         assert done.returncode == 0, f"{command}: {done.stdout}"
         return done.stdout.strip()
+
+    def python(self, source: str, *arguments: object) -> str:
+        """Runs a program in Python that must succeed."""
+        return self.output(sys.executable, "-c", textwrap.dedent(source), *arguments)
 
     def refusal(self, *command: object) -> str:
         """Runs a command that must fail, and not by a signal."""

@@ -7,81 +7,60 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
-use nix::mount::{MntFlags, umount2};
+use ring::digest::{SHA256, digest};
 use rustix::fs::{Mode, OFlags, open, statfs};
 use rustix::io::Errno;
 
-use super::log;
+use super::mount_table::{self, SOURCE};
+use crate::mount::file_name::{DIRECTORY_NAME, is_super_journal};
+use crate::mount::log;
 
-/// Name of the directory of databases, and of the guard.
-pub const DIRECTORY_NAME: &str = "db";
-/// Source that the table of mounts shows.
-pub const SOURCE: &str = "dqlite";
 const GUARD_TEXT: &str = "While `dqlite mount` runs, this is the directory of the databases. This file keeps \
     programs from creating local ones meanwhile.\n";
 /// Time after which an earlier mount counts as stopped.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Directory that is ready for the mount.
-pub struct MountPoint {
-    /// Absolute path without links.
-    pub path: PathBuf,
-    /// Directory beneath the mount, whose lock keeps a second command out until this one has mounted.
-    _locked: File,
-}
-
-impl MountPoint {
-    /// Checks a directory, removes a dead mount from it, and puts the guard into it.
-    pub fn prepare(given: &Path) -> Result<MountPoint, String> {
-        let failed = |error: io::Error| match error.kind() {
-            ErrorKind::NotFound => format!("there is no directory {}: create it", given.display()),
-            _ => format!("{}: {error}", given.display()),
-        };
-        let path = resolve(given).map_err(failed)?;
-        clear(&path)?;
-        let locked = File::open(&path).map_err(failed)?;
-        let is_contested = matches!(locked.try_lock(), Err(fs::TryLockError::WouldBlock));
-        if is_contested || fuse_source(&path)?.is_some() {
-            return Err(in_use(&path));
-        }
-        place_guard(&path)?;
-        Ok(MountPoint { path, _locked: locked })
+/// Checks a directory, removes a dead mount from it, and puts the guard into it. Returns the directory with a
+/// lock, which keeps a second command out until this one has mounted.
+pub fn prepare(path: &Path) -> Result<File, String> {
+    clear(path)?;
+    let locked = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
+    let is_contested = matches!(locked.try_lock(), Err(fs::TryLockError::WouldBlock));
+    if is_contested || mount_table::find(path)?.is_some() {
+        return Err(in_use(path));
     }
+    place_guard(path)?;
+    Ok(locked)
 }
 
 /// Returns the true path of a directory. It asks no file system that is mounted there, which may not answer.
-fn resolve(path: &Path) -> io::Result<PathBuf> {
-    let directory = open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
-    fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd())).map_err(io::Error::other)
+pub fn resolve(given: &Path) -> Result<PathBuf, String> {
+    let shown = given.display();
+    match open(given, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty()) {
+        Ok(directory) => fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))
+            .map_err(|error| format!("cannot resolve {shown} through /proc: {error}")),
+        Err(Errno::NOENT) => Err(format!("there is no directory {shown}: create it")),
+        Err(error) => Err(format!("{shown}: {error}")),
+    }
 }
 
-/// Returns the source of the uppermost mount on a path, if that is one of FUSE.
-fn fuse_source(path: &Path) -> Result<Option<String>, String> {
-    let table = fs::read("/proc/self/mounts").map_err(|error| format!("/proc/self/mounts: {error}"))?;
-    let escape = |&byte: &u8| match byte {
-        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
-        _ => vec![byte],
-    };
-    let place: Vec<u8> = path.as_os_str().as_bytes().iter().flat_map(escape).collect();
-    let mounts = table.split(|&byte| byte == b'\n');
-    let mut mounts = mounts.map(|line| line.split(|&byte| byte == b' ').collect::<Vec<_>>());
-    Ok(match mounts.rfind(|fields| fields.get(1) == Some(&&place[..])).as_deref() {
-        Some([source, _, kind, ..]) if *kind == b"fuse" || kind.starts_with(b"fuse.") => {
-            Some(String::from_utf8_lossy(source).into())
-        }
-        _ => None,
-    })
+/// Returns the name of the socket at which a worker lingers for this directory. The path alone would not do:
+/// containers that share a network may have different directories with one path.
+pub fn socket_name(path: &Path) -> io::Result<String> {
+    let parent = path.parent().unwrap_or(path).metadata()?;
+    let hash = digest(&SHA256, path.as_os_str().as_bytes());
+    Ok(format!("dqlite-mount/{:x}/{:x}/{}", parent.dev(), parent.ino(), hex::encode(&hash.as_ref()[..16])))
 }
 
 /// Removes the mount of a command that was killed. Fails for any other mount of FUSE.
 fn clear(path: &Path) -> Result<(), String> {
-    let Some(source) = fuse_source(path)? else { return Ok(()) };
+    let Some(source) = mount_table::find(path)?.map(|mount| mount.source) else { return Ok(()) };
     let shown = path.display();
     if source != SOURCE {
         return Err(format!("{shown} is in use by the mount of {source}: choose another directory"));
@@ -89,37 +68,25 @@ fn clear(path: &Path) -> Result<(), String> {
     if !is_dead(path) {
         return Err(in_use(path));
     }
-    detach(path).map_err(|error| {
+    mount_table::detach(path).map_err(|error| {
         format!("{shown} has the dead mount of an earlier run, which cannot be removed ({error}): unmount it")
     })?;
     log::say(&format!("removed the dead mount of an earlier run at {shown}"));
     Ok(())
 }
 
-fn in_use(path: &Path) -> String {
+/// Returns the error for a directory that another command serves.
+pub fn in_use(path: &Path) -> String {
     format!("{} is in use by another `dqlite mount`: end that, or choose another directory", path.display())
 }
 
 /// Whether the process of a mount has ended. One that is only stopped never answers.
-fn is_dead(path: &Path) -> bool {
+pub fn is_dead(path: &Path) -> bool {
     let (sender, receiver) = mpsc::channel();
     let path = path.to_owned();
     let asking = thread::Builder::new().spawn(move || sender.send(statfs(&path).err()));
     let answer = asking.ok().and_then(|_| receiver.recv_timeout(ANSWER_TIMEOUT).ok());
     matches!(answer, Some(Some(Errno::NOTCONN | Errno::CONNABORTED)))
-}
-
-/// Unmounts, also if programs still have files open.
-fn detach(path: &Path) -> io::Result<()> {
-    match umount2(path, MntFlags::MNT_DETACH) {
-        Err(nix::Error::EPERM) => {}
-        detached => return Ok(detached?),
-    }
-    let output = Command::new("fusermount3").args(["-u", "-z", "--"]).arg(path).output()?;
-    if !output.status.success() {
-        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
-    }
-    Ok(())
 }
 
 fn place_guard(directory: &Path) -> Result<(), String> {
@@ -135,7 +102,8 @@ fn place_guard(directory: &Path) -> Result<(), String> {
     };
     let has_guard = is_guard(&guard);
     let entries = fs::read_dir(directory).map_err(|error| format!("{shown}: {error}"))?;
-    if let Some(entry) = entries.flatten().find(|entry| !(has_guard && entry.path() == guard)) {
+    let mut entries = entries.flatten().filter(|entry| !is_super_journal(&entry.file_name()));
+    if let Some(entry) = entries.find(|entry| !(has_guard && entry.path() == guard)) {
         return Err(format!(
             "{shown} is not empty, and the mount would hide {}: choose a new directory. `dqlite restore` \
              copies a local database into the cluster",

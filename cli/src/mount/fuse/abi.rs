@@ -1,0 +1,119 @@
+//! Messages of FUSE that the mount uses, as fuse(4) and `linux/fuse.h` define them, in native byte order.
+//! A request may be longer than its structure here.
+
+use zerocopy::{FromBytes, Immutable, IntoBytes};
+
+/// Version of the protocol: that of Linux 5.2. Kernels take newer flags of an open file all the same.
+pub const MAJOR: u32 = 7;
+pub const MINOR: u32 = 31;
+
+/// Kinds of requests.
+pub mod opcode {
+    pub const LOOKUP: u32 = 1;
+    pub const FORGET: u32 = 2;
+    pub const GETATTR: u32 = 3;
+    pub const SETATTR: u32 = 4;
+    pub const READLINK: u32 = 5;
+    pub const SYMLINK: u32 = 6;
+    pub const MKNOD: u32 = 8;
+    pub const MKDIR: u32 = 9;
+    pub const UNLINK: u32 = 10;
+    pub const RMDIR: u32 = 11;
+    pub const RENAME: u32 = 12;
+    pub const LINK: u32 = 13;
+    pub const OPEN: u32 = 14;
+    pub const READ: u32 = 15;
+    pub const WRITE: u32 = 16;
+    pub const STATFS: u32 = 17;
+    pub const RELEASE: u32 = 18;
+    pub const FLUSH: u32 = 25;
+    pub const INIT: u32 = 26;
+    pub const OPENDIR: u32 = 27;
+    pub const READDIR: u32 = 28;
+    pub const RELEASEDIR: u32 = 29;
+    pub const GETLK: u32 = 31;
+    pub const SETLK: u32 = 32;
+    pub const SETLKW: u32 = 33;
+    pub const CREATE: u32 = 35;
+    pub const INTERRUPT: u32 = 36;
+    pub const BATCH_FORGET: u32 = 42;
+    pub const RENAME2: u32 = 45;
+}
+
+/// Flags of [`Init`].
+pub const ASYNC_READ: u32 = 1;
+pub const POSIX_LOCKS: u32 = 1 << 1;
+pub const BIG_WRITES: u32 = 1 << 5;
+pub const FLOCK_LOCKS: u32 = 1 << 10;
+pub const PARALLEL_DIROPS: u32 = 1 << 18;
+
+/// Flags of [`OpenOut`].
+pub const DIRECT_IO: u32 = 1;
+pub const KEEP_CACHE: u32 = 1 << 1;
+pub const NO_FLUSH: u32 = 1 << 5;
+
+/// Bits that say which fields of [`SetattrIn`] are valid.
+pub const SETS_MODE: u32 = 1;
+pub const SETS_USER: u32 = 1 << 1;
+pub const SETS_GROUP: u32 = 1 << 2;
+pub const SETS_SIZE: u32 = 1 << 3;
+
+/// Flag of [`TransferIn`] that makes its owner valid.
+pub const HAS_LOCK_OWNER: u32 = 1 << 1;
+/// Flag of [`LockIn`] for `flock`.
+pub const IS_FLOCK: u32 = 1;
+/// Bit that turns the id of a request into that of its interrupt.
+pub const INTERRUPT_BIT: u64 = 1;
+/// Code of the notification [`StoreOut`], in the place of an error.
+pub const NOTIFY_STORE: i32 = 4;
+
+/// Defines structures without padding that convert from and to bytes.
+macro_rules! messages {
+    ($($(#[$doc:meta])* $name:ident { $($field:ident: $kind:ty),* $(,)? })*) => {$(
+        $(#[$doc])*
+        #[repr(C)]
+        #[derive(Clone, Copy, Default, FromBytes, IntoBytes, Immutable)]
+        pub struct $name { $(pub $field: $kind),* }
+    )*};
+}
+
+messages! {
+    /// Start of each request. `thread` is 0 if the caller is in a namespace that the mount cannot see.
+    InHeader { length: u32, opcode: u32, id: u64, inode: u64, user: u32, group: u32, thread: u32, rest: u32 }
+    /// Start of each answer and notification.
+    OutHeader { length: u32, error: i32, id: u64 }
+
+    Init { major: u32, minor: u32, readahead_bytes_max: u32, flags: u32 }
+    InitOut { init: Init, background_max: u16, congestion: u16, write_bytes_max: u32, rest: [u32; 10] }
+
+    /// Result of `stat`. The times are those of access, modification and change.
+    Attributes {
+        inode: u64, size: u64, blocks: u64, times_s: [u64; 3], times_ns: [u32; 3],
+        mode: u32, links: u32, user: u32, group: u32, device: u32, block_bytes: u32, flags: u32,
+    }
+    /// Answer to a lookup. The kernel may keep name and attributes for these times.
+    EntryOut { inode: u64, generation: u64, ttls_s: [u64; 2], ttls_ns: [u32; 2], attributes: Attributes }
+    AttributesOut { ttl_s: u64, ttl_ns: u32, unused: u32, attributes: Attributes }
+    SetattrIn {
+        valid: u32, unused: u32, handle: u64, size: u64, owner: u64, times_s: [u64; 3], times_ns: [u32; 3],
+        mode: u32, gap: u32, user: u32, group: u32, rest: u32,
+    }
+
+    /// Arguments of a create. The name follows.
+    CreateIn { flags: i32, rest: [u32; 3] }
+    OpenOut { handle: u64, flags: u32, unused: u32 }
+    FlushIn { handle: u64, unused: u64, owner: u64 }
+    /// Arguments of a read, also of a directory, and of a write. The bytes of a write follow.
+    TransferIn { handle: u64, offset: u64, length: u32, flags: u32, owner: u64, rest: u64 }
+    WriteOut { length: u32, unused: u32 }
+    /// Entry of a directory. The name follows, padded to 8 bytes.
+    DirectoryEntry { inode: u64, next_offset: u64, name_length: u32, kind: u32 }
+
+    FileLock { first: u64, last: u64, kind: i32, process: u32 }
+    LockIn { handle: u64, owner: u64, lock: FileLock, flags: u32, unused: u32 }
+
+    /// Result of `statfs`. The counts are of all, free and available blocks, and of all and free inodes.
+    StatfsOut { counts: [u64; 5], block_bytes: u32, name_bytes_max: u32, fragment_bytes: u32, rest: [u32; 7] }
+    /// Notification that changes the kernel's cache of a file. The bytes follow.
+    StoreOut { inode: u64, offset: u64, length: u32, unused: u32 }
+}

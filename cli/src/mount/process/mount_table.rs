@@ -1,0 +1,110 @@
+//! Mounts of the kernel: looking one up, mounting and unmounting, as root or through `fusermount3`.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind};
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use rustix::io::Errno;
+use rustix::mount::{MountFlags, UnmountFlags};
+use rustix::process::{getegid, geteuid};
+
+use super::channel::Channel;
+
+pub const DEVICE: &str = "/dev/fuse";
+/// Source that the table shows for our mounts.
+pub const SOURCE: &str = "dqlite";
+const TABLE: &str = "/proc/self/mountinfo";
+
+/// Line of the table for a mount of FUSE.
+pub struct FuseMount {
+    /// Major and minor number, which no other file system gets while this one lives.
+    pub number: String,
+    pub source: String,
+    pub allows_other: bool,
+}
+
+/// Returns the uppermost mount on a path, if that is one of FUSE.
+pub fn find(path: &Path) -> Result<Option<FuseMount>, String> {
+    let table = fs::read(TABLE).map_err(|error| format!("{TABLE}: {error}"))?;
+    let escape = |&byte: &u8| match byte {
+        b' ' | b'\t' | b'\n' | b'\\' => format!("\\{byte:03o}").into_bytes(),
+        _ => vec![byte],
+    };
+    let place: Vec<u8> = path.as_os_str().as_bytes().iter().flat_map(escape).collect();
+    let mounts = table.split(|&byte| byte == b'\n');
+    let mut mounts = mounts.map(|line| line.split(|&byte| byte == b' ').collect::<Vec<_>>());
+    Ok(match mounts.rfind(|fields| fields.get(4) == Some(&&place[..])).as_deref() {
+        Some([_, _, number, .., kind, source, options]) if *kind == b"fuse" || kind.starts_with(b"fuse.") => {
+            Some(FuseMount {
+                number: String::from_utf8_lossy(number).into(),
+                source: String::from_utf8_lossy(source).into(),
+                allows_other: options.split(|&byte| byte == b',').any(|option| option == b"allow_other"),
+            })
+        }
+        _ => None,
+    })
+}
+
+/// Mounts, and returns the open device. Calls of programs wait until somebody reads it.
+pub fn attach(path: &Path, allows_other: bool) -> Result<OwnedFd, String> {
+    let options = if allows_other { "default_permissions,allow_other" } else { "default_permissions" };
+    let attached = match attach_directly(path, options) {
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => attach_as_user(path, options),
+        attached => attached,
+    };
+    attached.map_err(|error| {
+        let cause = error.to_string();
+        let remedy = match error.kind() {
+            _ if cause.contains("user_allow_other") => "Add that line, or mount as root",
+            ErrorKind::NotFound => "A user other than root needs fusermount3, from the package fuse3",
+            _ => {
+                "Mounting needs the right to open /dev/fuse, and either fusermount3 or the capability \
+                 SYS_ADMIN. `dqlite run` needs neither"
+            }
+        };
+        format!("cannot mount on {}: {cause}. {remedy}", path.display())
+    })
+}
+
+fn attach_directly(path: &Path, options: &str) -> io::Result<OwnedFd> {
+    let device = File::options().read(true).write(true).open(DEVICE)?;
+    let owner = format!("user_id={},group_id={}", geteuid().as_raw(), getegid().as_raw());
+    let options = CString::new(format!("fd={},rootmode=40000,{owner},{options}", device.as_raw_fd()))?;
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC | MountFlags::NOATIME;
+    rustix::mount::mount(SOURCE, path, format!("fuse.{SOURCE}"), flags, &*options)?;
+    Ok(device.into())
+}
+
+fn attach_as_user(path: &Path, options: &str) -> io::Result<OwnedFd> {
+    let (channel, theirs) = Channel::pair()?;
+    let options = format!("fsname={SOURCE},subtype={SOURCE},noexec,noatime,{options}");
+    fusermount(&["-o", &options], path, Some(theirs))?;
+    let device = channel.receive_bytes().and_then(|(_, mut descriptors)| descriptors.pop());
+    device.ok_or_else(|| io::Error::other("fusermount3 has passed no descriptor"))
+}
+
+/// Unmounts. Files that are open go on working while somebody reads the device.
+pub fn detach(path: &Path) -> io::Result<()> {
+    match rustix::mount::unmount(path, UnmountFlags::DETACH) {
+        Err(Errno::PERM) => fusermount(&["-u", "-z"], path, None),
+        detached => Ok(detached?),
+    }
+}
+
+/// Runs the program of libfuse 3 or 2 that mounts for ordinary users. It sends the device to the socket.
+fn fusermount(options: &[&str], path: &Path, socket: Option<OwnedFd>) -> io::Result<()> {
+    let run = |program: &std::ffi::OsStr| {
+        let input = socket.as_ref().map(OwnedFd::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from);
+        Command::new(program).args(options).arg("--").arg(path).env("_FUSE_COMMFD", "0").stdin(input).output()
+    };
+    let chosen = std::env::var_os("FUSERMOUNT_PATH").unwrap_or_else(|| "fusermount3".into());
+    let output = run(&chosen).or_else(|error| run("fusermount".as_ref()).map_err(|_| error))?;
+    if !output.status.success() {
+        return Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    Ok(())
+}

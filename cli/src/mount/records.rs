@@ -1,0 +1,192 @@
+//! Records from which the next worker continues, in a file in memory that the keeper holds too.
+//!
+//! ```text
+//! cell:   head (4096 bytes)   area 1   area 2
+//! head:   kind (1 byte; 0 if unused)   area (1 byte; 0 for the head itself)   the record as JSON   0
+//! ```
+//!
+//! A head changes by one write within a page of memory, which no signal cuts short. A longer record first
+//! goes into the area that is not in use. A worker writes a record before it answers the request that has
+//! changed it.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Version of all that one worker leaves to the next: the records, the inboxes and the numbers of inodes. A
+/// worker refuses to take over from one with a version that it does not know.
+pub const VERSION: u32 = 1;
+const HEAD_BYTES: usize = 4096;
+const AREA_BYTES: usize = 32 << 10;
+const CELL_BYTES: u64 = (HEAD_BYTES + 2 * AREA_BYTES) as u64;
+const UNUSED: u8 = 0;
+const WRITE_SUCCEEDS: &str = "only a lack of memory fails this write, which ends a process anyway";
+
+/// Subject of a record.
+#[derive(Clone, Copy)]
+pub enum Kind {
+    Cluster = 1,
+    Serials = 2,
+    Connection = 3,
+    Commit = 4,
+    NewName = 5,
+}
+
+/// File of the records.
+pub struct Records {
+    file: File,
+    space: Mutex<Space>,
+}
+
+#[derive(Default)]
+struct Space {
+    is_owned: bool,
+    cells: u64,
+    unused: Vec<u64>,
+    /// Numbers, kinds and records of the cells of earlier workers that nobody has taken yet.
+    inherited: Vec<(u64, u8, Vec<u8>)>,
+}
+
+/// Place of one record, which ends when this is dropped.
+pub struct Cell {
+    records: Arc<Records>,
+    kind: Kind,
+    number: u64,
+}
+
+impl Records {
+    /// Reads the file. Only the one process that serves the mount may write afterwards.
+    pub fn open(file: &OwnedFd) -> io::Result<Arc<Records>> {
+        let file = File::from(file.try_clone()?);
+        let mut space = Space { cells: file.metadata()?.len().div_ceil(CELL_BYTES), ..Space::default() };
+        for number in 0..space.cells {
+            let [kind, area] = read_head(&file, number)?;
+            if kind == UNUSED {
+                space.unused.push(number);
+                continue;
+            }
+            let mut text = vec![0; if area == 0 { HEAD_BYTES } else { AREA_BYTES }];
+            let length = file.read_at(&mut text, record_offset(number, area))?;
+            text.truncate(memchr::memchr(0, &text).unwrap_or(length));
+            space.inherited.push((number, kind, text));
+        }
+        Ok(Arc::new(Records { file, space: Mutex::new(space) }))
+    }
+
+    /// Returns the inherited records of a kind, and leaves them in the file.
+    pub fn peek<T: DeserializeOwned>(&self, kind: Kind) -> io::Result<Vec<T>> {
+        let space = self.space.lock();
+        let cells = space.inherited.iter().filter(|(_, found, _)| *found == kind as u8);
+        cells.map(|(.., text)| Ok(serde_json::from_slice(text)?)).collect()
+    }
+
+    /// Takes over the inherited records of a kind.
+    pub fn take<T: DeserializeOwned>(self: &Arc<Self>, kind: Kind) -> io::Result<Vec<(T, Cell)>> {
+        let values = self.peek(kind)?;
+        let mut space = self.space.lock();
+        let taken = space.inherited.extract_if(.., |(_, found, _)| *found == kind as u8);
+        let cells = taken.map(|(number, ..)| Cell { records: self.clone(), kind, number });
+        Ok(values.into_iter().zip(cells).collect())
+    }
+
+    /// Takes over the only record of a kind, or begins it.
+    pub fn take_single<T: DeserializeOwned + Default>(self: &Arc<Self>, kind: Kind) -> io::Result<(T, Cell)> {
+        Ok(self.take(kind)?.pop().unwrap_or_else(|| (T::default(), self.cell(kind))))
+    }
+
+    /// Lets cells erase their records when they are dropped. A worker that fails earlier leaves them all.
+    pub fn own(&self) {
+        self.space.lock().is_owned = true;
+    }
+
+    /// Returns an empty cell.
+    pub fn cell(self: &Arc<Self>, kind: Kind) -> Cell {
+        let mut space = self.space.lock();
+        let number = space.unused.pop().unwrap_or(space.cells);
+        space.cells = space.cells.max(number + 1);
+        Cell { records: self.clone(), kind, number }
+    }
+}
+
+impl Cell {
+    /// Replaces the record.
+    pub fn store(&self, record: &impl Serialize) {
+        let mut head = Vec::with_capacity(HEAD_BYTES / 4);
+        head.extend([self.kind as u8, 0]);
+        serde_json::to_writer(&mut head, record).expect("a record is plain data");
+        head.push(0);
+        self.write(head).expect(WRITE_SUCCEEDS);
+    }
+
+    fn write(&self, mut head: Vec<u8>) -> io::Result<()> {
+        let file = &self.records.file;
+        if head.len() > HEAD_BYTES {
+            let text = head.split_off(2);
+            assert!(text.len() <= AREA_BYTES, "names and lists in a record have limits");
+            let [_, area] = read_head(file, self.number)?;
+            head[1] = area % 2 + 1;
+            file.write_all_at(&text, record_offset(self.number, head[1]))?;
+        }
+        file.write_all_at(&head, self.number * CELL_BYTES)
+    }
+}
+
+/// Returns kind and area of a cell.
+fn read_head(file: &File, number: u64) -> io::Result<[u8; 2]> {
+    let mut head = [UNUSED, 0];
+    file.read_at(&mut head, number * CELL_BYTES).map(|_| head)
+}
+
+fn record_offset(number: u64, area: u8) -> u64 {
+    let start = if area == 0 { 2 } else { HEAD_BYTES + usize::from(area - 1) * AREA_BYTES };
+    number * CELL_BYTES + start as u64
+}
+
+impl Drop for Cell {
+    fn drop(&mut self) {
+        let mut space = self.records.space.lock();
+        if space.is_owned {
+            self.write(vec![UNUSED]).expect(WRITE_SUCCEEDS);
+            space.unused.push(self.number);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_next_process_finds_the_latest_records_and_reuses_only_free_cells() {
+        let file = OwnedFd::from(tempfile::tempfile().unwrap());
+        let records = Records::open(&file).unwrap();
+        let [dropped, kept, other] =
+            [Kind::Commit, Kind::Commit, Kind::NewName].map(|kind| records.cell(kind));
+        records.own();
+        dropped.store(&"dropped");
+        for length in [30_000, 20_000, 10_000, 10] {
+            let text = "x".repeat(length);
+            kept.store(&text);
+            assert_eq!(
+                Records::open(&file).unwrap().peek::<String>(Kind::Commit).unwrap(),
+                ["dropped", &text]
+            );
+        }
+        kept.store(&"a\0b");
+        other.store(&7);
+        drop(dropped);
+
+        let next = Records::open(&file).unwrap();
+        let cells = [Kind::Cluster; 2].map(|kind| next.cell(kind));
+        assert_eq!(cells.map(|cell| cell.number), [0, 3]);
+        assert!(next.take::<String>(Kind::NewName).is_err());
+        assert_eq!(next.take_single::<String>(Kind::Commit).unwrap().0, "a\0b");
+        assert_eq!(Records::open(&file).unwrap().peek::<u32>(Kind::NewName).unwrap(), [7]);
+    }
+}
