@@ -245,7 +245,8 @@ impl Routines {
         let mut mode = String::new();
         // SAFETY: promised by the caller, and `keep` gets the string that it expects.
         unsafe { (self.exec)(connection, sql.as_ptr(), keep, (&raw mut mode).cast(), ptr::null_mut()) };
-        mode == wanted
+        // The answer for all is the mode of `main`, which is always exclusive if that is in memory.
+        mode == wanted || database.is_none() && !mode.is_empty()
     }
 
     /// Returns the statements that a connection is executing, also those that SQLite runs for itself.

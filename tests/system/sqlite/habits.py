@@ -228,8 +228,8 @@ print(library.sqlite3_exec(db, b"SELECT a FROM t", None, None, None))"""
     def test_the_exclusive_mode_reaches_an_attached_link(self):
         self.assert_as_on_a_file("""
             steps = [f"ATTACH '{sys.argv[1]}' AS far", "PRAGMA locking_mode=EXCLUSIVE"]
-            for order in steps, steps[::-1]:
-                db = connect("near")
+            for main, order in ("near", steps), ("near", steps[::-1]), (":memory:", steps[::-1]):
+                db = connect(main)
                 db.executescript(";".join(order))
                 other = connect(sys.argv[1])
                 for _ in "12":
@@ -239,7 +239,7 @@ print(library.sqlite3_exec(db, b"SELECT a FROM t", None, None, None))"""
                 db.close()
                 show(other, "SELECT count(*) FROM t")
                 other.close()""")
-        self.assertEqual(self.rows(), 5)
+        self.assertEqual(self.rows(), 7)
 
     def test_the_pragmas_of_sql_clients_are_refused(self):
         for pragma in "delete_database", "dqlite_wait", "dqlite_wait = 5", "dqlite_last_error = 1":
