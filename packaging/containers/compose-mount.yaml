@@ -1,9 +1,10 @@
 # An unchanged Gitea with its database in a cluster. The mount runs on the host, as dqlite-mount.service does
-# with DQLITE_OWNER=1000:1000, or by hand:
+# with MOUNT_DIR=/mnt/gitea/dqlite and DQLITE_OWNER=1000:1000, or by hand:
 #
-#     sudo dqlite mount -s SERVERS --allow-other --owner 1000:1000 /mnt/dqlite
+#     sudo mkdir -p /mnt/gitea/dqlite
+#     sudo dqlite mount -s SERVERS --allow-other --owner 1000:1000 /mnt/gitea/dqlite
 #
-# Restart the container after each restart of the mount.
+# Restart the container if the mount was away for longer than its timeout.
 name: gitea
 
 services:
@@ -15,10 +16,14 @@ services:
       GITEA__database__SQLITE_TIMEOUT: "20000"
     ports: ["127.0.0.1:3000:3000"]
     restart: unless-stopped
+    healthcheck:
+      test: [CMD, cat, /mnt/dqlite/.ready]
+      interval: 10s
     volumes:
+      # The volume is the directory above the mount, so that the container also sees the next mount.
       - type: bind
-        source: /mnt/dqlite
-        target: /mnt/dqlite
+        source: /mnt/gitea
+        target: /mnt
         bind: {propagation: rslave, create_host_path: false}
       # Repositories and settings are files, which are not replicated.
       - data:/var/lib/gitea

@@ -1,5 +1,11 @@
-# An unchanged Gitea with its database in the cluster of kubernetes.yaml, whose image and secret it uses. The
-# mount runs in a sidecar, which must be privileged to pass its mount on. Needs Kubernetes 1.29.
+# An unchanged Gitea with its database in the cluster of kubernetes.yaml, whose image it uses. The mount runs in
+# a sidecar, which must be privileged to pass its mount on. Needs Kubernetes 1.29. The sidecar gets a certificate for
+# its database only, and the nodes get its rights without a restart. In the directory with cluster.key:
+#
+#     dqlite certificate client gitea --database gitea
+#     kubectl create secret tls gitea-dqlite --cert gitea.crt --key gitea.key
+#     kubectl patch secret dqlite -p "data: {tls.rights: $(base64 -w0 cluster.rights)}"
+#     kubectl apply -f kubernetes-mount.yaml
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -25,7 +31,8 @@ spec:
         # The mount is below the root of the volume: no container starts with a dead mount as a volume.
         - name: mount-point
           image: gitea/gitea:1.25.5-rootless
-          command: [mkdir, -p, /mnt/dqlite]
+          # When the pod starts again, mkdir would fail on the dead mount, which the sidecar replaces.
+          command: [sh, -c, "grep -q ' /mnt/dqlite ' /proc/mounts || mkdir -p /mnt/dqlite"]
           volumeMounts:
             - {name: mnt, mountPath: /mnt}
         - name: mount
@@ -37,15 +44,23 @@ spec:
             - {name: DQLITE_SERVERS, value: "dqlite-0.dqlite:9001,dqlite-1.dqlite:9001,dqlite-2.dqlite:9001"}
             - {name: DQLITE_CERT, value: /tls/tls.crt}
             - {name: DQLITE_KEY, value: /tls/tls.key}
+          # Gitea starts when this probe has passed.
+          startupProbe:
+            exec: {command: [dqlite, mount, --check, /mnt/dqlite]}
+            periodSeconds: 5
+            timeoutSeconds: 30
+            failureThreshold: 60
+          readinessProbe:
+            exec: {command: [dqlite, mount, --check, /mnt/dqlite]}
+            timeoutSeconds: 30
+          # This one passes without a leader, which a new sidecar would not bring back.
+          livenessProbe:
+            exec: {command: [dqlite, mount, --check, --alive, /mnt/dqlite]}
+            timeoutSeconds: 30
           securityContext: {privileged: true, runAsUser: 0}
           volumeMounts:
             - {name: mnt, mountPath: /mnt, mountPropagation: Bidirectional}
             - {name: tls, mountPath: /tls, readOnly: true}
-        - name: wait-for-mount
-          image: gitea/gitea:1.25.5-rootless
-          command: [sh, -c, "until test -d /mnt/dqlite/db; do sleep 1; done"]
-          volumeMounts:
-            - {name: mnt, mountPath: /mnt, mountPropagation: HostToContainer}
       containers:
         - name: gitea
           image: gitea/gitea:1.25.5-rootless
@@ -56,7 +71,8 @@ spec:
             - {name: GITEA__security__INSTALL_LOCK, value: "true"}
           ports:
             - {name: http, containerPort: 3000}
-          # Connections do not outlive the mount. This request reads the database, so it then restarts Gitea.
+          # Connections outlive a crash of the mount's worker, but not the end of its container. This request uses
+          # them, so it then restarts Gitea; the health check of the new mount would not.
           livenessProbe:
             httpGet: {path: "/api/v1/repos/search?limit=1", port: http}
             initialDelaySeconds: 60
@@ -71,7 +87,7 @@ spec:
         - name: mnt
           emptyDir: {}
         - name: tls
-          secret: {secretName: dqlite, defaultMode: 0400}
+          secret: {secretName: gitea-dqlite, defaultMode: 0400}
   volumeClaimTemplates:
     - metadata:
         name: data

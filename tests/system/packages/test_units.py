@@ -46,11 +46,11 @@ class Machine:
                 (self.root / parent / value).mkdir(parents=True, exist_ok=True)
 
         def command(key):
-            words = dict(entries)[key].lstrip("-").split()
+            words = shlex.split(dict(entries)[key].lstrip("-").replace("$$", "$"))
             return [re.sub(r"\$\{(\w+)\}", lambda name: environment[name[1]], word) for word in words]
 
         if "ExecStartPre" in dict(entries):
-            self.run.start(*enter, *command("ExecStartPre")).wait()
+            self.run.start(*enter, *command("ExecStartPre"), env=environment).wait()
         with open(self.root / f"node-{instance}.log", "a") as log:
             streams = {"stdout": log, "stderr": log}
             return self.run.start(*enter, *command("ExecStart"), env=environment, cwd=self.root, **streams)
