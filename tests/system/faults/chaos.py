@@ -12,7 +12,7 @@ what is new; then, that all hold the same databases; and that descriptors and me
 The seed sets the faults, their order, who is hit together, and for how long. CHAOS_ONLY, a regular
 expression, leaves out faults whose names it does not match. A run of LONG rounds fails if a branch of the
 generator was never taken. CHAOS_COUNT ends the run after that many faults, half of them in each of two rounds.
-With CHAOS_SERVE, the nodes are `dqlite serve`.
+With CHAOS_SERVE, the nodes are `dqlite serve`, and restart from the beginning of a round on.
 """
 
 import contextlib
@@ -57,7 +57,8 @@ def plan(source):
     only = os.environ.get("CHAOS_ONLY", "")
     faults = [(name, whom) for name, kind in KINDS.items() for whom in kind.victims if re.search(only, f"{name} {whom}")]
     source.shuffle(faults)
-    faults.sort(key=lambda fault: KINDS[fault[0]].restarts)
+    if not SERVES:
+        faults.sort(key=lambda fault: KINDS[fault[0]].restarts)
     while faults:
         together = [faults.pop(0)]
         if together[0][1] == LEADER and source.random() < 0.5:
@@ -248,6 +249,7 @@ def main(directory, minutes, seed, *libraries):
     never = [branch for branch in BRANCHES if not run.reached.counts[branch]]
     never += [f"{n} {w}" for n, k in KINDS.items() for w in k.victims if f"{n} {w}" not in run.whole_s]
     print(f"never reached in {rounds} whole rounds: {', '.join(never) or 'nothing'}", flush=True)
+    assert not SERVES or not MOUNTS or not {"pages: a commit", "mounts: a transaction"} & set(never)
     assert not never or rounds < LONG or C in libraries or "CHAOS_ONLY" in os.environ
 
 

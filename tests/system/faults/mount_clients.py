@@ -2,7 +2,9 @@
 
 They use the database of the SQL clients, and run the same workloads into the same histories. Meanwhile the
 kernel is made to write back and to evict their WAL-indexes. Programs and mounts are paused, and some are
-killed and stay away until the fault is over.
+killed and stay away until the fault is over. Mounts are also handed over to other processes in each way, which
+their connections must outlive. Unless all processes of a mount were killed, an error there means that nothing
+was stored.
 """
 
 import contextlib
@@ -13,21 +15,32 @@ import subprocess
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from page_clients import TIMEOUT_S
 from workloads import LEADERSHIP_LOST, LOOK
 
-from cluster import BUSY, LIBRARIES, OURS, Refused, Work
-from mounts import UNKNOWN_COMMIT, Mount
+from cluster import BUSY, LIBRARIES, OURS, Refused, Work, wait_for
+from mounts import Mount
 from pools import Pool
 
 MOUNTS = int(os.environ.get("CHAOS_MOUNTS", "0"))
 # The second one has room for two pages.
 OPTIONS = ((), ("-p", "cache_size=9kB"), ("-p", "lease=0"))
 WRITERS = 2
-BUSY_TIMEOUT_S = 1.0
+BUSY_TIMEOUT_S = 3.0
+# After a fault the pools go on until each has so many commits, or this time is over.
+COMMITS_MIN, OVERTIME_S = 8, 5.0
 CORRUPT, NOTADB, IOERR_CORRUPTFS = 11, 26, 8458
+HANDOVERS = {
+    "reloaded": [Mount.reload],
+    "worker killed": [Mount.kill_worker],
+    "keeper killed": [Mount.kill_keeper, Mount.start],
+    "stopped and started": [Mount.stop, Mount.start],
+    "restarted": [lambda mount: mount.stop(signal.SIGUSR2), Mount.start],
+}
+HANDOVER_WEIGHTS = [3 if name == "worker killed" else 1 for name in HANDOVERS]
 
 
 class PooledClient:
@@ -46,8 +59,6 @@ class PooledClient:
         self.exec(f"PRAGMA cache_size = {random.choice((2, 2000))}")
 
     def run(self, call, sql):
-        mount = self.program.mount
-        log_size = mount.log_size() if mount else 0
         try:
             return call(sql)
         except OSError:
@@ -56,18 +67,18 @@ class PooledClient:
         except Refused as error:
             is_damage = error.code & 0xFF in (CORRUPT, NOTADB) or error.code == IOERR_CORRUPTFS
             assert not is_damage, f"{self.program.name} got {error} for {sql}"
-            if mount:
-                is_unknown = self.program.is_hit or UNKNOWN_COMMIT in mount.logged(log_size)
-            else:
-                is_unknown = error.code == LEADERSHIP_LOST
+            is_unknown = self.program.is_hit if self.program.mount else error.code == LEADERSHIP_LOST
             if sql != "ROLLBACK" and not self.program.is_hit:
                 self.program.count(f"code {error.code}")
             raise Refused(LEADERSHIP_LOST if is_unknown else BUSY, str(error)) from None
 
     def exec(self, sql):
+        if sql == "COMMIT":
+            self.program.committing.set()
         changed = self.run(self.connection.exec, sql)
         if sql == "COMMIT":
             self.program.count("commits")
+            self.program.commits += 1
         return changed
 
     def query(self, sql):
@@ -81,8 +92,10 @@ class Program:
         self.name = name
         self.path = path
         self.mount = mount
-        # Whether it or its mount was killed.
+        # Whether it or all processes of its mount were killed.
         self.is_hit = False
+        self.committing = threading.Event()
+        self.commits = 0
         self.counts = Counter()
         self.lock = threading.Lock()
         self.pool = Pool(WRITERS + 2, prefix)
@@ -99,7 +112,7 @@ class MountClients:
 
     BRANCHES = (
         *(f"mounts: {what}" for what in ("a transaction", "a look", "a write-back", "an eviction")),
-        *(f"mounts: {what}" for what in ("paused", "killed", "pool killed")),
+        *(f"mounts: {what}" for what in ("paused", "killed", "pool killed", *HANDOVERS)),
     )
 
     def __init__(self, cluster, bank, workloads, reached):
@@ -112,6 +125,10 @@ class MountClients:
         self.stopping = threading.Event()
         self.programs = []
         self.work = []
+        # A mount ends with the thread that has started it, so this one outlives the faults.
+        self.operator = ThreadPoolExecutor(1)
+        # With statistics, each new connection has a read whose failure SQLite ignores.
+        cluster.exec("ANALYZE")
         servers = ",".join(member.address for member in cluster.members)
         timeout = f"--timeout={TIMEOUT_S:.0f}"
         link = [self.dqlite, "link", "-s", servers, timeout, self.database, self.link]
@@ -139,6 +156,14 @@ class MountClients:
                     if not client.is_open or random.random() < 0.03:
                         client.open()
                     operation(client)
+            if client.is_open:
+                wait_for(f"an old connection of {client.program.name} to work", lambda: self.works(client))
+
+    def works(self, client):
+        with contextlib.suppress(Refused):
+            self.look(client)
+            return True
+        return client.program.is_hit
 
     def write(self, client):
         random.choice(self.workloads).operate(client, client.program.name, time.monotonic())
@@ -155,7 +180,7 @@ class MountClients:
 
     def press_memory(self, program):
         with contextlib.suppress(OSError):
-            while not self.stopping.wait(random.uniform(0, 0.5)):
+            while not self.stopping.wait(random.uniform(0, 1.5)):
                 counts = program.presser.order("press memory", 0.2)
                 for what, branch in ("write-backs", "a write-back"), ("evictions", "an eviction"):
                     program.count(what, counts[what])
@@ -167,6 +192,8 @@ class MountClients:
         fate = random.choice(("mount", "pool", None, None, None))
         while not self.stopping.wait(random.uniform(0, 3)):
             program = random.choice(programs)
+            if program.is_hit:
+                continue
             victim = fate if random.random() < 0.3 else None
             if victim:
                 fate = None
@@ -181,16 +208,32 @@ class MountClients:
                 program.is_hit = True
                 program.pool.kill()
                 self.reached("mounts: pool killed")
+            elif random.random() < 0.6:
+                name, steps = random.choices(list(HANDOVERS.items()), HANDOVER_WEIGHTS)[0]
+                if random.random() < 0.7:
+                    program.committing.clear()
+                    program.count("handovers at a commit", program.committing.wait(2))
+                for step in steps:
+                    outcome = self.operator.submit(step, program.mount).result()
+                    assert outcome is not False, f"the mount was not {name}, see {program.mount.log}"
+                    time.sleep(random.uniform(0, 0.3))
+                self.reached(f"mounts: {name}")
             else:
                 # Mostly for longer than a read lease.
-                process = random.choice((program.mount.process, program.pool.process))
-                process.send_signal(signal.SIGSTOP)
-                time.sleep(random.uniform(0, 0.5))
-                process.send_signal(signal.SIGCONT)
+                pid = random.choice([*program.mount.workers(), program.pool.process.pid])
+                # A worker that has just been replaced ends by itself.
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGSTOP)
+                    time.sleep(random.uniform(0, 0.5))
+                    os.kill(pid, signal.SIGCONT)
                 self.reached("mounts: paused")
 
     def end(self, _restarts_majority):
         """Returns what it has counted."""
+        end = time.monotonic() + OVERTIME_S
+        for program in self.programs:
+            while program.commits < COMMITS_MIN and not program.is_hit and time.monotonic() < end:
+                time.sleep(0.05)
         self.stopping.set()
         for work in self.work:
             work.finish()
@@ -213,3 +256,4 @@ class MountClients:
             assert " panicked at " not in mount.logged(), f"see {mount.log}"
         for program in self.programs:
             program.pool.kill()
+        self.operator.shutdown()

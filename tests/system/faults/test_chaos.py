@@ -51,9 +51,11 @@ def test_quick_failover(chaos, seed):
 @pytest.mark.takes(130)
 @pytest.mark.timeout(600)
 def test_served_chaos(chaos, setting, seed):
-    """A cluster gets longer to be whole again, because a server that returns must get its vote back."""
     minutes = setting("CHAOS_MINUTES", 2, campaign=20)
-    chaos(minutes, seed("CHAOS_SEED"), CHAOS_SERVE=1, CHAOS_WHOLE_S=setting("CHAOS_WHOLE_S", 30))
+    # A server that returns must also get its vote back.
+    whole_s = setting("CHAOS_WHOLE_S", 30)
+    # The bank has few writers, so that SQLite programs get their turns on a busy machine.
+    chaos(minutes, seed("CHAOS_SEED"), CHAOS_SERVE=1, CHAOS_WHOLE_S=whole_s, CHAOS_WRITERS=6)
 
 
 @pytest.mark.long

@@ -374,7 +374,7 @@ def leading(member):
         yield client
 
 
-WRITERS, ACCOUNTS, BALANCE = 32, 8, 1000
+WRITERS, ACCOUNTS, BALANCE = int(os.environ.get("CHAOS_WRITERS", "32")), 8, 1000
 BANK = f"""
 CREATE TABLE writers (writer INTEGER PRIMARY KEY, number INTEGER NOT NULL);
 CREATE TABLE accounts (id INTEGER PRIMARY KEY, balance INTEGER NOT NULL);
