@@ -11,9 +11,10 @@ import itertools
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from failing_program import BUSY, ERROR, OK, UNKNOWN, Answer, Connection, Rows
+from failing_program import BUSY, ERROR, OK, UNKNOWN, VERSION, Answer, Connection, Rows
 
 CORRUPT, CONSTRAINT, NOTADB, IOERR_READ, CORRUPT_VTAB, IOERR_WRITE = 11, 19, 26, 266, 267, 778
+HAS_TABLE_LIST = int(VERSION.split(".")[1]) >= 37
 FILE = Path("oracle.db")
 SETTINGS = "PRAGMA foreign_keys = ON"
 # The storage of a full-text index depends on when it was flushed, so only its answers are compared.
@@ -71,7 +72,7 @@ def content(image: bytes) -> Content:
 
 
 def excused(answer: Answer, way: str, subject: str) -> Answer:
-    """Corrects the wrong answers that SQLite itself makes of a failed read, and that no VFS can prevent."""
+    """Corrects the wrong answers that SQLite itself makes of a failed read, also with a file."""
     # FTS4 compares its checksums before it looks at the error.
     if answer.sql == FTS4_CHECK and answer.code == CORRUPT_VTAB:
         return answer._replace(code=IOERR_READ)
@@ -81,6 +82,14 @@ def excused(answer: Answer, way: str, subject: str) -> Answer:
     # A view has no columns if its virtual table cannot be connected.
     if answer.rows == (("main", "fruit", "view", "0", "0", "0"),):
         return answer._replace(rows=(("main", "fruit", "view", "2", "0", "0"),))
+    # The same pragma lists nothing if it cannot load a schema that has changed.
+    if (
+        answer.sql.startswith("PRAGMA table_list")
+        and answer.code == OK
+        and not answer.rows
+        and HAS_TABLE_LIST
+    ):
+        return answer._replace(sql="SELECT 1 WHERE 0")
     # A check lists the pages that it cannot read. The extension interrupts it, which a mount cannot do.
     if way == "mount" and answer.sql.endswith(("integrity_check", "quick_check")) and answer.code:
         return answer._replace(rows=())
@@ -141,7 +150,8 @@ def follow_error(file: Connection, answer: Answer) -> None:
             raise Untrue(f"a wrong answer with an error: {answer}; a file has {right}")
     if answer.sql.startswith("RELEASE") and answer.code == IOERR_WRITE and answer.is_in_transaction:
         # If the commit of a RELEASE fails, SQLite rolls back and keeps the savepoint, also with a file.
-        file.script(answer.sql.replace("RELEASE", "ROLLBACK TO"))
+        # On a mount, an inner RELEASE can be that commit, after a rollback that SQLite has hidden.
+        file.script(answer.sql.replace("RELEASE", "ROLLBACK; SAVEPOINT"))
     if file.is_in_transaction() and not answer.is_in_transaction:
         if kind == BUSY:
             raise Untrue(f"an error that invites a retry has ended the transaction: {answer}")
