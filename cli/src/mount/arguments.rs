@@ -83,6 +83,11 @@ impl Arguments {
         if self.rights().user != geteuid().as_raw() && !self.allow_other {
             return Err("--owner names another user, whom only --allow-other admits: add it".into());
         }
+        for (position, link) in self.links.iter().enumerate() {
+            if self.links[..position].iter().any(|other| other.path == link.path) {
+                return Err(format!("--link {} is given twice: remove one", link.path.display()));
+            }
+        }
         let names: Vec<&str> = self.parameters.names().collect();
         for (position, name) in names.iter().enumerate() {
             if !PARAMETERS.contains(name) {

@@ -75,6 +75,8 @@ struct Known {
     changed_at: Instant,
     /// Time at which the certificate last had the right to write.
     writable_at: Option<Instant>,
+    /// Time of modification that the snapshot shows, and the one that it stands for.
+    snapshot_times: (SystemTime, SystemTime),
     new_name: NewName,
     /// Time at which a process last found the name to be no link.
     looked_up_at: Instant,
@@ -95,6 +97,7 @@ impl Database {
             asked_at: None,
             changed_at: Instant::now(),
             writable_at: None,
+            snapshot_times: (SystemTime::UNIX_EPOCH, SystemTime::UNIX_EPOCH),
             new_name: NewName::default(),
             looked_up_at: Instant::now(),
             cell: records.cell(Kind::NewName),
@@ -183,6 +186,16 @@ impl Database {
         known.asked_at = None;
         known.changed_at = Instant::now();
         self.set_created_in(&mut known, false);
+    }
+
+    /// Returns the time of modification for a snapshot. Each state gets a second of its own, because rsync
+    /// compares only sizes and whole seconds.
+    pub fn snapshot_time(&self, modified: SystemTime) -> SystemTime {
+        let (shown, last_modified) = &mut self.known.lock().snapshot_times;
+        if std::mem::replace(last_modified, modified) != modified {
+            *shown = modified.max(*shown + Duration::from_secs(1));
+        }
+        *shown
     }
 
     /// Whether the certificate lacks the right to write. Without an answer, the commit finds that out.

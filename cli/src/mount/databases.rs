@@ -71,7 +71,7 @@ impl Databases {
     pub fn new(arguments: &Arguments) -> Result<Databases, String> {
         let Arguments { cluster, parameters, .. } = arguments;
         let uri = parameters.uri(cluster, FIRST_NAME)?;
-        let options = Options::parse(&uri.name, uri.pairs()).map_err(without_first_name)?;
+        let options = Options::parse(&uri.name, uri.pairs()).map_err(explain)?;
         let may_write = !options.is_read_only();
         if !may_write && !arguments.allow_remove.is_empty() {
             return Err("--allow-remove does not go with mode=ro or max_age: remove one".into());
@@ -125,7 +125,7 @@ impl Databases {
                 _ => Ok(session.cluster()),
             }
         });
-        self.note_cluster(met.map_err(without_first_name)?);
+        self.note_cluster(met.map_err(explain)?);
         Ok(())
     }
 
@@ -218,7 +218,9 @@ impl Databases {
     }
 }
 
-/// Returns the text of an error that concerns the whole mount.
-fn without_first_name(error: Error) -> String {
-    error.message.replace(&format!("database {FIRST_NAME:?}: "), "")
+/// Returns the text of an error that concerns the whole mount, with the names of its options.
+fn explain(error: Error) -> String {
+    let text = error.message.replace(&format!("database {FIRST_NAME:?}: "), "");
+    text.replace("the parameters cert= and key=", "--cert and --key")
+        .replace("the parameter servers=", "--servers")
 }

@@ -15,6 +15,7 @@ use rustix::io::Errno;
 
 use super::attributes::Rights;
 use super::caller::Caller;
+use super::copied_links::CopiedLinks;
 use super::database::{Database, Status};
 use super::databases::Databases;
 use super::file_name::{self, FileName, Part};
@@ -49,6 +50,7 @@ pub struct Directory {
     records: Arc<Records>,
     inodes: Mutex<Inodes>,
     opened: Mutex<Opened>,
+    copied_links: CopiedLinks,
 }
 
 /// Connections by their serials, and the names of their main files.
@@ -86,6 +88,7 @@ impl Directory {
             records: records.clone(),
             inodes: Mutex::new(Inodes::resume(records)?),
             opened: Mutex::new(opened),
+            copied_links: CopiedLinks::default(),
         })
     }
 
@@ -136,7 +139,9 @@ impl Directory {
             return shared.and_then(|shared| self.find_companion(&shared, part)).ok_or(Errno::NOENT);
         }
         let (database, mut status) = self.ask(&name.database, STATUS_STALENESS_MAX)?;
-        if name.token.is_none() {
+        if let Some(token) = name.token {
+            self.copied_links.note_followed(token);
+        } else {
             if database.is_link_for(caller, status) {
                 return Ok(self.inodes.lock().link(&name.database));
             }
@@ -168,10 +173,11 @@ impl Directory {
         let (mut name @ FileName { token: None, .. }, Part::Main) = parse(name)? else {
             return Err(Errno::NOENT);
         };
-        let (_, status) = self.ask(&name.database, Duration::ZERO)?;
+        let (database, mut status) = self.ask(&name.database, Duration::ZERO)?;
         if !status.is_stored() {
             return Err(Errno::NOENT);
         }
+        status.modified = database.snapshot_time(status.modified);
         let shown_inode = common_inode(&name.database, true);
         let mut inodes = self.inodes.lock();
         name.token = Some(inodes.new_serial());
@@ -186,11 +192,13 @@ impl Directory {
     }
 
     /// Returns the target of a link: a new private name.
-    pub fn read_link(&self, inode: u64) -> Result<String, Errno> {
+    pub fn read_link(&self, inode: u64, caller: Caller) -> Result<String, Errno> {
         let Node::Link(serial) = Node::of(inode) else { return Err(Errno::INVAL) };
         let database = self.inodes.lock().database_of_link(serial).ok_or(Errno::STALE)?;
         self.ask(&database, Duration::ZERO)?;
-        Ok(file_name::private(&database, self.inodes.lock().new_serial()))
+        let token = self.inodes.lock().new_serial();
+        self.copied_links.note_read(token, database.clone(), caller);
+        Ok(file_name::private(&database, token))
     }
 
     /// Creates a database and opens it. Returns the inode.
@@ -295,12 +303,13 @@ impl Directory {
     }
 
     /// Removes a name.
-    pub fn unlink(&self, name: &OsStr) -> Result<(), Errno> {
+    pub fn unlink(&self, name: &OsStr, caller: Caller) -> Result<(), Errno> {
         // The WAL and the index last as long as their connection, which may open them again.
         let (name, Part::Main) = parse(name)? else { return Ok(()) };
         let (database, status) = self.ask(&name.database, Duration::ZERO)?;
         if status.is_stored() {
-            if let Err(problem) = self.databases.delete(&database.name) {
+            let checked = self.copied_links.check_removal(&database.name, caller);
+            if let Err(problem) = checked.and_then(|()| self.databases.delete(&database.name)) {
                 log::refused(&database.name, &problem);
                 return Err(Errno::PERM);
             }

@@ -9,6 +9,8 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use dqlite::tooling::main_file::PAGE_SIZE;
 use parking_lot::Mutex;
@@ -28,7 +30,7 @@ use super::fuse::abi::{
     LockIn, OpenOut, SetattrIn, StatfsOut, TransferIn, WriteOut, opcode,
 };
 use super::fuse::{Handler, Request, WRITE_BYTES_MAX};
-use super::gate::Gate;
+use super::gate::{Gate, Position};
 use super::health::Health;
 use super::inodes::{
     ALIVE_INODE, DIRECTORY_INODE, Node, READY_INODE, ROOT_INODE, SNAPSHOTS_INODE, common_inode,
@@ -43,6 +45,7 @@ use super::super_journals::SuperJournals;
 const DIRECTORY_TTL_S: u64 = 1;
 /// Size that the file system claims to have free, in pages. Programs refuse to start on a full disk.
 const FREE_PAGES: u64 = 1 << 28;
+const MOUNT_POLL_PERIOD: Duration = Duration::from_millis(100);
 const NAME_BYTES_MAX: u32 = 255;
 /// Most requests under way for which no program waits: closes, and reads and writes of the kernel's cache.
 const BACKGROUND_REQUESTS_MAX: u16 = 64;
@@ -71,7 +74,9 @@ impl Handler for FileSystem {
             opcode::READ => self.read(request, body)?,
             opcode::WRITE => append(body, self.write(request)?),
             opcode::LOOKUP => append(body, self.entry(self.lookup(request)?)?),
-            opcode::READLINK => body.extend(self.directory.read_link(inode)?.bytes()),
+            opcode::READLINK => {
+                body.extend(self.directory.read_link(inode, Caller::of(&request.header))?.bytes())
+            }
             opcode::GETATTR => append(body, self.timed_attributes(inode)?),
             opcode::SETATTR => {
                 self.directory.change(inode, &change(request.arguments()?))?;
@@ -187,7 +192,7 @@ impl FileSystem {
         let name = request.name_after::<()>();
         match request.header.inode {
             DIRECTORY_INODE if is_super_journal(name) => self.super_journals.remove(name),
-            DIRECTORY_INODE => self.directory.unlink(name),
+            DIRECTORY_INODE => self.directory.unlink(name, Caller::of(&request.header)),
             _ => Err(Errno::ROFS),
         }
     }
@@ -218,9 +223,24 @@ impl FileSystem {
             Node::SuperJournal => self.super_journals.read(inode, read.offset, body),
             _ => {
                 let (open, part) = self.directory.open_file(inode)?;
+                if part == Part::Main {
+                    self.await_mount(request, &open)?;
+                }
                 open.read(request, part, owner(request, &open, &read), read.offset, body)
             }
         }
+    }
+
+    /// Holds back a connection that is about to open its WAL after a stop, when no path leads there.
+    fn await_mount(&self, request: &Request<'_>, open: &OpenDatabase) -> Result<(), Errno> {
+        while self.health.is_stopped.load(Ordering::SeqCst)
+            && self.gate.position() == Position::Closed
+            && open.name.turn() == Some(open.identity.serial)
+        {
+            request.check_awaited()?;
+            self.gate.wait(MOUNT_POLL_PERIOD);
+        }
+        Ok(())
     }
 
     fn write(&self, request: &Request<'_>) -> Result<WriteOut, Errno> {

@@ -10,7 +10,7 @@
 //! file_system                        the requests of the kernel, which fuse/ brings
 //!   health, watched_link             the files for probes, and what they check
 //!   super_journals                   the only local files
-//!   directory                        what names lead to, with `attributes` and `caller`
+//!   directory                        what names lead to, with `attributes`, `caller` and `copied_links`
 //!     file_name, inodes, main_name   spelling of names, their table, and connections with the same name
 //!     databases, database, flocks    what the cluster has, and what only this mount knows about it
 //!   open_database                    the three files of a connection; error numbers
@@ -24,6 +24,7 @@ mod attributes;
 mod caller;
 mod command;
 mod connection;
+mod copied_links;
 mod database;
 mod databases;
 mod directory;

@@ -12,22 +12,26 @@ use dqlite::tooling::main_file::DATABASE_NAME_MAX;
 
 use super::attributes::Rights;
 use super::file_name::{self, DIRECTORY_NAME};
+use super::process::mount_point::resolve;
 
 /// Place at which a program expects a database.
 #[derive(Clone)]
 pub struct WatchedLink {
-    path: PathBuf,
+    pub path: PathBuf,
     database: String,
 }
 
 impl WatchedLink {
     /// Parses `PATH=NAME`.
     pub fn parse(text: &str) -> Result<WatchedLink, String> {
-        let (path, database) = text.rsplit_once('=').unwrap_or_default();
+        let (path, database) = text.split_once('=').unwrap_or_default();
         let database = database.trim();
-        // A name with a slash is a path in the wrong place, and would be a new, empty database.
-        if database.is_empty() || database.len() > DATABASE_NAME_MAX || database.contains('/') {
-            return Err("expected a path and the name of a database, as in pb_data/data.db=pocketbase".into());
+        // Such a name is a path in the wrong place or a second link, and would be a new, empty database.
+        let is_name = (1..=DATABASE_NAME_MAX).contains(&database.len()) && !database.contains(['/', '=']);
+        if !is_name || path.starts_with('~') || path.ends_with('/') {
+            return Err("expected the path of one file, without ~, and the name of a database, as in \
+                pb_data/data.db=pocketbase"
+                .into());
         }
         let path = path::absolute(path.trim()).map_err(|error| error.to_string())?;
         Ok(WatchedLink { path, database: database.into() })
@@ -58,6 +62,14 @@ impl WatchedLink {
         }
     }
 
+    /// Whether the text of the link is another spelling of the target. Only the mount point is resolved.
+    fn leads_to(&self, text: &Path, target: &Path) -> bool {
+        let found = self.path.with_file_name(text);
+        let Some(mount_point) = found.ancestors().nth(2) else { return false };
+        let rest = found.strip_prefix(mount_point).expect("it is an ancestor");
+        resolve(mount_point).is_ok_and(|resolved| resolved.join(rest) == target)
+    }
+
     /// Fails unless the link leads to its database. It does not follow the link: a worker that waits for its
     /// own mount could not be killed.
     pub fn check(&self, mount_point: &Path) -> Result<(), String> {
@@ -65,13 +77,14 @@ impl WatchedLink {
         let target = self.target(mount_point);
         let database = &self.database;
         Err(match fs::read_link(&self.path) {
-            Ok(found) if found == target => return Ok(()),
+            Ok(found) if found == target || self.leads_to(&found, &target) => return Ok(()),
             Ok(found) => format!(
                 "the link {shown} leads to {}, and not to {}. If that is wrong, stop the program, remove the \
                  link, and start or reload the mount",
                 found.display(),
                 target.display()
             ),
+            Err(_) if self.path.is_dir() => format!("{shown} is a directory: name the file of the database"),
             Err(error) if error.kind() == ErrorKind::InvalidInput => format!(
                 "{shown} is not a link to the database {database:?}, so writes to it are not replicated. \
                  Stop the program, bring the file in with `dqlite restore` if it has the data to keep, move \

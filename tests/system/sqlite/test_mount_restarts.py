@@ -4,6 +4,7 @@ import itertools
 import shutil
 import signal
 import threading
+import time
 from collections import Counter
 from pathlib import Path
 
@@ -56,6 +57,35 @@ def test_idle_connections_only_pause(mount_host, cluster, mount):
     assert str(mount.directory) not in mount_host.output("cat", "/proc/self/mounts")
     assert mount_host.pools[0].close() == 0
     wait_for("the end of the worker", lambda: not mount.workers())
+
+
+@pytest.mark.long
+def test_a_first_statement_waits_while_nothing_is_mounted(mount_host, cluster, mount):
+    db = mount_host.connect(mount.db / "app")
+    mount.stop()
+    writing = Work(lambda: db.exec(INCREMENT))
+    time.sleep(0.5)
+    mount.start()
+    writing.finish()
+    assert cluster.query(VALUE) == [(2,)]
+
+
+@pytest.mark.long
+def test_two_signals_a_replaced_link_and_an_outage_end_no_connection(mount_host, cluster, work):
+    link = work / "data.db"
+    link.symlink_to("mount1/db/other")
+    mount = mount_host.mount(cluster.servers, "--timeout=8s", f"--link={link}=other")
+    db = mount_host.connect(mount.db / "app")
+    db.exec("BEGIN")
+    assert db.query(VALUE) == [(1,)]
+    link.unlink()
+    link.touch()
+    cluster.members[0].kill()
+    wait_for("the end of the command", lambda: mount.process.terminate() or not mount.is_running())
+    db.exec("COMMIT")
+    mount.start()
+    cluster.members[0].start()
+    assert db.exec(INCREMENT) == 1
 
 
 class Server:

@@ -8,10 +8,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
 use super::mount_table::{self, FuseMount};
-use crate::mount::fuse::Device;
+use crate::mount::fuse::{self, Device, Handler, Request};
 use crate::mount::records::{self, Records};
 use crate::mount::{log, open_files};
 
@@ -106,6 +107,7 @@ impl Holdings {
             log::say(&format!(
                 "closing connections that are {DEVICES_MAX} stops old: restart their programs"
             ));
+            refuse_requests(&self.devices[..excess]);
             self.dismiss(&self.devices[..excess]);
             self.devices.drain(..excess);
         }
@@ -117,9 +119,32 @@ impl Holdings {
         self.unmount()
     }
 
+    /// Does what [`Holdings::end`] does, when no worker is left.
+    pub fn end_unserved(&self) -> Result<(), String> {
+        refuse_requests(&self.devices);
+        self.end()
+    }
+
     fn dismiss(&self, devices: &[Arc<Device>]) {
         if let Err(error) = Records::open(&self.records).and_then(|all| open_files::dismiss(&all, devices)) {
             log::say(&format!("cannot read the records of the connections: {error}"));
+        }
+    }
+}
+
+/// Fails all requests from now on. A dismissal would otherwise wait for ever behind a page fault.
+fn refuse_requests(devices: &[Arc<Device>]) {
+    struct Refusal;
+
+    impl Handler for Refusal {
+        fn handle(&self, _: &Request<'_>, _: &mut Vec<u8>) -> Result<(), Errno> {
+            Err(Errno::NOTCONN)
+        }
+    }
+
+    for device in devices {
+        if let Err(error) = fuse::serve(device.clone(), Arc::new(Refusal), || {}) {
+            log::say(&format!("cannot answer the requests that wait: {error}"));
         }
     }
 }

@@ -95,7 +95,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         }
         started => started?,
     };
-    keeper.keep(worker, &holdings).inspect_err(|_| drop(holdings.end()))
+    keeper.keep(worker, &holdings)
 }
 
 /// Returns the path by which the program was started. An upgrade may change a symbolic link in it.
@@ -114,14 +114,14 @@ impl Keeper<'_> {
         let mut predecessor = self.find_predecessor(&path)?;
         let is_attached = predecessor.as_ref().is_some_and(|(_, earlier, _)| earlier.attached().is_some());
         let beneath = if is_attached { None } else { Some(mount_point::prepare(&path)?) };
-        self.arguments.links.iter().try_for_each(|link| link.create(&path, self.arguments.rights()))?;
-        let prepared = self.prepare(&self.installed_program.clone(), true);
+        let earlier_cluster = predecessor.as_ref().map(|(.., cluster)| cluster);
+        let prepared = self.prepare_first(&path, earlier_cluster);
         let (worker, cluster) = prepared.map_err(|problem| format!("{problem}. Nothing was mounted"))?;
 
         if let Some((mut other, earlier, _)) = predecessor.take_if(|(.., theirs)| !theirs.is_same(&cluster)) {
             log::say("closing the connections of the earlier mount, which was for another cluster");
             self.dismiss(&mut other, &Message::End);
-            earlier.end()?;
+            earlier.unmount()?;
         }
         let (predecessor, earlier) = predecessor.map(|(worker, earlier, _)| (worker, earlier)).unzip();
         let allows_other = self.arguments.allow_other;
@@ -142,6 +142,27 @@ impl Keeper<'_> {
         }
         holdings.limit_devices();
         Ok((worker, holdings))
+    }
+
+    /// Creates the links, and prepares the first worker. If connections of an earlier mount wait, neither a
+    /// replaced link nor an outage of their cluster fails the start, which would end them.
+    fn prepare_first(
+        &mut self,
+        path: &Path,
+        earlier: Option<&ClusterName>,
+    ) -> Result<(Worker, ClusterName), String> {
+        let Some(earlier) = earlier else {
+            self.arguments.links.iter().try_for_each(|link| link.create(path, self.arguments.rights()))?;
+            return self.prepare(&self.installed_program.clone(), true);
+        };
+        self.prepare_reload(path).or_else(|problem| {
+            let (worker, cluster) = self.prepare(&self.installed_program.clone(), false)?;
+            if self.is_told_to_stop() || !cluster.is_same(earlier) {
+                return Err(problem);
+            }
+            log::say(&format!("warning: {problem}"));
+            Ok((worker, cluster))
+        })
     }
 
     /// Returns the worker that lingers for a directory, with its offer.
@@ -267,7 +288,7 @@ impl Keeper<'_> {
             let event = self.deferred.pop_front().or_else(|| self.events.recv().ok());
             match event.expect("the keeper has a sender") {
                 Event::Signal(SIGHUP) => match self.prepare_reload(holdings.path()) {
-                    Ok(next) => {
+                    Ok((next, _)) => {
                         self.dismiss(&mut std::mem::replace(&mut worker, next), &Message::Leave);
                         news.push("reloaded".into());
                     }
@@ -283,7 +304,7 @@ impl Keeper<'_> {
                 Event::Worker(_, Some((Message::Failed(problem), _))) => log::say(&problem),
                 Event::Worker(_, Some(_)) => {}
                 Event::Worker(_, None) => {
-                    worker = self.replace(worker)?;
+                    worker = self.replace(worker).inspect_err(|_| drop(holdings.end_unserved()))?;
                     news.push("a new worker serves".into());
                     news.dedup();
                 }
@@ -292,11 +313,11 @@ impl Keeper<'_> {
     }
 
     /// Creates the links that are missing, and prepares a worker from the installed program.
-    fn prepare_reload(&mut self, path: &Path) -> Result<Worker, String> {
+    fn prepare_reload(&mut self, path: &Path) -> Result<(Worker, ClusterName), String> {
         for link in &self.arguments.links {
             link.create(path, self.arguments.rights()).unwrap_or_else(|problem| log::say(&problem));
         }
-        Ok(self.prepare(&self.installed_program.clone(), true)?.0)
+        self.prepare(&self.installed_program.clone(), true)
     }
 
     /// Prepares the successor of a worker that has crashed. Fails if none has lasted within the timeout.
@@ -344,12 +365,19 @@ impl Keeper<'_> {
                 Some(Some(_)) => {}
                 Some(None) => {
                     worker.kill();
-                    holdings.end()?;
+                    holdings.end_unserved()?;
                     break;
                 }
+                // The worker needs no keeper to finish.
+                None if self.is_told_to_stop() => return Err("ended by a second signal".into()),
                 None => {
                     worker.kill();
-                    return Err("ended by force: commits that were under way may or may not be stored".into());
+                    holdings.end_unserved()?;
+                    return Err(
+                        "killed a worker that did not stop: restart the programs. Commits that were \
+                        under way may or may not be stored"
+                            .into(),
+                    );
                 }
             }
         }

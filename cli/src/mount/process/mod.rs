@@ -17,7 +17,7 @@
 mod channel;
 mod holdings;
 pub mod keeper;
-mod mount_point;
+pub mod mount_point;
 mod mount_table;
 pub mod worker;
 

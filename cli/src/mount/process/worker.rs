@@ -27,6 +27,8 @@ use crate::output::Outcome;
 
 /// Time in which open transactions may end before the keeper does, which in a container ends the worker too.
 const STOP_GRACE: Duration = Duration::from_secs(1);
+/// Longest wait for the locks of the exclusive mode, after which requests are answered all the same.
+const RELOCK_WAIT: Duration = Duration::from_secs(2);
 /// Time between the checks of the symbolic links.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
 const LINGER_POLL_PERIOD: Duration = Duration::from_millis(10);
@@ -94,17 +96,28 @@ fn start(arguments: &Arguments, keeper: &Channel) -> Result<Infallible, String> 
     // Dropping it after a failure would erase the records that the next worker needs.
     std::mem::forget(file_system.clone());
     file_system.directory.close_files_beside(&holdings.devices);
+    renew_exclusive_locks(&file_system)?;
     for device in &holdings.devices {
         let sender = sender.clone();
         let at_end = move || drop(sender.send(Event::DeviceEnded));
         fuse::serve(device.clone(), file_system.clone(), at_end).map_err(failed)?;
     }
-    let connections = file_system.directory.connections();
-    spawn("dqlite/relock", move || connections.into_iter().for_each(|open| open.renew_exclusive_lock()))?;
     keeper.send(&Message::Serving);
     let timeout = arguments.cluster.timeout();
     Worker { file_system, holdings, timeout, keeper: Some(keeper.clone()), lingering: None, sender }
         .run(&events)
+}
+
+/// Lets connections in exclusive locking mode take their locks again, before waiting writers can.
+fn renew_exclusive_locks(file_system: &FileSystem) -> Result<(), String> {
+    let connections = file_system.directory.connections();
+    let (sender, done) = mpsc::channel();
+    spawn("dqlite/relock", move || {
+        connections.into_iter().for_each(|open| open.renew_exclusive_lock());
+        let _ = sender.send(());
+    })?;
+    let _ = done.recv_timeout(RELOCK_WAIT);
+    Ok(())
 }
 
 fn follow(keeper: &Channel, sender: &Sender<Event>) -> Result<(), String> {
