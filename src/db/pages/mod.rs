@@ -4,6 +4,33 @@
 //! A commit is proposed only under the lane, with an empty pipeline, and if the database has not changed
 //! since the version that it has read. Once a copy of it is applied, that can never hold again. So a client
 //! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
+//!
+//! # The write lock
+//!
+//! The lock is *free*, *reserved* for pollers, *idle* with a client between its transactions, or *held*.
+//!
+//! | rule | state | event | next state |
+//! |---|---|---|---|
+//! | 1 queue | free | LOCK, or the turn of one that waits | held |
+//! | | held | LOCK of another client | held; that one waits, or is refused |
+//! | | held | COMMIT, UNLOCK | free |
+//! | | idle, held | end of the connection or of the leadership | free |
+//! | 2 idle lock | free | COMMIT or WATCH wants it, and nobody waits | idle |
+//! | | idle | another writer, half of the lease, a handover | idle; it is recalled, and writers wait |
+//! | | idle | LOCK of its client, which does not wait for the answer | held |
+//! | | idle | any other request of its client | free |
+//! | | idle | end of the lease | free |
+//! | 3 pollers | free | turn of a client that was refused four times | reserved |
+//! | | reserved | its next LOCK; at most 250 ms without one | held; free |
+//! | 4 handover wait | free | LOCK while the leadership is about to end | free; it goes to the next leader |
+//! | | idle, held | a handover | the same, for up to 3 s |
+//! | 5 lost-lock grace | held | its process has a transaction that lost the lock | free, for up to 3 s |
+//! | 6 exclusive mode | held | end of a transaction | held; after a COMMIT by a new LOCK |
+//! | 7 blockers | held | transaction timeout | free |
+//! | | held | order of an operator | free, and the version is old |
+//!
+//! The rules are in `../lane.rs`, `lease.rs`, `pollers.rs`, `../replication/page_locks.rs`, the client's
+//! `writer.rs` and `Session::keep_lock`, and `ending.rs`.
 
 mod checks;
 mod encoding;
