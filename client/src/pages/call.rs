@@ -23,6 +23,9 @@ use crate::wire::response::Response;
 const STAND_IN_DELAY: Duration = Duration::from_secs(1);
 /// Time after which such a reader searches for the leader again, which alone has the pages of old versions.
 const STAND_IN_PERIOD: Duration = Duration::from_secs(5);
+/// Silence after which a link with the write lock counts as lost. Closing it gives the lock to another
+/// writer, so TCP gets the time to repeat a packet six times.
+const LOCK_SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Time limit from which a prolonged call does not double it.
 const DOUBLED_LIMIT_MAX: Duration = Duration::from_secs(300);
 /// End of the text for an attempt that the time limit has cut off.
@@ -38,6 +41,13 @@ pub(super) struct Call<'a> {
     renewal: Duration,
     /// Link of the last attempt, if it can take another request.
     link: Option<Link>,
+    /// Time before which that link is not closed for its silence, because it has the write lock.
+    keeps_lock_until: Duration,
+    /// Whether the request is a COMMIT, which needs its link no further once it is sent.
+    pub(super) is_commit: bool,
+    /// Silent link on which the COMMIT may still arrive, and the time until which it stays open for that.
+    /// Its lock makes other writers and later copies wait.
+    replaced: Option<(Link, Duration)>,
     backoff: Backoff,
     /// Error of the previous attempt.
     previous: Option<CallError>,
@@ -58,6 +68,9 @@ impl<'a> Call<'a> {
             limit,
             deadline: sent + limit,
             renewal: sent + limit / 4,
+            keeps_lock_until: if link.is_some() { sent + LOCK_SILENCE_MAX } else { Duration::ZERO },
+            is_commit: false,
+            replaced: None,
             link,
             backoff: Backoff::PAGES,
             previous: None,
@@ -76,8 +89,11 @@ impl<'a> Call<'a> {
         let mut link = self.link().map_err(CallError::NotSent)?;
         self.sent = now();
         let address = link.address.clone();
-        let mut wait = self.supervision(&address);
-        let answer = match send(&mut link, &mut wait).and_then(|()| link.receive(&mut wait)) {
+        self.replaced.take_if(|(_, until)| *until <= self.sent);
+        let late_renewal = self.renewal.max(self.keeps_lock_until);
+        let sent = send(&mut link, &mut self.supervision(&address, late_renewal));
+        let renewal = if self.is_commit { self.renewal } else { late_renewal };
+        let answer = match sent.and_then(|()| link.receive(&mut self.supervision(&address, renewal))) {
             Ok(Response::Servers(_)) => Err(unsupported(&address)),
             Err(error) if error.is_unknown_format() => Err(unsupported(&address)),
             Ok(
@@ -96,7 +112,13 @@ impl<'a> Call<'a> {
         match &answer {
             Ok(_) => self.link = Some(link),
             Err(CallError::Refused(error)) if !error.ends_connection() => self.link = Some(link),
-            Err(_) => self.database.with_entry(|entry| entry.forget_leader(&address)),
+            Err(error) => {
+                self.database.with_entry(|entry| entry.forget_leader(&address));
+                let until = std::mem::take(&mut self.keeps_lock_until);
+                if self.is_commit && matches!(error, CallError::Lost(_)) && now() < until {
+                    self.replaced = Some((link, until));
+                }
+            }
         }
         answer
     }
@@ -152,7 +174,7 @@ impl<'a> Call<'a> {
             Some(link) if !needs_list || link.stands_in_until.is_some() => return Ok(link),
             Some(mut link) => {
                 let address = link.address.clone();
-                let listed = link.call(&Request::Members, &mut self.supervision(&address));
+                let listed = link.call(&Request::Members, &mut self.supervision(&address, self.renewal));
                 let forget = |_: &_| self.database.with_entry(|entry| entry.forget_leader(&address));
                 (link, listed.and_then(listing).inspect_err(forget).map_err(cause)?)
             }
@@ -220,16 +242,17 @@ impl<'a> Call<'a> {
         Some(link)
     }
 
-    /// Returns the wait for the server with this address. It ends at the deadline, and as soon as the cluster
-    /// has another leader.
+    /// Returns the wait for the server with this address. It ends at the deadline, as soon as the cluster
+    /// has another leader, and at `renewal` if it has any.
     fn supervision<'b>(
         &self,
         address: &'b Arc<str>,
+        renewal: Duration,
     ) -> impl FnMut(&Socket, PollFlags) -> Result<(), Cause> + use<'a, 'b> {
         let database = self.database;
         let deadline = self.deadline;
         // Only once, because the request may just be slow.
-        let renewal = if now() < self.renewal { self.renewal } else { Duration::MAX };
+        let renewal = if now() < renewal { renewal } else { Duration::MAX };
         let silence = Silence::new(now(), deadline);
         move |socket, events| loop {
             match until(silence.wait_end(now()))(socket, events) {

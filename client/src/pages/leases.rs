@@ -240,7 +240,7 @@ impl Leases {
                     if watch.is_wanted {
                         self.begin_pause();
                     }
-                    watch.ask(database, lock.is_some())?;
+                    watch.ask(database, lock.is_some() && self.demand.needs_idle_lock(now()))?;
                 }
                 (Awaited::Receipt, Response::Empty) => return Ok(false),
                 _ => return Err(watch.link.invalid("it does not follow WATCH")),

@@ -5,9 +5,12 @@
 //! sending LOCK, and need not wait for the answer. Without this message a client that is stopped in a
 //! transaction would look idle, lose the lock, and fail in its commit.
 //!
+//! That LOCK may be late, and the leader cannot tell it from none. So the lock outlasts its lease, until the
+//! client's next request or [`LATE_LOCK_WAIT`]. A client that is stopped delays other writers for that long,
+//! which is why clients ask for the idle lock only while they write with hardly a pause.
+//!
 //! The idle lock adds nothing to the argument for safety. The client has the newest version because of the
-//! lease, and its commit is checked like any other. The lock ends with the lease at the latest, so it never
-//! outlives the leadership, and a client that is stopped delays other writers no longer.
+//! lease, and its commit is checked like any other.
 
 use super::{PageConnection, Writing};
 use crate::config::LEASE_MS_MAX;
@@ -17,6 +20,11 @@ use crate::vfs::DatabaseDefect;
 use crate::wire::pages::{Commit, Committed, Current, Operation, Version, Wants};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+/// Time after its lease from which the silent client of an idle lock counts as lost. TCP repeats a packet
+/// five times by then, and the writers that wait have half of their usual timeout left.
+const LATE_LOCK_WAIT: Duration = Duration::from_secs(10);
 
 /// Read lease that a session holds for its client. Dropping it releases the idle lock at once, but the lease
 /// lasts until its end.
@@ -37,9 +45,14 @@ impl PageLease {
         }
     }
 
-    /// Waits for the end of the lease.
+    /// Waits for the end of the lease, and of the time in which a LOCK may still take up its idle lock.
     pub async fn over(&self) {
-        tokio::time::sleep_until(self.read.end()).await;
+        sleep_until(self.read.end()).await;
+        if let Some(lock) = &self.idle_lock {
+            // This wait ends only with the leadership.
+            let leadership_ended = lock.database.wait_published(lock.void_count, |_| false);
+            let _ = timeout_at(idle_lock_end(&self.read), leadership_ended).await;
+        }
     }
 
     /// Ends the lease, because the client does not use it any more.
@@ -64,6 +77,12 @@ impl PageLease {
     fn duration_us(&self) -> u64 {
         self.read.duration().as_micros() as u64
     }
+}
+
+/// Returns the time at which a silent client loses the idle lock of this lease.
+fn idle_lock_end(read: &ReadLease) -> Instant {
+    let transaction_timeout = read.resources().timeouts.transaction().unwrap_or(Duration::MAX);
+    read.end() + LATE_LOCK_WAIT.min(transaction_timeout)
 }
 
 impl PageConnection {
@@ -120,18 +139,24 @@ impl PageConnection {
         PageLease { read, idle_lock }
     }
 
-    /// Keeps the lane for as long as a lease, unless somebody else wants it or the next write would fail.
+    /// Keeps the lane with a lease, unless somebody else wants it or the next write would fail.
     fn idle_lock(&self, read: &ReadLease) -> Option<Writing> {
         let database = &self.database;
         if database.pollers.are_active() || self.resources.disk_space.is_low() {
             return None;
         }
         let locks = &self.resources.leadership.page_locks;
-        let lane = database.lane.try_keep(read.end())?;
+        let lane = database.lane.try_keep(idle_lock_end(read))?;
         let void_count = database.begin_writing().ok()?;
         let transaction = self.transaction.clone();
-        let writing =
-            Writing { database: database.clone(), void_count, transaction, lane, _counted: locks.count() };
+        let writing = Writing {
+            database: database.clone(),
+            void_count,
+            granted: None,
+            transaction,
+            lane,
+            _counted: locks.count(),
+        };
         // A transaction that has got the lane since the lease began is still in the pipeline.
         let is_usable = database.vfs.drained() && !locks.is_paused() && self.check_period().is_ok();
         is_usable.then_some(writing)

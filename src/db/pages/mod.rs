@@ -3,7 +3,7 @@
 //!
 //! A commit is proposed only under the lane, with an empty pipeline, and if the database has not changed
 //! since the version that it has read. Once a copy of it is applied, that can never hold again. So a client
-//! may send it any number of times, to any leader. The lock only avoids refusals; losing it is harmless.
+//! may send it any number of times, to any leader. The lock only avoids refusals; losing it harms no data.
 //!
 //! # The write lock
 //!
@@ -19,7 +19,7 @@
 //! | | idle | another writer, half of the lease, a handover | idle; it is recalled, and writers wait |
 //! | | idle | LOCK of its client, which does not wait for the answer | held |
 //! | | idle | any other request of its client | free |
-//! | | idle | end of the lease | free |
+//! | | idle | silence for 10 s after the lease, or for the transaction timeout | free |
 //! | 3 pollers | free | turn of a client that was refused four times | reserved |
 //! | | reserved | its next LOCK; at most 250 ms without one | held; free |
 //! | 4 handover wait | free | LOCK while the leadership is about to end | free; it goes to the next leader |
@@ -89,6 +89,8 @@ struct Writing {
     database: Arc<ReplicatedDatabase>,
     /// Value of [`ReplicatedDatabase::void_count`] when the client got the lane.
     void_count: u64,
+    /// Version with which LOCK has granted the lane.
+    granted: Option<Version>,
     lane: LaneGuard,
     transaction: Arc<WriteTransaction>,
     _counted: CountedLock,
@@ -289,7 +291,7 @@ impl PageConnection {
             // The version of the client may be newer than the state of a new leader.
             self.confirm().await?;
         }
-        let writing = match self.take_writing() {
+        let mut writing = match self.take_writing() {
             Some(writing) => writing,
             // These refusals delay no writer and recall no idle lock.
             None if is_old(self.database.vfs.head()) => return Err(failure::VERSION_OLD.into()),
@@ -304,8 +306,10 @@ impl PageConnection {
         }
         self.was_ended = false;
         self.transaction.begin();
+        let current = self.current(held);
+        writing.granted = Some(current.version);
         self.writing = Some(writing);
-        Ok(self.current(held))
+        Ok(current)
     }
 
     /// Takes the lane for a new lock. If the leadership is about to end, waits for that even without a
@@ -348,7 +352,9 @@ impl PageConnection {
             None => self.take_lane(None).await?,
         };
         let head = self.database.vfs.head();
-        if !self.accepts(head, base, id) {
+        // An absent database seems changed by the deletion of any other one. The lock shows that it is not.
+        let is_still_absent = !head.exists && writing.granted == Some(base);
+        if !is_still_absent && !self.accepts(head, base, id) {
             drop(writing);
             return self.earlier_outcome(base, id).await;
         }
@@ -452,6 +458,7 @@ impl PageConnection {
         let writing = Writing {
             database: database.clone(),
             void_count: entered.void_count,
+            granted: None,
             lane: entered.lane,
             transaction: self.transaction.clone(),
             _counted: self.resources.leadership.page_locks.count(),

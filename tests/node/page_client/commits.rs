@@ -178,3 +178,20 @@ fn open_transactions_go_on_with_the_next_leader() {
     assert_eq!(counter(&mut writer), 1);
     cluster.converge();
 }
+
+#[test]
+fn a_transaction_keeps_its_lock_through_a_late_read_and_a_late_commit() {
+    let served = Proxied::start();
+    let mut writer = served.session("lease=0&timeout=8");
+    let written = begin_write(&mut writer);
+    let mut other = served.node.open(NAME);
+    other.send(exec_sql("INSERT INTO other VALUES (1)")).unwrap();
+    // A link without the lock would be replaced after a quarter of the timeout.
+    let lateness = Some(Duration::from_secs(3));
+    served.proxy.state().lateness = lateness;
+    page(&mut writer, 100).unwrap();
+    served.proxy.state().lateness = lateness;
+    commit(&mut writer, written).unwrap();
+    other.receive().unwrap();
+    assert_eq!(counter(&mut writer), 1);
+}

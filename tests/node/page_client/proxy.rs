@@ -50,6 +50,8 @@ pub struct State {
     pub is_down: bool,
     /// Whether the next request of a page client is dropped, and its connection stays open.
     pub swallows: bool,
+    /// Time by which the next request of a page client is late. It is lost if the client closes meanwhile.
+    pub lateness: Option<Duration>,
     /// Whether the answers on a connection end with the first lease, so that it is never recalled.
     pub keeps_leases: bool,
     /// Whether a client has got such a lease.
@@ -151,8 +153,10 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
         }
         let body = Bytes::copy_from_slice(&request[HEADER_SIZE..]);
         let mut is_delayed = false;
+        let mut lateness = None;
         if let Ok(Request::Pages(PageRequest { mut operation, .. })) = Request::decode(header, body) {
             is_delayed = state.delays_locks && matches!(operation, Operation::Lock { .. });
+            lateness = state.lateness.take();
             let mut cut = None;
             if let Operation::Commit(commit) = &mut operation {
                 commit.images = Bytes::new();
@@ -178,6 +182,13 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
             }
         }
         drop(state);
+        if lateness.is_some() {
+            client.set_read_timeout(lateness)?;
+            if matches!(client.peek(&mut [0]), Ok(0)) {
+                return Ok(());
+            }
+            client.set_read_timeout(None)?;
+        }
         if is_delayed && has_request_soon(client)? {
             shared_state.lock().unwrap().has_overtaken_lock = true;
         }

@@ -25,7 +25,7 @@ fn node_with_table() -> TestNode {
 struct Keeper {
     client: RawClient,
     version: Version,
-    /// Time before which the leader does not take the lock away.
+    /// Time before which the lease does not end.
     end: Instant,
 }
 
@@ -48,7 +48,7 @@ fn keep(node: &TestNode) -> Keeper {
 
 /// None of these writers would wait for an open transaction.
 #[test]
-fn a_silent_keeper_delays_writers_of_every_kind_until_its_lease_ends_and_fails_none() {
+fn a_silent_keeper_delays_writers_of_every_kind_until_the_transaction_timeout_and_fails_none() {
     let writers: [fn(&TestNode, Version); 4] = [
         |node, _| _ = node.open(NAME).exec(INSERT).unwrap(),
         |node, _| {
@@ -60,10 +60,11 @@ fn a_silent_keeper_delays_writers_of_every_kind_until_its_lease_ends_and_fails_n
         |node, held| _ = node.connect().lock(held, 1).unwrap(),
     ];
     for write in writers {
-        let node = node_with_table();
+        let node = lone_node_with(|raw| raw.set_transaction_timeout(400));
+        node.open(NAME).exec("CREATE TABLE t (n)").unwrap();
         let keeper = keep(&node);
         write(&node, keeper.version);
-        assert_eq!(keeper.end.checked_duration_since(Instant::now()), None, "so much was left of the lease");
+        assert!(keeper.end.elapsed() >= Duration::from_millis(400));
     }
 }
 
@@ -101,4 +102,18 @@ fn a_lock_brings_the_changed_pages_and_a_wait_in_vain_the_version() {
     sql.exec("ROLLBACK").unwrap();
     let granted = current_of(client.call(lock_wanting(held, LONG_WAIT_US, wants(4))));
     assert!(!granted.is_lock_refused && granted.images == file);
+}
+
+#[test]
+fn a_lock_that_arrives_long_after_the_lease_comes_before_a_writer_that_waits() {
+    let node = node_with_table();
+    let Keeper { mut client, version, end } = keep(&node);
+    let mut other = node.open(NAME);
+    other.send(exec_sql(INSERT)).unwrap();
+    std::thread::sleep(end.saturating_duration_since(Instant::now()) + Duration::from_millis(700));
+    assert!(matches!(client.receive(), Ok(Response::Empty)));
+    client.lock(version, 0).unwrap();
+    let commit = client.transaction_on(version, INSERT).unwrap();
+    client.commit(&commit).unwrap();
+    other.receive().unwrap();
 }

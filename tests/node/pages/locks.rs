@@ -102,3 +102,19 @@ fn a_client_that_never_waits_gets_the_lock_although_others_always_do() {
     }
     poller.join().unwrap();
 }
+
+#[test]
+fn the_first_commit_of_a_database_outlives_the_deletion_of_another_one_and_happens_once() {
+    let node = lone_node();
+    let mut other = node.open("other");
+    other.exec("CREATE TABLE t (x)").unwrap();
+    let mut client = node.connect();
+    let base = client.lock(Version::NONE, LONG_WAIT_US).unwrap().version;
+    other.delete_database();
+    let commit = client.transaction_on(base, "CREATE TABLE t (x)").unwrap();
+    let index = client.commit(&commit).unwrap().index;
+    node.open(NAME).delete_database();
+    client.lock(Version::NONE, LONG_WAIT_US).unwrap();
+    assert_eq!(client.commit(&commit).unwrap().index, index);
+    assert!(!client.version(Version::NONE).exists);
+}

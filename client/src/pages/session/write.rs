@@ -65,7 +65,11 @@ impl Session {
                 return Ok(version);
             }
         }
-        match self.ask(Stage::Lock, self.options.timeout, |_| operation.clone(), wants, current)?.0.version {
+        let (current, sent) =
+            self.ask(Stage::Lock, self.options.timeout, |_| operation.clone(), wants, current)?;
+        let wait = sent.map_or(Duration::ZERO, |sent| now().saturating_sub(sent));
+        self.database.with_entry(|entry| entry.leases.demand.note_lock_wait(wait));
+        match current.version {
             version if version.digest == held.digest => Ok(version),
             _ => Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction")),
         }
@@ -78,8 +82,8 @@ impl Session {
         }
     }
 
-    /// Begins a transaction with the idle lock: tells the leader, and does not wait for its answer. If the
-    /// lock is lost meanwhile, it is like any lock that is lost.
+    /// Begins a transaction with the idle lock: tells the leader, and does not wait for its answer. The
+    /// leader keeps the lock for a LOCK that is late.
     fn use_idle_lock(&mut self, held: Version, wants: Wants) -> Option<Version> {
         let database = &self.database;
         let (mut link, lock) = database.with_entry(|entry| {
@@ -288,6 +292,7 @@ impl Session {
         let end = (now() + transfer).saturating_add(self.commit_timeout);
         let database = self.database.clone();
         let mut call = Call::new(&database, link, self.options.timeout.min(self.commit_timeout) + transfer);
+        call.is_commit = true;
         let mut copies = CommitRetry::default();
         loop {
             let error = match self.send_copy(&mut call, commit, pages) {

@@ -32,12 +32,16 @@ impl Session {
         // The name is a slice of the request, and would keep all pages of a commit in memory until its end.
         drop(name);
         let start = self.out.len();
+        let is_lock = matches!(operation, Operation::Lock { .. });
         let answered = self.execute_pages(operation, wants).await;
         self.databases.pages.iter().for_each(|pages| pages.progress().end());
         let budget = self.gateway.resources.registry.vfs().memory_budget();
         if self.out.len() > ANSWER_MEMORY_MAX && !budget.charge(&mut self.rows_charge, self.out.len()) {
             self.out = self.out[..start].into();
-            self.databases.unlock_pages();
+            // A client retries any other request in its transaction.
+            if is_lock {
+                self.databases.unlock_pages();
+            }
             self.cancel_lease();
             return Err(failure::OVER_BUDGET.into());
         }

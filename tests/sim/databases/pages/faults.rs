@@ -104,6 +104,15 @@ impl World {
         }
     }
 
+    /// Lets the leaders write to a database whose lock a client believes to have.
+    pub(super) fn compete_for_lock(&mut self, database: usize) {
+        for node in self.leaders() {
+            if self.servers[node].paused_until <= self.now {
+                self.write_on(node, database);
+            }
+        }
+    }
+
     /// Inserts a value with SQL, for a client that does not wait for the answer.
     fn write_on(&mut self, node: usize, database: usize) {
         let value = self.number();

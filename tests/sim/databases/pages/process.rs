@@ -33,6 +33,7 @@ pub struct Process {
     rate: u64,
     /// Time for which a request waits for its answer.
     timeout_us: u64,
+    lease_us: u64,
     think_us: (u64, u64),
     /// Number of transactions in a thousand that write.
     writes: u64,
@@ -74,15 +75,19 @@ impl Process {
         if let Some(crate::Defect::Client(defect)) = world.defect {
             cache.plant(defect);
         }
+        // A slow LOCK makes a process ask for the idle lock whenever it writes twice in a row.
+        let mut demand = Demand::default();
+        (0..2).for_each(|_| demand.note_lock_wait(Duration::MAX));
         let delay_us = random.one_of(&[(20, 200), (20, 200), (100, election_us / 30)]);
         Process {
             database: usize::from(random.permille(150)),
             route: Rc::new(Route { delay_us, late_us: Cell::new(election_us), ..Route::default() }),
             cache: RefCell::new(cache),
-            demand: RefCell::default(),
+            demand: RefCell::new(demand),
             is_watched: Cell::new(false),
             rate: random.one_of(&[900, 1000, 1100]),
             timeout_us: 3 * election_us,
+            lease_us: settings.options(0).lease_ms() * 1000,
             think_us: (100, random.one_of(&[2000, 10_000])),
             writes: if settings.is_quiet {
                 random.one_of(&[0, 0, 10, 50])
@@ -196,6 +201,13 @@ impl Connection {
         self.link.as_ref()?.send((operation, wants));
         self.skipped_answers += 1;
         self.process.count("page client uses its idle lock");
+        let Process { route, sim, lease_us, .. } = &*self.process;
+        if route.has_faults() && sim.permille(200) {
+            self.process.count("LOCK arrives after the lease");
+            route.stalled_until.set(route.stalled_until.get().max(sim.now() + lease_us * 5 / 4));
+            let database = self.process.database;
+            sim.tell(move |world| world.compete_for_lock(database));
+        }
         Some(held)
     }
 

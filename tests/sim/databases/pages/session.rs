@@ -1,10 +1,12 @@
 //! Session of a page client on a server, which does what the gateway does around a `PageConnection`.
+//! It also checks that a lock holds, however late its client is, while connection and leadership last.
 
 use crate::databases::link::Link;
 use bytes::{Bytes, BytesMut};
 use dqlite::internals::db::{Failure, PageConnection, PageLease, Resources};
 use dqlite::internals::wire::failure;
-use dqlite::internals::wire::pages::{Committed, Current, Operation, Wants};
+use dqlite::internals::wire::pages::{Committed, Current, Operation, Version, Wants};
+use dqlite::internals::wire::result_code::{BUSY, BUSY_SNAPSHOT};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,12 +31,22 @@ struct Session {
     name: &'static str,
     pages: Option<PageConnection>,
     lease: Option<PageLease>,
+    lock: Option<Lock>,
+}
+
+/// Write lock, as the client was told of it.
+#[derive(Debug, Clone, Copy)]
+struct Lock {
+    version: Version,
+    is_idle: bool,
+    /// Number of the leadership.
+    period: u64,
 }
 
 /// Serves a client until it closes the connection.
 pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link<Answer, Asked>) {
     let mut period = resources.leadership.period();
-    let mut session = Session { resources, name, pages: None, lease: None };
+    let mut session = Session { resources, name, pages: None, lease: None, lock: None };
     let mut owes_empty = false;
     loop {
         let lease = session.lease.as_ref();
@@ -61,15 +73,38 @@ pub async fn serve(resources: Arc<Resources>, name: &'static str, mut link: Link
             if let Some(lease) = session.lease.take() {
                 lease.end_by(&operation, session.pages.as_mut());
             }
-            link.send(
-                session.answer(operation, wants).await.unwrap_or_else(|failure| Answer::Failed(failure.code)),
-            );
+            link.send(session.checked_answer(operation, wants).await);
             owes_empty = session.lease.is_some();
         }
     }
 }
 
 impl Session {
+    async fn checked_answer(&mut self, operation: Operation, wants: Wants) -> Answer {
+        let period = self.resources.leadership.current_period();
+        let answer = self.answer(operation.clone(), wants).await;
+        let answer = answer.unwrap_or_else(|failure| Answer::Failed(failure.code));
+        let lock = self.lock.filter(|lock| lock.period == self.resources.leadership.current_period());
+        let relies_on_lock = lock.is_some_and(|lock| match &operation {
+            Operation::Lock { held, .. } => *held == lock.version,
+            Operation::Commit(commit) => !lock.is_idle && commit.base == lock.version,
+            _ => false,
+        });
+        let is_refused = matches!(answer, Answer::Failed(BUSY | BUSY_SNAPSHOT));
+        assert!(!(relies_on_lock && is_refused), "a page client has lost {lock:?} without a fault");
+        self.lock = match (&operation, &answer) {
+            (Operation::Lock { .. }, Answer::Current(current)) if !current.is_lock_refused => {
+                Some(Lock { version: current.version, is_idle: false, period })
+            }
+            (_, Answer::Committed(committed)) if committed.has_idle_lock => {
+                committed.version().map(|version| Lock { version, is_idle: true, period })
+            }
+            (Operation::Read { .. } | Operation::Version { .. }, _) => lock.filter(|lock| !lock.is_idle),
+            _ => None,
+        };
+        answer
+    }
+
     async fn answer(&mut self, operation: Operation, wants: Wants) -> Result<Answer, Failure> {
         if operation == Operation::Unlock {
             self.pages.iter_mut().for_each(PageConnection::unlock_and_return_lease);
