@@ -120,7 +120,17 @@ impl Route {
         let (link, listing) = self.dial(address, deadline).ok()?;
         let shared = known.servers.iter().filter(|server| has(&listing.servers, server)).count();
         let kinship = compare(known.cluster, listing.lineage.as_ref());
-        kinship.is_same_or(|| shared >= known.servers.len().min(2)).then_some((link, listing))
+        if !kinship.is_same_or(|| shared >= known.servers.len().min(2)) {
+            return None;
+        }
+        if listing.needs_census(known.cluster, &known.servers) {
+            self.with_search(known, deadline, |search, deadline| {
+                let census = search.admit(address, &listing, &self.dialer, deadline, &self.is_contested);
+                async { census.await.map_err(Cause::Connection) }
+            })
+            .ok()?;
+        }
+        Some((link, listing))
     }
 
     fn dial(&self, address: &Arc<str>, deadline: Duration) -> Result<(Link, Listing), Cause> {
@@ -141,6 +151,28 @@ impl Route {
         deadline: Duration,
         is_needless: impl Fn() -> bool + Sync,
     ) -> Result<Arc<str>, Cause> {
+        let is_needless = &is_needless;
+        self.with_search(known, deadline, |search, deadline| async move {
+            let needless = async {
+                while !is_needless() {
+                    sleep(NEEDLESS_CHECK_PERIOD).await;
+                }
+            };
+            let found = tokio::select! {
+                found = search.run(&self.dialer, deadline, &self.is_contested) => found,
+                () = needless => return Err(Cause::Timeout),
+            };
+            Ok(found.map_err(cause)?.connection.address.clone())
+        })
+    }
+
+    /// Runs a function on a search among the known servers, until the deadline.
+    fn with_search<T: Send, F: Future<Output = Result<T, Cause>>>(
+        &self,
+        known: &Known,
+        deadline: Duration,
+        run: impl Fn(Search, Instant) -> F + Sync,
+    ) -> Result<T, Cause> {
         let failed = |error| Cause::Connection(format!("cannot search for the leader: {error}"));
         let search = || {
             host::occupy_standard_descriptors();
@@ -148,17 +180,7 @@ impl Route {
             runtime.block_on(async {
                 let deadline = Instant::now() + deadline.saturating_sub(now());
                 let search = Search::among(&self.named, known.servers.clone(), true, known.cluster);
-                let running = search.run(&self.dialer, deadline, &self.is_contested);
-                let needless = async {
-                    while !is_needless() {
-                        sleep(NEEDLESS_CHECK_PERIOD).await;
-                    }
-                };
-                let found = tokio::select! {
-                    found = timeout_at(deadline, running) => found.map_err(|_| Cause::Timeout)?,
-                    () = needless => return Err(Cause::Timeout),
-                };
-                Ok(found.map_err(cause)?.connection.address.clone())
+                timeout_at(deadline, run(search, deadline)).await.map_err(|_| Cause::Timeout)?
             })
         };
         // The stack of the caller may be small, and a thread cannot run two runtimes.

@@ -51,6 +51,14 @@ impl Listing {
         self.lineage.as_ref().map(|lineage| lineage.id)
     }
 
+    /// Whether a client that knows this id and these servers must ask its other servers before it reads the
+    /// copy of this one. The answer must have passed [`Listing::check`].
+    pub fn needs_census(&self, cluster: Option<ClusterId>, servers: &[Server]) -> bool {
+        let has_no_ids = self.lineage.is_none() && !self.is_new;
+        let seems_same = || has_no_ids && lists_agree(entries(servers), entries(&self.servers));
+        !compare(cluster, self.lineage.as_ref()).is_same_or(seems_same)
+    }
+
     /// Whether a client that knows this id and these servers can take the answer without a search. After any
     /// change but a new server it cannot: a copy of its cluster may have the address by now.
     pub fn is_unchanged(&self, cluster: Option<ClusterId>, servers: &[Server]) -> bool {
@@ -118,11 +126,7 @@ impl ServerClaim {
     }
 
     fn is_related_to(&self, other: &ServerClaim) -> bool {
-        self.kinship(other).is_same_or(|| lists_agree(self.entries(), other.entries()))
-    }
-
-    fn entries(&self) -> impl Iterator<Item = (u64, &str)> {
-        self.servers.iter().map(|server| (server.id, &*server.address))
+        self.kinship(other).is_same_or(|| lists_agree(entries(&self.servers), entries(&other.servers)))
     }
 
     /// Whether more than half of the voters in the list of this server make a claim with this property.
@@ -150,6 +154,10 @@ pub fn server_in(row: &Row) -> Option<Server> {
 /// Whether a list has a server with this id and address, in any role.
 pub fn has(servers: &[Server], wanted: &Server) -> bool {
     servers.iter().any(|server| server.id == wanted.id && server.address == wanted.address)
+}
+
+fn entries(servers: &[Server]) -> impl Iterator<Item = (u64, &str)> {
+    servers.iter().map(|server| (server.id, &*server.address))
 }
 
 fn lists(servers: &[Server], address: &str) -> bool {
@@ -370,6 +378,23 @@ impl Electorate {
             Some(servers) => outvoted(best, addresses(servers)),
             None => LeaderVerdict::Leader(leader),
         }
+    }
+
+    /// Returns the cluster that is chosen instead of that of this server, or ties with it.
+    pub fn rival_of<'c, 'a>(
+        &self,
+        clusters: &'c [Cluster<'a>],
+        server: &ServerClaim,
+    ) -> Option<&'c Cluster<'a>> {
+        let is_rival = |cluster: &&Cluster<'_>| {
+            let has_same_id = cluster.id().is_some() && server.lineage.is_some();
+            let may_be_own =
+                has_same_id || server.servers.is_empty() || cluster.has_answer_of(&server.address);
+            cluster.excludes(server) || !may_be_own
+        };
+        let is_known = |cluster: &&Cluster<'_>| compare(self.cluster, cluster.lineage()) == Kinship::Same;
+        let chosen = self.choose(clusters).into_iter().map(|at| &clusters[at]);
+        chosen.chain(clusters.iter().filter(is_known)).find(is_rival)
     }
 
     /// Whether more than half of the servers have answered for the cluster of this leader and name no other

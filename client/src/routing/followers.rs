@@ -22,8 +22,6 @@ use crate::wire::role::Role;
 const RETURN_AFTER: Duration = Duration::from_secs(5);
 /// Time that this attempt may add to a call, for each of its two requests.
 const RETURN_TIMEOUT: Duration = Duration::from_millis(300);
-/// Longest search for the leader before the first read, which works without one.
-const FIRST_SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time for which a client waits for a silent node before it asks another one, and again after its answer.
 const HEAD_START: Duration = Duration::from_millis(200);
 /// Time for the answer to LOCAL. A node waits for its leader for two seconds.
@@ -190,19 +188,22 @@ impl FollowerSearch<'_> {
         let greeted = unless_outrun(self.locator, other, timeout(limit(ANSWER_TIMEOUT), greeting)).await;
         let Some(Ok(greeted)) = greeted else { return Err(CallError::not_sent("no answer")) };
         let (mut connection, listing) = greeted?;
-        if self.locator.cluster().is_none() && listing.lineage.is_some() && self.locator.named.len() > 1 {
-            // The client keeps to its first cluster, also for writes. So the other addresses get a say.
-            let deadline = Instant::now() + limit(FIRST_SEARCH_TIMEOUT);
-            self.locator.choose_cluster(deadline).await;
-        }
         let stranger = |problem: &str| CallError::not_sent(format!("it {problem}"));
         let cluster = self.locator.cluster();
         listing.check(cluster).map_err(|problem| stranger(&problem))?;
         let is_named = self.locator.named.iter().any(|named| named == address);
-        let is_known = |server| has(known, server) || has(&self.followers.choice.lock().listed, server);
+        let listed = self.followers.choice.lock().listed.clone();
+        let is_known = |server| has(known, server) || has(&listed, server);
         let seems_same = || is_named || listing.servers.iter().any(is_known);
         if !compare(cluster, listing.lineage.as_ref()).is_same_or(seems_same) {
             return Err(stranger("belongs to another cluster"));
+        }
+        if listing.needs_census(cluster, if listed.is_empty() { known } else { &listed }) {
+            // The client keeps to its first cluster, also for writes. So the other addresses get a say.
+            self.locator
+                .admit(address, &listing, self.deadline)
+                .await
+                .map_err(|problem| stranger(&problem))?;
         }
         self.locator.meet(address, &listing)?;
         self.followers.note_servers(listing.servers);

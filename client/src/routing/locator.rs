@@ -133,12 +133,16 @@ impl Locator {
             .map_err(|problem| Cause::OtherCluster(format!("the leader {problem}")))
     }
 
-    /// Makes the client keep to the cluster that its servers decide for until `deadline`. Needs no leader.
-    pub(crate) async fn choose_cluster(&self, deadline: Instant) {
-        let search = Search::among(&self.named, self.servers().await, false, None);
-        if let Some(lineage) = Box::pin(search.lineage(&self.dialer, deadline)).await {
-            self.known.lock().lineage.get_or_insert(lineage);
-        }
+    /// Checks by a census that the client may read the copy of a server: see [`Search::admit`].
+    pub(super) async fn admit(
+        &self,
+        address: &str,
+        listing: &Listing,
+        deadline: Instant,
+    ) -> Result<(), String> {
+        let search = Search::among(&self.named, self.servers().await, false, self.cluster());
+        let census = Box::pin(search.admit(address, listing, &self.dialer, deadline, &self.is_contested));
+        timeout_at(deadline, census).await.map_err(|_| "may belong to another cluster")?
     }
 
     /// Forgets the leader if it has this address, so that the next connection begins with a search.

@@ -17,7 +17,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
-use crate::cluster_id::{ClusterId, Lineage};
+use crate::cluster_id::ClusterId;
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
 use crate::transport::{Dialer, ServerConnection, rows_in};
 use crate::values::{CallError, Cause, Row, RowBatch, Server, SqlError};
@@ -114,13 +114,38 @@ impl Search {
         self.conclude()
     }
 
-    /// Returns the ids of the client's cluster by the answers until `deadline`, also if it has no leader.
-    pub(crate) async fn lineage(mut self, dialer: &Dialer, deadline: Instant) -> Option<Lineage> {
-        let _ = timeout_at(deadline, self.gather(dialer, deadline)).await;
+    /// Checks that a server with this answer belongs to the cluster that the client's servers decide for,
+    /// which needs no leader. Silent servers get half of the time until `deadline`, or their full time as in
+    /// [`Search::run`]. The text of the error follows the address.
+    pub(crate) async fn admit(
+        mut self,
+        address: &str,
+        listing: &Listing,
+        dialer: &Dialer,
+        deadline: Instant,
+        is_contested: &AtomicBool,
+    ) -> Result<(), String> {
+        if self.seen.iter().all(|other| other == address) {
+            return Ok(());
+        }
+        let now = Instant::now();
+        let max_wait = match is_contested.load(Ordering::Relaxed) {
+            true => STRANGER_MAX_WAIT,
+            false => STRANGER_MAX_WAIT.min(deadline.saturating_duration_since(now) / 2),
+        };
+        let _ = timeout(max_wait, self.gather(dialer, now + 2 * max_wait)).await;
+        let Listing { servers, lineage, .. } = listing.clone();
+        let server = ServerClaim { address: address.into(), leader: None, servers, lineage };
+        if self.claims.iter().all(|claim| claim.address != address) {
+            self.claims.push(server.clone());
+        }
         let clusters = clusters(&self.claims);
-        match self.electorate.choose(&clusters)[..] {
-            [position] => clusters[position].lineage().cloned(),
-            _ => None,
+        is_contested.store(clusters.len() > 1, Ordering::Relaxed);
+        match self.electorate.rival_of(&clusters, &server) {
+            Some(rival) => {
+                Err(format!("belongs to another cluster than other servers: {}", rival.describe()))
+            }
+            None => Ok(()),
         }
     }
 

@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::time::sleep;
 
 use super::*;
+use crate::cluster_id::Lineage;
 use crate::routing::followers::unless_outrun;
 use crate::routing::locator::Locator;
 use crate::wire::frame::{HEADER_SIZE, Header};
@@ -292,5 +293,35 @@ async fn an_address_in_a_list_leads_to_no_other_cluster() {
     for named in ["a", "abc"] {
         let text = network.client(named).leader().await.unwrap_err().to_string();
         assert!([1, 2].iter().all(|id| text.contains(&format!("(id {id:032})"))), "{text}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_copy_is_read_only_from_the_cluster_that_the_servers_decide_for() {
+    let cases: [(State, State, u128, &str); 8] = [
+        (("", "abc1", 0), ("", "abc1", 0), 0, "ab"),
+        (("", "abc", 0), ("", "abc1", 0), 0, "ab"),
+        // A stranger with an id, a new one, one without ids, and one that is faster.
+        (("a", "a2", 0), ("", "abc1", 0), 0, "b"),
+        (("a", "a0", 0), ("", "abc1", 0), 0, "b"),
+        (("a", "a", 0), ("", "abc1", 0), 1, "b"),
+        (("a", "a2", 0), ("", "abc1", 100), 0, "b"),
+        // A server that a recovery has left out, and a tie.
+        (("", "abc1", 0), ("", "bc21", 0), 0, "b"),
+        (("", "ax1", 0), ("", "by2", 0), 0, ""),
+    ];
+    for (a, b, known, expected) in cases {
+        let dialer = Network::of(&[("a", a), ("b", b)]).dialer();
+        let locator =
+            Locator::new(dialer, None, ["a", "b", "c"].map(String::from).into(), ClusterId::new(known));
+        let mut admitted = String::new();
+        for address in ["a", "b"] {
+            let listing = listing_of(&mut locator.dial(address).await.unwrap()).await.unwrap();
+            let census = locator.admit(address, &listing, Instant::now() + ANSWER_TIMEOUT);
+            if !listing.needs_census(locator.cluster(), &[]) || census.await.is_ok() {
+                admitted += address;
+            }
+        }
+        assert_eq!(admitted, expected, "{a:?} {b:?}");
     }
 }

@@ -83,3 +83,39 @@ fn a_certificate_decides_what_a_client_may_do() {
     let options = Options::parse(NAME, [("servers", "@none"), ("cert", "/none.crt"), ("key", "/none.key")]);
     assert_fails(Session::open(&options.unwrap()).map(drop), 14, "/none.crt");
 }
+
+#[test]
+fn readers_of_any_age_without_a_leader_pass_over_a_stranger_at_one_of_their_addresses() {
+    let mut cluster = Cluster::of(3);
+    cluster.exec(SCHEMA);
+    cluster.converge();
+    let addresses = [0, 1, 2].map(|member| cluster[member].address);
+    // A page client tries the addresses in this order.
+    let mut order = [0, 1, 2];
+    order.sort_by_key(|member| addresses[*member].to_string());
+    let [replaced, survivor, _] = order;
+    let observer = cluster[survivor].blocking(NAME).with_read_mode(dqlite::ReadMode::AnyAge);
+    let settled = "SELECT cluster_id_state = 'settled' FROM dqlite_status";
+    wait_until("the id", || observer.query_one::<bool>(settled, dqlite::params![]).unwrap());
+    cluster.stop_all_but(survivor);
+    let mut stranger = lone_node();
+    stranger.open(NAME).exec("CREATE TABLE big (b)").unwrap();
+    stranger.open(NAME).wait_for(settled, 1);
+    stranger.stop();
+    let mut stranger = stranger.at(addresses[replaced]);
+    // A first server would notice that another cluster lists it, and serve nobody.
+    stranger.id = 7;
+    stranger.recover(&[(7, stranger.address)]);
+    stranger.start();
+    wait_until("the stranger to lead", || stranger.leader_id() == 7);
+
+    assert!(session(&addresses, "max_age=any").begin_read().unwrap().size > 200);
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let client = dqlite::Client::builder(order.map(|member| addresses[member].to_string())).build();
+        let database = client.database(NAME).with_read_mode(dqlite::ReadMode::AnyAge);
+        assert_eq!(
+            database.query_one::<i64>("SELECT count(*) FROM big", dqlite::params![]).await.unwrap(),
+            1
+        );
+    });
+}
