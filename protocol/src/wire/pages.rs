@@ -15,7 +15,7 @@
 //! 132 PAGES      u64 n, n x page
 //! 133 COMMITTED  version, u64 flags, u64 lease in microseconds if the flags say so
 //! version        u64 index, u64 digest
-//! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy
+//! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy, 8 kept lock
 //! ```
 //!
 //! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, 4 if the database
@@ -62,6 +62,7 @@ const HAS_LEASE: u64 = 2;
 const WANTS_LEASE: u32 = 1;
 const WANTS_IDLE_LOCK: u32 = 2;
 const WANTS_VERSION_IF_BUSY: u32 = 4;
+const WANTS_KEPT_LOCK: u32 = 8;
 
 /// Largest number of pages in the response to one READ: 1 MiB.
 pub const READ_PAGES_MAX: u32 = 256;
@@ -113,6 +114,8 @@ pub struct Wants {
     pub idle_lock: bool,
     /// Whether a LOCK that has waited in vain should return the current version instead of a failure.
     pub version_if_busy: bool,
+    /// Whether the lock should stay if the COMMIT after this LOCK succeeds.
+    pub kept_lock: bool,
 }
 
 impl Wants {
@@ -124,7 +127,8 @@ impl Wants {
         out.put_u32_le(
             u32::from(self.lease) * WANTS_LEASE
                 + u32::from(self.idle_lock) * WANTS_IDLE_LOCK
-                + u32::from(self.version_if_busy) * WANTS_VERSION_IF_BUSY,
+                + u32::from(self.version_if_busy) * WANTS_VERSION_IF_BUSY
+                + u32::from(self.kept_lock) * WANTS_KEPT_LOCK,
         );
     }
 
@@ -139,6 +143,7 @@ impl Wants {
             lease: flags & WANTS_LEASE != 0,
             idle_lock: flags & WANTS_IDLE_LOCK != 0,
             version_if_busy: flags & WANTS_VERSION_IF_BUSY != 0,
+            kept_lock: flags & WANTS_KEPT_LOCK != 0,
         })
     }
 }
@@ -544,9 +549,14 @@ mod tests {
     fn wants_are_a_further_word_of_the_request() {
         let operation = Operation::Lock { held: HELD, wait_us: 1000 };
         let (_, plain) = split(encoded(operation.clone()));
-        for bit in 0..3 {
-            let wants =
-                Wants { images_max: 5, lease: bit == 0, idle_lock: bit == 1, version_if_busy: bit == 2 };
+        for bit in 0..4 {
+            let wants = Wants {
+                images_max: 5,
+                lease: bit == 0,
+                idle_lock: bit == 1,
+                version_if_busy: bit == 2,
+                kept_lock: bit == 3,
+            };
             let sent = PageRequest { name: "app".into(), operation: operation.clone(), wants };
             let mut out = BytesMut::new();
             Request::Pages(sent.clone()).encode(&mut out).unwrap();

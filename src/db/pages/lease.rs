@@ -104,8 +104,9 @@ impl PageConnection {
     pub async fn commit(&mut self, commit: Commit) -> Result<(Committed, Option<PageLease>), Failure> {
         self.return_continued_lease();
         let wants = std::mem::take(&mut self.wants);
+        let keeps_lock = wants.kept_lock && self.holds_lane();
         let promise = if wants.lease { Promise::try_ask(&self.resources) } else { None };
-        let mut committed = self.commit_pages(commit).await?;
+        let mut committed = self.commit_pages(commit, keeps_lock).await?;
         let Some(mut promise) = promise.and_then(Promise::if_given) else { return Ok((committed, None)) };
         if wants.idle_lock && self.database.vfs.has(DatabaseDefect::IdleLockOutlivesLeader) {
             promise.end += Duration::from_millis(LEASE_MS_MAX);

@@ -25,7 +25,7 @@
 //! | 4 handover wait | free | LOCK while the leadership is about to end | free; it goes to the next leader |
 //! | | idle, held | a handover | the same, for up to 3 s |
 //! | 5 lost-lock grace | held | its process has a transaction that lost the lock | free, for up to 3 s |
-//! | 6 exclusive mode | held | end of a transaction | held; after a COMMIT by a new LOCK |
+//! | 6 exclusive mode | held | end of a transaction | held, unless its COMMIT fails or meets a handover |
 //! | 7 blockers | held | transaction timeout | free |
 //! | | held | order of an operator | free, and the version is old |
 //!
@@ -335,8 +335,8 @@ impl PageConnection {
         self.writing = None;
     }
 
-    /// Commits a transaction. Releases the lane, whatever the outcome.
-    async fn commit_pages(&mut self, commit: Commit) -> Result<Committed, Failure> {
+    /// Commits a transaction. Releases the lane, unless it succeeds and the client `keeps_lock`.
+    async fn commit_pages(&mut self, commit: Commit, keeps_lock: bool) -> Result<Committed, Failure> {
         let held = self.take_writing();
         let base = commit.base;
         let id = commit.id;
@@ -347,13 +347,13 @@ impl PageConnection {
             drop(held);
             return self.earlier_outcome(base, id).await;
         }
-        let writing = match held {
+        let mut writing = match held {
             Some(writing) => writing,
             None => self.take_lane(None).await?,
         };
         let head = self.database.vfs.head();
         // An absent database seems changed by the deletion of any other one. The lock shows that it is not.
-        let is_still_absent = !head.exists && writing.granted == Some(base);
+        let is_still_absent = writing.granted.take() == Some(base) && !head.exists;
         if !is_still_absent && !self.accepts(head, base, id) {
             drop(writing);
             return self.earlier_outcome(base, id).await;
@@ -362,10 +362,11 @@ impl PageConnection {
         let outcome = self.resources.turns.reserve.call(is_large, || self.propose(commit, head, &writing))?;
         // A transfer must also wait until the proposal has reached the log.
         let _counted = self.resources.leadership.page_locks.count();
-        drop(writing);
+        let kept = (keeps_lock && !self.resources.leadership.page_locks.is_paused()).then_some(writing);
         self.progress.enter(Stage::Commit);
         outcome.await.unwrap_or(Err(Refused::LeadershipLost))?;
         self.count(|commits| &commits.committed);
+        self.writing = kept;
         match self.resources.registry.ids().find(&self.database.name, id, base.index) {
             Found::At(index) => Ok(self.committed_at(index)),
             Found::No | Found::Forgotten => Err(Refused::LeadershipLost.into()),

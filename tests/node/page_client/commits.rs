@@ -195,3 +195,21 @@ fn a_transaction_keeps_its_lock_through_a_late_read_and_a_late_commit() {
     other.receive().unwrap();
     assert_eq!(counter(&mut writer), 1);
 }
+
+#[test]
+fn a_kept_lock_lets_no_waiting_writer_in_until_it_is_given_up() {
+    let served = Proxied::start();
+    let mut writer = served.session("");
+    writer.keep_lock(true);
+    increment(&mut writer).unwrap();
+    let mut other = served.node.open(NAME);
+    other.send(exec_sql("INSERT INTO other VALUES (1)")).unwrap();
+    served.node.open(NAME).wait_for_waiters(1);
+    increment(&mut writer).unwrap();
+    let written = begin_write(&mut writer);
+    assert_eq!(served.node.open(NAME).integer("SELECT count(*) FROM other"), 0);
+    writer.keep_lock(false);
+    commit(&mut writer, written).unwrap();
+    other.receive().unwrap();
+    assert_eq!(counter(&mut writer), 3);
+}

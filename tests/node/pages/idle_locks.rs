@@ -3,7 +3,8 @@
 use super::*;
 use dqlite::internals::wire::pages::{Changed, PageRequest, Wants};
 
-const KEEPING: Wants = Wants { images_max: 0, lease: true, idle_lock: true, version_if_busy: false };
+const KEEPING: Wants =
+    Wants { images_max: 0, lease: true, idle_lock: true, version_if_busy: false, kept_lock: false };
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 
 fn lock_wanting(held: Version, wait_us: u64, wants: Wants) -> Request {

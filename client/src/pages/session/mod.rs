@@ -100,6 +100,8 @@ pub struct Session {
     writer: Option<Arc<Writer>>,
     /// Whether the write lock stays between transactions.
     keeps_lock: bool,
+    /// Whether it ever did, so that the leader may not release it at a commit.
+    has_kept_lock: bool,
     /// Longest wait for the outcome of a commit that may have been sent.
     commit_timeout: Duration,
     before_commit: Option<CommitHook>,
@@ -125,6 +127,7 @@ impl Session {
             begun_at: Duration::ZERO,
             writer: None,
             keeps_lock: false,
+            has_kept_lock: false,
             commit_timeout: options.timeout,
             before_commit: None,
             while_unknown: None,

@@ -78,7 +78,7 @@ impl Session {
     fn wants_for_commit(&self, held: Version) -> Wants {
         match self.options.uses_leases && !self.keeps_lock {
             true => self.database.wants_for_commit(held.digest),
-            false => Wants::default(),
+            false => Wants { kept_lock: self.keeps_lock, ..Wants::default() },
         }
     }
 
@@ -171,10 +171,11 @@ impl Session {
         }
     }
 
-    /// Says whether the write lock stays between transactions. A commit releases it on the leader, so another
-    /// client that is waiting just then still gets it.
+    /// Says whether the write lock stays between transactions. A leader that ignores this wish releases it at
+    /// each commit, so another client that is waiting just then still gets it.
     pub fn keep_lock(&mut self, keeps: bool) {
         self.keeps_lock = keeps;
+        self.has_kept_lock |= keeps;
         if !keeps && self.writer.is_none() {
             self.release_lock();
         }
@@ -218,7 +219,7 @@ impl Session {
             self.database.with_entry(|entry| entry.leases.begin_pause());
         }
         let answer = self.send(&commit, &pages);
-        self.release_lock();
+        self.unlock();
         let view = answer.map(|(committed, lease)| {
             let view = self.continue_after(&committed, size, pages);
             lease.into_iter().for_each(|(link, grant)| self.database.adopt_lease(link, &grant));
@@ -299,6 +300,10 @@ impl Session {
                 Ok(committed) => {
                     let grant = Grant::of_commit(&committed, call.sent);
                     let lease = grant.and_then(|grant| Some((call.take_link()?, grant)));
+                    if self.has_kept_lock {
+                        // Only the next LOCK tells whether the link still has the lock.
+                        self.lane = call.take_link().map(|link| Lane { link, version: Version::NONE });
+                    }
                     return Ok((committed, lease));
                 }
                 Err(error) => error,
