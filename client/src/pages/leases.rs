@@ -21,7 +21,7 @@ use super::now;
 use super::socket::Socket;
 use crate::routing::search::ANSWER_TIMEOUT;
 use crate::values::CallError;
-use crate::wire::pages::{Committed, Operation, Version, Wants};
+use crate::wire::pages::{Committed, Current, Operation, Version, Wants};
 use crate::wire::response::Response;
 
 /// Largest number of changed pages that a process wants with a lease or a lock.
@@ -50,6 +50,7 @@ pub(super) struct Grant {
     version: Version,
     lease_us: u64,
     has_idle_lock: bool,
+    has_firm_lock: bool,
     /// Time at which its request was sent.
     sent: Duration,
 }
@@ -57,9 +58,9 @@ pub(super) struct Grant {
 impl Grant {
     /// Returns the lease of a commit that was sent at this time, if it has one.
     pub(super) fn of_commit(committed: &Committed, sent: Duration) -> Option<Grant> {
-        let Committed { lease_us, has_idle_lock, .. } = *committed;
+        let Committed { lease_us, has_idle_lock, has_firm_lock, .. } = *committed;
         let version = committed.version()?;
-        (lease_us > 0).then_some(Grant { version, lease_us, has_idle_lock, sent })
+        (lease_us > 0).then_some(Grant { version, lease_us, has_idle_lock, has_firm_lock, sent })
     }
 }
 
@@ -69,6 +70,8 @@ pub(super) struct IdleLock {
     pub(super) version: Version,
     /// End of its lease.
     pub(super) end: Duration,
+    /// Whether the leader keeps it for a LOCK that arrives after that.
+    pub(super) is_firm: bool,
 }
 
 /// Link with a lease, or with a request for one.
@@ -107,6 +110,7 @@ impl Leases {
     pub(super) fn note_read(&mut self, found_change: bool, sent: Duration) -> bool {
         let now = now();
         self.round_trip = now.saturating_sub(sent).min(ROUND_TRIP_MAX);
+        self.demand.note_round_trip(self.round_trip);
         self.demand.note_read(found_change, now) && self.watches.iter().all(|watch| !watch.is_wanted)
     }
 
@@ -212,7 +216,7 @@ impl Leases {
         may_renew: bool,
     ) -> Result<bool, CallError> {
         if let Awaited::Nothing = watch.awaited {
-            watch.ask(database, false)?;
+            watch.ask(database, Wants::default())?;
         }
         while let Some(response) = watch.link.try_receive()? {
             match (watch.awaited, response) {
@@ -226,8 +230,9 @@ impl Leases {
                     if watch.is_wanted {
                         let version = current.version;
                         let lease_us = if is_applied { current.lease_us } else { 0 };
-                        let has_idle_lock = current.has_idle_lock;
-                        let grant = Grant { version, lease_us, has_idle_lock, sent: watch.sent };
+                        let Current { has_idle_lock, has_firm_lock, .. } = current;
+                        let grant =
+                            Grant { version, lease_us, has_idle_lock, has_firm_lock, sent: watch.sent };
                         watch.awaited = take(database, &grant);
                         self.end_pause(database);
                     }
@@ -240,7 +245,9 @@ impl Leases {
                     if watch.is_wanted {
                         self.begin_pause();
                     }
-                    watch.ask(database, lock.is_some() && self.demand.needs_idle_lock(now()))?;
+                    let firm_lock = self.demand.needs_firm_lock(now());
+                    watch
+                        .ask(database, Wants { idle_lock: lock.is_some(), firm_lock, ..Wants::default() })?;
                 }
                 (Awaited::Receipt, Response::Empty) => return Ok(false),
                 _ => return Err(watch.link.invalid("it does not follow WATCH")),
@@ -248,7 +255,7 @@ impl Leases {
         }
         if !watch.is_wanted && matches!(watch.awaited, Awaited::Recall(_)) {
             watch.link.skip_answer();
-            watch.ask(database, false)?;
+            watch.ask(database, Wants::default())?;
         }
         Ok(true)
     }
@@ -259,18 +266,19 @@ fn take(database: &Database, grant: &Grant) -> Awaited {
     let end = database.change_cache(|cache| {
         cache.take_lease(grant.version, Duration::from_micros(grant.lease_us), grant.sent, now())
     });
-    Awaited::Recall(grant.has_idle_lock.then_some(IdleLock { version: grant.version, end }))
+    let lock = IdleLock { version: grant.version, end, is_firm: grant.has_firm_lock };
+    Awaited::Recall(grant.has_idle_lock.then_some(lock))
 }
 
 impl Watch {
     /// Sends the next request, which returns the last lease.
-    fn ask(&mut self, database: &Database, idle_lock: bool) -> Result<(), CallError> {
+    fn ask(&mut self, database: &Database, wants: Wants) -> Result<(), CallError> {
         let held = database.with_cache(Cache::snapshot);
         let (operation, awaited) = match self.is_wanted {
             true => (Operation::Watch { held: held.version }, Awaited::Lease(held)),
             false => (Operation::Unlock, Awaited::Receipt),
         };
-        let wants = Wants { images_max: IMAGES_MAX, idle_lock, ..Wants::default() };
+        let wants = Wants { images_max: IMAGES_MAX, ..wants };
         self.awaited = awaited;
         self.sent = now();
         // The socket has room for a small request, because the last one has been answered.

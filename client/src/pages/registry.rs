@@ -215,6 +215,7 @@ impl Entry {
     /// Forgets the leader if it has this address, so that the next request begins with a search.
     pub(super) fn forget_leader(&mut self, address: &str) {
         self.known.leader.take_if(|leader| **leader == *address);
+        self.leases.demand.forget_round_trip();
         self.idle.retain(|link| *link.address != *address);
     }
 }

@@ -15,13 +15,14 @@
 //! 132 PAGES      u64 n, n x page
 //! 133 COMMITTED  version, u64 flags, u64 lease in microseconds if the flags say so
 //! version        u64 index, u64 digest
-//! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy, 8 kept lock
+//! wants          u32 largest number of pages, u32 flags: 1 lease, 2 idle lock, 4 version if busy,
+//!                8 kept lock, 16 firm lock
 //! ```
 //!
 //! The flags of VERSION are 1 if any page may have changed, 2 if the client may write, 4 if the database
-//! exists, 8 for an idle lock, 16 if the pages follow, and 32 if LOCK has waited in vain. Those of COMMITTED
-//! are 1 if the digest is known, 2 if a lease follows, and 8 for an idle lock. Receivers ignore unknown flags
-//! and further words, so [`Wants`] needs no other negotiation.
+//! exists, 8 for an idle lock, 16 if the pages follow, 32 if LOCK has waited in vain, and 64 if the idle lock
+//! is firm. Those of COMMITTED are 1 if the digest is known, 2 if a lease follows, and 8 and 64 as before.
+//! Receivers ignore unknown flags and further words, so [`Wants`] needs no other negotiation.
 //!
 //! A page client shares its process with a program that may write into its socket by mistake. So a COMMIT
 //! ends with the XXH3 of the body before it, and has [`HAS_CHECKSUM`] in the unused field of its header. A
@@ -56,6 +57,7 @@ const EXISTS: u64 = 4;
 const HAS_IDLE_LOCK: u64 = 8;
 const HAS_IMAGES: u64 = 16;
 const LOCK_REFUSED: u64 = 32;
+const HAS_FIRM_LOCK: u64 = 64;
 const HAS_DIGEST: u64 = 1;
 const HAS_LEASE: u64 = 2;
 
@@ -63,6 +65,7 @@ const WANTS_LEASE: u32 = 1;
 const WANTS_IDLE_LOCK: u32 = 2;
 const WANTS_VERSION_IF_BUSY: u32 = 4;
 const WANTS_KEPT_LOCK: u32 = 8;
+const WANTS_FIRM_LOCK: u32 = 16;
 
 /// Largest number of pages in the response to one READ: 1 MiB.
 pub const READ_PAGES_MAX: u32 = 256;
@@ -116,6 +119,8 @@ pub struct Wants {
     pub version_if_busy: bool,
     /// Whether the lock should stay if the COMMIT after this LOCK succeeds.
     pub kept_lock: bool,
+    /// Whether the idle lock should be firm.
+    pub firm_lock: bool,
 }
 
 impl Wants {
@@ -128,7 +133,8 @@ impl Wants {
             u32::from(self.lease) * WANTS_LEASE
                 + u32::from(self.idle_lock) * WANTS_IDLE_LOCK
                 + u32::from(self.version_if_busy) * WANTS_VERSION_IF_BUSY
-                + u32::from(self.kept_lock) * WANTS_KEPT_LOCK,
+                + u32::from(self.kept_lock) * WANTS_KEPT_LOCK
+                + u32::from(self.firm_lock) * WANTS_FIRM_LOCK,
         );
     }
 
@@ -144,6 +150,7 @@ impl Wants {
             idle_lock: flags & WANTS_IDLE_LOCK != 0,
             version_if_busy: flags & WANTS_VERSION_IF_BUSY != 0,
             kept_lock: flags & WANTS_KEPT_LOCK != 0,
+            firm_lock: flags & WANTS_FIRM_LOCK != 0,
         })
     }
 }
@@ -361,6 +368,8 @@ pub struct Current {
     pub lease_us: u64,
     /// Whether the lease includes the write lock.
     pub has_idle_lock: bool,
+    /// Whether that lock is firm: it outlasts the lease for a LOCK that is late.
+    pub has_firm_lock: bool,
     /// Whether this answers a LOCK that has not got the lock.
     pub is_lock_refused: bool,
     /// Whether the client has the right to write pages.
@@ -391,6 +400,7 @@ impl Current {
                 all + u64::from(self.may_write) * MAY_WRITE
                     + u64::from(self.exists) * EXISTS
                     + u64::from(self.has_idle_lock) * HAS_IDLE_LOCK
+                    + u64::from(self.has_firm_lock) * HAS_FIRM_LOCK
                     + u64::from(!self.images.is_empty()) * HAS_IMAGES
                     + u64::from(self.is_lock_refused) * LOCK_REFUSED,
             );
@@ -416,6 +426,7 @@ impl Current {
             images,
             lease_us,
             has_idle_lock: flags & HAS_IDLE_LOCK != 0,
+            has_firm_lock: flags & HAS_FIRM_LOCK != 0,
             is_lock_refused: flags & LOCK_REFUSED != 0,
             may_write: flags & MAY_WRITE != 0,
             exists: flags & EXISTS != 0,
@@ -435,6 +446,8 @@ pub struct Committed {
     pub lease_us: u64,
     /// Whether the lease includes the write lock.
     pub has_idle_lock: bool,
+    /// Whether that lock is firm: it outlasts the lease for a LOCK that is late.
+    pub has_firm_lock: bool,
 }
 
 impl Committed {
@@ -450,7 +463,8 @@ impl Committed {
             out.put_u64_le(
                 u64::from(self.digest.is_some()) * HAS_DIGEST
                     + u64::from(self.lease_us > 0) * HAS_LEASE
-                    + u64::from(self.has_idle_lock) * HAS_IDLE_LOCK,
+                    + u64::from(self.has_idle_lock) * HAS_IDLE_LOCK
+                    + u64::from(self.has_firm_lock) * HAS_FIRM_LOCK,
             );
             if self.lease_us > 0 {
                 out.put_u64_le(self.lease_us);
@@ -466,6 +480,7 @@ impl Committed {
             digest: (flags & HAS_DIGEST != 0).then_some(digest),
             lease_us: if flags & HAS_LEASE != 0 { body.u64()? } else { 0 },
             has_idle_lock: flags & HAS_IDLE_LOCK != 0,
+            has_firm_lock: flags & HAS_FIRM_LOCK != 0,
         })
     }
 }
@@ -549,13 +564,14 @@ mod tests {
     fn wants_are_a_further_word_of_the_request() {
         let operation = Operation::Lock { held: HELD, wait_us: 1000 };
         let (_, plain) = split(encoded(operation.clone()));
-        for bit in 0..4 {
+        for bit in 0..5 {
             let wants = Wants {
                 images_max: 5,
                 lease: bit == 0,
                 idle_lock: bit == 1,
                 version_if_busy: bit == 2,
                 kept_lock: bit == 3,
+                firm_lock: bit == 4,
             };
             let sent = PageRequest { name: "app".into(), operation: operation.clone(), wants };
             let mut out = BytesMut::new();
@@ -626,6 +642,7 @@ mod tests {
                 images: vec![3; count * PAGE_SIZE].into(),
                 lease_us: 5,
                 has_idle_lock: count > 0,
+                has_firm_lock: count > 0,
                 is_lock_refused: count == 0,
                 may_write,
                 exists: !may_write,
@@ -634,7 +651,13 @@ mod tests {
         }
         for digest in [None, Some(0), Some(3)] {
             let lease_us = digest.unwrap_or(0);
-            let sent = Committed { index: 8, digest, lease_us, has_idle_lock: lease_us > 0 };
+            let sent = Committed {
+                index: 8,
+                digest,
+                lease_us,
+                has_idle_lock: lease_us > 0,
+                has_firm_lock: lease_us > 0,
+            };
             assert!(matches!(decoded(&|out| sent.encode(out)), Response::Committed(read) if read == sent));
         }
         let pages = decoded(&|out| {

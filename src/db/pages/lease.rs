@@ -2,12 +2,13 @@
 //! include.
 //!
 //! With an idle lock the connection keeps the write lane between transactions. Its client begins one by
-//! sending LOCK, and need not wait for the answer. Without this message a client that is stopped in a
-//! transaction would look idle, lose the lock, and fail in its commit.
+//! sending LOCK. Without this message a client that is stopped in a transaction would look idle. The leader
+//! cannot tell a late LOCK from none, so one of the two must wait:
 //!
-//! That LOCK may be late, and the leader cannot tell it from none. So the lock outlasts its lease, until the
-//! client's next request or [`LATE_LOCK_WAIT`]. A client that is stopped delays other writers for that long,
-//! which is why clients ask for the idle lock only while they write with hardly a pause.
+//! | idle lock | ends without a request | the client | a stopped client delays writers |
+//! |---|---|---|---|
+//! | ordinary | with its lease | waits for the answer to LOCK | for the lease |
+//! | *firm* | [`LATE_LOCK_WAIT`] later | saves that round trip | for seconds |
 //!
 //! The idle lock adds nothing to the argument for safety. The client has the newest version because of the
 //! lease, and its commit is checked like any other.
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-/// Time after its lease from which the silent client of an idle lock counts as lost. TCP repeats a packet
+/// Time after its lease from which the silent client of a firm lock counts as lost. TCP repeats a packet
 /// five times by then, and the writers that wait have half of their usual timeout left.
 const LATE_LOCK_WAIT: Duration = Duration::from_secs(10);
 
@@ -31,6 +32,8 @@ const LATE_LOCK_WAIT: Duration = Duration::from_secs(10);
 pub struct PageLease {
     read: ReadLease,
     idle_lock: Option<Writing>,
+    /// End of the idle lock if it is firm.
+    firm_until: Option<Instant>,
 }
 
 impl PageLease {
@@ -45,13 +48,13 @@ impl PageLease {
         }
     }
 
-    /// Waits for the end of the lease, and of the time in which a LOCK may still take up its idle lock.
+    /// Waits for the end of the lease, and of the time in which a LOCK may still take up a firm lock.
     pub async fn over(&self) {
         sleep_until(self.read.end()).await;
-        if let Some(lock) = &self.idle_lock {
+        if let (Some(lock), Some(end)) = (&self.idle_lock, self.firm_until) {
             // This wait ends only with the leadership.
             let leadership_ended = lock.database.wait_published(lock.void_count, |_| false);
-            let _ = timeout_at(idle_lock_end(&self.read), leadership_ended).await;
+            let _ = timeout_at(end, leadership_ended).await;
         }
     }
 
@@ -79,12 +82,6 @@ impl PageLease {
     }
 }
 
-/// Returns the time at which a silent client loses the idle lock of this lease.
-fn idle_lock_end(read: &ReadLease) -> Instant {
-    let transaction_timeout = read.resources().timeouts.transaction().unwrap_or(Duration::MAX);
-    read.end() + LATE_LOCK_WAIT.min(transaction_timeout)
-}
-
 impl PageConnection {
     /// Executes WATCH. The duration of the lease counts from this call.
     pub async fn watch(&self, held: Version, wants: Wants) -> Result<(Current, Option<PageLease>), Failure> {
@@ -94,9 +91,11 @@ impl PageConnection {
         let Some(read) = read else { return Ok((self.version(held).await?, None)) };
         let mut current = self.current(held);
         // After a write of somebody else, the client is not the last writer any more.
-        let lease = self.with_idle_lock(read, wants.idle_lock && current.version.digest == held.digest);
+        let idle_lock = wants.idle_lock && current.version.digest == held.digest;
+        let lease = self.with_idle_lock(read, Wants { idle_lock, ..wants });
         current.lease_us = lease.duration_us();
         current.has_idle_lock = lease.idle_lock.is_some();
+        current.has_firm_lock = lease.firm_until.is_some();
         Ok((current, Some(lease)))
     }
 
@@ -119,9 +118,10 @@ impl PageConnection {
             read.give_back();
             return Ok((committed, None));
         }
-        let lease = self.with_idle_lock(read, wants.idle_lock);
+        let lease = self.with_idle_lock(read, wants);
         committed.lease_us = lease.duration_us();
         committed.has_idle_lock = lease.idle_lock.is_some();
+        committed.has_firm_lock = lease.firm_until.is_some();
         Ok((committed, Some(lease)))
     }
 
@@ -135,19 +135,21 @@ impl PageConnection {
         self.continued.take().into_iter().for_each(ReadLease::give_back);
     }
 
-    fn with_idle_lock(&self, read: ReadLease, is_wanted: bool) -> PageLease {
-        let idle_lock = if is_wanted { self.idle_lock(&read) } else { None };
-        PageLease { read, idle_lock }
+    fn with_idle_lock(&self, read: ReadLease, wants: Wants) -> PageLease {
+        let transaction_timeout = self.resources.timeouts.transaction().unwrap_or(Duration::MAX);
+        let firm_until = wants.firm_lock.then(|| read.end() + LATE_LOCK_WAIT.min(transaction_timeout));
+        let idle_lock = if wants.idle_lock { self.idle_lock(firm_until.unwrap_or(read.end())) } else { None };
+        PageLease { read, firm_until: firm_until.filter(|_| idle_lock.is_some()), idle_lock }
     }
 
-    /// Keeps the lane with a lease, unless somebody else wants it or the next write would fail.
-    fn idle_lock(&self, read: &ReadLease) -> Option<Writing> {
+    /// Keeps the lane until `end`, unless somebody else wants it or the next write would fail.
+    fn idle_lock(&self, end: Instant) -> Option<Writing> {
         let database = &self.database;
         if database.pollers.are_active() || self.resources.disk_space.is_low() {
             return None;
         }
         let locks = &self.resources.leadership.page_locks;
-        let lane = database.lane.try_keep(idle_lock_end(read))?;
+        let lane = database.lane.try_keep(end)?;
         let void_count = database.begin_writing().ok()?;
         let transaction = self.transaction.clone();
         let writing = Writing {

@@ -17,9 +17,9 @@
 //! | | idle, held | end of the connection or of the leadership | free |
 //! | 2 idle lock | free | COMMIT or WATCH wants it, and nobody waits | idle |
 //! | | idle | another writer, half of the lease, a handover | idle; it is recalled, and writers wait |
-//! | | idle | LOCK of its client, which does not wait for the answer | held |
+//! | | idle | LOCK of its client, which waits for the answer unless the lock is firm | held |
 //! | | idle | any other request of its client | free |
-//! | | idle | silence for 10 s after the lease, or for the transaction timeout | free |
+//! | | idle | end of the lease; if firm, 10 s or the transaction timeout later | free |
 //! | 3 pollers | free | turn of a client that was refused four times | reserved |
 //! | | reserved | its next LOCK; at most 250 ms without one | held; free |
 //! | 4 handover wait | free | LOCK while the leadership is about to end | free; it goes to the next leader |

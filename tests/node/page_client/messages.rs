@@ -23,7 +23,7 @@ fn requests_of(served: &Proxied, action: impl FnOnce()) -> Vec<Operation> {
 }
 
 #[test]
-fn the_only_writer_waits_for_nothing_but_its_commits_whichever_of_its_connections_writes() {
+fn a_far_lone_writer_waits_for_nothing_but_its_commits_whichever_of_its_connections_writes() {
     let served = Proxied::start();
     let mut sessions = [served.session(""), served.session("")];
     let mut count = 0_u8;
@@ -60,4 +60,28 @@ fn a_reader_keeps_its_lease_through_a_write_and_gets_the_changed_page_with_it() 
         increment_at_once(&mut writer);
         requests_of(&served, || assert_eq!(counter(&mut reader), before.wrapping_add(1))).is_empty()
     });
+}
+
+#[test]
+fn a_late_lock_is_refused_at_the_begin_or_its_transaction_commits() {
+    for is_far in [false, true] {
+        let served = Proxied::start();
+        served.proxy.state().delays_locks = is_far;
+        let mut writer = served.session("");
+        (0..20).for_each(|_| increment_at_once(&mut writer));
+        let size = writer.begin_read().unwrap().size;
+        let written = (size, page(&mut writer, size).unwrap());
+        served.proxy.state().lateness = Some(Duration::from_millis(600));
+        let mut other = served.node.open(NAME);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                wait_until("the late request", || served.proxy.state().lateness.is_none());
+                other.exec("INSERT INTO other VALUES (1)").unwrap();
+            });
+            match writer.lock() {
+                Ok(()) => _ = commit(&mut writer, written).unwrap(),
+                Err(refusal) => assert_eq!(refusal.code & 0xff, 5),
+            }
+        });
+    }
 }

@@ -56,7 +56,7 @@ pub struct State {
     pub keeps_leases: bool,
     /// Whether a client has got such a lease.
     pub has_kept_lease: bool,
-    /// Whether a LOCK is forwarded only when the next request follows it, or after a moment.
+    /// Whether a LOCK or VERSION is forwarded only when the next request follows it, or after a moment.
     pub delays_locks: bool,
     /// Whether a request has followed such a LOCK, whose client had no answer.
     pub has_overtaken_lock: bool,
@@ -155,7 +155,8 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
         let mut is_delayed = false;
         let mut lateness = None;
         if let Ok(Request::Pages(PageRequest { mut operation, .. })) = Request::decode(header, body) {
-            is_delayed = state.delays_locks && matches!(operation, Operation::Lock { .. });
+            is_delayed =
+                state.delays_locks && matches!(operation, Operation::Lock { .. } | Operation::Version { .. });
             lateness = state.lateness.take();
             let mut cut = None;
             if let Operation::Commit(commit) = &mut operation {
@@ -182,8 +183,9 @@ fn forward(mut client: &TcpStream, mut node: &TcpStream, state: &Arc<Mutex<State
             }
         }
         drop(state);
-        if lateness.is_some() {
-            client.set_read_timeout(lateness)?;
+        if let Some(lateness) = lateness {
+            std::thread::sleep(lateness);
+            client.set_read_timeout(Some(Duration::from_millis(1)))?;
             if matches!(client.peek(&mut [0]), Ok(0)) {
                 return Ok(());
             }

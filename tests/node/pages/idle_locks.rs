@@ -3,8 +3,15 @@
 use super::*;
 use dqlite::internals::wire::pages::{Changed, PageRequest, Wants};
 
-const KEEPING: Wants =
-    Wants { images_max: 0, lease: true, idle_lock: true, version_if_busy: false, kept_lock: false };
+const KEEPING: Wants = Wants {
+    images_max: 0,
+    lease: true,
+    idle_lock: true,
+    version_if_busy: false,
+    kept_lock: false,
+    firm_lock: false,
+};
+const FIRM: Wants = Wants { firm_lock: true, ..KEEPING };
 const INSERT: &str = "INSERT INTO t VALUES (1)";
 
 fn lock_wanting(held: Version, wait_us: u64, wants: Wants) -> Request {
@@ -26,15 +33,15 @@ fn node_with_table() -> TestNode {
 struct Keeper {
     client: RawClient,
     version: Version,
-    /// Time before which the lease does not end.
+    /// Time before which the leader does not take the lock away.
     end: Instant,
 }
 
 /// Commits until the answer has the idle lock.
-fn keep(node: &TestNode) -> Keeper {
+fn keep(node: &TestNode, wants: Wants) -> Keeper {
     let mut client = node.connect();
     let (version, end) = wait_until("an idle lock", || {
-        let base = current_of(client.call(lock_wanting(Version::NONE, LONG_WAIT_US, KEEPING))).version;
+        let base = current_of(client.call(lock_wanting(Version::NONE, LONG_WAIT_US, wants))).version;
         let commit = client.transaction_on(base, INSERT).unwrap();
         let sent = Instant::now();
         let committed = client.commit(&commit).unwrap();
@@ -49,7 +56,7 @@ fn keep(node: &TestNode) -> Keeper {
 
 /// None of these writers would wait for an open transaction.
 #[test]
-fn a_silent_keeper_delays_writers_of_every_kind_until_the_transaction_timeout_and_fails_none() {
+fn a_silent_keeper_delays_writers_of_every_kind_until_its_lease_ends_and_fails_none() {
     let writers: [fn(&TestNode, Version); 4] = [
         |node, _| _ = node.open(NAME).exec(INSERT).unwrap(),
         |node, _| {
@@ -61,18 +68,17 @@ fn a_silent_keeper_delays_writers_of_every_kind_until_the_transaction_timeout_an
         |node, held| _ = node.connect().lock(held, 1).unwrap(),
     ];
     for write in writers {
-        let node = lone_node_with(|raw| raw.set_transaction_timeout(400));
-        node.open(NAME).exec("CREATE TABLE t (n)").unwrap();
-        let keeper = keep(&node);
+        let node = node_with_table();
+        let keeper = keep(&node, KEEPING);
         write(&node, keeper.version);
-        assert!(keeper.end.elapsed() >= Duration::from_millis(400));
+        assert_eq!(keeper.end.checked_duration_since(Instant::now()), None, "so much was left of the lease");
     }
 }
 
 #[test]
 fn a_transaction_with_the_idle_lock_keeps_it_beyond_the_lease_and_passes_it_on_at_its_commit() {
     let node = node_with_table();
-    let Keeper { mut client, version, end } = keep(&node);
+    let Keeper { mut client, version, end } = keep(&node, KEEPING);
     client.send(lock_wanting(version, 0, KEEPING)).unwrap();
     assert!(matches!(client.receive(), Ok(Response::Empty)));
     current_of(client.receive());
@@ -106,9 +112,9 @@ fn a_lock_brings_the_changed_pages_and_a_wait_in_vain_the_version() {
 }
 
 #[test]
-fn a_lock_that_arrives_long_after_the_lease_comes_before_a_writer_that_waits() {
+fn a_firm_lock_waits_for_a_request_that_arrives_long_after_the_lease() {
     let node = node_with_table();
-    let Keeper { mut client, version, end } = keep(&node);
+    let Keeper { mut client, version, end } = keep(&node, FIRM);
     let mut other = node.open(NAME);
     other.send(exec_sql(INSERT)).unwrap();
     std::thread::sleep(end.saturating_duration_since(Instant::now()) + Duration::from_millis(700));
@@ -117,4 +123,13 @@ fn a_lock_that_arrives_long_after_the_lease_comes_before_a_writer_that_waits() {
     let commit = client.transaction_on(version, INSERT).unwrap();
     client.commit(&commit).unwrap();
     other.receive().unwrap();
+}
+
+#[test]
+fn a_silent_client_loses_a_firm_lock_at_the_transaction_timeout_and_fails_no_writer() {
+    let node = lone_node_with(|raw| raw.set_transaction_timeout(600));
+    node.open(NAME).exec("CREATE TABLE t (n)").unwrap();
+    let keeper = keep(&node, FIRM);
+    node.connect().lock(keeper.version, 0).unwrap();
+    assert!(keeper.end.elapsed() >= Duration::from_millis(600));
 }

@@ -1,6 +1,8 @@
 //! Rules for when a process asks for a lease, and for the idle lock. A lease costs messages at every write,
-//! and a refusal costs a request. An idle lock costs another writer a round trip, and seconds if this process
-//! is stopped. So a process has it only while the waits for LOCK would take a noticeable share of its time.
+//! an idle lock costs another writer a round trip, and a refusal costs a request.
+//!
+//! A firm lock saves each transaction a round trip, but costs other writers seconds if this process is
+//! stopped. So it is for a process that is far from the leader, while it commits with hardly a pause.
 
 use std::time::Duration;
 
@@ -18,11 +20,15 @@ const UNUSED_LEASES_MAX: u32 = 2;
 /// Time after a lease or a commit in which the process asks for a lease with its next commit.
 const ACTIVE_PERIOD: Duration = Duration::from_secs(2);
 
+/// Round trip below which the leader is near, so that the wait for LOCK adds little to a commit.
+const NEAR_ROUND_TRIP: Duration = Duration::from_micros(400);
+/// Number of answers from which their shortest time counts as the round trip.
+const ANSWERS_MIN: u32 = 6;
 /// Time in which one wait for LOCK is negligible, as a multiple of that wait.
 const LOCK_WAIT_FACTOR: u32 = 50;
 /// Longest wait for LOCK that counts.
 const LOCK_WAIT_MAX: Duration = Duration::from_millis(40);
-/// Credit for a short burst of commits, which needs no idle lock: that of 5 ms of waits.
+/// Credit for a short burst of commits, which needs no firm lock: that of 5 ms of waits.
 const BURST_CREDIT: Duration = Duration::from_millis(250);
 
 /// Recent reads, commits and refusals of one database.
@@ -37,8 +43,9 @@ pub struct Demand {
     active_at: Option<Duration>,
     /// Digest of the state that the last commit has produced.
     written: Option<u64>,
-    /// Durations of the last two LOCKs. The shorter one counts, because one may have been late.
-    lock_waits: [Duration; 2],
+    /// Number of answers of this leader, and the shortest time that one has taken.
+    answers: u32,
+    round_trip: Duration,
     /// Time by which a wait for LOCK in each commit so far is negligible.
     waits_repaid_at: Duration,
 }
@@ -74,17 +81,24 @@ impl Demand {
         self.quiet_reads = 0;
         self.active_at = Some(now);
         self.written = digest;
-        let cost = self.lock_waits[0].min(self.lock_waits[1]) * LOCK_WAIT_FACTOR;
+        let is_far = self.answers >= ANSWERS_MIN && self.round_trip >= NEAR_ROUND_TRIP;
+        let cost = if is_far { self.round_trip * LOCK_WAIT_FACTOR } else { Duration::ZERO };
         self.waits_repaid_at = self.waits_repaid_at.clamp(now, now + BURST_CREDIT + cost) + cost;
     }
 
-    /// Notes how long the answer to a LOCK has taken that has met no other writer.
-    pub fn note_lock_wait(&mut self, wait: Duration) {
-        self.lock_waits = [self.lock_waits[1], wait.min(LOCK_WAIT_MAX)];
+    /// Notes how long an answer of the leader has taken.
+    pub fn note_round_trip(&mut self, time: Duration) {
+        self.round_trip = time.min(if self.answers == 0 { LOCK_WAIT_MAX } else { self.round_trip });
+        self.answers = self.answers.saturating_add(1);
+    }
+
+    /// Forgets the round trip, because the next leader may be elsewhere.
+    pub fn forget_round_trip(&mut self) {
+        self.answers = 0;
     }
 
     /// Whether the process commits so often that it should not wait for LOCK.
-    pub fn needs_idle_lock(&self, now: Duration) -> bool {
+    pub fn needs_firm_lock(&self, now: Duration) -> bool {
         self.waits_repaid_at > now + BURST_CREDIT
     }
 
@@ -92,8 +106,8 @@ impl Demand {
     /// for a process that writes twice in a row: where processes take turns, it would only be recalled.
     pub fn wants_for_commit(&self, digest: u64, now: Duration) -> Wants {
         let lease = self.active_at.is_some_and(|at| now < at + ACTIVE_PERIOD);
-        let idle_lock = lease && self.written == Some(digest) && self.needs_idle_lock(now);
-        Wants { lease, idle_lock, ..Wants::default() }
+        let idle_lock = lease && self.written == Some(digest);
+        Wants { lease, idle_lock, firm_lock: idle_lock && self.needs_firm_lock(now), ..Wants::default() }
     }
 }
 
@@ -112,8 +126,6 @@ mod tests {
     #[test]
     fn only_a_process_that_writes_twice_in_a_row_asks_for_the_idle_lock() {
         let mut demand = Demand::default();
-        demand.note_lock_wait(LOCK_WAIT_MAX);
-        demand.note_lock_wait(LOCK_WAIT_MAX);
         let wanted = |demand: &Demand, digest, now| {
             let wants = demand.wants_for_commit(digest, now);
             (wants.lease, wants.idle_lock)
@@ -126,19 +138,20 @@ mod tests {
     }
 
     #[test]
-    fn the_idle_lock_is_for_a_process_that_would_wait_for_more_than_a_fiftieth_of_its_time() {
+    fn a_firm_lock_is_for_a_far_process_that_would_wait_for_more_than_a_fiftieth_of_its_time() {
         for (wait_us, period_us, commits_without) in
-            [(50, 500, 126), (500, 2000, 11), (10_000, 20_000, 1), (50, 2500, 1000), (500, 100_000, 1000)]
+            [(50, 500, 1000), (500, 2000, 11), (10_000, 20_000, 1), (500, 25_000, 1000), (500, 100_000, 1000)]
         {
             let wait = Duration::from_micros(wait_us);
-            let mut demand = Demand { lock_waits: [wait, LOCK_WAIT_MAX], ..Demand::default() };
+            let mut demand = Demand::default();
+            (1..=ANSWERS_MIN).for_each(|factor| demand.note_round_trip(wait * factor));
             let mut now = Duration::ZERO;
             for commits in 0..1000 {
-                assert_eq!(demand.needs_idle_lock(now), commits >= commits_without, "{wait:?} {commits}");
+                assert_eq!(demand.needs_firm_lock(now), commits >= commits_without, "{wait:?} {commits}");
                 demand.note_write(None, now);
                 now += Duration::from_micros(period_us);
             }
-            assert!(!demand.needs_idle_lock(now + 100 * wait));
+            assert!(!demand.needs_firm_lock(now + 100 * wait));
         }
     }
 

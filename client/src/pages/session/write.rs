@@ -68,7 +68,7 @@ impl Session {
         let (current, sent) =
             self.ask(Stage::Lock, self.options.timeout, |_| operation.clone(), wants, current)?;
         let wait = sent.map_or(Duration::ZERO, |sent| now().saturating_sub(sent));
-        self.database.with_entry(|entry| entry.leases.demand.note_lock_wait(wait));
+        self.database.with_entry(|entry| entry.leases.demand.note_round_trip(wait));
         match current.version {
             version if version.digest == held.digest => Ok(version),
             _ => Err(self.error(BUSY_SNAPSHOT, "it has changed: repeat the transaction")),
@@ -82,8 +82,8 @@ impl Session {
         }
     }
 
-    /// Begins a transaction with the idle lock: tells the leader, and does not wait for its answer. The
-    /// leader keeps the lock for a LOCK that is late.
+    /// Makes the link with the idle lock that of the transaction. If the lock is firm, tells the leader and
+    /// returns the version. Otherwise the caller must wait for a LOCK, which may arrive too late.
     fn use_idle_lock(&mut self, held: Version, wants: Wants) -> Option<Version> {
         let database = &self.database;
         let (mut link, lock) = database.with_entry(|entry| {
@@ -95,13 +95,15 @@ impl Session {
             }
             idle_lock
         })?;
-        let request = database.request_with(Operation::Lock { held: lock.version, wait_us: 0 }, wants);
-        link.send_for(self.program, &request, &mut until(Duration::ZERO)).ok()?;
-        link.skip_answer();
+        if lock.is_firm {
+            let request = database.request_with(Operation::Lock { held: lock.version, wait_us: 0 }, wants);
+            link.send_for(self.program, &request, &mut until(Duration::ZERO)).ok()?;
+            link.skip_answer();
+        }
         self.lane = Some(Lane { link, version: lock.version });
         self.has_lease_of_lane = true;
         // A thread that was stopped before it could send must wait for an answer.
-        (now() < lock.end).then_some(lock.version)
+        (lock.is_firm && now() < lock.end).then_some(lock.version)
     }
 
     /// Stops using the lease if the next COMMIT or UNLOCK returns it. Returns whether it has.

@@ -75,9 +75,9 @@ impl Process {
         if let Some(crate::Defect::Client(defect)) = world.defect {
             cache.plant(defect);
         }
-        // A slow LOCK makes a process ask for the idle lock whenever it writes twice in a row.
+        // Slow answers make a process ask for a firm lock whenever it writes twice in a row.
         let mut demand = Demand::default();
-        (0..2).for_each(|_| demand.note_lock_wait(Duration::MAX));
+        (0..10).for_each(|_| demand.note_round_trip(Duration::MAX));
         let delay_us = random.one_of(&[(20, 200), (20, 200), (100, election_us / 30)]);
         Process {
             database: usize::from(random.permille(150)),

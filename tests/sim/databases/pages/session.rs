@@ -96,7 +96,7 @@ impl Session {
             (Operation::Lock { .. }, Answer::Current(current)) if !current.is_lock_refused => {
                 Some(Lock { version: current.version, is_idle: false, period })
             }
-            (_, Answer::Committed(committed)) if committed.has_idle_lock => {
+            (_, Answer::Committed(committed)) if committed.has_firm_lock => {
                 committed.version().map(|version| Lock { version, is_idle: true, period })
             }
             (Operation::Read { .. } | Operation::Version { .. }, _) => lock.filter(|lock| !lock.is_idle),
