@@ -150,6 +150,12 @@ impl<'a> Call<'a> {
         self.link.as_ref().is_some_and(|link| link.stands_in_until.is_some())
     }
 
+    /// Connects without a request. Returns whether the server stands in for the leader.
+    pub(super) fn reaches_stand_in(&mut self) -> bool {
+        self.link = self.link().ok();
+        self.has_stand_in()
+    }
+
     /// Takes the link of the last attempt, which the process otherwise keeps for any request.
     pub(super) fn take_link(&mut self) -> Option<Link> {
         self.link.take()

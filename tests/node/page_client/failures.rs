@@ -109,7 +109,13 @@ fn readers_of_any_age_without_a_leader_pass_over_a_stranger_at_one_of_their_addr
     stranger.start();
     wait_until("the stranger to lead", || stranger.leader_id() == 7);
 
-    assert!(session(&addresses, "max_age=any").begin_read().unwrap().size > 200);
+    let mut reader = session(&addresses, "max_age=any");
+    assert!(reader.begin_read().unwrap().size > 200);
+    let servers = addresses.map(|address| address.to_string()).join(",");
+    let options = Options::parse("absent", [("servers", &*servers), ("max_age", "any")]).unwrap();
+    let mut absent = Session::open(&options).unwrap();
+    absent.connect().unwrap();
+    assert_eq!(absent.cluster(), reader.cluster());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let client = dqlite::Client::builder(order.map(|member| addresses[member].to_string())).build();
         let database = client.database(NAME).with_read_mode(dqlite::ReadMode::AnyAge);

@@ -140,6 +140,16 @@ impl Session {
         self.database.with_entry(|entry| entry.known.cluster)
     }
 
+    /// Checks that the cluster serves pages, and learns its id. With a maximum staleness any of its servers
+    /// will do, although only a leader could tell that the database does not exist.
+    pub fn connect(&mut self) -> Result<(), Error> {
+        let needs_leader = self.options.identity.max_age.is_none();
+        if !needs_leader && Call::new(&self.database, None, self.options.timeout).reaches_stand_in() {
+            return Ok(());
+        }
+        self.begin_read().map(drop)
+    }
+
     /// Asks whether the certificate has the right to write pages. Takes no lock and recalls no lease.
     pub fn may_write(&mut self) -> Result<bool, Error> {
         let held = self.database.with_cache(Cache::snapshot).version;
