@@ -59,6 +59,7 @@ pub mod main_file {
     pub use crate::client::pages::{CommitTicket, Program, before_exit as return_leases};
     pub use crate::config::DATABASE_NAME_MAX;
     pub use crate::node::Pattern;
+    pub use crate::vfs::digest_part;
     pub use crate::wal_index::{
         REGION_BYTES, STAMP_OFFSETS, START_BYTES, start_for_empty_wal, start_in_unknown_format,
     };

@@ -38,6 +38,7 @@ use dqlite::tooling::main_file::{Error, MainFile, PAGE_SIZE, Phase, Source, erro
 use serde::{Deserialize, Serialize};
 
 use super::index::{Change, FRAMES_MAX};
+pub use exclusive::AfterCommit;
 use exclusive::OpenFrames;
 use hidden_rollback::{HiddenRollback, UNKNOWN_PAGE};
 pub use record::Record;
@@ -135,6 +136,7 @@ pub struct Connection {
     /// Digest of the one state that a snapshot or the exclusive mode can read.
     pinned_digest: Option<u64>,
     open_frames: OpenFrames,
+    before_exclusive_commit: Box<dyn FnMut(AfterCommit) + Send>,
     /// Whether the last read or write was the read of a frame, which a checkpoint then copies.
     has_read_frame: bool,
 }
@@ -165,6 +167,7 @@ impl Connection {
             may_have_lost_transaction: false,
             pinned_digest: None,
             open_frames: OpenFrames::None,
+            before_exclusive_commit: Box::new(drop),
             has_read_frame: false,
         }
     }
@@ -380,6 +383,7 @@ impl Connection {
     }
 
     fn begin_read(&mut self) -> Result<(), Error> {
+        self.hidden_rollback.change_cookie_if_due(&mut self.main);
         let begun = self.main.begin_read()?;
         self.set_pages(begun.view.size);
         self.needs_restart |= begun.has_changed || self.wal.committed_frames() > RESTART_FRAMES;

@@ -10,15 +10,14 @@ use std::sync::Arc;
 
 use dqlite::tooling::link_files::Session;
 use dqlite::tooling::main_file::codes::{IOERR_WRITE, UNKNOWN};
+use dqlite::tooling::main_file::wal::FRAME_HEADER_BYTES;
 use dqlite::tooling::main_file::{CommitTicket, Error, PAGE_SIZE, error};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use super::connection::{AfterCommit, Connection};
 use super::database::Database;
 use super::records::{Cell, Kind, Records};
-
-/// Size of the header of a frame, which SQLite may write again after a commit to correct its checksum.
-const FRAME_HEADER_BYTES: u64 = 24;
 
 #[derive(Serialize, Deserialize)]
 struct Record {
@@ -26,6 +25,8 @@ struct Record {
     /// Bytes of the WAL whose write commits.
     write: Range<u64>,
     ticket: Option<[u8; CommitTicket::SIZE]>,
+    /// State from which a connection in exclusive locking mode continues.
+    after: Option<AfterCommit>,
 }
 
 /// Commit, if there is one.
@@ -39,7 +40,10 @@ pub struct LastCommit {
 
 impl LastCommit {
     pub fn new(serial: u64, records: &Arc<Records>) -> LastCommit {
-        LastCommit::with(Record { serial, write: 0..0, ticket: None }, records.cell(Kind::Commit))
+        LastCommit::with(
+            Record { serial, write: 0..0, ticket: None, after: None },
+            records.cell(Kind::Commit),
+        )
     }
 
     /// Returns those of earlier workers, by the serials of their connections.
@@ -63,6 +67,21 @@ impl LastCommit {
         }));
     }
 
+    /// Adds to the record the state that a commit of a connection leads to.
+    pub fn watch_connection(&self, connection: &mut Connection) {
+        let saved = self.saved.clone();
+        connection.before_exclusive_commit(Box::new(move |after| saved.0.lock().after = Some(after)));
+    }
+
+    /// Tells a connection the outcome of a commit of an earlier worker, once that is known.
+    pub fn tell(&self, connection: &mut Connection) {
+        match (self.outcome.as_ref().filter(|_| self.is_inherited), &self.saved.0.lock().after) {
+            (Some(Ok(())), Some(after)) => connection.continue_after_commit(after.clone()),
+            (Some(Err(_)), _) => connection.continue_after_refusal(),
+            _ => {}
+        }
+    }
+
     /// Whether there is a commit.
     pub fn is_sent(&self) -> bool {
         self.is_inherited || self.outcome.is_some()
@@ -75,6 +94,7 @@ impl LastCommit {
             self.outcome = None;
             let mut record = self.saved.0.lock();
             record.ticket = None;
+            record.after = None;
             self.saved.1.store(&*record);
         }
     }
@@ -83,7 +103,7 @@ impl LastCommit {
     /// locking mode no unlock ends a commit, so there anything else begins the next transaction.
     pub fn includes(&self, write: &Range<u64>, is_exclusive: bool) -> bool {
         let committing = &self.saved.0.lock().write;
-        let is_checksum = write.end - write.start == FRAME_HEADER_BYTES && write.end < committing.end;
+        let is_checksum = is_frame_header(write) && write.end < committing.end;
         self.is_sent() && (write == committing || is_checksum || !is_exclusive)
     }
 
@@ -112,6 +132,8 @@ impl LastCommit {
             self.settle(database);
             let is_repeated = write == self.saved.0.lock().write;
             match &self.outcome {
+                // Since 3.54 a header commits. The next commit follows from its corrected checksum.
+                Some(Ok(())) if !self.is_inherited && is_frame_header(&write) => return run(),
                 Some(outcome) if is_repeated => return outcome.clone(),
                 Some(Ok(())) if self.is_inherited => return Ok(()),
                 Some(Ok(())) => return run(),
@@ -120,10 +142,16 @@ impl LastCommit {
         }
         self.forget();
         self.saved.0.lock().write = write;
+        self.saved.0.lock().after = None;
         let result = run();
         self.outcome = self.saved.0.lock().ticket.map(|_| result.clone());
         result
     }
+}
+
+/// Whether a write may be one by which SQLite corrects a checksum after a commit.
+fn is_frame_header(write: &Range<u64>) -> bool {
+    write.end - write.start == FRAME_HEADER_BYTES as u64
 }
 
 /// Asks the cluster for the outcome of a commit of an earlier worker.

@@ -115,8 +115,9 @@ impl OpenDatabase {
         mut record: Record,
         cell: Cell,
         index: Index,
-        state: State,
+        mut state: State,
     ) -> OpenDatabase {
+        state.commit.watch_connection(&mut state.connection);
         record.stamp_limit = index.stamp().wrapping_add(RESERVED_STAMPS);
         OpenDatabase {
             database,
@@ -172,6 +173,7 @@ impl OpenDatabase {
         let State { connection, commit } = &mut *self.state.lock();
         // The question about a commit needs the lock itself.
         commit.settle(&self.database);
+        commit.tell(connection);
         if let Err(error) = self.change(connection, Connection::renew_exclusive_lock) {
             log::read_failed(&self.database.name, &error);
         }
@@ -277,6 +279,9 @@ impl OpenDatabase {
         let written = commit.write(&self.database, write.clone(), connection.is_exclusive(), || {
             self.change(connection, |connection| connection.write_wal(process, offset, bytes))
         });
+        if commit.is_sent() {
+            self.change(connection, |connection| commit.tell(connection));
+        }
         if written.is_ok() && commit.is_sent() {
             self.database.note_change((self.main_bytes() / PAGE_SIZE as u64) as u32);
         }

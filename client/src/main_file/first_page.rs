@@ -78,7 +78,7 @@ pub(super) fn check(page: &Page) -> Result<(), Error> {
 }
 
 /// Difference between the schema cookie of the database and the one that SQLite sees.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct Cookie {
     offset: u32,
     highest_shown: Option<u32>,

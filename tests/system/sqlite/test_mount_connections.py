@@ -142,3 +142,23 @@ def test_no_cache_answers_after_the_mount_has_vanished_in_a_transaction(mount_ho
 
     for work in [Work(lambda db=db: read_again(db)) for db in connections]:
         work.finish()
+
+
+def test_the_exclusive_mode_goes_on_after_corrected_checksums(mount_host, cluster, path, apsw_python):
+    """The newest SQLite commits with the header of a frame, and then writes that header again."""
+    sql = "PRAGMA locking_mode = EXCLUSIVE; PRAGMA cache_size = 1; CREATE TABLE big AS SELECT 1 AS b; BEGIN;"
+    sql += "UPDATE big SET b = randomblob(90000);" * 3 + f"COMMIT; {INCREMENT}"
+    code = "import apsw, sys; list(apsw.Connection(sys.argv[1]).execute(sys.argv[2]))"
+    mount_host.output(apsw_python, "-c", code, path, sql)
+    assert cluster.query(VALUE) == [(2,)]
+
+
+def test_the_exclusive_mode_outlives_the_worker(mount_host, cluster):
+    mount = mount_host.mount(cluster.servers)
+    db = mount_host.connect(mount.db / "app")
+    db.query("PRAGMA locking_mode = EXCLUSIVE")
+    for value, change in enumerate([mount.reload, mount.kill_worker, mount.reload], start=2):
+        db.exec(INCREMENT)
+        change()
+        db.exec("PRAGMA shrink_memory")
+        assert db.query(VALUE) == cluster.query(VALUE) == [(value,)]

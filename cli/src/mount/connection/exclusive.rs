@@ -4,11 +4,26 @@
 //! commits change. After a failure it continues if the database still has that state. Each commit names it,
 //! so none succeeds after another client has written.
 
-use dqlite::tooling::main_file::codes::{BUSY, IOERR_WRITE};
-use dqlite::tooling::main_file::wal::Wal;
-use dqlite::tooling::main_file::{Error, Phase, error};
+use std::collections::BTreeMap;
 
+use dqlite::tooling::main_file::codes::{BUSY, IOERR_WRITE};
+use dqlite::tooling::main_file::wal::{Commit, Wal};
+use dqlite::tooling::main_file::{Error, PAGE_SIZE, Phase, Version, digest_part, error};
+use serde::{Deserialize, Serialize};
+
+use super::record::Frames;
 use super::{Change, Connection, HiddenRollback, Lock, LockKind, Mode, READ_LOCKS, Store, restarted};
+
+/// Most pages that are read to compute the digest after a commit.
+const DIGEST_PAGES_MAX: usize = 4096;
+
+/// State to which a commit leads if it is stored.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct AfterCommit {
+    digest: u64,
+    pages: u32,
+    frames: Frames,
+}
 
 /// Frames that SQLite has written since its last commit. It does not show a rollback.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,6 +43,22 @@ impl Connection {
     /// Takes the write lock again for a connection that was resumed in this mode.
     pub fn renew_exclusive_lock(&mut self) -> Result<(), Error> {
         if self.is_exclusive() { self.return_to_pinned_state() } else { Ok(()) }
+    }
+
+    /// Sets a function that is called before a commit in this mode is sent, unless that is very large.
+    pub fn before_exclusive_commit(&mut self, hook: Box<dyn FnMut(AfterCommit) + Send>) {
+        self.before_exclusive_commit = hook;
+    }
+
+    /// Continues after a commit that is stored, if the process that has sent it could not record that.
+    pub fn continue_after_commit(&mut self, state: AfterCommit) {
+        if self.open_frames == OpenFrames::Lost {
+            self.open_frames = OpenFrames::None;
+            self.pinned_digest = Some(state.digest);
+            self.pages = state.pages;
+            self.wal = state.frames.into_wal();
+            self.main.forget_view();
+        }
     }
 
     /// Enters the mode: before SQLite opens the WAL, or in a transaction that is about to write.
@@ -105,8 +136,44 @@ impl Connection {
         self.hidden_rollback.leave_to_commit();
         self.hidden_rollback.check_commit()?;
         self.main.lock()?;
+        let after = self.state_after(&commit)?;
+        let digest = after.as_ref().map(|after| after.digest);
+        after.into_iter().for_each(&mut self.before_exclusive_commit);
         self.commit(&commit)?;
         self.open_frames = OpenFrames::None;
-        self.pin_state()
+        self.pin_state()?;
+        if digest.is_some() && self.main.view()?.version == Version::default() {
+            self.pinned_digest = digest;
+            self.main.forget_view();
+        }
+        Ok(())
+    }
+
+    /// Computes the state after a commit. A digest is a sum, in which the changed pages replace their parts.
+    fn state_after(&mut self, commit: &Commit) -> Result<Option<AfterCommit>, Error> {
+        let view = self.main.view()?;
+        let frames = self.wal.pages(commit);
+        if frames.len() + view.size.abs_diff(commit.size) as usize > DIGEST_PAGES_MAX {
+            return Ok(None);
+        }
+        let resized = view.size.min(commit.size) + 1..=view.size.max(commit.size);
+        let mut changed: BTreeMap<_, _> = resized.map(|number| (number, &[0; PAGE_SIZE])).collect();
+        changed.extend(frames.iter().copied());
+        let mut digest = view.version.digest;
+        for (number, mut page) in changed.into_iter().map(|(number, page)| (number, *page)) {
+            if number == 1 {
+                self.main.cookie().clone().store(&mut page);
+            }
+            if (1..=commit.size).contains(&number) {
+                digest = digest.wrapping_add(digest_part(number, &page));
+            }
+            if (1..=view.size).contains(&number) {
+                self.main.source().read(number, 0, &mut page)?;
+                digest = digest.wrapping_sub(digest_part(number, &page));
+            }
+        }
+        let mut page_numbers = self.wal.page_numbers().to_vec();
+        page_numbers.extend(frames.iter().map(|(number, _)| number));
+        Ok(Some(AfterCommit { digest, pages: commit.size, frames: Frames::new(&page_numbers) }))
     }
 }

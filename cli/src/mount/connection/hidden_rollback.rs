@@ -53,6 +53,9 @@ pub struct HiddenRollback {
     /// Transactions since the remedy was chosen, without those that another writer has made SQLite repeat.
     transactions: u8,
     has_virtual_tables: bool,
+    /// Transactions until the cookie changes again. With `writable_schema`, SQLite keeps a schema whose load
+    /// has failed.
+    until_next_cookie: u8,
 }
 
 impl HiddenRollback {
@@ -79,6 +82,14 @@ impl HiddenRollback {
     /// Records that SQLite will repeat the open transaction.
     pub fn note_busy(&mut self) {
         self.transactions = self.transactions.saturating_sub(1);
+    }
+
+    /// Changes the cookie for the transaction that is about to begin, if that is due.
+    pub fn change_cookie_if_due(&mut self, main: &mut MainFile) {
+        if self.until_next_cookie == 1 {
+            main.invalidate();
+        }
+        self.until_next_cookie = self.until_next_cookie.saturating_sub(1);
     }
 
     /// Counts a transaction that the source has begun, and chooses the remedy for reads that have failed.
@@ -134,8 +145,11 @@ impl HiddenRollback {
         };
         let failure = error(IOERR_READ, REASON);
         match self.remedy {
-            // With yet another cookie, some releases would drop the error and prepare the statement again.
-            Remedy::None => main.forget_view(),
+            // With another cookie now, some releases would drop the error and prepare the statement again.
+            Remedy::None => {
+                main.forget_view();
+                self.until_next_cookie = 2;
+            }
             _ => main.fail(&failure),
         }
         failure
@@ -150,8 +164,8 @@ impl HiddenRollback {
 
     /// Fails a commit that may be the rest of a transaction. SQLite hides no error of a commit.
     pub fn check_commit(&mut self) -> Result<(), Error> {
-        let HiddenRollback { remedy, transactions, .. } = std::mem::take(self);
-        match (remedy, transactions) {
+        self.failed_pages.clear();
+        match (std::mem::take(&mut self.remedy), std::mem::take(&mut self.transactions)) {
             (Remedy::None, _) | (Remedy::FailLateCommit, 0..=2) => Ok(()),
             _ => Err(error(IOERR_WRITE, format!("nothing was committed, because {REASON}"))),
         }

@@ -33,10 +33,27 @@ pub struct Record {
     cookie: (u32, Option<u32>),
     hidden_rollback: HiddenRollback,
     pinned_digest: Option<u64>,
-    /// Number of committed frames in exclusive mode, and the pages of the first ones.
-    frames: usize,
-    page_numbers: Vec<u32>,
+    frames: Frames,
     has_open_frames: bool,
+}
+
+/// Committed frames of the exclusive mode: their number, and the pages of the first ones.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Frames {
+    count: usize,
+    page_numbers: Vec<u32>,
+}
+
+impl Frames {
+    pub fn new(page_numbers: &[u32]) -> Frames {
+        let count = page_numbers.len();
+        Frames { count, page_numbers: page_numbers[..count.min(RECORDED_FRAMES_MAX)].to_vec() }
+    }
+
+    pub fn into_wal(mut self) -> Wal {
+        self.page_numbers.resize(self.count, UNKNOWN_PAGE);
+        Wal::resume(self.page_numbers)
+    }
 }
 
 impl Connection {
@@ -54,18 +71,16 @@ impl Connection {
             cookie: self.main.cookie().record(),
             hidden_rollback: self.hidden_rollback.clone(),
             pinned_digest: self.pinned_digest,
-            frames: page_numbers.len(),
-            page_numbers: page_numbers[..page_numbers.len().min(RECORDED_FRAMES_MAX)].to_vec(),
+            frames: Frames::new(page_numbers),
             has_open_frames: self.open_frames != OpenFrames::None,
         }
     }
 
     /// Continues a connection of a process that may have ended at any moment. Sends no request.
-    pub fn resume(source: Box<dyn Source>, mut record: Record) -> Connection {
+    pub fn resume(source: Box<dyn Source>, record: Record) -> Connection {
         let main = MainFile::resume(source, Cookie::resume(record.cookie));
-        record.page_numbers.resize(record.frames, UNKNOWN_PAGE);
         Connection {
-            wal: Wal::resume(record.page_numbers),
+            wal: record.frames.into_wal(),
             mode: record.mode,
             file_user: record.file_user,
             index_user: record.index_user,
@@ -75,6 +90,14 @@ impl Connection {
             open_frames: if record.has_open_frames { OpenFrames::Lost } else { OpenFrames::None },
             may_have_lost_transaction: true,
             ..Connection::with_main_file(main, record.pages, record.may_write)
+        }
+    }
+
+    /// Notes that the program gets an error for a commit that an earlier process has sent.
+    pub fn continue_after_refusal(&mut self) {
+        self.may_have_lost_transaction = false;
+        if self.open_frames == OpenFrames::Lost {
+            self.open_frames = OpenFrames::Kept;
         }
     }
 
