@@ -57,7 +57,7 @@ const READ_LOCKS: u8 = 0b1_1111 << FIRST_READ_BIT;
 /// Last of the read locks that are granted in turn; see [`super::index`].
 const LAST_SLOT: usize = 3;
 /// Byte of the index on which each of its users has a shared lock.
-const IN_USE_BYTE: u64 = 128;
+pub const IN_USE_BYTE: u64 = 128;
 /// Byte of the main file that a writer with a rollback journal locks, and the first one of the shared lock.
 const RESERVED_BYTE: u64 = (1 << 30) + 1;
 const SHARED_BYTE: u64 = RESERVED_BYTE + 1;
@@ -133,6 +133,10 @@ pub struct Connection {
     statistics: Statistics,
     /// Whether SQLite may be in a transaction that began with an earlier process.
     may_have_lost_transaction: bool,
+    /// Whether that transaction has written a header to the WAL since.
+    has_seen_lost_header: bool,
+    /// Whether the header of the database was read as SQLite does when it opens one.
+    has_read_header: bool,
     /// Digest of the one state that a snapshot or the exclusive mode can read.
     pinned_digest: Option<u64>,
     open_frames: OpenFrames,
@@ -165,6 +169,8 @@ impl Connection {
             hidden_rollback: HiddenRollback::default(),
             statistics: Statistics::default(),
             may_have_lost_transaction: false,
+            has_seen_lost_header: false,
+            has_read_header: false,
             pinned_digest: None,
             open_frames: OpenFrames::None,
             before_exclusive_commit: Box::new(drop),
@@ -285,6 +291,10 @@ impl Connection {
         }
         if self.mode == Mode::BeforeWal {
             return self.enter_exclusive_mode().inspect_err(|_| self.main.source().end());
+        }
+        // The lock may be meant for the exclusive mode, with an old cache. SQLite can close without it.
+        if self.may_have_lost_transaction && self.mode == Mode::Wal {
+            return Err(restarted(BUSY));
         }
         self.mode = Mode::ClosingWal;
         self.needs_restart = true;
@@ -553,13 +563,17 @@ impl Connection {
     ) -> Result<usize, Error> {
         self.has_process_locks |= process.is_some() && process == self.file_user;
         self.has_read_frame = false;
-        if self.file_user.is_some() && offset == 0 && buffer.len() == SALT_BYTES {
+        if (self.has_read_header || self.file_user.is_some()) && offset == 0 && buffer.len() == SALT_BYTES {
             return Err(error(IOERR_READ, ENCRYPTED));
         }
+        let is_header = offset == 0 && buffer.len() as u64 == DATABASE_HEADER_BYTES;
+        self.has_read_header = is_header && self.mode == Mode::Opened;
         if self.mode == Mode::Opened && offset.saturating_add(buffer.len() as u64) > DATABASE_HEADER_BYTES {
             self.take_late_snapshot()?;
         }
-        if self.mode == Mode::Snapshot || self.is_in_transaction(process) {
+        // SQLite reads the header before its first lock, and then needs no snapshot.
+        let uses_snapshot = self.mode == Mode::Snapshot && !(is_header && self.main.view().is_err());
+        if uses_snapshot || self.is_in_transaction(process) {
             let length = self.main_bytes().saturating_sub(offset).min(buffer.len() as u64) as usize;
             return self.read_pages(offset, &mut buffer[..length]).map(|()| length);
         }
@@ -616,8 +630,7 @@ impl Connection {
 
     /// Reads from the WAL into a buffer of zeros.
     pub fn read_wal(&mut self, process: Option<Owner>, offset: u64, buffer: &mut [u8]) -> Result<(), Error> {
-        // After a lost transaction, the lock that closes the WAL may have been meant for the exclusive mode.
-        if self.is_checkpointing() && !self.may_have_lost_transaction {
+        if self.is_checkpointing() {
             return Ok(());
         }
         if !self.is_in_transaction(process) {
@@ -641,11 +654,14 @@ impl Connection {
         if self.is_exclusive() && self.is_in_transaction(process) {
             return self.write_wal_in_exclusive_mode(offset, bytes);
         }
+        // A SQLite that takes the write lock first may have got only its read lock from this process.
+        let is_reader = self.phase == Phase::Reading && self.is_in_transaction(process);
+        if is_reader || self.phase == Phase::Idle && self.mode == Mode::Wal && self.may_have_lost_transaction
+        {
+            return self.write_lost_frame(offset, bytes);
+        }
         if !self.is_writing() || !self.is_in_transaction(process) {
-            let refusal = if self.may_have_lost_transaction { restarted } else { without_locks };
-            // The program gets this error, so the reads of its rollback hide nothing.
-            self.may_have_lost_transaction &= self.mode == Mode::ClosingWal;
-            return Err(refusal(IOERR_WRITE));
+            return Err(without_locks(IOERR_WRITE));
         }
         let Err(mut failure) = self.write_frame(offset, bytes) else { return Ok(()) };
         if self.wal.has_committed() {

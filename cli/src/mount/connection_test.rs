@@ -556,6 +556,7 @@ fn a_snapshot_survives_a_handover_unless_the_database_has_changed() {
     assert_eq!(sqlite.read(3), Ok(30));
     sqlite.commit_elsewhere(&[10, 20, 31]);
     sqlite.hand_over();
+    assert_eq!(sqlite.connection.read_main(None, 0, &mut [0; 100]), Ok(100), "SQLite can still open it");
     assert_eq!(sqlite.read(3), Err(IOERR_READ));
 }
 
@@ -629,4 +630,15 @@ fn encryption_is_named_as_the_cause() {
     assert_eq!(sqlite.connection.read_main(None, 0, &mut [0; SALT_BYTES]).unwrap_err().message, ENCRYPTED);
     assert_eq!(sqlite.write(1, 99, 3), Err(IOERR_WRITE));
     assert!(sqlite.connection.write_failure.unwrap().message.contains(ENCRYPTED));
+}
+
+#[test]
+fn an_exclusive_lock_that_is_taken_back_frees_the_cluster() {
+    let mut sqlite = Sqlite::open(Order::HeaderFirst);
+    sqlite.begin().unwrap();
+    sqlite.lock_main(Exclusive, SHARED_BYTE).unwrap();
+    sqlite.connection.undo_exclusive_lock();
+    assert!(sqlite.is_idle());
+    sqlite.end();
+    assert_eq!(careless_transaction(&mut sqlite), Ok(()));
 }

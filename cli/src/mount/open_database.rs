@@ -15,7 +15,7 @@ use dqlite::tooling::main_file::{Error, PAGE_SIZE, Program, Source, error};
 use parking_lot::{Mutex, MutexGuard};
 use rustix::io::Errno;
 
-use super::connection::{self, Connection, Lock, LockKind, Owner};
+use super::connection::{self, Connection, IN_USE_BYTE, Lock, LockKind, Owner};
 use super::database::Database;
 use super::file_name::Part;
 use super::flocks::Flock;
@@ -30,7 +30,8 @@ use super::open_files::{Handle, Identity, MainLock, OpenFiles, Record};
 use super::records::{Cell, Kind, Records};
 
 const ONLY_SQLITE_WRITES: &str = "only transactions of SQLite can change it, so it cannot be overwritten or \
-    truncated. `dqlite restore` replaces it by a file";
+    truncated. `dqlite restore` replaces it by a file. Keep other files, such as lock files with content, \
+    outside the mount";
 /// Time after which a waiting request looks whether its caller still waits.
 const WAIT_PERIOD: Duration = Duration::from_millis(100);
 /// Longest wait for the turn at a name. Only a program that is stopped keeps its turn for so long.
@@ -336,27 +337,37 @@ impl OpenDatabase {
             LockKind::Exclusive => MainLock { is_exclusive: true, ..before },
         };
         let locked = self.report_lock(lock, self.change(connection, |connection| connection.lock_main(lock)));
-        let locked = locked.and_then(|()| request.claim());
+        // The caller has got `EINTR`, and so takes its lock for refused.
+        let undo = |connection: &mut Connection| {
+            if after.is_exclusive && !before.is_exclusive {
+                connection.undo_exclusive_lock();
+            } else if lock.kind == LockKind::Shared && before.holder.is_none() {
+                let _ = connection.lock_main(&Lock { kind: LockKind::Unlock, ..lock.clone() });
+            }
+        };
+        let locked = locked.and_then(|()| request.claim().inspect_err(|_| self.change(connection, undo)));
         self.set_main_lock(if locked.is_ok() { after } else { before });
         locked
     }
 
     /// Refuses the locks that would exclude nobody.
     fn check_locker(&self, lock: &Lock) -> Result<(), Errno> {
-        let problem = match lock.kind {
+        let (number, problem) = match lock.kind {
             LockKind::Unlock => return Ok(()),
-            _ if !SQLITE_BYTES.contains(lock.bytes.start()) || !SQLITE_BYTES.contains(lock.bytes.end()) => {
-                "only SQLite can lock it with fcntl or lockf: use flock, or a lock file outside the mount"
-            }
-            // SQLite shares locks among files with the same inode.
-            _ if self.identity.shown_inode != file_inode(self.identity.serial, Part::Main) => {
+            _ if !SQLITE_BYTES.contains(lock.bytes.start()) || !SQLITE_BYTES.contains(lock.bytes.end()) => (
+                Errno::NOLCK,
+                "only SQLite can lock it with fcntl or lockf: use flock, or a lock file outside the mount",
+            ),
+            // SQLite shares locks among files with the same inode. It would take `ENOLCK` for "busy".
+            _ if self.identity.shown_inode != file_inode(self.identity.serial, Part::Main) => (
+                Errno::PERM,
                 "a snapshot has no locks, nor has a file that SQLite before 3.31 has opened for reading. \
-                 Open it in the directory db for writing, or with immutable=1"
-            }
+                 Open it in the directory db for writing, or with immutable=1",
+            ),
             _ => return Ok(()),
         };
         log::refused(&self.database.name, problem);
-        Err(Errno::NOLCK)
+        Err(number)
     }
 
     fn main_lock(&self) -> MainLock {
@@ -401,7 +412,9 @@ impl OpenDatabase {
         self.end_turn();
         let lock = &Lock { owner: self.without_alias(lock.owner), ..lock.clone() };
         let is_unlock = lock.kind == LockKind::Unlock;
-        let State { connection, commit } = &mut *self.state_behind(gate, request, |_| is_unlock)?;
+        // SQLite holds its global mutex while it locks that byte.
+        let is_exempt = is_unlock || lock.bytes.contains(&IN_USE_BYTE);
+        let State { connection, commit } = &mut *self.state_behind(gate, request, |_| is_exempt)?;
         let locked = self.change(connection, |connection| {
             let was_idle = connection.is_idle();
             let store = &mut |change| self.store(change, request.device);
@@ -515,9 +528,11 @@ impl OpenDatabase {
         let closed: Vec<_> =
             self.files.get(|record| record.handles.iter().copied().filter(is_closed).collect());
         for handle in closed {
-            self.files.update(|record| record.handles.retain(|other| *other != handle));
             if handle.part == Part::Main {
                 self.release_flock();
+            }
+            self.files.update(|record| record.handles.retain(|other| *other != handle));
+            if handle.part == Part::Main {
                 let _state = self.state.lock();
                 self.end_turn();
             } else if handle.part == Part::Index {

@@ -293,7 +293,7 @@ impl Wal {
 /// Continues a checksum of the WAL format over bytes whose length is a multiple of 8.
 pub fn checksum([mut first, mut second]: [u32; 2], bytes: &[u8], is_big_endian: bool) -> [u32; 2] {
     let decode = if is_big_endian { u32::from_be_bytes } else { u32::from_le_bytes };
-    for &[a, b, c, d, e, f, g, h] in bytes.as_chunks::<8>().0 {
+    for &[a, b, c, d, e, f, g, h] in bytes.chunks_exact(8).filter_map(<[u8]>::first_chunk::<8>) {
         first = first.wrapping_add(decode([a, b, c, d])).wrapping_add(second);
         second = second.wrapping_add(decode([e, f, g, h])).wrapping_add(first);
     }

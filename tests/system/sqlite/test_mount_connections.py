@@ -162,3 +162,33 @@ def test_the_exclusive_mode_outlives_the_worker(mount_host, cluster):
         change()
         db.exec("PRAGMA shrink_memory")
         assert db.query(VALUE) == cluster.query(VALUE) == [(value,)]
+
+
+@pytest.mark.parametrize("locking", ["NORMAL", "EXCLUSIVE"])
+def test_a_spill_after_a_crash_splits_no_transaction(mount_host, cluster, locking):
+    for sql in *WORDS, "CREATE TABLE big (b)":
+        cluster.exec(sql)
+    mount = mount_host.mount(cluster.servers)
+    db = mount_host.connect(mount.db / "app")
+    settings = f"PRAGMA locking_mode = {locking}", "PRAGMA cache_size = 10"
+    for sql in *settings, "BEGIN IMMEDIATE", INCREMENT, "INSERT INTO big VALUES (randomblob(200000))":
+        db.query(sql)
+    mount.kill_worker()
+    with pytest.raises(Refused):
+        for sql in "PRAGMA table_list", "INSERT INTO t VALUES (7)", "COMMIT":
+            db.query(sql)
+    assert cluster.query(VALUE) == [(1,)]
+
+
+def test_the_exclusive_mode_does_not_begin_in_a_lost_transaction(mount_host, cluster):
+    mount = mount_host.mount(cluster.servers)
+    db = mount_host.connect(mount.db / "app")
+    for sql in VALUE, "PRAGMA locking_mode = EXCLUSIVE", "BEGIN", VALUE:
+        db.query(sql)
+    mount.kill_worker()
+    cluster.exec(INCREMENT)
+    with pytest.raises(Refused):
+        db.exec(f"{INCREMENT} WHERE 0")
+    db.exec("ROLLBACK")
+    db.exec(INCREMENT)
+    assert db.query(VALUE) == [(3,)]

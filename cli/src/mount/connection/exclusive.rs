@@ -6,13 +6,13 @@
 
 use std::collections::BTreeMap;
 
-use dqlite::tooling::main_file::codes::{BUSY, IOERR_WRITE};
+use dqlite::tooling::main_file::codes::BUSY;
 use dqlite::tooling::main_file::wal::{Commit, Wal};
 use dqlite::tooling::main_file::{Error, PAGE_SIZE, Phase, Version, digest_part, error};
 use serde::{Deserialize, Serialize};
 
 use super::record::Frames;
-use super::{Change, Connection, HiddenRollback, Lock, LockKind, Mode, READ_LOCKS, Store, restarted};
+use super::{Change, Connection, HiddenRollback, Lock, LockKind, Mode, READ_LOCKS, Store};
 
 /// Most pages that are read to compute the digest after a commit.
 const DIGEST_PAGES_MAX: usize = 4096;
@@ -80,9 +80,23 @@ impl Connection {
         Ok(())
     }
 
+    /// Takes back an exclusive lock on the main file whose caller has not waited for the answer.
+    pub fn undo_exclusive_lock(&mut self) {
+        match self.mode {
+            Mode::ClosingWal => self.mode = Mode::Wal,
+            Mode::Exclusive if self.index_user.is_none() => self.leave_exclusive_mode(Mode::BeforeWal),
+            Mode::Exclusive => {
+                self.leave_exclusive_mode(Mode::Wal);
+                self.may_have_lost_transaction = true;
+            }
+            _ => {}
+        }
+    }
+
     /// Leaves the mode. After `locking_mode=NORMAL`, SQLite has just taken a read lock.
     pub(super) fn leave_exclusive_mode(&mut self, next: Mode) {
         self.mode = next;
+        self.may_have_lost_transaction = false;
         self.pinned_digest = None;
         self.open_frames = OpenFrames::None;
         self.needs_restart = true;
@@ -117,11 +131,11 @@ impl Connection {
             }
             self.wal.end_write();
         }
-        let written = match std::mem::replace(&mut self.open_frames, OpenFrames::Kept) {
-            OpenFrames::Lost => Err(restarted(IOERR_WRITE)),
-            _ => self.write_exclusive_frame(offset, bytes),
-        };
-        written.inspect_err(|error| {
+        if self.open_frames == OpenFrames::Lost {
+            return self.write_lost_frame(offset, bytes);
+        }
+        self.open_frames = OpenFrames::Kept;
+        self.write_exclusive_frame(offset, bytes).inspect_err(|error| {
             self.hidden_rollback = HiddenRollback::default();
             self.wal.end_write();
             self.main.fail(error);

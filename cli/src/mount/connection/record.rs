@@ -5,18 +5,20 @@
 //!
 //! | SQLite's next call | outcome |
 //! |---|---|
-//! | a read or a write | fails, and SQLite rolls back |
+//! | a read or a commit | fails, and SQLite rolls back |
 //! | the write lock | SQLite finds the new header, and reports `SQLITE_BUSY_SNAPSHOT` |
+//! | the exclusive lock | is refused |
 //! | an unlock | the transaction has read its cache only |
 //!
 //! A snapshot and the exclusive mode have one state, and continue if the database still has it.
 
+use dqlite::tooling::main_file::codes::IOERR_WRITE;
 use dqlite::tooling::main_file::first_page::{Cookie, PLACEHOLDER_PAGES};
-use dqlite::tooling::main_file::wal::Wal;
-use dqlite::tooling::main_file::{MainFile, Phase, Source};
+use dqlite::tooling::main_file::wal::{FRAME_BYTES, FRAME_HEADER_BYTES, HEADER_BYTES, Wal};
+use dqlite::tooling::main_file::{Error, MainFile, PAGE_SIZE, Phase, Source};
 use serde::{Deserialize, Serialize};
 
-use super::{Connection, HiddenRollback, Mode, OpenFrames, Owner, UNKNOWN_PAGE};
+use super::{Connection, HiddenRollback, Mode, OpenFrames, Owner, UNKNOWN_PAGE, restarted};
 
 /// Most frames whose page numbers are recorded. By default SQLite checkpoints at 1000, and then reads none.
 const RECORDED_FRAMES_MAX: usize = 1200;
@@ -93,12 +95,32 @@ impl Connection {
         }
     }
 
-    /// Notes that the program gets an error for a commit that an earlier process has sent.
+    /// Notes that the program gets an error for a transaction that began with an earlier process.
     pub fn continue_after_refusal(&mut self) {
         self.may_have_lost_transaction = false;
         if self.open_frames == OpenFrames::Lost {
             self.open_frames = OpenFrames::Kept;
         }
+    }
+
+    /// Discards the frames of a transaction that began with an earlier process, and refuses its commit.
+    /// SQLite could hide the error for another frame, which it may write in a query of its own.
+    pub(super) fn write_lost_frame(&mut self, offset: u64, bytes: &[u8]) -> Result<(), Error> {
+        let start_in_frame = offset.checked_sub(HEADER_BYTES as u64).map(|rest| rest % FRAME_BYTES as u64);
+        let is_frame_header = start_in_frame == Some(0) && bytes.len() == FRAME_HEADER_BYTES;
+        let is_commit = is_frame_header && bytes[4..8] != [0; 4];
+        let is_header = is_frame_header || offset == 0 && bytes.len() == HEADER_BYTES;
+        self.has_seen_lost_header |= is_header && !is_commit;
+        // A first page may complete a commit frame whose header the earlier process has got.
+        if !is_commit && self.has_seen_lost_header && (is_header || bytes.len() == PAGE_SIZE) {
+            return Ok(());
+        }
+        if !is_commit {
+            self.hidden_rollback.note_failed_read(UNKNOWN_PAGE);
+        }
+        self.has_seen_lost_header = false;
+        self.continue_after_refusal();
+        Err(restarted(IOERR_WRITE))
     }
 
     /// Whether no transaction or checkpoint is under way, so that the program would not notice a handover.
