@@ -70,8 +70,8 @@ impl Connection {
             self.main.fail(&error(BUSY, "the schema must be read again: retry the transaction"));
         }
         self.hidden_rollback.leave_to_commit();
-        self.main.lock()?;
         self.main.source().keep_lock(true);
+        self.main.lock().inspect_err(|_| self.main.source().keep_lock(false))?;
         self.pin_state()?;
         self.mode = Mode::Exclusive;
         self.phase = Phase::Idle;
