@@ -117,7 +117,7 @@ impl Databases {
     pub fn connect(&self, timeout: Duration) -> Result<(), String> {
         let met = self.options(FIRST_NAME, Some(timeout)).and_then(|options| {
             let mut session = Session::open(&options)?;
-            match session.begin_read() {
+            match session.connect() {
                 // Only a node that serves pages refuses a certificate for other databases in these words.
                 Err(error) if !error.message.contains(&format!("for the database {FIRST_NAME}")) => {
                     Err(error)
