@@ -2,9 +2,9 @@
 
 They use the database of the SQL clients, and run the same workloads into the same histories. Meanwhile the
 kernel is made to write back and to evict their WAL-indexes. Programs and mounts are paused, and some are
-killed and stay away until the fault is over. Mounts are also handed over to other processes in each way, which
-their connections must outlive. Unless all processes of a mount were killed, an error there means that nothing
-was stored.
+killed and stay away until the fault is over. Mounts are also handed over to other processes in each way,
+which their connections must outlive. Unless all processes of a mount were killed, an error there means that
+nothing was stored.
 """
 
 import contextlib
