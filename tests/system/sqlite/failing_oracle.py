@@ -13,7 +13,7 @@ from pathlib import Path
 
 from failing_program import BUSY, ERROR, OK, UNKNOWN, VERSION, Answer, Connection, Rows
 
-CORRUPT, CONSTRAINT, NOTADB, IOERR_READ, CORRUPT_VTAB, IOERR_WRITE = 11, 19, 26, 266, 267, 778
+ABORT, CORRUPT, CONSTRAINT, NOTADB, IOERR_READ, CORRUPT_VTAB, IOERR_WRITE = 4, 11, 19, 26, 266, 267, 778
 HAS_TABLE_LIST = int(VERSION.split(".")[1]) >= 37
 FILE = Path("oracle.db")
 SETTINGS = "PRAGMA foreign_keys = ON"
@@ -148,7 +148,9 @@ def follow_error(file: Connection, answer: Answer) -> None:
         right = file.execute(answer.sql)
         if answer.rows != right.rows[: len(answer.rows)] or (is_about_data and right.code != answer.code):
             raise Untrue(f"a wrong answer with an error: {answer}; a file has {right}")
-    if answer.sql.startswith("RELEASE") and answer.code == IOERR_WRITE and answer.is_in_transaction:
+    # A full-text table reads during the commit.
+    commit_codes = (IOERR_WRITE, IOERR_READ, ABORT) if answer.sql == "RELEASE whole" else (IOERR_WRITE,)
+    if answer.sql.startswith("RELEASE") and answer.code in commit_codes and answer.is_in_transaction:
         # If the commit of a RELEASE fails, SQLite rolls back and keeps the savepoint, also with a file.
         # On a mount, an inner RELEASE can be that commit, after a rollback that SQLite has hidden.
         file.script(answer.sql.replace("RELEASE", "ROLLBACK; SAVEPOINT"))
