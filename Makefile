@@ -33,7 +33,7 @@ FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 # Every target is described after its prerequisites. `make help` leaves out those of these three lists: campaigns and
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
-	served-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus architectures
+	served-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
 MEASUREMENTS := failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
@@ -291,6 +291,10 @@ lxd: deps stage ## Run clusters of LXD with this library and with C, and change 
 
 incus: deb ## Run clusters of Incus with this library, with cowsql and with both, and change the package there and back
 	@sh tests/packaging/incus.sh
+
+vm: $(if $(VM_NEW),,cowsql) ## Run packages, units, Compose files and pods on Debian 12 in QEMU, with upgrades, kills and reboots (VM_NEW=, VM_OLD=: folders of .deb files or of a build; VM_ONLY=)
+	@sh tests/deps.sh vm
+	@$(FULL_SIZE) tests/system/packages/vm -k '$(VM_ONLY)'
 
 fix: ## Format the code and generate the headers in include
 	$(CARGO) fmt --all
