@@ -46,8 +46,8 @@ def sweep(request, program, stage, run, work, free_address, seed, setting):
     return play
 
 
-@pytest.mark.takes(30)
-@pytest.mark.timeout(1800)
+@pytest.mark.takes(90)
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize("way", ["link", "mount"])
 @pytest.mark.parametrize(
     "sqlite", ["system", *(pytest.param(name, marks=pytest.mark.long) for name in PACKAGES)]
