@@ -174,10 +174,10 @@ def usage(cluster):
     return {member.id: Usage(member.process.pid) for member in cluster.members}
 
 
-def record(settings, process, name):
+def record(settings, pid, name):
     """Starts `perf record` on a process for the measured time."""
     output = f"build/bench/{name}.perf"
-    command = ["perf", "record", "-q", *settings.perf.split(), "-o", output, "-p", str(process.pid)]
+    command = ["perf", "record", "-q", *settings.perf.split(), "-o", output, "-p", str(pid)]
     return subprocess.Popen([*command, "--", "sleep", str(settings.seconds)])
 
 
@@ -248,7 +248,8 @@ def measure(settings, cluster, mount, library, workload, clients, rate):
             samples.append((usage(cluster), device_bytes(cluster.directory)))
             if mark == "begin" and leader and settings.perf is not None:
                 profiled = mount or cluster.member(leader)
-                perf = record(settings, profiled.process, f"{library}-{workload}-{clients}")
+                [pid] = mount and mount.workers() or [profiled.process.pid]
+                perf = record(settings, pid, f"{library}-{workload}-{clients}")
     output = load.stdout.read()
     status = load.wait()
     patience.cancel()
