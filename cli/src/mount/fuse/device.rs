@@ -4,6 +4,8 @@ use std::fs::File;
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{FileExt, MetadataExt};
+use std::thread;
+use std::time::{Duration, Instant};
 
 use memmap2::{MmapMut, MmapOptions};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -15,6 +17,8 @@ use super::abi::{INTERRUPT_BIT, NOTIFY_STORE, OutHeader, StoreOut};
 
 /// Longest write in one request. The kernel writes back whole pages of memory, which have up to this size.
 pub const WRITE_BYTES_MAX: usize = 64 << 10;
+/// Longest message that is sent in one piece.
+const JOINED_BYTES_MAX: usize = 512;
 const MEMORY_PAGE_BYTES_MIN: usize = 4096;
 /// Size of a slot of the inbox, with room for the headers of a write.
 const SLOT_BYTES: usize = WRITE_BYTES_MAX + MEMORY_PAGE_BYTES_MIN;
@@ -76,7 +80,22 @@ impl Device {
     fn send(&self, id: u64, error: i32, body: &[u8], rest: &[u8]) -> Result<(), Errno> {
         let length = (size_of::<OutHeader>() + body.len() + rest.len()) as u32;
         let header = OutHeader { length, error, id };
-        writev(&self.fuse, &[header.as_bytes(), body, rest].map(IoSlice::new)).map(drop)
+        let parts = [header.as_bytes(), body, rest];
+        // The kernel pins the memory of each part, which costs more than a short copy.
+        let written = match length as usize {
+            ..=JOINED_BYTES_MAX => rustix::io::write(&self.fuse, &parts.concat()),
+            _ => writev(&self.fuse, &parts.map(IoSlice::new)),
+        };
+        written.map(drop)
+    }
+
+    /// Waits for a request without sleeping, but no longer than this time. Other threads may run meanwhile.
+    pub(super) fn busy_poll(&self, time: Duration) {
+        let start = Instant::now();
+        let mut polled = [PollFd::new(&self.fuse, PollFlags::IN)];
+        while poll(&mut polled, Some(&Timespec::default())) == Ok(0) && start.elapsed() < time {
+            thread::yield_now();
+        }
     }
 
     /// Waits for a request, and reads it into a slot. Returns false if the mount has ended.

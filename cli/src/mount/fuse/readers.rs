@@ -7,6 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::io::Errno;
@@ -22,6 +23,9 @@ use crate::mount::log;
 const READERS_MAX: usize = 4096;
 /// Number of free readers at which one ends when its request is done.
 const FREE_READERS_MAX: usize = 32;
+/// Time for which one reader polls after its answer. A transaction is several requests in quick succession,
+/// and waking a processor costs more than one of them.
+const BUSY_POLL_TIME: Duration = Duration::from_micros(60);
 
 /// File system that answers requests.
 pub trait Handler: Send + Sync {
@@ -36,6 +40,8 @@ struct Readers {
     /// Slots without a reader. The lowest ones come last.
     unused_slots: Mutex<Vec<usize>>,
     free: AtomicUsize,
+    /// Lock of the one reader that polls.
+    polling: Mutex<()>,
     at_end: Box<dyn Fn() + Send + Sync>,
 }
 
@@ -60,6 +66,7 @@ pub fn serve(
         claims: (0..READERS_MAX).map(|_| Claim::default()).collect(),
         unused_slots: Mutex::new((0..READERS_MAX).rev().filter(|slot| !waiting.contains(slot)).collect()),
         free: AtomicUsize::new(0),
+        polling: Mutex::new(()),
         at_end: Box::new(at_end),
     });
     if waiting.is_empty() {
@@ -112,6 +119,11 @@ impl Readers {
                 answer.clear();
                 let result = self.handler.handle(&request, &mut answer);
                 request.answer(result.map(|()| &answer[..]));
+            }
+            if request.may_wait
+                && let Some(_polling) = self.polling.try_lock()
+            {
+                self.device.busy_poll(BUSY_POLL_TIME);
             }
             if self.free.load(Ordering::SeqCst) >= FREE_READERS_MAX {
                 return;
