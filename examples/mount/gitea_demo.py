@@ -118,10 +118,12 @@ class Deployment(ThreeNodes):
         request = urllib.request.Request(f"http://{address}/api/v1{path}", body, headers)
         try:
             with self.opener.open(request, timeout=TIMEOUT_S) as answer:
-                return json.load(answer)
+                found = json.load(answer)
         except (OSError, HTTPException) as error:
             is_missing = isinstance(error, HTTPError) and error.code == 404 and content is None
             return {} if is_missing else None
+        # Gitea answers with an empty issue if it cannot load the details of one.
+        return None if found.get("number") == 0 else found
 
 
 class Authors:
