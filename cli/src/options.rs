@@ -108,6 +108,23 @@ const FORMS: &[Form] = &[
         },
         reason: "a later one with the same name takes its place",
     },
+    Form {
+        command: "mount",
+        unused: &[
+            "servers",
+            "cert",
+            "key",
+            "parameter",
+            "owner",
+            "mode",
+            "allow-other",
+            "allow-remove",
+            "link",
+            "commit-timeout",
+        ],
+        is_given: |given| given.get_flag("check"),
+        reason: "--check asks the running mount, which has its own options",
+    },
 ];
 
 fn text<'a>(given: &'a ArgMatches, id: &str) -> Option<&'a str> {

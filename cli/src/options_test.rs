@@ -35,7 +35,7 @@ const ALWAYS_USED: &[(&str, &str)] = &[
     ("bench", "CLUSTER clients seconds size json"),
     ("link", "CLUSTER move move-back yes json"),
     ("run", "libraries"),
-    ("mount", "CLUSTER parameter owner mode allow-other"),
+    ("mount", "timeout check alive mount-worker"),
     ("check", "json"),
     ("repair", "yes json"),
     ("recover", "from server keep copy yes json"),
@@ -70,6 +70,9 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("link -s a:1 app file --yes --refuse-copies -p copies=warn", "refuse-copies"),
     ("link -s a:1 app file --move --yes -p lease=0 -p lease=1", "parameter"),
     ("link --move-back file --yes --timeout 1", ""),
+    ("mount --check d -s a:1 -c c -k k -p lease=0 --timeout 1", "servers cert key parameter"),
+    ("mount --check d --owner 0 --mode 600 --allow-other", "owner mode allow-other"),
+    ("mount --check d --allow-remove a --link f=a --commit-timeout 1", "allow-remove link commit-timeout"),
 ];
 
 /// Options of commands, as in "database drop --yes".
