@@ -91,8 +91,11 @@ def excused(answer: Answer, way: str, subject: str) -> Answer:
     ):
         return answer._replace(sql="SELECT 1 WHERE 0")
     # A check lists the pages that it cannot read. The extension interrupts it, which a mount cannot do.
-    if way == "mount" and answer.sql.endswith(("integrity_check", "quick_check")) and answer.code:
-        return answer._replace(rows=())
+    if way == "mount" and answer.sql.endswith(("integrity_check", "quick_check")):
+        if answer.code:
+            return answer._replace(rows=())
+        if f"unable to get the page. error code={IOERR_READ}" in str(answer.rows):
+            return answer._replace(rows=(("ok",),))
     return answer
 
 
