@@ -15,10 +15,8 @@ import threading
 import time
 from pathlib import Path
 
-from writers import served_cluster
-
 from cluster import PATIENCE_S, Refused, Work
-from harness.served import ServedCluster
+from harness.served import ServedCluster, served_cluster
 from mounts import Mount
 from network import LOST, Switch, Treatment, both_ways, one_way
 from pools import Pool, PoolConnection

@@ -24,9 +24,10 @@ import uuid
 from pathlib import Path
 from typing import Any
 
-from writers import served_cluster, shell_writer
+from writers import shell_writer
 
 from cluster import wait_for
+from harness.served import served_cluster
 from network import Switch, Treatment, both_ways
 
 JITTER = Treatment(delay_s=0.05, jitter=1.0)

@@ -17,9 +17,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from writers import Writer, program_writer, served_cluster, shell_writer
+from writers import Writer, program_writer, shell_writer
 
 from cluster import wait_for
+from harness.served import served_cluster
 from network import CLIENTS, LOST, Switch, both_ways, one_way
 
 AWAY_S = 3.5

@@ -1,35 +1,20 @@
-"""A cluster of `dqlite serve` behind a switch, and our own clients, which write to it all the time."""
+"""Our own clients, which write to a cluster all the time."""
 
-import contextlib
 import itertools
 import json
 import subprocess
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from cluster import Work, wait_for
-from harness.served import ServedCluster
 
 PAUSE_S = 0.02
 # Debian's Python can load extensions.
 PYTHON = "/usr/bin/python3"
 TABLE = "CREATE TABLE IF NOT EXISTS t (n)"
-
-
-@contextlib.contextmanager
-def served_cluster(
-    directory: Path, prefix: Path, switch: Any, enter: Sequence[str] = (), options: Sequence[str] = ()
-) -> Iterator[Any]:
-    """Yields three voters. `enter` is a command that runs each of them."""
-    ids = iter([1, 2, 3])
-    with ServedCluster(directory, lambda: switch.address(next(ids))) as cluster:
-        for id in (1, 2, 3):
-            cluster.serve(prefix / "bin/dqlite", options, enter=[*switch.command(id), *enter])
-        cluster.wait_for_voters(3)
-        yield cluster
 
 
 class Writer:

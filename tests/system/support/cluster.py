@@ -79,10 +79,12 @@ class Reader:
 class Client:
     """One connection. OSError when it breaks or times out, Refused when the node says no."""
 
-    def __init__(self, address, timeout_s=10.0):
+    def __init__(self, address, timeout_s=10.0, tls=None):
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls:
+            self.socket = tls.wrap_socket(self.socket)
         self.socket.sendall(word(1))
 
     def __enter__(self):
@@ -297,6 +299,8 @@ class Cluster:
 
     # Name of the database for calls that name none.
     database = "test.db"
+    # The `ssl.SSLContext` of its clients, if it encrypts.
+    tls = None
 
     def __init__(self, directory, latency_ms=20, threshold=0, trailing=0, network=None):
         self.directory = tempfile.mkdtemp(dir=directory)
@@ -372,7 +376,7 @@ class Cluster:
             if leader is None:
                 return None
             try:
-                with Client(leader.address, timeout_s) as client:
+                with Client(leader.address, timeout_s, self.tls) as client:
                     client.open(database)
                     return (request(client),)
             except (OSError, Refused) as error:
@@ -403,7 +407,7 @@ class Cluster:
 
         def contents(member):
             try:
-                with Client(member.address) as client:
+                with Client(member.address, tls=self.tls) as client:
                     seen[member.id] = {name: content(client.dump(name)) for name in self.databases}
             except (OSError, Refused, sqlite3.Error) as error:
                 seen[member.id] = error
@@ -453,7 +457,7 @@ class Session:
                 self.leader = self.cluster.find_leader(self.timeout_s)
                 if self.leader is None:
                     raise ConnectionError("no leader")
-                self.client = Client(self.leader.address, self.timeout_s)
+                self.client = Client(self.leader.address, self.timeout_s, self.cluster.tls)
                 self.client.open(self.database)
             return request(self.client)
         except (OSError, Refused) as error:

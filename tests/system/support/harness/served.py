@@ -1,11 +1,14 @@
 """Clusters of `dqlite serve` processes."""
 
+import contextlib
 import signal
+import ssl
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, wait_for, word
+from network import Loopback, Switch
 
 
 class Server:
@@ -17,6 +20,7 @@ class Server:
         self.id = 0
         # Command that runs it in surroundings of its own.
         self.enter: Sequence[object] = ()
+        self.tls: ssl.SSLContext | None = None
         self.process: subprocess.Popen | None = None
 
     def start(self) -> None:
@@ -34,7 +38,7 @@ class Server:
     def answers(self) -> bool:
         assert self.process.poll() is None, f"{self.address} has ended, see {self.log}"
         try:
-            with Client(self.address) as client:
+            with Client(self.address, tls=self.tls) as client:
                 client.leader()
         except (OSError, Refused):
             return False
@@ -73,9 +77,20 @@ class Server:
 class ServedCluster(Cluster):
     """Has the methods of `Cluster`: leader(), lead(member), exec(sql, database), query(sql, database), ..."""
 
+    # The options with which commands of `dqlite` get its certificate.
+    tls_options: Sequence[object] = ()
+
     def __init__(self, directory: Path, free_address: Callable[[], str]) -> None:
         super().__init__(directory)
         self.free_address = free_address
+
+    def encrypt(self, certificate: Path) -> None:
+        """Gives the servers that start from now on this certificate, and the file `.key` beside it."""
+        key = certificate.with_suffix(".key")
+        self.tls_options = ["-c", certificate, "-k", key]
+        self.tls = ssl.create_default_context(cafile=certificate)
+        self.tls.check_hostname = False
+        self.tls.load_cert_chain(certificate, key)
 
     @property
     def servers(self) -> str:
@@ -86,8 +101,9 @@ class ServedCluster(Cluster):
         """Starts one more server, and waits until it is a member and has written its files."""
         joining = ["--join", self.servers] if self.members else []
         directory = Path(self.directory, f"node{len(self.members) + 1}")
-        server = Server(program, directory, self.free_address(), [*joining, *options])
+        server = Server(program, directory, self.free_address(), [*joining, *self.tls_options, *options])
         server.enter = enter
+        server.tls = self.tls
         self.members.append(server)
         server.start()
         wait_for(f"{server.address} to be ready", lambda: server.answers() and server.was_ready())
@@ -99,7 +115,7 @@ class ServedCluster(Cluster):
         if (leader := self.find_leader()) is None:
             return {}
         try:
-            with Client(leader.address) as client:
+            with Client(leader.address, tls=self.tls) as client:
                 reader = client.call(16, word(1), 3)
         except (OSError, Refused):
             return {}
@@ -113,9 +129,29 @@ class ServedCluster(Cluster):
         """The running member that says that it leads."""
         for member in filter(Server.running, self.members):
             try:
-                with Client(member.address, timeout_s) as client:
+                with Client(member.address, timeout_s, self.tls) as client:
                     if client.leader()[1] == member.address:
                         return member
             except (OSError, Refused):
                 continue
         return None
+
+
+@contextlib.contextmanager
+def served_cluster(
+    directory: Path,
+    prefix: Path,
+    network: Loopback | Switch,
+    enter: Sequence[str] = (),
+    options: Sequence[object] = (),
+    certificate: Path | None = None,
+    count: int = 3,
+) -> Iterator[ServedCluster]:
+    """Yields voters on the machines 1, 2, ... of a network. `enter` is a command that runs each of them."""
+    with ServedCluster(directory, lambda: network.address(len(cluster.members) + 1)) as cluster:
+        if certificate:
+            cluster.encrypt(certificate)
+        for machine in range(1, count + 1):
+            cluster.serve(prefix / "bin/dqlite", options, enter=[*network.command(machine), *enter])
+        cluster.wait_for_voters(count)
+        yield cluster
