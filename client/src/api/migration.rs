@@ -7,13 +7,12 @@ use crate::routing::Database;
 use crate::sql_tokens::next_token;
 use crate::values::sql::{Kind, Pragma, statements};
 use crate::values::{BEGIN, Cause, Error, MigrationError, SqlError, ToValue};
+use crate::wire::result_code::int::CONSTRAINT_FOREIGNKEY;
 
 const CREATE: &str = "CREATE TABLE IF NOT EXISTS main._dqlite_migrations \
     (version INTEGER PRIMARY KEY, sql TEXT NOT NULL, applied_at TEXT NOT NULL)";
 /// Number of attempts for one migration. Each may wait for the write lock for the time limit of a call.
 const ATTEMPTS_MAX: u32 = 5;
-/// Extended result code of SQLite.
-const CONSTRAINT_FOREIGNKEY: i32 = 787;
 
 /// Migration that is ready to run.
 #[derive(Default)]

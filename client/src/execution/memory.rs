@@ -3,10 +3,9 @@
 use crate::values::sql::{Control, Kind, Outline, Pragma, created_name, has_unqualified_name};
 use crate::values::{Error, SqlError, Statement};
 use crate::wire::response::ExecResult;
+use crate::wire::result_code::int::ABORT;
 
-/// Code for state that was lost with a socket: `SQLITE_ABORT`.
-const ABORT: i32 = 4;
-
+/// Returns the error for state that was lost with a socket.
 fn lost(message: String) -> Error {
     Error::Sql(SqlError { code: ABORT, message })
 }

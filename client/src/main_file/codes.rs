@@ -1,25 +1,19 @@
 //! Result codes of SQLite that say what a failure of a transaction means.
+//!
+//! | code | meaning |
+//! |---|---|
+//! | `BUSY` | another connection has the write lock |
+//! | `BUSY_RECOVERY` | the cluster cannot serve a begin or a lock just now |
+//! | `BUSY_SNAPSHOT` | the database has changed since the transaction began |
+//! | `READONLY` | the connection may not write |
+//! | `FULL` | the transaction or the disk has reached its limit |
+//! | `IOERR_READ` | a read has failed, and the transaction with it |
+//! | `IOERR_WRITE` | a write has failed, and nothing is committed |
+//! | `IOERR_LOCK` | a lock is refused for good |
+//! | `UNKNOWN` | a commit may or may not be stored |
 
 use crate::pages::Error;
-
-/// Another connection has the write lock.
-pub const BUSY: i32 = 5;
-/// The connection may not write.
-pub const READONLY: i32 = 8;
-/// The transaction or the disk has reached its limit.
-pub const FULL: i32 = 13;
-/// The cluster cannot serve a begin or a lock just now.
-pub const BUSY_RECOVERY: i32 = BUSY | 1 << 8;
-/// The database has changed since the transaction began.
-pub const BUSY_SNAPSHOT: i32 = BUSY | 2 << 8;
-/// A read has failed, and the transaction with it.
-pub const IOERR_READ: i32 = 10 | 1 << 8;
-/// A write has failed, and nothing is committed.
-pub const IOERR_WRITE: i32 = 10 | 3 << 8;
-/// A lock is refused for good.
-pub const IOERR_LOCK: i32 = 10 | 15 << 8;
-/// A commit may or may not be stored.
-pub const UNKNOWN: i32 = dqlite_protocol::wire::failure::CODE_LEADERSHIP_LOST as i32;
+pub use crate::wire::result_code::int::*;
 
 /// Returns an error with one of SQLite's codes.
 pub fn error(code: i32, message: impl Into<String>) -> Error {

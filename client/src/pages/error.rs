@@ -1,17 +1,6 @@
 //! Errors of a page client, with the codes that SQLite passes on to the program.
 
-pub(super) const BUSY: i32 = 5;
-pub(super) const NOMEM: i32 = 7;
-pub(super) const READONLY: i32 = 8;
-pub(super) const FULL: i32 = 13;
-pub(super) const CANTOPEN: i32 = 14;
-pub(super) const AUTH: i32 = 23;
-pub(super) const BUSY_RECOVERY: i32 = 5 | 1 << 8;
-pub(super) const BUSY_SNAPSHOT: i32 = 5 | 2 << 8;
-pub(super) const IOERR_READ: i32 = 10 | 1 << 8;
-pub(super) const IOERR_WRITE: i32 = 10 | 3 << 8;
-/// Code of a commit whose outcome is unknown.
-pub(super) const UNKNOWN: i32 = crate::wire::failure::CODE_LEADERSHIP_LOST as i32;
+pub(super) use crate::wire::result_code::int::*;
 
 /// Failure of a call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

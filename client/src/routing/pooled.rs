@@ -17,14 +17,13 @@ use crate::transport::ServerConnection;
 use crate::values::sql::pieces;
 use crate::values::{CallError, Cause, Row, RowBatch, Statement, Want};
 use crate::wire::request::Request;
+use crate::wire::result_code::int::ERROR;
 use crate::wire::rows::Rows;
 
 /// Idle time after which a connection must answer a request before it gets one that can commit. The server
 /// or a firewall may have forgotten it without notice, and the commit would wait in vain. The answer also
 /// brings a recent index, without which no leader might be able to tell the outcome of the commit.
 const PROOF_OF_LIFE: Duration = Duration::from_millis(500);
-
-const SQLITE_ERROR: i32 = 1;
 
 /// Connection in use. When dropped, one with a place in the pool returns there if the server has answered
 /// everything and keeps no state of it. Any other is closed, which rolls a transaction back.
@@ -193,7 +192,7 @@ impl PooledConnection {
             return Ok(state.is_in_transaction);
         }
         match self.collect("BEGIN", deadline).await {
-            Err(CallError::Refused(error)) if error.code == SQLITE_ERROR => Ok(true),
+            Err(CallError::Refused(error)) if error.code == ERROR => Ok(true),
             Ok(_) => self.collect("ROLLBACK", deadline).await.map(|_| false),
             Err(error) => Err(error),
         }

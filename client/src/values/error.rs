@@ -3,6 +3,9 @@
 use crate::wire::failure::{self, CODE_NOT_LEADER};
 use crate::wire::permission::Need;
 use crate::wire::response::Response;
+use crate::wire::result_code::int::{
+    ABORT, ABORT_ROLLBACK, BUSY, INTERRUPT, IOERR, LOCKED, NOTFOUND, READONLY,
+};
 
 /// Refusal of a request by SQLite or by the server.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -173,16 +176,8 @@ pub(crate) enum CallError {
     Misuse(String),
 }
 
-const BUSY: i32 = 5;
-const LOCKED: i32 = 6;
-const READONLY: i32 = 8;
-const INTERRUPT: i32 = 9;
-const IOERR: i32 = 10;
-const NOTFOUND: i32 = 12;
-const ABORT: i32 = 4;
-const ABORT_ROLLBACK: i32 = 516;
 /// Form of [`CODE_NOT_LEADER`] before 2020.
-const OLD_NOT_LEADER: i32 = 10 | 32 << 8;
+const OLD_NOT_LEADER: i32 = IOERR | 32 << 8;
 
 /// Text of `SQLITE_DONE`.
 const TEXT_OF_SUCCESS: &str = "no more rows available";

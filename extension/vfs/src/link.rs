@@ -6,13 +6,11 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::{Path, PathBuf};
 
+use dqlite_client::main_file::codes::READONLY_DBMOVED;
 use dqlite_client::main_file::{Error, PAGE_SIZE, error};
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::link_file::{COPIES, DIRECTORY, LINK_BYTES_MAX, ORIGINAL, Typo, Uri, has_stray_edge, record_path};
-
-/// `SQLITE_READONLY_DBMOVED`, which a file gives when another one has taken its name.
-const READONLY_DBMOVED: i32 = 8 | 4 << 8;
 
 /// Way to a database of a cluster.
 pub struct Link {

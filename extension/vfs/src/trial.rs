@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use dqlite_client::main_file::codes::{FULL, NOMEM};
 use dqlite_client::main_file::{Error, PAGE_SIZE, Page, Source, View, first_page};
 use parking_lot::Mutex;
 
@@ -18,8 +19,6 @@ use super::routines::Routines;
 use super::vfs;
 
 const TRIAL_VFS: &CStr = c"dqlite-trial";
-const NOMEM: c_int = 7;
-const FULL: c_int = 13;
 const UNSUPPORTED: &str = "this SQLite lacks WAL mode, was compiled to need temporary files that it cannot \
     write (set SQLITE_TMPDIR), or needs a newer release of dqlite";
 

@@ -1,24 +1,48 @@
-//! Result codes of SQLite as a FAILURE carries them, for code that does not link SQLite. They have SQLite's
-//! names without `SQLITE_`, and <https://sqlite.org/rescode.html> explains them.
+//! Result codes of SQLite, for code that does not link SQLite. They have SQLite's names without `SQLITE_`,
+//! and <https://sqlite.org/rescode.html> explains them. Here they have the type that a FAILURE carries, and
+//! in [`int`] that of SQLite's API.
 
 #![allow(missing_docs)]
 
-pub const ERROR: u64 = 1;
-pub const ABORT: u64 = 4;
-pub const BUSY: u64 = 5;
-pub const NOMEM: u64 = 7;
-pub const READONLY: u64 = 8;
-pub const INTERRUPT: u64 = 9;
-pub const IOERR: u64 = 10;
-pub const CORRUPT: u64 = 11;
-pub const NOTFOUND: u64 = 12;
-pub const FULL: u64 = 13;
-pub const CANTOPEN: u64 = 14;
-pub const PROTOCOL: u64 = 15;
-pub const TOOBIG: u64 = 18;
-pub const CONSTRAINT: u64 = 19;
-pub const AUTH: u64 = 23;
+macro_rules! result_codes {
+    ($($name:ident = $value:expr;)*) => {
+        $(pub const $name: u64 = $value;)*
 
-pub const ABORT_ROLLBACK: u64 = ABORT | 2 << 8;
-pub const BUSY_SNAPSHOT: u64 = BUSY | 2 << 8;
-pub const IOERR_SHMLOCK: u64 = IOERR | 20 << 8;
+        /// The same codes with the type that they have in SQLite's API and in the errors of the client.
+        pub mod int {
+            $(pub const $name: i32 = super::$name as i32;)*
+
+            /// Code of a commit that may or may not be stored. It is defined by dqlite.
+            pub const UNKNOWN: i32 = crate::wire::failure::CODE_LEADERSHIP_LOST as i32;
+        }
+    };
+}
+
+result_codes! {
+    ERROR = 1;
+    ABORT = 4;
+    BUSY = 5;
+    LOCKED = 6;
+    NOMEM = 7;
+    READONLY = 8;
+    INTERRUPT = 9;
+    IOERR = 10;
+    CORRUPT = 11;
+    NOTFOUND = 12;
+    FULL = 13;
+    CANTOPEN = 14;
+    PROTOCOL = 15;
+    TOOBIG = 18;
+    CONSTRAINT = 19;
+    AUTH = 23;
+
+    ABORT_ROLLBACK = ABORT | 2 << 8;
+    BUSY_RECOVERY = BUSY | 1 << 8;
+    BUSY_SNAPSHOT = BUSY | 2 << 8;
+    READONLY_DBMOVED = READONLY | 4 << 8;
+    IOERR_READ = IOERR | 1 << 8;
+    IOERR_WRITE = IOERR | 3 << 8;
+    IOERR_LOCK = IOERR | 15 << 8;
+    IOERR_SHMLOCK = IOERR | 20 << 8;
+    CONSTRAINT_FOREIGNKEY = CONSTRAINT | 3 << 8;
+}

@@ -12,6 +12,7 @@ use std::io;
 use std::path::Path;
 
 use dqlite::tooling::digests::digest_part;
+use dqlite::tooling::main_file::codes::NOMEM;
 use dqlite::tooling::page_copy::{
     CommitError, Current, LOCK_BYTE_PAGE, PAGE_SIZE, PageCopy, TRANSACTION_PAGES_MAX, Version,
     check_definitions,
@@ -29,8 +30,6 @@ use pieces::{PIECE_PAGES, Pieces, used};
 
 /// Number of times that a copy begins again because the database has changed, without progress in between.
 const ATTEMPTS_MAX: u32 = 5;
-/// `SQLITE_NOMEM`, with which a leader refuses a commit beyond its memory budget.
-const NOMEM: i32 = 7;
 
 /// Options of `restore`, `load` and `database copy` for the way of the copy.
 #[derive(clap::Args, Default)]
