@@ -1,13 +1,12 @@
 //! Outcome of commits whose answer is lost, through the client of this crate and on the wire.
 
 use crate::clock::{expire, has_run};
-use crate::saboteur::{Fault, Saboteur, executes, nth};
+use crate::proxy::{Cut, Relay, executes, nth};
 use crate::support::*;
 use dqlite::internals::wire::options::Options;
 use dqlite::internals::wire::outcome::{Outcome, Receipt, Ticket, Tracking};
 use dqlite::internals::wire::response::ExecResult;
 use dqlite::{Cause, Database, Error, blocking, params};
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 
 /// Time limit of calls whose clock the test controls.
@@ -19,13 +18,13 @@ const ENDLESS_INSERT: &str =
 /// Cluster with the table `t`, and a proxy in front of it.
 struct Proxied {
     cluster: Arc<Mutex<Cluster>>,
-    saboteur: Saboteur,
+    relay: Relay,
 }
 
 impl Proxied {
     fn new(cluster: Cluster) -> Proxied {
         cluster.exec("CREATE TABLE IF NOT EXISTS t (n CHECK (n >= 0))");
-        Proxied { cluster: Arc::new(Mutex::new(cluster)), saboteur: Saboteur::default() }
+        Proxied { cluster: Arc::new(Mutex::new(cluster)), relay: Relay::default() }
     }
 
     /// Starts one node that takes snapshots often, and keeps so many entries before them.
@@ -36,7 +35,7 @@ impl Proxied {
 
     /// Returns the database of a new client.
     fn database(&self) -> Database {
-        self.cluster.lock().unwrap().client().dialer(self.saboteur.dialer()).build().database("test.db")
+        self.cluster.lock().unwrap().client().dialer(self.relay.dialer()).build().database("test.db")
     }
 
     fn blocking(&self) -> blocking::Database {
@@ -44,9 +43,9 @@ impl Proxied {
     }
 
     /// Sets a trap for the next statement, during which something happens to the cluster.
-    fn during_next(&self, fault: Fault, event: impl FnOnce(&mut Cluster) + Send + 'static) {
+    fn during_next(&self, fault: Cut, event: impl FnOnce(&mut Cluster) + Send + 'static) {
         let cluster = self.cluster.clone();
-        self.saboteur.trap(executes, fault, move || event(&mut cluster.lock().unwrap()));
+        self.relay.trap(executes, fault, move || event(&mut cluster.lock().unwrap()));
     }
 
     fn integer(&self, sql: &str) -> i64 {
@@ -57,7 +56,7 @@ impl Proxied {
     /// arrived, and that the caller has got its row id.
     #[track_caller]
     fn assert_once(&self, value: i64, row_id: i64, what: &str) {
-        self.saboteur.deliver_late();
+        self.relay.deliver_late();
         let sql = format!("SELECT count(*), max(rowid) FROM t WHERE n = {value}");
         let rows = self.cluster.lock().unwrap().on_leader(|leader| leader.query(&sql));
         assert_eq!(rows, [[Cell::Integer(2), Cell::Integer(row_id)]], "{what}");
@@ -169,14 +168,14 @@ fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connecti
     let mut value = 0;
     let is_sql = |request: &Request| executes(request) || matches!(request, Request::Prepare { .. });
     for (name, path) in PATHS {
-        for fault in [Fault::Delay, Fault::Cut, Fault::LoseAnswer] {
+        for fault in [Cut::Delay, Cut::AfterRequest, Cut::BeforeAnswer] {
             for step in 1.. {
                 value += 1;
                 let what = format!("{name}, {fault:?} at request {step}");
-                proxied.saboteur.trap(nth(step, is_sql), fault, || {});
+                proxied.relay.trap(nth(step, is_sql), fault, || {});
                 let row_id =
                     path(proxied.database(), value).unwrap_or_else(|error| panic!("{what}: {error}"));
-                let has_broken = proxied.saboteur.disarm();
+                let has_broken = proxied.relay.disarm();
                 proxied.assert_once(value, row_id, &what);
                 if !has_broken {
                     break;
@@ -189,13 +188,13 @@ fn every_kind_of_call_happens_once_and_has_its_true_result_wherever_the_connecti
 #[test]
 fn the_question_is_retried_if_it_is_lost_too() {
     let proxied = Proxied::new(Cluster::of(1));
-    for (value, fault) in [(1, Fault::Delay), (2, Fault::LoseAnswer)] {
-        proxied.saboteur.trap(executes, fault, || {});
-        for fault in [Fault::Delay, Fault::Cut, Fault::LoseAnswer] {
-            proxied.saboteur.trap(|request| matches!(request, Request::Outcome(_)), fault, || {});
+    for (value, fault) in [(1, Cut::Delay), (2, Cut::BeforeAnswer)] {
+        proxied.relay.trap(executes, fault, || {});
+        for fault in [Cut::Delay, Cut::AfterRequest, Cut::BeforeAnswer] {
+            proxied.relay.trap(|request| matches!(request, Request::Outcome(_)), fault, || {});
         }
         let done = proxied.blocking().execute(INSERT, params![value]).unwrap();
-        assert!(proxied.saboteur.disarm());
+        assert!(proxied.relay.disarm());
         proxied.assert_once(value, counted(done), "");
     }
 }
@@ -204,36 +203,36 @@ fn the_question_is_retried_if_it_is_lost_too() {
 fn the_next_leader_knows_the_outcome_and_the_result() {
     let check = |proxied: &Proxied, value| {
         let done = proxied.blocking().execute(INSERT, params![value]).unwrap();
-        assert!(proxied.saboteur.disarm());
+        assert!(proxied.relay.disarm());
         proxied.assert_once(value, counted(done), &format!("event {value}"));
     };
     // The election timeout is longer than the test.
     let proxied = Proxied::new(Cluster::with_latency(3, 2000));
-    let events: [(Fault, &[usize]); 4] = [
-        (Fault::LoseAnswer, &[0, 1]),
-        (Fault::Delay, &[1, 2]),
-        (Fault::Delay, &[2, 0, 2]),
-        (Fault::Silence, &[2, 1]),
+    let events: [(Cut, &[usize]); 4] = [
+        (Cut::BeforeAnswer, &[0, 1]),
+        (Cut::Delay, &[1, 2]),
+        (Cut::Delay, &[2, 0, 2]),
+        (Cut::Silence, &[2, 1]),
     ];
     for (value, (fault, path)) in (1..).zip(events) {
         proxied.during_next(fault, |cluster| transfer(cluster, path));
         check(&proxied, value);
     }
     let proxied = Proxied::new(Cluster::of(3));
-    proxied.during_next(Fault::LoseAnswer, |cluster| _ = cluster.stop_leader());
+    proxied.during_next(Cut::BeforeAnswer, |cluster| _ = cluster.stop_leader());
     check(&proxied, 5);
 }
 
 #[test]
 fn after_a_restart_from_a_newer_snapshot_the_outcome_is_known_as_far_as_the_log_reaches_back() {
     let proxied = Proxied::with_log::<8192>();
-    for (value, fault) in [(1, Fault::LoseAnswer), (2, Fault::Delay)] {
+    for (value, fault) in [(1, Cut::BeforeAnswer), (2, Cut::Delay)] {
         proxied.during_next(fault, |cluster| restart_after(cluster, 1));
         let done = proxied.blocking().execute(INSERT, params![value]).unwrap();
         proxied.assert_once(value, counted(done), "");
     }
     let proxied = Proxied::with_log::<4>();
-    proxied.during_next(Fault::LoseAnswer, |cluster| restart_after(cluster, 3));
+    proxied.during_next(Cut::BeforeAnswer, |cluster| restart_after(cluster, 3));
     let error = proxied.blocking().execute(INSERT, params![3]).unwrap_err();
     assert!(matches!(error, Error::Unknown(_)) && error.to_string().contains("too short"), "{error}");
     assert_eq!(proxied.integer("SELECT count(*) FROM t WHERE n = 3"), 2);
@@ -242,8 +241,8 @@ fn after_a_restart_from_a_newer_snapshot_the_outcome_is_known_as_far_as_the_log_
 #[test]
 fn with_a_leader_that_does_not_know_the_question_the_outcome_is_unknown_and_nothing_is_retried() {
     let proxied = Proxied::new(Cluster::of(1));
-    proxied.saboteur.hides_outcomes.store(true, Ordering::SeqCst);
-    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    proxied.relay.state().hides_outcomes = true;
+    proxied.relay.trap(executes, Cut::BeforeAnswer, || {});
     let error = proxied.blocking().execute(INSERT, params![1]).unwrap_err();
     assert!(matches!(error, Error::Unknown(_)) && error.to_string().contains("C dqlite"), "{error}");
     assert_eq!(proxied.integer("SELECT count(*) FROM t"), 2);
@@ -252,11 +251,11 @@ fn with_a_leader_that_does_not_know_the_question_the_outcome_is_unknown_and_noth
 #[tokio::test]
 async fn without_an_answer_the_outcome_is_unknown_at_the_time_limit() {
     let proxied = Proxied::new(Cluster::of(1));
-    proxied.saboteur.drops_questions.store(true, Ordering::SeqCst);
-    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    proxied.relay.state().drops_questions = true;
+    proxied.relay.trap(executes, Cut::BeforeAnswer, || {});
     let db = proxied.database().with_timeout(LIMIT);
-    let saboteur = proxied.saboteur.clone();
-    let has_asked = move || saboteur.has_dropped_question.load(Ordering::SeqCst);
+    let relay = proxied.relay.clone();
+    let has_asked = move || relay.state().has_dropped_question;
     let error = expire(LIMIT, db.execute(INSERT, params![1]), has_asked).await.unwrap_err();
     assert!(matches!(error, Error::Unknown(_)), "{error}");
 }
@@ -265,7 +264,7 @@ async fn without_an_answer_the_outcome_is_unknown_at_the_time_limit() {
 fn a_statement_that_has_failed_and_kept_some_rows_is_neither_a_success_nor_retried() {
     let proxied = Proxied::new(Cluster::of(1));
     let mut connection = proxied.blocking().connection();
-    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    proxied.relay.trap(executes, Cut::BeforeAnswer, || {});
     let error = connection.execute("INSERT OR FAIL INTO t VALUES (1), (-1), (1)", params![]).unwrap_err();
     assert!(matches!(&error, Error::Sql(error) if error.code == 275), "{error}");
     assert_eq!((connection.last_insert_id(), connection.changes()), (1, 1));
@@ -277,7 +276,7 @@ fn temporary_tables_are_reported_as_lost_after_a_commit_without_an_answer() {
     let proxied = Proxied::new(Cluster::of(1));
     let mut connection = proxied.blocking().connection();
     connection.execute_batch("BEGIN; CREATE TEMP TABLE t (n); INSERT INTO main.t VALUES (1)").unwrap();
-    proxied.saboteur.trap(executes, Fault::LoseAnswer, || {});
+    proxied.relay.trap(executes, Cut::BeforeAnswer, || {});
     connection.execute("COMMIT", params![]).unwrap();
     let error = connection.execute("DELETE FROM t", params![]).unwrap_err();
     assert!(error.to_string().contains("temporary"), "{error}");

@@ -4,7 +4,6 @@ mod commits;
 mod failures;
 mod messages;
 mod outcomes;
-mod proxy;
 mod reads;
 
 use crate::support::*;
@@ -12,7 +11,7 @@ use std::net::SocketAddr;
 
 use dqlite::internals::pages::{Error, Options, PAGE_SIZE, Page, Session, View};
 
-use proxy::Proxy;
+use crate::proxy::{self, Proxy};
 
 const NAME: &str = "test.db";
 const SCHEMA: &str = "BEGIN; CREATE TABLE IF NOT EXISTS other (n); CREATE TABLE IF NOT EXISTS big (b); \
