@@ -205,7 +205,7 @@ sqllogictest: ## Play the *.test files below DIR=, or generated SQL, on a node a
 		--config tests/sim/optimised.toml --features planted-bugs --test node -- --nocapture every_statement_has_the_result_of_plain_sqlite
 
 sqlite-suites: deps stage ## Run random SQL and the tests of CPython, SQLAlchemy and APSW through the extension and on a WAL file, and compare (DIR= adds sqllogictest, MODEL_ROUNDS=, MODEL_SEED=)
-	@SQLLOGICTEST_DIR='$(abspath $(DIR))' $(FULL_SIZE) tests/system/sqlite/test_suites.py tests/system/sqlite/test_extension.py
+	@SQLLOGICTEST_DIR='$(abspath $(DIR))' $(FULL_SIZE) $(patsubst %,tests/system/sqlite/test_%.py,suites sqllogictest extension opening habits transactions)
 
 client-faults: deps stage ## Kill, replace and pause leaders under the Rust and the C client (CLIENT_ROUNDS=, CLIENT_CANCELLED=, CLIENT_MEGABYTES=, CLIENT_SEED=)
 	@$(FULL_SIZE) tests/system/clients/test_our_clients.py

@@ -70,8 +70,3 @@ def test_continuous_backup_in_s3(scenario, stage, setting, seed):
     restores = setting("CONTINUOUS_RESTORES", 3, campaign=20)
     arguments = [stage.program, seconds, restores, seed("CONTINUOUS_SEED"), minio]
     scenario("continuous.py", *arguments, seconds=seconds * 3 + 600)
-
-
-@pytest.mark.takes(10)
-def test_continuous_backup_on_a_full_disk(scenario, stage, serve, small_disks):
-    scenario("backup_disk.py", stage.program, serve(1).leader().address, enter=small_disks, seconds=150)

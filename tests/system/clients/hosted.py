@@ -5,17 +5,22 @@ import sqlite3
 from pathlib import Path
 
 
+def load_extension(path: Path) -> None:
+    """Loads it into the SQLite of this process. Not every Python can do that by itself."""
+    sqlite = ctypes.CDLL("libsqlite3.so.0")
+    loader = ctypes.c_void_p()
+    sqlite.sqlite3_open(b":memory:", ctypes.byref(loader))
+    sqlite.sqlite3_enable_load_extension(loader, 1)
+    assert sqlite.sqlite3_load_extension(loader, bytes(path), None, None) == 0
+
+
 class Library:
     """Opens clients. Their method `run` returns "ok", or the text of the error."""
 
     def __init__(self, lib: Path) -> None:
         self.c = ctypes.CDLL(str(lib / "libdqlite.so.0"))
         self.c.dqlite_client_errmsg.restype = ctypes.c_char_p
-        # Not every Python can load extensions.
-        sqlite, loader = ctypes.CDLL("libsqlite3.so.0"), ctypes.c_void_p()
-        sqlite.sqlite3_open(b":memory:", ctypes.byref(loader))
-        sqlite.sqlite3_enable_load_extension(loader, 1)
-        assert sqlite.sqlite3_load_extension(loader, bytes(lib / "dqlite/vfs.so"), None, None) == 0
+        load_extension(lib / "dqlite/vfs.so")
 
     def clients(self, servers: str, timeout_ms: int, tls: tuple[str, ...] = ()) -> list:
         return [CClient(self.c, servers, timeout_ms, tls), PageClient(servers, timeout_ms, tls)]

@@ -85,7 +85,3 @@ def test_the_shell_executes_each_statement_once_while_leaders_are_killed(stage, 
     feeder.join()
     assert shell.wait() == 0
     assert counter() == sent
-
-
-def test_clients_links_and_backups_keep_to_their_cluster(scenario, stage, free_address):
-    scenario("other_cluster.py", stage.path, free_address())

@@ -36,3 +36,26 @@ def program(stage, run, work, vfs):
         return run(*enter, *command, HERE / file, *arguments, env=settings | (env or {}), cwd=work, **options)
 
     return play
+
+
+@pytest.fixture
+def node(serve, stage, vfs, work, monkeypatch):
+    """One node for the functions of linked.py. The test runs in an empty directory."""
+    cluster = serve(1)
+    for name, value in {"SERVERS": cluster.servers, "DQLITE": stage.program, "VFS": vfs}.items():
+        monkeypatch.setenv(name, str(value))
+    (work / "here").mkdir()
+    monkeypatch.chdir(work / "here")
+    return cluster.members[0]
+
+
+@pytest.fixture(
+    params=[
+        pytest.param("link", marks=pytest.mark.inside("preloaded")),
+        pytest.param("mount", marks=pytest.mark.inside("own_mounts")),
+    ]
+)
+def each_way(request, node, local_mounts, monkeypatch):
+    """Runs a test twice: its own SQLite follows the paths of `link` through the extension, and to a mount."""
+    if request.param == "mount":
+        monkeypatch.setenv("MOUNTED", str(local_mounts.mount(node.address, "-p", "cache_size=1MiB").db))

@@ -1,23 +1,13 @@
-"""failing.py ADDRESS WAY PART SIZE SEED: fails each begin, fetch, lock and commit of transactions in turn.
+"""The sweep of test_failing.py, which fails each begin, fetch, lock and commit of transactions in turn.
 
-The node is at SERVERS, and tells its clients ADDRESS, where the proxy is. The program reacts to an error in
-each ordinary way. Its answers and the database must agree with a plain file (failing_oracle.py), and its
-connection must work afterwards. One example of each kind of violation is printed.
-
-    WAY   "link", or "mount", for which it must run in a mount namespace of its own
-    PART  "statements": the corpus of failing_corpus.py; "faults": a few of them, with each failure
-    SIZE  "long", or "short", in which SEED chooses one form of transaction for each subject or failure
-
-FAILING_ONLY is a regular expression for the only subjects.
+The program reacts to an error in each ordinary way. Its answers and the database must agree with a plain file
+(failing_oracle.py), and its connection must work afterwards. One example of each kind of violation is printed.
 """
 
 import contextlib
 import itertools
-import os
 import random
-import re
 import struct
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -26,11 +16,11 @@ from typing import NamedTuple
 import failing_oracle as oracle
 from failing_corpus import AFTERWARDS, AUTOCOMMIT, BALANCES, FORMS, MOST_FRAGILE, SCHEMAS, SUBJECTS, Form
 from failing_oracle import Untrue
-from failing_program import OK, OTHER_LIBRARY, UNKNOWN, VERSION, Answer, Connection, Program, Reaction
+from failing_program import OK, UNKNOWN, Answer, Connection, Program, Reaction
 from failing_proxy import CLUSTER_REQUEST, DATABASE, Fault, Proxy
-from linked import SERVERS
 
 from cluster import PATIENCE_S, Client, text, wait_for, word
+from harness.mounting import MountHost
 from mounts import Mount
 
 PAGE_SIZE = 4096
@@ -70,17 +60,17 @@ class Case(NamedTuple):
 class Database:
     """The database as other clients see it, which do not pass the proxy."""
 
-    def __init__(self) -> None:
+    def __init__(self, node: str) -> None:
+        self.node = node
         self.sql = wait_for("the node to lead", self.connect)
         self.sql.open(DATABASE)
-        self.pages = Client(SERVERS, PATIENCE_S)
+        self.pages = Client(self.node, PATIENCE_S)
         self.commit_ids = itertools.count(1)
         self.writes = 0
 
-    @staticmethod
-    def connect() -> Client | None:
+    def connect(self) -> Client | None:
         try:
-            client = Client(SERVERS, PATIENCE_S)
+            client = Client(self.node, PATIENCE_S)
         except OSError:
             return None
         return client if client.leader()[1] else client.socket.close()
@@ -106,12 +96,14 @@ class Database:
 
 
 class Sweep:
-    def __init__(self, address: str, way: str) -> None:
+    def __init__(self, address: str, node: str, way: str, host: MountHost) -> None:
+        """The node listens at `node`, and tells its clients `address`, where the proxy is."""
+        self.host = host
         self.address = address
         self.way = way
-        self.database = Database()
+        self.database = Database(node)
         outage_s = OUTAGE_TIMEOUTS * SHORT_TIMEOUTS_MS[way] / 1000
-        self.proxy = Proxy(address, SERVERS, self.database.write, outage_s)
+        self.proxy = Proxy(address, node, self.database.write, outage_s)
         self.mounts: dict[str, Mount] = {}
         self.reactions = itertools.cycle(Reaction)
         self.requests: Counter[str] = Counter()
@@ -124,10 +116,8 @@ class Sweep:
         if self.way == "link":
             return f"file:{DATABASE}?vfs=dqlite&servers={self.address}&cache_size=0&lease=0&timeout={timeout}"
         if timeout not in self.mounts:
-            directory = f"mount-{timeout}"
-            os.mkdir(directory)
             options = ["--timeout", timeout, "-p", "cache_size=0", "-p", "lease=0"]
-            self.mounts[timeout] = Mount(os.environ["DQLITE"], directory, self.address, *options).start()
+            self.mounts[timeout] = self.host.mount(self.address, *options)
         return str(self.mounts[timeout].db / DATABASE)
 
     def fail_each_request(self, case: Case) -> None:
@@ -240,23 +230,3 @@ def cases_of_faults(is_long: bool, source: random.Random) -> Iterator[Case]:
             yield Case("nothing", form, fault)
         if is_long:
             yield Case("table_list", Form("BEGIN", "COMMIT", writes_first=True), fault)
-
-
-def main(address: str, way: str, part: str, size: str, seed: str) -> None:
-    if way == "link" and OTHER_LIBRARY:
-        Connection(":memory:").load_extension(os.environ["VFS"])
-    sweep = Sweep(address, way)
-    cases = {"statements": cases_of_statements, "faults": cases_of_faults}[part]
-    for case in cases(size == "long", random.Random(seed)):
-        if re.search(os.environ.get("FAILING_ONLY", ""), case.subject):
-            sweep.fail_each_request(case)
-    for (subject, problem), count in sweep.violations.items():
-        print(f"{count:5} {subject}: {problem}")
-    print(f"SQLite {VERSION}, {way}: failed {dict(sweep.requests)}, codes {dict(sweep.codes)}")
-    print(f"{sweep.requests.total()} runs, {sweep.excuses} with an excused answer")
-    assert not sweep.violations, f"{sweep.violations.total()} violations in {sweep.requests.total()} runs"
-    assert {"version", "readpage", "lockpage", "commit"} <= sweep.requests.keys()
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

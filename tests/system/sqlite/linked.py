@@ -1,13 +1,21 @@
-"""What the programs of this folder share: link files to new databases, and the program `dqlite`."""
+"""What the tests and programs of this folder share: link files to new databases, and the program `dqlite`.
+
+The fixtures `node` and `program` set the variables.
+"""
 
 import os
 import subprocess
 import uuid
 from pathlib import Path
 
-SERVERS = os.environ["SERVERS"]
-# The directory with the databases of a mount, if that is tested in place of the extension.
-MOUNTED = os.environ.get("MOUNTED")
+
+def servers():
+    return os.environ["SERVERS"]
+
+
+def mounted():
+    """The directory with the databases of a mount, if that is tested in place of the extension."""
+    return os.environ.get("MOUNTED")
 
 
 def new_name():
@@ -15,7 +23,7 @@ def new_name():
 
 
 def uri(name, more=""):
-    return f"file:{name}?vfs=dqlite&servers={SERVERS}{more}"
+    return f"file:{name}?vfs=dqlite&servers={servers()}{more}"
 
 
 def link(path=None, name=None, more=""):
@@ -25,8 +33,8 @@ def link(path=None, name=None, more=""):
     """
     name = name or new_name()
     path = path or name
-    if MOUNTED:
-        os.symlink(f"{MOUNTED}/{name}", path)
+    if mounted():
+        os.symlink(f"{mounted()}/{name}", path)
     else:
         Path(os.fsdecode(path)).write_text(uri(name, more) + "\n")
     return path
@@ -34,5 +42,5 @@ def link(path=None, name=None, more=""):
 
 def on_the_wire(name, sql):
     """Executes SQL in the leader, and returns the output."""
-    command = [os.environ["DQLITE"], "-s", SERVERS, "--", name, sql]
+    command = [os.environ["DQLITE"], "-s", servers(), "--", name, sql]
     return subprocess.run(command, check=True, stdout=subprocess.PIPE, text=True).stdout.strip()

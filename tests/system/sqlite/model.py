@@ -12,7 +12,9 @@ import random
 import subprocess
 import sys
 
-from linked import MOUNTED, link, on_the_wire
+from linked import link, mounted, on_the_wire
+
+MOUNTED = mounted()
 
 if "DRIVER" in os.environ:
     from driven import Connection as connect

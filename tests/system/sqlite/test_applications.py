@@ -61,8 +61,8 @@ def rows_of(file, sql):
         return db.execute(sql).fetchall()
 
 
-def test_php(cluster, places, stage, run):
-    run("sh", "tests/deps.sh", "php")
+def test_php(cluster, places, stage, run, builds):
+    builds.once("php", lambda run: run("sh", "tests/deps.sh", "php"))
     script = APPLICATIONS / "orders.php"
     on_file, on_link = (run(stage.program, "run", "php", script, path) for path in places)
     assert on_link == on_file and "UNIQUE constraint failed" in on_file and on_file.endswith("ok\n")

@@ -64,19 +64,6 @@ def test_the_libraries_link_no_sqlite_and_export_only_their_entry_points(stage, 
     assert b"dqlite-links" not in (stage.lib / "libdqlite.so.0").read_bytes()
 
 
-def test_opening(serve, program):
-    program("opening.py", serve(1).servers)
-
-
-@pytest.mark.takes(15)
-def test_habits(serve, program):
-    program("habits.py", serve(1).servers)
-
-
-def test_transactions(serve, program):
-    program("transactions.py", serve(1).servers)
-
-
 @pytest.mark.takes(10)
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("sqlite", ["system", "newest"])
@@ -110,20 +97,9 @@ def test_without_a_leader_the_program_gets_busy_and_the_reason(serve, session):
     assert patient("SELECT a FROM t") == "[(1,)]"
 
 
-def test_writing_needs_the_highest_right(session, stage, run, work, free_address):
-    address = free_address()
+def test_writing_needs_the_highest_right(session, stage, run, work, launch):
     files = ["--cert", TLS / "cluster.crt", "--key", TLS / "cluster.key"]
-    run.start(
-        stage.program,
-        "serve",
-        "--dir",
-        work / "node",
-        "--address",
-        address,
-        *files,
-        "--allow",
-        "client=read-write",
-    )
+    address = launch(*files, "--allow", "client=read-write").address
     run(stage.program, "link", "-s", address, *files, "app", work / "link")
     (work / "client.crt").write_text((TLS / "client.crt").read_text() + (TLS / "cluster.crt").read_text())
     shutil.copy(TLS / "client.key", work)

@@ -1,17 +1,25 @@
 """Whatever request of a transaction fails, and however the program reacts, it is told the truth."""
 
+import os
+import random
+import re
 import shutil
-import sys
-from pathlib import Path
 
 import pytest
+from failing import Sweep, cases_of_faults, cases_of_statements
+from failing_program import OTHER_LIBRARY, VERSION, Connection
 
-from harness import SUPPORT, downloaded
+from harness import downloaded
 
 # Packages of conda-forge, with their releases of SQLite.
 PACKAGES = {"oldest": ("sqlite", "3.34.0"), "newest": ("libsqlite", "3.54.1")}
 # Each run commits a whole database, which the node need not keep.
 SHORT_LOG = ["--snapshot-threshold", 256, "--snapshot-trailing", 256]
+LONG = pytest.mark.long
+PRELOADED = pytest.mark.inside("preloaded")
+MOUNTED = pytest.mark.inside("own_mounts")
+OLDEST = pytest.mark.inside("oldest_sqlite")
+NEWEST = pytest.mark.inside("newest_sqlite")
 
 
 def library_of(run, package, release):
@@ -24,44 +32,65 @@ def library_of(run, package, release):
 
 
 @pytest.fixture
-def sweep(request, program, stage, run, work, free_address, seed, setting):
-    """Runs failing.py. FAILING_SIZE is "short" or "long"."""
+def oldest_sqlite(run):
+    return ["env", f"SQLITE_LIBRARY={library_of(run, *PACKAGES['oldest'])}"]
 
-    def play(part, way, library=""):
-        enter = request.getfixturevalue("mount_host").enter if way == "mount" else ()
-        python = sys.executable if way == "mount" or library else None
-        proxy = free_address()
+
+@pytest.fixture
+def newest_sqlite(run):
+    return ["env", f"SQLITE_LIBRARY={library_of(run, *PACKAGES['newest'])}"]
+
+
+@pytest.fixture
+def check(launch, local_mounts, vfs, work, free_address, seed, setting, monkeypatch):
+    """check(cases, way) sweeps the subjects that match FAILING_ONLY.
+
+    FAILING_SIZE is "long", or "short", in which the seed chooses one form of transaction for each case.
+    """
+    monkeypatch.chdir(work)
+    monkeypatch.setenv("DQLITE_VFS_QUIET", "1")
+    size = setting("FAILING_SIZE", "short", long="long")
+
+    def play(cases, way):
+        if way == "link" and OTHER_LIBRARY:
+            Connection(":memory:").load_extension(str(vfs))
         node = free_address()
-        run.start(
-            stage.program, "serve", "--dir", work / "node", "--address", proxy, "--listen", node, *SHORT_LOG
-        )
-        env = {
-            "PYTHONPATH": f"{Path(__file__).parent}:{SUPPORT}",
-            "DQLITE_VFS_QUIET": 1,
-            "SQLITE_LIBRARY": library,
-        }
-        arguments = proxy, way, part, setting("FAILING_SIZE", "short", long="long"), seed("FAILING_SEED")
-        return program("failing.py", node, *arguments, python=python, enter=enter, env=env)
+        sweep = Sweep(launch("--listen", node, *SHORT_LOG).address, node, way, local_mounts)
+        for case in cases(size == "long", random.Random(str(seed("FAILING_SEED")))):
+            if re.search(os.environ.get("FAILING_ONLY", ""), case.subject):
+                sweep.fail_each_request(case)
+        for (subject, problem), count in sweep.violations.items():
+            print(f"{count:5} {subject}: {problem}")
+        print(f"SQLite {VERSION}, {way}: failed {dict(sweep.requests)}, codes {dict(sweep.codes)}")
+        print(f"{sweep.requests.total()} runs, {sweep.excuses} with an excused answer")
+        assert not sweep.violations, f"{sweep.violations.total()} violations in {sweep.requests.total()} runs"
+        assert {"version", "readpage", "lockpage", "commit"} <= sweep.requests.keys()
 
     return play
 
 
 @pytest.mark.takes(90)
 @pytest.mark.timeout(7200)
-@pytest.mark.parametrize("way", ["link", "mount"])
 @pytest.mark.parametrize(
-    "sqlite", ["system", *(pytest.param(name, marks=pytest.mark.long) for name in PACKAGES)]
+    ("sqlite", "way"),
+    [
+        pytest.param("system", "link", marks=PRELOADED),
+        pytest.param("system", "mount", marks=MOUNTED),
+        pytest.param("oldest", "link", marks=[LONG, OLDEST]),
+        pytest.param("oldest", "mount", marks=[LONG, OLDEST, MOUNTED]),
+        pytest.param("newest", "link", marks=[LONG, NEWEST]),
+        pytest.param("newest", "mount", marks=[LONG, NEWEST, MOUNTED]),
+    ],
 )
-def test_each_request_of_each_statement_fails(sweep, run, sqlite, way):
-    if sqlite == "system":
-        sweep("statements", way)
-        return
-    package, release = PACKAGES[sqlite]
-    assert f"SQLite {release}," in sweep("statements", way, library_of(run, package, release))
+def test_each_request_of_each_statement_fails(check, sqlite, way):
+    assert sqlite == "system" or PACKAGES[sqlite][1] == VERSION
+    check(cases_of_statements, way)
 
 
 @pytest.mark.takes(20)
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("way", ["link", pytest.param("mount", marks=pytest.mark.long)])
-def test_each_request_meets_each_fault(sweep, way):
-    sweep("faults", way)
+@pytest.mark.parametrize(
+    "way", [pytest.param("link", marks=PRELOADED), pytest.param("mount", marks=[LONG, MOUNTED])]
+)
+def test_each_request_meets_each_fault(check, way):
+    check(cases_of_faults, way)

@@ -176,11 +176,9 @@ def test_a_link_replaces_no_file(refused, work, free_address):
 
 
 @pytest.mark.long
-def test_tls_and_rights(refused, mount_host, stage, run, work, free_address):
-    address = free_address()
+def test_tls_and_rights(refused, mount_host, launch, work):
     admin = ["--cert", TLS / "cluster.crt", "--key", TLS / "cluster.key"]
-    node = ["--dir", work / "node", "--address", address, "--allow", "client=read-write:app"]
-    run.start(stage.program, "serve", *node, *admin)
+    address = launch(*admin, "--allow", "client=read-write:app").address
     db = mount_host.connect(mount_host.mount(address, *admin).db / "app")
     db.exec("CREATE TABLE t AS SELECT 1 AS a")
     assert re.search("TLS|encrypt|certificate", refused(address, "--timeout=2s"))

@@ -3,9 +3,9 @@
 import contextlib
 import itertools
 import sys
-from pathlib import Path
 
 import pytest
+from failing_proxy import DATABASE, Fault, Proxy
 
 from cluster import BUSY, Refused, Work
 
@@ -48,16 +48,11 @@ def attempt(db, statements):
         pytest.param(WORDS, "PRAGMA table_list", 2, id="virtual"),
     ],
 )
-def test_a_failed_fetch_is_told_before_the_commit(
-    mount_host, stage, run, work, free_address, monkeypatch, schema, last, errors_max
-):
-    monkeypatch.syspath_prepend(Path(__file__).parent)
-    from failing_proxy import DATABASE, Fault, Proxy
-
+def test_a_failed_fetch_is_told_before_the_commit(mount_host, launch, free_address, schema, last, errors_max):
     address = free_address()
     node = free_address()
     proxy = Proxy(address, node, write=None, outage_s=0)
-    run.start(stage.program, "serve", "--dir", work / "node", "--address", address, "--listen", node)
+    launch("--listen", node, address=address)
     path = mount_host.mount(address, "-p", "cache_size=0", "-p", "lease=0").db / DATABASE
     db, other = mount_host.pool(2).connections
     assert attempt(other.open(path), ["CREATE TABLE t AS SELECT 0 AS a", *schema])
@@ -84,7 +79,13 @@ def test_the_exclusive_mode_keeps_other_writers_out(mount_host, cluster, path, f
     db.query("PRAGMA wal_autocheckpoint = 20")
     db.exec("CREATE TABLE big (b)")
     for end in ["COMMIT", "ROLLBACK"] * 3:
-        for sql in "BEGIN", "INSERT INTO big VALUES (1)", "UPDATE big SET b = randomblob(30000)", INCREMENT, end:
+        for sql in (
+            "BEGIN",
+            "INSERT INTO big VALUES (1)",
+            "UPDATE big SET b = randomblob(30000)",
+            INCREMENT,
+            end,
+        ):
             db.exec(sql)
         assert db.query(VALUE) == other.query(VALUE)
     with pytest.raises(Refused) as caught:

@@ -221,11 +221,10 @@ def test_without_a_successor_connections_fail_for_good(mount_host, cluster, end)
 
 
 @pytest.mark.long
-def test_a_mount_of_another_cluster_takes_no_connection_over(mount_host, cluster, mount, stage, run, work, free_address):
+def test_a_mount_of_another_cluster_takes_no_connection_over(mount_host, cluster, mount, stage, serve):
     db = mount_host.connect(mount.db / "app")
     assert db.query(VALUE) == [(1,)]
-    other = free_address()
-    run.start(stage.program, "serve", "--dir", work / "other", "--address", other)
+    other = serve(1).servers
     mount.stop(signal.SIGUSR2)
     mount_host.mount_at(mount.directory, stage.program, other)
     assert primary_code(db.query, VALUE) == CANTOPEN

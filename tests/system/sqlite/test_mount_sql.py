@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import downloaded
+from harness import building, downloaded
 
 DRIVERS = Path(__file__).parent / "drivers"
 GO = {"GOTOOLCHAIN": "local", "GOWORK": "off", "GOFLAGS": "-buildvcs=false", "GOGC": 400, "CGO_CFLAGS": "-O0"}
@@ -27,9 +27,10 @@ def go_driver(run, work, tags, release):
     if not shutil.which("go"):
         pytest.skip("there is no Go here")
     source = shutil.copytree(DRIVERS, work / "drivers")
-    if release:
-        run("go", "get", release, cwd=source, env=GO)
-    run("go", "build", "-mod=mod", f"-tags={tags}", *QUICK, "-o", "driver", cwd=source, env=GO)
+    with building():
+        if release:
+            run("go", "get", release, cwd=source, env=GO)
+        run("go", "build", "-mod=mod", f"-tags={tags}", *QUICK, "-o", "driver", cwd=source, env=GO)
     return {"DRIVER": source / "driver"}
 
 
@@ -69,8 +70,3 @@ def test_random_sql(sqlite, request, mount_host, serve, program, run, work, sett
         arguments = number, steps, f"model{number}", "shrink"
         output = program("model.py", servers, *arguments, python=python, mount=mount, env=env)
         assert sqlite != "oldest" or "SQLite 3.34." in output
-
-
-def test_transactions(mount_host, serve, program):
-    servers = serve(1).servers
-    program("transactions.py", servers, mount=mount_host.mount(servers, "-p", "cache_size=1MiB"))

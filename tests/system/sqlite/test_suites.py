@@ -5,8 +5,6 @@ differences.toml explains what differs.
 
 import importlib.util
 import json
-import os
-import re
 import sys
 import tarfile
 import tomllib
@@ -89,21 +87,3 @@ def test_sqlalchemy(compare, run, python_with, work):
 @pytest.mark.timeout(1800)
 def test_apsw(compare, apsw_python):
     compare("apsw", apsw_python, 150, *DIFFERENCES["apsw-left-out"])
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(7200)
-def test_sqllogictest(mounting, serve, program):
-    """The smallest file of each folder below SQLLOGICTEST_DIR, or with SQLLOGICTEST_FILES those that match."""
-    if not (top := os.environ.get("SQLLOGICTEST_DIR")):
-        pytest.skip("SQLLOGICTEST_DIR names no copy of the collection")
-    files = sorted(Path(top).rglob("*.test"), key=lambda file: file.stat().st_size, reverse=True)
-    if pattern := os.environ.get("SQLLOGICTEST_FILES"):
-        files = [file for file in files if re.search(pattern, str(file))]
-    else:
-        files = {file.parent: file for file in files}.values()
-    assert files
-    servers = serve(1).servers
-    mount = mounting.mount(servers) if mounting else None
-    for file in files:
-        program("sqllogictest.py", servers, file, mount=mount)

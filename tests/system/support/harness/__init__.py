@@ -3,6 +3,7 @@
 import fcntl
 import os
 import shutil
+import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +17,25 @@ CARGO = (os.environ.get("CARGO") or "cargo").split()
 PATIENCE = int(os.environ.get("CHECK_PATIENCE") or 1)
 # Further factor for what has a lower priority. In the long form, others take the processors for up to an hour.
 LOW_PRIORITY_FACTOR = 3
+# The directory of the test, if this process runs one with the marker `inside`.
+INSIDE_WORK = os.environ.pop("INSIDE_WORK", None)
+# Seconds for a build or a download.
+BUILD_S = 1800
+
+
+@contextmanager
+def building() -> Iterator[None]:
+    """Stops the clock of the test, which is a timer of pytest-timeout, during a build or a download.
+
+    Their own limit only ends a hang. It includes the wait for other builds, which may have a low priority.
+    """
+    left_s, _ = signal.getitimer(signal.ITIMER_REAL)
+    if left_s:
+        signal.setitimer(signal.ITIMER_REAL, 2 * BUILD_S * PATIENCE * LOW_PRIORITY_FACTOR)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, left_s)
 
 
 @contextmanager
@@ -30,7 +50,7 @@ def locked(path: Path, kind: int = fcntl.LOCK_EX) -> Iterator[None]:
 def downloaded(name: str, fetch: Callable[[Path], object]) -> Path:
     """Returns a folder of build/suites, which `fetch` fills the first time."""
     folder = BUILD / "suites" / name
-    with locked(BUILD / f"suites/{name}.lock"):
+    with building(), locked(BUILD / f"suites/{name}.lock"):
         if not (folder / "complete").exists():
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)

@@ -9,10 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from harness import CARGO, TARGET, locked
+from harness import BUILD_S, CARGO, TARGET, building, locked
 from harness.processes import Runner, excerpt
 
-BUILD_S = 1800
 # Debug information and incremental state cost time, and a run of the gate uses neither.
 LEAN = {"CARGO_INCREMENTAL": "0", "CARGO_PROFILE_DEV_DEBUG": "false"}
 UNOPTIMISED = {"CARGO_PROFILE_RELEASE_OPT_LEVEL": "0", "CARGO_PROFILE_RELEASE_LTO": "off"}
@@ -32,7 +31,7 @@ class Builds:
         """Returns the result of `build`, which must fit into JSON. If it fails, so do all that need it."""
         __tracebackhide__ = True
         log, record = self.logs / f"build-{name}.log", self.logs / f"builds/{name}.json"
-        with locked(record.with_suffix(".lock")):
+        with building(), locked(record.with_suffix(".lock")):
             if not record.exists():
                 begun, used = time.monotonic(), processor_s()
                 try:

@@ -5,6 +5,7 @@ has got its ports. So fixtures import them.
 """
 
 import hashlib
+import itertools
 import os
 import re
 import shutil
@@ -14,12 +15,11 @@ import tempfile
 import time
 from collections.abc import Callable, Generator, Iterator
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
-from harness import BUILD, ROOT, SUPPORT, locked
+from harness import BUILD, INSIDE_WORK, PATIENCE, ROOT, SUPPORT, locked
 from harness.builds import BUILD_S, Builds
 from harness.processes import Runner, descendants, end_descendants, excerpt, succeeds
 from harness.rules import log_of, logs
@@ -48,7 +48,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
         for log in sorted(work.rglob("node*.log"), key=os.path.getmtime)[-SHOWN_LOGS:]:
             lines = excerpt(re.sub(r"(?m)^LIBRAFT .*\n", "", log.read_text(errors="replace"))).splitlines()
             # A backtrace pushes the text of a panic out of the last lines.
-            panics = [f"{line} {after}" for line, after in pairwise(lines) if " panicked at " in line]
+            panics = [
+                f"{line} {after}" for line, after in itertools.pairwise(lines) if " panicked at " in line
+            ]
             text += "\n".join([f"--- {log.relative_to(work)}", *panics, *lines[-SHOWN_LINES:], ""])
         report.sections.append((f"files kept in {work}", text))
     return report
@@ -57,6 +59,9 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
 @pytest.fixture(autouse=True)
 def work(request: pytest.FixtureRequest) -> Iterator[Path]:
     """An empty directory, which stays if the test fails. All processes of the test end before it is removed."""
+    if INSIDE_WORK:
+        yield Path(INSIDE_WORK)
+        return
     BUILD.mkdir(exist_ok=True)
     # The name is short, because that of a Unix socket has at most 107 bytes.
     path = Path(tempfile.mkdtemp(prefix=f"{request.node.originalname[5:17]}.", dir=BUILD))
@@ -73,7 +78,8 @@ def run(request: pytest.FixtureRequest) -> Runner:
     """run(*command, env={}, cwd=, seconds=) returns the output; run.start(...) returns a Popen."""
     busy = request.node.get_closest_marker("busy")
     niceness = busy.kwargs.get("niceness", 5) if busy else 0
-    return Runner(log_of(request.node), niceness, is_shown=request.config.option.capture == "no")
+    is_shown = request.config.option.capture == "no" and not INSIDE_WORK
+    return Runner(log_of(request.node), niceness, is_shown)
 
 
 @pytest.fixture
@@ -91,11 +97,11 @@ def setting(request: pytest.FixtureRequest) -> Callable:
 
 
 @pytest.fixture
-def seed(setting: Callable) -> Callable[[str], int]:
-    """seed(NAME): the environment variable, or 1, or in a campaign a new number."""
+def seed(setting: Callable) -> Callable[..., int]:
+    """seed(NAME): the environment variable, or 1, or in a campaign SEED or a new number."""
 
-    def choose(name: str) -> int:
-        value = setting(name, 1, campaign=int(time.time()))
+    def choose(name: str = "SEED") -> int:
+        value = setting(name, 1, campaign=int(os.environ.get("SEED") or time.time()))
         print(f"{name}={value}")
         return value
 
@@ -245,6 +251,46 @@ def serve(work: Path, stage: Prefix, free_address: Callable[[], str]) -> Iterato
     yield form
     for cluster in clusters:
         cluster.__exit__()
+
+
+@pytest.fixture
+def launch(work: Path, stage: Prefix, free_address: Callable[[], str]) -> Callable:
+    """launch(*options, address=) starts one `Server` in `work`, and waits for nothing.
+
+    It is for nodes that `serve` cannot ask: with rights, behind a proxy, or before they have a cluster.
+    """
+    from harness.served import Server
+
+    numbers = itertools.count(1)
+
+    def start(*options: object, address: str | None = None) -> Server:
+        server = Server(stage.program, work / f"node{next(numbers)}", address or free_address(), options)
+        server.enter = ["env", "-C", work]
+        server.launch()
+        return server
+
+    return start
+
+
+@pytest.fixture
+def dqlite(stage, work):
+    """dqlite(*arguments, code=0) runs the program in `work`, checks its exit code, and returns all output."""
+
+    def call(*arguments, code=0, program=stage.program):
+        done = subprocess.run(
+            [program, *map(str, arguments)],
+            cwd=work,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=60 * PATIENCE,
+            check=False,
+        )
+        assert done.returncode == code, done.stdout
+        return done.stdout
+
+    return call
 
 
 @pytest.fixture

@@ -4,11 +4,12 @@ import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from harness import PATIENCE
+from harness import INSIDE_WORK, PATIENCE
 
 COMMAND_S = 120
 # A command that runs a mount where it sees no other process, as in a sidecar.
@@ -18,13 +19,10 @@ SIDECAR = ["unshare", "--pid", "--fork", "--kill-child"]
 class MountHost:
     """A mount namespace for one test, as if it were a machine. `enter` runs a command there."""
 
-    def __init__(self, program: Path, work: Path) -> None:
-        from mounts import Namespace
-
+    def __init__(self, program: Path, work: Path, enter: Sequence[str]) -> None:
         self.program = program
         self.work = work
-        self.namespace = Namespace()
-        self.enter = self.namespace.enter
+        self.enter = enter
         self.mounts = []
         self.pools = []
 
@@ -89,7 +87,7 @@ class MountHost:
         for pool in self.pools:
             pool.kill()
             pool.close()
-        self.namespace.close()
+        assert not [mount.log for mount in self.mounts if " panicked at " in mount.logged()]
 
 
 @pytest.fixture
@@ -103,7 +101,15 @@ def fuse() -> None:
 
 @pytest.fixture
 def mount_host(fuse: None, stage, work: Path) -> Iterator[MountHost]:
-    host = MountHost(stage.program, work)
-    yield host
-    host.close()
-    assert not [mount.log for mount in host.mounts if " panicked at " in mount.logged()]
+    from mounts import Namespace
+
+    with closing(Namespace()) as namespace, closing(MountHost(stage.program, work, namespace.enter)) as host:
+        yield host
+
+
+@pytest.fixture
+def local_mounts(stage, work: Path) -> Iterator[MountHost]:
+    """A `MountHost` whose mounts the process of the test sees."""
+    assert INSIDE_WORK, 'the test needs the marker inside("own_mounts")'
+    with closing(MountHost(stage.program, work, [])) as host:
+        yield host

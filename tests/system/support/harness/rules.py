@@ -50,7 +50,9 @@ def pytest_xdist_auto_num_workers() -> int:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    os.environ |= {"PYTHONDONTWRITEBYTECODE": "1", "PYTHONPATH": str(SUPPORT)}
+    # Each module is compiled once for all tests, and the tree stays clean.
+    os.environ |= {"PYTHONPYCACHEPREFIX": str(BUILD / "bytecode"), "PYTHONPATH": str(SUPPORT)}
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     if config.option.build:
         os.environ |= LEAN
     first = int(os.environ.setdefault("PORT_FIRST", str(PORTS.start)))

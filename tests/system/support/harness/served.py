@@ -1,6 +1,7 @@
 """Clusters of `dqlite serve` processes."""
 
 import contextlib
+import os
 import signal
 import ssl
 import subprocess
@@ -9,6 +10,14 @@ from pathlib import Path
 
 from cluster import PATIENCE_S, VOTER, Client, Cluster, Refused, wait_for, word
 from network import Loopback, Switch
+
+
+def without_our_preloading() -> dict[str, str]:
+    """The environment of a node. A test may run below `dqlite run`, but its nodes do not."""
+    env = dict(os.environ)
+    if "preload.so" in env.get("LD_PRELOAD", ""):
+        del env["LD_PRELOAD"]
+    return env
 
 
 class Server:
@@ -25,15 +34,20 @@ class Server:
 
     def start(self) -> None:
         """Starts it, or starts it again, and waits until it answers."""
+        self.launch()
+        wait_for(f"an answer of {self.address}, see {self.log}", self.answers)
+
+    def launch(self) -> None:
+        """Starts it without waiting."""
         command = [self.program, "serve", "--dir", self.directory, "--address", self.address, *self.options]
         with open(self.log, "ab") as log:
             self.process = subprocess.Popen(
                 ["setpriv", "--pdeathsig", "KILL", *map(str, [*self.enter, *command])],
+                env=without_our_preloading(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
             )
-        wait_for(f"an answer of {self.address}, see {self.log}", self.answers)
 
     def answers(self) -> bool:
         assert self.process.poll() is None, f"{self.address} has ended, see {self.log}"

@@ -1,15 +1,12 @@
-"""A continuous backup whose disk, a tmpfs, is full.
-
-    backup_disk.py DIRECTORY PROGRAM ADDRESS
-"""
+"""A continuous backup whose disk, a tmpfs, is full."""
 
 import contextlib
 import json
 import os
-import pathlib
 import sqlite3
 import subprocess
-import sys
+
+import pytest
 
 from cluster import PATIENCE_S, wait_for
 
@@ -58,11 +55,13 @@ class Commands:
             return db.execute("SELECT max(n) FROM t").fetchone()[0]
 
 
-def main(directory, program, address):
-    disk = pathlib.Path(directory, "disk")
+@pytest.mark.takes(10)
+@pytest.mark.inside("small_disks")
+def test_continuous_backup_on_a_full_disk(work, stage, serve):
+    disk = work / "disk"
     disk.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8m", "tmpfs", disk], check=True)
-    commands = Commands(disk.parent, program, address)
+    commands = Commands(work, stage.program, serve(1).servers)
     commands.sql("CREATE TABLE t (n); INSERT INTO t VALUES (0); CREATE TABLE b AS SELECT randomblob(300000)")
     with commands.backup("--copy-every", "200ms"):
         wait_for("three copies", lambda: len(commands.copies()) >= 3)
@@ -94,7 +93,3 @@ def main(directory, program, address):
         wait_for("the change", lambda: commands.copies() == copies[-1:] and commands.newest() == 2)
     assert "copied" not in commands.events()
     commands.run("backup", "verify", commands.place)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
