@@ -34,7 +34,7 @@ FULL_SIZE     = CARGO='$(CARGO)' $(PYTEST) --campaign --capture=no
 # measurements are chosen by name, and the line of another target mentions each variant.
 CAMPAIGNS    := nightly sim-long sim-databases chaos faults client-faults kill9 sqllogictest sqlite-suites fuzz torture \
 	served-chaos late-packets forged-pages mutants mixed go deb-swap lxd incus vm architectures
-MEASUREMENTS := failover vanishing elections read-times waiters copies compare compare-store peers
+MEASUREMENTS := habits website failover vanishing elections read-times waiters copies compare compare-store peers
 VARIANTS     := install-strip install-cowsql static-library deps-build
 DESCRIPTIONS := sed -n 's/^\([a-z0-9-]*\):.*\#\# /\1\t/p' $(lastword $(MAKEFILE_LIST))
 TARGETS      := $(shell $(DESCRIPTIONS) | cut -f 1)
@@ -223,12 +223,19 @@ ifneq ($(HAS_NAME),)
 bench: $(call chosen,$(MEASUREMENTS))
 	$(call demand_name,$(MEASUREMENTS))
 else
-bench: deps stage ## Measure the table of docs/performance.md in a quarter of an hour, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
+bench: deps stage ## Measure the tables of docs/performance.md in 20 minutes, or what NAME= chooses; an empty name lists them (UPDATE_DOCS=1, BASE_PREFIX=, BENCH_LONG=1, BENCH_WORKLOADS=)
 	@[ '$(BENCH_LONG)' != 1 ] || python3 benches/pages/pages.py
 	@sh tests/deps.sh etcd
 	@sh benches/load/bench.sh
 	@[ -n '$(BENCH_WORKLOADS)' ] || python3 benches/pages/memory.py
+	@[ -n '$(BENCH_WORKLOADS)' ] || for table in habits website; do sh benches/load/measure.sh $$table || [ $$? = 77 ] || exit 1; done
 endif
+
+habits: deps stage ## Measure SQLite programs that reconnect, idle and start cold, beside a WAL file: two minutes (BENCH_ONLY=, BENCH_PREFIX=)
+	@sh benches/load/measure.sh $@
+
+website: deps stage ## Measure a Django site under gunicorn, beside a WAL file: 80 seconds (BENCH_ONLY=, BENCH_PREFIX=)
+	@sh benches/load/measure.sh $@
 
 copies: deps stage ## Measure how long writers wait while a file of 1 GB is loaded into their database, and while it is copied (COPIES_MB=)
 	@$(FULL_SIZE) tests/system/cli/test_copies.py::test_large_copies

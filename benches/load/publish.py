@@ -3,6 +3,10 @@
     publish.py RESULTS
 
 With UPDATE_DOCS=1 it also writes both into the documents, between two lines that mark the place.
+
+    publish.py build/bench/NAME.md
+
+writes a table of measure.sh into docs/performance.md.
 """
 
 import json
@@ -15,14 +19,14 @@ import table
 
 ROOT = Path(__file__).resolve().parents[2]
 CHART = "docs/performance.svg"
-BEGIN, END = "<!-- begin of what make bench writes -->\n", "<!-- end of what make bench writes -->\n"
 
 
-def replace_marked(page: Path, text: str) -> None:
-    before, begin, rest = page.read_text().partition(BEGIN)
-    _, end, after = rest.partition(END)
+def replace_marked(page: Path, text: str, command: str = "make bench") -> None:
+    first, last = (f"<!-- {side} of what {command} writes -->\n" for side in ("begin", "end"))
+    before, begin, rest = page.read_text().partition(first)
+    _, end, after = rest.partition(last)
     if not end:
-        raise SystemExit(f"{page} does not have the lines {BEGIN.strip()} and {END.strip()}")
+        raise SystemExit(f"{page} does not have the lines {first.strip()} and {last.strip()}")
     page.write_text(f"{before}{begin}\n{text}\n\n{end}{after}")
 
 
@@ -34,6 +38,10 @@ def update_documents(results: table.Results) -> None:
     (ROOT / CHART).write_text(chart.svg(results))
     replace_marked(ROOT / "docs/performance.md", table.markdown(results))
     replace_marked(ROOT / "README.md", table.filled(f"![{chart.alternative(results)}]({CHART})"))
+
+
+def update_table(path: Path) -> None:
+    replace_marked(ROOT / "docs/performance.md", path.read_text().strip(), f"make bench NAME={path.stem}")
 
 
 def main(path: Path) -> None:
@@ -48,4 +56,8 @@ def main(path: Path) -> None:
 if __name__ == "__main__":
     if len(sys.argv) != 2:
         raise SystemExit(__doc__)
-    main(Path(sys.argv[1]))
+    given = Path(sys.argv[1])
+    if given.suffix == ".md":
+        update_table(given)
+    else:
+        main(given)

@@ -14,6 +14,7 @@ import urllib.error
 import urllib.parse
 import urllib.request
 from collections import Counter
+from collections.abc import Callable
 from http.cookiejar import CookieJar
 from pathlib import Path
 
@@ -23,12 +24,26 @@ from three_nodes import TIMEOUT_S, ThreeNodes, play, wait_until
 AUTHORS = 4
 POSTS_PER_LOGIN = 25
 PASSWORD = "only for this demo"
+GUNICORN = ["gunicorn", "--workers", "4", "mysite.wsgi"]
 # The options are those that Django's manual advises for a SQLite file with several writers.
 SETTINGS = """
 INSTALLED_APPS += ["django.contrib.sites", "django.contrib.flatpages", "django.contrib.redirects"]
 SITE_ID = 1
 DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 20}
 """
+
+
+def create_project(directory: Path) -> None:
+    subprocess.run([sys.executable, "-m", "django", "startproject", "mysite", directory], check=True)
+    with (directory / "mysite/settings.py").open("a") as settings:
+        settings.write(SETTINGS)
+
+
+def create_admin(manage: Callable[..., object]) -> None:
+    """Creates the tables and the user. `manage` runs manage.py."""
+    os.environ["DJANGO_SUPERUSER_PASSWORD"] = PASSWORD
+    manage("migrate")
+    manage("createsuperuser", "--no-input", "--username", "admin", "--email", "")
 
 
 class Deployment(ThreeNodes):
@@ -43,17 +58,13 @@ class Deployment(ThreeNodes):
 
     def create(self) -> None:
         self.start_nodes()
-        self.run(sys.executable, "-m", "django", "startproject", "mysite", ".")
-        with (self.directory / "mysite/settings.py").open("a") as settings:
-            settings.write(SETTINGS)
+        create_project(self.directory)
         print(f"$ dqlite link -s {self.servers} app db.sqlite3")
         self.run(self.program, "link", "-s", self.servers, "app", "db.sqlite3")
         print("$ dqlite run -- python manage.py migrate")
-        self.manage("migrate")
-        self.manage("createsuperuser", "--no-input", "--username", "admin", "--email", "")
-        print(f"$ dqlite run -- gunicorn --workers 4 --bind {self.web} mysite.wsgi")
-        self.start(self.web, self.program, "run", "--", sys.executable, "-m", "gunicorn", "--workers", "4",
-                   "--bind", self.web, "mysite.wsgi")
+        create_admin(self.manage)
+        print(f"$ dqlite run -- {' '.join(GUNICORN)} --bind {self.web}")
+        self.start(self.web, self.program, "run", "--", sys.executable, "-m", *GUNICORN, "--bind", self.web)
 
 
 class Browser:
@@ -72,6 +83,7 @@ class Browser:
         body = None if form is None else urllib.parse.urlencode({**form, "csrfmiddlewaretoken": token}).encode()
         try:
             with self.opener.open(f"http://{self.address}{path}", body, TIMEOUT_S) as answer:
+                answer.read()
                 return int(answer.status)
         except urllib.error.HTTPError as answer:
             return answer.code
@@ -81,6 +93,10 @@ class Browser:
     def submit(self, path: str, form: dict[str, str]) -> bool:
         """Whether Django has accepted the form, which it says by a redirection."""
         return self.request(path, form) == 302
+
+    def post(self, url: str) -> bool:
+        form = {"url": url, "title": "A post", "content": "Hello. " * 100, "sites": "1"}
+        return self.submit("/admin/flatpages/flatpage/add/", form)
 
     def log_in(self) -> bool:
         self.cookies.clear()
@@ -119,8 +135,7 @@ class Visitors:
             for _ in range(POSTS_PER_LOGIN if is_logged_in else 0):
                 number += 1
                 url = f"/{author}/{number}/"
-                form = {"url": url, "title": "A post", "content": "Hello. " * 100, "sites": "1"}
-                self.posts.append((url, browser.submit("/admin/flatpages/flatpage/add/", form)))
+                self.posts.append((url, browser.post(url)))
                 if self.done.wait(0.05):
                     return
 
@@ -186,5 +201,4 @@ def demonstrate(site: Deployment, kills: int) -> bool:
 
 
 if __name__ == "__main__":
-    os.environ["DJANGO_SUPERUSER_PASSWORD"] = PASSWORD
     sys.exit(play(Deployment, demonstrate, __doc__))

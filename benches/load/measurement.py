@@ -1,0 +1,118 @@
+"""Settings, turns and output that the tables of measure.sh share."""
+
+import datetime
+import math
+import os
+import re
+import statistics
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import publish
+from table import filled, number
+
+PREFIX = Path(os.environ["BENCH_PREFIX"])
+WORK = Path(os.environ["WORK"])
+DQLITE = PREFIX / "bin/dqlite"
+# Command that runs a program whose SQLite opens links.
+RUN = [DQLITE, "run", "--"]
+
+
+def output_of(*command: object) -> str:
+    return subprocess.check_output([*map(str, command)], text=True).strip()
+
+
+def link(cluster: Any, database: str, path: Path, servers: str = "") -> Path:
+    output_of(DQLITE, "link", "-s", servers or cluster.servers, *cluster.tls_options, database, path)
+    return path
+
+
+def process_field(pid: int, file: str, name: str) -> int:
+    """Returns a number from /proc/PID/status or /proc/PID/io."""
+    return int(Path(f"/proc/{pid}/{file}").read_text().partition(f"\n{name}:")[2].split()[0])
+
+
+def peak_mb(pid: int) -> float:
+    return process_field(pid, "status", "VmHWM") * 1024 / 1e6
+
+
+def is_chosen(title: str) -> bool:
+    return bool(re.search(os.environ.get("BENCH_ONLY", ""), title))
+
+
+def verdict(value: float, goal: str) -> str:
+    """Judges a value by a goal such as "<= 1.5", which may be empty."""
+    if not goal:
+        return ""
+    relation, bound = goal.split()
+    is_met = value >= float(bound) if relation == ">=" else value <= float(bound)
+    return f"{goal}, {'met' if is_met else 'NOT MET'}"
+
+
+class Turns(NamedTuple):
+    """Values of two sides. Those of one turn are compared, because the speed of a machine changes."""
+
+    own: list[float]
+    other: list[float]
+
+    def ratios(self) -> list[float]:
+        return [own / other for own, other in zip(self.own, self.other, strict=True)]
+
+    def differences(self) -> list[float]:
+        return [own - other for own, other in zip(self.own, self.other, strict=True)]
+
+
+def in_turns(
+    own: Callable[[], float], other: Callable[[], float], count: int, enough_s: float = math.inf
+) -> Turns:
+    """Measures both sides `count` times, or BENCH_ROUNDS times. They alternate in going first.
+
+    After three turns, none begins later than `enough_s` after the first.
+    """
+    end = time.monotonic() + enough_s
+    turns = Turns([], [])
+    sides = [(own, turns.own), (other, turns.other)]
+    for _ in range(int(os.environ.get("BENCH_ROUNDS") or count)):
+        for measure, values in sides:
+            values.append(measure())
+        sides.reverse()
+        if len(turns.own) >= 3 and time.monotonic() > end:
+            break
+    return turns
+
+
+class Table:
+    """A table in Markdown whose rows are printed as they come."""
+
+    def __init__(self, name: str, *head: str) -> None:
+        self.name = name
+        self.lines: list[str] = []
+        self.add(*head)
+        self.add("---", *["---:"] * (len(head) - 1))
+
+    def add(self, *cells: str) -> None:
+        self.lines.append(f"| {' | '.join(cells)} |")
+        print(self.lines[-1], flush=True)
+
+    def compare(
+        self, title: str, turns: Turns, unit: str, goal: str, results: Sequence[float] = (), kind: str = "x"
+    ) -> None:
+        """Adds the medians of both sides, and median and quartiles of the results: by default the ratios."""
+        results = sorted(results or turns.ratios())
+        median = statistics.median(results)
+        quarter = len(results) // 4
+        spread = f"{number(results[quarter])} to {number(results[-1 - quarter])}"
+        sides = [number(statistics.median(side)) + unit for side in turns]
+        self.add(title, *sides, f"{number(median)} {kind}", spread, verdict(median, goal))
+
+    def save(self) -> None:
+        version = output_of(DQLITE, "--version").splitlines()[0]
+        today = datetime.datetime.now(datetime.timezone.utc).date()
+        origin = f"`make bench NAME={self.name}`: {version}, {today}, on {os.cpu_count()} processors."
+        path = publish.ROOT / f"build/bench/{self.name}.md"
+        path.write_text("\n".join([*self.lines, "", filled(origin), ""]))
+        if os.environ.get("UPDATE_DOCS") == "1":
+            publish.update_table(path)
