@@ -12,8 +12,8 @@ const LINE_WIDTH_MAX: usize = 110;
 const COMMON_FROM: usize = 3;
 
 const INTRODUCTION: &str = "`dqlite COMMAND --help` and the manual page `dqlite(1)` say more about each \
-    command. Every option can also come from [the environment](settings.md#environment-of-the-program). Exit \
-    codes: 0 sound, or done; 1 damaged, refused or failed; 2 wrong usage, or not readable.";
+    command. Every option can also come from [the environment](settings.md#environment-variables). Exit \
+    status: 0 success or healthy; 1 failed, refused or damaged; 2 wrong usage or unreadable input.";
 
 /// Returns a command and all below it, in the order of the help text.
 fn with_subcommands(command: &Command) -> Vec<&Command> {

@@ -4,6 +4,9 @@
 #     sudo mkdir -p /mnt/gitea/dqlite
 #     sudo dqlite mount -s SERVERS --allow-other --owner 1000:1000 /mnt/gitea/dqlite
 #
+# With TLS, add -c gitea.crt -k gitea.key, from `dqlite certificate client gitea --database gitea`, and copy
+# cluster.rights to the nodes. Neither the mount nor the container needs cluster.key.
+#
 # Restart the container if the mount was away for longer than its timeout.
 name: gitea
 

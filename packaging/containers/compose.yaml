@@ -1,5 +1,5 @@
 # Three nodes on one machine, with the image of the Containerfile. There is no TLS, so no port is published:
-# services of this project reach the cluster at node1:9001,node2:9001,node3:9001.
+# services of this project reach the cluster at node1:9001,node2:9001,node3:9001, and have all rights.
 name: dqlite
 
 x-node: &node

@@ -3,6 +3,13 @@
 #     dqlite certificate cluster
 #     kubectl create secret tls dqlite --cert cluster.crt --key cluster.key
 #     kubectl apply -f kubernetes.yaml
+#
+# That secret grants full access, so only the nodes mount it. Give each application a secret of its own. The nodes
+# read its rights without a restart:
+#
+#     dqlite certificate client shop --database shop
+#     kubectl create secret tls shop-dqlite --cert shop.crt --key shop.key
+#     kubectl patch secret dqlite -p "data: {tls.rights: $(base64 -w0 cluster.rights)}"
 apiVersion: v1
 kind: Service
 metadata:

@@ -193,7 +193,7 @@ fn every_kind_of_file_is_in_the_manual() {
         .collect();
     for variant in variants("src/store/list.rs", "pub(super) enum Name {") {
         let name = variant.split('(').next().unwrap();
-        let kind = in_capitals(name).to_lowercase().replace('_', " ");
+        let kind = in_capitals(name).to_lowercase().replace('_', " ").replace("foreign", "auxiliary");
         assert!(kinds.contains(&kind), "{DIRECTORY}: no row of kind {kind:?}, only {kinds:?}");
     }
 }

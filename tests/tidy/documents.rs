@@ -76,7 +76,7 @@ fn is_part_of_name(character: char) -> bool {
 /// The text without the lines that are comments; nothing for files that are no code.
 fn code_of(path: &str) -> Option<String> {
     let comments: &[&str] = match path.rsplit(['.', '/']).next()? {
-        "rs" | "go" => &["//"],
+        "rs" | "go" | "java" => &["//"],
         "c" | "h" => &["/*", "*", "//"],
         "sh" | "py" | "toml" | "Makefile" | "rules" | "control" | "run" => &["#"],
         "in" | "symbols" | "tsan" => &[],

@@ -1,5 +1,5 @@
 #!/bin/sh
-# The commands of docs/backup.md and docs/importing.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied
+# The commands of docs/backup.md, docs/databases.md and docs/recovery.md, as they stand there, on three nodes of Debian's dqlite-demo: a copied
 # database and directory, a continuous backup, the database back in the cluster, a server that joins again, and a new cluster
 # from the copy.
 set -eu
@@ -13,15 +13,13 @@ PATH=$STAGE/bin:$PATH
 ALL_VOTERS="1 voter
 2 voter
 3 voter"
-# What the page calls its settings, instead of the first block.
-SERVERS=$(servers)
-DATABASE=demo
-export SERVERS DATABASE DIR ID ADDRESS BACKUP
+ALL=$(servers)
+export ALL DIR ID ADDRESS BACKUP
 
 # run_page HEADING [PAGE]: the commands under a heading.
 run_page() {
     page=${2:-docs/backup.md}
-    snippets "$page" sh "$1" > "$WORK/block.sh"
+    snippets "$page" sh "$1" | sed "s/ shop / demo /" > "$WORK/block.sh"
     [ -s "$WORK/block.sh" ] || fail "$page has no commands under \"$1\""
     say "$1"
     (cd "$WORK" && LD_LIBRARY_PATH=$LIBRARY_PATH sh -eux ./block.sh) > "$WORK/block.log" 2> "$WORK/commands.log" \
@@ -45,34 +43,33 @@ shell "CREATE INDEX i ON t (b)" > /dev/null
 ROWS="SELECT group_concat(quote(a) || quote(b) || quote(c)) FROM t"
 rows=$(shell "$ROWS")
 
-run_page "A database of a running cluster"
-expect "the rows of the dump" "$(sqlite3 "$WORK/backup/demo" "$ROWS")" "$rows"
+run_page "Back up to a file"
+expect "the rows of the dump" "$(sqlite3 "$WORK/shop-copy.db" "$ROWS")" "$rows"
 
-service=$(snippets docs/backup.md text "A database of any moment" \
-    | sed -n "s|^\(.*\) -s [^ ]* app \(.*\) /var/.*|\1 -s $SERVERS $DATABASE \2 $WORK/backup/continuous|p")
+service=$(snippets docs/backup.md text "Continuous backup" | sed -e "s/ shop / demo /" -e "s|shop-backup|$WORK/&|")
 start continuous sh -c "exec $service"
 continuous=$PID
-eventually "the first copy" 1 eval 'ls "$WORK/backup/continuous" | grep -c "^copy-.*lz4$"'
-run_page "A database of any moment"
+eventually "the first copy" 1 eval 'ls "$WORK/shop-backup" | grep -c "^copy-.*lz4$"'
+run_page "Continuous backup"
 stop "$continuous" TERM 143
-expect "the rows of that moment" "$(sqlite3 "$WORK/backup/demo-now" "$ROWS")" "$rows"
+expect "the rows of that moment" "$(sqlite3 "$WORK/newest.db" "$ROWS")" "$rows"
 
-run_page Restore docs/importing.md
-run_page Load docs/importing.md
-expect "the rows" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "$ROWS")" "$rows"
-expect "the index" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "SELECT count(*) FROM sqlite_schema WHERE name = 'i'")" 1
-expect "a key" "$(with_library 20 dqlite -s "$SERVERS" demo-restored "SELECT value FROM model WHERE key = 'key'")" value
-expect "the loaded rows" "$(with_library 20 dqlite -s "$SERVERS" demo-loaded "$ROWS")" "$rows"
+run_page "Import a file" docs/databases.md
+run_page "Merge a file" docs/databases.md
+expect "the rows" "$(with_library 20 dqlite -s "$ALL" restored "$ROWS")" "$rows"
+expect "the index" "$(with_library 20 dqlite -s "$ALL" restored "SELECT count(*) FROM sqlite_schema WHERE name = 'i'")" 1
+expect "a key" "$(with_library 20 dqlite -s "$ALL" restored "SELECT value FROM model WHERE key = 'key'")" value
+expect "the loaded rows" "$(with_library 20 dqlite -s "$ALL" merged "$ROWS")" "$rows"
 
 # Not node 1, which would found a cluster of its own with an empty directory.
 gone=3
 [ "$(leader)" != 3 ] || gone=2
 use_node "$gone"
 stop "$(pid_of "$gone")" TERM 0
-run_page "The directory of a stopped node"
+run_page "Back up a data directory"
 grep -q "^Sound" "$WORK/block.log" || fail "the copy of the directory is not sound"
 rm -r "$DIR".2*
-run_page "One server of a cluster"
+run_page "Rejoin under a new id" docs/recovery.md
 eventually "GET without the server" value get 1 key
 start_demo "$gone"
 eventually ".cluster with the server back" 3 eval "shell .cluster | grep -c voter"
@@ -80,13 +77,13 @@ eventually ".cluster with the server back" 3 eval "shell .cluster | grep -c vote
 say "losing all servers"
 use_node 3
 stop "$(pid_of 3)" TERM 0
-run_page "The directory of a stopped node"
+run_page "Back up a data directory"
 BACKUP=$(echo "$DIR".2*)
 for number in 1 2; do
     stop "$(pid_of "$number")" KILL 137
 done
 rm -r "$WORK/data/$DB_1" "$WORK/data/$DB_2" "$DIR"
-run_page "A cluster from a directory"
+run_page "Restore a data directory"
 mv "$BACKUP" "$DIR"
 start_demo 3
 eventually "GET from the new cluster" value get 3 key

@@ -1,5 +1,5 @@
 #!/bin/sh
-# docs/clients.md: its nodes run with `dqlite serve`, and its programs and commands as they stand there, each of which
+# docs/clients.md: the nodes of the README run with `dqlite serve`, and its programs and commands as they stand there, each of which
 # must also see the rows of those before it. The one in Rust is examples/people.rs, which `cargo test` has built.
 # Directories and ports differ from the page.
 set -eu
@@ -12,9 +12,9 @@ PORT_2=$(free_port)
 PORT_3=$(free_port)
 mkdir "$WORK/shell" "$WORK/c" "$WORK/go" "$WORK/python"
 
-# blocks HEADING LANGUAGE: what the page has under a heading in a language.
+# blocks HEADING LANGUAGE [PAGE]: what the page has under a heading in a language.
 blocks() {
-    snippets docs/clients.md "$2" "$1" \
+    snippets "${3:-docs/clients.md}" "$2" "$1" \
         | sed -e "s|/tmp/|$WORK/|g" -e "s|:9301|:$PORT_1|g" -e "s|:9302|:$PORT_2|g" -e "s|:9303|:$PORT_3|g"
 }
 
@@ -34,10 +34,8 @@ $1"
 }
 
 say "the nodes"
-blocks Clients sh | grep "^dqlite serve" > "$WORK/serve.sh"
-all=$(blocks Clients sh | sed -n "s/^ALL=//p")
-expect "docs/clients.md" "$(grep "^dqlite serve" docs/clients.md)" \
-    "$(grep "^dqlite serve --dir /tmp/" docs/operating.md)"
+blocks "Quick start" sh README.md | grep "^dqlite serve" > "$WORK/serve.sh"
+all=$(blocks "Quick start" sh README.md | sed -n "s/^ALL=//p")
 for server in 1 2 3; do
     # The commands end with "&", which `start` does in its own way.
     command=$(sed -n "${server}s/ &\$//p" "$WORK/serve.sh" | sed "s/\$ALL/$all/")

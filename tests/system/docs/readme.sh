@@ -108,7 +108,7 @@ cd "$ROOT"
 . tests/system/support/go_env.sh
 reason=$(sh tests/system/support/go_modules.sh) || skip "the program in Go: $reason"
 say "the program in Go, as three nodes"
-blocks "In Go" go > "$WORK/go/main.go"
+sed "s|/tmp/|$WORK/tmp/|g" examples/go/main.go > "$WORK/go/main.go"
 version=$(sed -n 's|.*github.com/canonical/go-dqlite/v3 ||p' tests/system/support/go-app/go.mod)
 grep -q "go get github.com/canonical/go-dqlite/v3/app@$version\$" docs/embedding.md \
     || fail "docs/embedding.md does not get go-dqlite $version"

@@ -17,6 +17,10 @@ blocks() {
 say "the commands of docs/operating.md, docs/shell.md, docs/status.md, docs/protocol.md and README.md"
 {
     echo "trap 'kill \$(jobs -p); wait' EXIT"
+    blocks README.md sh | grep "^dqlite serve\|^ALL="
+    echo "dqlite -s $SECOND app 'CREATE TABLE visits (at TEXT)'"
+    echo "dqlite -s $THIRD app 'INSERT INTO visits VALUES (datetime())'"
+    blocks README.md sh | grep "^dqlite status"
     blocks docs/operating.md sh
     blocks docs/tls.md sh
     echo "dqlite -s $FIRST app 'CREATE TABLE people (name TEXT, born INTEGER)'"
@@ -35,6 +39,5 @@ sed "s/^dqlite status[^#]*/& || [ \$? = 1 ] /" "$WORK/all.sh" > "$WORK/commands.
     || fail "the commands"
 grep -q "^Leader: 127.0.0.1:" "$WORK/commands.log" || fail "no status"
 
-expect "README.md" "$(grep "^dqlite serve\|^ALL=" README.md)" "$(grep "^dqlite serve\|^ALL=" docs/operating.md)"
 grep -qx hello "$WORK/commands.log" || fail "the query of README.md"
 say "ok"

@@ -1,4 +1,4 @@
-"""The commands of docs/databases.md, and those of docs/backup.md that undo a mistake, as they stand there."""
+"""The commands of docs/databases.md, and those that undo a mistake, as they stand there."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from cluster import wait_for
-from harness import ROOT
+from harness.manual import blocks
 
 ORDERS = "SELECT id, customer FROM orders"
 
@@ -25,11 +25,9 @@ def shop(run, stage, serve, work):
             environment = os.environ | {"DQLITE_SERVERS": self.cluster.servers}
             return subprocess.check_output([stage.program, *arguments], cwd=work, env=environment, text=True)
 
-        def follow(self, page, heading, **settings):
-            sections = re.split(r"(?m)^#+ ", (ROOT / "docs" / page).read_text())
-            (text,) = [each for each in sections if each.startswith(f"{heading}\n")]
-            (commands,) = re.findall(r"(?ms)^```sh\n(.*?)^```", text)
-            settings |= {"SERVERS": self.cluster.servers, "DATABASE": "shop", "PLACE": "place"}
+        def follow(self, page, heading, edit=lambda commands: commands, **settings):
+            commands = edit(blocks(heading, f"docs/{page}")["sh"])
+            settings |= {"ALL": self.cluster.servers, "TLS": ""}
             settings["PATH"] = f"{stage.program.parent}:{os.environ['PATH']}"
             return run("sh", "-euc", commands, cwd=work, env=settings)
 
@@ -43,38 +41,41 @@ def shop(run, stage, serve, work):
 
 
 def test_the_verbs(shop):
-    assert re.search(r"(?m)^staging +12 kB$", shop.follow("databases.md", "Databases"))
+    assert re.search(r"(?m)^staging +12 kB$", shop.follow("databases.md", "Managing databases"))
     assert shop.names() == ["shop"]
 
 
 def test_a_mistake_is_found_and_undone(shop, run, stage, work):
     def stored():
-        (database,) = json.loads(shop.dqlite("backup", "list", "--json", "place"))["databases"]
+        (database,) = json.loads(shop.dqlite("backup", "list", "--json", "shop-backup"))["databases"]
         return database["ranges"][0]
 
     def commit(sql):
         shop.dqlite("shop", sql)
         return json.loads(shop.dqlite("backup", "--json", "shop", "copy.db"))["index"]
 
-    following = "backup", "-s", shop.cluster.servers, "shop", "--continuous", "place", "--store-every=100ms"
+    def ada_by_index(commands):
+        return commands.replace("--at", "--index").replace("id < 3", "customer = 'ada'")
+
+    following = "backup", "-s", shop.cluster.servers, "shop", "--continuous", "shop-backup", "--store-every=100ms"
     run.start(stage.program, *following, cwd=work)
-    wait_for("the first copy", lambda: list(work.glob("place/copy-*.lz4")))
+    wait_for("the first copy", lambda: list(work.glob("shop-backup/copy-*.lz4")))
     commit("INSERT INTO orders (customer) VALUES ('cyd')")
     shop.dqlite("other", "CREATE TABLE t (a)")
     mistake = commit("DELETE FROM orders WHERE customer <> 'cyd'")
     commit("UPDATE orders SET customer = 'dan'")
     last = commit("INSERT INTO orders (customer) VALUES ('eve')")
     wait_for("the changes", lambda: stored()["last"]["index"] >= last)
-    found = shop.follow("backup.md", "Finding its moment", GOOD=stored()["first"]["index"], BAD=last)
+    found = shop.follow("backup.md", "Find the last good state", GOOD=stored()["first"]["index"], BAD=last)
     good = int(re.findall(r"Index (\d+) is good", found)[0])
     assert good == mistake - 1
 
     shop.dqlite("shop", "INSERT INTO orders VALUES (3, 'newer')")
     with pytest.raises(pytest.fail.Exception, match="exit code 1"):
-        shop.follow("backup.md", "Some deleted rows", GOOD=good)
+        shop.follow("everyday.md", "Undo a DELETE", ada_by_index, BEFORE=good)
     assert shop.dqlite("shop", ORDERS).split() == ["3|newer", "4|dan", "5|eve"]
     shop.dqlite("shop", "DELETE FROM orders WHERE id = 3")
-    shop.follow("backup.md", "Some deleted rows", GOOD=good)
+    shop.follow("everyday.md", "Undo a DELETE", ada_by_index, BEFORE=good)
     assert shop.dqlite("shop", ORDERS).split() == ["1|ada", "3|ada", "4|dan", "5|eve"]
     assert shop.names() == ["other", "shop"]
     shop.follow("backup.md", "All deleted rows", GOOD=good)

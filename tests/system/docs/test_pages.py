@@ -32,14 +32,23 @@ def test_backup(script):
     script("tests/system/docs/backup.sh")
 
 
-def test_the_results_in_the_readme_are_those_of_the_table():
+def figures(start):
+    """The rates and times in the row of docs/performance.md that begins with this text."""
+    (rest,) = re.findall(rf"(?m)^\| {re.escape(start)} (.*)", (ROOT / "docs/performance.md").read_text())
+    return [float(figure.replace(",", "")) for figure in re.findall(r"([\d,.]+)(?:/s| ms)", rest)]
+
+
+def test_the_ratios_in_the_readme_are_those_of_the_table():
     """`make bench` rewrites the table, but not the sentences."""
     results = (ROOT / "README.md").read_text().split("\n## Performance\n")[1].split("<!--")[0]
-    table = (ROOT / "docs/performance.md").read_text().split("<!--")[1]
-    # Shorter numbers are conditions, such as that of the clients.
-    figure = r"\d[\d,]+\d"
-    quoted = set(re.findall(figure, results))
-    assert quoted and quoted <= set(re.findall(figure, table))
+    quoted = [float(ratio) for ratio in re.findall(r"([\d.]+)\s+times", results)]
+    reads = figures("SQLite processes: reads, no inserts | 4")
+    mixed = figures("SQLite processes: reads, 1 % inserts | 4")
+    many = figures("0.5 ms apart: insert one row | 64")
+    one = figures("0.5 ms apart: insert one row | 1")
+    etcd_ms, ours_ms, c_ms = figures("no writes after the leader vanishes")
+    measured = [row[0] / row[1] for row in (reads, mixed, many, one)] + [etcd_ms / ours_ms, c_ms / ours_ms]
+    assert quoted == pytest.approx(measured, rel=0.1)
 
 
 def test_upgrading(script):

@@ -11,7 +11,7 @@ from cluster import wait_for
 from harness import ROOT, SUPPORT, downloaded
 from harness.manual import blocks
 
-FILES = {"python": "hello.py", "js": "hello.js", "go": "main.go", "c": "hello.c", "java": "Hello.java"}
+FILES = {"python": "hello.py", "js": "hello.js", "go": "main.go"}
 GITEA = "1.25.5"
 
 
@@ -44,6 +44,7 @@ class Cook:
 def test_shell_python_c_and_rust(builds, run, stage, serve, work, free_address):
     example = builds.program("examples/rusqlite_node")
     cook = Cook(run, stage, serve, work)
+    shutil.copy(ROOT / "examples/c/hello.c", work)
     for heading in "The sqlite3 shell", "Python", "C":
         cook.follow(heading)
     assert textwrap.indent(blocks("Rust")["rust"], "    ") in (ROOT / "examples/rusqlite_node.rs").read_text()
@@ -129,10 +130,9 @@ def on_mount(mount_host, run, stage, serve, work):
     run(*shell(using))
 
     def follow(heading, edit=lambda commands: commands, **environment):
-        recipe = blocks(heading, "docs/mount.md")
-        for language in recipe.keys() & FILES.keys():
-            (work / FILES[language]).write_text(recipe[language])
-        run(*shell(edit(recipe["sh"])), cwd=work, env=common | environment)
+        for source in "Hello.java", "main.go":
+            shutil.copy(ROOT / "examples/mount" / source, work)
+        run(*shell(edit(blocks(heading, "docs/mount.md")["sh"])), cwd=work, env=common | environment)
         return cluster
 
     return follow
