@@ -6,7 +6,8 @@
 //! # async fn example(name: &str) -> Result<(), Box<dyn std::error::Error>> {
 //! use dqlite::{Node, params};
 //!
-//! let node = Node::builder("/var/lib/myapp", "10.0.0.1:9001").join(["10.0.0.2:9001"]).start().await?;
+//! let servers = ["10.0.0.1:9001", "10.0.0.2:9001", "10.0.0.3:9001"];
+//! let node = Node::builder("/var/lib/myapp", servers[0]).cluster(servers).start().await?;
 //! let db = node.database("app");
 //! db.execute("INSERT INTO visits(at, who) VALUES (datetime(), ?)", params![name]).await?;
 //! let visits: Vec<(String, String)> = db.query_as("SELECT at, who FROM visits", params![]).await?;

@@ -16,6 +16,10 @@
 //! sends these positions as heartbeats before a snapshot. A term that began within the committed entries of
 //! the receiver, and is not theirs, proves the loss. This needs no new message. C and 0.1.0 send
 //! no such heartbeats, and a server knows nothing of the terms in a snapshot that it has received.
+//!
+//! **Losses that go unnoticed.** A server that has crashed does not know the commits of its last second. A
+//! leader remembers only the last 32 terms. A voter with an old disk can vote twice in one term; the entries
+//! of the two leaders then look equal, and only the digests of the databases differ.
 
 use super::Raft;
 use super::input::Peer;

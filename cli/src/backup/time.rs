@@ -1,4 +1,8 @@
 //! Times of a continuous backup: milliseconds since 1970, and their text in UTC.
+//!
+//! The log has no times, so they come from the memory of the leader. They are unknown for transactions that
+//! the backup fetches after that leader has restarted or changed, or more than 4000 entries and half an hour
+//! late.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 

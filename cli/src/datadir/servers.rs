@@ -1,5 +1,9 @@
 //! Lists of servers that operators write for a recovery, and their checks. With an invalid list, the cluster
 //! would never elect a leader.
+//!
+//! The whole list is checked before anything is written. It needs a voter, and unique addresses and ids other
+//! than 0. A new address must not mean all interfaces, and must be `HOST:PORT` or `@NAME` unless no old one
+//! has that form.
 
 use dqlite::tooling::data_directory::{Configuration, Role, Server, ServerId, canonical, is_wildcard};
 

@@ -1,4 +1,8 @@
 //! Comparison of a database of a cluster with the file from which it was filled.
+//!
+//! Through SQL, these arrive unchanged: tables, indexes, views, triggers, values with their types, row ids,
+//! `sqlite_sequence`, `sqlite_stat1`, `user_version` and `application_id`. `load` sets the last two only in
+//! an empty database. `restore` compares before it commits, and `load` before it ends.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,9 @@
 //! Rules of `load` for a table that the database has already: how it takes row ids, conflicts and NULL.
+//!
+//! Rows are recognised by their values, so one that was changed in the database counts as missing. In a
+//! full-text table, the row id is the key. `--conflicts` also overrides ON CONFLICT REPLACE. NULL for a
+//! column that is NOT NULL or the INTEGER PRIMARY KEY is refused before anything changes, even if the column
+//! has a default. CHECK applies only here: new tables take the rows as they are.
 
 use dqlite::{Transaction, params};
 

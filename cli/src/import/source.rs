@@ -1,4 +1,7 @@
 //! Content of a plain SQLite file, as `restore` and `load` copy it: the statements that create it, and rows.
+//!
+//! A pipe is refused, and so is a file that stays locked for five seconds or has a journal to roll back.
+//! Through SQL, the schema must be UTF-8.
 
 use std::borrow::Cow;
 use std::cell::OnceCell;

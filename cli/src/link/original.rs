@@ -1,4 +1,8 @@
 //! SQLite file that is being moved into a cluster, and that no other program uses meanwhile.
+//!
+//! Its WAL is merged, and a hot journal is rolled back. It is refused if it is damaged, has hard links, is
+//! open in another program, or has an owner that this user could not keep. An idle program that cannot be
+//! seen, as in another container, gets "file is not a database" after the move.
 
 use std::fs::{self, File, Metadata, OpenOptions};
 use std::io;

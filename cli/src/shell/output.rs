@@ -1,5 +1,7 @@
 //! Results of statements in the formats of the shell. Rows are written as they arrive, and texts keep their
 //! bytes, also those that are not UTF-8.
+//!
+//! JSON has such a byte as `\udcff`, like Python's surrogateescape. Markdown escapes bars and line ends.
 
 use std::borrow::Cow;
 use std::io::{self, Write};

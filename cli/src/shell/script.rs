@@ -1,4 +1,7 @@
 //! Input of the shell: tells commands from statements, and executes them in their order.
+//!
+//! A file with an invalid character is refused before its first statement, and a pipe at that line. Line ends
+//! of CR LF or CR become LF, also within quotes. The output of `.dump` is read byte for byte.
 
 use std::fs::File;
 use std::io::{Seek, SeekFrom};

@@ -1,4 +1,9 @@
 //! Removal of the files that no kept state needs.
+//!
+//! Files are pruned at a start and after each attempt at a copy. No state within `--keep` is removed, nor the
+//! last copy of a database that exists. Without a new copy, the oldest remaining one is read first; if it is
+//! damaged, the one before it stays. A deletion that the log has forgotten counts from when the backup misses
+//! the database, and only if the cluster has the recorded id.
 
 use super::contents::{Contents, Point};
 use super::files::Archive;

@@ -4,6 +4,10 @@
 //! pair again. So the backup computes the digest of its state, and each new connection must be to a leader
 //! that had the same digest there. A leader that has forgotten that digest is compared at the next index for
 //! which it knows one. Nothing that the connection has brought is stored before.
+//!
+//! A leader knows the digests of the last 16,384 entries that it has applied since its start. After a gap
+//! there may be nothing to compare. The backup then begins with a copy, unless it has met another history
+//! before, or the cluster has another id.
 
 use std::time::SystemTime;
 

@@ -2,6 +2,10 @@
 //!
 //! A file is read twice. The first time finds what is ambiguous before anything is written, so that the
 //! command can be repeated with another option and doubles no row. A pipe can be read only once.
+//!
+//! Commas, tabs, semicolons, bars and Excel's line `sep=;` are recognised. Values keep their spaces and their
+//! quoted line ends. An empty line is an empty value in a table of one column, and otherwise no row. A
+//! deferred foreign key extends a transaction until it holds. Memory depends only on the longest row.
 
 mod layout;
 mod records;

@@ -1,4 +1,8 @@
 //! JSON, stored as text, which sqlx, rusqlite and SQLite's JSON functions read.
+//!
+//! A column that is read as a `serde_json::Value`, a struct, a map or a `Vec` is parsed, and text that is not
+//! JSON is an error. Without the feature, a `serde_json::Value` takes each text as a string. A row of several
+//! columns is an object of strings either way, and fields under `#[serde(flatten)]` are not converted.
 
 use std::any::type_name;
 

@@ -1,5 +1,12 @@
 //! Finds rights that do not have the effect which their author expects, for the log, `dqlite status` and the
 //! metrics. Nothing here changes what a client may do.
+//!
+//! * *Problems* make `dqlite status` fail. One is a revocation without effect: of a pattern such as
+//!   `reports-*`, of a certificate that keeps rights through a second name, or of one that is in
+//!   `cluster.crt`. The other is a missing file, if the node has had one since its start or has refused a
+//!   signed certificate in the last ten minutes; an empty file clears that.
+//! * *Warnings* are likely mistakes: a new revocation of a name without rights, a lesser right after a
+//!   greater one, or quotes around a database.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

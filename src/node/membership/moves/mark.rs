@@ -1,6 +1,11 @@
 //! File that marks a directory as a copy. Without it, a service manager would start the copy again and again,
 //! until the original is down for a moment. Its first line is the address of the original, and the rest is
 //! the reason for operators.
+//!
+//! A copy gets this file when its original answers. It waits while a paused process or a node of C has the
+//! old address, or most voters are unreachable. It replaces an original that is down, which then stops as the
+//! copy when it returns. Three kinds are not recognised: a copy with the address of its original, one of a
+//! `dqlite_node` that is alone, and copies of a cluster that is down as a whole.
 
 use std::fs;
 use std::path::Path;

@@ -2,6 +2,15 @@
 //!
 //! The first source that is configured is the only one. If it fails, its error is shown, and no other
 //! identity takes its place.
+//!
+//! 1. Keys in the environment.
+//! 2. A web identity, unless the profile has a role or `AWS_PROFILE` names it.
+//! 3. The profile: a role, single sign-on, keys or `credential_process`.
+//! 4. The role of a container.
+//! 5. The role of an instance: only for a bucket of AWS or with a configured metadata endpoint, and not with
+//!    `AWS_EC2_METADATA_DISABLED=true`.
+//!
+//! Temporary credentials are fetched again before they expire, and when the server refuses them.
 
 use reqsign_aws_v4::Credential;
 use reqsign_core::Env;

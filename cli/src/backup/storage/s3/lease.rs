@@ -7,6 +7,10 @@
 //! That write is the only request of an idle place. It carries the [`Notes`] of all databases. The folders of
 //! a backup of all databases renew their own leases only before they write, and a newcomer to one of them
 //! watches the lease of the whole place, too.
+//!
+//! A newcomer takes over after 12 s, or at once after an orderly stop or with the same machine and `TMPDIR`.
+//! A server without conditional writes gets two requests for each renewal. There, two writers that begin
+//! together notice each other only after ten seconds.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

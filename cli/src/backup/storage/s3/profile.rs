@@ -2,6 +2,10 @@
 //!
 //! Botocore is the reference. The reader of `reqsign` differs from it in what selects the server and the
 //! identity, so that crate gets only finished values.
+//!
+//! These are refused with their reason: a malformed file, a setting with two values, a missing profile or
+//! section `services`, `endpoint_url` below `s3` in the profile itself, two different profiles in the
+//! environment, `mfa_serial` and `login_session`.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;

@@ -1,4 +1,9 @@
 //! Address of a bucket, from its location, the environment and the profile.
+//!
+//! The endpoint is the first of `AWS_ENDPOINT_URL_S3`, `AWS_ENDPOINT_URL`, the entry for `s3` in the section
+//! `services`, and the `endpoint_url` of the profile. Roles are assumed there too, unless `sts` has its own.
+//! `AWS_IGNORE_CONFIGURED_ENDPOINT_URLS` selects AWS all the same. The settings for FIPS, dual stack and
+//! acceleration choose other addresses of AWS.
 
 use std::net::IpAddr;
 
