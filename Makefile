@@ -259,7 +259,7 @@ served-chaos: deps stage ## Run the chaos on `dqlite serve`, while mounts are re
 	@CHAOS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py::test_served_chaos
 
 late-packets: deps stage ## Delay and drop packets under links and mounts; no BEGIN IMMEDIATE transaction may fail (MINUTES=, 10; PACKETS_SEED=, PACKETS_LATENCY=)
-	@PACKETS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_chaos.py::test_late_packets
+	@PACKETS_MINUTES='$(MINUTES)' $(FULL_SIZE) tests/system/faults/test_late_packets.py
 
 mixed: deps stage ## Run clusters that mix this library and the C library, the long form (MIXED_ROUNDS=, MIXED_SECONDS=, PEER_LIBRARY=)
 	@$(FULL_SIZE) tests/system/compat/test_mixed.py
@@ -277,11 +277,11 @@ read-times: deps stage ## Measure reads on a follower, with 20 ms between the no
 failover: deps stage ## Measure how long writes stop when the leader is lost, beside the C library: half an hour (FAILOVER_ROUNDS=, FAILOVER_CASES=)
 	@$(FULL_SIZE) tests/system/faults/test_load.py::test_failover
 
-vanishing: deps stage ## Measure how long writes stop when the leader is stopped or cut off, 20 times in four ways: three minutes (VANISH_ROUNDS=, VANISH_WAYS=, VANISH_PREFIX=)
-	@$(FULL_SIZE) tests/system/faults/test_vanishing.py::test_vanished_leaders
+vanishing: deps stage ## Measure how long writes stop when the leader is stopped or cut off, 20 times in four ways: three minutes each (VANISH_ROUNDS=, VANISH_WAYS=, VANISH_PREFIX=)
+	@$(FULL_SIZE) tests/system/faults/test_vanishing.py
 
 elections: deps stage ## Count needless elections with slow disks, jitter and busy processors, and measure an idle node: 22 minutes (BASE_PREFIX=, ELECTIONS_SECONDS=, ELECTIONS_CONDITIONS=)
-	@$(FULL_SIZE) tests/system/faults/test_vanishing.py::test_needless_elections
+	@$(FULL_SIZE) tests/system/faults/test_needless_elections.py
 
 deb: ## Build Debian packages into build/deb: libdqlite0, libdqlite-dev, dqlite-tools, dqlite-vfs, libcowsql0, libcowsql-dev
 	@sh tests/deps.sh deb

@@ -33,13 +33,11 @@ def verifies(work):
 
 
 @pytest.fixture
-def node(run, stage, work, free_address, dqlite):
+def node(launch, dqlite):
     """node(*options) starts a node with the files of the cluster, and returns the option that names it."""
 
     def start(*options):
-        address = free_address()
-        command = [stage.program, "serve", "--dir=node", "--address", address, *files("cluster"), *options]
-        run.start(*command, cwd=work)
+        address = launch(*files("cluster"), *options).address
         dqlite("-s", address, *files("cluster"), "app", "CREATE TABLE t AS SELECT 42 AS a")
         return ["-s", address]
 

@@ -43,7 +43,7 @@ OUTAGES = {
 class Site:
     """Nodes with TLS and metrics, and the database shop. The first node leads."""
 
-    def __init__(self, run, stage, work, dqlite, free_address, count):
+    def __init__(self, run, launch, stage, work, dqlite, free_address, count):
         from cluster import wait_for
 
         self.run, self.program, self.work, self.dqlite = run, stage.program, work, dqlite
@@ -53,11 +53,11 @@ class Site:
         self.metrics_address = free_address()
         self.admin = ["-s", addresses[0], "-c", "cluster.crt", "-k", "cluster.key"]
         self.app = ["-s", addresses[0], "-c", "app.crt", "-k", "app.key"]
-        serve = [stage.program, "serve", *self.admin[2:], "--allow", "app=read-write"]
-        run.start(*serve, "--dir=0", "--address", addresses[0], "--metrics", self.metrics_address, cwd=work)
+        options = [*self.admin[2:], "--allow", "app=read-write"]
+        launch(*options, "--metrics", self.metrics_address, address=addresses[0])
         dqlite(*self.app, "shop", "CREATE TABLE t (a)")
-        for number, address in enumerate(addresses[1:], 1):
-            run.start(*serve, f"--dir={number}", "--address", address, "--join", addresses[0], cwd=work)
+        for address in addresses[1:]:
+            launch(*options, "--join", addresses[0], address=address)
         if count > 1:
             wait_for("all voters", lambda: "".join(self.metrics()).count('"voter"') > count)
 
@@ -83,8 +83,8 @@ class Site:
 
 
 @pytest.fixture
-def site(run, stage, work, dqlite, free_address):
-    return lambda count=1: Site(run, stage, work, dqlite, free_address, count)
+def site(run, launch, stage, work, dqlite, free_address):
+    return lambda count=1: Site(run, launch, stage, work, dqlite, free_address, count)
 
 
 def test_a_blocker_is_named_everywhere_and_only_an_admin_ends_it(site, dqlite, stage, work):
@@ -187,7 +187,11 @@ def rule_test(metrics, minutes, changes, alerts):
     follower = {name: value for name, value in metrics.items() if name.partition("{")[0] in shared}
     without_rights = {name.replace('rights_digest="', 'rights_digest="0'): "1" for name in follower}
     nodes = {"leader": metrics, "second": follower, "third": follower}
-    nodes |= {node: own for node, own in (("moved", follower), ("without_rights", without_rights)) if node in changes}
+    nodes |= {
+        node: own
+        for node, own in (("moved", follower), ("without_rights", without_rights))
+        if node in changes
+    }
     series = []
     for node, own in nodes.items():
         for name, value in own.items():

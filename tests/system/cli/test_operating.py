@@ -1,12 +1,15 @@
 """The commands of `dqlite` for running clusters."""
 
+import re
 import shutil
 import sys
+import urllib.request
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
 
-from cluster import wait_for
+from cluster import PATIENCE_S, VOTER, Client, Refused, wait_for
 from harness import SUPPORT
 
 
@@ -22,20 +25,54 @@ def test_serve(run, stage, work, certificate):
     run(sys.executable, "tests/system/cli/serve.py", stage.program, work, certificate, seconds=120)
 
 
-@pytest.mark.parametrize("library", ["ours", "C"])
-def test_shell(run, stage, work, libraries, c_library, free_address, library):
-    """The SQL shell by pipe and in a terminal, compared with Debian's shell."""
+class Demo:
+    """A process of Debian's dqlite-demo, an app of go-dqlite, with the library of a folder."""
+
+    def __init__(self, run, library, data, api, address, *options):
+        self.library = library
+        self.api = api
+        self.address = address
+        self.directory = data / address
+        command = ["dqlite-demo", "--dir", data, "--api", api, "--db", address, *options]
+        self.process = run.start("sh", SUPPORT / "with_library.sh", library, *command)
+
+    def wait_for_leader(self):
+        """The demo opens its port for HTTP when its node has a leader."""
+        listening = f"0100007F:{int(self.api.rpartition(':')[2]):04X} 00000000:0000 0A"
+        wait_for("dqlite-demo", lambda: listening in Path("/proc/net/tcp").read_text())
+        mapped = Path(f"/proc/{self.process.pid}/maps").read_text()
+        assert str((self.library / "libdqlite.so.0").resolve()) in mapped
+        return self
+
+    def has_three_voters(self):
+        with suppress(OSError, Refused), Client(self.address) as client:
+            return list(client.servers().values()) == [VOTER] * 3
+        return False
+
+    def ask(self, method, key, value=None):
+        request = urllib.request.Request(f"http://{self.api}/{key}", value, method=method)
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(request, timeout=PATIENCE_S) as answer:
+            return answer.read().strip()
+
+
+@pytest.fixture
+def demo(run, work, libraries, free_address):
+    """demo(address, *options, library=) starts a `Demo`."""
     if not shutil.which("dqlite-demo"):
         pytest.skip("Debian's go-dqlite is not installed (make deps)")
-    address, api = free_address(), free_address()
-    demo = ["dqlite-demo", "--dir", work / "data", "--api", api, "--db", address]
-    node = run.start("sh", SUPPORT / "with_library.sh", libraries[library], *demo)
-    # The demo opens its port for HTTP when its node has a leader.
-    listening = f"0100007F:{int(api.rpartition(':')[2]):04X} 00000000:0000 0A"
-    wait_for("dqlite-demo", lambda: listening in Path("/proc/net/tcp").read_text())
-    assert (
-        str((libraries[library] / "libdqlite.so.0").resolve()) in Path(f"/proc/{node.pid}/maps").read_text()
-    )
+
+    def start(address, *options, library="ours"):
+        return Demo(run, libraries[library], work / "data", free_address(), address, *options)
+
+    return start
+
+
+@pytest.mark.parametrize("library", ["ours", "C"])
+def test_shell(run, stage, work, demo, c_library, free_address, library):
+    """The SQL shell by pipe and in a terminal, compared with Debian's shell."""
+    address = free_address()
+    node = demo(address, library=library).wait_for_leader().process
     (home := work / "home").mkdir()
     shell = [sys.executable, "tests/system/cli/shell.py", stage.program, address, library]
     run(*shell, env={"HOME": home}, seconds=60)
@@ -43,8 +80,30 @@ def test_shell(run, stage, work, libraries, c_library, free_address, library):
     assert node.wait() == 0
 
 
-def test_recover_a_cluster_of_go_dqlite(script):
-    script("tests/system/cli/go_recover.sh")
+def test_recover_a_cluster_of_go_dqlite(demo, dqlite, run, free_address):
+    """It loses its first node, and the other two move. `recover` and the commands that it prints help."""
+    first = demo(free_address()).wait_for_leader()
+    others = [demo(free_address(), "--join", first.address).wait_for_leader() for _ in range(2)]
+    wait_for("three voters", first.has_three_voters, 2 * PATIENCE_S)
+    assert first.ask("PUT", "before", b"first") == b"done"
+    for node in first, *others:
+        node.process.kill()
+        node.process.wait()
+
+    addresses = [free_address() for _ in others]
+    options = []
+    for node, address in zip(others, addresses, strict=True):
+        directory = node.directory.rename(node.directory.with_name(address))
+        server_id = re.search(r"(?m)^ID: (\d+)", (directory / "info.yaml").read_text())[1]
+        options += ["--from", directory, "--server", f"{server_id}@{address}"]
+    printed = re.findall(r"(?m)^ *\$ (.*)", dqlite("recover", *options, "--yes"))
+    run("sh", "-ec", "\n".join(printed))
+
+    moved = [demo(address, "--join", first.address) for address in addresses]
+    second, third = (node.wait_for_leader() for node in moved)
+    wait_for("the old value", lambda: third.ask("GET", "before") == b"first")
+    assert second.ask("PUT", "after", b"second") == b"done"
+    assert third.ask("GET", "after") == b"second"
 
 
 @pytest.mark.long

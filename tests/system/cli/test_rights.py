@@ -4,7 +4,6 @@ import json
 import re
 import shutil
 import sqlite3
-import subprocess
 import sys
 from contextlib import closing
 
@@ -15,18 +14,10 @@ SHOP = ["-c", "shop.crt", "-k", "shop.key"]
 
 
 @pytest.fixture
-def start(stage, work, dqlite):
+def start(launch, dqlite):
     """start(address, *options) starts a node with the certificate of the cluster, and returns its log."""
     dqlite("certificate", "cluster")
-
-    def start_node(address, *options):
-        log = work / f"node{address[-5:]}.log"
-        command = [stage.program, "serve", "--dir", log.stem, "--address", address, *options]
-        with open(log, "wb") as output:
-            subprocess.Popen(command, cwd=work, stdout=output, stderr=output)
-        return log
-
-    return start_node
+    return lambda address, *options: launch(*options, address=address).log
 
 
 def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, start, work, free_address):
@@ -37,7 +28,9 @@ def test_one_command_lets_an_application_use_its_database_and_no_other(dqlite, s
     with closing(sqlite3.connect(work / "app.db")) as file:
         file.execute("CREATE TABLE t AS SELECT 1 AS a")
     dqlite("link", *servers, *SHOP, "--move", "shop", "app.db")
-    program = "import sqlite3; sqlite3.connect('app.db').executescript('UPDATE t SET a = 42; CREATE TABLE u(a)')"
+    program = (
+        "import sqlite3; sqlite3.connect('app.db').executescript('UPDATE t SET a = 42; CREATE TABLE u(a)')"
+    )
     dqlite("run", "--", sys.executable, "-c", program)
     assert dqlite(*servers, *SHOP, "shop", "SELECT a FROM t") == "42\n"
     dqlite("backup", *servers, *SHOP, "shop", "copy.db")
@@ -189,7 +182,9 @@ def test_status_fails_while_the_rights_of_the_nodes_differ(dqlite, start, work, 
     assert problems(0) == []
 
 
-def test_status_names_a_file_that_no_node_has_and_a_revocation_without_effect(dqlite, start, work, free_address):
+def test_status_names_a_file_that_no_node_has_and_a_revocation_without_effect(
+    dqlite, start, work, free_address
+):
     from cluster import wait_for
 
     dqlite("certificate", "client", "shop", "--database", "shop")
@@ -207,7 +202,9 @@ def test_status_names_a_file_that_no_node_has_and_a_revocation_without_effect(dq
     wait_for("the warning", lambda: "line 2 has no effect" in log.read_text())
 
 
-def test_the_variable_of_allow_takes_several_names_with_several_databases(dqlite, start, free_address, monkeypatch):
+def test_the_variable_of_allow_takes_several_names_with_several_databases(
+    dqlite, start, free_address, monkeypatch
+):
     dqlite("certificate", "client", "shop")
     servers = ["-s", free_address()]
     monkeypatch.setenv("DQLITE_ALLOW", "a=dump:x,y, shop=read-write:shop,shop-*,b=dump")
@@ -239,7 +236,12 @@ def test_a_command_works_with_the_right_that_its_refusal_names(dqlite, start, wo
 
 def test_an_unknown_verb_of_database_never_leads_to_reset(dqlite, free_address):
     servers = ["-s", free_address()]
-    hints = {"create": "first write", "rename": "database copy", "delete": "database drop", "restore": "dqlite restore"}
+    hints = {
+        "create": "first write",
+        "rename": "database copy",
+        "delete": "database drop",
+        "restore": "dqlite restore",
+    }
     for verb, hint in hints.items():
         for words in [verb, *servers], [*servers, verb], [verb]:
             said = dqlite("database", *words, "shop", code=2)

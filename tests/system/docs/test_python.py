@@ -48,20 +48,20 @@ def test_a_batch_migration_keeps_child_rows_only_with_the_setting(python, run, s
     url = f"sqlalchemy.url = dqlite://{cluster.servers}/app"
     settings.write_text(re.sub(r"(?m)^sqlalchemy\.url = .*", url, settings.read_text()))
     environment = work / "migrations/env.py"
-    environment.write_text(program("Alembic", cluster.servers).replace("OFF", setting) + environment.read_text())
+    environment.write_text(
+        program("Alembic", cluster.servers).replace("OFF", setting) + environment.read_text()
+    )
     (work / "migrations/versions/first.py").write_text(MIGRATION)
     run(python, "-m", "alembic", "upgrade", "head", cwd=work)
     assert cluster.query("SELECT * FROM author, alembic_version", "app") == [(1, "Ada", "1")]
     assert cluster.query("SELECT count(*) FROM book", "app") == [(books,)]
 
 
-def test_tls(python, run, stage, work, free_address):
-    address = free_address()
+def test_tls(python, run, stage, work, launch):
     files = "-c", "cluster.crt", "-k", "cluster.key"
     run(stage.program, "certificate", "cluster", cwd=work)
     run(stage.program, "certificate", "client", "reports", "--rights", "read-only", cwd=work)
-    node = "serve", "--dir", "node", "--address", address, "--allow", "reports=read-only"
-    run.start(stage.program, *node, *files, cwd=work)
+    address = launch(*files, "--allow", "reports=read-only").address
     run(stage.program, "-s", address, *files, "app", LIBRARY, cwd=work)
     (work / "example.py").write_text(program("TLS", address))
     assert run(python, "example.py", cwd=work).splitlines()[-1] == "2"

@@ -1,46 +1,46 @@
 """Clusters of `dqlite serve --cluster` for chaos.py, with its quick failover and its management of roles."""
 
 import contextlib
-import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from cluster import LIBRARIES, PATIENCE_S, VOTER, Client, Cluster, Member, wait_for
-from harness.served import ServedCluster
+from cluster import LIBRARIES, VOTER, Client, Cluster, Member, wait_for
+from harness.served import ServedCluster, Server
 
 
 class ServedMember(Member):
     """Its `id` is the number of its machine. The server chooses another one for Raft."""
 
     servers = ""
+    kill = Server.kill
+    stop = Server.stop
 
     def start(self, library: str) -> None:
         """Waits only until it listens, because with a new directory it needs servers that may start later."""
         self.library = library
         _, threshold, trailing = self.settings
-        command = [*self.surroundings, Path(LIBRARIES[library]).parent / "bin/dqlite", "serve"]
-        command += ["--dir", self.directory, "--address", self.address, "--cluster", self.servers]
-        command += [f"--snapshot-threshold={threshold}", f"--snapshot-trailing={trailing}"]
-        with open(self.log, "ab") as log:
-            self.log_start = log.tell()
-            self.process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        options = [
+            "--cluster",
+            self.servers,
+            "--snapshot-threshold",
+            threshold,
+            "--snapshot-trailing",
+            trailing,
+        ]
+        server = Server(
+            Path(LIBRARIES[library]).parent / "bin/dqlite", Path(self.directory), self.address, options
+        )
+        server.enter = self.surroundings
+        server.log = Path(self.log)
+        self.log_start = server.log.stat().st_size if server.log.exists() else 0
+        server.launch()
+        self.process = server.process
         wait_for(f"node {self.id} to listen, see {self.log}", self.listens)
 
     def listens(self) -> bool:
         with contextlib.suppress(OSError), Client(self.address):
             return True
         return False
-
-    def kill(self) -> None:
-        self.process.kill()
-        self.process.wait(PATIENCE_S)
-        self.process = None
-
-    def stop(self) -> None:
-        self.process.terminate()
-        status = self.process.wait(PATIENCE_S)
-        self.process = None
-        assert status == 0, f"node {self.id} has ended with {status}, see {self.log}"
 
     def is_ready(self) -> bool:
         assert self.process.poll() is None, f"node {self.id} has ended, see {self.log}"

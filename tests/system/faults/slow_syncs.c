@@ -1,4 +1,4 @@
-/* Preloaded into nodes by needless_elections.py: each sync takes 2 s more while the file SLOW_SYNCS exists. */
+/* Preloaded by test_needless_elections.py: each sync takes 2 s more while the file SLOW_SYNCS exists. */
 #define _GNU_SOURCE
 #include <errno.h>
 #include <linux/filter.h>

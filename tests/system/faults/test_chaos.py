@@ -58,17 +58,6 @@ def test_served_chaos(chaos, setting, seed):
     chaos(minutes, seed("CHAOS_SEED"), CHAOS_SERVE=1, CHAOS_WHOLE_S=whole_s, CHAOS_WRITERS=6)
 
 
-@pytest.mark.long
-@pytest.mark.takes(70)
-def test_late_packets(scenario, stage, namespaces, fuse, setting, seed):
-    """A lost leader may fail a commit, so elections begin late, unless PACKETS_LATENCY=default."""
-    seconds = 60 * setting("PACKETS_MINUTES", 1.0, campaign=10.0)
-    latency = setting("PACKETS_LATENCY", "500ms")
-    options = [] if latency == "default" else ["--network-latency", latency]
-    arguments = stage.path, seconds, seed("PACKETS_SEED"), *options
-    scenario("late_packets.py", *arguments, enter=namespaces, seconds=seconds + 300)
-
-
 @pytest.mark.campaign
 @pytest.mark.parametrize(
     "only",

@@ -120,14 +120,14 @@ def connection_class():
 class Scene:
     """Three nodes with TLS, of which one has its databases on the disk, and a continuous backup of them."""
 
-    def __init__(self, run, program, work, addresses):
+    def __init__(self, run, launch, program, work, addresses):
         self.run, self.program, self.work, self.addresses = run, program, work, addresses
         self.connection = connection_class()
         run(program, "certificate", "cluster", cwd=work)
         run(program, "certificate", "client", "forger", "--database", "forged-*", cwd=work)
         self.contexts = {name: self.context(name) for name in ("cluster", "forger")}
         self.client = ["-s", ",".join(addresses), "-c", "cluster.crt", "-k", "cluster.key"]
-        self.nodes = {address: self.serve(address) for address in addresses}
+        self.nodes = {address: self.serve(launch, address) for address in addresses}
         run(program, *self.client, "--timeout=60", "neighbour", "CREATE TABLE t AS SELECT 0 AS n", cwd=work)
         follow = ["--all", "--continuous=place", "--store-every=1s", "--copy-every=20s"]
         self.follower = self.start("backup.log", "backup", *self.client, *follow)
@@ -141,11 +141,10 @@ class Scene:
         with open(self.work / log, "ab") as output:
             return subprocess.Popen([self.program, *arguments], cwd=self.work, stdout=output, stderr=output)
 
-    def serve(self, address):
-        name = f"node{self.addresses.index(address)}"
-        options = ["--dir", name, "--address", address, "--cluster", *self.client[1:]]
-        options += ["--snapshot-threshold=64", "--snapshot-trailing=64"] + ["--disk-mode"] * (name == "node1")
-        return self.start(f"{name}.log", "serve", *options)
+    def serve(self, launch, address):
+        options = ["--cluster", *self.client[1:], "--snapshot-threshold=64", "--snapshot-trailing=64"]
+        options += ["--disk-mode"] * (address == self.addresses[1])
+        return launch(*options, address=address)
 
     def connect(self, address, name="cluster"):
         return self.connection(address, self.contexts[name])
@@ -176,7 +175,8 @@ class Scene:
         return self.wait_for("a leader that commits", ask)
 
     def check_processes(self):
-        for name, process in [*self.nodes.items(), ("the continuous backup", self.follower)]:
+        nodes = [(address, node.process) for address, node in self.nodes.items()]
+        for name, process in [*nodes, ("the continuous backup", self.follower)]:
             assert process.poll() is None, f"{name} has ended with {process.returncode}"
 
     def check_nodes(self, name):
@@ -193,9 +193,8 @@ class Scene:
         self.wait_for("equal pages on all nodes", lambda: len(set(map(pages, self.addresses))) == 1)
 
     def restart(self, address):
-        self.nodes[address].terminate()
-        assert self.nodes[address].wait(60) == 0
-        self.nodes[address] = self.serve(address)
+        self.nodes[address].stop()
+        self.nodes[address].launch()
         self.wait_for("the restarted node", lambda: self.table(address, "status"))
 
     def command(self, *arguments):
@@ -252,13 +251,13 @@ def play_round(scene, random, name, intact, forged):
 
 @pytest.mark.takes(15)
 @pytest.mark.timeout(0)
-def test_forged_pages_neither_crash_nor_hang_a_node(run, stage, work, free_address, setting, seed):
+def test_forged_pages_neither_crash_nor_hang_a_node(run, launch, stage, work, free_address, setting, seed):
     first_seed = seed("FORGED_SEED")
     first = setting("FORGED_FIRST", 0)
     rounds = setting("FORGED_ROUNDS", 18, long=300, campaign=10**9)
     end = time.monotonic() + 60 * setting("FORGED_MINUTES", 20.0)
     files = intact_files(work / "scratch.db")
-    scene = Scene(run, stage.program, work, [free_address() for _ in range(3)])
+    scene = Scene(run, launch, stage.program, work, [free_address() for _ in range(3)])
     accepted = 0
     for number in count(first):
         random = Random(f"{first_seed} {number}")
@@ -283,6 +282,5 @@ def test_forged_pages_neither_crash_nor_hang_a_node(run, stage, work, free_addre
     scene.follower.terminate()
     scene.follower.wait(60)
     for node in scene.nodes.values():
-        node.terminate()
-        assert node.wait(60) == 0
+        node.stop()
     assert not [log for log in work.glob("*.log") if b"panicked" in log.read_bytes()]

@@ -208,9 +208,3 @@ def test_moves_in_a_cluster_with_c_nodes(members, stage, free_address):
         cluster.exec("INSERT INTO t VALUES (2)")
         cluster.converge()
         assert "cannot change addresses" in move(stage, cluster, "--force", first.id, free_address())
-
-
-@LONG
-@pytest.mark.takes(40)
-def test_names_that_stand_for_several_servers_and_that_get_other_addresses(scenario, stage, namespaces):
-    scenario("names.py", stage.program, enter=namespaces, seconds=200)

@@ -1,16 +1,12 @@
 """The checker in replay.py accepts what a file does, and finds planted violations."""
 
-from pathlib import Path
-
 import pytest
+from registers import NEVER
+from replay import Attempt, check, replayed
+from transactions import ABORTED, DONE, UNKNOWN, Wrong
 
 
-def test_planted_violations_are_found(monkeypatch):
-    monkeypatch.syspath_prepend(Path(__file__).parent)
-    from registers import NEVER
-    from replay import Attempt, check, replayed
-    from transactions import ABORTED, DONE, UNKNOWN, Wrong
-
+def test_planted_violations_are_found():
     attempts = {id: Attempt(id, id + 0.5, DONE) for id in range(1, 10)}
     attempts |= {10: Attempt(10, NEVER, UNKNOWN), 11: Attempt(11, NEVER, ABORTED)}
     order = list(range(1, 10))

@@ -1,89 +1,84 @@
-"""Leaders that vanish, and leaders that only seem to. The two scripts that are named here have the details."""
+"""How long writes stop when the leader of three `dqlite serve` vanishes and closes no connection.
 
-import json
+The shell and a program with the extension write all the time, each to a database of its own. The pause of a
+round is the longest time between two of their acknowledgements. A leader stays away for longer than an
+election timeout, because an earlier return is a false alarm, after which the servers wait longer. Prints one
+line for each client, and fails only if a write fails or is lost.
+"""
+
+import contextlib
 import os
-import subprocess
-import sys
+import random
+import statistics
 import time
-from contextlib import ExitStack
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
+from writers import Writer, program_writer, shell_writer
 
-WAYS = ("stopped", "cut-off", "cannot-send", "cannot-receive")
-# A quarter of a round, so that the clusters do not all fail over at the same moment.
-STAGGER_S = 2
-BUSY_PER_CORE = 8
-MORE_ELECTIONS_MAX = 2
-IDLE_PERCENT_MAX = 1
+from cluster import wait_for
+from harness.served import served_cluster
+from network import CLIENTS, LOST, Switch, both_ways, one_way
 
-
-@pytest.fixture
-def start(namespaces, work):
-    """start(FILE, *arguments) starts a script in a network of its own, so that several can run at once."""
-
-    def start(file, *arguments):
-        command = [*namespaces, sys.executable, Path(__file__).with_name(file), work, *arguments]
-        env = os.environ | {"PYTHONPATH": "tests/system/support", "PYTHONDONTWRITEBYTECODE": "1"}
-        return subprocess.Popen(list(map(str, command)), stdout=subprocess.PIPE, text=True, env=env)
-
-    return start
+LONG_WAYS = [pytest.param(way, marks=pytest.mark.long) for way in ("stopped", "cut-off", "cannot-send")]
+WAYS = os.environ.get("VANISH_WAYS", "").split() or [*LONG_WAYS, "cannot-receive"]
+AWAY_S = 3.5
+# After a cut, TCP needs about as long as the cut has lasted until it repeats the last packets.
+RECOVERY_S = 4.0
+GOAL_MEDIAN_S, GOAL_LONGEST_S = 0.7, 2.0
 
 
-def output_of(process):
-    output = process.stdout.read()
-    assert process.wait() == 0, f"{' '.join(process.args[-4:])} has failed"
-    return output
+@contextlib.contextmanager
+def vanished(way: str, cluster: Any, switch: Any) -> Iterator[None]:
+    leader = cluster.leader()
+    own = [cluster.members.index(leader) + 1]
+    others = [1, 2, 3, CLIENTS]
+    if way == "stopped":
+        leader.pause()
+        yield
+        leader.resume()
+        return
+    cut = {
+        "cut-off": both_ways(own, others),
+        "cannot-send": one_way(own, others),
+        "cannot-receive": one_way(others, own),
+    }[way]
+    switch.treat(cut, LOST)
+    yield
+    switch.heal(cut)
+
+
+def pauses_of_round(way: str, cluster: Any, switch: Any, writers: list[Writer]) -> list[float]:
+    time.sleep(random.uniform(0.5, 0.6))
+    with vanished(way, cluster, switch):
+        begin = time.monotonic()
+        time.sleep(AWAY_S)
+        end = time.monotonic()
+        wait_for("writes with another leader", lambda: all(each.has_written_since(end) for each in writers))
+        pauses_s = [writer.longest_pause_s(begin) for writer in writers]
+    time.sleep(RECOVERY_S)
+    statuses = [member.process.poll() for member in cluster.members]
+    assert statuses == [None] * 3, f"a node has ended: {statuses}"
+    return pauses_s
 
 
 @pytest.mark.takes(20)
 @pytest.mark.timeout(3600)
-def test_vanished_leaders(start, stage, setting):
-    """Prints how long writes stop. No write may fail or get lost."""
-    ways = setting("VANISH_WAYS", "cannot-receive", long=" ".join(WAYS)).split()
+@pytest.mark.inside("namespaces")
+@pytest.mark.parametrize("way", WAYS)
+def test_vanished_leaders(work, stage, setting, way):
     rounds = setting("VANISH_ROUNDS", 1, campaign=20)
     prefix = Path(setting("VANISH_PREFIX", str(stage.path))).resolve()
-    processes = []
-    for way in ways:
-        time.sleep(STAGGER_S if processes else 0)
-        processes.append(start("vanishing.py", prefix, way, rounds))
-    print("", *map(output_of, processes), sep="\n")
-
-
-@pytest.mark.campaign
-@pytest.mark.timeout(7200)
-def test_needless_elections(start, stage, setting, cc, work):
-    """Prints the elections of this build, and those of BASE_PREFIX at the same time."""
-    seconds = setting("ELECTIONS_SECONDS", 600)
-    chosen = setting("ELECTIONS_CONDITIONS", "idle slow-disks jitter busy").split()
-    base = setting("BASE_PREFIX", "")
-    prefixes = [stage.path, *([Path(base).resolve()] if base else [])]
-    cc("slow_syncs.so", "-shared", "-fPIC", Path(__file__).with_name("slow_syncs.c"))
-    for together in ["idle"], ["slow-disks", "jitter"], ["busy"]:
-        length_s = min(seconds, 60) if together == ["idle"] else seconds
-        running = {
-            condition: [start("needless_elections.py", prefix, condition, length_s) for prefix in prefixes]
-            for condition in together
-            if condition in chosen
-        }
-        with ExitStack() as stack:
-            if "busy" in running:
-                assert all(process.stdout.readline() == "ready\n" for process in running["busy"])
-                for _ in range(BUSY_PER_CORE * len(os.sched_getaffinity(0))):
-                    busy = stack.enter_context(subprocess.Popen(["sh", "-c", "while :; do :; done"]))
-                    stack.callback(busy.kill)
-                (work / "busy").touch()
-            for condition, processes in running.items():
-                print(describe(condition, length_s, *(json.loads(output_of(each)) for each in processes)))
-
-
-def describe(condition, seconds, ours, base=None):
-    def figures(result):
-        if condition == "idle":
-            return f"{result['elections']} elections, {result['percent']:.2f} % of a processor"
-        return f"{result['elections']} elections, {result['writes']} writes"
-
-    is_met = ours["elections"] <= (base["elections"] if base else 0) + MORE_ELECTIONS_MAX
-    is_met &= condition != "idle" or ours["percent"] < IDLE_PERCENT_MAX
-    beside = f" (base: {figures(base)})" if base else ""
-    return f"\n{condition}, {seconds} s: {figures(ours)}{beside}: {'met' if is_met else 'NOT MET'}"
+    with contextlib.closing(Switch(3)) as switch, served_cluster(work, prefix, switch) as cluster:
+        writers = [shell_writer(prefix, cluster), program_writer(prefix, cluster)]
+        measured = [pauses_of_round(way, cluster, switch, writers) for _ in range(rounds)]
+        for writer, pauses_s in zip(writers, zip(*measured, strict=True), strict=True):
+            writer.finish()
+            median_s, longest_s = statistics.median(pauses_s), max(pauses_s)
+            is_met = median_s <= GOAL_MEDIAN_S and longest_s <= GOAL_LONGEST_S
+            print(
+                f"{way:15}{writer.name:11}{rounds} rounds, median {median_s:.2f} s, longest {longest_s:.2f} s: "
+                f"{'met' if is_met else 'NOT MET'}"
+            )

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from harness import BUILD, CARGO
+from harness import BUILD, CARGO, musl
 from harness.builds import BUILD_S, LEAN, UNOPTIMISED
 
 # Its Rust is the oldest that the library allows.
@@ -38,6 +38,12 @@ def portable(builds):
 
     builds.once("portable", build, niceness=12)
     return folder
+
+
+@pytest.fixture
+def static_program(builds, stage):
+    builds.once("static-program", lambda run: musl.make(run, "static-program", 0), niceness=12)
+    return musl.PREFIX / "bin/dqlite"
 
 
 class Debian:

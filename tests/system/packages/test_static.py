@@ -3,14 +3,12 @@
 import json
 import re
 import shutil
-import subprocess
 from pathlib import Path
 
 import pytest
 
-from harness import BUILD, CARGO, ROOT, SUPPORT
-from harness.builds import BUILD_S
-from harness.processes import succeeds
+from harness import CARGO, ROOT, SUPPORT
+from harness.musl import PREFIX, make, output
 
 pytestmark = [
     pytest.mark.long,
@@ -19,33 +17,11 @@ pytestmark = [
     # The builds here have a low priority and lock the directory of the stage, for which most tests wait.
     pytest.mark.usefixtures("stage"),
 ]
-# Not build/static, where these files would pass for optimised ones.
-PREFIX = BUILD / "static-tests"
 # What a host has of its own, beside our library.
 HOST = PREFIX / "host"
-QUICK = {
-    "CARGO_PROFILE_RELEASE_LTO": "off",
-    "CARGO_PROFILE_RELEASE_DEBUG": 0,
-    "CARGO_PROFILE_RELEASE_CODEGEN_UNITS": 16,
-}
 INCLUDES = [f"-I{PREFIX}/include", f"-I{HOST}"]
 # As in the builds of Juju and of MicroK8s.
 LIBRARIES = [f"-L{PREFIX}/lib", f"-L{HOST}", "-luv", "-ldqlite", "-llz4", "-lsqlite3"]
-
-
-def output(*command):
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-
-
-def make(run, goal, opt_level):
-    target = re.search(r"host: (.*)", output("rustc", "-vV"))[1].replace("-gnu", "-musl")
-    if not shutil.which("musl-gcc"):
-        pytest.skip("musl-gcc is missing (make deps)")
-    is_there = Path(output("rustc", "--print", "target-libdir", "--target", target).strip()).exists()
-    if not is_there and not succeeds("rustup", "target", "add", target):
-        pytest.skip(f"Rust's standard library for {target} is missing")
-    env = QUICK | {"CARGO_PROFILE_RELEASE_OPT_LEVEL": opt_level}
-    run("make", goal, f"STATIC={PREFIX}", env=env, seconds=BUILD_S)
 
 
 def build_host_libraries(run):
@@ -69,9 +45,8 @@ def library(builds):
 
 
 @pytest.fixture
-def program(builds):
-    builds.once("static-program", lambda run: make(run, "static-program", 0), niceness=12)
-    return PREFIX / "bin/dqlite"
+def program(static_program):
+    return static_program
 
 
 @pytest.fixture
@@ -155,14 +130,3 @@ def test_the_program_mounts(program, mount_host, serve):
     mount_host.connect(mount.db / "app").exec("CREATE TABLE t AS SELECT 1 AS a")
     mount.stop()
     assert cluster.query("SELECT a FROM t", "app") == [(1,)]
-
-
-def test_image_of_the_program_runs_the_pods(program, run, work, namespaces, python_with):
-    if not shutil.which("buildah"):
-        pytest.skip("buildah is missing (make deps)")
-    storage = ["--root", work / "storage", "--runroot", work / "run", "--storage-driver=vfs"]
-    files = ["-f", "packaging/containers/Containerfile", "-o", f"type=local,dest={work}/image"]
-    run("buildah", *storage, "build", *files, program.parent)
-    (work / "image").chmod(0o755)
-    script = [python_with("pyyaml==6.0.5"), "tests/system/packages/containers.py"]
-    run(*namespaces, *script, work, program, "kubernetes", work / "image")

@@ -160,12 +160,13 @@ def served_cluster(
     options: Sequence[object] = (),
     certificate: Path | None = None,
     count: int = 3,
+    first: int = 1,
 ) -> Iterator[ServedCluster]:
-    """Yields voters on the machines 1, 2, ... of a network. `enter` is a command that runs each of them."""
-    with ServedCluster(directory, lambda: network.address(len(cluster.members) + 1)) as cluster:
+    """Yields voters on the machines of a network from `first` on. `enter` is a command that runs each."""
+    with ServedCluster(directory, lambda: network.address(first + len(cluster.members))) as cluster:
         if certificate:
             cluster.encrypt(certificate)
-        for machine in range(1, count + 1):
+        for machine in range(first, first + count):
             cluster.serve(prefix / "bin/dqlite", options, enter=[*network.command(machine), *enter])
         cluster.wait_for_voters(count)
         yield cluster

@@ -1,31 +1,22 @@
-"""names.py WORK PROGRAM: servers that are known by names. Runs with a network and a hosts file of its own."""
+"""Servers that are known by names, with a network and a hosts file of their own."""
 
-import subprocess
-import sys
 import time
-from pathlib import Path
+
+import pytest
 
 from cluster import wait_for
-from harness.served import ServedCluster, Server
+from harness.served import ServedCluster
 
-WORK, PROGRAM = Path(sys.argv[1]), Path(sys.argv[2])
-HOSTS = WORK / "hosts"
-
-
-def set_hosts(names: list[tuple[int, str]]) -> None:
-    HOSTS.write_text("".join(f"127.0.0.{host} {name}\n" for host, name in names))
+pytestmark = [pytest.mark.long, pytest.mark.inside("own_loopback"), pytest.mark.takes(15)]
 
 
-def add(cluster: ServedCluster, address: str, *options: str) -> Server:
-    directory = Path(cluster.directory, f"node{len(cluster.members)}")
-    cluster.members.append(Server(PROGRAM, directory, address, options))
-    return cluster.members[-1]
-
-
-def launch(server: Server) -> None:
-    """Starts a server without waiting for its cluster."""
-    server.answers = lambda: True
-    server.start()
+@pytest.fixture
+def set_hosts(run, work):
+    """set_hosts([(7, NAME), ...]) gives NAME the address 127.0.0.7, and removes all other names."""
+    hosts = work / "hosts"
+    hosts.touch()
+    run("mount", "--bind", hosts, "/etc/hosts")
+    return lambda names: hosts.write_text("".join(f"127.0.0.{host} {name}\n" for host, name in names))
 
 
 def is_whole(cluster: ServedCluster, rows: int) -> None:
@@ -36,11 +27,13 @@ def is_whole(cluster: ServedCluster, rows: int) -> None:
     cluster.converge()
 
 
-def one_name_for_all() -> None:
+def test_one_name_stands_for_all_servers(set_hosts, launch, work):
     """The name gets its addresses one by one, and later other ones."""
-    with ServedCluster(WORK, str) as cluster:
+    with ServedCluster(work, str) as cluster:
         for host in 11, 12, 13:
-            launch(add(cluster, f"127.0.0.{host}:9001", "--cluster", "all.test:9001", "--voters", "3"))
+            cluster.members.append(
+                launch("--cluster", "all.test:9001", "--voters", "3", address=f"127.0.0.{host}:9001")
+            )
         first = cluster.members[0]
         wait_for("the unknown name", lambda: "all.test:9001 does not answer" in first.log.read_text())
         for count in 1, 2:
@@ -50,53 +43,49 @@ def one_name_for_all() -> None:
         set_hosts([(host, "all.test") for host in (11, 12, 13)])
         is_whole(cluster, 1)
         set_hosts([(host, "all.test") for host in (11, 12, 13, 14)])
-        launch(add(cluster, "127.0.0.14:9001", "--cluster", "all.test:9001"))
+        cluster.members.append(launch("--cluster", "all.test:9001", address="127.0.0.14:9001"))
         is_whole(cluster, 2)
         for member in cluster.members:
             member.kill()
         for host, member in enumerate(cluster.members, 21):
             member.address = f"127.0.0.{host}:9001"
-            launch(member)
+            member.launch()
         set_hosts([(host, "all.test") for host in (21, 22, 23, 24)])
         is_whole(cluster, 3)
 
 
-def a_name_for_each() -> None:
+def test_each_server_has_a_name(set_hosts, launch, work):
     """Two followers swap their machines, and their names follow later."""
     set_hosts([(31 + number, name) for number in range(3) for name in (f"db{number}.test", "all.test")])
-    with ServedCluster(WORK, str) as cluster:
+    with ServedCluster(work, str) as cluster:
         for number in range(3):
             listen = f"127.0.0.{31 + number}:9001"
-            launch(add(cluster, f"db{number}.test:9001", "--cluster", "all.test:9001", "--listen", listen))
+            cluster.members.append(
+                launch("--cluster", "all.test:9001", "--listen", listen, address=f"db{number}.test:9001")
+            )
         is_whole(cluster, 1)
         one, other = (member for member in cluster.members if member is not cluster.leader())
         # The name of the first leads to the machine of the second, whose own name leads nowhere.
         one.kill()
         other.kill()
         one.options, other.options = (*one.options[:3], "127.0.0.39:9001"), one.options
-        launch(one)
-        launch(other)
+        one.launch()
+        other.launch()
         time.sleep(2)
         hosts = [(int(m.options[3].split(":")[0].split(".")[3]), m.address[:-5]) for m in cluster.members]
         set_hosts(hosts)
         is_whole(cluster, 2)
 
 
-def other_names_of_machines() -> None:
+def test_lists_may_have_other_names_of_the_machines(set_hosts, launch, work):
     """Lists name each server by an alias, which also has an address on which nobody listens."""
     set_hosts([(41, "alone.test")] + [(first + n, f"host{n}.test") for first in (51, 61) for n in range(2)])
-    with ServedCluster(WORK, str) as cluster:
-        launch(add(cluster, "127.0.0.41:9001", "--cluster", "alone.test:9001"))
+    with ServedCluster(work, str) as cluster:
+        cluster.members.append(launch("--cluster", "alone.test:9001", address="127.0.0.41:9001"))
         is_whole(cluster, 1)
-    with ServedCluster(WORK, str) as cluster:
+    with ServedCluster(work, str) as cluster:
         for host in 51, 52:
-            launch(add(cluster, f"127.0.0.{host}:9001", "--cluster", "host0.test:9001,host1.test:9001"))
+            cluster.members.append(
+                launch("--cluster", "host0.test:9001,host1.test:9001", address=f"127.0.0.{host}:9001")
+            )
         is_whole(cluster, 1)
-
-
-set_hosts([])
-subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-subprocess.run(["mount", "--bind", HOSTS, "/etc/hosts"], check=True)
-one_name_for_all()
-a_name_for_each()
-other_names_of_machines()

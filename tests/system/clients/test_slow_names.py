@@ -1,22 +1,22 @@
-"""slow_names.py WORK PREFIX CASE: nodes and clients with a name server that is slow. Has a network of its own."""
+"""Slow names are no dead servers: nodes and clients with a slow name server, in a network of their own."""
 
 import os
 import socket
 import struct
 import subprocess
-import sys
 import threading
-from pathlib import Path
 
+import pytest
 from hosted import Library, PageClient
 
 from cluster import wait_for
-from harness.served import Server
+from harness.processes import succeeds
 
-WORK, PREFIX = Path(sys.argv[1]), Path(sys.argv[2])
-PROGRAM, LIBRARY = PREFIX / "bin/dqlite", Library(PREFIX / "lib")
 PATIENCE_MS = 60_000
 WRITE = "REPLACE INTO t VALUES (1)"
+FILES = {"resolv.conf": "nameserver 127.0.0.53\noptions timeout:30\n", "nsswitch.conf": "hosts: dns\n"}
+
+pytestmark = [pytest.mark.inside("own_loopback"), pytest.mark.takes(20)]
 
 
 class NameServer:
@@ -45,60 +45,69 @@ class NameServer:
         self.socket.sendto(head + question[12 : end + 5] + record, sender)
 
 
-def dqlite(*arguments: str) -> subprocess.CompletedProcess:
-    return subprocess.run([PROGRAM, *arguments], capture_output=True, text=True, check=False)
+@pytest.fixture
+def names(run, work):
+    for file, text in FILES.items():
+        (work / file).write_text(text)
+        run("mount", "--bind", work / file, f"/etc/{file}")
+    return NameServer()
 
 
-def clients() -> None:
+@pytest.fixture
+def library(stage):
+    return Library(stage.lib)
+
+
+def test_clients_keep_their_timeouts_and_known_addresses(names, library, launch, dqlite, stage):
     """The name server holds its answers back, so a call that returns has not waited for them."""
     names.hosts["db"] = 11
-    node = Server(PROGRAM, WORK / "node", "127.0.0.1:9001", ["--listen", "0.0.0.0:9001"])
-    node.start()
-    assert dqlite("-s", node.address, "app", "CREATE TABLE t (n PRIMARY KEY)").returncode == 0
+    node = launch("--listen", "0.0.0.0:9001", address="127.0.0.1:9001")
+    dqlite("-s", node.address, "app", "CREATE TABLE t (n PRIMARY KEY)")
     names.is_open.clear()
-    errors = [client.run(WRITE) for client in LIBRARY.clients("db.test:9001", 2500)]
+    errors = [client.run(WRITE) for client in library.clients("db.test:9001", 2500)]
     assert "ok" not in errors and "lookup of db.test" in errors[0], errors
     for command in ["status"], ["app", WRITE]:
-        ended = dqlite(*command, "-s", "db.test:9001", "--timeout", "2")
+        ended = subprocess.run(
+            [stage.program, *command, "-s", "db.test:9001", "--timeout", "2"],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
         assert ended.returncode != 0 and "lookup of db.test" in ended.stdout + ended.stderr, ended
     # The lookups of the parent are under way, and the child has none of their threads.
+    reading, writing = os.pipe()
     if (child := os.fork()) == 0:
-        results = [client.run(WRITE) for client in LIBRARY.clients("db.test:9001", PATIENCE_MS)]
+        # glibc may give a new thread the socket of such a lookup. The parent would then take its answers.
+        os.read(reading, 1)
+        results = [client.run(WRITE) for client in library.clients("db.test:9001", PATIENCE_MS)]
+        print("the child has got", results, flush=True)
         os._exit(results != ["ok", "ok"])
     names.is_open.set()
+    assert [client.run(WRITE) for client in library.clients("db.test:9001", PATIENCE_MS)] == ["ok", "ok"]
+    os.write(writing, b"\n")
     assert os.waitpid(child, 0)[1] == 0
-    for change in lambda: None, lambda: setattr(names, "fails", True), names.is_open.clear:
+    changes = lambda: None, lambda: setattr(names, "fails", True), names.is_open.clear
+    for port, change in enumerate(changes, start=1):
         change()
         # Another port makes it another database for the page client, but not another name.
-        servers = f"db.test:9001,db.test:{next(ports)}"
-        assert [client.run(WRITE) for client in LIBRARY.clients(servers, PATIENCE_MS)] == ["ok", "ok"]
+        servers = f"db.test:9001,db.test:{port}"
+        assert [client.run(WRITE) for client in library.clients(servers, PATIENCE_MS)] == ["ok", "ok"]
 
 
-def cluster() -> None:
+@pytest.mark.long
+def test_a_cluster_forms_and_follows_a_new_address(names, library, launch, dqlite, stage):
     """Each lookup takes longer than a server may take for its answer."""
     names.hosts, names.delay_s = {"db1": 11, "db2": 12, "db3": 13}, 3.2
     servers = ",".join(f"{name}.test:9001" for name in names.hosts)
-    nodes = [Server(PROGRAM, WORK / name, f"{name}.test:9001", ["--cluster", servers]) for name in names.hosts]
-    for node in nodes:
-        node.answers = lambda: True
-        node.start()
+    nodes = [launch("--cluster", servers, address=address) for address in servers.split(",")]
     wait_for("a cluster", lambda: all(node.was_ready() for node in nodes))
-    assert dqlite("-s", servers, "--timeout", "60", "app", "CREATE TABLE t (n PRIMARY KEY)").returncode == 0
+    dqlite("-s", servers, "--timeout", "60", "app", "CREATE TABLE t (n PRIMARY KEY)")
     assert PageClient(servers, PATIENCE_MS).run(WRITE) == "ok"
     # Only with the new address of the third server is there a majority.
     nodes[1].kill()
     nodes[2].kill()
     names.hosts["db3"] = 23
-    nodes[2].start()
-    assert [client.run(WRITE) for client in LIBRARY.clients(servers, PATIENCE_MS)] == ["ok", "ok"]
-    nodes[1].start()
-    wait_for("a sound cluster", lambda: dqlite("status", "-s", servers, "--timeout", "60").returncode == 0)
-
-
-subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-FILES = {"resolv.conf": "nameserver 127.0.0.53\noptions timeout:30\n", "nsswitch.conf": "hosts: dns\n"}
-for file, text in FILES.items():
-    (WORK / file).write_text(text)
-    subprocess.run(["mount", "--bind", WORK / file, f"/etc/{file}"], check=True)
-names, ports = NameServer(), iter(range(1, 100))
-globals()[sys.argv[3]]()
+    nodes[2].launch()
+    assert [client.run(WRITE) for client in library.clients(servers, PATIENCE_MS)] == ["ok", "ok"]
+    nodes[1].launch()
+    wait_for("a sound cluster", lambda: succeeds(stage.program, "status", "-s", servers, "--timeout", "60"))

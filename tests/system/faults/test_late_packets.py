@@ -1,19 +1,17 @@
 """Delay and loss of packets alone must fail no transaction that begins with BEGIN IMMEDIATE.
 
-    late_packets.py DIRECTORY PREFIX SECONDS SEED [OPTION...]
-
-It needs namespaces.sh. The options are those of the three `dqlite serve`. Programs on links and on mounts,
-each on a machine of its own, increase a counter. In each round one writes alone, so that it gets the idle
-lock. Then the switch drops or delays packets, and the others write too. The seed sets the rounds.
+Programs on links and on mounts, each on a machine of its own, increase a counter. In each round one writes
+alone, so that it gets the idle lock. Then the switch drops or delays packets, and the others write too.
 """
 
 import contextlib
 import random
 import subprocess
-import sys
 import threading
 import time
 from pathlib import Path
+
+import pytest
 
 from cluster import PATIENCE_S, Refused, Work
 from harness.served import ServedCluster, served_cluster
@@ -126,14 +124,21 @@ def term(cluster: ServedCluster) -> int:
     return cluster.query("SELECT term FROM dqlite_status", "app")[0][0]
 
 
-def main(directory: Path, prefix: Path, seconds: float, seed: str, options: list[str]) -> None:
-    source = random.Random(seed)
+@pytest.mark.long
+@pytest.mark.takes(70)
+@pytest.mark.inside("namespaces")
+def test_late_packets(work, stage, fuse, setting, seed):
+    """A lost leader may fail a commit, so elections begin late, unless PACKETS_LATENCY=default."""
+    seconds = 60 * setting("PACKETS_MINUTES", 1.0, campaign=10.0)
+    latency = setting("PACKETS_LATENCY", "500ms")
+    options = [] if latency == "default" else ["--network-latency", latency]
+    source = random.Random(str(seed("PACKETS_SEED")))
     switch = Switch(max(MACHINES))
-    with contextlib.closing(switch), served_cluster(directory, prefix, switch, options=options) as cluster:
+    with contextlib.closing(switch), served_cluster(work, stage.path, switch, options=options) as cluster:
         for database in DATABASES:
             cluster.exec("CREATE TABLE IF NOT EXISTS counter AS SELECT 0 AS n", database)
         first_term = term(cluster)
-        programs = [Program(machine, prefix / "bin/dqlite", cluster, switch) for machine in MACHINES]
+        programs = [Program(machine, stage.program, cluster, switch) for machine in MACHINES]
         end = time.monotonic() + seconds
         while time.monotonic() < end:
             play_round(programs, switch, source)
@@ -147,7 +152,3 @@ def main(directory: Path, prefix: Path, seconds: float, seed: str, options: list
             assert sorted(values) == list(range(count)), f"a commit to {database} is lost or doubled"
         assert not any(program.errors for program in programs), "transactions have failed"
         assert repeated and all(program.values for program in programs)
-
-
-if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]), float(sys.argv[3]), sys.argv[4], sys.argv[5:])
