@@ -139,7 +139,7 @@ fn definition() -> clap::Command {
         // Without a cluster, it writes a state of a continuous backup into a file.
         .mut_subcommand("restore", |command| {
             command.mut_arg("servers", |servers| {
-                servers.required(false).required_unless_present_any(["at", "index"])
+                servers.required(false).required_unless_present_any(["at", "index", "to_file"])
             })
         });
     let help = help(&command);

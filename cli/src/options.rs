@@ -74,7 +74,7 @@ const FORMS: &[Form] = &[
         command: "restore",
         unused: &["servers"],
         is_given: restores_into_file,
-        reason: "the last argument is a path, so a file is written. With --replace it names a database",
+        reason: "a file is written. For a database, use --from-backup and --to-database",
     },
     Form {
         command: "restore",
@@ -86,7 +86,7 @@ const FORMS: &[Form] = &[
         command: "restore",
         unused: &["replace"],
         is_given: |given| !given.contains_id("at") && !given.contains_id("index"),
-        reason: "it is for --at and --index. A file replaces a database after a question, or with --yes",
+        reason: "a file replaces a database after a question, or with --yes",
     },
     Form {
         command: "load",
@@ -140,7 +140,7 @@ fn inspects_backup(given: &ArgMatches) -> bool {
 }
 
 fn restores_into_file(given: &ArgMatches) -> bool {
-    let restore = import::restore::Arguments::from_arg_matches(given);
+    let restore = import::operands::Operands::from_arg_matches(given);
     restore.is_ok_and(|restore| restore.writes_file(given.value_source("servers")))
 }
 

@@ -11,18 +11,17 @@ use crate::backup::partial::{self, Partial};
 use crate::backup::signals;
 use crate::backup::time::{self, utc};
 use crate::output::consent::{self, Consent};
-use crate::output::{Outcome, failed, print_json, program_name};
+use crate::output::{Outcome, failed, print_json};
 use crate::sqlite_file::{CheckedFile, unchecked_note};
 
 /// Options that name a state of a continuous backup.
 #[derive(clap::Args)]
 pub struct Moment {
-    /// Take the state of a continuous backup at this time: into a database with -s, otherwise into a file.
-    /// TIME is "now" for the newest state, "10 minutes ago", "2027-01-31 14:05:00" in UTC, or ISO 8601 with
-    /// an offset. `backup list` shows which times there are.
+    /// Take the state of the backup at this time: "now" for the newest state, "10 minutes ago", "2027-01-31
+    /// 14:05:00" in UTC, or ISO 8601 with an offset. `backup list` shows which times there are.
     #[arg(long, value_name = "TIME", conflicts_with = "index", value_parser = time::parse)]
     at: Option<u64>,
-    /// Do the same for the state after the transaction with this index.
+    /// Take the state after the transaction with this index, in place of --at.
     #[arg(long, value_name = "INDEX")]
     index: Option<u64>,
 }
@@ -52,17 +51,13 @@ pub fn run(location: &str, file: &Path, target: Target, consent: &Consent) -> Ou
     write_state(location, file, target, consent).unwrap_or_else(|problem| failed(consent.json, &problem))
 }
 
-/// Opens the backup that the first argument of `restore` names.
+/// Opens the backup that `restore` reads.
 pub fn open(location: &str) -> Result<Archive, String> {
     Archive::open(location).map_err(|problem| {
         if location.contains("://") || Path::new(location).is_dir() {
             return problem;
         }
-        let program = program_name();
-        format!(
-            "{problem}. With --at or --index, the continuous backup comes first: {program} restore -s \
-             ADDRESS PLACE --at TIME DATABASE, or {program} restore PLACE --at TIME FILE"
-        )
+        format!("{problem}. Name a continuous backup with --from-backup, or a SQLite file with --from-file")
     })
 }
 

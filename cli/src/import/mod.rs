@@ -9,6 +9,7 @@ mod existing;
 mod fingerprint;
 mod full_text;
 pub mod load;
+pub mod operands;
 mod pages;
 mod plan;
 mod point_in_time;

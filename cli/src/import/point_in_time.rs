@@ -1,4 +1,4 @@
-//! `dqlite restore -s` with `--at` or `--index`: gives a database of a running cluster a state of a
+//! `dqlite restore --from-backup --to-database`: gives a database of a running cluster a state of a
 //! continuous backup.
 
 use serde::Serialize;
@@ -20,8 +20,8 @@ pub struct Recovery<'a> {
     pub target: Target,
     pub database: &'a str,
     pub way: &'a Way,
-    /// Whether the database may have other tables and views. `--yes` is not enough for that: scripts for
-    /// 0.1.0 have it in the same command line, to replace a file.
+    /// Whether the database may have other tables and views. In the positional form `--yes` is not enough:
+    /// scripts for 0.1.0 have it in the same command line, to replace a file.
     pub replaces: bool,
     pub consent: Consent,
 }
@@ -56,7 +56,7 @@ impl Recovery<'_> {
             println!("{note}");
         }
         let origin = &format!("the state of {} at index {index} ({time} UTC)", archive.database);
-        let advice = "Name a new database, or add --replace. Without -s, the command writes a file";
+        let advice = "Name a new database. To replace this one, use --from-backup PLACE --to-database NAME";
         let refusal = if replaces { None } else { Some(advice) };
         let delivered = Delivery { cluster, database, origin, way, consent, refusal }.run(&file.path)?;
         if json {

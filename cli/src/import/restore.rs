@@ -2,7 +2,7 @@
 //! file, at once: by its pages, or through SQL in one transaction. Its other forms read a continuous backup.
 
 use std::collections::HashSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use clap::parser::ValueSource;
 use dqlite::tooling::page_copy::PAGE_SIZE;
@@ -11,6 +11,7 @@ use dqlite::{Client, Database, Error, Transaction, params};
 use serde::Serialize;
 use tokio::runtime::Runtime;
 
+use super::operands::{Job, Operands};
 use super::pages::{Copied, Copy, Way, with_reason};
 use super::point_in_time::Recovery;
 use super::rows::{Batch, Inserter};
@@ -18,12 +19,10 @@ use super::schema::{RELOAD, SEQUENCES, key};
 use super::source::{Kind, Source, Table, unreadable};
 use super::target::{self, Method, about, begin, edit_schema};
 use super::{compare, reading};
-use crate::backup::archive::Target;
-use crate::backup::state::{self, Moment};
+use crate::backup::state;
 use crate::cluster::arguments::{ClusterArguments, explain, runtime};
 use crate::extensions::ExtensionArguments;
 use crate::failure::{Failure, needing};
-use crate::files::{refuse_link_as_database, warn_of_link_as_database};
 use crate::output::consent::{self, Consent};
 use crate::output::progress::{Progress, counted, megabytes};
 use crate::output::{Outcome, failed, print_json, printable, program_name};
@@ -37,9 +36,9 @@ const ATTEMPTS_MAX: u32 = 5;
 /// Size in bytes of the rows that are sent together.
 const BATCH_SIZE: usize = 1 << 20;
 
-const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
-       dqlite restore [OPTIONS] -s <ADDRESS,...> <PLACE> <--at TIME|--index INDEX> [--replace] <DATABASE>
-       dqlite restore [OPTIONS] <PLACE> <--at TIME|--index INDEX> <FILE>";
+const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> --from-file <FILE> --to-database <NAME>
+       dqlite restore [OPTIONS] -s <ADDRESS,...> --from-backup <PLACE> --at <TIME> --to-database <NAME>
+       dqlite restore [OPTIONS] --from-backup <PLACE> --at <TIME> --to-file <FILE>";
 
 /// Gives a database the content of a SQLite file, or a state of a continuous backup
 ///
@@ -51,9 +50,7 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 /// empty database; if the command is interrupted, run it again, and it continues. With a leader of C dqlite
 /// or without the right write-pages, the content is copied through SQL and compared, up to 480 MB.
 ///
-/// With --at or --index, PLACE is a continuous backup. Its state goes into a database if -s or --replace is
-/// typed, by way of a file in TMPDIR. Otherwise it goes into FILE, also if DQLITE_SERVERS is set. A path in a
-/// directory that exists means a database only with --replace.
+/// A database that has tables, or a file that exists, is replaced only after a question, or with --yes.
 ///
 /// To add tables and rows to a database while others write, use `load`.
 #[derive(clap::Args)]
@@ -61,24 +58,12 @@ const USAGE: &str = "dqlite restore [OPTIONS] -s <ADDRESS,...> <DATABASE> <FILE>
 pub struct Arguments {
     #[command(flatten)]
     cluster: ClusterArguments,
-    /// Name of the database. It is created if it does not exist. With --at or --index: directory or
-    /// s3://BUCKET/PREFIX of a continuous backup.
-    #[arg(value_name = "DATABASE|PLACE")]
-    database: String,
-    /// Plain SQLite file, for instance from `backup`. With --at or --index: name of the database that gets
-    /// the state, or without -s of the new file.
-    #[arg(value_name = "FILE|DATABASE")]
-    file: PathBuf,
     #[command(flatten)]
-    moment: Moment,
+    operands: Operands,
     #[command(flatten)]
     way: Way,
     #[command(flatten)]
     extensions: ExtensionArguments,
-    /// Let the state of --at or --index replace the tables and views that the database has. The command asks
-    /// first.
-    #[arg(long, requires = "servers")]
-    replace: bool,
     /// Replace a database or a file without a question.
     #[arg(long)]
     yes: bool,
@@ -99,50 +84,28 @@ struct Restored<'a> {
     notes: Vec<String>,
 }
 
-impl Arguments {
-    /// Whether a state of a continuous backup goes into a file. `servers` is the origin of that option.
-    /// Scripts for 0.1.0 write files with the variable of the servers set, or with `-s` and a path.
-    pub fn writes_file(&self, servers: Option<ValueSource>) -> bool {
-        let names_database = servers == Some(ValueSource::CommandLine) && !self.ends_with_path();
-        self.moment.target().is_some() && !names_database && !self.replace
-    }
-
-    /// Whether the last argument begins with a directory that exists.
-    fn ends_with_path(&self) -> bool {
-        self.file.parent().is_some_and(Path::is_dir)
-    }
-
-    /// Restores a state of a continuous backup.
-    fn restore_state(&self, target: Target, servers: Option<ValueSource>) -> Outcome {
-        let Arguments { cluster, database: location, file, way, .. } = self;
-        let consent = Consent { yes: self.yes, json: self.json };
-        if self.writes_file(servers) {
-            if servers == Some(ValueSource::EnvVariable) && !self.ends_with_path() {
-                let name = printable(&file.to_string_lossy());
-                eprintln!("{}: {name} means a file. To restore into the cluster, type -s", program_name());
-            }
-            return state::run(location, file, target, &consent);
-        }
-        let Some(database) = file.to_str() else {
-            return failed(self.json, "the name of the database is not UTF-8");
-        };
-        if let Err(problem) = refuse_link_as_database(database) {
-            return failed(self.json, &printable(&problem));
-        }
-        let recovery = Recovery { cluster, location, target, database, way, replaces: self.replace, consent };
-        recovery.run().map_or_else(|problem| failed(self.json, &printable(&problem)), |()| Outcome::Good)
-    }
-}
-
 /// Runs the command. `servers` is the origin of that option.
 pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
     if let Err(problem) = arguments.extensions.load() {
         return failed(arguments.json, &problem);
     }
-    if let Some(target) = arguments.moment.target() {
-        return arguments.restore_state(target, servers);
-    }
-    match restore(&arguments) {
+    let Arguments { cluster, operands, way, .. } = &arguments;
+    let json = arguments.json;
+    let consent = Consent { yes: arguments.yes, json };
+    let done = operands.job(servers).and_then(|job| match job {
+        Job::FileToDatabase { file, database } => Ok(restore_file(&arguments, file, database)),
+        Job::BackupToFile { location, target, file } => Ok(state::run(location, file, target, &consent)),
+        Job::BackupToDatabase { location, target, database, replaces } => {
+            let recovery = Recovery { cluster, location, target, database, way, replaces, consent };
+            recovery.run().map(|()| Outcome::Good)
+        }
+    });
+    done.unwrap_or_else(|problem| failed(json, &printable(&problem)))
+}
+
+/// Restores a file, and prints the result.
+fn restore_file(arguments: &Arguments, file: &Path, database: &str) -> Outcome {
+    match restore(arguments, file, database) {
         Ok(Some(restored)) if arguments.json => print_json(&restored),
         Ok(Some(Restored { database, file, tables, size, notes })) => {
             println!(
@@ -159,9 +122,12 @@ pub fn run(arguments: Arguments, servers: Option<ValueSource>) -> Outcome {
 }
 
 /// Restores the file. Returns `None` if the operator does not agree.
-fn restore(arguments: &Arguments) -> Result<Option<Restored<'_>>, String> {
-    let Arguments { cluster, database, file, way, yes, json, .. } = arguments;
-    warn_of_link_as_database(database);
+fn restore<'a>(
+    arguments: &Arguments,
+    file: &Path,
+    database: &'a str,
+) -> Result<Option<Restored<'a>>, String> {
+    let Arguments { cluster, way, yes, json, .. } = arguments;
     let source = Source::open(file, !json)?;
     let destination = Destination::new(cluster, database)?;
     let content = destination.content(&source, file)?;

@@ -242,7 +242,7 @@ fn a_state_goes_into_a_new_database_and_over_the_old_one_only_with_replace() {
     assert_eq!(scene.sql("new", VALUES), "a,b\n");
     assert!(!scene.path("new").exists());
     // In a script for 0.1.0, this replaced a file.
-    assert_says(&scene.recover(&["--index", &good, "app", "--yes"], 1), "add --replace");
+    assert_says(&scene.recover(&["--index", &good, "app", "--yes"], 1), "--to-database NAME");
     assert_says(&scene.recover(&["--index", &good, "app", "--replace"], 1), "with --yes");
     let mut open = scene.server.open("app");
     assert_eq!(open.text(VALUES), "c");
@@ -260,6 +260,36 @@ fn a_state_goes_into_a_new_database_and_over_the_old_one_only_with_replace() {
     scene.recover(&["--index", &late, "new", "--replace", "--yes"], 0);
     assert_eq!(scene.sql("new", VALUES), "c\n");
     scene.assert_no_temporary_file();
+}
+
+#[test]
+fn options_name_source_and_destination_and_nothing_is_guessed() {
+    let mut scene = with_app();
+    scene.start(&[], &scene.server.address, &["app", "--continuous", "place"]).after("copied").stop();
+    scene.sql("app", "INSERT INTO t VALUES ('b')");
+    assert_eq!(scene.run(&["restore", "--from-backup=place", "--at=now", "--to-database=new"]).0, 2);
+    scene.variables.push(("DQLITE_SERVERS", scene.server.address.clone()));
+    for (line, code, words) in [
+        ("--from-backup place --at now --to-file file", 0, "file has the state"),
+        ("--from-backup place --at now --to-file file", 1, "--yes"),
+        ("--from-backup place --at now --to-database ./path", 0, "The database ./path"),
+        ("--from-backup place --at now --to-database app", 1, "--yes"),
+        ("--from-file file --to-database app", 1, "--yes"),
+        ("--from-file file --to-database new", 0, "new has the content of file"),
+        ("--from-backup place --at now --to-database app --yes", 0, "The database app"),
+        ("--from-backup file --at now --to-database new", 1, "--from-file"),
+        ("--from-backup place --to-database new", 2, "--at"),
+        ("--from-backup place --at now", 2, "--to-database"),
+        ("--from-file file --at now --to-database new", 2, "cannot be used"),
+        ("--from-file file --to-file other", 2, "cannot be used"),
+        ("--from-file file new", 2, "cannot be used"),
+        ("new", 2, "--from-file"),
+    ] {
+        let arguments: Vec<&str> = ["restore"].into_iter().chain(line.split(' ')).collect();
+        let answer = scene.run(&arguments);
+        assert!(answer.0 == code && answer.1.contains(words), "{line}: {answer:?}");
+    }
+    assert_eq!(["app", "new", "./path"].map(|name| scene.sql(name, VALUES)), ["a\n"; 3]);
 }
 
 #[test]

@@ -1,0 +1,115 @@
+//! Source and destination of `dqlite restore`.
+//!
+//! Options name both. Scripts for 0.1.0 and 0.1.1 have two positional arguments instead, which the help does
+//! not show, because their meaning depends on the rest of the line:
+//!
+//! ```text
+//! restore -s ADDRESS DATABASE FILE
+//! restore -s ADDRESS PLACE --at TIME [--replace] DATABASE
+//! restore PLACE --at TIME FILE
+//! ```
+
+use std::path::{Path, PathBuf};
+
+use clap::parser::ValueSource;
+
+use crate::backup::archive::Target;
+use crate::backup::state::Moment;
+use crate::files::{refuse_link_as_database, warn_of_link_as_database};
+use crate::output::{printable, program_name};
+
+/// Options that the positional form does not have.
+const EXPLICIT: [&str; 4] = ["from_file", "from_backup", "to_database", "to_file"];
+
+/// Arguments that name source and destination.
+#[derive(clap::Args)]
+pub struct Operands {
+    /// Source: a plain SQLite file, for instance from `backup`.
+    #[arg(long, value_name = "FILE", required_unless_present_any = ["from_backup", "second"],
+        conflicts_with_all = ["from_backup", "at", "index", "to_file"])]
+    from_file: Option<PathBuf>,
+    /// Source: a continuous backup, in a directory or in s3://BUCKET/PREFIX. Needs --at or --index. In a
+    /// backup of all databases, name the folder of one.
+    #[arg(long, value_name = "PLACE", requires = "Moment")]
+    from_backup: Option<String>,
+    #[command(flatten)]
+    moment: Moment,
+    /// Destination: a database of the cluster. It is created if it does not exist. The state of a continuous
+    /// backup passes through a file in TMPDIR.
+    #[arg(long, value_name = "NAME", requires = "servers", conflicts_with = "to_file",
+        required_unless_present_any = ["to_file", "second"])]
+    to_database: Option<String>,
+    /// Destination: a plain SQLite file. Needs no cluster.
+    #[arg(long, value_name = "FILE")]
+    to_file: Option<PathBuf>,
+    #[arg(hide = true, value_name = "ARGUMENT", conflicts_with_all = EXPLICIT)]
+    first: Option<String>,
+    #[arg(hide = true, value_name = "ARGUMENT")]
+    second: Option<PathBuf>,
+    #[arg(long, hide = true, requires = "servers", conflicts_with_all = EXPLICIT)]
+    replace: bool,
+}
+
+/// Meaning of the arguments.
+pub enum Job<'a> {
+    FileToDatabase { file: &'a Path, database: &'a str },
+    BackupToDatabase { location: &'a str, target: Target, database: &'a str, replaces: bool },
+    BackupToFile { location: &'a str, target: Target, file: &'a Path },
+}
+
+impl Operands {
+    /// Whether the destination is a file. `servers` is the origin of that option. Scripts for 0.1.0 write
+    /// files with the variable of the servers set, or with `-s` and a path.
+    pub fn writes_file(&self, servers: Option<ValueSource>) -> bool {
+        let Some(second) = &self.second else { return self.to_file.is_some() };
+        let names_database = servers == Some(ValueSource::CommandLine) && !is_path(second);
+        self.moment.target().is_some() && !names_database && !self.replace
+    }
+
+    /// Returns what is to be done. Warns of a positional argument that may be meant otherwise.
+    pub fn job(&self, servers: Option<ValueSource>) -> Result<Job<'_>, String> {
+        if let Some((first, second)) = self.first.as_ref().zip(self.second.as_ref()) {
+            return self.positional_job(first, second, servers);
+        }
+        self.to_database.as_deref().map_or(Ok(()), refuse_link_as_database)?;
+        let backup = self.from_backup.as_deref().zip(self.moment.target());
+        match (&self.from_file, backup, &self.to_database, &self.to_file) {
+            (Some(file), _, Some(database), _) => Ok(Job::FileToDatabase { file, database }),
+            (_, Some((location, target)), Some(database), _) => {
+                Ok(Job::BackupToDatabase { location, target, database, replaces: true })
+            }
+            (_, Some((location, target)), _, Some(file)) => Ok(Job::BackupToFile { location, target, file }),
+            _ => Err("name a source and a destination, as --help shows".into()),
+        }
+    }
+
+    fn positional_job<'a>(
+        &self,
+        first: &'a str,
+        second: &'a Path,
+        servers: Option<ValueSource>,
+    ) -> Result<Job<'a>, String> {
+        let Some(target) = self.moment.target() else {
+            warn_of_link_as_database(first);
+            return Ok(Job::FileToDatabase { file: second, database: first });
+        };
+        if self.writes_file(servers) {
+            if servers == Some(ValueSource::EnvVariable) && !is_path(second) {
+                let name = printable(&second.to_string_lossy());
+                let program = program_name();
+                eprintln!(
+                    "{program}: {name} means a file. For a database, use --from-backup and --to-database"
+                );
+            }
+            return Ok(Job::BackupToFile { location: first, target, file: second });
+        }
+        let database = second.to_str().ok_or("the name of the database is not UTF-8")?;
+        refuse_link_as_database(database)?;
+        Ok(Job::BackupToDatabase { location: first, target, database, replaces: self.replace })
+    }
+}
+
+/// Whether an argument begins with a directory that exists.
+fn is_path(argument: &Path) -> bool {
+    argument.parent().is_some_and(Path::is_dir)
+}
