@@ -1,16 +1,15 @@
 //! Copy of a database of a running cluster, as a plain SQLite file.
 
-use std::io::{self, Write};
+use std::io;
 use std::path::Path;
 use std::time::Instant;
 
-use dqlite::{Client, Database, DumpPiece, Error, Position, ReadMode};
+use dqlite::{Client, Database, Error, Position, ReadMode};
 use serde::Serialize;
 
 use crate::backup::partial::Partial;
 use crate::backup::{notice, signals};
 use crate::cluster::arguments::{explain_read, runtime};
-use crate::files::{beside, create};
 use crate::output::print_json;
 use crate::output::progress::{Progress, megabytes};
 
@@ -130,29 +129,14 @@ async fn receive(
     partial.clear()?;
     let mut dump = db.dump().await.map_err(Failure::Refused)?;
     begun(dump.position());
-    let mut main = &partial.file;
-    let mut wal = None;
     let mut received = 0;
     let mut unsynced = 0;
     while let Some(piece) = dump.next().await.map_err(Failure::Interrupted)? {
-        let size = match piece {
-            DumpPiece::Database(bytes) => {
-                main.write_all(&bytes)?;
-                bytes.len()
-            }
-            DumpPiece::Wal(bytes) => {
-                let file = match &mut wal {
-                    Some(file) => file,
-                    none => none.insert(create(&beside(&partial.path, "-wal"))?),
-                };
-                file.write_all(&bytes)?;
-                bytes.len()
-            }
-        };
+        let size = partial.append(&piece)?;
         received += size as u64;
         unsynced += size;
         if unsynced >= SYNC_SIZE {
-            main.sync_data()?;
+            partial.file.sync_data()?;
             unsynced = 0;
         }
         progress.update(received, dump.size());

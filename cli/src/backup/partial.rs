@@ -2,14 +2,15 @@
 //! name, so that an earlier file of this name is replaced by a whole one or not at all.
 
 use std::fs::{self, File, Metadata, OpenOptions};
-use std::io::{self, ErrorKind, Seek};
+use std::io::{self, ErrorKind, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use dqlite::DumpPiece;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use rustix::fs::{FlockOperation, OFlags, flock, fstat};
 
-use crate::files::{beside, is_link_file, remove, remove_companions};
+use crate::files::{beside, create, is_link_file, remove, remove_companions};
 use crate::output::progress::Progress;
 use crate::sqlite_file::{CheckedFile, check, with_safe_schema};
 
@@ -59,7 +60,7 @@ pub fn resolve(name: &Path) -> Result<PathBuf, String> {
         Ok(_) if is_link_file(name) => {
             return Err(format!(
                 "{shown} is a link to a database of a cluster. With a copy in its place, its program would \
-                 leave the cluster: name another file. `restore -s` brings a copy into the cluster"
+                 leave the cluster: name another file. `restore --to-database` brings a copy into the cluster"
             ));
         }
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(format!("{shown}: {error}")),
@@ -103,9 +104,8 @@ impl Partial {
 
     /// Creates an empty file beside a regular one that it replaces, which may be a link file.
     pub fn in_place_of(target: &Path) -> Result<Partial, String> {
-        let target = target.to_owned();
         for suffix in ["-wal", "-journal"] {
-            let other = beside(&target, suffix);
+            let other = beside(target, suffix);
             if fs::metadata(&other).is_ok_and(|found| found.len() > 0) {
                 let other = other.display();
                 let target = target.display();
@@ -115,6 +115,12 @@ impl Partial {
                 ));
             }
         }
+        Partial::beside(target)
+    }
+
+    /// Creates an empty file beside `target`, whatever that is.
+    pub fn beside(target: &Path) -> Result<Partial, String> {
+        let target = target.to_owned();
         let is_taken = is_foreign(&beside(&target, ".partial"));
         let path = beside(&target, if is_taken { ".dqlite-partial" } else { ".partial" });
         let failed = |error: io::Error| format!("{}: {error}", path.display());
@@ -139,6 +145,18 @@ impl Partial {
         remove_companions(&self.path);
         self.file.set_len(0)?;
         (&self.file).rewind()
+    }
+
+    /// Adds the next piece of a dump to the file or to its write-ahead log. Returns the number of bytes.
+    pub fn append(&self, piece: &DumpPiece) -> io::Result<usize> {
+        match piece {
+            DumpPiece::Database(bytes) => (&self.file).write_all(bytes).map(|()| bytes.len()),
+            DumpPiece::Wal(bytes) => {
+                let mut wal = create(&beside(&self.path, "-wal"))?;
+                wal.seek(SeekFrom::End(0))?;
+                wal.write_all(bytes).map(|()| bytes.len())
+            }
+        }
     }
 
     /// Merges the write-ahead log into the file, and lets SQLite check the result. An error continues a
@@ -192,6 +210,19 @@ impl Partial {
         })?;
         let size = self.rename().map_err(|error| format!("{}: {error}", self.target.display()))?;
         Ok((size, verdict))
+    }
+
+    /// Gives the file and its write-ahead log their names, unchecked, in place of an older pair.
+    pub fn rename_with_wal(&mut self) -> io::Result<()> {
+        // SQLite would apply the log of an older copy to this one.
+        remove_companions(&self.target);
+        let wal = beside(&self.path, "-wal");
+        if wal.exists() {
+            // Nor may the older copy get the new log.
+            remove(&self.target);
+            fs::rename(wal, beside(&self.target, "-wal"))?;
+        }
+        self.rename().map(drop)
     }
 
     /// Gives the file its name. Returns its size.
