@@ -21,8 +21,9 @@ pub mod data_directory {
 
 /// Sorting of servers into clusters.
 pub mod census {
-    pub use crate::client::census::{Cluster, Electorate, ServerClaim, clusters, server_in, weight};
-    pub use crate::cluster_id::ClusterId;
+    pub use crate::client::census::{Cluster, Electorate, ServerClaim, clusters, entries, server_in, weight};
+    pub use crate::client::certificate;
+    pub use crate::cluster_id::{ClusterId, guess};
 }
 
 /// Certificates and keys in files.

@@ -65,6 +65,7 @@ pub use api::page_copy;
 pub use {
     api::c_session,
     routing::{census, server_list},
+    rules::certificate,
     transport::WaitingStream,
     values::{Cell, sql},
 };

@@ -69,6 +69,11 @@ pub enum ConfigurationError {
 }
 
 impl Configuration {
+    /// Returns the id and the address of each server.
+    pub fn ids_and_addresses(&self) -> impl Iterator<Item = (u64, &str)> {
+        self.servers.iter().map(|server| (server.id.0, &*server.address))
+    }
+
     /// Returns the server with this id.
     pub fn get(&self, id: ServerId) -> Option<&Server> {
         self.servers.iter().find(|server| server.id == id)

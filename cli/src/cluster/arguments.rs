@@ -9,7 +9,7 @@ use dqlite::tooling::data_directory::canonical;
 use dqlite::{Cause, Client, ClientBuilder, Dialer, Error, ReadMode, Role, Server, ServerStore, YamlStore};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::cluster::survey::{self, Survey};
+use crate::cluster::survey::{self, CERTIFICATE_ADVICE, Survey};
 use crate::units::{duration, positive_duration};
 
 /// Time limit for the answer of a single server, so that a machine that is gone does not delay the others.
@@ -200,6 +200,7 @@ pub fn runtime() -> Result<&'static Runtime, String> {
 pub fn explain(error: &Error) -> String {
     match (error, advice(error)) {
         (Error::Sql(refusal), _) => refusal.message.clone(),
+        (Error::NotCommitted(Cause::Certificate(_)), _) => explain_read(error),
         (_, Some(advice)) => format!("{error}. {advice}"),
         _ => error.to_string(),
     }
@@ -219,6 +220,7 @@ fn advice(error: &Error) -> Option<&'static str> {
         Error::NotCommitted(Cause::NoLeader(_)) => {
             Some("Check the addresses, and that more than half of the voters run.")
         }
+        Error::NotCommitted(Cause::Certificate(_)) => Some(CERTIFICATE_ADVICE),
         Error::NotCommitted(Cause::Timeout) | Error::Unknown(Cause::Timeout) => {
             Some("A higher --timeout gives it more time.")
         }

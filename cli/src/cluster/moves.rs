@@ -1,5 +1,6 @@
 //! `dqlite move`: another address for a server.
 
+use dqlite::tooling::census::{entries, guess};
 use dqlite::{Client, Error, Server, ServerView};
 
 use crate::cluster::arguments::address;
@@ -35,15 +36,10 @@ async fn identity(client: &Client, address: &str) -> Option<(u64, String)> {
     Some((row.get::<i64>("id").ok()?.cast_unsigned(), row.get("address").ok()?))
 }
 
-/// Whether a node may have this server in the surveyed cluster. Beside it, they must have another one in
-/// common.
+/// Whether a node may have this server in the surveyed cluster.
 fn belongs(view: &ServerView, server: &Server, survey: &Survey) -> bool {
-    let is_shared = |theirs: &Server| {
-        let is_same = |own: &Server| own.id == theirs.id && own.address == theirs.address;
-        theirs.id != server.id && survey.members.iter().any(|member| is_same(&member.server))
-    };
-    let has_server = view.servers.iter().any(|theirs| theirs.id == server.id);
-    view.servers.is_empty() || has_server && (survey.members.len() == 1 || view.servers.iter().any(is_shared))
+    let cluster = survey.members.iter().map(|member| (member.server.id, &*member.server.address));
+    guess::is_moved_server(server.id, cluster, entries(&view.servers))
 }
 
 impl Move {

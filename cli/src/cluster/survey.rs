@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use dqlite::tooling::census::{self, ClusterId, Electorate, ServerClaim, server_in};
+use dqlite::tooling::census::{self, ClusterId, Electorate, ServerClaim, certificate, server_in};
 use dqlite::{Client, Error, Role, Server, ServerView};
 use tokio::task::JoinSet;
 
@@ -13,6 +13,9 @@ use tokio::task::JoinSet;
 const ASKED_AT_ONCE: usize = 16;
 /// Number of servers that are asked in total. A server may name any number of others.
 const ASKED_MAX: usize = 1000;
+
+/// Advice after a refused certificate.
+pub const CERTIFICATE_ADVICE: &str = "Check --cert and --key.";
 
 /// Answer of a server, with the time that it took.
 type Answer = Result<(ServerView, Duration), String>;
@@ -126,15 +129,7 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     let lists = || views().map(|(_, view)| &view.servers).filter(|servers| !servers.is_empty());
     let usual = || lists().max_by_key(|list| lists().filter(|other| other == list).count());
     let Some(list) = leading.map(|view| &view.servers).or_else(usual).cloned() else {
-        let reasons = answers.iter().map(|(address, answer)| match answer {
-            Ok(_) => format!("{address} belongs to no cluster yet"),
-            Err(reason) => format!("{address} does not answer: {reason}"),
-        });
-        let reasons = reasons.collect::<Vec<_>>().join("; ");
-        if reasons.contains("does not permit this request") {
-            return Err(reasons.replace(" does not answer: ", ": "));
-        }
-        return Err(format!("{reasons}. Start a server of the cluster, or name another one after -s"));
+        return Err(why_no_list(&answers));
     };
     let mut members = Vec::new();
     let mut strangers = Vec::new();
@@ -160,6 +155,25 @@ pub async fn survey(client: &Client, mut addresses: Vec<String>) -> Result<Surve
     let outside = addresses.iter().filter(|address| listed().all(|server| server.address != **address));
     let outsiders = outside.filter_map(|address| foreign_at(address)).cloned().collect();
     Ok(Survey { leader, members, strangers, unlisted, outsiders, clusters })
+}
+
+/// Returns the error of a survey in which no server has told a list.
+fn why_no_list(answers: &[(String, Answer)]) -> String {
+    let reasons = |separator: &str| -> Vec<String> {
+        let reasons = answers.iter().map(|(address, answer)| match answer {
+            Ok(_) => format!("{address} belongs to no cluster yet"),
+            Err(reason) => format!("{address}{separator}{reason}"),
+        });
+        reasons.collect()
+    };
+    match certificate::cause_among(&reasons(": ")).map(|cause| cause.to_string()) {
+        Some(cause) if cause.contains("does not permit this request") => cause,
+        Some(cause) => format!("{cause}. {CERTIFICATE_ADVICE}"),
+        None => format!(
+            "{}. Start a server of the cluster, or name another one after -s",
+            reasons(" does not answer: ").join("; ")
+        ),
+    }
 }
 
 /// Returns [`Survey::clusters`], and the servers that answer for another cluster than the first.

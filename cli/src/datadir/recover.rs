@@ -3,9 +3,10 @@
 
 use std::path::{Path, PathBuf};
 
+use dqlite::tooling::census::guess::lists_overlap;
 use dqlite::tooling::data_directory::identity::mark_recovered;
 use dqlite::tooling::data_directory::{
-    AutoRecovery, BOOTSTRAP_IDS, Contents, Directory, Inspection, Recovered, read_configuration,
+    AutoRecovery, Contents, Directory, Inspection, Recovered, read_configuration,
 };
 use dqlite::tooling::data_directory::{Configuration, Index, Role, Server, ServerId, Term};
 use serde::Serialize;
@@ -140,13 +141,6 @@ pub fn run(arguments: &Arguments) -> Outcome {
     }
 }
 
-/// Whether two lists have a server in common. The founders of all clusters have the same id.
-fn are_related(one: &Configuration, other: &Configuration) -> bool {
-    let is_same =
-        |a: &Server, b: &Server| a.address == b.address || a.id == b.id && !BOOTSTRAP_IDS.contains(&a.id.0);
-    one.servers.iter().any(|a| other.servers.iter().any(|b| is_same(a, b)))
-}
-
 /// Returns the directory to keep. Among equally new ones, prefers that of a server which stays.
 fn choose<'a>(
     candidates: &'a [Candidate],
@@ -165,7 +159,9 @@ fn choose<'a>(
     let best = candidates.iter().max_by_key(|candidate| (candidate.rank(), candidate.owner(new).is_some()));
     let best = best.ok_or("none of the directories holds any data")?;
     let is_foreign = |other: &&Candidate| {
-        best.configuration().zip(other.configuration()).is_some_and(|(one, other)| !are_related(one, other))
+        best.configuration()
+            .zip(other.configuration())
+            .is_some_and(|(one, other)| !lists_overlap(one.ids_and_addresses(), other.ids_and_addresses()))
     };
     if let Some(other) = candidates.iter().find(is_foreign) {
         return Err(format!(

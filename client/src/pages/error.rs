@@ -24,11 +24,11 @@ pub enum Denial {
 }
 
 impl Denial {
-    /// Returns the remedy, with which the message of such an error ends.
+    /// Returns the remedy, which the message of such an error has.
     pub(super) fn remedy(self) -> &'static str {
         match self {
             Denial::Certificate => "Check the parameters cert= and key=",
-            Denial::Read => "reading needs the right read-only",
+            Denial::Read => "it needs the right read-only",
             Denial::Write => {
                 "give it the right write-pages for this database or the right admin, or write with a SQL \
                  client"
@@ -41,7 +41,7 @@ impl Error {
     /// Returns the missing permission if that is the cause.
     pub fn denial(&self) -> Option<Denial> {
         let all = [Denial::Certificate, Denial::Read, Denial::Write];
-        all.into_iter().find(|denial| self.message.ends_with(denial.remedy()))
+        all.into_iter().find(|denial| self.message.contains(denial.remedy()))
     }
 
     pub(super) fn new(code: i32, database: &str, message: impl std::fmt::Display) -> Error {

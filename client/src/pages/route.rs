@@ -13,11 +13,12 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::link::{Link, until};
 use super::now;
 use super::options::{Identity, Source};
+use crate::cluster_id::guess::may_serve_reads;
 use crate::cluster_id::{ClusterId, compare};
 use crate::host;
 #[cfg(feature = "tls")]
 use crate::net::tls::Tls;
-use crate::routing::census::{Listing, has};
+use crate::routing::census::{Listing, entries};
 use crate::routing::search::{ANSWER_TIMEOUT, Search, listing};
 use crate::routing::server_list::store::{ServerStore, YamlStore};
 use crate::rules::silence::CHECK_AFTER;
@@ -118,9 +119,8 @@ impl Route {
         deadline: Duration,
     ) -> Option<(Link, Listing)> {
         let (link, listing) = self.dial(address, deadline).ok()?;
-        let shared = known.servers.iter().filter(|server| has(&listing.servers, server)).count();
         let kinship = compare(known.cluster, listing.lineage.as_ref());
-        if !kinship.is_same_or(|| shared >= known.servers.len().min(2)) {
+        if !kinship.is_same_or(|| may_serve_reads(entries(&known.servers), entries(&listing.servers))) {
             return None;
         }
         if listing.needs_census(known.cluster, &known.servers) {

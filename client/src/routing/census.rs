@@ -156,7 +156,8 @@ pub fn has(servers: &[Server], wanted: &Server) -> bool {
     servers.iter().any(|server| server.id == wanted.id && server.address == wanted.address)
 }
 
-fn entries(servers: &[Server]) -> impl Iterator<Item = (u64, &str)> {
+/// Returns the ids and addresses of servers.
+pub fn entries(servers: &[Server]) -> impl Iterator<Item = (u64, &str)> {
     servers.iter().map(|server| (server.id, &*server.address))
 }
 

@@ -7,11 +7,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::census::has;
+use super::census::entries;
 use super::locator::Locator;
 use super::search::{ANSWER_TIMEOUT, listing_of};
 use crate::cluster_id::compare;
+use crate::cluster_id::guess::may_serve_reads;
 use crate::config::SERVER_REFRESH_PERIOD_MS;
+use crate::rules::certificate;
 use crate::transport::{Horizon, ServerConnection, Sight};
 use crate::values::{CallError, Cause, Server, SqlError};
 use crate::wire::failure;
@@ -193,8 +195,9 @@ impl FollowerSearch<'_> {
         listing.check(cluster).map_err(|problem| stranger(&problem))?;
         let is_named = self.locator.named.iter().any(|named| named == address);
         let listed = self.followers.choice.lock().listed.clone();
-        let is_known = |server| has(known, server) || has(&listed, server);
-        let seems_same = || is_named || listing.servers.iter().any(is_known);
+        let is_known =
+            |list: &[Server]| !list.is_empty() && may_serve_reads(entries(list), entries(&listing.servers));
+        let seems_same = || is_named || is_known(known) || is_known(&listed);
         if !compare(cluster, listing.lineage.as_ref()).is_same_or(seems_same) {
             return Err(stranger("belongs to another cluster"));
         }
@@ -245,7 +248,11 @@ fn none_can_read(mut failures: Vec<(String, CallError)>) -> CallError {
         CallError::Refused(SqlError { message, .. }) => format!("{address}: {message}"),
         error => format!("{address}: {error}"),
     });
-    let text = format!("no node can read its own copy ({})", reasons.collect::<Vec<_>>().join("; "));
+    let reasons: Vec<String> = reasons.collect();
+    if let Some(cause) = certificate::cause_among(&reasons) {
+        return CallError::NotSent(cause);
+    }
+    let text = format!("no node can read its own copy ({})", reasons.join("; "));
     match failures.iter().all(|(_, error)| matches!(error, CallError::Misuse(_))) {
         _ if failures.is_empty() => CallError::NotSent(Cause::Timeout),
         true => CallError::Misuse(text),

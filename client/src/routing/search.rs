@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::census::{Electorate, LeaderVerdict, Listing, ServerClaim, clusters, server_in};
 use crate::cluster_id::ClusterId;
 use crate::config::LEADER_ANSWER_TIMEOUT_MS;
+use crate::rules::certificate;
 use crate::transport::{Dialer, ServerConnection, rows_in};
 use crate::values::{CallError, Cause, Row, RowBatch, Server, SqlError};
 use crate::wire::failure::UNKNOWN_CLUSTER_FORMAT;
@@ -286,7 +287,11 @@ impl Search {
             }
             LeaderVerdict::NoLeader(other) => {
                 self.problems.splice(..0, other);
-                Cause::NoLeader(self.problems.join("; "))
+                // Servers that answer and know no leader show that there is none to refuse the client.
+                let is_leaderless =
+                    !self.claims.is_empty() && self.claims.iter().all(|claim| claim.leader.is_none());
+                let refusal = certificate::cause_among(&self.problems).filter(|_| !is_leaderless);
+                refusal.unwrap_or_else(|| Cause::NoLeader(self.problems.join("; ")))
             }
         };
         Err(CallError::NotSent(cause))

@@ -6,6 +6,9 @@ use tokio::time::Instant;
 
 use crate::values::{Cause, Error};
 
+/// Time that an attempt needs to learn that servers refuse a certificate.
+const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
+
 /// Pauses between attempts: the next one, and the range within which they double.
 pub(crate) struct Backoff {
     next: Duration,
@@ -62,6 +65,12 @@ impl Retry {
         let Error::NotCommitted(cause) = error else { return Err(error) };
         let cause = match (cause, self.previous.take()) {
             (Cause::Timeout, Some(previous)) => previous,
+            // The last attempts may be too short for a handshake.
+            (Cause::Connection(_) | Cause::Certificate(_), Some(previous @ Cause::Certificate(_)))
+                if now + HANDSHAKE_TIME > self.deadline =>
+            {
+                previous
+            }
             (cause, _) => cause,
         };
         // A write may wait for other writers again. An answer that comes too late leaves it unknown.

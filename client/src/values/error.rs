@@ -54,7 +54,7 @@ pub enum Error {
     #[error(transparent)]
     Sql(SqlError),
     /// The cluster could not execute the call within the time limit, and has changed nothing.
-    #[error("nothing was committed, the call can be repeated: {0}")]
+    #[error("{}", not_committed(.0))]
     NotCommitted(Cause),
     /// The call got no answer, and no leader could tell whether it is committed: none answered within the
     /// time limit, its history is too short, or it runs C dqlite or early 0.1.0.
@@ -132,6 +132,18 @@ pub enum Cause {
     /// write lock.
     #[error(transparent)]
     Refused(SqlError),
+    /// Servers refuse the certificate of the client, the client refuses theirs, or only one side has one. The
+    /// client has tried until its time limit, because certificates and rights may be about to change.
+    #[error("{0}")]
+    Certificate(String),
+}
+
+/// Returns the text of [`Error::NotCommitted`]. A certificate comes first, because it needs an operator.
+fn not_committed(cause: &Cause) -> String {
+    match cause {
+        Cause::Certificate(_) => format!("{cause}; nothing was committed"),
+        _ => format!("nothing was committed, the call can be repeated: {cause}"),
+    }
 }
 
 impl Cause {

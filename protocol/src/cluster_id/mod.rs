@@ -2,21 +2,19 @@
 //! files or sockets.
 //!
 //! [`compare`] decides by ids. C and 0.1.0 tell none, and a new cluster has none for a moment. The
-//! answer is then [`Kinship::Unknown`], and only then may a caller guess with [`lists_agree`].
+//! answer is then [`Kinship::Unknown`], and only then may a caller [`guess`] by lists of servers.
 
+pub mod guess;
 pub mod record;
 
 use std::fmt;
 use std::num::NonZeroU128;
 use std::str::FromStr;
 
-use crate::config::BOOTSTRAP_IDS;
+pub use guess::lists_agree;
 
 /// Number of former ids that a cluster remembers.
 pub const FORMER_IDS_MAX: usize = 16;
-
-/// Highest server id that a program may have chosen by counting. Higher ones are hashes.
-const COUNTED_ID_MAX: u64 = u32::MAX as u64;
 
 /// Random id of a cluster. As a text it has 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -109,21 +107,6 @@ impl Kinship {
     }
 }
 
-/// Guesses whether two lists of server ids and addresses are those of one cluster, perhaps at different
-/// times. Many clusters have the same counted ids or a bootstrap id. So the lists must share another id, or
-/// two servers with their addresses: one may have been left to another cluster.
-pub fn lists_agree<'a>(
-    one: impl IntoIterator<Item = (u64, &'a str)>,
-    other: impl IntoIterator<Item = (u64, &'a str)>,
-) -> bool {
-    let one: Vec<_> = one.into_iter().collect();
-    let other: Vec<_> = other.into_iter().collect();
-    let is_unique = |id: u64| id > COUNTED_ID_MAX && !BOOTSTRAP_IDS.contains(&id);
-    let needed = one.len().max(other.len()).clamp(1, 2);
-    one.iter().any(|(id, _)| is_unique(*id) && other.iter().any(|(theirs, _)| theirs == id))
-        || one.iter().filter(|server| other.contains(server)).take(needed).count() == needed
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -146,19 +129,6 @@ mod tests {
         ] {
             assert_eq!(compare(known, met), expected, "{known:?} {met:?}");
         }
-    }
-
-    #[test]
-    fn lists_agree_by_a_random_id_or_by_two_servers() {
-        let agree = |one: &[(u64, &str)], other: &[(u64, &str)]| lists_agree(one.to_vec(), other.to_vec());
-        let counted = [(1, "a"), (2, "b"), (3, "c")];
-        assert!(agree(&counted, &[(1, "a"), (2, "b"), (4, "d")]));
-        assert!(!agree(&counted, &[(1, "x"), (2, "b"), (3, "z")]));
-        assert!(!agree(&counted, &[(1, "a")]));
-        assert!(agree(&[(1, "a")], &[(1, "a")]));
-        assert!(agree(&[(1 << 40, "a"), (2, "b")], &[(1 << 40, "x")]));
-        assert!(!agree(&[(BOOTSTRAP_IDS[1], "a")], &[(BOOTSTRAP_IDS[1], "x")]));
-        assert!(!agree(&[], &[]));
     }
 
     #[test]

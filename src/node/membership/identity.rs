@@ -15,7 +15,7 @@ use crate::cluster_id::{Kinship, lists_agree};
 use crate::codec::{Reader, Writer};
 use crate::db::clock_ms;
 use crate::node::report::Records;
-use crate::raft::{Configuration, Peer, Server, ServerId, ServerState, Term, Time};
+use crate::raft::{Configuration, Peer, ServerId, ServerState, Term, Time};
 use crate::wire::response::{self, FileEntry};
 
 const IDENTITY_FILE: &[u8] = b"identity";
@@ -157,10 +157,7 @@ impl Identity {
 
     /// Guesses whether a list is that of the cluster of this node.
     pub fn agrees_with(&self, list: &Configuration) -> bool {
-        fn pair(server: &Server) -> (u64, &str) {
-            (server.id.0, &server.address)
-        }
-        lists_agree(self.cluster.servers.iter().map(pair), list.servers.iter().map(pair))
+        lists_agree(self.cluster.ids_and_addresses(), list.ids_and_addresses())
     }
 
     /// Whether this node is the server `id` of the cluster of `asker`. One that knows no cluster is believed.

@@ -6,8 +6,11 @@ use crate::pages::error::{
     AUTH, BUSY, BUSY_RECOVERY, BUSY_SNAPSHOT, CANTOPEN, Denial, Error, FULL, IOERR_READ, NOMEM, READONLY,
 };
 use crate::pages::now;
+use crate::rules::certificate;
 use crate::values::{CallError, Cause, SqlError};
 use crate::wire::failure::NOT_PERMITTED;
+use crate::wire::permission::Need;
+use crate::wire::rights::Right;
 
 /// Longest pause between two calls of one busy handler. That of SQLite sleeps for at most 100 ms.
 const RETRY_GAP: Duration = Duration::from_millis(250);
@@ -97,6 +100,7 @@ impl Failures {
         let limit = self.timeout;
         match last {
             CallError::Misuse(problem) => problem.clone(),
+            CallError::NotSent(Cause::Certificate(problems)) => problems.clone(),
             CallError::Refused(error) if !error.ends_connection() => {
                 format!("the leader has refused for {limit:?}: {}", error.message)
             }
@@ -124,7 +128,7 @@ impl Failures {
             // Later, such a leader is mostly a step of a rolling upgrade.
             CallError::Misuse(problem) if has_searched && !self.was_served => Some(self.error(code, problem)),
             CallError::NotSent(cause) if cause.is_wrong_cluster() => Some(self.error(code, cause)),
-            CallError::NotSent(Cause::NoLeader(problems)) => self.certificate_error(stage, problems),
+            CallError::NotSent(Cause::Certificate(problems)) => self.certificate_error(stage, problems),
             CallError::Refused(error) if !error.ends_connection() => self.refusal(stage, error),
             _ => None,
         }
@@ -133,7 +137,7 @@ impl Failures {
     /// Returns the error for a search in which all servers have refused the certificate. It is not BUSY,
     /// because a retry would not help.
     fn certificate_error(&mut self, stage: Stage, problems: &str) -> Option<Error> {
-        if !problems.split("; ").all(|problem| problem.contains("certificate")) {
+        if !certificate::is_sole_cause(problems) {
             return None;
         }
         if self.was_served && now() < *self.refused_since.get_or_insert_with(now) + CERTIFICATE_GRACE {
@@ -153,7 +157,7 @@ impl Failures {
             (Stage::Read, BUSY_SNAPSHOT) => self.error(IOERR_READ, VERSION_LOST),
             (_, AUTH) if message.starts_with(NOT_PERMITTED.text) => {
                 let code = if stage == Stage::Read { IOERR_READ } else { CANTOPEN };
-                self.error(code, format_args!("{message}: {}", Denial::Read.remedy()))
+                self.error(code, Need::On(Right::ReadOnly, self.database.as_bytes()).refusal())
             }
             (Stage::Read, _) => self.error(IOERR_READ, message),
             _ => self.error(CANTOPEN, message),

@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use super::admissions::{AddressClaim, Decisions, Ground, Standing};
 use super::identity::Identity;
 use super::probe::{Answer, probe, probe_all};
+use crate::cluster_id::guess::are_same_sole_server;
 use crate::net::advertised::{begin_lookups, look_up_servers};
 use crate::net::connect::Connect;
 use crate::node::replica::OrderKind;
@@ -64,9 +65,9 @@ pub async fn check_before_start(
 ) -> Result<(), String> {
     let own = &node.own;
     let is_alone = node.cluster.servers.len() == 1;
-    // The configuration of a server that is alone keeps its first address, however often it moves.
     let is_original = |other: &Identity| {
-        let are_alone = is_alone && other.cluster.servers.len() == 1 && other.own.address == former;
+        let are_alone = other.own.address == former
+            && are_same_sole_server(node.cluster.ids_and_addresses(), other.cluster.ids_and_addresses());
         let is_alone_there = other.own.id == own.id && node.kinship(other).is_same_or(|| are_alone);
         other.is_cleared && (other.is_server(own.id, node) || is_alone_there)
     };
