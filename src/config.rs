@@ -17,14 +17,13 @@ pub const SHORT_ADDRESSES: bool = usize::BITS == 32;
 /// so it is done early: hundreds of databases then keep few old pages, and new pages reuse warm memory.
 pub const CHECKPOINT_THRESHOLD_FRAMES: u32 = 16;
 
-/// Multiple of [`CHECKPOINT_THRESHOLD_FRAMES`] at which new readers are delayed so that a checkpoint can run.
-/// Without it, overlapping readers could let the WAL grow without bound.
+/// Multiple of [`CHECKPOINT_THRESHOLD_FRAMES`] at which a checkpoint stops waiting for readers, and keeps the
+/// pages that they need.
 pub const CHECKPOINT_OVERDUE_FACTOR: u32 = 250;
 
-/// Number of pages that may be written while a reader of a database is active, unless the database itself is
-/// larger: 128 MiB. All of them stay in memory, and twice as many if readers overlap without a gap. At a
-/// write rate of 10 MB/s this allows queries of 6 to 13 seconds.
-pub const PINNED_PAGES_MAX: u32 = 32_768;
+/// Number of pages that may be written during a DUMP, and of old pages for the slow readers of a node, unless
+/// the database itself is larger: 1 GiB.
+pub const PINNED_PAGES_MAX: u32 = 262_144;
 
 /// Number of free pages in the scratch file at which their space returns to the file system: 64 MiB.
 pub const SCRATCH_PAGES_FREE: usize = 16_384;

@@ -3,12 +3,15 @@
 //! on the Raft thread.
 
 use super::fault::Fence;
-use crate::config::{DISK_FULL_RETRY_MS, PAGE_SIZE, RETURN_MEMORY_PERIOD_MS, RETURNED_BYTES_MIN};
+use crate::config::{
+    DISK_FULL_RETRY_MS, PAGE_SIZE, PINNED_PAGES_MAX, RETURN_MEMORY_PERIOD_MS, RETURNED_BYTES_MIN,
+    SHORT_ADDRESSES,
+};
 use crate::db::Reserve;
 use crate::vfs::Vfs;
 use crate::{sqlite, vfs};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Number of sessions that must have ended, more than have begun, before their memory is returned. An idle
 /// one takes 5 KiB.
@@ -21,6 +24,20 @@ const RETURN_PAUSE_PERIODS_MAX: u32 = 8;
 const LAST_RETURN_PERIODS: u32 = 15;
 /// Interval at which the size of all databases is compared with the memory, in milliseconds.
 const DATABASES_CHECK_MS: u64 = 10_000;
+/// Size of the old pages that slow readers may keep on the smallest node, in bytes.
+const OLD_PAGES_SIZE_MIN: u64 = 128 << 20;
+/// Largest share of the memory of the machine that they take beyond that: an eighth.
+const OLD_PAGES_DIVISOR: u64 = 8;
+
+/// Returns the limit of the old pages for slow readers on a node with this memory budget, in bytes.
+pub fn old_pages_limit(budget: Option<u64>) -> u64 {
+    if SHORT_ADDRESSES {
+        return OLD_PAGES_SIZE_MIN;
+    }
+    let share = sqlite::available_memory().map_or(u64::MAX, |memory| memory / OLD_PAGES_DIVISOR);
+    let size = budget.map_or(share, |budget| share.min(budget / 2));
+    size.clamp(OLD_PAGES_SIZE_MIN, u64::from(PINNED_PAGES_MAX) * PAGE_SIZE as u64)
+}
 
 /// Returns memory to the system whenever much of it was freed. Runs until the node stops.
 pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Arc<Fence>) {
@@ -28,7 +45,7 @@ pub async fn return_freed_memory(reserve: Arc<Reserve>, vfs: Arc<Vfs>, fence: Ar
     let mut idle = IdleReturn::default();
     loop {
         pause().await;
-        vfs.histories().expire();
+        vfs.histories().expire(Instant::now());
         if idle.is_due(reserve.calls(), resident_bytes()) {
             fence.guard("for freed memory", || {
                 for database in vfs.databases() {

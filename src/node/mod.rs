@@ -381,7 +381,7 @@ impl RawNode {
         self.before_start(|settings| settings.set_segment_size(size))
     }
 
-    /// Sets how many pages of a database can be written before the oldest readers lose their view, instead of
+    /// Sets how many old pages dumps and slow readers may keep, unless their database is larger, instead of
     /// [`config::PINNED_PAGES_MAX`]. Applies to databases that are created later. For tests; the C API has no
     /// such function.
     #[cfg(feature = "internals")]

@@ -296,6 +296,7 @@ fn manage_memory(node: &RawNode, settings: &Settings, clients: &Runtime, shared:
     if let Some(half) = half {
         crate::sqlite::limit_heap(half);
     }
+    node.vfs.histories().old_pages().lower_limit(memory::old_pages_limit(settings.memory_budget));
     vfs::limit_free_memory();
     let reserve = resources.turns.reserve.clone();
     clients.spawn(memory::return_freed_memory(reserve, node.vfs.clone(), fence.clone()));

@@ -12,10 +12,6 @@ use super::pages::{PageNumber, deleted_database, is_wal_page1, note_freed_pages}
 use super::scratch::Page;
 use super::{DatabaseDefect, Error, View};
 
-/// Multiple of `PINNED_PAGES_MAX` that may be written during a DUMP, unless the database itself is larger:
-/// 1 GiB. The old images of all these pages stay in memory until the response is sent.
-const DUMP_PINNED_FACTOR: u32 = 8;
-
 /// Committed state of a database: all its pages, page 1 first.
 #[derive(Debug, Clone)]
 pub struct Image {
@@ -96,8 +92,7 @@ impl VfsDatabase {
     pub fn capture_for_client(&self) -> (Image, u64) {
         let written = self.written_pages();
         let image = self.capture();
-        let pinned_max = self.pinned_pages_max.saturating_mul(DUMP_PINNED_FACTOR);
-        let written_max = written + u64::from(pinned_max).max(image.pages.len() as u64);
+        let written_max = written + u64::from(self.pinned_pages_max).max(image.pages.len() as u64);
         (image, written_max)
     }
 
@@ -134,13 +129,13 @@ pub fn replace_all(changes: &[(&VfsDatabase, Replacement)]) -> Result<(), (usize
     for (position, (_, replacement)) in changes.iter().enumerate() {
         check(replacement).map_err(|error| (position, error))?;
     }
+    // Declared first, so that the pages are freed after the locks were released.
+    let mut evicted = Vec::new();
     // No other code locks the state of two databases at the same time, so the order does not matter.
     let mut states: Vec<_> =
         changes.iter().map(|(database, _)| database.state.write_beside_others()).collect();
     for state in states.iter_mut().filter(|state| state.readers_yield) {
-        // Each call releases the locks of one of the two generations.
-        state.locks.begin_generation();
-        state.locks.begin_generation();
+        state.locks.evict_all(&mut evicted);
     }
     let is_in_use = |state: &DatabaseState| {
         !state.locks.are_free() && !state.planted.has(DatabaseDefect::RestoreUnderReaders)
@@ -181,7 +176,6 @@ impl DatabaseState {
         self.note_replaced();
         self.pipeline.clear();
         self.written += pages.len() as u64;
-        self.generation_began = 0;
         let revision = self.new_revision(0, size);
         self.commit(revision);
         note_freed_pages(frames.len() + pages.len());

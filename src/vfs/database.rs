@@ -14,7 +14,6 @@ use crate::memory_budget::{Charge, MemoryBudget};
 use crate::sqlite;
 
 use super::capture::Damage;
-use super::checkpoint::ReaderDelay;
 use super::digest::Digest;
 use super::history::Histories;
 use super::locks::Locks;
@@ -59,7 +58,7 @@ pub struct VfsDatabase {
 pub(super) struct Limits {
     /// Number of committed frames after which the database is checkpointed.
     pub(super) checkpoint_threshold: u32,
-    /// Number of pages that may be written while a reader prevents a checkpoint.
+    /// Number of pages that may be written during a DUMP.
     pub(super) pinned_pages_max: u32,
 }
 
@@ -83,8 +82,6 @@ pub(super) struct DatabaseState {
     pub(super) revision: RevisionId,
     /// Number of pages that transactions have written since the database was created.
     pub(super) written: u64,
-    /// Value of `committed` when the current generation of readers began.
-    pub(super) generation_began: u32,
     /// Speculative transactions, oldest first.
     pub(super) pipeline: VecDeque<Speculative>,
     /// Number of open files that hold a lock in the speculative view.
@@ -99,7 +96,6 @@ pub(super) struct DatabaseState {
     /// Highest id that a revision has got.
     last_revision: RevisionId,
     pub(super) checkpoints: u64,
-    pub(super) reader_delay: ReaderDelay,
     /// Whether a snapshot takes the view from readers instead of waiting for them.
     pub(super) readers_yield: bool,
     pub(super) planted: Planted,
@@ -138,7 +134,7 @@ impl VfsDatabase {
         planted: Planted,
     ) -> VfsDatabase {
         let mut state = DatabaseState {
-            locks: Locks::default(),
+            locks: Locks::new(Arc::clone(registration.histories.old_pages())),
             pages: PageTable::from_iter([Page::new(empty_database(sqlite::version_number()))]),
             movable: file.clone().map(Movable::new),
             is_new: true,
@@ -148,7 +144,6 @@ impl VfsDatabase {
             size: 1,
             revision: 0,
             written: 0,
-            generation_began: 0,
             pipeline: VecDeque::new(),
             speculative_holders: 0,
             writer: None,
@@ -157,7 +152,6 @@ impl VfsDatabase {
             next_transaction: 1,
             last_revision: 0,
             checkpoints: 0,
-            reader_delay: ReaderDelay::default(),
             readers_yield: false,
             planted,
         };

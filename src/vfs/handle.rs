@@ -18,12 +18,11 @@
 use std::ffi::{c_int, c_void};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
 use parking_lot::Mutex;
 
 use super::database::{DatabaseState, Revision, RevisionId, VfsDatabase};
-use super::locks::{FOR_GOOD, Generation};
+use super::locks::{Lock, Place};
 use super::pages::{PageNumber, PageRef};
 use super::scratch::{Content, Page};
 use super::txn::Deletion;
@@ -72,8 +71,6 @@ struct HandleState {
     writing: Writing,
     /// Revision whose pages are in SQLite's cache; `None` if SQLite drops them before it reads.
     cached: Option<RevisionId>,
-    /// Time at which the read transaction that SQLite tries to begin was first delayed for a checkpoint.
-    delayed_at: Option<Instant>,
     index: WalIndex,
 }
 
@@ -82,9 +79,27 @@ struct HandleState {
 struct Reading {
     /// Revision that the main file shows.
     revision: Revision,
-    generation: Generation,
+    lock: Lock,
+    /// Whether it has continued in the committed view with frames of its own, which no old state has.
+    has_own_frames: bool,
     /// Number of pages that were read in place.
     fetches: u32,
+}
+
+impl Reading {
+    /// Returns the place of its pages, or `None` if its view is lost.
+    fn place(&self, state: &DatabaseState) -> Option<Place> {
+        state.locks.place(self.lock).filter(|place| *place == Place::Wal || !self.has_own_frames)
+    }
+
+    fn page<'a>(&self, number: PageNumber, place: Place, state: &'a DatabaseState) -> Option<&'a Page> {
+        match place {
+            Place::Wal => state.page(number, self.revision.last_frame),
+            Place::OldStates => {
+                state.locks.passed.page(self.revision.id, number).or_else(|| state.page(number, 0))
+            }
+        }
+    }
 }
 
 /// State of the write transaction.
@@ -110,14 +125,13 @@ impl MainHandle {
         }
     }
 
-    /// Checks that the view of the transaction still exists. Otherwise every access must be refused until the
-    /// transaction ends, because newer pages have replaced those of the view.
-    fn check_view(&self, reading: &Reading, state: &DatabaseState) -> Result<(), Error> {
-        if state.locks.were_taken(reading.generation) {
+    /// Returns the place of the pages of a transaction. Fails if its view is lost: every access must then be
+    /// refused until the transaction ends, because newer pages have replaced those of the view.
+    fn check_view(&self, reading: &Reading, state: &DatabaseState) -> Result<Place, Error> {
+        reading.place(state).ok_or_else(|| {
             self.lost_view.store(true, Ordering::Relaxed);
-            return Err(Error::LostView);
-        }
-        Ok(())
+            Error::LostView
+        })
     }
 
     /// Whether an access was refused because the view was lost, since the last call.
@@ -151,10 +165,12 @@ impl MainHandle {
         }
         handle.view = View::Committed;
         handle.permit = false;
+        let has_own_frames = handle.index.frames() != handle.index.checkpointed();
         if let Some(reading) = &mut handle.reading {
             let mut state = self.database.state.write();
-            let generation = state.locks.last_generation();
-            state.locks.transfer(&mut reading.generation, generation);
+            state.locks.release(reading.lock, &mut Vec::new());
+            reading.lock = state.locks.acquire(reading.revision);
+            reading.has_own_frames = has_own_frames;
             state.speculative_holders -= 1;
         }
         Ok(())
@@ -173,12 +189,12 @@ impl MainHandle {
     pub(super) fn page(&self, number: PageNumber) -> Result<Option<Content>, Error> {
         let handle = self.state.lock();
         let state = self.database.state.read();
-        let last_frame = match &handle.reading {
-            Some(reading) => self.check_view(reading, &state).map(|()| reading.revision.last_frame)?,
-            None if number == 1 => state.committed,
+        let page = match &handle.reading {
+            Some(reading) => reading.page(number, self.check_view(reading, &state)?, &state),
+            None if number == 1 => state.page(number, state.committed),
             None => panic!("SQLite reads page {number} without a lock"),
         };
-        Ok(state.page(number, last_frame).map(|page| page.content.clone()))
+        Ok(page.map(|page| page.content.clone()))
     }
 
     /// Returns a page that SQLite may read in place, or `None` if it must ask for a copy.
@@ -187,10 +203,10 @@ impl MainHandle {
         let reading = handle.reading.as_mut().filter(|reading| reading.fetches < FETCHES_MAX)?;
         reading.fetches += 1;
         let state = self.database.state.read();
-        if number > reading.revision.size || state.locks.were_taken(reading.generation) {
+        if number > reading.revision.size {
             return None;
         }
-        state.page(number, reading.revision.last_frame)?.in_memory().cloned()
+        reading.page(number, reading.place(&state)?, &state)?.in_memory().cloned()
     }
 
     /// Returns the size of the main file in pages.
@@ -280,16 +296,10 @@ impl MainHandle {
             return Ok(());
         }
         let is_reader = handle.view == View::Committed;
-        if is_reader && state.must_delay_reader(self.database.checkpoint_threshold, handle.delayed_at) {
-            handle.delayed_at.get_or_insert_with(Instant::now);
-            return Err(Error::Busy);
-        }
-        let generation = if is_reader { state.locks.last_generation() } else { FOR_GOOD };
-        state.locks.acquire(generation);
+        let lock = if is_reader { state.locks.acquire(revision) } else { state.locks.acquire_firm() };
         state.speculative_holders += u32::from(!is_reader);
-        handle.reading = Some(Reading { revision, generation, fetches: 0 });
+        handle.reading = Some(Reading { revision, lock, has_own_frames: false, fetches: 0 });
         handle.cached = Some(revision.id);
-        handle.delayed_at = None;
         Ok(())
     }
 
@@ -303,8 +313,8 @@ impl MainHandle {
         handle.index.mark_checkpointed();
         let mut state = self.database.state.write();
         // Without a call of `commit_announced`, the transaction was rolled back.
-        let unused = handle.end_undecided(&mut state);
-        state.locks.release(reading.generation);
+        let mut unused = handle.end_undecided(&mut state);
+        state.locks.release(reading.lock, &mut unused);
         state.speculative_holders -= u32::from(handle.view == View::Speculative);
         let reclaimed = state.reclaim_frames(&self.database);
         drop(state);
@@ -318,13 +328,13 @@ impl MainHandle {
 
     fn lock_write(&self) -> Result<(), Error> {
         // Declared first, so that the pages are freed after the locks were released.
-        let _unused: Vec<Page>;
+        let mut unused: Vec<Page>;
         let mut handle = self.state.lock();
         let handle = &mut *handle;
         let mut state = self.database.state.write();
-        _unused = handle.end_undecided(&mut state);
+        unused = handle.end_undecided(&mut state);
         let reading = handle.reading.as_mut().ok_or(Error::Busy)?;
-        self.check_view(reading, &state)?;
+        let place = self.check_view(reading, &state)?;
         // A reader of the committed view may write when both views are equal.
         let is_reader = handle.view == View::Committed;
         if !handle.permit || !state.write_is_free() || is_reader && !state.pipeline.is_empty() {
@@ -338,8 +348,13 @@ impl MainHandle {
             handle.reverts = true;
             state.speculative_holders += 1;
         }
+        if place == Place::OldStates {
+            // The revision is still the newest one, so the checkpoint has put it into the main file.
+            reading.revision.last_frame = 0;
+        }
         // Only this connection can write now, so its view cannot prevent a checkpoint of other writes.
-        state.locks.transfer(&mut reading.generation, FOR_GOOD);
+        state.locks.release(reading.lock, &mut unused);
+        reading.lock = state.locks.acquire_firm();
         state.begin_write();
         handle.writing = Writing::Open;
         Ok(())

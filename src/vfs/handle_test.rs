@@ -1,8 +1,9 @@
 //! Tests of open main files, which get the calls that SQLite would make.
 
 use super::*;
-use crate::config::CHECKPOINT_OVERDUE_FACTOR;
+use crate::config::{CHECKPOINT_OVERDUE_FACTOR, PAGE_SIZE};
 use crate::vfs::Vfs;
+use std::time::{Duration, Instant};
 
 const LOCK_EXCLUSIVE: c_int = ffi::SQLITE_SHM_LOCK | ffi::SQLITE_SHM_EXCLUSIVE;
 const UNLOCK_EXCLUSIVE: c_int = ffi::SQLITE_SHM_UNLOCK | ffi::SQLITE_SHM_EXCLUSIVE;
@@ -32,21 +33,19 @@ fn only_a_reader_with_a_permit_and_the_newest_revision_may_write() {
 }
 
 #[test]
-fn readers_that_would_overlap_forever_leave_a_gap_for_an_overdue_checkpoint() {
-    let vfs = Vfs::register(1).unwrap();
-    let database = vfs.create_database("test.db").unwrap();
-    let open = || MainHandle::new(Arc::clone(&database), Arc::clone(&vfs.registration));
-    let [old, early, late, writer] = [(); 4].map(|()| open());
-    assert_eq!(old.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_OK);
-    commit_frames(&database, CHECKPOINT_OVERDUE_FACTOR as usize - 1);
-    assert_eq!(early.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_OK);
-    commit_frames(&database, 1);
+fn an_overdue_checkpoint_passes_readers_and_waits_for_the_next_writer() {
+    let [reader, writer] = handles(1);
+    let database = &reader.database;
+    assert_eq!(reader.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_OK);
+    commit_frames(database, CHECKPOINT_OVERDUE_FACTOR as usize - 1);
     writer.set_view(View::Speculative).unwrap();
     assert_eq!(writer.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_OK);
-    assert_eq!(late.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_BUSY);
-    [old, early, writer].iter().for_each(MainHandle::close_wal);
+    commit_frames(database, 1);
+    assert_eq!(database.checkpoints(), 0);
+    writer.close_wal();
     assert_eq!(database.checkpoints(), 1);
-    assert_eq!(late.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_OK);
+    commit_frames(database, 1);
+    assert_eq!(database.checkpoints(), 2, "a reader that was passed delays no further one");
 }
 
 #[test]
@@ -75,10 +74,9 @@ fn a_statement_that_starts_while_its_history_is_abandoned_fails() {
     assert_eq!(handle.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_IOERR_SHMLOCK);
 }
 
-/// Returns open files of one database, in which 20 pages may be written while a reader stays.
+/// Returns open files of one database.
 fn handles<const N: usize>(checkpoint_threshold: u32) -> [MainHandle; N] {
     let vfs = Vfs::register(checkpoint_threshold).unwrap();
-    vfs.set_pinned_pages_max(20);
     let database = vfs.create_database("test.db").unwrap();
     [(); N].map(|()| MainHandle::new(Arc::clone(&database), Arc::clone(&vfs.registration)))
 }
@@ -87,28 +85,62 @@ fn commit_frames(database: &VfsDatabase, count: usize) {
     database.append(&vec![(1, database.capture().pages[0].load()); count]).unwrap();
 }
 
-fn keeps_view(handle: &MainHandle) -> bool {
-    handle.page(1).is_ok()
-}
-
-#[test]
-fn a_reader_of_the_committed_view_loses_it_when_the_limit_is_written_and_the_next_writer_does_not() {
-    let [reader, writer] = handles(u32::MAX);
-    writer.set_view(View::Speculative).unwrap();
-    assert_eq!([&reader, &writer].map(|each| each.lock(READ_1, 1, LOCK_SHARED)), [ffi::SQLITE_OK; 2]);
-    for written in 1..=50 {
-        commit_frames(&reader.database, 1);
-        assert_eq!((keeps_view(&reader), keeps_view(&writer)), (written < 20, true), "{written} pages");
+/// Commits random pages, and sometimes another size.
+fn commit_randomly(database: &VfsDatabase, below: &mut impl FnMut(u32) -> u32) {
+    let before = database.head().size;
+    let size = if below(4) == 0 { 2 + below(30) } else { before.max(2) };
+    let mut first = *database.capture().pages[0].load();
+    first[28..32].copy_from_slice(&size.to_be_bytes());
+    let mut pages = vec![(1, Arc::new(first))];
+    for number in 2..=size {
+        if number > before || below(20) == 0 {
+            pages.push((number, Arc::new([below(256) as u8; PAGE_SIZE])));
+        }
     }
+    database.append(&pages).unwrap();
 }
 
 #[test]
-fn a_reader_keeps_its_view_of_a_far_too_long_wal_while_nothing_is_written() {
-    let [reader, other] = handles(u32::MAX);
-    commit_frames(&reader.database, 50);
-    assert_eq!([&reader, &other].map(|each| each.lock(READ_1, 1, LOCK_SHARED)), [ffi::SQLITE_OK; 2]);
-    other.close_wal();
-    assert!(keeps_view(&reader));
+fn overlapping_readers_of_both_kinds_keep_their_pages_while_the_database_grows_and_shrinks() {
+    let vfs = Vfs::register(1).unwrap();
+    vfs.memory_budget().set_limit(100 * PAGE_SIZE as u64);
+    let database = vfs.create_database("test.db").unwrap();
+    let mut seed = 1_u32;
+    let mut below = |limit: u32| {
+        seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+        (seed >> 16) % limit
+    };
+    let mut readers = Vec::new();
+    for index in 1..2000 {
+        vfs.set_index(index);
+        commit_randomly(&database, &mut below);
+        if below(10) > 0 {
+            continue;
+        }
+        let handle = MainHandle::new(Arc::clone(&database), Arc::clone(&vfs.registration));
+        assert_eq!(handle.lock(READ_1, 1, LOCK_SHARED), ffi::SQLITE_OK);
+        let version = (index, database.head().digest);
+        readers.push((handle, version, database.keep_versions(vec![version]), database.capture()));
+        for (handle, (index, digest), _, image) in &readers {
+            let fetched = database.pages_at(*index, *digest, 1, 99).unwrap();
+            assert!(fetched.iter().map(|page| page.hash).eq(image.pages.iter().map(|page| page.hash)));
+            assert!((1..).zip(image.pages.iter()).all(|(number, page)| {
+                matches!(handle.page(number), Ok(Some(Content::Memory(found))) if Some(&found) == page.in_memory())
+            }));
+        }
+        if readers.len() > 8 {
+            let (handle, _, claim, _) = readers.remove(below(8) as usize);
+            handle.close_wal();
+            claim.release();
+            vfs.histories().expire(Instant::now());
+        }
+        assert!(database.old_pages_size() <= 2 * 8 * 31 * PAGE_SIZE as u64);
+    }
+    readers.drain(..).for_each(|(handle, ..)| handle.close_wal());
+    vfs.histories().expire(Instant::now());
+    assert!(database.old_pages_size() > 0, "page clients may connect again");
+    vfs.histories().expire(Instant::now() + Duration::from_secs(60));
+    assert_eq!(vfs.histories().old_pages().size(), 0);
 }
 
 #[test]

@@ -1,74 +1,132 @@
-//! Locks of one database: the numbers of its read transactions, which keep checkpoints and restores away. No
-//! method blocks.
+//! Locks of one database: its read transactions, which keep restores away and delay checkpoints. No method
+//! blocks.
 //!
-//! Readers of the committed view are counted by generation, separately from all other holders. The database
-//! begins a new generation when much was written since the last one, and then releases the locks of the
-//! generation before the last. So no list of readers is necessary, and a reader keeps its lock for at least
-//! one and at most two generations.
+//! Readers of the committed view are counted by revision. A checkpoint may *pass* them: it keeps the pages
+//! that it replaces in [`OldStates`], where they find them from then on. All other holders prevent it.
 
-/// Period in which a transaction acquired its lock.
-pub(super) type Generation = u64;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
-/// Generation of holders whose locks are never released by the database.
-pub(super) const FOR_GOOD: Generation = u64::MAX;
+use super::database::{Revision, RevisionId};
+use super::old_states::{OldPages, OldStates};
+use super::scratch::Page;
 
-/// Locks of one database.
-#[derive(Debug, Default)]
+/// Number of times that readers were passed or have lost their locks.
+type Generation = u64;
+
+/// Lock of one transaction.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Lock {
+    /// Lock in the speculative view, which no checkpoint passes.
+    Firm,
+    /// Lock on a committed revision, with the generation in which it was acquired.
+    Reader(RevisionId, Generation),
+}
+
+/// Place of the pages that a transaction sees, as far as they are not in the main file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    Wal,
+    OldStates,
+}
+
+/// Readers of one revision.
+#[derive(Debug)]
+struct Readers {
+    revision: Revision,
+    count: u32,
+    /// Generation of the first one. Locks of earlier generations are lost.
+    since: Generation,
+}
+
+/// Locks of one database. The methods add pages to `unused`, which the caller must drop after it has
+/// released the lock of the database.
+#[derive(Debug)]
 pub(super) struct Locks {
-    /// Number of locks that the database never releases.
-    kept: u32,
-    /// Numbers of the readers of the last generation, and of the one before it.
-    readers: [u32; 2],
-    last_generation: Generation,
+    /// Number of firm locks.
+    firm: u32,
+    readers: BTreeMap<RevisionId, Readers>,
+    generation: Generation,
+    /// States of the revisions that a checkpoint has passed, which are the first ones in `readers`.
+    pub(super) passed: OldStates<()>,
 }
 
 impl Locks {
-    /// Returns the current generation, to which new readers belong.
-    pub(super) fn last_generation(&self) -> Generation {
-        self.last_generation
+    pub(super) fn new(total: Arc<OldPages>) -> Locks {
+        Locks { firm: 0, readers: BTreeMap::new(), generation: 0, passed: OldStates::new(total) }
     }
 
-    /// Begins a new generation and releases the locks of the readers of the generation before the last.
-    /// Returns whether there were any.
-    pub(super) fn begin_generation(&mut self) -> bool {
-        self.last_generation += 1;
-        let younger = std::mem::take(&mut self.readers[0]);
-        std::mem::replace(&mut self.readers[1], younger) > 0
+    /// Acquires a firm lock.
+    pub(super) fn acquire_firm(&mut self) -> Lock {
+        self.firm += 1;
+        Lock::Firm
     }
 
-    /// Whether the database has released the locks of this generation.
-    pub(super) fn were_taken(&self, generation: Generation) -> bool {
-        generation.saturating_add(1) < self.last_generation
+    /// Acquires a lock on a committed revision.
+    pub(super) fn acquire(&mut self, revision: Revision) -> Lock {
+        let since = self.generation;
+        self.readers.entry(revision.id).or_insert(Readers { revision, count: 0, since }).count += 1;
+        Lock::Reader(revision.id, since)
     }
 
-    /// Acquires a lock of the current generation or of [`FOR_GOOD`].
-    pub(super) fn acquire(&mut self, generation: Generation) {
-        *self.count_of(generation).expect("a new lock belongs to no past generation") += 1;
-    }
-
-    /// Releases a lock, unless the database has released it already.
-    pub(super) fn release(&mut self, generation: Generation) {
-        if let Some(count) = self.count_of(generation) {
-            *count = count.checked_sub(1).expect("only the holder of a lock releases it");
+    /// Releases a lock, unless it is lost.
+    pub(super) fn release(&mut self, lock: Lock, unused: &mut Vec<Page>) {
+        let Lock::Reader(id, generation) = lock else {
+            self.firm = self.firm.checked_sub(1).expect("only the holder of a lock releases it");
+            return;
+        };
+        let Some(readers) = self.readers.get_mut(&id).filter(|readers| readers.since <= generation) else {
+            return;
+        };
+        readers.count -= 1;
+        if readers.count == 0 {
+            self.readers.remove(&id);
+            self.passed.remove(id, unused);
         }
     }
 
-    /// Moves a lock to another generation.
-    pub(super) fn transfer(&mut self, generation: &mut Generation, to: Generation) {
-        self.release(std::mem::replace(generation, to));
-        self.acquire(to);
+    /// Returns where the holder of a lock finds its pages, or `None` if the lock is lost.
+    pub(super) fn place(&self, lock: Lock) -> Option<Place> {
+        match lock {
+            Lock::Reader(id, generation) if generation != self.generation => {
+                (self.readers.get(&id)?.since <= generation).then_some(Place::OldStates)
+            }
+            _ => Some(Place::Wal),
+        }
     }
 
     /// Whether no transaction holds a lock.
     pub(super) fn are_free(&self) -> bool {
-        self.kept == 0 && self.readers == [0, 0]
+        self.firm == 0 && self.readers.is_empty()
     }
 
-    fn count_of(&mut self, generation: Generation) -> Option<&mut u32> {
-        match generation {
-            FOR_GOOD => Some(&mut self.kept),
-            _ => self.readers.get_mut(usize::try_from(self.last_generation - generation).ok()?),
+    /// Whether a checkpoint may run. It passes further readers only if it `is_overdue`.
+    pub(super) fn allow_checkpoint(&self, is_overdue: bool) -> bool {
+        self.firm == 0 && (is_overdue || self.readers.len() == self.passed.len())
+    }
+
+    /// Sends all readers to the old states. Returns the revisions that the caller must add to those, oldest
+    /// first.
+    pub(super) fn pass_readers(&mut self) -> Vec<Revision> {
+        self.generation += 1;
+        self.readers.values().skip(self.passed.len()).map(|readers| readers.revision).collect()
+    }
+
+    /// Takes the locks from the oldest readers while their states are too large. Returns whether it did.
+    /// Must follow [`Locks::pass_readers`] at once.
+    pub(super) fn evict(&mut self, unused: &mut Vec<Page>) -> bool {
+        let before = self.readers.len();
+        while let Some(oldest) = self.passed.evict(unused) {
+            self.readers.remove(&oldest);
         }
+        self.readers.len() < before
+    }
+
+    /// Takes the locks from all readers of the committed view.
+    pub(super) fn evict_all(&mut self, unused: &mut Vec<Page>) {
+        self.generation += 1;
+        self.readers.clear();
+        self.passed.clear(unused);
     }
 }
 
@@ -77,45 +135,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holders_are_counted() {
-        for generation in [0, FOR_GOOD] {
-            let mut locks = Locks::default();
-            locks.acquire(generation);
-            locks.acquire(generation);
-            locks.release(generation);
-            assert!(!locks.are_free());
-            locks.release(generation);
-            assert!(locks.are_free());
-        }
-    }
-
-    #[test]
-    fn a_reader_keeps_its_lock_for_one_generation_and_loses_it_with_the_next() {
-        let mut locks = Locks::default();
-        let old = locks.last_generation();
-        locks.acquire(old);
-        assert!(!locks.begin_generation());
-        let young = locks.last_generation();
-        locks.acquire(young);
-        assert!(!locks.were_taken(old));
-        assert!(locks.begin_generation());
-        assert!(locks.were_taken(old) && !locks.were_taken(young) && !locks.were_taken(FOR_GOOD));
-        // Locks that the database has released are not released again.
-        locks.release(old);
+    fn a_lost_lock_stays_lost_when_its_revision_gets_a_new_reader() {
+        let revision = Revision { id: 1, last_frame: 0, size: 1 };
+        let mut locks = Locks::new(Arc::default());
+        let lost = locks.acquire(revision);
+        locks.evict_all(&mut Vec::new());
+        let new = locks.acquire(revision);
+        assert_eq!((locks.place(lost), locks.place(new)), (None, Some(Place::Wal)));
+        locks.release(lost, &mut Vec::new());
         assert!(!locks.are_free());
-        locks.release(young);
+        locks.release(new, &mut Vec::new());
         assert!(locks.are_free());
-    }
-
-    #[test]
-    fn a_lock_is_safe_exactly_while_it_is_kept_for_good() {
-        let mut locks = Locks::default();
-        let mut generation = 0;
-        locks.acquire(generation);
-        locks.transfer(&mut generation, FOR_GOOD);
-        assert!(!locks.begin_generation() && !locks.begin_generation() && !locks.are_free());
-        locks.transfer(&mut generation, locks.last_generation());
-        assert!(!locks.begin_generation() && !locks.were_taken(generation));
-        assert!(locks.begin_generation() && locks.were_taken(generation) && locks.are_free());
     }
 }

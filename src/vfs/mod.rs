@@ -14,6 +14,7 @@
 //! | `database`, `txn`, `checkpoint`, `capture` | one database and its operations |
 //! | `digest` | comparison of the databases of several servers |
 //! | `versions`, `history` | the committed state and earlier ones, for page clients |
+//! | `old_states`, `kept_versions` | the pages that slow readers need |
 //! | `pages`, `wal`, `locks` | the parts of a database |
 //! | `scratch` | disk mode: the file for pages that need not be in memory |
 
@@ -25,7 +26,9 @@ mod file;
 mod file_size;
 mod handle;
 mod history;
+mod kept_versions;
 mod locks;
+mod old_states;
 mod page_table;
 mod pages;
 mod planted;
@@ -39,7 +42,7 @@ pub use capture::{DamagedPage, Image, Replacement, replace_all};
 pub use database::VfsDatabase;
 pub use digest::digest_part;
 pub use file_size::{FileSizeSignalBlock, fits_in_file};
-pub use history::HistoryClient;
+pub use history::{HistoryClient, VersionClaim};
 pub use pages::{
     PageRef, declared_size, is_wal_page1, limit_free_memory, note_much_freed, page_from, return_memory,
     schema_cookie, take_many_freed,
@@ -85,7 +88,7 @@ pub enum Error {
     /// A WAL lock or a speculative transaction prevents the operation.
     #[error("the database is in use")]
     Busy,
-    /// The transaction lost its view, because it prevented a checkpoint for too long.
+    /// The transaction lost its view, because slow readers kept too many old pages.
     #[error("the view of the transaction was given up")]
     LostView,
     /// A read transaction cannot become a write transaction, because others have written since it began.
@@ -178,11 +181,12 @@ impl Vfs {
         Ok(Vfs { registration, checkpoint_threshold, pinned_pages_max, file, planted: Planted::default() })
     }
 
-    /// Sets the number of pages that may be written while a reader prevents a checkpoint, instead of
+    /// Sets the number of pages that dumps and slow readers may keep, instead of
     /// [`PINNED_PAGES_MAX`]. Applies to databases that are created afterwards. For tests.
     #[cfg(feature = "internals")]
     pub fn set_pinned_pages_max(&self, pages: u32) {
         self.pinned_pages_max.store(pages, Ordering::Relaxed);
+        self.histories().old_pages().lower_limit(u64::from(pages) * crate::config::PAGE_SIZE as u64);
     }
 
     /// Returns the name under which SQLite knows this VFS.

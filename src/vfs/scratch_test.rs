@@ -6,7 +6,6 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 
 use super::*;
-use crate::vfs::locks::FOR_GOOD;
 use crate::vfs::pages::empty_database;
 use crate::vfs::wal::ReadError;
 use crate::vfs::{Error, Image};
@@ -67,7 +66,7 @@ fn pages_leave_memory_only_when_more_than_the_kept_ones_are_there() {
 #[test]
 fn frames_leave_memory_only_when_their_checkpoint_is_overdue() {
     let (vfs, _, database) = on_disk(10);
-    database.state.write().locks.acquire(FOR_GOOD);
+    database.state.write().locks.acquire_firm();
     let read_frame = |offset: u64| database.state.read().wal.read(&mut [0; PAGE_SIZE], 32 + offset);
     write_frames(&database, 10 * CHECKPOINT_OVERDUE_FACTOR as usize);
     assert!(!is_woken(&vfs));

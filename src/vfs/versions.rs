@@ -11,7 +11,8 @@ use crate::config::PAGE_SIZE;
 
 use super::database::{DatabaseState, VfsDatabase};
 use super::digest::digest_of_first_page;
-use super::history::{HistoryClient, PastTransaction, size_limit};
+use super::history::{HistoryClient, PastTransaction, VersionClaim, size_limit};
+use super::kept_versions::PastVersion;
 use super::pages::{PageNumber, empty_database, zeros};
 use super::scratch::Page;
 
@@ -47,6 +48,23 @@ impl VfsDatabase {
         self.histories.follow(self.serial);
     }
 
+    /// Keeps the pages of the versions with these indexes and digests for a page client.
+    pub fn keep_versions(&self, versions: Vec<(u64, u64)>) -> VersionClaim {
+        self.histories.claim(self.serial, versions)
+    }
+
+    /// Returns the size of the old pages that slow readers of this database keep, in bytes.
+    pub fn old_pages_size(&self) -> u64 {
+        self.state.read().locks.passed.size() + self.histories.kept_size(self.serial)
+    }
+
+    /// Returns the committed state for a page client, which may begin transactions on it.
+    pub fn show_head(&self) -> Head {
+        let state = self.state.read();
+        self.histories.note_shown(self.serial);
+        self.head_of(&state)
+    }
+
     /// Whether this database has page clients on this node.
     pub fn has_page_clients(&self) -> bool {
         self.histories.has_clients(self.serial)
@@ -77,24 +95,24 @@ impl VfsDatabase {
     pub fn changes_since(&self, index: u64, digest: u64) -> (Head, Option<Vec<PageNumber>>) {
         let state = self.state.read();
         let head = self.head_of(&state);
+        self.histories.note_shown(self.serial);
         let mut numbers = Vec::new();
         if head.digest == digest {
             return (head, Some(numbers));
         }
-        let mut fits = true;
         let found = self.histories.visit_since(self.serial, (index, digest), |past| {
-            fits = numbers.len() + past.numbers.len() <= CHANGED_PAGES_MAX;
+            let fits = numbers.len() + past.numbers.len() <= CHANGED_PAGES_MAX;
             numbers.extend(past.numbers.iter().take_while(|number| fits && **number <= head.size));
             fits
         });
         drop(state);
         numbers.sort_unstable();
         numbers.dedup();
-        (head, (found.is_some() && fits).then_some(numbers))
+        (head, (found == Some(true)).then_some(numbers))
     }
 
     /// Returns up to `count` pages from `first` on, of the version with this index and digest; `None` if it
-    /// is neither the committed one nor in the history.
+    /// is neither the committed one nor in the history, nor kept for a slow reader.
     pub fn pages_at(&self, index: u64, digest: u64, first: PageNumber, count: u32) -> Option<Vec<Page>> {
         let numbers: Vec<_> = (first.max(1)..first.saturating_add(count)).collect();
         let mut pages = vec![None; numbers.len()];
@@ -105,14 +123,7 @@ impl VfsDatabase {
         let head = self.head_of(&state);
         let size = match head.digest == digest {
             true => head.size,
-            false => self.histories.visit_since(self.serial, (index, digest), |past| {
-                let start = past.numbers.partition_point(|number| *number < first.max(1));
-                for (number, page) in past.numbers[start..].iter().zip(past.replaced.iter().skip(start)) {
-                    let Some(place) = pages.get_mut((number - first.max(1)) as usize) else { break };
-                    place.get_or_insert_with(|| page.clone());
-                }
-                true
-            })?,
+            false => self.histories.find_pages(self.serial, (index, digest), first.max(1), &mut pages)?,
         };
         pages.truncate(numbers.partition_point(|number| *number <= size));
         Some(state.committed_images(&numbers[..pages.len()], pages))
@@ -127,13 +138,17 @@ impl VfsDatabase {
         last: u32,
         size: u32,
         deletes: bool,
-    ) -> VecDeque<PastTransaction> {
+    ) -> VecDeque<Page> {
         if !self.histories.records(self.serial) {
             return VecDeque::new();
         }
         let before = self.head_of(state);
         let limit = size_limit(&self.budget);
-        if deletes || before.size.saturating_sub(size) as usize > limit / PAGE_SIZE {
+        let is_useless = |pages| pages > limit / PAGE_SIZE && !self.histories.may_have_readers(self.serial);
+        let frames = state.wal.range(state.committed + 1, last);
+        let rewritten =
+            frames.filter(|(number, _)| *number <= before.size).take(limit / PAGE_SIZE + 1).count();
+        if deletes || is_useless(rewritten + before.size.saturating_sub(size) as usize) {
             return self.histories.interrupt(self.serial);
         }
         let written = state.wal.range(state.committed + 1, last).map(|(number, _)| number);
@@ -142,13 +157,13 @@ impl VfsDatabase {
         numbers.dedup();
         let old = &numbers[..numbers.partition_point(|number| *number <= before.size)];
         let replaced = match before.exists {
-            true if old.len() > limit / PAGE_SIZE => return self.histories.interrupt(self.serial),
             true => state.committed_images(old, vec![None; old.len()]),
             false => vec![ABSENT.clone(); old.len()],
         };
         let index = self.index.load(Ordering::Relaxed);
-        let past = PastTransaction { index, digest: before.digest, size: before.size, numbers, replaced };
-        self.histories.add(self.serial, past, limit)
+        let before =
+            PastVersion { indexes: 0..index, digest: before.digest, size: before.size, shown_at: None };
+        self.histories.add(self.serial, PastTransaction { before, numbers, replaced }, limit)
     }
 }
 

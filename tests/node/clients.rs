@@ -74,7 +74,7 @@ fn a_client_that_closes_in_its_transaction_leaves_no_lock() {
     assert_eq!(other.integer("SELECT sum(n) FROM t"), 2);
 }
 
-/// A node on which readers may stay while some hundred pages are written, and a database of a hundred.
+/// A node on which readers may keep two hundred old pages, and a database of a hundred.
 fn node_with_pages() -> (TestNode, RawClient) {
     let node = lone_node_with(|raw| raw.set_pinned_pages_max(200));
     let mut writer = node.open("test.db");
@@ -82,6 +82,19 @@ fn node_with_pages() -> (TestNode, RawClient) {
     let rows = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 100)";
     writer.exec(&format!("INSERT INTO t {rows} SELECT 0, zeroblob(3500) FROM n")).unwrap();
     (node, writer)
+}
+
+/// Rewrites the table 50 times beside two further readers, which leave no room for an older one.
+fn crowd_out(node: &TestNode, writer: &mut RawClient) {
+    let mut readers = [node.open("test.db"), node.open("test.db")];
+    for round in 0..50 {
+        writer.exec("UPDATE t SET n = n + 1").unwrap();
+        if let Some(reader) = readers.get_mut(round) {
+            reader.exec("BEGIN").unwrap();
+            reader.integer("SELECT n FROM t LIMIT 1");
+        }
+    }
+    assert_eq!(readers.map(|mut reader| reader.integer("SELECT sum(n) FROM t")), [100, 200]);
 }
 
 fn lost_view() -> Failure {
@@ -95,13 +108,11 @@ fn a_silent_read_transaction_is_told_that_its_view_is_gone_and_can_begin_anew() 
     let mut reader = node.open("test.db");
     reader.exec("BEGIN; PRAGMA cache_size = 1").unwrap();
     assert_eq!(reader.integer("SELECT sum(n) FROM t"), 0);
-    for _ in 0..20 {
-        writer.exec("UPDATE t SET n = n + 1").unwrap();
-    }
+    crowd_out(&node, &mut writer);
     assert_eq!(reader.query("SELECT sum(n) FROM t"), Err(lost_view()));
     assert_eq!(reader.query("SELECT sum(n) FROM t"), Err(lost_view()));
     reader.exec("ROLLBACK").unwrap();
-    assert_eq!(reader.integer("SELECT sum(n) FROM t"), 2000);
+    assert_eq!(reader.integer("SELECT sum(n) FROM t"), 5000);
 }
 
 #[test]
@@ -110,12 +121,10 @@ fn a_transaction_that_could_have_written_is_told_that_its_view_is_gone_like_a_re
     let mut reader = node.open("test.db");
     reader.exec("PRAGMA cache_size = 1; BEGIN; CREATE TABLE IF NOT EXISTS t (n INTEGER)").unwrap();
     assert_eq!(reader.integer("SELECT sum(n) FROM t"), 0);
-    for _ in 0..20 {
-        writer.exec("UPDATE t SET n = n + 1").unwrap();
-    }
+    crowd_out(&node, &mut writer);
     assert_eq!(reader.query("SELECT sum(n) FROM t"), Err(lost_view()));
     reader.exec("ROLLBACK; BEGIN; DROP TABLE IF EXISTS u; INSERT INTO t VALUES (1, 0); COMMIT").unwrap();
-    assert_eq!(reader.integer("SELECT sum(n) FROM t"), 2001);
+    assert_eq!(reader.integer("SELECT sum(n) FROM t"), 5001);
 }
 
 #[test]
@@ -127,11 +136,9 @@ fn a_query_whose_rows_were_not_taken_ends_with_an_error_instead_of_other_rows() 
     reader.exec("PRAGMA cache_size = 1").unwrap();
     reader.send(query_sql(query)).unwrap();
     assert!(matches!(reader.receive(), Ok(Response::Rows(_))));
-    for _ in 0..20 {
-        writer.exec("UPDATE t SET n = n + 1").unwrap();
-    }
+    crowd_out(&node, &mut writer);
     assert_eq!(reader.receive_rows(), Err(lost_view()));
-    assert_eq!(reader.integer("SELECT sum(n) FROM t"), 2000);
+    assert_eq!(reader.integer("SELECT sum(n) FROM t"), 5000);
 }
 
 #[test]

@@ -6,6 +6,7 @@ use dqlite::internals::cluster_id::ClusterId;
 use dqlite::internals::cluster_id::record::IdRecord;
 use dqlite::internals::wire::changes::Position;
 use dqlite::internals::wire::failure::{NO_DATABASE, NOT_PERMITTED};
+use dqlite::internals::wire::keep;
 use dqlite::internals::wire::moves::MoveAction;
 use dqlite::internals::wire::options::Options;
 use dqlite::internals::wire::outcome::{Outcome, Ticket};
@@ -147,6 +148,7 @@ fn requests_about_others(ticket: Ticket) -> Vec<(Request, Answer)> {
         QuerySql(_) => query_sql("SELECT a FROM t"), NoDatabase;
         Dump { .. } => Dump { name: name() }, needs("dump");
         Digest { .. } => Digest { index: 3, name: name() }, needs("dump");
+        Keep(_) => Keep(keep::Keep { name: name(), versions: vec![held] }), needs("read-only");
         BackupStored { .. } => BackupStored { age_ms: 0, name: name() }, needs("dump");
         Changes { .. } => Changes { after: Position::NONE, wait_ms: 0, name: name() }, needs("dump");
         Reads(ReadRequest::Local { .. }) =>

@@ -37,7 +37,7 @@ fn an_image_keeps_the_pages_of_its_moment_in_the_file() {
 }
 
 #[test]
-fn a_reader_that_delays_checkpoints_reads_its_view_from_the_file() {
+fn a_slow_reader_reads_its_view_from_the_file() {
     let bench = Bench::on_disk(1);
     let writer = bench.connect();
     let reader = bench.connect();
@@ -48,7 +48,7 @@ fn a_reader_that_delays_checkpoints_reads_its_view_from_the_file() {
         bench.commit(&writer, "UPDATE t SET b = randomblob(400000)");
         bench.vfs.move_all_pages().unwrap();
     }
-    assert!(in_file(&bench) > 190 && bench.database.frame_count() > 590, "the frames are still in the WAL");
+    assert!(in_file(&bench) > 190 && bench.database.old_pages_size() > 0, "a checkpoint has passed it");
     assert_eq!(int(&reader, "SELECT count(*) FROM t WHERE b = a || zeroblob(400000)"), 2);
     reader.execute(b"COMMIT").unwrap();
     assert_eq!(int(&reader, "SELECT count(*) FROM t WHERE b = a || zeroblob(400000)"), 0);

@@ -1,4 +1,4 @@
-//! Readers that stay while much is written: they lose their view, and never see a mixture of two.
+//! Readers that stay while much is written: they keep their view up to a limit, and never see a mixture of two.
 
 use std::cell::OnceCell;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -6,19 +6,21 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use dqlite::internals::sqlite::{Error, Step, Value};
-use dqlite::internals::vfs::{Vfs, VfsConnection, VfsDatabase};
+use dqlite::internals::vfs::{Vfs, VfsConnection, VfsDatabase, View};
 
 use crate::support::{Bench, Random, assert_intact, int, try_int};
 
 const SQLITE_BUSY_SNAPSHOT: i32 = 517;
-/// Pages that may be written while a reader stays, in the databases of these tests.
-const LIMIT: u32 = 200;
+/// Old pages that readers may keep in these tests: enough for two states.
+const LIMIT: u32 = 150;
+/// Frames at which a checkpoint passes the readers.
+const OVERDUE: u32 = 250;
 /// Pages of the table that is read and written; each row fills one.
 const ROWS: u32 = 60;
 
 /// A database with a table `t` of `ROWS` pages, whose column `v` is the same in all rows.
 fn bench() -> (Bench, VfsConnection) {
-    let vfs = Vfs::register(50).unwrap();
+    let vfs = Vfs::register(1).unwrap();
     vfs.set_pinned_pages_max(LIMIT);
     let database = vfs.create_database("test.db").unwrap();
     let bench = Bench { vfs, database, taken: Default::default() };
@@ -47,24 +49,71 @@ fn write_pages(bench: &Bench, writer: &VfsConnection, pages: u32) {
 
 const SUM: &str = "SELECT sum(v) FROM t";
 
+fn open_transaction(bench: &Bench) -> VfsConnection {
+    let connection = reader(bench);
+    connection.execute(b"BEGIN").unwrap();
+    int(&connection, SUM);
+    connection
+}
+
+/// Returns readers of two further states, which leave no room for older ones.
+fn crowd_out(bench: &Bench, writer: &VfsConnection) -> [VfsConnection; 2] {
+    let readers = [(); 2].map(|()| {
+        write_pages(bench, writer, ROWS);
+        open_transaction(bench)
+    });
+    write_pages(bench, writer, OVERDUE);
+    readers
+}
+
 #[test]
-fn a_silent_read_transaction_loses_its_view_and_what_it_pinned_is_let_go() {
+fn a_silent_read_transaction_keeps_one_image_of_each_page_however_much_is_written() {
     let (bench, writer) = bench();
-    let reader = reader(&bench);
-    reader.execute(b"BEGIN").unwrap();
-    let before = int(&reader, SUM);
+    let reader = open_transaction(&bench);
     for _ in 0..100 {
         write_pages(&bench, &writer, ROWS);
-        assert!(bench.database.frame_count() <= LIMIT + ROWS + 2, "{}", bench.database.frame_count());
+        assert!(bench.database.frame_count() < OVERDUE);
     }
-    assert!(bench.database.checkpoints() > 10);
+    assert_eq!(bench.database.old_pages_size(), u64::from(ROWS) * 4096);
+    bench.commit(&writer, "DROP TABLE t");
+    bench.commit(&writer, "VACUUM");
+    assert_eq!(int(&reader, SUM), 0);
+    assert_intact(&reader);
+    reader.execute(b"COMMIT").unwrap();
+    assert_eq!(bench.database.old_pages_size(), 0);
+}
+
+#[test]
+fn a_reader_of_the_newest_state_can_write_after_a_checkpoint_has_passed_it() {
+    let (bench, writer) = bench();
+    let next_writer = bench.connect();
+    next_writer.set_view(View::Speculative).unwrap();
+    next_writer.execute(b"BEGIN").unwrap();
+    int(&next_writer, SUM);
+    write_pages(&bench, &writer, OVERDUE);
+    let reader = open_transaction(&bench);
+    next_writer.execute(b"COMMIT").unwrap();
+    assert_eq!(bench.database.frame_count(), 0);
+    reader.grant_permit();
+    reader.execute(b"UPDATE t SET v = 7").unwrap();
+    reader.execute(b"COMMIT").unwrap();
+    bench.database.publish_next(bench.database.take_transaction().unwrap().id).unwrap();
+    assert_eq!(int(&bench.connect(), SUM), i64::from(7 * ROWS));
+}
+
+#[test]
+fn beyond_the_limit_only_the_oldest_transaction_loses_its_view() {
+    let (bench, writer) = bench();
+    let reader = open_transaction(&bench);
+    let younger = crowd_out(&bench, &writer);
+    assert_eq!(younger.each_ref().map(|younger| int(younger, SUM)), [1, 2].map(|v| i64::from(v * ROWS)));
     for _ in 0..3 {
         assert_eq!(try_int(&reader, SUM).unwrap_err().code, SQLITE_BUSY_SNAPSHOT);
         assert!(reader.take_lost_view());
         assert!(!reader.autocommit(), "the client ends its transaction itself");
     }
     reader.execute(b"COMMIT").unwrap();
-    assert_eq!(int(&reader, SUM), before + i64::from(100 * ROWS));
+    assert_eq!(int(&reader, SUM), int(&bench.connect(), SUM));
     assert!(!reader.take_lost_view());
 }
 
@@ -91,18 +140,18 @@ fn the_loss_of_a_view_is_logged_without_the_lock_of_the_database() {
     };
     tracing::subscriber::set_global_default(tracing_subscriber::fmt().with_writer(log).finish()).unwrap();
     LOGGED.with(|database| assert!(database.set(bench.database.clone()).is_ok()));
-    write_pages(&bench, &writer, 2 * LIMIT);
+    crowd_out(&bench, &writer);
     let was_free: Vec<bool> = events.try_iter().collect();
     assert!(!was_free.is_empty() && was_free.iter().all(|free| *free), "{was_free:?}");
 }
 
 #[test]
-fn a_query_whose_rows_are_not_taken_fails_when_it_goes_on() {
+fn a_query_that_lost_its_view_fails_when_it_goes_on() {
     let (bench, writer) = bench();
     let reader = reader(&bench);
     let mut query = reader.prepare(b"SELECT v FROM t").unwrap().statement.unwrap();
     assert_eq!(query.step().unwrap(), Step::Row);
-    write_pages(&bench, &writer, 2 * LIMIT);
+    crowd_out(&bench, &writer);
     let lost = loop {
         match query.step() {
             Ok(Step::Row) => assert_eq!(query.value(0).unwrap(), Value::Integer(0), "a row of the new state"),
@@ -122,29 +171,12 @@ fn a_transaction_that_lost_its_view_cannot_write() {
     let reader = reader(&bench);
     reader.execute(b"BEGIN").unwrap();
     int(&reader, SUM);
-    write_pages(&bench, &writer, 2 * LIMIT);
+    crowd_out(&bench, &writer);
     reader.grant_permit();
     assert_eq!(reader.execute(b"DELETE FROM t").unwrap_err().code, SQLITE_BUSY_SNAPSHOT);
     reader.execute(b"ROLLBACK").unwrap();
     bench.commit(&reader, "UPDATE t SET v = 7");
     assert_eq!(int(&writer, SUM), i64::from(7 * ROWS));
-}
-
-#[test]
-fn a_reader_keeps_its_view_while_half_the_limit_is_written() {
-    let (bench, writer) = bench();
-    let old = reader(&bench);
-    let young = reader(&bench);
-    old.execute(b"BEGIN").unwrap();
-    int(&old, SUM);
-    write_pages(&bench, &writer, LIMIT * 3 / 4);
-    young.execute(b"BEGIN").unwrap();
-    let seen = int(&young, SUM);
-    // The old one has to go now, and only the old one.
-    write_pages(&bench, &writer, LIMIT / 2 - ROWS);
-    assert_eq!(try_int(&old, SUM).unwrap_err().code, SQLITE_BUSY_SNAPSHOT);
-    assert_eq!(int(&young, SUM), seen);
-    young.execute(b"COMMIT").unwrap();
 }
 
 #[test]
@@ -161,16 +193,16 @@ fn readers_that_follow_each_other_without_a_gap_do_not_let_the_wal_grow_for_ever
         int(new, SUM);
         refused += usize::from(try_int(old, SUM).is_err());
         old.execute(b"COMMIT").unwrap();
-        assert!(bench.database.frame_count() <= 2 * LIMIT + ROWS + 2, "{}", bench.database.frame_count());
+        assert!(bench.database.frame_count() < OVERDUE, "{}", bench.database.frame_count());
     }
-    assert!((1..50).contains(&refused), "{refused}");
+    assert_eq!(refused, 0);
 }
 
 #[test]
-fn a_follower_takes_the_view_from_its_readers_too() {
+fn a_follower_keeps_the_view_of_its_readers_too() {
     let (bench, writer) = bench();
     let follower = {
-        let vfs = Vfs::register(50).unwrap();
+        let vfs = Vfs::register(1).unwrap();
         vfs.set_pinned_pages_max(LIMIT);
         let database = vfs.create_database("test.db").unwrap();
         Bench { vfs, database, taken: Default::default() }
@@ -184,8 +216,8 @@ fn a_follower_takes_the_view_from_its_readers_too() {
         follower.database.append(&bench.last_taken().pages).unwrap();
         bench.publish_all();
     }
-    assert!(follower.database.frame_count() <= LIMIT + ROWS + 2);
-    assert_eq!(try_int(&reader, SUM).unwrap_err().code, SQLITE_BUSY_SNAPSHOT);
+    assert!(follower.database.frame_count() < OVERDUE);
+    assert_eq!(int(&reader, SUM), 0);
     reader.execute(b"ROLLBACK").unwrap();
     assert_eq!(int(&reader, SUM), i64::from(20 * ROWS));
 }
@@ -220,11 +252,7 @@ fn read_until(stop: &AtomicBool, connection: &VfsConnection, seed: u64, counts: 
             match read_slowly(connection, &mut random) {
                 Ok(()) => counts[0].fetch_add(1, Ordering::Relaxed),
                 Err(error) if error.code == SQLITE_BUSY_SNAPSHOT => counts[1].fetch_add(1, Ordering::Relaxed),
-                // The moment in which new readers are held back.
-                Err(error) => {
-                    assert_eq!(error.code, 5, "{error}");
-                    continue;
-                }
+                Err(error) => panic!("{error}"),
             };
         }
         if in_transaction {
@@ -236,7 +264,7 @@ fn read_until(stop: &AtomicBool, connection: &VfsConnection, seed: u64, counts: 
 #[test]
 fn readers_under_full_load_see_one_state_or_are_told_that_theirs_is_gone() {
     let (bench, writer) = bench();
-    let readers: Vec<_> = (0..4).map(|_| reader(&bench)).collect();
+    let readers: Vec<_> = (0..8).map(|_| reader(&bench)).collect();
     let stop = AtomicBool::new(false);
     let counts = [const { AtomicUsize::new(0) }; 2];
     std::thread::scope(|scope| {
@@ -246,11 +274,11 @@ fn readers_under_full_load_see_one_state_or_are_told_that_theirs_is_gone() {
             scope.spawn(move || read_until(stop, connection, seed as u64, counts));
         }
         let mut random = Random::new(42);
-        let enough = |counts: &[AtomicUsize; 2]| counts.iter().all(|c| c.load(Ordering::Relaxed) >= 100);
+        let enough = |counts: &[AtomicUsize; 2]| counts.iter().all(|c| c.load(Ordering::Relaxed) >= 20);
         let begin = std::time::Instant::now();
         while !enough(&counts) && begin.elapsed().as_secs() < 60 {
             bench.commit(&writer, "UPDATE t SET v = v + 1");
-            assert!(bench.database.frame_count() <= 2 * LIMIT + ROWS + 2);
+            assert!(bench.database.frame_count() < OVERDUE);
             if random.below(100) < 10 {
                 std::thread::sleep(std::time::Duration::from_micros(random.below(2000)));
             }
@@ -258,6 +286,6 @@ fn readers_under_full_load_see_one_state_or_are_told_that_theirs_is_gone() {
         stop.store(true, Ordering::Relaxed);
     });
     let [read, lost] = counts.map(AtomicUsize::into_inner);
-    assert!(read >= 100 && lost >= 100, "{read} read, {lost} lost");
+    assert!(read >= 20 && lost >= 20, "{read} read, {lost} lost");
     assert_intact(&readers[0]);
 }

@@ -12,10 +12,12 @@ use std::sync::{MutexGuard, RwLockWriteGuard};
 use super::database::{Caches, caches_mut};
 use super::process::{FORKS, Inode, certificates, sockets};
 use super::registry::{Registry, registry};
+use super::slow_readers::{Slots, slots};
 use crate::net::resolver;
 
 /// All locks, in the order in which a thread takes them.
 struct AllLocks {
+    slots: MutexGuard<'static, Slots>,
     _certificates: MutexGuard<'static, ()>,
     registry: MutexGuard<'static, Registry>,
     caches: RwLockWriteGuard<'static, Caches>,
@@ -32,6 +34,7 @@ pub fn before_fork() {
     // This fails only in a thread that forks while it ends.
     let _ = HELD.try_with(|held| {
         held.borrow_mut().get_or_insert_with(|| AllLocks {
+            slots: slots(),
             _certificates: certificates(),
             registry: registry(),
             caches: caches_mut(),
@@ -54,5 +57,6 @@ pub fn after_fork_in_child(mut close: impl FnMut(RawFd, Inode)) {
     FORKS.fetch_add(1, Ordering::Relaxed);
     let Ok(Some(mut locks)) = HELD.try_with(RefCell::take) else { return };
     locks.sockets.drain(..).for_each(|(descriptor, inode)| close(descriptor, inode));
+    locks.slots.forget_parent();
     locks.registry.forget_parent(&mut locks.caches);
 }

@@ -11,6 +11,7 @@
 //!     Leases          links with a read lease or the idle lock, and the pause between two leases
 //!     Writer          the open write transaction, which outlives a lost lock
 //!   LeaseThread       answers recalls while the program does something else
+//!   OpenView          has the servers keep the version of a long transaction
 //! fork                takes all locks of the process
 //! ```
 
@@ -27,6 +28,7 @@ mod process;
 mod registry;
 mod route;
 mod session;
+mod slow_readers;
 mod socket;
 mod writer;
 

@@ -15,6 +15,7 @@ pub mod failure;
 pub mod files;
 pub mod frame;
 pub mod handshake;
+pub mod keep;
 pub mod members;
 pub mod moves;
 pub mod options;

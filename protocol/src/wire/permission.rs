@@ -41,6 +41,7 @@ fn need(request: &Request) -> Need<'_> {
         | Request::BackupStored { name, .. }
         | Request::Reads(ReadRequest::Local { name, .. }) => Need::On(Right::Dump, name),
         Request::Open { name, .. } => Need::On(Right::ReadOnly, name),
+        Request::Keep(keep) => Need::On(Right::ReadOnly, &keep.name),
         Request::Prepare { .. }
         | Request::Exec(_)
         | Request::Query(_)

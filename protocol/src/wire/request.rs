@@ -32,6 +32,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::changes::Position;
 use super::failure::{self, Failure};
 use super::frame::{self, Header, TooLarge};
+use super::keep::{KEEP_FORMAT, Keep};
 use super::members::MEMBERS_WORD;
 use super::moves::MoveAction;
 use super::options::{OPTIONS_FORMAT, Options, PATIENCE_FORMAT};
@@ -268,6 +269,8 @@ pub enum Request {
         /// Id of the transaction in the table `dqlite_blockers`.
         id: u64,
     },
+    /// KEEP, a format of CLUSTER.
+    Keep(Keep),
     /// BACKUP_STORED, a format of CLUSTER.
     BackupStored {
         /// Age of the newest state that a backup has stored, in milliseconds.
@@ -445,6 +448,7 @@ impl Request {
             | Request::Digest { .. }
             | Request::EndTransaction { .. }
             | Request::BackupStored { .. }
+            | Request::Keep(_)
             | Request::Outcome(_)
             | Request::Pages(_)
             | Request::Reads(_)
@@ -527,6 +531,7 @@ impl Request {
                 out.put_u64_le(END_TRANSACTION_FORMAT);
                 out.put_u64_le(*id);
             }
+            Request::Keep(keep) => keep.encode(out),
             Request::BackupStored { age_ms, name } => {
                 out.put_u64_le(BACKUP_STORED_FORMAT);
                 out.put_u64_le(*age_ms);
@@ -620,6 +625,7 @@ fn decode_body(kind: RequestType, schema: Schema, body: &mut Reader) -> Result<R
             }
             DIGEST_FORMAT => Request::Digest { index: body.u64()?, name: body.text()? },
             END_TRANSACTION_FORMAT => Request::EndTransaction { id: body.u64()? },
+            KEEP_FORMAT => Request::Keep(Keep::decode(body)?),
             BACKUP_STORED_FORMAT => Request::BackupStored { age_ms: body.u64()?, name: body.text()? },
             PATIENCE_FORMAT => Request::Patience { wait_ms: body.u64()?.try_into().unwrap_or(u32::MAX) },
             OPTIONS_FORMAT => Request::Options {

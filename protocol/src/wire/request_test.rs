@@ -82,6 +82,10 @@ fn samples() -> Vec<Request> {
         Request::Moves(crate::wire::moves::MoveAction::Move, Server { id: 7, address: "a:1".into() }),
         Request::Digest { index: 7, name: "test.db".into() },
         Request::EndTransaction { id: 7 },
+        Request::Keep(Keep {
+            name: "test.db".into(),
+            versions: vec![crate::wire::pages::Version { index: 7, digest: 8 }],
+        }),
         Request::BackupStored { age_ms: 7, name: "test.db".into() },
         Request::Transfer { id: 0 },
         Request::Describe { format: 0 },

@@ -404,7 +404,7 @@ impl PageConnection {
 
     fn committed_at(&self, index: u64) -> Committed {
         let vfs = &self.database.vfs;
-        let head = self.database.vfs.head();
+        let head = vfs.show_head();
         let is_newest = head.exists && head.last_change == index;
         let digest = if is_newest { Some(head.digest) } else { vfs.past_digest(index) };
         Committed { index, digest, ..Committed::default() }

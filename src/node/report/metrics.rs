@@ -96,6 +96,7 @@ const METRICS: [Metrics; 7] = [
             ("dqlite_recalls_total", Total("recalls"), "Writes that have waited for read leases."),
             ("dqlite_recall_seconds_total", TotalSeconds("recall_ms"), "Time that they have waited."),
             ("dqlite_history_size_bytes", Number("history_size"), "Earlier pages kept for page clients."),
+            ("dqlite_old_pages_size_bytes", Number("old_pages_size"), "Older pages kept for slow readers."),
             ("dqlite_commit_ids", Number("commit_ids"), "Transactions whose outcome this server can tell."),
             ("dqlite_page_commits_total", Total("page_commits"), "Commits of page clients."),
             ("dqlite_page_commits_repeated_total", Total("page_commits_repeated"), "Repetitions of these."),

@@ -91,6 +91,7 @@ const STATUS: &[(&str, &str)] = &[
     ("allow_digest", "TEXT"),
     ("rights_problem", "TEXT"),
     ("rights_warning", "TEXT"),
+    ("old_pages_size", "INTEGER"),
 ];
 
 const SERVERS: &[(&str, &str)] = &[
@@ -147,6 +148,7 @@ const DATABASES: &[(&str, &str)] = &[
     ("page_clients", "INTEGER"),
     ("history_size", "INTEGER"),
     ("backup_age_ms", "INTEGER"),
+    ("old_pages_size", "INTEGER"),
 ];
 
 const EVENTS: &[(&str, &str)] =
@@ -306,6 +308,7 @@ fn status(sources: &Sources) -> Rows {
         tls.map(|tls| tls.allow_digest()).into(),
         sentences(&rights.problems).into(),
         sentences(&rights.warnings).into(),
+        sources.registry.vfs().histories().old_pages().size().into(),
     ]]
 }
 
@@ -405,6 +408,7 @@ fn databases(sources: &Sources) -> Rows {
             (page_clients as u64).into(),
             (history_size as u64).into(),
             sources.records.backups.age(database.name()).map(milliseconds).into(),
+            database.old_pages_size().into(),
         ]
     });
     rows.collect()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 CLUSTER_REQUEST = 16
 READ_FORMAT = b"readpage"[::-1]
+KEEP_FORMAT = b"keepview"[::-1]
 DATABASE = "failing"
 # Offsets in a fetch, with a name of that length.
 FIRST_PAGE_OFFSET, PAGE_COUNT_OFFSET = 40, 44
@@ -119,6 +120,8 @@ class Proxy:
                         continue
                 # Only the requests of page clients have the name of a database.
                 is_about_pages = request[4] == CLUSTER_REQUEST and DATABASE.encode() in request
+                # This one comes at any time, and no statement waits for it.
+                is_about_pages &= request[8:16] != KEEP_FORMAT
                 is_chosen = is_about_pages and self.countdown == 0
                 self.countdown -= is_about_pages
                 fault = self.fault

@@ -187,6 +187,6 @@ def test_nothing_stays_after_the_last_close(extension):
         database = connect(f"app{number}")
         assert all(database.execute("PRAGMA user_version").fetchall() == [(0,)] for _ in range(10))
         database.close()
-        assert resources()[0] == before[0]
+        wait_for("closed sockets", lambda: resources()[0] == before[0])
     # The kernel counts a thread for a moment after it was joined.
     wait_for("the end of the threads", lambda: resources() == (before[0], "1"))

@@ -23,6 +23,7 @@ use super::database::Database;
 use super::error::{BUSY_RECOVERY, Error, IOERR_READ};
 use super::link::Link;
 use super::options::{MaxAge, Options};
+use super::slow_readers::OpenView;
 use super::writer::Writer;
 use super::{PAGE_SIZE, now};
 use crate::cluster_id::ClusterId;
@@ -84,6 +85,7 @@ pub struct Session {
     pub program: Option<Program>,
     snapshot: Snapshot,
     view: View,
+    open_view: OpenView,
     /// Whether a commit has led from the snapshot to a version that is not known.
     is_overtaken: bool,
     ahead: ReadAhead,
@@ -112,8 +114,10 @@ pub struct Session {
 impl Session {
     /// Returns a session. Reads the files that the options name, and connects later.
     pub fn open(options: &Options) -> Result<Session, Error> {
+        let database = Database::open(options)?;
         Ok(Session {
-            database: Database::open(options)?,
+            open_view: OpenView::new(&database),
+            database,
             options: options.clone(),
             program: None,
             snapshot: Snapshot::default(),
@@ -147,7 +151,7 @@ impl Session {
         if !needs_leader && Call::new(&self.database, None, self.options.timeout).reaches_stand_in() {
             return Ok(());
         }
-        self.begin_read().map(drop)
+        self.begin_read().map(|_| self.open_view.end())
     }
 
     /// Asks whether the certificate has the right to write pages. Takes no lock and recalls no lease.
@@ -204,6 +208,7 @@ impl Session {
             self.view = View { serial: self.view.serial + 1, generation, size, exists, version };
             self.ahead.images.clear();
         }
+        self.open_view.begin(version);
         self.snapshot = snapshot;
         self.is_overtaken = false;
         self.view
@@ -317,6 +322,7 @@ impl Session {
 
     /// Ends the transaction.
     pub fn end(&mut self) {
+        self.open_view.end();
         self.unlock();
         if !self.ahead.images.is_empty() {
             self.ahead.images = Bytes::new();

@@ -212,6 +212,8 @@ impl Session {
     /// Commits pages, and releases the write lock. Of pages with the same number the last one counts, and
     /// those beyond `size` are dropped. Only the code 10506 leaves open whether they are committed.
     pub fn commit(&mut self, size: u32, pages: &[(u32, &Page)]) -> Result<View, Error> {
+        // The servers need not keep the pages that a large commit replaces for its own sake.
+        self.open_view.end();
         let mut pages: Vec<_> = pages.iter().rev().filter(|(number, _)| *number <= size).copied().collect();
         pages.sort_by_key(|(number, _)| *number);
         pages.dedup_by_key(|(number, _)| *number);

@@ -1,6 +1,7 @@
 //! Databases that a session has open, and the mode that says whether they outlive a leadership.
 
 use crate::db::{DatabaseConnection, Failure, Leadership, PageConnection};
+use crate::vfs::VersionClaim;
 use crate::wire::failure;
 use crate::wire::reads::Freshness;
 use tokio::sync::watch;
@@ -20,11 +21,13 @@ pub(super) struct Databases {
     pub sql: Option<DatabaseConnection>,
     /// Connection of a page client.
     pub pages: Option<PageConnection>,
+    /// Versions of the last KEEP, which outlive a leadership in each mode.
+    pub kept: Option<VersionClaim>,
 }
 
 impl Databases {
     pub fn new(leadership: &Leadership) -> Databases {
-        Databases { mode: Mode::Leader(leadership.period()), sql: None, pages: None }
+        Databases { mode: Mode::Leader(leadership.period()), sql: None, pages: None, kept: None }
     }
 
     /// Waits for the end of a leadership that the connections must not outlive. The caller must then drop its

@@ -8,6 +8,7 @@ mod admin;
 mod blockers;
 mod changes;
 mod databases;
+mod keep;
 mod local;
 mod options;
 mod outcome;
@@ -551,6 +552,7 @@ impl Session {
             Request::Members => self.cluster(1, true)?,
             Request::Digest { index, name } => self.past_digest(index, &name),
             Request::EndTransaction { id } => Box::pin(self.end_transaction(id)).await?,
+            Request::Keep(keep) => self.keep_versions(&keep)?,
             Request::BackupStored { age_ms, name } => self.note_backup(&name, age_ms),
             Request::Describe { format } => self.describe(format)?,
             Request::Weight { weight } => {

@@ -1,0 +1,47 @@
+//! KEEP, with which a page client names the versions that its long transactions read. It is a format of
+//! CLUSTER, which every server accepts, and its response is EMPTY.
+//!
+//! ```text
+//! request 16   u64 "keepview", text name, u64 n, n x (u64 index, u64 digest)
+//! ```
+//!
+//! The server keeps the pages of these versions until the next KEEP of the connection, or a while beyond its
+//! end.
+
+use bytes::{BufMut, Bytes, BytesMut};
+
+use super::pages::Version;
+use crate::codec::{Reader, Truncated, Writer};
+
+pub(super) const KEEP_FORMAT: u64 = u64::from_be_bytes(*b"keepview");
+
+/// Largest number of versions in a request. A server ignores further ones.
+pub const KEPT_VERSIONS_MAX: usize = 1024;
+
+/// Fields of KEEP.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Keep {
+    /// Name of the database.
+    pub name: Bytes,
+    /// Versions that are being read.
+    pub versions: Vec<Version>,
+}
+
+impl Keep {
+    pub(super) fn encode(&self, out: &mut BytesMut) {
+        out.put_u64_le(KEEP_FORMAT);
+        out.put_text(&self.name);
+        out.put_u64_le(self.versions.len() as u64);
+        for version in &self.versions {
+            out.put_u64_le(version.index);
+            out.put_u64_le(version.digest);
+        }
+    }
+
+    pub(super) fn decode(body: &mut Reader) -> Result<Keep, Truncated> {
+        let name = body.text()?;
+        let count = body.u64()?.min(KEPT_VERSIONS_MAX as u64);
+        let versions = (0..count).map(|_| Ok(Version { index: body.u64()?, digest: body.u64()? }));
+        Ok(Keep { name, versions: versions.collect::<Result<_, Truncated>>()? })
+    }
+}
